@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_libc_counts() {
+    fn libc_version_is_the_highest_referenced() {
         assert_eq!(libc_version("Name: GLIBC_2.2.5\nName: GLIBC_2.34\nName: GLIBC_2.9"), Some("2.34".into()));
         assert_eq!(libc_version("Name: GLIBC_PRIVATE"), None);
     }

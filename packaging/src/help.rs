@@ -196,7 +196,7 @@ Options:
     }
 
     #[test]
-    fn commands_are_words_whatever_parts_them_from_their_explanation() {
+    fn commands_are_parsed_regardless_of_description_separator() {
         let text = "Commands:\n  help                Print this.\n  addfence <fencedev> Add a device\n  \
                     fence_ack_manual says so\n";
         let expected = [
@@ -210,7 +210,7 @@ Options:
     }
 
     #[test]
-    fn values_are_those_that_the_synopsis_names() {
+    fn option_values_are_taken_from_the_synopsis() {
         let text = "--lld <driver> --mode target --op new [--force]\n\tadd a target. With --force more\n\
                     --mode account --op delete --user <name>\n\tdelete it.\n--json with --op show\n\tprint JSON.\n";
         let words = words("tgtadm", text);

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_has_its_help_and_no_requests_out_of_it() {
+    fn man_page_contains_help_text_with_roff_escaped() {
         let subject = ManPageSubject { page: "plinth-x", command: "x", about: "does it" };
         let help = "x -a\nx -b\n\n.de is no request\n\nOptions:\n  -a, --all <N>  \\ all\n";
         let sub = ("x sub".to_owned(), "Says \"so\"\n".to_owned());

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_of_the_path_is_known_by_any_name() {
+    fn path_directory_is_recognized_through_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let (bin, other) = (dir.path().join("bin"), dir.path().join("sbin"));
         std::fs::create_dir(&bin).unwrap();
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tools_of_pacemaker_are_known() {
+    fn stock_pacemaker_tools_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         ["crm_mon", "tgtadm"].iter().for_each(|name| std::fs::write(dir.path().join(name), "").unwrap());
         symlink(dir.path().join("tgtadm"), dir.path().join("pcs")).unwrap();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tools_of_lvm2_are_known() {
+    fn stock_lvm2_tools_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let (lvm, pvs, own) = (dir.path().join("lvm"), dir.path().join("pvs"), dir.path().join("plinth"));
         std::fs::write(&lvm, "").unwrap();

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_refuses_it_is_named() {
+    fn diagnosis_names_what_blocks_io_uring() {
         let said = |errno: Errno, switch, mode| {
             cause(&errno.into(), switch, &format!("Name:\tx\nSeccomp:\t{mode}\n"))
         };

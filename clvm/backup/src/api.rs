@@ -97,7 +97,7 @@ pub struct RestoreRequest {
 }
 
 #[test]
-fn a_volume_has_three_names() {
+fn volume_name_parses_from_vg_lv_dev_and_mapper_paths() {
     for text in ["my-vg/a-b", "/dev/my-vg/a-b", "/dev/mapper/my--vg-a--b"] {
         assert_eq!(text.parse::<VolumeName>().map(|name| name.to_string()).as_deref(), Ok("my-vg/a-b"));
     }

@@ -115,7 +115,7 @@ pub fn fuzz(bytes: &[u8]) {
 }
 
 #[test]
-fn a_description_of_another_kind_is_refused_and_one_with_more_fields_is_not() {
+fn description_rejects_unknown_version_but_allows_extra_fields() {
     let text = |version: u32, sum: &str| {
         format!(
             r#"{{"version":{version},"volume":"a/b","uuid":"u","bytes":512,"sha256":"{sum}","taken":1,"more":2}}"#

@@ -130,7 +130,7 @@ pub fn read(
 }
 
 #[test]
-fn an_image_has_holes_and_a_name_only_at_its_end() -> anyhow::Result<()> {
+fn image_is_sparse_and_gets_its_name_only_when_complete() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let (path, mut bytes) = (dir.path().join("image"), vec![0; 3 << 20]);
     bytes[5000..9000].fill(7);

@@ -266,7 +266,7 @@ fn run(seed: u64, wrong: Mutation) -> Simulation {
 }
 
 #[test]
-fn a_change_reaches_all_nodes_before_anybody_goes_on() {
+fn change_reaches_all_nodes_before_io_resumes() {
     let (mut changes, mut requests) = (0, 0);
     each_seed(300, |seed| {
         let world = run(seed, Mutation::Nothing);
@@ -276,14 +276,14 @@ fn a_change_reaches_all_nodes_before_anybody_goes_on() {
 }
 
 #[test]
-fn each_shortcut_is_found() {
+fn simulator_detects_every_mutation() {
     for wrong in [Mutation::Unfenced, Mutation::Unasked, Mutation::Early] {
         assert!((0..300).any(|seed| caught(|| run(seed, wrong)).is_err()), "{wrong:?}");
     }
 }
 
 #[test]
-fn who_is_out_is_told_so_and_gives_its_volumes_up() {
+fn evicted_node_is_notified_and_releases_its_volumes() {
     let mut machine = Broadcaster::new(NodeId(1), 7);
     let reload = || VolumeTask::Reload { group: "g".into() };
     assert_eq!(machine.ask(&reload()), Err(BroadcastError::Inactive));

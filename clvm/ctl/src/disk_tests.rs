@@ -133,7 +133,7 @@ fn pv_of_an_invisible_group_is_not_free() {
 }
 
 #[test]
-fn every_name_of_a_disk_names_it() {
+fn disk_can_be_addressed_by_any_alias() {
     let machine = TestHost::new();
     std::os::unix::fs::symlink("a", machine.path("wwn-1")).unwrap();
     std::os::unix::fs::symlink("b", machine.path("pci-0000:00:1f.2")).unwrap();

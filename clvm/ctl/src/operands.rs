@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_paths() {
+    fn operands_split_into_vg_and_lv_names() {
         let two = |group: &str, lv: &str| (group.to_owned(), Some(lv.to_owned()));
         assert_eq!(split("vg").unwrap(), ("vg".to_owned(), None));
         assert_eq!(split("vg/lv").unwrap(), two("vg", "lv"));

@@ -418,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clocks_on_the_wall() {
+    fn utc_offset_is_derived_from_wall_clock_time() {
         let now = 1_797_863_855;
         for offset_seconds in [0, 3600, -12600] {
             let local_time = LocalTime { offset_seconds };

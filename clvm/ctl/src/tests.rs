@@ -71,7 +71,7 @@ impl TestHost {
 }
 
 #[test]
-fn groups_without_a_daemon() {
+fn volume_groups_can_be_managed_without_daemon() {
     let machine = TestHost::new(3);
     assert_eq!(
         machine.does("pvcreate %0 %1"),
@@ -115,7 +115,7 @@ fn groups_without_a_daemon() {
 }
 
 #[test]
-fn what_a_replicated_device_lies_on_is_no_pv() {
+fn backing_disk_of_replicated_device_is_not_a_pv() {
     let machine = TestHost::new(2);
     machine.does("vgcreate vg %0");
     let volume = ReplicatorRequest::NewMinor { resource: "r0".to_owned(), minor: 0, volume: 0 };
@@ -135,7 +135,7 @@ fn what_a_replicated_device_lies_on_is_no_pv() {
 }
 
 #[test]
-fn groups_of_other_machines_are_passed_over_unless_they_are_named() {
+fn foreign_groups_are_skipped_and_refused_if_named() {
     let machine = TestHost::new(2);
     let id =
         |id: &str| format!("--config global{{system_id_source=\"lvmlocal\"}}local{{system_id=\"{id}\"}}");
@@ -167,7 +167,7 @@ fn groups_of_other_machines_are_passed_over_unless_they_are_named() {
 }
 
 #[test]
-fn who_waits_for_the_next_daemon_keeps_the_volume() {
+fn attached_volume_stays_in_use_while_daemon_is_down() {
     let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     machine.says("lvcreate -an -L 8m -n data vg", "");
@@ -200,7 +200,7 @@ fn who_waits_for_the_next_daemon_keeps_the_volume() {
 }
 
 #[test]
-fn what_is_wrong_with_disks_and_copies_is_said() {
+fn disk_and_metadata_backup_problems_are_reported() {
     let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     std::fs::File::options().write(true).open(machine.disk(0)).unwrap().set_len(48 << 20).unwrap();
@@ -217,7 +217,7 @@ fn what_is_wrong_with_disks_and_copies_is_said() {
 }
 
 #[test]
-fn extents_are_moved_where_nobody_uses_them() {
+fn pvmove_copies_extents_of_inactive_volume() {
     let machine = TestHost::new(2);
     machine.does("vgcreate -s 1m vg %0 %1");
     machine.says("lvcreate -an -L 4m -n data vg %0", "");
@@ -231,7 +231,7 @@ fn extents_are_moved_where_nobody_uses_them() {
 }
 
 #[test]
-fn a_change_that_was_cut_off_is_told_and_is_no_fault() {
+fn vgck_warns_of_interrupted_commit_but_succeeds() {
     let machine = TestHost::new(1);
     machine.does("vgcreate vg %0");
     let looked = look(vec![open(machine.disk(0).as_ref()).unwrap()], scanner::DEVICE_SCAN_TIMEOUT);
@@ -254,7 +254,7 @@ fn a_change_that_was_cut_off_is_told_and_is_no_fault() {
 }
 
 #[test]
-fn groups_of_one_name_are_told_apart_by_their_uuid() {
+fn groups_with_same_name_are_distinguished_by_uuid() {
     let machine = TestHost::new(2);
     machine.says("vgcreate same %0 --devices %0", "");
     machine.says("vgcreate same %1 --devices %1", "");
@@ -268,7 +268,7 @@ fn groups_of_one_name_are_told_apart_by_their_uuid() {
 }
 
 #[test]
-fn a_group_that_was_made_anew_gets_its_backup_and_another_one_is_left_alone() {
+fn vgcfgrestore_restores_recreated_vg_but_not_one_on_other_pvs() {
     let machine = TestHost::new(2);
     let file = machine.folder.path("text").to_string_lossy().into_owned();
     machine.does("vgcreate vg %0");
@@ -292,7 +292,7 @@ fn a_group_that_was_made_anew_gets_its_backup_and_another_one_is_left_alone() {
 }
 
 #[test]
-fn what_was_in_new_metadata_is_not_taken_for_notes() {
+fn new_metadata_volumes_are_zeroed() {
     let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     machine.says("lvcreate -an -L 4m -n data vg", "");
@@ -321,7 +321,7 @@ fn what_was_in_new_metadata_is_not_taken_for_notes() {
 }
 
 #[test]
-fn a_file_system_is_not_overwritten_without_a_question() {
+fn pvcreate_prompts_before_wiping_file_system() {
     let machine = TestHost::new(1);
     open(machine.disk(0).as_ref()).unwrap().write(1080, b"\x53\xef").unwrap();
     let (code, _, err) = machine.says("pvcreate %0", "n\n");
@@ -335,7 +335,7 @@ fn a_file_system_is_not_overwritten_without_a_question() {
 }
 
 #[test]
-fn a_store_that_has_room_for_all_is_large_enough() {
+fn snapshot_resize_is_capped_at_maximum_cow_size() {
     let machine = TestHost::new(1);
     machine.does("vgcreate -s 1m vg %0");
     machine.says("lvcreate -an -l 2 -n data vg", "");
@@ -349,7 +349,7 @@ fn a_store_that_has_room_for_all_is_large_enough() {
 }
 
 #[test]
-fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
+fn replacement_disk_is_not_mistaken_for_missing_pv() {
     let machine = TestHost::new(2);
     machine.does("vgcreate vg %0 %1");
     machine.says("lvcreate -an -l 2 --type raid1 -n two vg", "");
@@ -380,7 +380,7 @@ fn a_new_disk_is_not_taken_for_the_pv_that_had_its_name() {
 }
 
 #[test]
-fn a_machine_with_tags_activates_what_has_one_of_them() {
+fn host_tags_select_volumes_to_activate() {
     let machine = TestHost::new(1);
     machine.does("vgcreate --addtag web1 vg %0");
     machine.says("lvcreate -an -l1 -n data vg", "");
@@ -396,7 +396,7 @@ fn a_machine_with_tags_activates_what_has_one_of_them() {
 }
 
 #[test]
-fn remarks_in_any_encoding_are_read_and_kept() {
+fn lvmconf_preserves_non_utf8_comments() {
     let machine = TestHost::new(0);
     let path = machine.folder.put("/etc/lvm/lvm.conf", b"# M\xfcller\n");
     machine.does("lvmconf --enable-cluster");
@@ -416,7 +416,7 @@ fn lvmconf_keeps_another_users_ownership_needs_root() {
 }
 
 #[test]
-fn lvmconf_keeps_the_owner_and_changes_nothing_in_vain() {
+fn lvmconf_keeps_ownership_and_skips_needless_writes() {
     use std::os::unix::fs::{MetadataExt, PermissionsExt};
     let machine = TestHost::new(0);
     let path = machine.folder.path("/etc/lvm/lvm.conf");
@@ -438,7 +438,7 @@ fn lvmconf_keeps_the_owner_and_changes_nothing_in_vain() {
 }
 
 #[test]
-fn a_pv_with_two_metadata_areas_follows_its_disk() {
+fn pvresize_handles_pv_with_two_metadata_areas() {
     let machine = TestHost::new(1);
     machine.does("pvcreate --metadatacopies 2 %0");
     machine.does("vgcreate -s 1m vg %0");
@@ -451,7 +451,7 @@ fn a_pv_with_two_metadata_areas_follows_its_disk() {
 }
 
 #[test]
-fn the_type_of_locking_is_set_and_heeded() {
+fn locking_type_is_set_and_honored() {
     let machine = TestHost::new(1);
     machine.does("vgcreate vg %0");
     machine.does("lvmconf --enable-cluster");
@@ -472,7 +472,7 @@ fn the_type_of_locking_is_set_and_heeded() {
 }
 
 #[test]
-fn settings_without_an_effect_are_named_and_no_others() {
+fn lvmconfig_validate_lists_only_ineffective_settings() {
     let machine = TestHost::new(1);
     let set = "--config 'activation/thin_pool_autoextend_threshold=70 allocation/thin_pool_chunk_size=256 log/verbose=1'";
     assert!(
@@ -486,7 +486,7 @@ fn settings_without_an_effect_are_named_and_no_others() {
 }
 
 #[test]
-fn a_share_is_that_of_all_images_of_a_raid() {
+fn percentage_size_covers_all_raid_images() {
     let machine = TestHost::new(2);
     machine.does("vgcreate -s 1m vg %0 %1");
     machine.says("lvcreate -an -l 6 --type raid1 -n two vg", "");

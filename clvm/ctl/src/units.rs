@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_lvm2_shows_them() {
+    fn sizes_are_formatted_like_lvm2() {
         let short = |units: &str, sectors| Units::parse(units).unwrap().short(sectors);
         for (units, sectors, shown) in [
             ("r", 16384, "8.00m"),

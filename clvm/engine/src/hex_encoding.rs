@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_come_back_and_wrong_digits_are_refused() {
+    fn hex_round_trips_and_invalid_digits_are_rejected() {
         let bytes = [&[0; 700][..], &[0x0f, 0xa0], &[0; 300]].concat();
         let (digits, mut back) = (encode(&bytes), vec![1; bytes.len()]);
         assert_eq!(digits, "00".repeat(700) + "0fa0" + &"00".repeat(300));

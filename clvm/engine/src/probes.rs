@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn change_that_does_not_finish_is_a_stall() {
+    fn unfinished_change_is_reported_as_stall() {
         let changes = ChangeLock::new();
         let is_healthy_later = || changes.probe.read(Instant::now() + 2 * CHANGE_TIMEOUT).is_healthy();
         let guard = changes.lock();

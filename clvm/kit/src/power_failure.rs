@@ -69,7 +69,7 @@ mod tests {
     use crate::disks::SECTOR;
 
     #[test]
-    fn what_was_flushed_stays() {
+    fn flushed_writes_survive_power_cut() {
         let write = |disk, number, byte: u8| {
             DiskEvent::Write(disk, vec![(number, vec![byte; SECTOR as usize].into())])
         };

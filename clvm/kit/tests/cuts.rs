@@ -85,7 +85,7 @@ fn cut(machine: &SimHost, first: &[DiskImage], case: &CommandCase, random: &mut 
 }
 
 #[test]
-fn a_cut_of_any_command_leaves_old_or_new() {
+fn power_cut_during_any_command_leaves_old_or_new_state() {
     let machine = SimHost::new(DISKS, DISK_BYTES);
     let first = machine.after(machine.blank(), COMMON_SETUP);
     let mut random = SeededRandom::new(1);
@@ -100,7 +100,7 @@ fn a_cut_of_any_command_leaves_old_or_new() {
 }
 
 #[test]
-fn every_command_that_writes_is_cut() {
+fn every_writing_command_has_power_cut_case() {
     for name in clvm_ctl::names() {
         let is_cut = COMMAND_CASES.iter().any(|case| case.line.split(' ').next() == Some(name));
         assert!(

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flush_covers_what_was_written_before_it_began() {
+    fn flush_covers_only_writes_completed_before_it_began() {
         let marks = FlushTracker::default();
         assert_eq!(marks.begin(), None);
         marks.written();

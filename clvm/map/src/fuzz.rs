@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_an_image_says_ends_the_process() {
+    fn fuzzed_image_metadata_does_not_panic() {
         let mut random = base::random::SeededRandom::new(1);
         for _ in 0..20_000 {
             let mut input = vec![0; 4 * (1 + random.below(20) as usize)];
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_changed_was_right() {
+    fn unmodified_fuzz_superblocks_are_valid() {
         let device = |bytes| Arc::new(MemoryDevice::new(bytes, 512)) as Arc<dyn BlockDevice>;
         let image = || Some(MirrorImage { data: device(SIZE), metadata: device(1 << 20), is_new: false });
         let about = RaidParameters { size_bytes: SIZE, region_bytes: 65536, is_synced: false };

@@ -193,7 +193,7 @@ mod tests {
     const AREA: Area = Area { offset: 4096, bytes: 1_044_480 };
 
     #[test]
-    fn one_of_lvm2_has_this_checksum() {
+    fn header_checksum_matches_lvm2() {
         let place = TextLocation { offset: 8704, bytes: 2187, checksum: 0xaa03_05f6 };
         let header = AreaHeader { committed: Some(place), ..AreaHeader::default() };
         let bytes = header.encode(&AREA);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_go_round_and_never_meet() {
+    fn consecutive_texts_wrap_around_without_overlap() {
         let area = Area { offset: 4096, bytes: 16 * 512 };
         let most = text_bytes_max(area.bytes);
         assert_eq!(most, 15 * 512 / 2 - 512);
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn places_beyond_the_ring_are_refused() {
+    fn text_locations_outside_ring_buffer_are_rejected() {
         for (offset, bytes) in [(511, 10), (1_044_480, 1), (512, 1_043_969), (u64::MAX, 5), (512, u64::MAX)] {
             let place = TextLocation { offset, bytes, checksum: 0 };
             assert!(matches!(place.parts(&AREA), Err(AreaError::Outside { .. })), "{offset} {bytes}");

@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_lvm2_has_this_checksum() {
+    fn label_checksum_matches_lvm2() {
         let bytes = label().encode();
         assert_eq!(u32_at(&bytes, CHECKSUM_AT), 0x4e81_d465, "as pvck says of the same fields");
         let mut start = vec![0; 2048];
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_label_errors_name_the_field() {
         let good = label().encode();
         let said = |at: usize, value: &[u8]| {
             let mut bytes = good;
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn use_is_noted() {
+    fn used_flag_can_be_set_and_cleared() {
         let free = label().used(false);
         assert_eq!((label().is_used(), free.is_used()), (Some(true), Some(false)));
         let old = Label { extension: None, ..label() };

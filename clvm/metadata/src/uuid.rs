@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shown_and_read() {
+    fn uuid_formats_and_parses() {
         let text = "nYeGDO-kCQE-auLP-Jzms-HEWe-JuPi-GUp0xU";
         let uuid: Uuid = text.parse().unwrap();
         assert_eq!(uuid.to_string(), text);
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn random_ones_differ_and_can_be_read() {
+    fn random_uuids_differ_and_round_trip() {
         let mut random = SeededRandom::new(1);
         let (one, two) = (Uuid::random(&mut random), Uuid::random(&mut random));
         assert_ne!(one, two);

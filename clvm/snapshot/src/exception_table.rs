@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_area_is_written_after_the_one_behind_it() {
+    fn full_metadata_area_is_written_after_its_successor() {
         let mut table = ExceptionTable::new(4096);
         let plan = table.plan(1000..1300, 1000).unwrap();
         assert_eq!((plan.now.0, plan.later.len(), plan.pairs.len()), (4096, 1, 300));
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn room_ends_where_the_next_area_would_not_fit() {
+    fn capacity_ends_where_next_metadata_area_would_not_fit() {
         let table = ExceptionTable::new(4096);
         assert_eq!(table.plan(0..1000, 258).unwrap().pairs.len(), 255);
         assert_eq!(table.plan(0..1000, 259).unwrap().pairs.len(), 256);

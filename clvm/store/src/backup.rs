@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_leaves_a_copy_and_old_ones_go() {
+    fn each_change_is_archived_and_old_archives_are_pruned() {
         let disks = Disks::new(&[16]);
         let group = disks.group("vg_x");
         let conf =
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_lvm2() {
+    fn archive_file_names_match_lvm2() {
         let entry = ArchiveId { number: 12, random: 1_804_289_383 };
         assert_eq!(entry.file("a_b"), "a_b_00012-1804289383.vg");
         assert_eq!(ArchiveId::parse("a_b_00012-1804289383.vg"), Some(("a_b".to_owned(), entry)));

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn pvs_join_and_leave_and_the_group_goes() {
+    fn pv_used_flags_follow_group_extend_reduce_and_remove() {
         let disks = Disks::new(&[16, 16, 16]);
         let pvs = disks.pvs();
         let group = disks.group_of("vgx", &pvs[..2]);
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_text_that_follows_is_written() {
+    fn commit_rejects_invalid_or_out_of_sequence_metadata() {
         let disks = Disks::new(&[16]);
         let group = disks.group("vgx");
         let looked = disks.look();
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pv_that_was_away_is_put_right() {
+    fn repair_updates_pv_that_missed_a_commit() {
         let disks = Disks::new(&[16, 16]);
         let group = disks.group("vgx");
         let away = disks.devices()[1].name().to_owned();

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_a_device_that_does_not_grow() {
+    fn file_device_rejects_io_past_its_end() {
         let folder = world::TestDir::new();
         let path = folder.put("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_device_is_reopened_only_if_its_name_leads_to_it() {
+    fn closed_device_is_reopened_only_if_path_is_same_file() {
         let folder = world::TestDir::new();
         let path = folder.put("disk", vec![7; 8192]);
         let device = open(&path).unwrap();
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn who_only_reads_has_nothing_open_for_writing() {
+    fn device_is_not_opened_for_writing_until_first_write() {
         let folder = world::TestDir::new();
         let path = folder.put("disk", vec![7; 8192]);
         let is_writer = |entry: &std::fs::DirEntry| {

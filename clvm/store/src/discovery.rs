@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_a_folder_by_their_names() {
+    fn scan_finds_files_in_directory_by_preferred_name() {
         let folder = world::TestDir::new();
         let b = folder.put("disks/b", "x");
         let a = folder.put("disks/deep/a", "x");

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_pattern_that_fits_decides() {
+    fn first_matching_pattern_wins() {
         let some = filter(&["a|^/dev/loop[45]$|", "r|.*|"]).unwrap();
         assert!(some.accepts(&["/dev/loop4"]));
         assert!(!some.accepts(&["/dev/loop45"]));
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pattern_is_said() {
+    fn invalid_pattern_is_reported() {
         for (pattern, right) in
             [("x|a|", "begins with a"), ("a|a", "ends with |"), ("a|(|", ""), ("a", "followed")]
         {

@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_writes_or_many_read() {
+    fn lock_allows_one_writer_or_many_readers() {
         let folder = world::TestDir::new();
         let path = folder.path("run/lock/lvm/V_vgx");
         let now = Duration::ZERO;
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_gets_it() {
+    fn waiter_acquires_lock_after_release() {
         let folder = world::TestDir::new();
         let path = folder.path("V_vgx");
         let first = take(&path, VgLockMode::Write, Duration::ZERO).unwrap();

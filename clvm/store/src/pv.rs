@@ -114,7 +114,7 @@ mod tests {
     use crate::tests::Disks;
 
     #[test]
-    fn a_pv_that_was_removed_is_none() {
+    fn removed_pv_is_not_found_by_scan() {
         let disks = Disks::new(&[16]);
         assert!(disks.look().found[0].is_some());
         super::remove(&*disks.devices()[0]).unwrap();

@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_hangs_does_not_keep_the_others() {
+    fn hung_devices_do_not_block_scan() {
         let disks = Disks::new(&[16, 16]);
         disks.group("vgx");
         let mut devices = disks.devices();
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pv_that_is_there_twice_counts_once_and_one_that_is_away_is_marked() {
+    fn duplicate_pv_counts_once_and_absent_pv_is_marked_missing() {
         let disks = Disks::new(&[16, 16]);
         disks.group("vgx");
         let copy = disks.folder.path("copy");

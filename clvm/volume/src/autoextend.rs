@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_below_the_limit_again() {
+    fn autoextend_brings_usage_below_threshold() {
         let policy = AutoextendPolicy { threshold: 70, percent: 20 };
         assert_eq!(
             [policy.size(10, 7000), policy.size(10, 7001), policy.size(10, 10_000)],

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges() {
+    fn extent_ranges_parse_and_are_bounds_checked() {
         for (text, range) in [("5", 5..6), ("5-9", 5..10), ("5-", 5..20), ("-9", 0..10), ("5+10", 5..15)] {
             assert_eq!(parse_range(text, 20), Ok(range), "{text}");
         }

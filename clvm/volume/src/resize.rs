@@ -222,7 +222,10 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         Some(SegmentKind::Striped(_)) => Vec::new(),
         Some(kind) if is_virtual(kind) => Vec::new(),
         other => {
-            return Err(VgChangeError::Kind(name.to_owned(), other.map_or("", |_| "of that kind").to_owned()));
+            return Err(VgChangeError::Kind(
+                name.to_owned(),
+                other.map_or("", |_| "of that kind").to_owned(),
+            ));
         }
     };
     for image in images {

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_in_words() {
+    fn sizes_are_formatted_with_binary_units() {
         for (sectors, words) in [
             (0, "0 "),
             (1, "512 B"),

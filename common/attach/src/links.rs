@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_has_its_names_until_it_is_detached_and_a_dead_daemon_leaves_none() {
+    fn links_last_until_detach_and_stale_links_are_removed() {
         let rig = Rig(tempfile::tempdir().unwrap());
         let links = rig.start();
         let device = Path::new("/dev/loop3");
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_logical_volume_has_the_names_of_lvm2() {
+    fn logical_volume_links_match_lvm2() {
         let rig = Rig(tempfile::tempdir().unwrap());
         let (links, device) = (rig.start(), Path::new("/dev/loop3"));
         links.set(device, ["/dev/my-vg/home", "/dev/drbd0", "/dev/drbd/by-res/r0", "/dev/../etc"]);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_the_disk_where_the_table_was_lost() {
+    fn links_are_recovered_after_link_table_is_lost() {
         let rig = Rig(tempfile::tempdir().unwrap());
         rig.start().set(Path::new("/dev/loop3"), [PATH]);
         fs::remove_file(rig.0.path().join("links")).unwrap();
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_others_stay_whatever_a_target_calls_itself() {
+    fn target_names_cannot_overwrite_foreign_links() {
         let rig = Rig(tempfile::tempdir().unwrap());
         let by_id = rig.0.path().join("dev/disk/by-id");
         fs::create_dir_all(&by_id).unwrap();

@@ -61,7 +61,7 @@ impl BlockDevice for ProbedDevice {
 }
 
 #[test]
-fn request_of_the_kernel_is_unanswered_until_it_completes() -> Result<(), IoError> {
+fn kernel_request_is_reported_pending_until_it_completes() -> Result<(), IoError> {
     let device: Arc<dyn BlockDevice> = Arc::new(block::MemoryDevice::new(1 << 20, 512));
     let context = ChannelContext::hostless();
     let channel = watch(&device, "probed").open(&context)?;

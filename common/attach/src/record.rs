@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_replaced_whole_and_strangers_are_left_out() {
+    fn records_are_replaced_atomically_and_invalid_files_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let mut record = AttachmentRecord {
             id: "a1".into(),
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_first_release_left_is_taken_over() {
+    fn record_from_first_release_is_loaded() {
         let dir = tempfile::tempdir().unwrap();
         let text = r#"{
   "id": "5f3a",

@@ -15,7 +15,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn letter_case_does_not_matter_and_other_words_are_none() {
+    fn booleans_are_case_insensitive_and_other_words_rejected() {
         assert_eq!(["Yes", "ON", "true", "1"].map(switch), [Some(true); 4]);
         assert_eq!(["no", "Off", "FALSE", "0"].map(switch), [Some(false); 4]);
         assert_eq!(["", "y", "maybe", "01"].map(switch), [None; 4]);

@@ -52,13 +52,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_check_value_of_the_polynomial() {
+    fn crc_matches_standard_check_value() {
         assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
         assert_eq!(crc32(&[]), 0);
     }
 
     #[test]
-    fn the_same_as_bit_by_bit() {
+    fn crc_matches_bitwise_reference() {
         let bytes: Vec<u8> = (0..1000u32).map(|i| (i * i) as u8).collect();
         for (len, start) in [(0, 0), (1, 7), (7, u32::MAX), (8, 5), (9, 0), (508, 1), (1000, u32::MAX)] {
             let slow = bytes[..len].iter().fold(start, |crc, &byte| {

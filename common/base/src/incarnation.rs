@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn text_and_back() {
+    fn incarnation_round_trips_through_text() {
         assert_eq!(life("mycluster/4/12/17").to_string(), "mycluster/4/12/17");
         for bad in [
             "",
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_ends_earlier_lives_and_no_later_one() {
+    fn fence_covers_earlier_incarnations_but_not_later_ones() {
         let fenced = life("c/4/12/17");
         for earlier in ["c/4/12/17", "c/4/12/0", "c/4/11/9"] {
             assert!(life(earlier).is_within(&fenced), "{earlier}");

@@ -23,7 +23,7 @@ mod tests {
     use super::share;
 
     #[test]
-    fn rounded_but_at_the_ends() {
+    fn percentage_never_rounds_to_zero_or_full() {
         assert_eq!([share(0, 7), share(7, 7), share(8, 7), share(0, 0)], [0, 10_000, 10_000, 10_000]);
         assert_eq!([share(2, 3), share(1, 3), share(1, 16)], [6667, 3333, 625]);
         assert_eq!([share(1, 1 << 40), share((1 << 40) - 1, 1 << 40)], [1, 9999]);

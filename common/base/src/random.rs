@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn same_seed_same_bytes_other_seed_other_bytes() {
+    fn output_is_determined_by_seed() {
         let bytes = |seed| {
             let mut b = [0; 37];
             SeededRandom::new(seed).fill(&mut b);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn below_stays_below() {
+    fn below_returns_values_under_bound() {
         let mut r = SeededRandom::new(1);
         assert!((0..1000).all(|_| r.below(3) < 3));
         assert!((0..100).all(|_| r.below(1) == 0));

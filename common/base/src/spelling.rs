@@ -36,7 +36,7 @@ mod tests {
     use super::nearest;
 
     #[test]
-    fn the_word_that_was_meant() {
+    fn nearest_suggests_closest_known_word() {
         let known = ["votes", "nodeid", "name", "rm"];
         assert_eq!(nearest("node_id", known), Some("nodeid"));
         assert_eq!(nearest("Vote", known), Some("votes"));

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_comes_back_and_has_its_version_in_front() {
+    fn value_round_trips_with_leading_version() {
         let disk = Disk { size: 5, name: "a\nb".into() };
         let bytes = to_bytes(&disk).unwrap();
         assert!(bytes.starts_with(b"{\"version\":2,"), "{}", String::from_utf8_lossy(&bytes));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_versions_are_brought_up_to_this_one() {
+    fn older_versions_are_migrated() {
         let now = Disk { size: 2048, name: "disk".into() };
         assert_eq!(disk(r#"{"size_kib":2}"#), Ok(now));
         assert_eq!(disk(r#"{"version":1,"size":3}"#).unwrap().size, 3);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn each_way_to_be_damaged_is_told() {
+    fn every_kind_of_corruption_is_detected() {
         let whole = to_bytes(&Disk { size: 5, name: "x".into() }).unwrap();
         for at in 0..whole.len() - 1 {
             // A file without the checksum line is accepted, because it may have been edited by hand.

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_the_same_in_any_letter_case() {
+    fn names_compare_case_insensitively() {
         for (a, b, same) in [
             ("iqn.1998-01.com.vmware:ESX01", "IQN.1998-01.com.vmware:esx01", true),
             ("\u{c4}pfel", "\u{e4}PFEL", true),
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn text_stays_on_its_line() {
+    fn control_characters_are_escaped() {
         assert!(matches!(shown("VM (1) \u{e4}\\"), Cow::Borrowed("VM (1) \u{e4}\\")));
         assert_eq!(
             shown("x\nTarget 7: y\u{1b}[31m\u{9b}\u{202e}"),

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_device_that_was_let_go_of() {
+    fn abort_completes_requests_without_waiting_for_device() {
         let (queue, stuck, told) =
             (CompletionQueue::default(), Rc::new(Stuck::default()), Rc::new(Told::default()));
         let tether = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue.clone());
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_device_has_not_answered_does_not_keep_it() {
+    fn pending_request_does_not_leak_device() {
         let (queue, stuck) = (CompletionQueue::default(), Rc::new(Stuck::default()));
         let tether = AbortableChannel::new(Rc::<Stuck>::clone(&stuck), queue);
         tether.submit(Request::flush());

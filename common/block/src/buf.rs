@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn aligned_and_reused() {
+    fn buffers_are_page_aligned_and_reused() {
         let pool = Pool::default();
         let a = pool.get(5000);
         let at = a.as_ptr();
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn goes_to_another_thread_and_settles() {
+    fn buffer_can_move_between_threads() {
         let pool = Pool::default();
         let mut b = pool.get(5000);
         b.fill(7);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_buffers_are_not_kept() {
+    fn huge_buffers_are_not_pooled() {
         let pool = Pool::default();
         drop(pool.get(2 * 1024 * 1024));
         assert_eq!(pool.free_bytes(), 0);

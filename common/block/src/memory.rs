@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn discards_become_holes_and_the_map_says_so() {
+    fn discarded_ranges_are_mapped_as_holes() {
         let d = MemoryDevice::new(1 << 20, 512);
         let _ = run(&d, Request::write(0, bufs(&[1; 4096 * 4]), false));
         let _ = run(&d, Request::new(Op::Discard, 4096, 8192));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_lies_outside_or_across_blocks() {
+    fn out_of_range_and_misaligned_requests_are_rejected() {
         let d = MemoryDevice::new(8192, 512);
         let kind = |r: Request| run(&d, r).result.map_err(|e| e.kind);
         assert_eq!(kind(Request::new(Op::Discard, 8192, 512)), Err(IoErrorKind::OutOfRange));
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     #[cfg(debug_assertions)]
     #[should_panic(expected = "dropped without completion")]
-    fn a_dropped_request_is_noticed() {
+    fn dropping_uncompleted_request_panics() {
         let mut r = Request::flush();
         r.push_frame(Rc::new(Sink::default()), 0);
         drop(r);

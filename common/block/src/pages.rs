@@ -114,7 +114,7 @@ mod tests {
     use crate::{Buf, Pool};
 
     #[test]
-    fn large_buffers_come_from_the_reserve_while_it_has_any_and_go_back_from_anywhere() {
+    fn large_buffers_use_reserve_and_return_from_any_thread() {
         static IS_SPENT: AtomicBool = AtomicBool::new(false);
         static RESERVE: PageReserve = PageReserve::new(|| {
             let pages = Page::new_vec_zeroed(256).ok().filter(|_| !IS_SPENT.swap(true, Ordering::Relaxed))?;

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_sent_is_cut_wherever_that_is() {
+    fn sent_prefix_can_be_cut_at_any_offset() {
         let make = || {
             let mut batch = TxBatch::default();
             batch.put(b"head");

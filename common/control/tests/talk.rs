@@ -38,7 +38,7 @@ impl ControlHandler for Echo {
 }
 
 #[test]
-fn questions_answers_progress_refusals_and_limits() {
+fn control_socket_handles_replies_progress_errors_and_limits() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/control");
     let server = ControlServer::bind(&path, Arc::new(Echo)).unwrap();
@@ -65,7 +65,7 @@ fn questions_answers_progress_refusals_and_limits() {
 }
 
 #[test]
-fn a_group_has_a_socket_of_its_own() {
+fn group_socket_has_group_ownership_and_mode() {
     use std::os::unix::fs::MetadataExt;
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("run/view");

@@ -250,7 +250,7 @@ impl FileSystem for Tree {
 }
 
 #[test]
-fn files_folders_links_and_locks_needs_root() {
+fn files_directories_links_and_locks_work_needs_root() {
     let home = ReactorThread::start("tree").unwrap();
     let server =
         home.install(Duration::from_secs(9), |context, lane| Ok(FuseServer::new(context, lane))).unwrap();

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read_and_replies_repeat_their_cookie() {
+    fn requests_parse_and_replies_echo_cookie() {
         let write = parse(&bytes(REQUEST_MAGIC, 1, 1, 512)).unwrap();
         assert_eq!(
             write,
@@ -168,7 +168,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_bytes_are_refused_or_within_the_limit(mut raw: [u8; REQUEST_BYTES], real: bool) {
+        fn arbitrary_request_is_rejected_or_within_size_limit(mut raw: [u8; REQUEST_BYTES], real: bool) {
             if real {
                 raw[..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
             }

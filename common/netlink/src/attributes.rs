@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attributes_are_found_again() {
+    fn attributes_round_trip() {
         let inner = Attributes::new().u16(1, 7).text(2, "lo");
         let all = Attributes::new().bytes(1, b"abc").bytes(2, b"").u64(3, 9).nested(5, &inner).u32(6, 8);
         assert_eq!(all.as_bytes().len() % 4, 0);
@@ -140,7 +140,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_attributes_end(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn parsing_arbitrary_attributes_terminates(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             prop_assert!(ReceivedAttributes::new(&bytes).count() <= bytes.len() / HEADER_BYTES);
         }
     }

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_have_numbers() {
+    fn family_name_resolves_to_id() {
         let controller = Family::open("nlctrl", 2).unwrap();
         assert_eq!(controller.id, CONTROLLER);
         let all = controller.dump(GET_FAMILY, &Attributes::new()).unwrap();

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_follow_each_other() {
+    fn concatenated_messages_parse_in_order() {
         let one = Message { kind: 20, flags: 5, sequence: 3, body: b"abc\0".to_vec() };
         let two = Message { body: Vec::new(), ..one.clone() };
         let bytes = [one.to_bytes(), two.to_bytes()].concat();
@@ -68,7 +68,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_messages_end(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn parsing_arbitrary_messages_terminates(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let mut rest = &bytes[..];
             let mut before = rest.len();
             while Message::take(&mut rest).is_some() {

@@ -137,7 +137,7 @@ mod tests {
     const LINK_BYTES: usize = 16;
 
     #[test]
-    fn links_are_dumped_and_one_is_asked_for() {
+    fn links_can_be_dumped_and_queried_by_index() {
         let route = Socket::open(Protocol::Route).unwrap();
         let all = route.dump(RTM_GETLINK, &[0; LINK_BYTES]).unwrap();
         let name = |m: &Message| m.attributes(LINK_BYTES).text(IFLA_IFNAME).map(str::to_owned);

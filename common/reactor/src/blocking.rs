@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fence_does_not_wait_for_a_device_that_nobody_uses_at_present() {
+    fn fence_does_not_wait_for_idle_device() {
         let gate = Arc::new(Gate::default());
         let device = Arc::new(GatedDevice::new(Arc::new(MemoryDevice::new(1 << 20, 512)), Arc::clone(&gate)));
         let (used, unused) =

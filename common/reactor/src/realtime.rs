@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn an_urgent_thread_starts_ordinary_ones() {
+    fn realtime_priority_is_not_inherited_by_new_threads() {
         let body = || match hurry() {
             Ok(()) => {
                 assert_eq!(policy() & !libc::SCHED_RESET_ON_FORK, libc::SCHED_RR);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn the_program_is_what_is_mapped_from_files_and_fixed() {
+    fn program_ranges_are_read_only_file_mappings() {
         let maps = "55d0c000-55d0e000 r--p 00000000 08:01 131 /usr/sbin/plinth\n\
                     55d0e000-55d10000 r-xp 00002000 08:01 131 /usr/sbin/plinth\n\
                     55d10000-55d11000 rw-p 00004000 08:01 131 /usr/sbin/plinth\n\

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_owner_can_open_it_also_where_an_earlier_release_made_it() {
+    fn lock_file_is_owner_only_even_if_created_by_older_release() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/lock");
         let mode = || std::fs::metadata(&path).unwrap().mode() & 0o777;

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_reader_that_stands_still_and_what_it_missed_is_counted() {
+    fn stalled_reader_does_not_block_and_dropped_lines_are_counted() {
         let (permit, permits) = sync_channel(2 * LINES_MAX);
         let (tell, told) = sync_channel(2 * LINES_MAX);
         let lines = LogQueue::start(Slow(permits, tell)).unwrap();

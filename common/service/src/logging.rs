@@ -201,6 +201,6 @@ fn indented(event: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn only_the_first_line_of_an_event_starts_at_the_margin() {
+fn continuation_lines_are_indented() {
     assert_eq!(indented(b"INFO /a\nERROR b\n"), b"INFO /a\n    ERROR b\n");
 }

@@ -62,7 +62,7 @@ pub fn of_process(process: &Path) -> std::io::Result<Vec<MountEntry>> {
 }
 
 #[test]
-fn a_name_that_is_no_text_hides_no_mount() {
+fn non_utf8_mount_point_does_not_hide_mounts() {
     let all = places(
         b"1 0 8:1 / /m\xe4rz rw - ext4 /dev/sda1 rw\n7 1 7:3 / /a\\040b rw shared:4 - xfs /dev/loop3 rw\n",
     );

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_holder_at_a_time_and_a_stale_file_is_taken_over() {
+    fn pid_file_is_exclusive_and_stale_file_is_taken_over() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/x.pid");
         let first = PidFile::take(&path).unwrap();

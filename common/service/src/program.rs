@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_end_in_time_counts() {
+    fn exit_status_is_returned_only_within_time_and_output_limits() {
         let long = Duration::from_secs(60);
         assert_eq!(sh("cat; echo no >&2; exit 3", long), Ok((Some(3), "port=7\nno\n".into())));
         assert_eq!(sh("kill -9 $$", long), Ok((None, String::new())));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_of_what_was_said() {
+    fn head_and_tail_of_output_are_available() {
         let program = Program {
             path: Path::new("/bin/echo"),
             arguments: &["first", "last"],

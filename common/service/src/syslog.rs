@@ -61,7 +61,7 @@ mod tests {
     use crate::log_queue::LogQueue;
 
     #[test]
-    fn lines_arrive_at_the_log_that_is_there_and_wait_for_one_that_is_not() {
+    fn lines_are_queued_until_syslog_is_available() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let lines = LogQueue::start(Syslog::at(&path, "x")).unwrap();

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_files_are_refused_and_left_unchanged() {
+    fn non_watchdog_files_are_refused_and_left_unchanged() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for path in [file.path(), Path::new("/dev/null")] {
             assert_eq!(Watchdog::arm(path, 10).unwrap_err().kind(), io::ErrorKind::InvalidInput);

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_and_nothing_is_left_beside_it() {
+    fn file_is_replaced_atomically_without_leftovers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/file");
         make_dir(path.parent().unwrap()).unwrap();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_comes_back_and_a_damaged_one_is_named_and_left() {
+    fn file_round_trips_and_corrupt_file_is_reported_and_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b/number");
         assert_eq!(read::<Number>(&path).unwrap(), None);

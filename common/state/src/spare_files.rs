@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_grows_and_shrinks_in_what_was_set_aside() {
+    fn file_grows_and_shrinks_within_reserved_space() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         assert!(write_in_spare(&path, b"nothing was set aside").is_err() && !path.exists());

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_are_those_of_iscsiadm() {
+    fn exit_codes_match_iscsiadm() {
         let absent = |kind: ErrorKind| CallError::NoDaemon { path: "/run/x".into(), source: kind.into() };
         let refused = |kind| CallError::Refused(Failure::new(kind, "no"));
         let code = |e: CallError| ExitError::from(e).code;

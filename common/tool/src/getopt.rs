@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn forms() {
+    fn short_long_and_abbreviated_options_parse() {
         assert_eq!(
             read("p -dt5 -t 6 --tid=7 --ti 8").items,
             [option('d', ""), option('t', "5"), option('t', "6"), option('t', "7"), option('t', "8"),]
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn messages() {
+    fn error_messages_match_getopt() {
         for (line, message) in [
             ("p --zork=1", "p: unrecognized option '--zork=1'"),
             ("p --d", "p: option '--d' is ambiguous; possibilities: '--debug' '--device-type'"),

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_comes_back_through_a_shell() {
+    fn shell_quoting_round_trips() {
         for word in ["/srv/disk1.img", "a b", "it's", "", "$HOME;x", "\u{e9}"] {
             let command = format!("printf %s {}", for_shell(word));
             let said = std::process::Command::new("sh").args(["-c", &command]).output().unwrap().stdout;
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_a_failure_and_a_closed_pipe_is_none() {
+    fn full_disk_is_an_error_but_closed_pipe_is_not() {
         let lose = |code| kept::<()>(Err(io::Error::from_raw_os_error(code))).unwrap_err();
         assert_eq!((finish(0), finish(3)), (0, 3));
         lose(rustix::io::Errno::NOSPC.raw_os_error());

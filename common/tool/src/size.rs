@@ -42,13 +42,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_for_people() {
+    fn sizes_are_formatted_with_binary_units() {
         assert_eq!([text(512), text(1 << 30), text(3 << 39)], ["512 B", "1.0 GiB", "1.5 TiB"]);
         assert_eq!(text(u64::MAX), "16.0 EiB");
     }
 
     #[test]
-    fn sizes_of_people() {
+    fn sizes_parse_with_optional_unit() {
         let size = |text: &str| text.parse::<Size>().map(|s| s.0);
         assert_eq!([size("512"), size("4k"), size("3GiB")], [Ok(512), Ok(4096), Ok(3 << 30)]);
         for text in ["", "k", "-1", "4q", "1.5G", "99999999999T"] {

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_as_wide_as_they_need() {
+    fn column_widths_fit_contents() {
         let mut table = Table::new(["A", "B"]);
         table.extend([["long", ""], ["\u{e4}", "y"]].map(|r| r.map(str::to_owned)));
         assert_eq!(table.to_string(), "A     B\nlong\n\u{e4}     y\n");

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_reads_prints_and_ends() {
+    fn terminal_captures_input_output_and_exit_code() {
         let said = Terminal::capture(&Root::new("/r"), " yes \n", |t| {
             assert_eq!(t.answer("Sure? ").as_deref(), Some("yes"));
             t.json(&[1]).unwrap();

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_the_c_library_writes_them() {
+    fn time_formats_match_libc() {
         let t = LocalTime { year: 2009, month: 2, day: 13, hour: 23, minute: 31, second: 30, weekday: 5 };
         assert_eq!(as_ctime(&t), "Fri Feb 13 23:31:30 2009");
         assert_eq!(as_iso(&t), "2009-02-13 23:31:30");

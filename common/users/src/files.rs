@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_open_file_is_found_by_any_name() {
+    fn open_file_is_found_through_any_hard_link() {
         let dir = tempfile::tempdir().unwrap();
         let [file, link, other] = ["file", "link", "other"].map(|n| dir.path().join(n).display().to_string());
         fs::write(&file, "x").unwrap();

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_reached_at_the_first_moment_that_shows_it() {
+    fn deadline_maps_to_earliest_global_time_that_reaches_it() {
         for rate in [990, 995, 1000, 1005] {
             let clock = SkewedClock { origin: 1 << 45, rate };
             for local in (1 << 45..).step_by(777_777).take(2000).map(Mono::from_nanos) {

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_are_lost_late_and_doubled() {
+    fn loss_delay_and_duplication_rates_match_configuration() {
         let (net, mut random) =
             (DatagramNetwork::new(1, NetworkConditions::noisy(150)), SeededRandom::new(1));
         let all: Vec<_> = (0..10_000).map(|_| net.carry(at(0), A, B, 0, &mut random)).collect();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_is_cut_in_one_direction_and_on_one_path() {
+    fn cut_affects_only_one_direction_and_path() {
         let (mut net, mut random) = (DatagramNetwork::new(2, NetworkConditions::CALM), SeededRandom::new(1));
         let passes = |net: &DatagramNetwork, random: &mut SeededRandom| {
             [(A, B, 0), (A, B, 1), (B, A, 0)]
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_belongs_to_its_node() {
+    fn address_maps_back_to_its_node() {
         let net = DatagramNetwork::new(3, NetworkConditions::CALM);
         assert_eq!(net.addresses(B).len(), 3);
         assert!(net.addresses(B).into_iter().all(|address| DatagramNetwork::owner(address) == Some(B)));

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_value_after_a_new_one_is_found() {
+    fn stale_read_after_newer_read_is_detected() {
         let mut block = BlockRegister::default();
         block.write_begins(1, 1, false);
         block.write_ends(1, 2, false);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_flushed_or_discarded_is_not_forgotten() {
+    fn checker_enforces_flushes_and_discards() {
         let mut block = BlockRegister::default();
         block.write_begins(1, 1, false);
         block.write_ends(1, 2, false);

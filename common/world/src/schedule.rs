@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_back() {
+    fn schedule_round_trips_through_text() {
         let schedule = Schedule(vec![7u32, 1, 30]);
         assert_eq!(schedule.to_string(), "7,1,30");
         assert_eq!("7,1,30".parse(), Ok(schedule));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_failure_does_not_need_is_left_out_and_the_rest_is_made_shorter() {
+    fn shrinking_drops_irrelevant_steps_and_minimizes_the_rest() {
         // The failure needs a value of at least 50, followed later by one of at least 20.
         let fails = |s: &Schedule<u32>| {
             let first = s.0.iter().position(|&ms| ms >= 50)?;

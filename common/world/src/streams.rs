@@ -272,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_come_in_order_whatever_the_pieces() {
+    fn bytes_arrive_in_order_despite_fragmentation() {
         let mut net = StreamNetwork::new(StreamConfig { piece_max: 7, ..StreamConfig::default() }, 5);
         let link = net.connect();
         let sent: Vec<u8> = (0..1000).map(|i| i as u8).collect();
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_link_delivers_what_is_on_the_way_and_a_cut_one_does_not() {
+    fn close_delivers_in_flight_bytes_but_cut_does_not() {
         for cut in [false, true] {
             let mut net = StreamNetwork::new(StreamConfig::default(), 5);
             let link = net.connect();
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_direction_keeps_its_bytes_until_it_goes_on_or_is_reset() {
+    fn stalled_direction_holds_bytes_until_resumed_or_reset() {
         for reset in [false, true] {
             let mut net = StreamNetwork::new(StreamConfig::default(), 5);
             let link = net.connect();
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_link_takes_no_more() {
+    fn full_window_blocks_further_sends() {
         let mut net = StreamNetwork::new(StreamConfig { window: 10, ..StreamConfig::default() }, 5);
         let link = net.connect();
         assert_eq!(net.send(Mono::ZERO, link, LinkSide::Callee, &[0; 64]), 10);

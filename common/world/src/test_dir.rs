@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_lie_within_and_go_with_it() {
+    fn files_are_created_inside_directory_and_removed_on_drop() {
         let folder = TestDir::new();
         let path = folder.put("/etc/plinth/a.conf", "x = 1");
         assert_eq!(path, folder.dir().join("etc/plinth/a.conf"));

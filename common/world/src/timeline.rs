@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn turns_come_in_order_of_time_and_then_of_planning() {
+    fn events_fire_in_time_order_then_scheduling_order() {
         let mut time = Timeline::starting(at(5));
         time.at(at(20), "c");
         time.after(Duration::from_nanos(5), "a");
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn some_events_are_taken_back() {
+    fn cancel_all_removes_matching_events() {
         let mut time = Timeline::default();
         for n in 0..6 {
             time.at(at(10 - n), n);
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     #[should_panic = "time stands still"]
-    fn a_deadline_that_never_moves_is_noticed() {
+    fn deadline_that_never_advances_is_detected() {
         let mut time = Timeline::<()>::default();
         while time.next(at(3), at(9)) == TimelineStep::Deadline {}
     }

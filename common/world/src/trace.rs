@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_tells_events_apart_and_words_do_not_change_it() {
+    fn hash_depends_on_events_but_not_on_trace_mode() {
         let run = |words, n| {
             let mut trace = Trace::new(words);
             trace.note(Mono::from_nanos(1_500_000_000), "crash", &[n, 7]);

@@ -9,7 +9,7 @@ use gfs2_ondisk::{Dinode, Disk, Field, Inum, Overlay, StatfsChange, Superblock};
 use crate::check;
 
 #[test]
-fn new_file_systems_are_right() {
+fn new_file_systems_pass_check() {
     for (block_bytes, journals) in [(512, 3), (1024, 2), (4096, 1), (4096, 30)] {
         let mut disk = (400 << 20, SparseBytes::default());
         let plan =
@@ -32,7 +32,7 @@ struct CorruptionTarget {
 /// The checker covers every field of a new file system: changing a field produces a fault, unless the user is free to choose its
 /// value.
 #[test]
-fn each_changed_field_is_found() {
+fn every_corrupted_field_is_detected() {
     let options =
         MkfsOptions { lock_protocol: "lock_dlm".into(), lock_table: "c:f".into(), ..MkfsOptions::default() };
     let mut disk = (20 << 20, SparseBytes::default());

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_of_a_container_has_no_say_in_the_files_of_others() {
+    fn container_root_has_no_privilege_over_unmapped_uids() {
         let map = "         0       1000          1\n         1     100000      65536\n";
         assert_eq!(
             [0, 1000, 1001, 165_535, 165_536].map(|uid| is_mapped(map, uid)),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn only_signals_that_are_not_handled_end_a_process() {
+    fn only_unhandled_signals_count_as_fatal() {
         let all = [
             "SigPnd:\t100",
             "ShdPnd:\t4",
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_thread_may_be_no_text() {
+    fn non_utf8_thread_name_is_tolerated() {
         rustix::thread::set_name(c"\xd1\x80\xd0").unwrap();
         let me =
             CallingProcess { uid: 0, gid: 0, pid: rustix::thread::gettid().as_raw_nonzero().get() as u32 };

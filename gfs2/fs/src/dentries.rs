@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_name_that_still_is_the_directory_s_is_taken() {
+    fn invalidation_skips_dentry_reused_by_another_directory() {
         let [a, b, x, y] = [1, 2, 3, 4].map(FileId);
         let (mut places, name) = (DentryTracker::default(), |parent| (parent, b"name".to_vec()));
         places.put(x, name(a));

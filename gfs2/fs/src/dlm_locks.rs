@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_does_so_with_a_new_lock_and_keeps_the_value_meanwhile() {
+    fn waiting_conversion_uses_new_lock_and_retains_value_block() {
         let mut locks = DlmGlocks::default();
         locks.wish(GlockRequest::Get(GLOCK, GlockMode::Exclusive));
         let first = only(&mut locks, NOW);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn who_wants_more_waits_until_it_is_in_the_way() {
+    fn try_upgrade_is_cancelled_when_it_blocks_another_lock() {
         let mut locks = DlmGlocks::default();
         locks.wish(GlockRequest::Get(GLOCK, GlockMode::Shared));
         let first = only(&mut locks, NOW);
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_without_quorum_is_asked_for_again() {
+    fn request_refused_without_quorum_is_retried() {
         let mut locks = DlmGlocks::default();
         locks.wish(GlockRequest::Try(GLOCK, GlockMode::Shared));
         only(&mut locks, NOW);

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_scattered_over_the_mapped_parts_of_the_buffers() {
+    fn request_is_scattered_over_mapped_parts_of_buffers() {
         let mappings = [Mapping { addresses: 1000..2000, device: (0, 1), inode: 1 }];
         let buffers = [1000..1010, 5000..5010, 995..1005, 1990..2100];
         let piece = |data, address| BufferSegment { data, address };

@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_daemon_that_cannot_trace_is_refused() {
+    fn daemon_without_cap_sys_ptrace_is_refused() {
         use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
         let check = || {
             let mut sets = capabilities(None).unwrap();

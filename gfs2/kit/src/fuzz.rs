@@ -147,7 +147,7 @@ mod tests {
 
     /// Applies random corruption, biased toward small numbers because most fields hold those.
     #[test]
-    fn nothing_is_taken_for_granted() {
+    fn corrupt_file_system_does_not_panic() {
         let inputs = std::env::var("INPUTS").ok().and_then(|inputs| inputs.parse().ok()).unwrap_or(60);
         for seed in 0..inputs {
             let mut random = SeededRandom::new(seed);

@@ -32,7 +32,7 @@ fn repaired(mut damage: CorruptedImage, is_rehearsed: bool) -> Result<()> {
 }
 
 #[test]
-fn what_is_right_is_left_alone() {
+fn clean_file_system_is_not_modified() {
     for is_small in [false, true] {
         // A specimen refuses writes.
         assert_eq!(mend(&mut FsFixture::get(is_small), false).unwrap().1, []);
@@ -40,7 +40,7 @@ fn what_is_right_is_left_alone() {
 }
 
 #[test]
-fn each_damage_is_found_and_repaired() {
+fn every_corruption_is_detected_and_repaired() {
     let failed = |seed| {
         let damage = CorruptedImage::new(seed);
         let name = damage.name;
@@ -51,7 +51,7 @@ fn each_damage_is_found_and_repaired() {
 }
 
 #[test]
-fn a_repair_takes_no_block_that_only_the_bitmap_calls_free() {
+fn repair_does_not_allocate_blocks_wrongly_marked_free() {
     for seed in 0..2 {
         let mut damage =
             CorruptedImage::by_name("a broken table, and another's leaf as free", seed == 0, seed);
@@ -76,7 +76,7 @@ fn a_repair_takes_no_block_that_only_the_bitmap_calls_free() {
 }
 
 #[test]
-fn groups_are_found_whichever_headers_are_gone_with_the_index() {
+fn resource_groups_are_recovered_without_index_and_headers() {
     for is_small in [false, true] {
         let specimen = FsFixture::get(is_small);
         let (groups, bytes) = (&specimen.system.groups, specimen.system.geometry.bytes());
@@ -94,7 +94,7 @@ fn groups_are_found_whichever_headers_are_gone_with_the_index() {
 }
 
 #[test]
-fn a_device_that_lost_its_end_is_refused() {
+fn truncated_device_is_refused() {
     struct Short(&'static FsFixture);
     impl Disk for Short {
         fn size_bytes(&self) -> u64 {
@@ -115,7 +115,7 @@ fn a_device_that_lost_its_end_is_refused() {
 }
 
 #[test]
-fn without_room_it_says_so_and_leaves_a_file_system_that_can_be_mounted() {
+fn repair_without_free_space_reports_it_and_stays_mountable() {
     let mut damage = CorruptedImage::by_name("de_inum.no_addr", false, 1);
     for index in &damage.specimen.system.groups {
         let mut block = damage.specimen.block(index.addr);
@@ -133,7 +133,7 @@ fn without_room_it_says_so_and_leaves_a_file_system_that_can_be_mounted() {
 }
 
 #[test]
-fn what_a_journal_has_is_replayed_first() {
+fn journal_is_replayed_before_repair() {
     let options = FsOptions { quotas: gfs2_core::QuotaMode::Account, ..FsOptions::default() };
     let (mut mount, _) =
         BlockingMount::open(Overlay::new(FsFixture::get(false)), options, Timestamp(11, 0)).unwrap();
@@ -186,7 +186,7 @@ impl<D: Disk> Disk for RecordingDisk<D> {
 
 /// Of the unflushed writes, the last one survives, along with a random subset of the others.
 #[test]
-fn a_power_cut_at_each_write() {
+fn repair_survives_power_cut_at_every_write() {
     let sorts = [
         "a lost table",
         "content that two claim",
@@ -222,7 +222,7 @@ fn a_power_cut_at_each_write() {
 
 /// Corrupts several random words of metadata. One repair run must make the file system consistent, even if data is lost.
 #[test]
-fn one_run_is_enough_for_any_damage() {
+fn single_run_repairs_random_corruption() {
     let failed = |seed: u64| {
         let (mut random, specimen) = (SeededRandom::new(seed), FsFixture::get(seed.is_multiple_of(4)));
         let (system, mut disk) = (&specimen.system, Overlay::new(specimen));

@@ -45,7 +45,7 @@ const UNCHECKED_FIELDS: [&str; 26] = [
 
 /// In a file system with every kind of object, the checker covers each header and each field of the metadata in use.
 #[test]
-fn each_changed_field_is_found() {
+fn every_corrupted_field_is_detected() {
     let mut disk = (24 << 20, SparseBytes::default());
     let wishes = Wishes { block_bytes: BLOCK as u32, ..Wishes::default() };
     MkfsPlan::new(disk.0, wishes).unwrap().write(&mut disk, &mut |_| ()).unwrap();
@@ -107,7 +107,7 @@ fn each_changed_field_is_found() {
 
 /// Faults that fsck.gfs2 from gfs2-utils 3.5.0 misses, other than those in single fields.
 #[test]
-fn what_fsck_gfs2_does_not_see() {
+fn checker_detects_faults_that_fsck_gfs2_misses() {
     let mut disk = (24 << 20, SparseBytes::default());
     MkfsPlan::new(disk.0, Wishes::default()).unwrap().write(&mut disk, &mut |_| ()).unwrap();
     let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(9, 9)).unwrap();

@@ -17,7 +17,7 @@ fn made(mib: u64, options: MkfsOptions) -> ((u64, SparseBytes), MkfsPlan) {
 }
 
 #[test]
-fn what_was_made_is_found() {
+fn new_file_system_matches_its_plan() {
     for (block_bytes, journals) in [(512, 3), (1024, 2), (4096, 1), (4096, 30), (65536, 2)] {
         let (mut disk, plan) = made(400, MkfsOptions { block_bytes, journals, ..MkfsOptions::default() });
         let system = SystemFiles::find(&mut disk).unwrap();
@@ -34,7 +34,7 @@ fn what_was_made_is_found() {
 }
 
 #[test]
-fn groups_begin_on_one_disk_of_a_stripe_after_the_other() {
+fn resource_groups_start_on_successive_stripe_units() {
     let options =
         MkfsOptions { journals: 2, group_mib: Some(32), stripe: Some((16, 64)), ..MkfsOptions::default() };
     let (mut disk, plan) = made(200, options);
@@ -45,7 +45,7 @@ fn groups_begin_on_one_disk_of_a_stripe_after_the_other() {
 
 /// The sizes that mkfs.gfs2 of gfs2-utils 3.5.0 chooses.
 #[test]
-fn sizes_of_journals() {
+fn default_journal_sizes_match_mkfs_gfs2() {
     for (block_bytes, gib, journals, mib) in [
         (4096, 1, 1, 16),
         (4096, 1, 2, 16),
@@ -63,7 +63,7 @@ fn sizes_of_journals() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_what_can() {
+fn invalid_options_are_rejected_with_valid_values() {
     let refused = |mib: u64, change: &dyn Fn(&mut MkfsOptions)| {
         let mut options = MkfsOptions::default();
         change(&mut options);

@@ -10,7 +10,7 @@ const GEOMETRY: Geometry = Geometry { block_bytes: 4096 };
 
 /// The sizes that the GFS2 documentation and tools give for 4 KiB blocks.
 #[test]
-fn sizes() {
+fn geometry_matches_documented_gfs2_sizes() {
     assert_eq!(GEOMETRY.stuffed_bytes(), 3864);
     assert_eq!((GEOMETRY.dinode_pointers(), GEOMETRY.pointers()), (483, 509));
     assert_eq!(GEOMETRY.table_pointers(), 256);
@@ -25,7 +25,7 @@ fn sizes() {
 }
 
 #[test]
-fn hashes_of_names() {
+fn name_hashes_match_known_values() {
     assert_eq!([dirents::hash(b"."), dirents::hash(b"journal0")], [0x0ed4_e242, 0xfc77_45eb]);
 }
 
@@ -48,7 +48,7 @@ fn fields() -> Vec<(&'static str, usize, &'static [Field])> {
 }
 
 #[test]
-fn fields_lie_beside_each_other_and_inside() {
+fn fields_do_not_overlap_or_exceed_structure() {
     for (name, bytes, fields) in fields() {
         for pair in fields.windows(2) {
             assert!(pair[0].at + pair[0].bytes <= pair[1].at, "{name}: {pair:?}");
@@ -69,7 +69,7 @@ fn rewritten(bytes: &[u8], over: u8, fields: &[Field], write: impl Fn(&[u8], &mu
 
 proptest! {
     #[test]
-    fn what_is_read_is_written_and_what_is_unknown_stays(bytes in prop::collection::vec(any::<u8>(), 352), over: u8) {
+    fn structures_round_trip_and_preserve_unknown_bytes(bytes in prop::collection::vec(any::<u8>(), 352), over: u8) {
         rewritten(&bytes, over, Superblock::FIELDS, |from, to| Superblock::read(from).write(to));
         rewritten(&bytes, over, Dinode::FIELDS, |from, to| Dinode::read(from).write(to));
         rewritten(&bytes, over, Leaf::FIELDS, |from, to| Leaf::read(from).write(to));
@@ -81,7 +81,7 @@ proptest! {
 
     /// Inserting and removing directory entries matches a model list, both in a leaf block and in a dinode block.
     #[test]
-    fn names_as_in_a_list(steps in prop::collection::vec((any::<bool>(), 1u8..60, 0usize..40), 1..120), leaf: bool) {
+    fn directory_entries_match_list_model(steps in prop::collection::vec((any::<bool>(), 1u8..60, 0usize..40), 1..120), leaf: bool) {
         let start = if leaf { Leaf::BYTES } else { Dinode::BYTES };
         let mut block = vec![0xaa; 1024];
         dirents::clear(&mut block, start);
@@ -111,7 +111,7 @@ proptest! {
     }
 
     #[test]
-    fn attributes_as_in_a_map(steps in prop::collection::vec((any::<bool>(), 1usize..40, 0usize..200), 1..80)) {
+    fn xattrs_match_map_model(steps in prop::collection::vec((any::<bool>(), 1usize..40, 0usize..200), 1..80)) {
         let mut block = vec![0xaa; 1024];
         xattr::clear(&mut block);
         let mut model = std::collections::BTreeMap::new();
@@ -148,7 +148,7 @@ proptest! {
     }
 
     #[test]
-    fn states_of_blocks(states in prop::collection::vec(0u8..4, 1..300), from in 0u32..300) {
+    fn bitmap_states_match_model(states in prop::collection::vec(0u8..4, 1..300), from in 0u32..300) {
         let of = |bits: u8| [BlockState::Free, BlockState::Used, BlockState::Unlinked, BlockState::Dinode][usize::from(bits)];
         let mut bitmap = vec![0x55; 80];
         for (index, bits) in states.iter().enumerate() {
@@ -165,7 +165,7 @@ proptest! {
 
     /// Each block of a planned resource group has its own bitmap position, and the group stays within its allotted size.
     #[test]
-    fn groups_of_any_size(blocks in 2u32..200_000, shift in 0u32..4) {
+    fn resource_group_layout_is_valid_for_any_size(blocks in 2u32..200_000, shift in 0u32..4) {
         let geometry = Geometry::new(512 << shift).unwrap();
         let addr = SUPERBLOCK_AT / geometry.bytes() + 1;
         let Some(index) = Index::plan(geometry, addr, blocks) else {
@@ -187,13 +187,13 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         fuzz(&bytes);
     }
 }
 
 #[test]
-fn sealed_headers_are_right_and_changed_ones_are_not() {
+fn log_header_checksums_detect_corruption() {
     let mut block = vec![0; 4096];
     let header = LogHeader { sequence: 7, tail: 3, blkno: 9, seconds: 5, ..LogHeader::default() };
     header.seal(&mut block);
@@ -207,7 +207,7 @@ fn sealed_headers_are_right_and_changed_ones_are_not() {
 }
 
 #[test]
-fn an_overlay_keeps_what_is_written() {
+fn overlay_holds_writes_without_changing_base() {
     let mut below = (4096, block::SparseBytes::default());
     below.write(500, &[7; 100]).unwrap();
     let mut disk = Overlay::new(&mut below);

@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_as_they_say() {
+    fn files_are_decoded_with_declared_encoding() {
         let right = file(" encoding=\"UTF-8\"", "Süd €");
         let bytes = |name: &str, euro: u8| {
             let text = file(&format!(" encoding=\"{name}\""), "S#d $");
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_told_with_its_place() {
+    fn invalid_encoding_is_reported_with_position() {
         let latin1 = |encoding| -> Vec<u8> {
             file(encoding, "S#d").bytes().map(|b| if b == b'#' { 0xfc } else { b }).collect()
         };

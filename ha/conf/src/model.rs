@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_and_addresses_are_those_of_cman() {
+    fn cluster_id_and_multicast_address_match_cman() {
         let mut conf = ClusterConf { name: "mycluster".into(), ..ClusterConf::default() };
         assert_eq!((conf.cluster_id(), conf.multicast_address().as_str()), (56756, "239.192.221.146"));
         conf.cman.cluster_id = Some(669);

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newer_of_two_counts_and_a_torn_one_does_not() {
+    fn newer_record_wins_and_torn_record_is_ignored() {
         let mut block = vec![0; BLOCK_BYTES];
         assert_eq!(QdiskRecord::find(&block, 7), None);
         memory(1).put(&mut block, false);

@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_servers() {
+    fn server_addresses_parse_with_optional_port() {
         let good = [
             ("san1", ("san1", None)),
             ("san1:1", ("san1", Some(1))),

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_it_and_what_is_in_the_way() {
+    fn explanation_lists_holders_and_blockers() {
         let party = |node, mode, wanted| LockParty {
             node,
             pid: 7,

@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_stand_as_scripts_read_them() {
+    fn lock_listing_uses_stock_format() {
         assert_eq!(line(&lock("a", 1, 1, None), 1), "id 00000002 gr EX rq IV pid 7 master 0 \"a\"\n");
         assert_eq!(
             line(&lock("a", 1, 3, Some(Mode::Pr)), 1),
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lockspace_says_what_it_waits_for() {
+    fn lockspace_status_shows_wait_reason() {
         let mut space = LockspaceStatus {
             name: "lvm_global".into(),
             id: 0x12aa_bd2d,

@@ -151,7 +151,7 @@ mod tests {
     use crate::wire::Message;
 
     #[test]
-    fn nonsense_has_no_effect() {
+    fn random_input_has_no_effect() {
         fuzz(&[]);
         each_seed(60, |seed| {
             let mut random = SeededRandom::new(seed);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_lies_takes_nothing_from_others() {
+    fn malformed_member_messages_do_not_affect_locks_of_others() {
         each_seed(150, |seed| {
             let mut random = SeededRandom::new(seed);
             let mut input = Vec::new();

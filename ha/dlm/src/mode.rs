@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_go_together_as_vms_has_them() {
+    fn mode_compatibility_matches_vms() {
         let table = [
             (Nl, &[Nl, Cr, Cw, Pr, Pw, Ex][..]),
             (Cr, &[Nl, Cr, Cw, Pr, Pw]),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn only_between_pr_and_cw_nobody_gives_up() {
+    fn conversion_between_pr_and_cw_is_not_a_down_conversion() {
         for from in Mode::ALL {
             for to in Mode::ALL {
                 let expected = to <= from && (from, to) != (Pr, Cw);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_value_block_goes_as_the_table_of_vms_says() {
+    fn value_block_rules_match_vms() {
         let row = |held: Option<Mode>| {
             let letter = |wanted| match Mode::value_use(held, wanted) {
                 ValueBlockEffect::Read => 'r',

@@ -76,13 +76,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_limits() {
+    fn resource_name_length_is_limited() {
         assert!(ResourceName::new(b"").is_none() && ResourceName::new(&[1; 65]).is_none());
         assert_eq!(ResourceName::new(&[7; 64]).unwrap().as_bytes(), [7; 64]);
     }
 
     #[test]
-    fn names_that_differ_in_their_tail_are_of_one_family() {
+    fn names_differing_only_in_suffix_share_a_shard() {
         let name = |n: u32| format!("       2{n:>16x}");
         let families = |tail| (0..4096).map(|n| family(name(n).as_bytes(), tail)).collect::<BTreeSet<_>>();
         assert_eq!(families(3).len(), 1);

@@ -153,12 +153,12 @@ mod tests {
     const NOW: Mono = Mono::from_nanos(5);
 
     #[test]
-    fn lockspaces_have_the_numbers_that_dlm_tool_shows() {
+    fn lockspace_id_matches_dlm_tool() {
         assert_eq!(lockspace_id("lvm_global"), 0x12aa_bd2d);
     }
 
     #[test]
-    fn lockspaces_know_nothing_of_each_other() {
+    fn lockspaces_are_independent() {
         let mut dlm = Dlm::new(NodeId(1));
         let life = NodeIncarnation {
             cluster: "c".into(),

@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_go_and_come() {
+    fn messages_round_trip() {
         let mut frame = head(9, 7);
         some().iter().for_each(|message| append(&mut frame, message));
         assert_eq!(read_head(&frame), Ok((9, 7)));
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_or_changed_is_no_frame_or_another_one() {
+    fn truncated_or_corrupt_frames_are_handled_safely() {
         let mut frame = head(9, 7);
         some().iter().for_each(|message| append(&mut frame, message));
         for len in 0..frame.len() {
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn words_go_and_come() {
+    fn broadcasts_round_trip() {
         let word = LockspaceBroadcast::Move { to: NodeId(3), families: vec![1, 8191] };
         assert_eq!(LockspaceBroadcast::decode(&word.encode()), Some(word));
         assert_eq!(

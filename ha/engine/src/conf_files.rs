@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_before_stays_and_the_record_is_there_again() {
+    fn previous_config_is_backed_up_and_record_is_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let (conf, record) = (dir.path().join("cluster.conf"), dir.path().join("record"));
         let files = ConfFiles { conf, record, me: NodeId(1) };

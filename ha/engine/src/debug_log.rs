@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_logged_anyway_is_not_told_twice() {
+    fn debug_log_skips_events_that_are_already_logged() {
         let news = GroupEvent::Message { from: NodeId(2), bytes: vec![0; 9].into() };
         let said = line(&NodeOutput::Event(NodeEvent::News { group: "lock".into(), news }));
         assert_eq!(said.as_deref(), Some("[CPG] group lock: 9 bytes from node 2"));

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn agents_are_programs_and_only_an_exit_code_in_time_counts() {
+    fn agent_result_requires_exit_code_before_timeout() {
         let folder = Agents(world::TestDir::new());
         let long = Duration::from_secs(60);
         assert_eq!(folder.script("cat; exit 3", long), Ok((Some(3), "port=7; action=off".into())));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_of_a_node_is_that_of_rhcs() {
+    fn reservation_key_matches_rhcs() {
         let run = |node, key: Option<&str>| {
             order(node, 1, key.map(|key| ("key".to_owned(), key.to_owned())).into_iter().collect())
         };

@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_and_questions() {
+    fn fuzz_targets_accept_sample_state_and_requests() {
         let state = |epoch: u64| format!(r#"{{"life":3,"epoch":{epoch},"knowledge":[],"views":[]}}"#);
         fuzz_state(state(7).as_bytes());
         fuzz_state(state(u64::MAX).as_bytes());

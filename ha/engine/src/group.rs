@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_read_is_no_member_any_more() {
+    fn member_that_stops_reading_is_removed_from_group() {
         let (mail, mut mails) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
         mails.0.insert("g".into(), MembershipEntry { mail: Arc::clone(&mail), active: true, holds: true });
         mails.renew(Some(Mono::NEVER));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_suspended_at_the_end_may_act_once_its_node_may() {
+    fn ended_member_regains_lease_if_suspended_but_not_if_evicted() {
         for evicted in [false, true] {
             let (mail, mut mails) = (Arc::new(GroupEventQueue::default()), GroupMemberships::default());
             mails

@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_succeed_fail_and_are_killed() {
+    fn heuristic_reports_exit_status_and_is_killed_on_timeout() {
         let long = Instant::now() + Duration::from_secs(600);
         let shell = |text: &str| ShellCommand { text: text.into(), last: None };
         assert_eq!(shell("exit 0").run(long), Some(true));
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_hangs_in_the_kernel_is_missed_from_then_on_and_not_started_again() {
+    fn hung_heuristic_counts_as_missed_and_is_not_restarted() {
         let (stop, stopped) = sync_channel(1);
         let said = RefCell::new(Vec::new());
         let tell = |missed| {

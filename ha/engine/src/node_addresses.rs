@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_nobody_else_reaches_is_replaced_or_told() {
+    fn loopback_node_address_is_replaced_or_reported() {
         let conf = conf(&["127.0.1.1", "192.168.7.2", "192.168.7.3"]);
         let found = places(&conf, "192.168.7.1");
         assert_eq!((found.addresses[&NodeId(1)][0].ip(), found.problems.len()), (ip("192.168.7.1"), 0));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_on_this_machine_is_told_where_not_all_are_here() {
+    fn loopback_peer_is_reported_unless_all_nodes_are_local() {
         let found = places(&conf(&["192.168.7.1", "127.0.1.1"]), "192.168.7.1");
         assert!(found.own_problem(NodeId(1)).is_none() && found.own_problem(NodeId(2)).is_some());
         let all = ["127.0.0.1", "127.0.0.2"];

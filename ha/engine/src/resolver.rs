@@ -130,7 +130,7 @@ mod tests {
     const SHORT: Duration = Duration::from_millis(10);
 
     #[test]
-    fn a_silent_name_service_costs_the_patience_and_no_address_that_was_known() {
+    fn resolver_times_out_and_keeps_cached_addresses() {
         let (tell, told) = sync_channel::<io::Result<Vec<SocketAddr>>>(1);
         let told = Mutex::new(told);
         let names = CachingResolver::new(move |name| match name {

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_is_heard_while_strangers_fill_the_queue() {
+    fn peer_datagrams_arrive_while_unknown_senders_fill_queue() {
         let [own, peer, stranger] =
             [1, 2, 3].map(|n| UdpSocket::bind(SocketAddr::from(([127, 0, 0, n], 0))).unwrap());
         own.set_nonblocking(true).unwrap();

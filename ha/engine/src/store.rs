@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn each_start_is_another_incarnation_and_keeps_what_was_written() {
+    fn each_start_increments_incarnation_and_keeps_state() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster/state");
         let store = Store::open(path.clone()).unwrap();
@@ -359,7 +359,7 @@ mod tests {
     const VERSION_0: &str = r#"{"life":1797856782,"epoch":4,"knowledge":[24,3,3,1,1,2,1,3,1,2,0,0,1,4,2,1,1,2,1,2,0,1,3,0,0,0,1,1,0,4,235,203,91,80,144,40,38,164,218,90,5,60,91,205,190,63],"views":[2,3,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,26,4,1,2,1,142,188,164,217,6,2,142,188,164,217,6,0,30]}"#;
 
     #[test]
-    fn a_file_without_a_version_is_read_as_it_was_meant() {
+    fn unversioned_state_file_is_migrated() {
         let (incarnation, stored, mark) = read(VERSION_0.as_bytes()).unwrap();
         assert_eq!((incarnation, stored.epoch, mark.last), (1_797_856_783, Epoch(4), LastPeerState::Both));
         assert_eq!((&stored.knowledge[..3], stored.views.len()), (&[24, 3, 3][..], 35));
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_node_catches_up_with_the_clock() {
+    fn only_new_node_advances_incarnation_to_clock() {
         let (_, member, mark) = read(VERSION_0.as_bytes()).unwrap();
         assert_eq!(catch_up(1000, &PersistedMembership::default(), &mark, 5000), 5001);
         assert_eq!(catch_up(1000, &PersistedMembership::default(), &mark, 7), 1000);
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_writes_is_refused() {
+    fn invalid_state_file_is_rejected() {
         let state = |epoch: u64, knowledge: &str, views: &str| {
             let text = format!(r#"{{"life":1,"epoch":{epoch},"knowledge":{knowledge},"views":{views}}}"#);
             read(text.as_bytes()).map(|(incarnation, ..)| incarnation)
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_write_stands_for_those_before() {
+    fn newest_write_supersedes_queued_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let (tell, told) = channel();
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_failed_is_tried_again() {
+    fn failed_write_is_retried() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster/state");
         let (tell, told) = channel();

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_devices_are_asked_at_a_time() {
+    fn drill_limits_concurrent_device_checks() {
         let node = |id: u32| {
             format!(
                 "<clusternode name=\"n{id}\" nodeid=\"{id}\"><fence><method name=\"m\"><device name=\"d{id}\"/></method></fence></clusternode>"

@@ -236,7 +236,7 @@ mod tests {
 
     /// Switch output also arrives from other members, which may run a release that does not sanitize it.
     #[test]
-    fn what_others_say_is_readable() {
+    fn fence_output_from_peers_is_sanitized() {
         let why = |text: &str| FenceRecord {
             node: NodeId(2),
             master: NodeId(3),

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_lies_and_babbles() {
+    fn mutated_member_messages_do_not_panic() {
         let mut random = SeededRandom::new(7);
         let words: Vec<Vec<u8>> = words().iter().map(FenceBroadcast::encode).collect();
         for round in 0..1000_u64 {

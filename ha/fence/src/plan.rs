@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_asked_as_files_of_rhcs_say() {
+    fn device_steps_follow_rhcs_configuration() {
         let steps = |device, node| -> Vec<(DeviceAction, u64)> {
             ways(device, node)[0].steps.iter().map(|s| (s.verb, s.limit.as_secs())).collect()
         };

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nonsense_does_no_harm() {
+    fn random_input_does_not_panic() {
         let mut random = SeededRandom::new(3);
         for round in 0..300_u64 {
             let mut input = Vec::new();

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_counts_once_and_old_ones_never() {
+    fn replay_window_rejects_duplicate_and_old_numbers() {
         let mut random = SeededRandom::new(1);
         let (mut replay, mut seen, mut top) = (ReplayWindow::default(), BTreeSet::new(), 0_u64);
         let mut taken = 0;
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_number_does_no_harm() {
+    fn maximum_sequence_number_does_not_overflow() {
         let mut replay = ReplayWindow::default();
         replay.mark(u64::MAX - 1);
         assert!(!replay.is_new(u64::MAX - 1) && !replay.is_new(3) && replay.is_new(u64::MAX));

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadlock_is_named_and_kept_until_much_else_has_happened() {
+    fn deadlock_is_logged_and_retained_until_log_wraps() {
         let claim = |node| LockVersion {
             process: Process { node: NodeId(node), pid: 7 },
             id: 1,

@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_finds_no_place_does_not_wait() {
+    fn taking_permit_does_not_block_when_none_is_free() {
         let places = BlockingPermits::new(2);
         let taken = [places.take(), places.take()];
         assert!(taken.iter().all(Option::is_some) && places.take().is_none());

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_writes_into_the_pipe_belongs_to_it_and_who_reads_does_not() {
+    fn process_tree_includes_pipe_writers_but_not_readers() {
         let _alone = alone();
         let (reads, writes) = std::io::pipe().unwrap();
         let family = ProcessTree::of(&writes, None).unwrap();

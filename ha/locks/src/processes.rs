@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_process_is_heard() {
+    fn process_exit_is_reported() {
         let _alone = crate::process_tree::alone();
         let (piped, mut echo) = (std::process::Stdio::piped, [0]);
         let mut child = std::process::Command::new("cat").stdin(piped()).stdout(piped()).spawn().unwrap();
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn pipes_end_with_the_last_process_that_has_one() {
+    fn pipe_watch_ends_when_last_holder_exits() {
         let _alone = crate::process_tree::alone();
         let (own, others) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let open = |end: &std::io::PipeReader| pipe(std::process::id(), end.as_raw_fd());

@@ -20,7 +20,7 @@ fn lock(locks: &LockManager, mode: Mode) -> Result<u64, LockManagerError> {
 }
 
 #[test]
-fn a_right_beside_others_becomes_one_alone_without_a_gap() {
+fn shared_lock_converts_to_exclusive_without_release() {
     let nodes = Nodes::start(1).unwrap();
     let locks = nodes.node(1);
     let convert =
@@ -108,7 +108,7 @@ fn exclusive(number: u64, token: u64) -> LockSessionRequest {
 }
 
 #[test]
-fn batches_are_answered_and_holders_called_back() {
+fn batched_requests_complete_and_holders_get_callbacks() {
     let nodes = Nodes::start(2).unwrap();
     let [one, other] = [1, 2].map(|node| User::new(nodes.node(node)));
     // Test with the holder both on the master and on another node.
@@ -146,7 +146,7 @@ fn locks_end_with_their_session_unless_they_are_persistent() {
 }
 
 #[test]
-fn a_node_that_is_in_no_lockspace_asks_the_others_and_joins_none() {
+fn non_member_queries_lockspace_without_joining() {
     let nodes = Nodes::start(4).unwrap();
     let all = [1, 2, 3, 4].map(base::NodeId);
     let [holder, waiter] = [2, 3].map(|node| User::new(nodes.node(node)));
@@ -173,7 +173,7 @@ fn a_node_that_is_in_no_lockspace_asks_the_others_and_joins_none() {
 }
 
 #[test]
-fn all_nodes_explain_what_a_lost_one_holds_up() {
+fn all_nodes_report_locks_blocked_by_failed_node() {
     let nodes = Nodes::start(3).unwrap();
     let [lost, waiter, _] = [3, 2, 1].map(|node| User::new(nodes.node(node)));
     lost.wants(1, 1);

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn services_outlast_the_usual_time_without_quorum() {
+    fn quorum_loss_grace_period_depends_on_cluster_config() {
         let seconds = |more: &str| {
             let nodes = r#"<clusternode name="a" nodeid="1"/><clusternode name="b" nodeid="2"/>"#;
             let head = r#"<cluster name="c" config_version="1"><totem token="500"/>"#;

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_told_though_the_view_that_had_it_was_installed_nowhere() {
+    fn node_loss_is_reported_even_if_its_view_was_never_installed() {
         let life = |id| (NodeId(id), Incarnation(1));
         let all: Vec<MemberIncarnation> = (1..=3).map(life).collect();
         let two = all[..2].to_vec();

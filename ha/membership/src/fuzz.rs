@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_lies_and_babbles() {
+    fn corrupted_member_messages_do_not_panic() {
         let mut random = SeededRandom::new(5);
         let words: Vec<Vec<u8>> = words().iter().map(MembershipMessage::encode).collect();
         for round in 0..400_u64 {

@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_halves_and_loners() {
+    fn split_yields_fully_connected_partitions() {
         let one = |reach: &[NodeMask]| split(reach, &vec![1; reach.len()], 0);
         assert_eq!(one(&mesh(5, &[])), [0b11111]);
         assert_eq!(one(&mesh(3, &[(0, 1), (0, 2)])), [0b110, 0b001], "deaf in one direction is not there");
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_and_the_present_view_decide() {
+    fn split_prefers_more_votes_then_the_current_view() {
         assert_eq!(split(&mesh(3, &[(0, 2)]), &[1, 1, 3], 0), [0b110, 0b001]);
         assert_eq!(split(&mesh(3, &[(0, 2)]), &[1, 1, 1], 0b110), [0b110, 0b001]);
     }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_short_way_finds_what_all_sets_tried_would() {
+    fn fast_path_matches_exhaustive_search() {
         let mut random = base::random::SeededRandom::new(3);
         let mut next = |below: u64| base::Entropy::below(&mut random, below);
         for _ in 0..2000 {

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_tells_its_members_which_versions_are_taken() {
+    fn view_propagates_the_highest_used_config_version() {
         let (newer, mut older) = (arbiter(1, 3), arbiter(2, 1));
         let other = ConfVersion::of(3, "another text");
         assert!(older.taken.allows(other));
@@ -302,7 +302,7 @@ mod tests {
     ];
 
     #[test]
-    fn what_a_release_stored_is_understood() {
+    fn state_persisted_by_an_earlier_release_is_readable() {
         assert!(is_knowledge(STORED) && !is_knowledge(&STORED[1..]));
         let mut quorum = Arbiter::new(NodeId(1), QuorumRules::default(), STORED).quorum;
         quorum.installed(&[NodeId(1), NodeId(2)], true, false);
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lost_a_race_gives_up_though_it_missed_the_first_view() {
+    fn fence_race_loser_is_evicted_even_if_it_missed_the_first_view() {
         let mut one = arbiter(1, 1);
         one.race = Some(FenceRace { by: NodeId(1), begun: true, won: false });
         let mut meet = |epoch, standing| {

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failover_lasts_from_the_last_sign_of_life() {
+    fn failover_time_is_measured_from_the_last_heartbeat() {
         let at = |ms: u64| Mono::from_nanos(ms * 1_000_000);
         let ms = Duration::from_millis;
         let view = |left: &[u32], clean: &[u32]| View {

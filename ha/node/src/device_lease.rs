@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_is_told_of_once_it_is_in_both_places() {
+    fn write_is_acknowledged_once_on_local_disk_and_quorum_device() {
         let mut hold = QuorumDeviceLease { until: Some(Mono::NEVER), ..QuorumDeviceLease::default() };
         assert_eq!(hold.stored(1), Some(1));
         hold.wait(Mono::ZERO, Duration::from_secs(1), 2);

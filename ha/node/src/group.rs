@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_hears_the_same_of_those_who_were_lost_before() {
+    fn joining_member_sees_the_same_pending_fences() {
         let mut known = Known::all();
         let mut old = comes(&known, ME, &[ME, OTHER]);
         known.lose(OTHER);
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_was_fenced_is_out_though_its_node_is_there() {
+    fn fenced_incarnation_is_excluded_while_its_node_still_runs() {
         let mut known = Known::all();
         let mut old = comes(&known, ME, &[ME, OTHER]);
         // The node is being fenced manually, and is still running.
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn who_parts_is_harmless_at_once() {
+    fn cleanly_leaving_member_needs_no_fencing() {
         let known = Known::all();
         let mut groups = comes(&known, ME, &[ME, OTHER]);
         groups.changed(&known, PLACE, "g", &[ME], (&[], &[OTHER]));
@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn queues_and_versions_have_limits() {
+    fn send_limits_are_enforced_and_unknown_versions_are_rejected() {
         let mut groups = comes(&Known::all(), ME, &[ME, OTHER]);
         assert_eq!(groups.send("h", b"1"), Err(GroupSendError::NoMember));
         let long = vec![0; MESSAGE_BYTES_MAX + 1];
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wished_for_is_told_in_order() {
+    fn pending_group_operations_are_sent_in_order() {
         let mut groups = Groups::new(ME);
         groups.join("g").unwrap();
         groups.send("g", b"1").unwrap();
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_evicted_comes_back_once_all_gave_up() {
+    fn evicted_node_rejoins_after_all_groups_are_released() {
         let known = Known::all();
         let mut groups = comes(&known, ME, &[ME]);
         let own = || life(ME, 1);

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_of_one() {
+    fn report_shows_single_node_cluster_as_quorate() {
         let (node, report) = alone(conf(1));
         let c = report.cluster(&node);
         assert_eq!(
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_three() {
+    fn report_shows_one_of_three_nodes_as_inquorate() {
         let (node, report) = alone(conf(3));
         let c = report.cluster(&node);
         assert!(!c.quorum.quorate && !c.has_state, "{c:?}");

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_alone_begins_and_who_lost_a_race_waits() {
+    fn startup_wait_depends_on_last_peer_state() {
         let never = StartupRecord::default();
         assert_eq!(never.patience(true), None);
         let both = next(&never, &[LastPeerState::Both], false);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gave_its_state_up_shoots_no_more_in_this_life() {
+    fn startup_fencing_is_disabled_after_a_view_with_the_peer() {
         let mut start =
             StartupState::new(StartupRecord { last: LastPeerState::Alone, ..StartupRecord::default() });
         assert!(start.patience(true).is_some());

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_without_times_has_those_of_cman() {
+    fn timers_default_to_cman_values_and_follow_the_config() {
         let times = |inside: &str| {
             let nodes = "<clusternodes><clusternode name=\"a\" nodeid=\"1\"/></clusternodes>";
             let text = format!("<cluster name=\"c\" config_version=\"1\">{inside}{nodes}</cluster>");

@@ -303,7 +303,7 @@ impl World {
 }
 
 #[test]
-fn the_next_one_has_the_lock_once_the_dead_holder_is_harmless() {
+fn lock_passes_on_only_after_the_failed_holder_is_fenced() {
     for dies in [true, false] {
         let mut world = World::new(&NODES);
         let [first, second, third] = world.all_want_it()[..] else { panic!("three nodes") };
@@ -324,7 +324,7 @@ fn the_next_one_has_the_lock_once_the_dead_holder_is_harmless() {
 }
 
 #[test]
-fn who_returns_is_told_who_has_the_lock() {
+fn rejoining_node_learns_the_lock_holder() {
     for fenced in [true, false] {
         let mut world = World::new(&NODES);
         let [first, second, third] = world.all_want_it()[..] else { panic!("three nodes") };
@@ -347,7 +347,7 @@ fn who_returns_is_told_who_has_the_lock() {
 }
 
 #[test]
-fn who_comes_while_the_holder_is_being_fenced_takes_part_in_what_follows() {
+fn node_joining_during_fencing_sees_the_lock_handover() {
     let mut world = World::new(&NODES[..2]);
     let [first, second, third] = NODES;
     world.say(first, b"want");
@@ -381,7 +381,7 @@ impl World {
 }
 
 #[test]
-fn who_begins_alone_waits_for_those_who_may_still_have_the_lock() {
+fn lock_is_not_granted_until_possible_holders_are_fenced() {
     let mut world = World::whose_holder_died();
     let [_, second, third] = NODES;
     world.say(second, b"want");
@@ -394,7 +394,7 @@ fn who_begins_alone_waits_for_those_who_may_still_have_the_lock() {
 }
 
 #[test]
-fn who_leaves_gives_up_the_lock_before_another_one_has_it() {
+fn leaving_node_releases_the_lock_before_it_passes_on() {
     let mut world = World::new(&NODES);
     let [first, second, _] = world.all_want_it()[..] else { panic!("three nodes") };
     world.call(first, |node, cx| node.leave(cx));
@@ -413,7 +413,7 @@ fn who_leaves_gives_up_the_lock_before_another_one_has_it() {
 }
 
 #[test]
-fn who_was_paused_for_a_moment_acts_again_once_the_others_hear_it() {
+fn briefly_paused_node_resumes_once_its_lease_is_renewed() {
     let mut world = World::new(&NODES);
     let first = world.all_want_it()[0];
     let lease = world.machines[&first].node.acts_until().unwrap();
@@ -427,7 +427,7 @@ fn who_was_paused_for_a_moment_acts_again_once_the_others_hear_it() {
 }
 
 #[test]
-fn who_is_not_heard_stops_before_it_counts_as_dead() {
+fn muted_node_suspends_before_it_is_declared_dead() {
     let mut world = World::new(&NODES);
     let [first, second, _] = world.all_want_it()[..] else { panic!("three nodes") };
     // The node still receives from the others throughout.
@@ -438,7 +438,7 @@ fn who_is_not_heard_stops_before_it_counts_as_dead() {
 }
 
 #[test]
-fn who_parts_when_it_is_evicted_is_out_and_may_join_again() {
+fn node_that_leaves_a_group_during_eviction_can_rejoin() {
     let mut world = World::new(&NODES);
     let [first, others @ ..] = NODES;
     world.call(first, |node, cx| node.refused(cx));
@@ -453,7 +453,7 @@ fn who_parts_when_it_is_evicted_is_out_and_may_join_again() {
 }
 
 #[test]
-fn who_was_paused_alone_acts_in_a_later_view_whatever_it_is_called_for() {
+fn paused_lone_node_stays_inactive_on_any_call_until_a_new_view() {
     let mut world = World::new(&NODES[..1]);
     let [first, others @ ..] = NODES;
     for id in others {
@@ -480,7 +480,7 @@ fn who_was_paused_alone_acts_in_a_later_view_whatever_it_is_called_for() {
 }
 
 #[test]
-fn who_joins_twice_is_not_told_the_queue_of_the_first_time() {
+fn rejoining_node_ignores_lock_queue_sent_for_its_earlier_join() {
     let mut world = World::whose_holder_died();
     let [_, second, third] = NODES;
     world.join(third);

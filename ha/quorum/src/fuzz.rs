@@ -85,7 +85,7 @@ mod tests {
     use crate::Voters;
 
     #[test]
-    fn knowledge_that_is_made_up() {
+    fn corrupted_voter_history_does_not_panic() {
         let mut random = SeededRandom::new(7);
         let voters = |generation| Voters {
             generation,

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_window_is_that_of_the_last_loss_and_needs_quorum() {
+    fn window_restarts_at_each_node_loss_and_requires_quorum() {
         let ids = |all: &[u32]| all.iter().map(|&n| NodeId(n)).collect::<BTreeSet<_>>();
         let at = |s| Mono::default() + Duration::from_secs(s);
         let mut last = LastManStanding::new(Some(Duration::from_secs(10)));

@@ -44,7 +44,7 @@ proptest! {
     /// Data arrives intact however the stream is split and whatever the reader's buffer size, across key changes and in both
     /// directions.
     #[test]
-    fn what_goes_in_comes_out(
+    fn data_round_trips_for_any_split_and_buffer_size(
         sends in prop::collection::vec(prop::collection::vec(0_usize..40_000, 1..5), 1..5),
         pieces in (1_usize..200, 1_usize..70_000),
         aes in any::<bool>(),
@@ -77,7 +77,7 @@ proptest! {
 
     /// A changed, repeated or missing byte ends the stream, and no data from the affected record is returned.
     #[test]
-    fn what_was_changed_is_refused(at in 0_usize..3000, kind in 0_u8..3) {
+    fn tampered_stream_is_rejected(at in 0_usize..3000, kind in 0_u8..3) {
         let [mut one, mut other] = pair(&both(), &mut random(), 99).unwrap();
         let data = bytes(1000, 1);
         let mut records: Vec<Vec<u8>> = Vec::new();
@@ -129,7 +129,7 @@ fn fault(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
 }
 
 #[test]
-fn both_ends_say_why_they_do_not_meet() {
+fn both_ends_report_why_the_handshake_failed() {
     let (here, there) = fault(|terms| terms[0].key = ClusterKey([9; 32]));
     assert!(here.starts_with("node2 has another cluster key"), "{here}");
     assert!(there.starts_with("node1 has another cluster key"), "{there}");
@@ -151,7 +151,7 @@ fn both_ends_say_why_they_do_not_meet() {
 }
 
 #[test]
-fn who_was_recorded_is_not_taken_for_there() {
+fn replayed_handshake_is_rejected() {
     let (terms, mut random) = (both(), random());
     let (_, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     let mut listening = StreamHandshake::listen();
@@ -162,7 +162,7 @@ fn who_was_recorded_is_not_taken_for_there() {
 }
 
 #[test]
-fn a_plain_drbd_is_known_by_its_first_packet() {
+fn unencrypted_drbd_peer_is_detected_by_its_first_packet() {
     let hello = [0x83, 0x74, 0x02, 0x67, 0xff, 0xf2, 0, 0];
     let HandshakeStep::Failed(fault, last) =
         StreamHandshake::listen().received(&terms(1), &mut random(), &hello)
@@ -174,7 +174,7 @@ fn a_plain_drbd_is_known_by_its_first_packet() {
 }
 
 #[test]
-fn a_later_version_is_told_which_one_is_spoken_here() {
+fn version_mismatch_reports_the_supported_version() {
     let (mut random, terms) = (random(), both());
     let (mut calling, mut call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     call[4] = 9;
@@ -185,7 +185,7 @@ fn a_later_version_is_told_which_one_is_spoken_here() {
 }
 
 #[test]
-fn nothing_is_received_over_what_waits_to_be_read() {
+fn receive_buffer_is_not_reused_until_pending_data_is_read() {
     let [mut one, mut other] = pair(&both(), &mut random(), 99).unwrap();
     let mut batch = batch(&[bytes(100, 1), bytes(100, 2)]);
     one.sealer.seal(&mut batch).unwrap();

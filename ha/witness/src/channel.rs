@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_key_or_another_one_is_told_so() {
+    fn unknown_cluster_or_wrong_key_is_reported_to_the_client() {
         assert_eq!(meet("one", 2, 1).unwrap_err(), ChannelError::WrongKey("one".into()));
         assert_eq!(meet("three", 2, 1).unwrap_err(), ChannelError::UnknownCluster("three".into()));
         let told = |fault: ChannelError| {
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_connection_asks_for_nothing() {
+    fn replayed_connection_cannot_make_requests() {
         let (mut client, _, first) = meet("one", 1, 1).unwrap();
         let request = client.seal(b"fence").unwrap();
         let (_, mut server, _) = accept(&body(&first), &keys(), &mut SeededRandom::new(2)).unwrap();
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_in_pieces_and_have_a_limit() {
+    fn frames_are_reassembled_and_limited_in_size() {
         let mut frames = FrameBuffer::default();
         for byte in [frame(b"ab"), frame(b""), frame(b"c")].concat() {
             frames.put(&[byte]);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn any_first_frame_is_refused() {
+    fn random_first_frames_are_rejected() {
         let mut random = SeededRandom::new(9);
         for length in 0..FIRST_FRAME_BYTES_MAX {
             let mut bytes = vec![0; length];

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_life_is_refused_from_the_first_attempt_on_and_its_successor_is_not() {
+    fn incarnation_is_refused_once_fencing_starts_but_not_its_successor() {
         let life = |text: &str| text.parse::<NodeIncarnation>().unwrap();
         let (last, later, new) = (life("c/1/3/7"), life("c/1/3/8"), life("c/1/3/0"));
         let mut fenced = FencedIncarnations::default();

@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_ask_again_and_again() {
+    fn random_request_sequences_do_not_panic() {
         let mut random = SeededRandom::new(5);
         for round in 0..2000 {
             let mut input = vec![if round % 8 == 0 { round as u8 & !1 } else { 1 }];

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_refused_has_time_for_its_next_view() {
+    fn refused_node_waits_for_retry_delay_despite_a_new_view() {
         let mut one = node(1);
         one.side(at(0), side(&[1, 2], true));
         one.claim(at(0), who(1));
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn two_that_lose_each_other_and_both_reach_the_witness() {
+    fn holder_keeps_the_vote_when_both_partitions_reach_the_witness() {
         let (mut one, mut two, mut lease) =
             (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
         one.side(at(0), side(&[1, 2], true));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn the_survivor_has_it_soon_after_the_holder_died() {
+    fn survivor_gets_the_vote_soon_after_the_holder_dies() {
         let (mut one, mut two, mut lease) =
             (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
         one.side(at(0), side(&[1, 2], true));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_nodes_the_survivor_has_it_when_it_has_noticed_the_death() {
+    fn two_node_survivor_gets_the_vote_on_detecting_the_failure() {
         let nodes = [NodeId(1), NodeId(2)];
         let [mut one, mut two] = nodes.map(|me| VoteHolder::new(me, &nodes, Duration::from_millis(500)));
         let mut lease = VoteLease::new(at(0), PersistedLease::default());
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_alone_has_a_short_lease_as_soon_as_somebody_is_there() {
+    fn lone_holder_shortens_its_lease_when_a_peer_joins() {
         let (mut one, mut two, mut lease) =
             (node(1), node(2), VoteLease::new(at(0), PersistedLease::default()));
         one.side(at(0), side(&[1], true));
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_no_use_for_it_gives_it_back() {
+    fn holder_releases_a_vote_it_cannot_use() {
         let (mut one, mut lease) = (node(1), VoteLease::new(at(0), PersistedLease::default()));
         assert_eq!(one.next(at(0)), HolderAction::Wait(Mono::NEVER));
         one.side(at(0), side(&[1], true));
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lease_counts_from_before_the_question_and_a_late_answer_is_worth_nothing() {
+    fn lease_starts_at_request_time_and_late_grant_is_void() {
         let (mut two, mut lease) = (node(2), VoteLease::new(at(0), PersistedLease::default()));
         two.side(at(0), side(&[1, 2], true));
         assert_eq!(two.next(at(0)), HolderAction::Wait(at(50)), "the lower one goes first");
@@ -353,7 +353,7 @@ mod tests {
     /// At most one node relies on the vote, regardless of message delays, the order in which abandoned connections are read, and
     /// restarts.
     #[test]
-    fn never_two_at_a_time() {
+    fn vote_never_has_two_holders() {
         use base::Entropy;
         let nodes = [NodeId(1), NodeId(2), NodeId(3)];
         let mut changes = 0;

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_gets_it_when_the_lease_ran_out_with_reserve() {
+    fn another_node_gets_the_vote_after_lease_expiry_plus_margin() {
         let mut lease = new();
         assert_eq!(lease.claim(at(0), &claim(1)), Ok(true), "the longest time is kept first");
         assert_eq!(lease.claim(at(0), &renewal(1)), Ok(true), "it is not on the disk yet");
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn old_words_of_the_holder_change_nothing() {
+    fn stale_requests_from_the_holder_are_ignored() {
         let mut lease = settled();
         let (old, long) = (renewal(1), VoteRequest { lease_ms: 10_000, ..claim(1) });
         lease.claim(at(0), &long).unwrap();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_holders_side_has_time_to_notice() {
+    fn next_holder_waits_for_the_handover_time() {
         let mut lease = settled();
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
         assert_eq!(lease.claim(at(1020), &claim(2)), busy(1, 510));
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_that_restarted_waits_but_for_who_has_it() {
+    fn restarted_witness_grants_only_renewals_until_old_leases_expire() {
         let kept = || PersistedLease { longest_ms: 5000, memory: Vec::new() };
         let unknown = |left| Err(VoteUnavailable { by: None, left: Duration::from_millis(left) });
         let mut lease = VoteLease::new(at(0), kept());
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn who_begins_anew_waits_for_its_former_side_alone() {
+    fn new_incarnation_of_holder_waits_only_for_the_handover_time() {
         let mut lease = settled();
         lease.claim(at(0), &VoteRequest { handover_ms: 500, ..claim(1) }).unwrap();
         let anew = || VoteRequest { by: who(1, 2), ..claim(1) };
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_holder_alone_is_remembered_for() {
+    fn only_the_current_holder_can_store_state() {
         let mut lease = new();
         assert!(!lease.remember(at(0), who(1, 1), next(), vec![1]));
         lease.claim(at(0), &claim(1)).unwrap();

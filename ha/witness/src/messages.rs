@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_messages_fit_and_longer_ones_are_none() {
+    fn maximum_size_messages_fit_and_oversized_ones_are_rejected() {
         let longest = fence(vec!["i".repeat(INITIATOR_BYTES_MAX); INITIATORS_MAX]);
         let claim = VoteRequest { by: WHO, number: 1, lease_ms: 1, handover_ms: 0, holds: false };
         let memory = WitnessRequest::Remember { by: WHO, number: 1, memory: vec![1; RECORD_BYTES_MAX] };
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_reason_is_cut_between_letters() {
+    fn long_reason_is_truncated_at_a_character_boundary() {
         let answer = WitnessReply::decode(&WitnessReply::Failed("ä".repeat(600)).encode());
         assert_eq!(answer, Some(WitnessReply::Failed("ä".repeat(500))));
     }

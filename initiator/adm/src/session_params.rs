@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_becomes_sessions() {
+    fn node_record_converts_to_session_parameters() {
         let mut node = node();
         for (key, value) in [
             ("node.session.nr_sessions", "2"),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_said() {
+    fn invalid_record_settings_are_reported() {
         for (key, value, says) in [
             ("node.session.nr_sessions", "0", "nr_sessions is 0"),
             ("node.session.auth.authmethod", "CHAP", "no node.session.auth.username"),

@@ -221,7 +221,7 @@ mod tests {
     use block::MemoryDevice;
 
     #[test]
-    fn every_request_is_counted_and_nonsense_refused() {
+    fn bench_counts_every_request_and_rejects_invalid_parameters() {
         let home = ReactorThread::start("bench").unwrap();
         let device = Arc::new(MemoryDevice::new(1 << 20, 512));
         let time = Duration::from_millis(50);

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_told_in_order_and_cancel_out() {
+    fn changes_are_delivered_in_order_and_coalesced() {
         let feed = ChangeFeed::default();
         let came = |d: &str| DiskChange::Came { device: d.into(), sid: 1 };
         let went = |d: &str| DiskChange::Went { device: d.into(), fenced: false };

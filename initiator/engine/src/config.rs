@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_open_iscsi_are_taken() {
+    fn open_iscsi_record_settings_are_accepted() {
         let keys = [
             ("InitialR2T", "No"),
             ("ImmediateData", "Yes"),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_with_its_reason() {
+    fn invalid_parameters_are_rejected_with_a_reason() {
         let key = |k: &str, v: &str| ConnectParams { keys: vec![(k.into(), v.into())], ..connect() };
         for (bad, word) in [
             (ConnectParams { host: String::new(), ..connect() }, "host"),

@@ -548,7 +548,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_udevs() {
+    fn file_names_match_udev() {
         assert_eq!(file_name("360014055bdb0f7b3a5a4d7e8f9c0b1a2"), "360014055bdb0f7b3a5a4d7e8f9c0b1a2");
         assert_eq!(file_name("1IET     00010001"), "1IET_00010001");
         assert_eq!(file_name("1ATA  a/b  c "), "1ATA_a_b_c");

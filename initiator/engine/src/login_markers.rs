@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_outlive_the_process_until_they_are_taken() {
+    fn login_markers_persist_until_removed() {
         let root = tempfile::tempdir().unwrap();
         let open = || LoginMarkers::open(&Root::new(root.path()));
         let (marks, left) = open();

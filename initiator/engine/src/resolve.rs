@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_addresses_or_a_reason() {
+    fn lookup_returns_addresses_or_a_descriptive_error() {
         let limit = Duration::from_secs(60);
         let found = look_up_within("localhost", 3260, limit).unwrap();
         assert!(found.iter().all(|a| a.ip().is_loopback() && a.port() == 3260), "{found:?}");

@@ -548,7 +548,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_have_the_kinds_of_exit_codes() {
+    fn login_failures_map_to_exit_code_kinds() {
         let connect = LoginFailure::Connect { portal: "10.0.0.1:3260".into(), why: "refused".into() };
         for (failure, reached, kind) in [
             (connect, false, InitiatorErrorKind::TransportTimeout),

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_and_what_is_wrong_with_them() {
+    fn lines_are_parsed_and_malformed_ones_are_reported() {
         let text = "# a comment\n\n a.b = c d = e \nx=1\n# own.key = 2\nbad\n= 3\nk =\nk k = 4\n";
         let read: Vec<_> = lines(text, "own.").collect();
         let good: Vec<_> = read.iter().flatten().map(|l| (l.number, l.key, l.value)).collect();

@@ -54,7 +54,7 @@ proptest! {
 
     /// Any file is either parsed or rejected, and a parsed record survives being written and parsed again.
     #[test]
-    fn any_text_is_read_or_refused(lines in prop::collection::vec(
+    fn arbitrary_text_is_parsed_or_rejected(lines in prop::collection::vec(
         prop_oneof![
             "[ #a-z=.0-9\\[\\]]{0,30}",
             (0usize..130, "[ -~]{0,20}").prop_map(|(at, value)| {
@@ -75,7 +75,7 @@ proptest! {
 }
 
 #[test]
-fn a_broken_line_is_named() {
+fn parse_error_names_the_invalid_line() {
     let text = NodeRecord::default().write().replace("node.startup = manual", "node.startup = never");
     assert_eq!(
         NodeRecord::parse(&text).unwrap_err().to_string(),
@@ -84,7 +84,7 @@ fn a_broken_line_is_named() {
 }
 
 #[test]
-fn what_is_ours_is_a_comment_and_only_where_it_says_something() {
+fn plinth_settings_are_written_as_comments_only_if_set() {
     let mut node = NodeRecord::default();
     assert!(!node.write().contains("plinth") && !node.show(ShowOptions::default()).contains("plinth"));
     node.change("node.plinth.attach", "No").unwrap();
@@ -94,7 +94,7 @@ fn what_is_ours_is_a_comment_and_only_where_it_says_something() {
 }
 
 #[test]
-fn changes() {
+fn record_changes_are_validated_and_passwords_are_masked() {
     let mut node = NodeRecord::default();
     assert!(matches!(node.change("node.name", "x"), Err(SetError::Fixed(_))));
     assert!(matches!(node.change("node.nothing", "x"), Err(SetError::Unknown(_))));
@@ -108,7 +108,7 @@ fn changes() {
 }
 
 #[test]
-fn the_configuration_begins_new_records() {
+fn iscsid_conf_provides_defaults_for_new_records() {
     let config = IscsidConf::parse(
         "node.startup = automatic\nnode.session.auth.chap_algs = SHA256\n#node.leading_login = Yes\n\
          discovery.sendtargets.auth.username = bob\niscsid.safe_logout = Yes\niscsid.startup = /bin/x y\n",
@@ -121,7 +121,7 @@ fn the_configuration_begins_new_records() {
 }
 
 #[test]
-fn settings_that_do_not_exist_are_named() {
+fn unknown_settings_are_reported_with_suggestions() {
     let text = "node.starup = automatic\nnode.session.timeo.replacment_timeout = 15\nnode.session.auth.username =\n\
                 zork.zork = 1\niscsid.startup = x\nNode.startup = manual\n";
     let config = IscsidConf::parse(text).unwrap();
@@ -140,7 +140,7 @@ fn settings_that_do_not_exist_are_named() {
 }
 
 #[test]
-fn names_of_the_machine() {
+fn initiator_name_file_is_parsed() {
     let names = InitiatorName::parse("\u{feff}InitiatorName=iqn.a\r\nInitiatorAlias=\r\n").unwrap();
     assert!(&*names.name == "iqn.a" && names.alias.is_none() && !names.generate);
     assert!(InitiatorName::parse("GenerateName=yes\n").unwrap().generate);

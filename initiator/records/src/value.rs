@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_numbers_and_texts() {
+    fn enum_number_and_string_values_are_validated() {
         let mut startup = Startup::Manual;
         startup.set("onboot").unwrap();
         assert_eq!(startup.text(), "onboot");
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn algorithms() {
+    fn chap_algorithm_lists_are_validated() {
         let mut list = ChapAlgorithms::default();
         list.set("SHA3-256, SHA256").unwrap();
         assert_eq!(list.text(), "SHA3-256,SHA256");

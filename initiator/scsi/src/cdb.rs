@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reservations_say_their_type_and_a_registration_none() {
+    fn reservation_cdbs_encode_the_type_except_for_registration() {
         let c = persistent_reserve_out(ReserveAction::PreemptAndAbort);
         assert_eq!(c[..10], [0x5f, 5, 5, 0, 0, 0, 0, 0, 24, 0]);
         assert_eq!(persistent_reserve_out(ReserveAction::RegisterAndIgnore)[..3], [0x5f, 6, 0]);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn short_form_as_long_as_it_fits() {
+    fn ten_byte_cdb_is_used_when_lba_and_length_fit() {
         assert_eq!(read(0x01020304, 0xffff)[..10], [0x28, 0, 1, 2, 3, 4, 0, 0xff, 0xff, 0]);
         let long = read(0x01020304, 0x10000);
         assert_eq!(long, [0x88, 0, 0, 0, 0, 0, 1, 2, 3, 4, 0, 1, 0, 0, 0, 0]);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn unmap_says_its_lengths() {
+    fn unmap_encodes_its_length_fields() {
         let l = unmap_list(5, 7);
         assert_eq!(unmap()[7..9], [0, 24]);
         assert_eq!(l[..8], [0, 22, 0, 16, 0, 0, 0, 0]);

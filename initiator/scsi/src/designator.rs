@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_makes_the_name_that_plinths_target_gives() {
+    fn naa_derived_from_scsi_id_matches_plinth_target() {
         let hex = |naa: [u8; 16]| naa.iter().map(|b| format!("{b:02x}")).collect::<String>();
         assert_eq!(hex(naa_of(b"SAMEID1")), "60000000a9b9730f897e093482c6815d");
         let named = |id: &str| is_named(&naa_of(id.as_bytes()), format!("IET     {id}").as_bytes());
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_every_host_gives_is_no_name() {
+    fn default_serial_numbers_are_not_treated_as_unique() {
         for name in ["", "1", "0000", "beaf11", "beaf1234", "QM00001", "IET     0001000a"] {
             assert!(counts(name), "{name}");
         }

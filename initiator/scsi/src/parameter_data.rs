@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_registered_and_who_holds_the_reservation() {
+    fn read_keys_and_read_reservation_data_are_parsed() {
         let mut b = vec![0, 0, 0, 9, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 0];
         assert_eq!(keys(&b), Some((vec![1, 256], 24)));
         b[7] = 24;

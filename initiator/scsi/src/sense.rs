@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_formats() {
+    fn fixed_and_descriptor_sense_formats_are_parsed() {
         let fixed = [0xf0, 0, 3, 0, 0, 0x12, 0x34, 10, 0, 0, 0, 0, 0x11, 0x00, 0, 0, 0, 0];
         let want =
             Sense { key: SenseKey::MediumError, asc: 0x1100, information: Some(0x1234), deferred: false };
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_lengths_say_less_and_do_not_panic() {
+    fn invalid_sense_lengths_do_not_panic() {
         let b = [0x72, 6, 0x29, 0, 0, 0, 0, 255, 0, 255, 0x80, 0];
         for n in 0..b.len() {
             Sense::parse(&b[..n]);

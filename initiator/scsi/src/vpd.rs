@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn names_as_udev_has_them() {
+    fn designator_names_match_udev() {
         let name = |d: &[(u8, u8, &[u8])]| identification(&page83(d), "QEMU", "QEMU HARDDISK").designator;
         let t10 = (2, 1, &b"IET     00010001\0\0\0\0"[..]);
         let naa = (1, 3, &[0x60, 1, 0x40, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1][..]);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_designator_that_says_more_than_there_is() {
+    fn truncated_or_overlong_designator_is_ignored() {
         let mut b = page83(&[(1, 3, &[0x51; 8]), (1, 3, &[0x61; 16])]);
         for n in 0..b.len() {
             identification(&b[..n], "", "");

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_is_there_is_closed_to_others_and_a_link_is_refused() {
+    fn existing_directory_is_made_private_and_symlink_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (folder, other) = (DemoDir::of(dir.path()), dir.path().join("other"));
         fs::create_dir(&other).unwrap();

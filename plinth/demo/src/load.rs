@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_whole_page_counts() {
+    fn only_complete_successful_responses_count() {
         let page = b"HTTP/1.1 200 OK\r\nX-Node: web2\r\nContent-Length: 2\r\n\r\nhi";
         assert_eq!(node_of(page).unwrap(), "web2");
         for cut in 0..page.len() {
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_lasts_from_one_page_to_the_next() {
+    fn stall_is_measured_between_successful_responses() {
         let mut tally = LoadStats::default();
         for (node, tries, at) in [(Some("web1"), 1, 100), (None, 1, 900), (Some("web2"), 3, 2100)] {
             let node = node.map(str::to_owned).ok_or_else(|| ErrorKind::ConnectionRefused.into());

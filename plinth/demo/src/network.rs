@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_is_taken_that_no_route_leads_to() {
+    fn chosen_subnet_overlaps_no_existing_route() {
         assert_eq!(first(&["default", "0.0.0.0/1", "10.76.0.0/16"]).unwrap(), "plinth-demo0 10.77.0.0");
         assert_eq!(first(&["10.77.0.200", "10.77.1.128/25"]).unwrap(), "plinth-demo2 10.77.2.0");
         assert_eq!(first(&["10.0.0.0/8"]).unwrap(), "plinth-demo32 172.29.77.0");

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_script_gives_each_machine_what_the_demo_gives_it() {
+    fn script_runs_the_same_commands_on_each_host_as_the_demo() {
         let dir = tempfile::tempdir().unwrap();
         for nodes in [2, plan::NODES_MAX] {
             let shape = ClusterParams { nodes, token_ms: 2000 };

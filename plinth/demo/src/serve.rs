@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_files_of_the_folder_are_served() {
+    fn only_files_inside_the_directory_are_served() {
         let dir = tempfile::tempdir().unwrap();
         let (www, beside) = (dir.path().join("www"), dir.path().join("beside"));
         std::fs::create_dir(&www).unwrap();

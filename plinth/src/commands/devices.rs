@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_an_attached_disk_are_those_that_are_files() {
+    fn attached_disk_lists_only_names_that_exist_as_links() {
         let mut disk = DeviceView {
             name: "/dev/disk/by-id/scsi-3600".into(),
             aliases: vec!["/dev/disk/by-path/ip-1".into(), "/dev/disk/by-path/ip-2".into()],

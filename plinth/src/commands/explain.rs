@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn why_it_waits() {
+    fn explain_reports_why_a_device_is_waiting() {
         let status = |disk| DaemonStatus {
             disks: vec![disk],
             attachments: vec![attach::Attachment {

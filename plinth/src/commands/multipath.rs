@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_with_a_failed_path() {
+    fn listing_shows_active_and_failed_paths() {
         let path = |sid, state: &str| PathView {
             sid,
             lun: 1,

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_known_by_both_names() {
+    fn volume_is_recognized_by_vg_path_and_mapper_name() {
         for name in ["/dev/my-data/home", "/dev/mapper/my--data-home"] {
             assert_eq!(volume_of(name).as_deref(), Some("my-data/home"));
         }

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_tells_its_lines_below_its_name() {
+    fn subsystem_lines_are_shown_under_its_name() {
         let lines = vec!["r0: connected, up to date".to_owned()];
         let status =
             DaemonStatus { more: [("replicas".to_owned(), lines)].into(), ..DaemonStatus::default() };

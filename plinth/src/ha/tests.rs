@@ -89,7 +89,7 @@ impl SimulatedHosts {
 }
 
 #[test]
-fn what_is_written_is_in_order_with_any_third_vote() {
+fn generated_config_is_valid_for_every_tiebreaker() {
     for (more, agent) in
         [("--witness san1", "fence_plinth"), ("--quorum-disk /dev/sdc", "fence_scsi"), ("", "two_node")]
     {
@@ -107,7 +107,7 @@ fn what_is_written_is_in_order_with_any_third_vote() {
 }
 
 #[test]
-fn cut_off_after_any_step_it_goes_on_and_loses_nothing() {
+fn init_resumes_after_interruption_at_any_step() {
     let more = "--witness san1 --keep-data --overwrite";
     let whole = SimulatedHosts::with([USED, REPLICATED]).plan(more).unwrap();
     for cut in 0..=whole.steps.len() {
@@ -135,7 +135,7 @@ fn cut_off_after_any_step_it_goes_on_and_loses_nothing() {
 }
 
 #[test]
-fn data_are_given_up_only_by_a_word() {
+fn existing_data_is_overwritten_only_with_an_explicit_option() {
     let small = DiskFacts { bytes: 1 << 20, ..EMPTY };
     for (disks, more, words) in [
         ([USED, EMPTY], "", "10.0.0.1: /dev/sdb has data"),
@@ -150,7 +150,7 @@ fn data_are_given_up_only_by_a_word() {
 }
 
 #[test]
-fn a_machine_that_was_set_up_anew_gets_the_others_files_and_data() {
+fn reinstalled_host_gets_config_and_data_from_its_peer() {
     let mut machines = SimulatedHosts::after([EMPTY; 2], "");
     machines.0[1].disk = REPLICATED;
     machines.0[1].keys.insert(ha_engine::KEY_PATH.into(), vec![9; 32]);
@@ -167,7 +167,7 @@ fn a_machine_that_was_set_up_anew_gets_the_others_files_and_data() {
 }
 
 #[test]
-fn a_disk_that_was_replaced_is_tried_again() {
+fn replaced_disk_gets_metadata_before_resource_cleanup() {
     let mut machines = SimulatedHosts::after([EMPTY; 2], "");
     machines.0[1].disk = EMPTY;
     let lines = machines.lines("");
@@ -194,7 +194,7 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
 }
 
 #[test]
-fn a_second_init_says_who_may_log_in_as_it_is() {
+fn repeated_init_reports_the_existing_initiator_acl() {
     let says = |machines: &SimulatedHosts, more| {
         machines.plan(more).map(|plan| plan.remarks[0].contains("Everybody"))
     };
@@ -210,7 +210,7 @@ fn a_second_init_says_who_may_log_in_as_it_is() {
 }
 
 #[test]
-fn names_and_addresses_have_to_fit_on_each_machine() {
+fn names_and_addresses_are_validated_on_each_host() {
     let ip = |text: &str| vec![text.parse::<IpAddr>().unwrap()];
     let said = |at: usize, change: &dyn Fn(&mut HostFacts)| {
         let mut machines = SimulatedHosts::with([EMPTY; 2]);
@@ -245,7 +245,7 @@ fn names_and_addresses_have_to_fit_on_each_machine() {
 }
 
 #[test]
-fn a_machine_that_was_set_up_anew_needs_room_for_the_data() {
+fn reinstalled_host_needs_enough_capacity_for_the_data() {
     let mut machines = SimulatedHosts::after([EMPTY; 2], "");
     (machines.0[0].replica_bytes, machines.0[1]) =
         (EMPTY.room(), SimulatedHosts::with([EMPTY; 2]).0[1].clone());
@@ -255,7 +255,7 @@ fn a_machine_that_was_set_up_anew_needs_room_for_the_data() {
 }
 
 #[test]
-fn file_systems_and_partitions_reach_as_far_as_they_say() {
+fn used_size_is_read_from_superblock_or_partition_table() {
     let reach = |parts: &[(usize, &[u8])]| {
         let mut begin = vec![0; 68 << 10];
         parts.iter().for_each(|(at, bytes)| begin[*at..at + bytes.len()].copy_from_slice(bytes));
@@ -268,7 +268,7 @@ fn file_systems_and_partitions_reach_as_far_as_they_say() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_before_any_step() {
+fn invalid_setup_is_rejected_before_any_step() {
     let fresh = SimulatedHosts::with([EMPTY; 2]);
     let mut own = SimulatedHosts::with([EMPTY; 2]);
     own.0[1].has_addresses = vec!["10.0.0.5".parse().unwrap()];

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_goes_on_with_its_checksum_and_another_one_does_not() {
+    fn checkpoint_restores_checksum_and_rejects_a_different_copy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let one = copy(&path, "a", "b", 100);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_the_first_release_began_goes_on() {
+    fn checkpoint_from_the_first_release_is_resumed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         // The state as the first release wrote it after 256 MiB of zeroes.

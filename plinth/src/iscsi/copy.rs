@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_goes_on_where_it_was() {
+    fn interrupted_copy_resumes_at_its_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
         let place = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         let (from, to, state) = (place("from"), place("to"), PathBuf::from(place("state")));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_goes_on_only_with_what_it_began_with() {
+    fn copy_resumes_only_with_the_same_source_and_destination() {
         let dir = tempfile::tempdir().unwrap();
         let place = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
         let (from, to, state) = (place("from"), place("to"), place("state"));

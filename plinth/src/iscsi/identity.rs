@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_one_file_are_known_and_another_file_in_its_place_is_too() {
+    fn identity_matches_links_and_detects_a_replaced_file() {
         let dir = tempfile::tempdir().unwrap();
         let place = |name: &str| dir.path().join(name);
         std::fs::write(place("a"), "one").unwrap();

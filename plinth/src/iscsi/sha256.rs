@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_the_same_in_one_piece_in_several_and_after_a_pause() {
+    fn digest_is_unchanged_by_chunking_and_state_restore() {
         let data: Vec<u8> = (0..300u32).map(|i| (i * i / 7) as u8).collect();
         for len in 0..data.len() {
             let wanted = hex(&sha2::Sha256::digest(&data[..len]));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_put_down_there_is_refused() {
+    fn invalid_saved_state_is_rejected() {
         let mut hash = Sha256::default();
         hash.update(&[7; 70]);
         let kept = hash.put_down();

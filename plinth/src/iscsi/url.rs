@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses() {
+    fn urls_are_parsed_and_displayed_without_password() {
         let url = |text: &str| text.parse::<Url>().unwrap();
         let plain = url("iscsi://10.0.0.1/iqn.2020-01.com.example:t/1");
         assert_eq!((plain.host.as_str(), plain.port, plain.lun), ("10.0.0.1", 3260, 1));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_url_error_names_the_problem() {
         for (text, why) in [
             ("http://h/iqn.t/1", "does not begin"),
             ("iscsi://h/iqn.t", "not a portal, a target and a LUN"),

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_they_differ() {
+    fn difference_finds_the_first_differing_byte() {
         let mut data = vec![0u8; 100];
         assert_eq!(difference(Some(&data), None), None);
         assert_eq!(difference(None, None), None);

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_is_one_under_all_of_its_names() {
+    fn names_of_returns_all_aliases_of_a_device() {
         let registry = Registry::default();
         let disk: Arc<dyn BlockDevice> = Arc::new(NullDevice::new(4096, 512));
         for name in ["/dev/disk/by-path/p", "/dev/disk/by-id/i"] {

@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_name_the_present_life_and_none_after_an_eviction() {
+    fn sessions_carry_the_current_incarnation_and_none_after_eviction() {
         let membership = Membership::default();
         assert_eq!(names(&membership), None, "in no cluster");
         membership.begin(&life("c/1/3/0"));
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_refusal_of_the_present_life_is_one_and_the_next_ones_cost_time() {
+    fn only_refusal_of_current_incarnation_evicts_and_repeats_back_off() {
         let membership = Membership::default();
         assert!(!membership.refused(&life("c/1/3/0")));
         membership.begin(&life("c/1/3/7"));

@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_can_be_changed_by_looking() {
+    fn read_only_access_rejects_modifying_operations() {
         let view = ReadOnlyHandler(ControlDispatcher(Weak::new()));
         let ask = |op: &str| {
             view.handle(PeerCredentials { pid: 1, uid: 7 }, op, Value::Null, &mut |_| ()).unwrap_err().kind

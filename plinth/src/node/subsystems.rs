@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_decide_which_engines_run() {
+    fn config_files_determine_which_subsystems_run() {
         let folder = world::TestDir::new();
         let configured = || {
             let is_there =
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_has_one_part_that_answers() {
+    fn each_operation_belongs_to_exactly_one_subsystem() {
         let operations: Vec<&str> = SUBSYSTEMS.iter().flat_map(|part| part.operations()).copied().collect();
         for (i, one) in operations.iter().enumerate() {
             let others = operations.iter().skip(i + 1);

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_waits_for_no_change_of_the_configuration() {
+    fn fencing_does_not_wait_for_a_config_change() {
         let folder = world::TestDir::new();
         let port = testkit::ports::reserve_port();
         let settings =

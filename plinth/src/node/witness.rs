@@ -189,7 +189,7 @@ mod tests {
     use crate::node::context::NodeSettings;
 
     #[test]
-    fn a_cluster_is_served_as_long_as_its_key_is_there() {
+    fn cluster_is_served_only_while_its_key_exists() {
         let folder = world::TestDir::new();
         let put = |name: &str| folder.put(&format!("{KEYS_DIR}/{name}"), "a key of thirty-two bytes for it");
         put("one");
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_what_is_served_is_one_line() {
+    fn change_of_served_clusters_is_logged_in_one_line() {
         let names = |all: &[&str]| all.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
         let news = |before: &[&str], now: &[&str]| news(&names(before), &names(now));
         assert_eq!(news(&["a", "b"], &["a", "b"]), None);

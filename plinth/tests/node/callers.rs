@@ -24,7 +24,7 @@ fn shell(rig: &Rig, line: &str) -> Output {
 }
 
 #[test]
-fn an_output_that_ends_early_is_no_panic() {
+fn closed_or_full_output_does_not_panic() {
     let rig = Rig::new();
     for args in
         [&["--help"][..], &["--version"], &["status", "--help"], &["plinthd", "--help"], &["iscsi-iname"]]
@@ -43,7 +43,7 @@ fn an_output_that_ends_early_is_no_panic() {
 }
 
 #[test]
-fn a_daemon_in_the_background_keeps_nothing_of_its_callers() {
+fn background_daemon_closes_inherited_descriptors() {
     let rig = Rig::new();
     // The command substitution ends only when stdout and stderr are both closed. The lock is free only when no process holds the
     // inherited descriptor.
@@ -88,7 +88,7 @@ fn open_to_others(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files_needs_root() {
+fn daemon_files_are_not_writable_by_others_with_any_umask_needs_root() {
     let rig = Rig::new();
     let image = rig.image("disk.img", 16);
     std::fs::set_permissions(&image, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -101,7 +101,7 @@ fn whatever_the_umask_is_others_cannot_write_to_a_daemons_files_needs_root() {
 }
 
 #[test]
-fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask_needs_root() {
+fn view_group_has_read_only_access_needs_root() {
     let mut rig = Rig::new();
     rig.start(&["--engines", "target", "--view-group", &UNPRIVILEGED_ID.to_string()]);
     let image = rig.image("disk.img", 16);
@@ -134,7 +134,7 @@ fn a_group_may_look_on_and_others_are_told_that_they_may_not_ask_needs_root() {
 }
 
 #[test]
-fn a_reader_of_the_log_that_stands_still_stops_nobody() {
+fn stalled_log_reader_does_not_block_the_daemon() {
     let mut rig = Rig::new();
     let (reader, writer) = std::io::pipe().unwrap();
     let portal = format!("portal=127.0.0.1:{}", rig.port);

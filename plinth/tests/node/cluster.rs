@@ -18,7 +18,7 @@ fn scrape(port: u16) -> Option<String> {
 }
 
 #[test]
-fn a_cluster_of_one_counts_drills_and_explains() {
+fn single_node_cluster_supports_metrics_drill_and_explain() {
     let mut rig = Rig::new();
     let cluster_port = reserve_port();
     let metrics_port = reserve_port();

@@ -7,7 +7,7 @@ use crate::rig::{Rig, mount_point, text, tool, unmount};
 const IQN: &str = "iqn.2026-01.com.example:disks";
 
 #[test]
-fn a_file_is_attached_and_backs_a_unit_at_the_same_time_needs_root() {
+fn file_can_be_attached_and_back_a_lun_concurrently_needs_root() {
     let mut rig = Rig::new();
     rig.start(&["--engines", "target"]);
     let image = rig.image("disk.img", 64);
@@ -49,7 +49,7 @@ fn a_file_is_attached_and_backs_a_unit_at_the_same_time_needs_root() {
 }
 
 #[test]
-fn a_disk_of_a_target_is_logged_in_to_mounted_and_there_again_after_a_kill_needs_root() {
+fn mounted_iscsi_disk_recovers_after_daemon_is_killed_needs_root() {
     let mut rig = Rig::new();
     let image = rig.image("disk.img", 256);
     rig.write("/etc/tgt/targets.conf", &format!("<target {IQN}>\n backing-store {image}\n</target>\n"));

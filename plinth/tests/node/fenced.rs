@@ -93,7 +93,7 @@ fn life(status: &Value) -> Option<String> {
 }
 
 #[test]
-fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew_needs_root() {
+fn evicted_node_releases_its_disks_and_logs_in_again_needs_root() {
     let (storage, _) = storage();
     let [one, two, three] = cluster(reserve_port(), None);
     members(&three, 3);
@@ -128,7 +128,7 @@ fn a_node_that_was_paused_too_long_gives_up_its_disks_and_logs_in_anew_needs_roo
 }
 
 #[test]
-fn the_storage_refuses_the_writes_of_a_node_that_it_fenced_needs_root() {
+fn storage_rejects_writes_from_a_fenced_node_needs_root() {
     let (storage, image) = storage();
     let service = format!("127.0.0.4:{}", storage.port);
     let port = reserve_port();

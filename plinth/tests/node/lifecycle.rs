@@ -10,7 +10,7 @@ use testkit::wait::wait_for_value;
 use crate::rig::{Rig, exists, text};
 
 #[test]
-fn it_starts_answers_ends_and_starts_again_after_a_kill() {
+fn daemon_starts_stops_and_restarts_after_a_kill() {
     let mut rig = Rig::new();
     let asked = rig.try_run(&["status"]);
     assert_eq!(asked.status.code(), Some(20), "{}", text(&asked));
@@ -41,7 +41,7 @@ fn it_starts_answers_ends_and_starts_again_after_a_kill() {
 }
 
 #[test]
-fn engines_come_with_their_configuration() {
+fn subsystems_start_when_their_config_appears() {
     let mut rig = Rig::new();
     rig.start(&[]);
     let image = rig.image("disk.img", 16);
@@ -77,7 +77,7 @@ fn engines_come_with_their_configuration() {
 }
 
 #[test]
-fn it_goes_to_the_background_when_it_is_ready() {
+fn daemon_forks_to_the_background_once_ready() {
     let rig = Rig::new();
     let started = rig.command(&["plinthd"]).stderr(std::process::Stdio::null()).output().unwrap();
     assert!(started.status.success(), "{}", text(&started));
@@ -90,7 +90,7 @@ fn it_goes_to_the_background_when_it_is_ready() {
 
 /// Imitates what systemd does for a unit with Type=notify, WatchdogSec= and socket activation.
 #[test]
-fn a_supervisor_gives_it_its_socket_and_is_told_how_it_is() {
+fn socket_activation_and_sd_notify_work() {
     let rig = Rig::new();
     rig.write("/etc/tgt/targets.conf", "");
     std::fs::create_dir_all(rig.at("run/plinth")).unwrap();

@@ -9,7 +9,7 @@ fn text(output: &Output) -> String {
 }
 
 #[test]
-fn a_command_is_the_same_by_link_and_by_argument() {
+fn command_behaves_the_same_as_symlink_and_subcommand() {
     let dir = tempfile::tempdir().unwrap();
     let made = Command::new(PLINTH).args(["links"]).arg(dir.path()).output().unwrap();
     assert!(made.status.success(), "{}", text(&made));
@@ -29,7 +29,7 @@ fn a_command_is_the_same_by_link_and_by_argument() {
 }
 
 #[test]
-fn plinth_itself_is_linked_where_it_does_not_lie() {
+fn links_adds_a_plinth_link_only_outside_its_own_directory() {
     let dir = tempfile::tempdir().unwrap();
     let own = dir.path().join("plinth");
     // Copy in a separate process, because a binary that this process has open for writing cannot be executed.
@@ -47,7 +47,7 @@ fn plinth_itself_is_linked_where_it_does_not_lie() {
 }
 
 #[test]
-fn a_usage_line_is_what_one_types() {
+fn usage_line_starts_with_the_full_command() {
     for name in [
         "status",
         "devices",
@@ -85,7 +85,7 @@ fn an_unknown_command_is_named_and_a_file_is_not_replaced_by_a_link() {
 }
 
 #[test]
-fn lvs_is_the_load_balancer_before_one_of_its_words_and_otherwise_lists_volumes() {
+fn lvs_dispatches_to_load_balancer_or_lvm_by_subcommand() {
     let said = |args: &[&str]| text(&Command::new(PLINTH).args(args).output().unwrap());
     assert!(said(&["lvs", "help"]).contains("The load balancer"));
     assert_eq!(said(&["lvs", "--json", "drain", "--help"]), said(&["balancer", "drain", "--help"]));

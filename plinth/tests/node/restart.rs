@@ -40,7 +40,7 @@ fn cluster<const N: usize>(nodes: u8, services: &str) -> [Rig; N] {
 }
 
 #[test]
-fn a_disk_in_use_and_a_lock_keep_a_member_from_its_restart_needs_root() {
+fn open_disk_or_held_lock_blocks_restart_needs_root() {
     let [mut rig] = cluster(1, "");
     let device = rig.run(&["attach", &rig.image("disk", 1)]);
     let open = std::fs::File::open(device.trim()).unwrap();
@@ -62,7 +62,7 @@ fn a_node_whose_vote_is_needed_is_not_restarted() {
 }
 
 #[test]
-fn a_target_that_is_a_service_is_in_the_way() {
+fn clustered_target_service_blocks_restart() {
     let target = "<rm><primitive id=\"san\" agent=\"ocf:plinth:iSCSITarget\">\
                   <params iqn=\"iqn.2026-01.com.example:san\" portals=\"127.0.0.1:PORT\"/></primitive></rm>";
     let port = reserve_port();
@@ -72,7 +72,7 @@ fn a_target_that_is_a_service_is_in_the_way() {
 }
 
 #[test]
-fn a_volume_is_waited_for_and_activated_needs_root() {
+fn provide_waits_for_a_volume_and_activates_it_needs_root() {
     let mut rig = Rig::new();
     rig.write("disks/none", "");
     rig.write("/etc/lvm/lvm.conf", &format!("devices {{ scan = [\"{}\"] }}\n", rig.at("disks").display()));

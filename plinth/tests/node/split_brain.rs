@@ -96,7 +96,7 @@ fn versions(rig: &Rig) -> Vec<Value> {
 }
 
 #[test]
-fn what_a_node_gave_up_can_be_read_until_somebody_drops_it_needs_root() {
+fn discarded_data_is_readable_until_snapshot_is_dropped_needs_root() {
     let [alice, mut bob] = pair();
     goes_on_alone(&alice, "invoices", &vec![1; 3 << 20]);
     goes_on_alone(&bob, "orders", &vec![2; 5 << 20]);
@@ -153,7 +153,7 @@ fn what_a_node_gave_up_can_be_read_until_somebody_drops_it_needs_root() {
 }
 
 #[test]
-fn a_resync_goes_on_where_there_is_no_room_and_what_is_missing_is_said_needs_root() {
+fn resync_continues_and_reports_gaps_if_snapshot_is_full_needs_root() {
     let [alice, bob] = pair();
     goes_on_alone(&alice, "invoices", &vec![1; 20 << 20]);
     goes_on_alone(&bob, "orders", &vec![2; 20 << 20]);

@@ -22,7 +22,7 @@ fn start() -> (Rig, [String; 2]) {
 }
 
 #[test]
-fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed_needs_root() {
+fn file_system_stays_mounted_through_pvmove_and_daemon_kill_needs_root() {
     let (mut rig, disks) = start();
     rig.run(&["lvcreate", "-n", "data", "-L", "40M", "vgx", &disks[0]]);
     let device = rig.run(&["attach", "/dev/vgx/data"]);
@@ -57,7 +57,7 @@ fn a_file_system_stays_mounted_while_its_volume_moves_and_the_daemon_is_killed_n
 }
 
 #[test]
-fn a_volume_is_attached_by_its_mapper_name_and_leaves_a_disk_while_nobody_asks_for_anything_needs_root() {
+fn idle_volume_attached_by_mapper_name_releases_moved_pv_needs_root() {
     let (mut rig, disks) = start();
     rig.run(&["lvcreate", "-n", "at-rest", "-L", "4M", "vgx", &disks[0]]);
     let device = rig.run(&["attach", "/dev/mapper/vgx-at--rest"]);
@@ -120,7 +120,7 @@ fn reads_from_a_block_device_see_what_another_host_wrote_needs_root_needs_losetu
 }
 
 #[test]
-fn a_unit_has_its_volume_again_after_a_restart() {
+fn lun_reopens_its_volume_after_restart() {
     let (mut rig, _) = start();
     rig.run(&["lvcreate", "--type", "raid1", "-m", "1", "-n", "unit", "-L", "16M", "vgx"]);
     rig.run(&["tgtadm", "--mode", "target", "--op", "new", "--tid", "1", "-T", IQN]);
@@ -155,7 +155,7 @@ fn a_unit_has_its_volume_again_after_a_restart() {
 }
 
 #[test]
-fn the_tools_of_gfs2_reach_a_volume_attached_or_not_unless_it_is_in_use_needs_root() {
+fn gfs2_tools_work_on_attached_or_detached_unused_volume_needs_root() {
     let (mut rig, _) = start();
     rig.run(&["lvcreate", "-n", "shared", "-L", "40M", "vgx"]);
     rig.run(&["mkfs.gfs2", "-O", "-t", "c:f", "/dev/vgx/shared"]);

@@ -222,7 +222,7 @@ fn steers(san: &San, ann: &Browser) {
 }
 
 #[test]
-fn the_page_shows_a_san_steers_it_and_outlives_its_quorum() {
+fn web_ui_shows_and_controls_a_san_and_survives_quorum_loss() {
     let mut san = San::new();
     let ann = san.login(0);
     shows_everything(&san, &ann);
@@ -276,7 +276,7 @@ fn the_page_shows_a_san_steers_it_and_outlives_its_quorum() {
 }
 
 #[test]
-fn a_page_that_cannot_listen_leaves_the_node_running() {
+fn web_ui_bind_failure_leaves_the_node_running() {
     let taken = TcpListener::bind(("127.0.0.1", reserve_port())).unwrap();
     let mut rig = Rig::new();
     rig.start(&["--web", &taken.local_addr().unwrap().port().to_string()]);

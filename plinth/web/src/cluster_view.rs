@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_worst_losses_count_and_one_node_has_to_be_left() {
+    fn tolerated_failures_assume_worst_case_and_leave_one_node() {
         assert_eq!(may_lose(vec![1; 4], 1), 1, "three of four");
         assert_eq!(may_lose(vec![1; 4], 3), 3, "with a disk of three votes");
         assert_eq!(may_lose(vec![1, 3, 1], 2), 0, "one node is the majority");
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn who_needs_the_disk_waits_when_its_master_dies() {
+    fn cluster_that_needs_the_quorum_disk_waits_if_its_master_dies() {
         assert_eq!(if_lost(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
         assert_eq!(if_lost(1, 1, 2, 3, false), "the cluster goes on");
         assert_eq!(if_lost(1, 2, 3, 3, true), "the cluster goes on", "four nodes do without the disk");
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_hears_no_other_calls_no_service_stopped() {
+    fn isolated_node_shows_services_as_unknown_not_stopped() {
         let service = ServiceStatus {
             name: "db".into(),
             state: ServiceState::Stopped,

@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_the_replicator_become_words() {
+    fn replicator_event_lines_become_timeline_events() {
         let told = |text: &str| {
             let line = replicator_engine::api::EventLine {
                 at_us: 7000,

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_day_of_samples_is_an_hour_of_true_means() {
+    fn history_keeps_one_hour_of_accurate_averages() {
         let mut history = History::default();
         for second in 0..86_400 {
             history.add(
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn restarts_clocks_and_crowds() {
+    fn history_handles_counter_resets_clock_jumps_and_series_limit() {
         let mut history = History::default();
         for (at, count) in [(90_000, 1), (10_000, 50), (12_000, 70), (14_000, 3)] {
             history.add(FILE_SYSTEM, "f", (at, vec![count]));

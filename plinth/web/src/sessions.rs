@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_end_idle_or_old_and_a_user_has_few() {
+    fn sessions_expire_when_idle_or_old_and_are_limited_per_user() {
         let (mut sessions, start) = (LoginSessions::default(), Instant::now());
         let [idle, busy] = [(); 2].map(|()| sessions.begin("ann", user(), start).unwrap().token);
         let mut now = start;
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_gets_old() {
+    fn plan_token_expires() {
         let (mut sessions, now) = (LoginSessions::default(), Instant::now());
         let who = sessions.begin("ann", user(), now).unwrap();
         let [one, two] = [(); 2].map(|()| sessions.offer(&who, Action::Drill, Plan::default(), now).unwrap());

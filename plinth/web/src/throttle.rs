@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_logins_cost_more_and_more_and_only_their_caller() {
+    fn failed_logins_back_off_exponentially_per_client() {
         let (mut logins, mut now) = (LoginThrottle::default(), Instant::now());
         (0..FAILURES_BEFORE_DELAY).for_each(|n| logins.begin(ip(&format!("2001:db8::{n}")), now).unwrap());
         let from = ip("2001:db8::99");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn right_logins_cost_nothing() {
+    fn successful_logins_are_not_throttled() {
         let (mut logins, now) = (LoginThrottle::default(), Instant::now());
         for _ in 0..50 {
             logins.begin(ip("::1"), now).unwrap();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn seats_are_bounded_for_each_and_for_all() {
+    fn connections_are_limited_per_client_and_in_total() {
         let seats = ConnectionLimiter::new(3, 2);
         let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| seats.take(ip(from)));
         let others = ["192.0.2.1", "192.0.2.2"].map(|from| seats.take(ip(from)));

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_one_kind_leaves_the_others() {
+    fn event_flood_of_one_kind_does_not_evict_other_kinds() {
         let folder = world::TestDir::new();
         let timeline = Timeline::open(folder.path("/timeline")).unwrap();
         timeline.add([at(1, EventKind::Action, "drain")]);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_all_nodes_saw_is_told_once_and_causes_come_first() {
+    fn merge_deduplicates_cluster_events_and_orders_by_cause() {
         let own = vec![
             at(2000, EventKind::Fence, "c is fenced"),
             at(2000, EventKind::View, "c left"),

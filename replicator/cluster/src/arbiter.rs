@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_act_for_long_gives_up_once() {
+    fn prolonged_suspension_withdraws_the_node_once() {
         let mut referee = ReplicaArbiter::default();
         assert_eq!((referee.due(), referee.know(at(0), "r0", NodeId(2))), (Mono::NEVER, Vec::new()));
         assert_eq!((referee.due(), referee.tick(at(3), |_| true)), (at(1), Vec::new()));
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_two_nodes_keeps_its_devices_while_it_fences_the_other() {
+    fn two_node_member_keeps_its_devices_while_fencing_its_peer() {
         let mut referee = ReplicaArbiter::default();
         referee.know(at(0), "r0", NodeId(2));
         referee.set_two_node(true);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_that_waits_is_looked_at_until_it_does_not() {
+    fn waiting_resource_is_polled_until_it_stops_waiting() {
         let mut referee = ReplicaArbiter::default();
         referee.know(at(0), "r0", NodeId(2));
         let life = NodeIncarnation {

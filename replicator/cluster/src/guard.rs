@@ -196,7 +196,7 @@ mod tests {
     };
 
     #[test]
-    fn who_waits_for_a_word_meets_nobody_before() {
+    fn resource_awaiting_a_verdict_does_not_connect() {
         let mut guard = ResourceGuard::default();
         guard.heed(ClusterVerdict::Together, true);
         assert!(!guard.may_connect(&[(0, APART)]));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_returns_once_both_have_the_same() {
+    fn demoted_node_is_promoted_again_once_in_sync() {
         let mut guard = ResourceGuard::default();
         guard.heed(ClusterVerdict::GiveUp("why".into()), true);
         assert!(matches!(guard.step(&[(0, APART)]), Some(GuardStep::Separate(_))));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_data_go_on_alone() {
+    fn only_up_to_date_disk_resumes_without_its_peer() {
         for (disk, goes_on) in [(DiskState::UpToDate, true), (DiskState::Consistent, false)] {
             let mut guard = ResourceGuard::default();
             guard.heed(ClusterVerdict::Harmless, true);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn who_only_lacked_quorum_goes_on_once_the_peer_is_harmless() {
+    fn node_that_only_lost_quorum_resumes_once_peer_is_fenced() {
         let doubted =
             ReplicaState { role: Secondary, disk: DiskState::Consistent, suspended_fencing: false, ..APART };
         for (before, between, goes_on) in [
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_wait_in_order_until_the_node_may_act() {
+    fn completions_are_held_in_order_until_the_lease_is_valid() {
         let mut guard = ResourceGuard::default();
         assert!(guard.answer(Request::flush(), Ok(()), false).is_none());
         // Queued behind the earlier reply.

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_node_is_waited_for_until_it_is_harmless() {
+    fn resource_waits_until_the_failed_peer_is_fenced() {
         let [mut alice, _] = together();
         assert_eq!(alice.hear(&members(&[ALICE], &[], &[BOB], &[BOB])), [tell(ClusterVerdict::Apart)]);
         assert_eq!(alice.is_apart("r0"), [tell(ClusterVerdict::Apart)]);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_evicted_node_gives_up_before_it_says_so() {
+    fn evicted_node_demotes_before_releasing_the_group() {
         let [_, mut bob] = together();
         let acts = bob.hear(&GroupEvent::Evicted { why: "others went on".into() });
         assert_eq!(acts, [tell(ClusterVerdict::GiveUp("others went on".into())), ArbiterAction::Release]);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_members_that_lose_their_connection_one_goes_on() {
+    fn exactly_one_member_continues_after_replication_link_fails() {
         let mut both = together();
         let said = both.each_ref().map(|referee| referee.is_apart("r0"));
         let (mut queue, mut told) = (Vec::new(), [Vec::new(), Vec::new()]);
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_changes_nothing() {
+    fn malformed_or_unrelated_messages_are_ignored() {
         let [mut alice, _] = together();
         for bytes in [&b""[..], b"l", b"lr1", b"gr0", b"x", &[b'l', 0xff]] {
             let bytes = bytes.to_vec().into();

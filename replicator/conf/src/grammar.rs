@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn words_and_marks() {
+    fn tokenizer_splits_words_strings_and_punctuation() {
         use Token::{Bare, Inet6, Mark, Open, Quoted, Word};
         let quoted = |text: &'static str| Quoted(Cow::Borrowed(text));
         assert_eq!(
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_skipped() {
+    fn skip_blocks_are_consumed_up_to_the_matching_brace() {
         for (text, rest) in
             [("{ a { b } \"}\" # }\n } x", " x"), (" resource r1 {}y", "y"), ("\"{\" { ' }z", "z")]
         {

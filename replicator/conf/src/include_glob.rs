@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_fit() {
+    fn glob_patterns_match_file_names() {
         for (pattern, good, bad) in [
             ("*.res", &["a.res", "a.b.res"][..], &["a.res~", ".a.res", "res"][..]),
             ("r[0-9].r?s", &["r1.res", "r9.rxs"], &["ra.res", "r12.res", "r1.rs"]),

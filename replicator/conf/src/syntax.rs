@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_of_statements() {
+    fn statements_parse_into_a_tree() {
         let (all, problems) = read(
             "\u{feff}global { a; }\r\nresource r {\n\tnet { x 5; }\n y \"z\"; skip net { } } skip foo { \n}",
         );
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn all_problems_with_their_lines() {
+    fn syntax_errors_are_reported_with_line_numbers() {
         for (text, expected) in [
             ("a {\n b 3\n}", "f:2: a ; is missing after '3'"),
             ("a;\n}", "f:2: there is no block that this } could end"),

@@ -32,7 +32,7 @@ fn warnings(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn options_come_down_from_common() {
+fn options_are_inherited_from_common() {
     let text = "common { protocol B; disk { resync-rate 10M; al-extents 200; } }\n".to_owned()
         + &pair("a", 0, "net { timeout 30; after-sb-0pri discard-node-bob; } disk { al-extents 300; }")
         + &pair("b", 1, "disk { resync-after a; } syncer { rate 1M; verify-alg md5; }");
@@ -55,7 +55,7 @@ fn options_come_down_from_common() {
 }
 
 #[test]
-fn all_problems_are_told_at_once() {
+fn all_errors_are_reported_in_one_pass() {
     let text =
         "global { usage-cout no; }\ncommon {\n net { timout 3; timeout 601; ping-int }\n}\nresorce r { }\n";
     assert_eq!(
@@ -72,7 +72,7 @@ fn all_problems_are_told_at_once() {
 }
 
 #[test]
-fn words_in_the_wrong_place() {
+fn misplaced_keywords_are_reported() {
     for (inside, expected) in [
         ("net { resync-rate 3; }", "/f:1: resync-rate is an option of disk, not of net"),
         ("net { on alice { } }", "/f:1: 'on' is no option of net; is a } missing before it?"),
@@ -116,7 +116,7 @@ fn words_in_the_wrong_place() {
 }
 
 #[test]
-fn what_only_one_can_have() {
+fn resources_cannot_share_minors_disks_or_addresses() {
     let two = |a: &str, b: &str| format!("resource r {{ {a} }}\nresource s {{ {b} }}");
     let host = |minor: u32, disk: &str, meta: &str, address: &str| {
         format!("on alice {{ device minor {minor}; disk {disk}; meta-disk {meta}; address {address}; }}")
@@ -136,7 +136,7 @@ fn what_only_one_can_have() {
 }
 
 #[test]
-fn words_of_drbd_9_that_may_stay() {
+fn harmless_drbd_9_keywords_are_accepted_with_a_warning() {
     let text = pair("r", 0, "options { auto-promote no; } connection-mesh { hosts alice bob; }")
         .replace("on alice {", "on alice { node-id 0;");
     let found = warnings(&text);
@@ -149,7 +149,7 @@ fn words_of_drbd_9_that_may_stay() {
 }
 
 #[test]
-fn files_include_others_once() {
+fn each_file_is_included_only_once() {
     let mut asked = Vec::new();
     let read = read(source("/etc/drbd.conf", "include \"d/*.res\"; include x;"), &mut |pattern, from| {
         asked.push(format!("{from}: {pattern}"));
@@ -163,7 +163,7 @@ fn files_include_others_once() {
 }
 
 #[test]
-fn stacked_resources_stand_on_the_device_of_the_node() {
+fn stacked_resource_uses_the_local_lower_device() {
     let below = "resource low { disk /dev/a; meta-disk internal; on alice { device minor 1; address 10.0.0.1:1; } \
                  on bob { device minor 2; address 10.0.0.2:1; } }";
     let above = "resource up { device /dev/drbd9; stacked-on-top-of low { address 10.0.0.9:1; } \
@@ -180,7 +180,7 @@ fn stacked_resources_stand_on_the_device_of_the_node() {
 }
 
 #[test]
-fn printed_and_read_again() {
+fn dump_round_trips_through_the_parser() {
     let text =
         "\u{feff}global { usage-count no; }\r\ncommon { handlers { fence-peer \"/x \\\"y\\\"\"; } }\r\n"
             .to_owned()
@@ -218,14 +218,14 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(400) })]
 
     #[test]
-    fn any_text_is_read_or_refused(words in prop::collection::vec(word(), 0..60)) {
+    fn arbitrary_text_is_parsed_or_rejected(words in prop::collection::vec(word(), 0..60)) {
         if let Err(found) = reading(&words.join(" ")) {
             prop_assert!((1..=PROBLEMS_MAX + 1).contains(&found.len()));
         }
     }
 
     #[test]
-    fn any_text_comes_back_from_quotes(text in "[^\\n]{0,20}") {
+    fn quoted_strings_round_trip(text in "[^\\n]{0,20}") {
         let all = reading(&pair("r", 0, &format!("handlers {{ pri-lost {}; }}", quoted(&text)))).unwrap().configuration;
         prop_assert_eq!(all.handler(&all.resources[0], "pri-lost"), Some(text));
     }

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peer_that_was_away_is_waited_for_shorter() {
+    fn degraded_cluster_uses_the_shorter_wait_timeout() {
         let wait = PeerWaitOptions { usual: 30, degraded: 10, outdated: 20, ..PeerWaitOptions::default() };
         let seconds = |wait: PeerWaitOptions, peer| wait.limit(peer).map(|limit| limit.as_secs());
         assert_eq!(seconds(wait, LastPeerState::There), Some(30));

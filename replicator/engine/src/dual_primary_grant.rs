@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_when_one_of_two_primaries_is_none_any_more() {
+    fn grant_ends_after_one_of_two_primaries_is_demoted() {
         let mut loan = DualPrimaryGrant::new(at(0));
         assert_eq!((loan.look(at(1), PairRoles::Other), loan.due()), (None, at(600)));
         assert_eq!(loan.look(at(2), PairRoles::BothPrimary), None);
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_where_nobody_uses_it_and_not_while_the_peer_cannot_know() {
+    fn unused_grant_expires_only_while_the_peer_state_is_known() {
         let mut loan = DualPrimaryGrant::new(at(0));
         assert_eq!(loan.look(at(599), PairRoles::Other), None);
         assert_eq!(loan.look(at(700), PairRoles::Unknown), None);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_stands_beside_the_file_is_lent() {
+    fn only_a_runtime_override_of_the_config_creates_a_grant() {
         let changes = |set_defaults, name: &str| OptionChanges {
             set_defaults,
             settings: vec![(name.into(), "yes".into())],

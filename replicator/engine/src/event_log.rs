@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn each_listener_hears_everything_once() {
+    fn each_reader_receives_every_event_once() {
         let log = EventLog::default();
         log.tell(vec![event("a"), event("b")]);
         let first = log.read(0, Duration::ZERO);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn who_reads_too_slowly_is_told_to_begin_anew() {
+    fn slow_reader_is_told_to_resynchronize() {
         let log = EventLog::default();
         log.tell((0..=EVENTS_MAX).map(|n| event(&n.to_string())).collect());
         let news = log.read(0, Duration::ZERO);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_replicator_that_ended() {
+    fn read_does_not_block_after_shutdown() {
         let log = EventLog::default();
         log.end();
         assert_eq!(log.read(0, Duration::from_secs(60)), EventBatch::default());

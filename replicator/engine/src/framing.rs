@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_come_through_in_pieces_of_any_size() {
+    fn packets_are_reassembled_from_chunks_of_any_size() {
         let pool = Pool::default();
         let mut writer = PacketWriter::default();
         let sizes = [512_u32, 4096, 200_000 / 512 * 512, 0, 1 << 20, 512];
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_changed_on_their_way_are_found() {
+    fn corrupted_payload_fails_the_integrity_check() {
         let pool = Pool::default();
         let mut writer = PacketWriter::default();
         writer.put(&dialect(), 0, &write(8, 512), Bufs::from_iter([Buf::copy_of(&[7; 512])])).unwrap();

@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreachable_peer_counts_as_fenced_only_beside_current_data() {
+    fn unreachable_peer_counts_as_fenced_only_with_up_to_date_data() {
         for (disks, expected) in [
             (&[UpToDate][..], FencePeerResult::PeerIsOutdated),
             (&[UpToDate, Diskless], FencePeerResult::PeerIsOutdated),

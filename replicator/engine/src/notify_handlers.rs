@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_told_of_a_split_brain() {
+    fn split_brain_outcome_selects_the_notify_handlers() {
         let comparison = GenerationComparison { relation: GenerationRelation::Split, rule: 100, own: None };
         let names = |verdict, solved, net: &NetOptions| {
             of_meeting(&SyncDecision { comparison, verdict, solved }, net)

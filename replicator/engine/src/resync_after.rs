@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_later_waits_for_all_before_it() {
+    fn resync_waits_for_all_transitive_dependencies() {
         let line = |first| {
             places(&[(0, None, first), (1, Some(0), Conn::Connected), (2, Some(1), Conn::SyncTarget)])
         };

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_known_by_its_line_in_proc() {
+    fn process_is_identified_from_proc_stat() {
         let line = "4711 (a (b) c) S 4700 4711 4711 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 987654 0 0";
         let (found, parent) = process(line).unwrap();
         assert_eq!((found.pid, found.born, found.name.as_str(), parent), (4711, 987_654, "a (b) c", 4700));
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_one_that_resumes_ends_it() {
+    fn io_resumes_only_after_the_last_caller_resumes() {
         let (one, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
         let mut all = two(&one, &other);
         assert_eq!(all.resume(at(0), &caller(&[30, 10, 1])), None);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_too_late_is_told_and_nobody_else() {
+    fn only_the_caller_whose_suspension_expired_gets_an_error() {
         let (late, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
         let mut all = two(&late, &other);
         assert_eq!(all.due(), at(25));
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_have_waited_all_the_time_make_a_late_caller_a_good_one() {
+    fn late_resume_succeeds_if_io_stayed_suspended() {
         let (late, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
         let mut all = two(&late, &other);
         assert_eq!(all.tend(at(30)).len(), 1);
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nobody_can_tell_them_apart_both_are_told() {
+    fn indistinguishable_callers_both_get_the_expiry_error() {
         // Both came over ssh, so they share only the server and init.
         let (late, other) = (caller(&[20, 5, 1]), caller(&[21, 5, 1]));
         let mut all = Suspensions::default();
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_limit() {
+    fn number_of_suspensions_is_limited() {
         let mut all = Suspensions::default();
         (0..SUSPENSIONS_MAX).for_each(|_| assert!(all.add(at(0), 0, caller(&[20, 1]))));
         assert!(!all.add(at(1), 0, caller(&[20, 1])));

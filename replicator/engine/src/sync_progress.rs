@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_speed_is_that_of_the_last_marks() {
+    fn speed_is_computed_from_recent_samples() {
         let began = Mono::from_nanos(0);
         let mut pace = SyncSpeedMeter::new(began, 10_000);
         let at = |seconds: u64| began + Duration::from_secs(seconds);

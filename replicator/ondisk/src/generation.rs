@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_is_read_again() {
+    fn generation_identifiers_round_trip_through_text() {
         let text = "1122334455667788:0000000000000002:0000000000000003:0000000000000004:1:0:1:0:1:0:1";
         let changed = Superblock::default().with_generation(text).unwrap();
         assert_eq!(changed.generation().to_string(), text);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_generation_is_refused() {
+    fn malformed_generation_identifiers_are_rejected() {
         let refused = |text: &str| Superblock::default().with_generation(text).unwrap_err().to_string();
         assert_eq!(refused("xx"), "'xx' is not a number.");
         assert_eq!(refused("+1"), "'+1' is not a number.");

@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn internal_metadata_end_at_the_last_whole_block() {
+    fn internal_metadata_ends_at_last_whole_block() {
         let mib = 1 << 20;
         assert_eq!(places(MetadataLocation::Internal, 64 * mib), (67104768, 67072000, 67067904, 80));
         assert_eq!(places(MetadataLocation::Internal, 4 * mib + 3584), (4190208, 4157440, 4153344, 80));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn external_metadata_begin_with_the_superblock() {
+    fn external_metadata_starts_with_superblock() {
         assert_eq!(places(MetadataLocation::Flexible, 1 << 20), (0, 4096, 36864, 2048));
         assert_eq!(places(MetadataLocation::Flexible, 3 << 40), (0, 4096, 36864, 1 << 31));
         assert_eq!(
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn stripes_have_limits_and_take_turns() {
+    fn log_stripes_are_validated_and_used_round_robin() {
         for (count, blocks, good) in [
             (1, 8, true),
             (1, 7, false),
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn places_have_names() {
+    fn metadata_location_round_trips_through_text() {
         for (text, place) in [
             ("internal", MetadataLocation::Internal),
             ("flex-external", MetadataLocation::Flexible),

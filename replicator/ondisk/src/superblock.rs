@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_of_drbd_is_read_and_written_again() {
+    fn drbd_superblock_round_trips() {
         let (superblock, layout) =
             Superblock::decode(&block(CRASHED), MetadataLocation::Internal, 16 << 20).unwrap();
         assert_eq!((superblock.size_sectors, superblock.log_extents), (32688, 1237));
@@ -364,14 +364,14 @@ mod tests {
     }
 
     #[test]
-    fn new_metadata_keep_the_sector_size_of_the_data() {
+    fn recreated_metadata_keeps_data_sector_size() {
         let new = Superblock::default();
         let old = Superblock { flags: new.flags.with_sector_bytes(Some(512)), ..new };
         assert_eq!(new.of_same_disk(Some(old)).flags.sector_bytes(), Some(512));
     }
 
     #[test]
-    fn new_metadata_know_the_snapshots_of_their_disk() {
+    fn recreated_metadata_keeps_snapshot_uuid() {
         let (crashed, layout) =
             Superblock::decode(&block(CRASHED), MetadataLocation::Internal, 16 << 20).unwrap();
         let named = Superblock { snapshot_uuid: 0xab, ..crashed };
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn invalid_superblock_is_rejected() {
         let with = |at: usize, value| {
             let mut words = CRASHED;
             words[at] = value;
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn those_of_8_3_have_the_usual_log() {
+    fn drbd_8_3_superblock_gets_default_log_stripes() {
         let mut words = CRASHED;
         (words[22], words[23]) = (0, 0);
         let (_, layout) = Superblock::decode(&block(words), MetadataLocation::Internal, 16 << 20).unwrap();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn external_metadata_stay_as_large_as_they_were_made() {
+    fn external_metadata_keeps_its_size_when_device_grows() {
         let layout = MetadataLayout::new(MetadataLocation::Flexible, 1 << 20, LogStripes::default()).unwrap();
         let block = Superblock::default().encode(&layout);
         assert_eq!(Superblock::decode(&block, MetadataLocation::Flexible, 2 << 20).unwrap().1, layout);

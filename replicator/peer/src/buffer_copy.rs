@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_go_over_the_ends_of_buffers() {
+    fn copy_crosses_buffer_boundaries() {
         let pool = Pool::default();
         let from = bufs(&[b"abc", b"defg", b"h"]);
         for offset in 0..8u64 {

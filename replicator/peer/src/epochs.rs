@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_ends_with_the_first_answer_to_a_user() {
+    fn epoch_closes_at_first_write_completion() {
         let mut sent = SentEpochs::default();
         let (one, two) = (sent.write(4096), sent.write(4096));
         assert_eq!(one, two);
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_whose_writes_were_all_refused_gets_no_answer() {
+    fn epoch_with_only_rejected_writes_gets_no_barrier_ack() {
         let (mut sent, mut received) = (SentEpochs::default(), ReceivedEpochs::default());
         let epoch = sent.write(4096);
         let there = received.write();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_for_a_later_epoch_does_for_a_mute_one() {
+    fn later_barrier_ack_covers_epoch_that_gets_no_ack() {
         let mut sent = SentEpochs::default();
         let silent = mute(&mut sent);
         assert!(!sent.is_durable(silent) && sent.newest() == Some(silent));
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_a_question_does_for_a_mute_epoch() {
+    fn probe_reply_covers_epoch_that_gets_no_ack() {
         let mut sent = SentEpochs::default();
         let before = sent.write(4096);
         sent.close().unwrap();
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_wait_for_the_epochs_before_them() {
+    fn writes_wait_for_earlier_epochs() {
         let mut received = ReceivedEpochs::default();
         let (a, b) = (received.write(), received.write());
         received.barrier(ack(0, 0).barrier);

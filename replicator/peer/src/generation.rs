@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn two_plinths_copy_from_who_outlived_a_crash_and_leave_no_marks() {
+    fn plinth_rules_resync_from_crash_survivor_or_primary_with_dirty_bits() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let (whole, crashed) =
             (side(0x1000, 0, [0; 2]), NodeGenerations { crashed: true, ..side(0x1000, 0, [0; 2]) });
@@ -331,7 +331,7 @@ mod tests {
     const NEWER: GenerationRelation = GenerationRelation::Newer { full: false };
 
     #[test]
-    fn what_a_stock_pair_decided() {
+    fn uuid_comparison_matches_recorded_drbd_decisions() {
         // Two new disks, then a new disk against a used one.
         assert_eq!(both(side(4, 0, [0; 2]), side(4, 0, [0; 2])), (GenerationRelation::Equal, 10, 10));
         let used = side(0x933f_da54_2c51_5087, 4, [0; 2]);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_verify_found_is_copied_from_a_primary_or_not_at_all() {
+    fn verify_mismatches_are_resynced_only_from_a_primary() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let mut marked = side(0x1000, 0, [0; 2]);
         marked.uuids.bits_set = 3;
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_side_that_wrote_nothing_did_not_go_apart() {
+    fn secondary_without_writes_does_not_cause_split_brain() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let began = |current, bits_set| {
             let mut side = side(current, 0x1000, [0; 2]);
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resync_whose_start_or_end_one_side_missed() {
+    fn missed_resync_start_or_end_is_recognized() {
         let (old, older, new) = (0x8000_0000_0000_1000, 0x8000_0000_0000_2000, 0x8000_0000_0000_3000);
         // The source recorded the start, but the target never learned of it.
         let source = side(new, old + RESYNC_STEP, [old, older]);
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_that_went_on_alone_knows_what_its_target_has() {
+    fn source_with_new_generation_still_recognizes_its_resync_target() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let (old, new, newest) = (0x8000_0000_0000_1000, 0x8000_0000_0000_3000, 0x8000_0000_0000_5000);
         let source = side(newest, old + RESYNC_STEP, [new, old]);
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_nothing_in_common_is_never_merged() {
+    fn unrelated_data_is_never_merged() {
         let (a, b) = (side(0x1000, 0, [0x2000, 0]), side(0x3000, 0x4000, [0x5000, 0x6000]));
         assert_eq!(both(a, b), (GenerationRelation::Unrelated, 100, 100));
         assert_eq!(both(a, side(0x3000, 0, [0x2000, 0])), (GenerationRelation::SplitLongAgo, 100, 100));
@@ -469,7 +469,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
 
         #[test]
-        fn both_sides_come_to_one_result(a in any_side(), b in any_side()) {
+        fn uuid_comparison_is_symmetric(a in any_side(), b in any_side()) {
             both(a, b);
         }
     }

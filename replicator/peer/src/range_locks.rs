@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_came_first_goes_first_and_others_are_not_held_up() {
+    fn overlapping_locks_are_fifo_and_disjoint_locks_do_not_wait() {
         let mut ranges = RangeLocks::default();
         assert!(ranges.take(RangeLockToken(1), 0..8, RangeLockKind::Write));
         assert!(!ranges.take(RangeLockToken(2), 4..12, RangeLockKind::Write));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_yields_lets_the_peers_write_pass_and_nothing_else() {
+    fn yielding_write_admits_only_the_peer_write() {
         let mut ranges = RangeLocks::default();
         assert!(ranges.take(RangeLockToken(1), 0..8, RangeLockKind::Write));
         assert!(!ranges.take(RangeLockToken(2), 0..8, RangeLockKind::PeerWrite));
@@ -191,7 +191,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_that_excludes_each_other_overlaps_and_nobody_is_forgotten(
+        fn conflicting_locks_never_overlap_and_all_waiters_are_granted(
             steps in prop::collection::vec((0u64..40, 1u64..12, any::<bool>()), 1..60),
         ) {
             let mut ranges = RangeLocks::default();

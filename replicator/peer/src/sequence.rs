@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_is_waited_for() {
+    fn sequence_gap_blocks_until_filled() {
         let mut seen = SeenSequences::default();
         assert!(seen.has_all_before(Seq(1)) && !seen.has_all_before(Seq(2)));
         seen.take(Seq(3)).unwrap();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_on_over_the_end_of_the_numbers() {
+    fn sequence_numbers_wrap_around() {
         let mut seen = SeenSequences { upto: Seq(u32::MAX - 1), ..SeenSequences::default() };
         for seq in [Seq(0), Seq(u32::MAX), Seq(1)] {
             seen.take(seq).unwrap();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_cannot_fill_the_memory() {
+    fn out_of_order_sequence_numbers_are_bounded() {
         let mut seen = SeenSequences::default();
         let refused = (0..).map(|n| Seq(2 + 2 * n)).find_map(|seq| seen.take(seq).err());
         assert_eq!(refused, Some(SequenceGapError(Seq(2 + 2 * AHEAD_MAX as u32))));

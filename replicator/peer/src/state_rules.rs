@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stock_node_made_of_its_states() {
+    fn settled_states_match_drbd_recordings() {
         let settled = |connection, disk, peer| {
             let state = settle(connected(Role::Secondary, connection, disk, peer), &RULES);
             (state.connection, state.disk, state.peer_disk)
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn old_data_get_no_newer_by_a_peer_that_has_none() {
+    fn outdated_disk_stays_outdated_if_other_node_has_no_data() {
         for (disk, peer) in [(Disk::Outdated, Disk::Diskless), (Disk::Failed, Disk::Outdated)] {
             let state = settle(connected(Role::Primary, Conn::Connected, disk, peer), &RULES);
             assert_eq!((state.disk, state.peer_disk), (disk, peer));
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_peer_freezes_a_primary_that_fences() {
+    fn peer_loss_suspends_primary_with_resource_and_stonith() {
         let rules = StateRules { fencing: FencingPolicy::ResourceAndStonith, ..RULES };
         let lost = ReplicaState { role: Role::Primary, disk: Disk::UpToDate, ..UNCONFIGURED_STATE };
         assert!(is_suspended(&settle(lost, &rules)) && !is_suspended(&settle(lost, &RULES)));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resync_pauses_and_goes_on() {
+    fn resync_pauses_and_resumes() {
         let sync = connected(Role::Primary, Conn::SyncSource, Disk::UpToDate, Disk::Inconsistent);
         let paused = settle(ReplicaState { paused_by_user: true, ..sync }, &RULES);
         assert_eq!(paused.connection, Conn::PausedSyncS);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_says_why() {
+    fn rejected_state_change_reports_reason() {
         let (whole, part) = (Disk::UpToDate, Disk::Inconsistent);
         let primary = connected(Role::Primary, Conn::Connected, whole, whole);
         let both = ReplicaState { peer: Role::Primary, ..primary };
@@ -316,7 +316,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_settled_state_stays_as_it_is(word in any::<u32>(), fencing in 0u8..3, suspend in any::<bool>()) {
+        fn settle_is_idempotent(word in any::<u32>(), fencing in 0u8..3, suspend in any::<bool>()) {
             let fencing = match fencing {
                 0 => FencingPolicy::DontCare,
                 1 => FencingPolicy::ResourceOnly,

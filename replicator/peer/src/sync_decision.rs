@@ -344,7 +344,7 @@ mod tests {
     const TARGET: ResyncDirection = ResyncDirection::Target;
 
     #[test]
-    fn a_split_brain_is_solved_by_a_policy_or_a_person_or_not_at_all() {
+    fn split_brain_is_resolved_only_by_policy_or_discard_my_data() {
         let (a, b) = (party(0x1000, 0x8001, 5), party(0x2000, 0x8000, 3));
         let none = SplitBrainPolicies::default();
         assert_eq!(both(a, b, &none), Err(ConnectRefusal::SplitBrain));
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_failed_under_a_primary_gets_what_its_peer_has() {
+    fn failed_disk_of_primary_is_resynced_from_peer() {
         let plinth = SplitBrainPolicies { rules: PLINTH, ..SplitBrainPolicies::default() };
         let (a, b) = (party(0x1001, 0, 700), party(0x1000, 0, 0));
         let old = |disk| VolumeReport {
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_does_not_lose_its_data_without_a_word() {
+    fn primary_data_is_not_discarded_implicitly() {
         let (a, b) = (party(0x1000, 0x8001, 1), party(0x2000, 0x8000, 9));
         let a = VolumeReport { side: NodeGenerations { primary: true, ..a.side }, ..a };
         let one = |one_primary| SplitBrainPolicies {
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_disk_counts_more_than_a_new_generation() {
+    fn inconsistent_disk_is_never_source_despite_newer_generation() {
         let newer = VolumeReport { disk: DiskState::Inconsistent, ..party(0x2000, 0x1000, 9) };
         assert_eq!(both(party(0x1000, 0, 0), newer, &SplitBrainPolicies::default()), resync(SOURCE));
         let older = VolumeReport { disk: DiskState::Inconsistent, ..party(0x1000, 0, 0) };
@@ -449,7 +449,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
 
         #[test]
-        fn both_sides_decide_alike(
+        fn sync_decision_is_symmetric(
             a in any_party(),
             b in any_party(),
             policies in (0usize..7, 0usize..5, 0usize..3, any::<bool>(), any::<bool>(), any::<bool>()),

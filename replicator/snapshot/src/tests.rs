@@ -205,7 +205,7 @@ fn fill(machine: &mut SimHost, random: &mut SeededRandom) -> Vec<u8> {
 }
 
 #[test]
-fn after_each_crash_the_old_state_is_there_byte_for_byte() {
+fn snapshot_contents_survive_crashes() {
     each_seed(16, |seed| {
         let (mut machine, mut random) = (SimHost::new(seed, 1), SeededRandom::new(seed));
         let before = fill(&mut machine, &mut random);
@@ -233,7 +233,7 @@ fn after_each_crash_the_old_state_is_there_byte_for_byte() {
 }
 
 #[test]
-fn a_second_snapshot_begins_with_what_was_written_before_it_and_the_first_one_leans_on_it() {
+fn chained_snapshots_each_preserve_their_point_in_time() {
     each_seed(16, |seed| {
         let (mut machine, mut random) = (SimHost::new(seed, 2), SeededRandom::new(seed));
         let first = fill(&mut machine, &mut random);
@@ -274,7 +274,7 @@ fn a_second_snapshot_begins_with_what_was_written_before_it_and_the_first_one_le
 }
 
 #[test]
-fn without_room_writes_go_on_and_what_is_missing_is_an_error() {
+fn full_store_allows_writes_and_fails_reads_of_lost_chunks() {
     let (mut machine, mut random) = (SimHost::new(1, 1), SeededRandom::new(1));
     let before = fill(&mut machine, &mut random);
     let snapshot = machine.make(0);
@@ -309,7 +309,7 @@ fn without_room_writes_go_on_and_what_is_missing_is_an_error() {
 }
 
 #[test]
-fn a_store_that_fails_cuts_the_snapshot_off_and_says_so_if_it_can() {
+fn store_failure_invalidates_snapshot_persistently() {
     let (mut machine, mut random) = (SimHost::new(2, 1), SeededRandom::new(2));
     fill(&mut machine, &mut random);
     let snapshot = machine.make(0);
@@ -330,7 +330,7 @@ fn a_store_that_fails_cuts_the_snapshot_off_and_says_so_if_it_can() {
 }
 
 #[test]
-fn a_store_that_cannot_say_that_it_was_cut_off_has_somebody_else_say_it() {
+fn invalidation_that_cannot_be_persisted_is_reported_to_caller() {
     let mut machine = SimHost::new(3, 1);
     let (snapshot, keeper) = (machine.make(0), machine.keeper());
     let told: Rc<RefCell<Vec<SnapshotEvent>>> = Rc::default();
@@ -342,7 +342,7 @@ fn a_store_that_cannot_say_that_it_was_cut_off_has_somebody_else_say_it() {
 }
 
 #[test]
-fn a_store_of_somebody_else_is_refused_with_what_would_be_right() {
+fn invalid_store_header_is_rejected_with_expected_values() {
     let good = header(7);
     assert_eq!(StoreHeader::decode(&good.encode().unwrap()).unwrap(), good);
     let refused =

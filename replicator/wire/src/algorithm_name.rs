@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_short_printable_and_ends() {
+    fn name_must_be_short_printable_and_nul_terminated() {
         let name = AlgorithmName::new("sha256").unwrap();
         assert_eq!((name.as_str(), name.terminated()), ("sha256", &b"sha256\0"[..]));
         assert_eq!(AlgorithmName::decode(b"sha256\0garbage"), Some(name));

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stock_nodes_answer_is_right() {
+    fn recorded_drbd_challenge_response_is_accepted() {
         let challenge = Challenge::new(&bytes(concat!(
             "8dde71d00893882cc23b0b2eb8b1918fd3cbe5e58ea1eb2d6b5a22688084d03c",
             "47cb0f2364fc008733b215a43e05a1fd053431967ecea2af7b665ff43ca8ca76"
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_agree_with_each_algorithm() {
+    fn challenge_response_works_with_every_algorithm() {
         let mut random = SeededRandom::new(3);
         for algorithm in Algorithm::ALL.into_iter().skip(1) {
             let secret = SharedSecret::new(algorithm.name(), "s").unwrap();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_challenge_gets_no_answer() {
+    fn reflected_challenge_is_rejected() {
         let mut random = SeededRandom::new(4);
         let secret = SharedSecret::new("md5", "secret").unwrap();
         let own = Challenge::random(&mut random);
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_keep_a_secret_is_refused() {
+    fn invalid_algorithm_secret_or_challenge_is_rejected() {
         assert!(matches!(SharedSecret::new("crc32c", "x"), Err(AuthError::Algorithm(_))));
         assert!(matches!(SharedSecret::new("hmac", "x"), Err(AuthError::Algorithm(_))));
         assert_eq!(SharedSecret::new("sha1", ""), Err(AuthError::Secret(0)));

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_extent_is_whole_sectors_on_a_device_that_can_be() {
+    fn extent_must_be_sector_aligned_and_within_maximum_size() {
         let extent = Extent::new(80, 4096).unwrap();
         assert_eq!((extent.sector().bit(), extent.end().get(), extent.end().bit()), (10, 88, 11));
         assert!(Extent::new(SECTORS_MAX, 0).is_some());
@@ -190,14 +190,14 @@ mod tests {
     }
 
     #[test]
-    fn the_order_goes_on_over_its_end() {
+    fn sequence_comparison_handles_wraparound() {
         let last = Seq(u32::MAX);
         assert_eq!(last.next(), Seq(0));
         assert!(last.next().is_after(last) && !last.is_after(last.next()) && !last.is_after(last));
     }
 
     #[test]
-    fn which_answer_is_wanted_is_said_by_the_write_or_by_the_protocol() {
+    fn ack_type_comes_from_write_flags_or_protocol_by_version() {
         let (old, new) = (ProtocolVersion::new(99).unwrap(), ProtocolVersion::MAX);
         let wanted = DpFlags::SYNC | DpFlags::SEND_WRITE_ACK;
         assert_eq!(wanted.known_by(new), wanted);

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_packet_is_found_by_its_number_on_its_socket_alone() {
+    fn command_code_decodes_only_on_its_own_socket() {
         for command in Command::ALL {
             let found = [SocketKind::Data, SocketKind::Meta].map(|s| Command::from_code(command.code(), s));
             let both = command == Command::DelayProbe;
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_agreed_on_is_refused_with_its_reason() {
+    fn unnegotiated_command_is_rejected_with_reason() {
         let old = WireFormat::new(crate::ProtocolVersion::new(94).unwrap(), Features::ALL);
         let refused = Command::OutOfSync.check(&old).unwrap_err();
         assert_eq!(refused.to_string(), "OUT_OF_SYNC needs version 96, which was not agreed on");

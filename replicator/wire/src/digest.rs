@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn digests_are_the_kernels() {
+    fn digests_match_kernel_and_standard_vectors() {
         // What a DRBD node sent for blocks of zeroes during an online verify with md5.
         assert_eq!(hex(Algorithm::Md5.digest(&[0; 4096])), "620f0b67a91f7f74151bc5be745b7110");
         // RFC 3720 B.4: the wire byte order for 32 bytes of zeroes and for 32 bytes of ones.
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_and_the_whole_have_one_digest() {
+    fn incremental_digest_matches_one_shot_digest() {
         let data: Vec<u8> = (0..1000).map(|i| (i * 7) as u8).collect();
         for algorithm in Algorithm::ALL {
             let mut hasher = algorithm.hasher();

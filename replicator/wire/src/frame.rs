@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn no_length_asks_for_more_room_than_there_is() {
+    fn decoded_frame_lengths_never_exceed_buffer_limits() {
         for version in 86..=101 {
             for integrity in [None, Some(Algorithm::Sha512)] {
                 let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_split_once_its_head_is_there() {
+    fn frame_splits_once_header_and_fixed_fields_have_arrived() {
         let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
         let mut stream = vec![0; 16 + 24 + 512];
         let mut header = [0; 16];
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_lies_between_the_fields_and_the_data() {
+    fn digest_is_between_fixed_fields_and_payload() {
         let dialect =
             WireFormat::new(ProtocolVersion::MAX, Features::ALL).with_integrity(Some(Algorithm::Sha1));
         let frame = decode(&dialect, Command::Data, 24 + 20 + 4096).unwrap();
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_follow_the_version() {
+    fn valid_packet_lengths_depend_on_version() {
         let check = |version, features, command, len: u32, right: bool| {
             let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), features);
             assert_eq!(decode(&dialect, command, len).is_ok(), right, "{command} {len} in {version}");

@@ -162,7 +162,7 @@ mod tests {
     const STOCK: FeatureOffer = FeatureOffer { min: 86, max: 101, features: Features::ALL, plinth: None };
 
     #[test]
-    fn first_packets_are_a_stock_nodes() {
+    fn initial_packets_match_drbd() {
         let data = [0x83, 0x74, 0x02, 0x67, 0xff, 0xf2, 0, 0];
         assert_eq!(Hello::InitialData.encode(), data);
         assert_eq!(Hello::decode(&data), Ok(Some((Hello::InitialData, 8))));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plinth_knows_a_plinth() {
+    fn feature_offer_identifies_plinth_peer() {
         let ours = Hello::Features(FeatureOffer::OURS).encode();
         assert_eq!(Hello::decode(&ours), Ok(Some((Hello::Features(FeatureOffer::OURS), 80))));
         assert_eq!(FeatureOffer::OURS.agree(&FeatureOffer::OURS).unwrap().plinth, Some(PlinthOffer::OURS));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_can_be_narrowed() {
+    fn narrowed_version_range_limits_negotiation() {
         let old = FeatureOffer { max: 95, ..FeatureOffer::OURS };
         assert_eq!(old.agree(&STOCK).unwrap().version.get(), 95);
         assert_eq!(old.agree(&FeatureOffer { min: 96, ..STOCK }), None);
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn other_first_packets_are_refused() {
+    fn unexpected_initial_packets_are_rejected() {
         let refused = |bytes: [u8; 8]| Hello::decode(&bytes).unwrap_err().to_string();
         let text = refused(*b"GET / HT");
         assert_eq!(text, "the first bytes are 0x47455420; 0x83740267 would be right");

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_and_words_lead_back() {
+    fn policy_codes_and_keywords_round_trip() {
         for policy in AfterSb0pri::ALL {
             assert_eq!(AfterSb0pri::from_code(policy.code()), Some(policy));
             assert_eq!(AfterSb0pri::from_word(policy.word()), Some(policy));

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_bit_counts_in_no_comparison() {
+    fn uuid_comparison_ignores_lowest_bit() {
         let (one, two) = (Uuid(0x5bf3_efe9_bfab_3695), Uuid(0x5bf3_efe9_bfab_3694));
         assert!(one.is_same(two) && one != two && one.is_primarys() && !two.is_primarys());
         assert!(Uuid(1).is_none() && Uuid::NONE.is_none() && !Uuid::JUST_CREATED.is_none());

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_common_version_is_taken() {
+    fn highest_common_version_is_negotiated() {
         let agree = |min, max| ProtocolVersion::agree(min, max).map(ProtocolVersion::get);
         assert_eq!(agree(86, 101), Some(101));
         assert_eq!(agree(86, 121), Some(101), "DRBD 9");
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_plinth_says_of_itself_is_read_and_a_drbds_zeros_are_not() {
+    fn plinth_offer_round_trips_and_drbd_zeroes_decode_as_none() {
         let bytes = PlinthOffer::OURS.encode();
         assert_eq!(bytes, *b"PLTH\0\x01\0\0\0\0\0\0\0\0\0\x03");
         assert_eq!(PlinthOffer::decode(bytes), Some(PlinthOffer::OURS));

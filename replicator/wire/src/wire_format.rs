@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_and_the_length_choose_the_header() {
+    fn header_format_depends_on_version_and_length() {
         let small = RawHeader { volume: 0, code: 0x16, len: 24 };
         let large = RawHeader { volume: 0, code: 0, len: 65_560 };
         let cases: [(u32, RawHeader, &[u8]); 5] = [

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn those_are_waited_for_whom_the_latest_file_names() {
+    fn resume_waits_for_members_listed_in_newest_ledger() {
         finds(&[(1, whole(4, &[1, 2]))], 1, &[2], &[]);
         finds(&[(2, whole(5, &[2]))], 2, &[], &[]);
         finds(&[(1, whole(4, &[1, 2])), (2, whole(6, &[2, 3]))], 2, &[3], &[]);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_missing_or_damaged_proves_nothing() {
+    fn missing_or_corrupt_ledger_file_is_not_authoritative() {
         let missing = || LedgerFileStatus::Missing(ids(&[1, 2, 3]));
         finds(&[(1, missing()), (2, missing())], 1, &[3], &[]);
         finds(&[(1, whole(4, &[1, 2])), (2, missing())], 1, &[3], &[]);

@@ -167,12 +167,12 @@ mod tests {
     }
 
     #[test]
-    fn no_rule_admits_nobody() {
+    fn empty_acl_admits_no_initiator() {
         assert!(!acl(&[], &[]).admits("iqn.a", ip("127.0.0.1")));
     }
 
     #[test]
-    fn kinds_are_joined_with_and() {
+    fn address_and_name_rules_must_both_match() {
         let names = acl(&[], &["iqn.a"]);
         assert!(names.admits("iqn.a", ip("10.0.0.1")) && !names.admits("iqn.b", ip("10.0.0.1")));
         assert!(
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_and_networks() {
+    fn address_rules_match_hosts_and_networks() {
         let yes = |rule: &str, peer: &str| acl(&[rule], &[]).admits("", ip(peer));
         assert!(yes("192.168.0.0/16", "192.168.7.9") && !yes("192.168.0.0/16", "192.169.0.1"));
         assert!(yes("10.1.2.3", "10.1.2.3") && !yes("10.1.2.3", "10.1.2.4"));

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_lives_are_kept() {
+    fn only_latest_fenced_incarnations_are_retained() {
         assert_eq!(lasts(&table(&["c/4/12/17", "c/4/11/9", "c/4/12/17"])), [(12, 17)]);
         assert_eq!(lasts(&table(&["c/4/11/9", "c/4/12/17"])), [(12, 17)]);
         let both = table(&["c/4/12/17", "c/4/13/0"]);
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_initiator_is_shut_out_until_its_node_is_back() {
+    fn foreign_initiator_is_rejected_until_its_node_rejoins() {
         let mut t = table(&[]);
         let names = ["IQN.2004-10.com.example:Web1".to_owned()];
         t.close(&mut FenceParams::new(&life("c/4/12/17"), &names).unwrap()).unwrap();
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_of_an_unknown_incarnation_does_not_mean_later_starts() {
+    fn fence_of_unknown_incarnation_does_not_cover_starts_after_rejoin() {
         let mut t = table(&["c/4/18446744073709551615/17"]);
         assert!(t.refuses(&life("c/4/5/0")).is_some());
         t.open(&life("c/4/5/18"));
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_that_is_seen_after_such_a_fence_may_have_its_quorum_disk() {
+    fn start_seen_after_wildcard_fence_may_access_quorum_disk() {
         let mut t = AdmissionTable::default();
         assert!(t.saw(&life("c/4/5/0")) && !t.saw(&life("c/4/5/9")) && !t.saw(&life("c/4/4/2")));
         let mut closing = FenceParams::new(&life("c/4/18446744073709551615/17"), &[]).unwrap();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_back_from_its_text_and_from_no_damaged_one() {
+    fn table_round_trips_and_corruption_is_detected() {
         let mut t = table(&["c/4/12/17", "c/4/13/0", "d/1/18446744073709551615/2"]);
         t.close(&mut FenceParams::new(&life("c/4/12/17"), &[FOREIGN.to_owned()]).unwrap()).unwrap();
         let bytes = t.to_bytes();
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_of_the_first_release_is_opened() {
+    fn table_from_first_release_is_readable() {
         let table = AdmissionTable::from_bytes(
             b"{\"version\":1,\"fenced\":[{\"cluster\":\"alpha\",\"node\":3,\"last\":[[1797856782,3]],\"initiators\":\
               [\"iqn.2001-04.com.example:foreign3\"]}],\"seen\":[]}\ncrc32c ddbbc371\n",
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_bounded() {
+    fn fenced_nodes_and_initiators_are_bounded() {
         let mut t = AdmissionTable::default();
         for n in 0..FENCED_NODES_MAX {
             t.close(&mut FenceParams::new(&life(&format!("c/{n}/1/1")), &[]).unwrap()).unwrap();

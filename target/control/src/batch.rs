@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_fails_leaves_the_others_and_nothing_behind() {
+    fn failed_group_is_rolled_back_without_affecting_others() {
         let mut d = Daemon::new(&[make(1, "iqn.a", "/a")]);
         let units = d.backend.units.len();
         let mut late = make(3, "iqn.c", "/c");
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_and_numbers_change_their_owners() {
+    fn batch_moves_disks_and_tids_between_targets() {
         let mut d = Daemon::new(&[make(1, "iqn.a", "/a"), make(2, "iqn.b", "/b")]);
         let unit = |op, tid, payload: &str| r(Mode::Device, op, tid, payload);
         // The first group needs the disk that the second one releases.
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_changes_without_an_open_moment() {
+    fn password_change_never_disables_authentication() {
         let account = |op, payload: &str| r(Mode::Account, op, 1, payload);
         let first = [account(Op::New, "user=joe,password=one"), account(Op::Bind, "user=joe")];
         let mut d = Daemon::new(&[[make(1, "iqn.a", "/a"), first.to_vec()].concat()]);
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_may_not_log_in_any_more_is_named_and_goes_by_force() {
+    fn excluded_sessions_are_reported_and_closed_only_with_force() {
         let account = |op, payload: &str| r(Mode::Account, op, 1, payload);
         let rule = |op, rule: &str| r(Mode::Target, op, 1, &format!("initiator-address={rule}"));
         let joe = [account(Op::New, "user=joe,password=one"), account(Op::Bind, "user=joe")];
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_that_is_out_of_date_is_refused_where_it_matters() {
+    fn stale_batch_is_rejected_only_for_changed_targets() {
         let mut d = Daemon::new(&[make(1, "iqn.a", "/a"), make(2, "iqn.b", "/b")]);
         let seen = d.control.revision;
         let offline = |tid| vec![r(Mode::Target, Op::Update, tid, "state=offline")];
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_change_is_no_part_of_a_batch() {
+    fn batch_rejects_read_only_and_malformed_requests() {
         let mut d = Daemon::new(&[]);
         for request in [MgmtRequest::new(Mode::Target, Op::Show), MgmtRequest::new(Mode::Plinth, Op::Plinth)]
         {

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_number_from_1_to_24_has_its_error() {
+    fn error_codes_1_to_24_round_trip() {
         for code in 1..=24 {
             assert_eq!(TgtError::from_code(code).map(TgtError::code), Some(code));
         }

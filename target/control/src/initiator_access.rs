@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_counts_before_the_others() {
+    fn named_initiator_takes_precedence_over_wildcard() {
         let mapping = LunMapping::parse("*/ro iqn.a:1/0 iqn.a:2 iqn.a:3/none", 5).unwrap();
         assert_eq!(mapping.sight("iqn.a:3"), None);
         assert_eq!(mapping.sight("IQN.a:1"), Some(MappedLun { lun: 0, read_only: false }));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn malformed_access_settings_are_rejected() {
         for text in ["a/rw", "a/1/2", "/1", "a/99999", "a A"] {
             assert!(LunMapping::parse(text, 1).is_err(), "{text}");
         }

@@ -189,7 +189,7 @@ mod tests {
     use crate::fake_backend::table_with_one_more;
 
     #[test]
-    fn a_parameter_that_is_added_is_in_json() {
+    fn new_lun_parameter_appears_in_json() {
         let spec = LunSpec { rotation_rate: 7200, ..LunSpec::default() };
         let all: Vec<_> = lun_parameters(&table_with_one_more(), &spec).collect();
         assert!(all.contains(&("one_more", 7200.into())) && all.contains(&("readonly", false.into())));

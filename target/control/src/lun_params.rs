@@ -348,7 +348,7 @@ mod tests {
     use crate::fake_backend::table_with_one_more;
 
     #[test]
-    fn every_change_is_read_shown_and_taken_back() {
+    fn every_parameter_change_can_be_parsed_shown_and_reverted() {
         let mut spec = LunSpec::new(1, DeviceType::Disk);
         spec.path = Some("/a".to_owned());
         spec.lbppbe = Some(3);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_of_a_unit_is_a_parameter_or_has_another_way_in() {
+    fn every_lun_field_is_a_parameter_or_a_listed_exception() {
         let others = [
             "lun",
             "device_type",
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_words_too() {
+    fn flags_accept_boolean_keywords() {
         let readonly = LunParameter::find("readonly").unwrap();
         for (word, on) in
             [("1", true), ("yes", true), ("On", true), ("7", true), ("0", false), ("False", false)]
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn tgt_admins_directives_come_first_and_in_its_order() {
+    fn tgt_admin_directives_come_first_in_stock_order() {
         let ours = [
             "thin_provisioning",
             "rotation_rate",

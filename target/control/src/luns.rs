@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_unit() {
+    fn new_lun_options_are_parsed_and_validated() {
         let spec = parse_new(3, "path=/a,bstype=rdwr,bsoflags=sync:direct,blocksize=4096,bsopts=x").unwrap();
         assert_eq!((spec.path.as_deref(), spec.block_size), (Some("/a"), 4096));
         assert_eq!(spec.flags, OpenFlags { sync: true, direct: true });
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn options_of_an_image_are_cephs_up_to_a_colon() {
+    fn rbd_bsopts_before_first_colon_are_passed_to_ceph() {
         let read = |options: &str| {
             let spec = parse_new(1, &format!("path=pool/image,bstype=rbd,bsopts={options}")).unwrap();
             (spec.medium().unwrap().into_owned(), spec.own_options().collect::<Vec<_>>().join(" "))
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_mean_nothing_are_named() {
+    fn unknown_bsopts_are_reported() {
         let said = |options: &str| {
             parse_new(1, &format!("path=/a,bsopts={options}")).unwrap().idle_options().collect::<Vec<_>>()
         };
@@ -333,7 +333,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in ".{0,80}") {
+        fn arbitrary_text_never_panics(text in ".{0,80}") {
             let spec = LunSpec::new(1, DeviceType::Disk);
             let _ = parse_new(1, &text);
             for word in parameters(&text) {

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_read_and_written() {
+    fn mode_pages_are_parsed_and_formatted() {
         let page = ModePage::parse("8:0:3:0x10:1").unwrap();
         assert_eq!(page, ModePage { page: 8, subpage: 0, data: vec![0x10, 1, 0] });
         assert_eq!(page.to_string(), "8:0:3:0x10:0x1:0x0");
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_write_cache_is_a_bit_of_the_caching_page() {
+    fn write_cache_setting_maps_to_caching_page_bit() {
         assert_eq!(ModePage::write_cache("off", &[]).unwrap().data.first(), Some(&0x10));
         assert_eq!(ModePage::write_cache("on", &[]).unwrap().data, CACHING);
         let given = ModePage { page: 8, subpage: 0, data: vec![0x05] };
@@ -110,7 +110,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in ".{0,80}") {
+        fn arbitrary_text_round_trips_or_is_rejected(text in ".{0,80}") {
             if let Ok(page) = ModePage::parse(&text) {
                 prop_assert_eq!(ModePage::parse(&page.to_string()), Ok(page));
             }

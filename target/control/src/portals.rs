@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn portals_in_every_form() {
+    fn all_portal_notations_are_parsed() {
         let one = |text: &str| match parse(text).map(|mut w| w.remove(0)) {
             Ok(PortalOption::Portal { host, port, .. }) => Some((host, port)),
             _ => None,

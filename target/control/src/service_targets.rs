@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn units_are_the_same_on_each_node_in_any_order() {
+    fn lun_identity_is_independent_of_node_and_creation_order() {
         let ids = |(_, backend): (ControlState, FakeBackend)| {
             let of = |s: &LunSpec| (s.lun, (s.scsi_sn.clone(), s.scsi_id.clone(), s.identity));
             backend.units.values().map(of).collect::<BTreeMap<_, _>>()
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_may_be_taken_again() {
+    fn service_target_operations_are_idempotent() {
         let up = [target(), unit(1, "/a"), ServiceTargetOp::Open];
         let (mut control, mut backend) = node(1, &up);
         let published = backend.published;
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_not_saved_and_not_tgtadms() {
+    fn service_target_is_not_persisted_or_modifiable_by_tgtadm() {
         let (mut control, mut backend) = node(1, &[target(), unit(1, "/a")]);
         assert_eq!(control.saved_for_next_start(), ControlState::new([1; 16]).saved());
         let mut ask = |mode, op, payload: &str| {

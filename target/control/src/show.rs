@@ -230,7 +230,7 @@ mod tests {
     use crate::fake_backend::table_with_one_more;
 
     #[test]
-    fn megabytes_as_tgt_counts_them() {
+    fn megabyte_rounding_matches_tgt() {
         // Printed by tgt 1.0.85 for files of these sizes.
         assert_eq!(megabytes(0), 0);
         assert_eq!(megabytes(100 << 20), 105);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_that_is_added_has_a_line_after_tgts() {
+    fn new_lun_parameter_is_shown_after_stock_lines() {
         let parameters = table_with_one_more();
         let spec = LunSpec { rotation_rate: 7200, ..LunSpec::default() };
         let lines = lun_lines(&parameters, &spec, &LunInfo::default());

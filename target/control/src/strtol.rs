@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_in_c() {
+    fn strtol_and_atoi_match_c() {
         let cases =
             [("12", 12), (" -3x", -3), ("0x1fg", 31), ("010", 8), ("0x", 0), ("", 0), ("abc", 0), ("+7", 7)];
         for (text, value) in cases {

@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_negotiated_has_the_limits_of_the_standard() {
+    fn negotiated_parameter_limits_match_the_standard() {
         for d in &DEFINITIONS {
             let rule = WireKey::parse(d.name).map(WireKey::rule);
             if let Some(NegotiationRule::Min(min, max) | NegotiationRule::Max(min, max)) = rule {
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read_as_c_does_and_limited() {
+    fn values_are_parsed_as_in_c_and_range_checked() {
         let mut p = TargetParams::new(0, 0);
         assert!(p.set("maxburstlength", "0x1000"));
         assert_eq!(p.get(Key::MaxBurstLength), 4096);

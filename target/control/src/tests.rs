@@ -61,7 +61,7 @@ impl TestDaemon {
 }
 
 #[test]
-fn show_is_tgts_text() {
+fn show_output_matches_tgt() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x,bsoflags=direct");
     d.ok(Mode::Device, Op::Update, "targetOps scsi_id=IET     00010001,scsi_sn=beaf11,");
@@ -120,7 +120,7 @@ fn show_is_tgts_text() {
 }
 
 #[test]
-fn errors_have_tgts_numbers() {
+fn error_codes_match_tgt() {
     use TgtError::*;
     let mut d = TestDaemon::with_target();
     let cases = [
@@ -190,7 +190,7 @@ fn a_refused_update_changes_nothing() {
 }
 
 #[test]
-fn a_medium_is_changed_offline() {
+fn backing_store_can_be_changed_only_offline() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "");
     assert!(d.all().contains("Removable media: Yes"));
@@ -203,7 +203,7 @@ fn a_medium_is_changed_offline() {
 }
 
 #[test]
-fn a_loss_is_accepted_by_who_brings_a_unit_back_and_not_by_a_refusal() {
+fn data_loss_is_accepted_only_by_setting_lun_back_online() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     d.ok(Mode::Device, Op::Update, "targetOps online=1,");
@@ -215,7 +215,7 @@ fn a_loss_is_accepted_by_who_brings_a_unit_back_and_not_by_a_refusal() {
 }
 
 #[test]
-fn a_busy_target_goes_only_by_force() {
+fn deleting_busy_target_requires_force() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     d.session(1, 4);
@@ -232,7 +232,7 @@ fn a_busy_target_goes_only_by_force() {
 }
 
 #[test]
-fn accounts_that_are_unbound_leave_no_hole() {
+fn show_works_after_accounts_are_unbound_and_deleted() {
     // tgt 1.0.85 crashes on the `show` at the end of this sequence.
     let mut d = TestDaemon::with_target();
     for user in ["a", "b", "c"] {
@@ -247,7 +247,7 @@ fn accounts_that_are_unbound_leave_no_hole() {
 }
 
 #[test]
-fn both_rules_in_one_request_are_two_rules() {
+fn address_and_name_in_one_bind_are_added_atomically() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Target, Op::Bind, "initiator-address=10.0.0.0/8,initiator-name=iqn.n");
     let snapshot = d.backend.snapshot.clone().unwrap();
@@ -261,7 +261,7 @@ fn both_rules_in_one_request_are_two_rules() {
 }
 
 #[test]
-fn serials_are_unique_stable_and_follow_what_is_given() {
+fn serials_are_unique_stable_and_overridable() {
     let spec = |instance: u8, tid: Tid, lun: u64, update: &str| {
         let mut d =
             TestDaemon { control: ControlState::new([instance; 16]), backend: FakeBackend::default() };
@@ -292,7 +292,7 @@ fn serials_are_unique_stable_and_follow_what_is_given() {
 }
 
 #[test]
-fn a_disk_that_several_nodes_serve_is_one_disk_to_initiators() {
+fn shared_disk_has_same_identity_on_every_node() {
     let spec = |instance: u8, tid: i32, path: &str, late: bool| {
         let mut d =
             TestDaemon { control: ControlState::new([instance; 16]), backend: FakeBackend::default() };
@@ -322,7 +322,7 @@ fn a_disk_that_several_nodes_serve_is_one_disk_to_initiators() {
 }
 
 #[test]
-fn the_driver_stops_and_starts_with_its_portals() {
+fn driver_stop_and_start_close_and_reopen_portals() {
     let mut d = TestDaemon::new();
     d.ok(Mode::Portal, Op::New, "portalOps portal=[::1]:99,");
     let portals = d.ok(Mode::Portal, Op::Show, "");
@@ -337,7 +337,7 @@ fn the_driver_stops_and_starts_with_its_portals() {
 }
 
 #[test]
-fn json_parses_and_keeps_secrets() {
+fn json_output_is_valid_and_omits_secrets() {
     let mut d = TestDaemon::with_target();
     d.ok(Mode::Device, Op::New, "path=/x");
     d.ok(Mode::Account, Op::New, "user=bob,password=hush");
@@ -398,7 +398,7 @@ fn any_request() -> impl Strategy<Value = MgmtRequest> {
 
 proptest! {
     #[test]
-    fn any_requests_leave_a_state_that_restores(requests in proptest::collection::vec(any_request(), 1..60)) {
+    fn state_is_restorable_after_any_request_sequence(requests in proptest::collection::vec(any_request(), 1..60)) {
         let mut d = TestDaemon::new();
         // The initial state with each change's delta applied.
         let mut followed = d.control.saved_for_next_start();

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_made_shown_and_grown_but_never_overwritten() {
+    fn disk_image_is_created_shown_and_grown_but_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let f = dir.path().join("d").display().to_string();
         let new = format!("tgtimg --op new -Y disk -t disk -s 3 -f {f} --thin");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_grows_stays_thin_or_stays_thick() {
+    fn resize_preserves_thin_or_thick_allocation() {
         let dir = tempfile::tempdir().unwrap();
         for (name, option, allocated) in [("thin", " --thin", 0..1 << 20), ("thick", "", 4 << 20..5 << 20)] {
             let f = dir.path().join(name).display().to_string();

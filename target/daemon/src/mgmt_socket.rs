@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths() {
+    fn socket_path_depends_on_root_override_and_control_port() {
         let root = Root::new("/tmp/n");
         assert_eq!(path(&root, None, 0), Path::new("/tmp/n/var/run/tgtd/socket.0"));
         assert_eq!(path(&root, Some("/x/s"), 7), Path::new("/x/s.7"));
@@ -254,14 +254,14 @@ mod tests {
     }
 
     #[test]
-    fn a_process_and_its_start() {
+    fn process_name_and_start_time_are_parsed_from_proc_stat() {
         let stat = "7 (a) (b) S 1 7 7 0 -1 4194560 1 0 0 0 2 3 0 0 20 0 4 0 18224 1 2 3\n";
         assert_eq!(name_and_start(stat), Some(("a) (b", 18224)));
         assert_eq!(name_and_start("7 (tgtd) S"), None);
     }
 
     #[test]
-    fn one_request_one_answer_and_one_daemon_a_socket() {
+    fn socket_is_exclusive_and_replies_once_per_request() {
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().join("socket.1");
         let socket = MgmtSocket::bind(&at).unwrap();

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips() {
+    fn target_address_round_trips() {
         for text in ["10.0.0.1:3260,1", "[2001:db8::1]:3261,65535", "san.example.com:860", "[::]:3260,0"] {
             assert_eq!(TargetAddress::parse(text).unwrap().to_string(), text);
         }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses() {
+    fn malformed_target_address_is_rejected() {
         for text in [
             "",
             ",1",

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pdu_has_its_padding_and_its_digests() {
+    fn pdu_includes_padding_and_digests() {
         let mut batch = TxBatch::default();
         batch.put_header(&[1; 48], true);
         batch.put_data(b"hello", true);

@@ -69,7 +69,7 @@ mod tests {
 
     /// RFC 7143 A.4 (RFC 3720 B.4).
     #[test]
-    fn rfc_vectors() {
+    fn crc32c_matches_rfc_vectors() {
         let zeroes = [0u8; 32];
         let ones = [0xffu8; 32];
         let up: [u8; 32] = std::array::from_fn(|i| i as u8);
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn split_and_padded() {
+    fn data_digest_includes_padding_and_ignores_buffer_splits() {
         let bytes: Vec<u8> = (0..=200u8).collect();
         for cut in 0..bytes.len() {
             let (a, b) = bytes.split_at(cut);

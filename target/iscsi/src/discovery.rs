@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn one_odd_entry_takes_none_of_the_others_along() {
+    fn malformed_entry_does_not_affect_other_records() {
         let found = |odd: &str| {
             let bytes = format!(
                 "{odd}\0TargetName=iqn.2001-04.com.example:Good\0TargetAddress=10.0.0.1:3260,1\0\

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts() {
+    fn isid_type_and_qualifier_are_decoded() {
         let isid = Isid::random(&mut base::random::SeededRandom::new(3), 0x0102);
         assert_eq!(isid.kind(), IsidKind::Random);
         assert_eq!(isid.qualifier(), 0x0102);

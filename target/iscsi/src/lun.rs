@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forms() {
+    fn encoding_selects_addressing_method_by_lun_size() {
         assert_eq!(encode(0), Some(0));
         assert_eq!(encode(255), Some(0x00ff_0000_0000_0000));
         assert_eq!(encode(256), Some(0x4100_0000_0000_0000));
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips() {
+    fn lun_encoding_round_trips() {
         for n in (0..70_000).chain((1 << 24) - 3..1 << 24) {
             assert_eq!(decode(encode(n).unwrap()), Ok(n));
         }
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_the_rest() {
+    fn unsupported_addressing_methods_are_rejected() {
         for field in [
             0x0100_0000_0000_0000,  // bus 1
             0x0001_0000_0000_0001,  // second level

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_kept_as_given_and_are_the_same_in_any_letter_case() {
+    fn names_preserve_case_and_compare_case_insensitively() {
         let hasher = std::hash::RandomState::new();
         for (given, other) in [
             ("iqn.2000-01.com.synology:NAS.Target-1", "IQN.2000-01.com.synology:nas.target-1"),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_use_are_taken_whatever_their_form() {
+    fn nonstandard_real_world_names_are_accepted() {
         for odd in [
             "iqn.2008-11.org.linux-kvm:Windows Server 2019",
             "iqn.2008-11.org.linux-kvm:vm(1)",
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_leaves_its_line() {
+    fn names_with_control_characters_are_rejected() {
         for bad in ['\n', '\0', '\u{1b}', '\u{7f}', '\u{9b}', '\u{2028}', '\u{202e}'] {
             let name = format!("iqn.2001-04.com.example:a{bad}b");
             assert_eq!(IscsiName::parse(&name), Err(NameError::Character(bad)));

@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_by_text() {
+    fn settings_round_trip_through_text() {
         let mut settings = NegotiationSettings::default();
         for (key, text) in [
             ("MaxRecvDataSegmentLength", "8192"),

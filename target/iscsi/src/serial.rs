@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compares_across_the_wrap() {
+    fn comparison_handles_wraparound() {
         assert!(Serial(0xffff_ffff).precedes(Serial(0)));
         assert!(!Serial(0).precedes(Serial(0xffff_ffff)));
         assert!(Serial(5).precedes_or_is(Serial(5)));
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn windows() {
+    fn window_check_handles_wraparound_and_closed_window() {
         let (first, last) = (Serial(0xffff_fffe), Serial(1));
         for inside in [0xffff_fffe, 0xffff_ffff, 0, 1] {
             assert!(Serial(inside).within(first, last));

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_stay_in_order_while_it_grows_and_shrinks() {
+    fn staging_buffer_preserves_byte_order_when_resized() {
         let pool = Pool::default();
         let mut staging = StagingBuffer::default();
         let (mut next_in, mut next_out) = (0u8, 0u8);

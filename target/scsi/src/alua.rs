@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn both_report_formats() {
+    fn port_groups_are_reported_in_basic_and_extended_format() {
         let mut a = two();
         assert!(a.set(2, AccessState::Standby, AluaStatusCode::Implicit));
         assert!(!a.set(2, AccessState::Standby, AluaStatusCode::Explicit), "no change");
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_changes_are_checked_first() {
+    fn explicit_state_changes_are_validated_before_any_is_applied() {
         let mut a = two();
         let list = |d: &[[u8; 4]]| [&[0; 4][..], &d.concat()].concat();
         assert_eq!(
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_table_agrees() {
+    fn access_states_are_consistent_with_command_table() {
         for e in crate::opcodes::table() {
             let cdb = [e.opcode, e.service_action.map_or(0, |action| action as u8)];
             let passes = |state: AccessState| state.admit(&cdb).is_ok();
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn states_let_through_what_they_should() {
+    fn each_access_state_admits_only_its_permitted_commands() {
         use AccessState::*;
         let states = [ActiveOptimized, ActiveNonOptimized, Standby, Unavailable, Transitioning];
         let row = |cdb: &[u8]| states.map(|s| s.admit(cdb).is_ok());

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn ascii_fields_are_padded_and_clean() {
+    fn ascii_fields_are_padded_truncated_and_sanitized() {
         let mut b = ParameterDataBuilder::default();
         b.ascii("a\u{e9}\n", 6);
         b.ascii("toolong", 3);

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tgt_s_notation() {
+    fn tgt_mode_page_notation_is_parsed() {
         let p = parse_mode_page("0x1c:0:10:8:0:0:0:0:0:0:0:0:0").unwrap();
         assert_eq!((p.page, p.subpage, p.data[0], p.data.len()), (0x1c, 0, 8, 10));
         for bad in ["", "8", "8:0:2:1", "8:0:1:256", "8:0:1:x", "0:0:0", "63:0:0", "8:0:1:0", "300:0:0"] {

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_go_together_and_exclusive_alone() {
+    fn shared_locks_coexist_and_exclusive_lock_waits() {
         let woken = Arc::new(AtomicUsize::new(0));
         let w = waker(&woken);
         let lock = RangeLock::default();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn order_of_arrival_and_leaving_the_queue() {
+    fn waiters_are_fifo_and_can_be_cancelled() {
         let woken = Arc::new(AtomicUsize::new(0));
         let w = waker(&woken);
         let lock = RangeLock::default();

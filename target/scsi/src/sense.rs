@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_formats() {
+    fn sense_is_encoded_in_fixed_and_descriptor_format() {
         let s = Sense::field_bit(1, 4);
         assert_eq!(s.to_bytes(false), [0x70, 0, 5, 0, 0, 0, 0, 10, 0, 0, 0, 0, 0x24, 0, 0, 0xcc, 0, 1]);
         assert_eq!(s.to_bytes(true), [0x72, 5, 0x24, 0, 0, 0, 0, 8, 2, 6, 0, 0, 0xcc, 0, 1, 0]);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn every_device_error_has_its_sense() {
+    fn device_errors_map_to_sense_codes() {
         let asc = |kind, write| Sense::from_io(&IoError::at(kind, 4096), write, 9);
         assert_eq!(asc(IoErrorKind::Medium, true), Sense::new(SenseKey::MediumError, Asc::WRITE_ERROR).at(8));
         assert_eq!(asc(IoErrorKind::Medium, false).asc, Asc::UNRECOVERED_READ_ERROR);

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reset_does_not_hide_a_loss_of_power() {
+    fn reset_attention_does_not_replace_power_on_attention() {
         let mut a = UnitAttentionQueue::default();
         a.raise(Asc::POWER_ON);
         a.raise(Asc::UNIT_RESET);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn bounded_without_duplicates_and_resets_win() {
+    fn queue_is_bounded_deduplicated_and_prioritizes_resets() {
         let mut a = UnitAttentionQueue::default();
         a.raise(Asc::CAPACITY_CHANGED);
         a.raise(Asc::UNIT_RESET);

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn window() {
+    fn cmd_sn_window_admits_holds_or_ignores_commands() {
         let mut s = session(0xffff_fffe, 4);
         assert_eq!(s.max_cmd_sn(), Serial(1));
         assert_eq!(s.admit(Serial(0xffff_fffd), false), CmdSnVerdict::Ignore);

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_with_the_most_gives_way_and_its_oldest_first() {
+    fn oldest_connection_of_origin_with_most_connections_is_evicted() {
         let mut s = UnauthenticatedConns::default();
         let places: Vec<UnauthenticatedKey> =
             (0..5).map(|n| s.add(from("10.0.0.1"), ConnId(n), at(n))).collect();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn among_equals_only_the_stale_give_way() {
+    fn only_stale_connections_are_evicted_when_origins_are_tied() {
         let mut s = UnauthenticatedConns::default();
         for n in 0..3 {
             s.add(from(&format!("10.0.0.{n}")), ConnId(n), at(n));
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_one_origin() {
+    fn ipv6_subnet_counts_as_one_origin() {
         assert_eq!(from("2001:db8::1"), from("2001:db8::ffff:2"));
         assert_ne!(from("2001:db8::1"), from("2001:db8:0:1::1"));
         assert_ne!(from("::1"), from("0.0.0.1"));

@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn immediate_then_unsolicited_then_r2ts() {
+    fn write_collects_immediate_unsolicited_and_r2t_data_in_order() {
         let mut w = WriteData::new(10_000, 3000, true);
         w.immediate(1000);
         w.granted = 10_000;
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_numbers_offsets_and_lengths_fail_the_command_once_the_sequence_is_over() {
+    fn invalid_data_out_fails_command_at_end_of_sequence() {
         for (bad, fault) in [
             (pdu(Tag(0), 1, 0, 500, false), DataOutError::Lost),
             (pdu(Tag(0), 0xffff_ffff, 0, 500, false), DataOutError::Lost),
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn asks_again_for_what_was_lost() {
+    fn lost_data_is_requested_again_with_r2t() {
         let mut w = WriteData::new(3000, 0, false);
         w.granted = 3000;
         assert!(w.ask(1000, 2, Tag).is_some() && w.ask(1000, 2, Tag).is_some());
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_follows_the_data() {
+    fn buffers_are_allocated_as_data_arrives() {
         let pool = Pool::default();
         let len = FIRST_CHUNK_BYTES + CHUNK_BYTES + 4096;
         let mut w = WriteData::new(len, 0, false);

@@ -362,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disks_of_open_iscsi_s_own_output_are_found() {
+    fn attached_disks_are_parsed_from_open_iscsi_output() {
         let text = "Target: iqn.a:1 (non-flash)\n\tCurrent Portal: 10.0.0.1:3260,1\n\t\tSID: 4\n\
             \t\tscsi0 Channel 00 Id 0 Lun: 0\n\t\tscsi0 Channel 00 Id 0 Lun: 1\n\
             \t\t\tAttached scsi disk sda\t\tState: running\n\t\tscsi0 Channel 00 Id 0 Lun: 2\n\

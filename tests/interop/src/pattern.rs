@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_found_and_a_moved_block_is_noticed() {
+    fn written_pattern_verifies_and_misplaced_block_is_detected() {
         // Avoid /tmp, which may be a tmpfs without direct I/O.
         let program = std::env::current_exe().expect("the test program's path");
         let dir = tempfile::tempdir_in(program.parent().expect("the build directory")).expect("a folder");

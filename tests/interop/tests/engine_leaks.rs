@@ -16,7 +16,7 @@ fn count(what: &str) -> usize {
 }
 
 #[test]
-fn sessions_that_are_over_hold_nothing() {
+fn closed_sessions_leak_no_descriptors_or_threads() {
     let rig = Rig::new(1);
     let limits = SessionLimits { initial_login_retry_max: 1, ..SessionLimits::default() };
     let good = ConnectParams { limits, ..rig.connect(0) };

@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_and_code_are_kept() {
+    fn output_and_exit_code_are_captured() {
         let output = TestCommand::new("sh")
             .args(["-c", "echo out; echo err >&2; exit 3"])
             .output()
@@ -236,13 +236,13 @@ mod tests {
     }
 
     #[test]
-    fn a_command_gets_its_input() {
+    fn input_is_passed_to_stdin() {
         let output = TestCommand::new("cat").input("words").output().expect("cat starts");
         assert_eq!((output.code, output.stdout.as_str()), (Some(0), "words"));
     }
 
     #[test]
-    fn the_limit_ends_a_command() {
+    fn command_is_killed_at_timeout() {
         let output = TestCommand::new("sleep")
             .arg("20")
             .limit(Duration::from_millis(100))
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_an_error() {
+    fn missing_program_is_an_error() {
         let error = TestCommand::new("/nonexistent/program").output().expect_err("must not start");
         assert!(format!("{error:#}").contains("/nonexistent/program"));
     }

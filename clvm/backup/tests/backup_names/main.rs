@@ -11,7 +11,7 @@ fn description() -> String {
 }
 
 #[test]
-fn only_what_a_backup_has_left_is_replaced_without_force() -> anyhow::Result<()> {
+fn only_leftover_backup_files_are_replaced_without_force() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let [image, about, sum] = ["home", "home.json", "home.sha256"].map(|name| dir.path().join(name));
     let names = OutputPaths { image: Some(&image), description: None, force: false };
@@ -29,7 +29,7 @@ fn only_what_a_backup_has_left_is_replaced_without_force() -> anyhow::Result<()>
 }
 
 #[test]
-fn no_description_of_an_earlier_image_stays_beside_a_new_one() -> anyhow::Result<()> {
+fn stale_description_of_previous_image_is_removed() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let [image, about, elsewhere] = ["home", "home.json", "other"].map(|name| dir.path().join(name));
     let names = OutputPaths { image: Some(&image), description: Some(&elsewhere), force: true };

@@ -295,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mounts_are_found_by_their_device() {
+    fn mount_point_is_found_by_device() {
         let mounts = "/dev/loop1 /a ext4 rw 0 0\n/dev/loop10 /mnt/my\\040disk xfs rw 0 0\n";
         let of = |device: &str| mounted(mounts, Path::new(device));
         assert_eq!(of("/dev/loop10"), Some("/mnt/my disk".into()));

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_understood_whole_is_answered() {
+    fn only_fully_supported_queries_are_handled() {
         let args = |line: &str| line.split(';').map(str::to_owned).collect::<Vec<_>>();
         let asked = args("info;--noheadings;--noflush;-c;-S;vg_name='a-b' && lv_name=c");
         assert_eq!(question(&asked), Some(InfoQuery { group: "a-b", volume: Some("c") }));

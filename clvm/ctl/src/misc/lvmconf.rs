@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_else_stays() {
+    fn setting_locking_type_preserves_rest_of_file() {
         for (old, new) in [
             ("", "global {\n\tlocking_type = 3\n}\n"),
             ("# global {", "# global {\nglobal {\n\tlocking_type = 3\n}\n"),

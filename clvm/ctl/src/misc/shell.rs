@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_reads_lines() {
+    fn shell_splits_and_runs_input_lines() {
         assert_eq!(words("lvs -S 'lv_name = a' \"\" b\n"), ["lvs", "-S", "lv_name = a", "", "b"]);
         let (code, out, err) =
             Terminal::capture(&Root::new("/nonexistent"), "formats\n\nzork\nquit\n", |t| {

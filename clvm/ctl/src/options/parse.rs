@@ -174,7 +174,7 @@ fn without_hyphens(args: &[String]) -> Vec<String> {
 
 impl LvmCommand {
     /// Returns the command's own options and the common options.
-    pub fn all_options(&self) -> impl Iterator<ParsedOption = &'static Opt> {
+    pub fn all_options(&self) -> impl Iterator<Item = &'static Opt> {
         let names = self.options.split_whitespace().chain(COMMON_OPTIONS.split_whitespace());
         names.filter_map(|name| OPTIONS.iter().find(|opt| opt.key == name))
     }
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn options_of_each_command_are_its_own() {
+    fn options_are_parsed_per_command() {
         let (given, _) = said("lvcreate -an -L4M -l 5 --add-tag a --addtag b -ndata vgx -- -x");
         let given = given.unwrap();
         assert_eq!((given.value("activate"), given.sectors("size", 'm')), (Some("n"), Some(8192)));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_as_lvm2_does() {
+    fn parse_errors_match_lvm2() {
         let end = "  Error during parsing of command line.\n";
         for (line, words) in [
             ("pvs --zork", "pvs: unrecognized option '--zork'\n"),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_in_the_table_of_commands_is_an_option() {
+    fn every_option_in_command_table_is_defined() {
         for command in COMMANDS {
             let names =
                 command.options.split_whitespace().count() + COMMON_OPTIONS.split_whitespace().count();

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes() {
+    fn sizes_parse_with_units_and_signs() {
         for (text, sectors) in [
             ("4", 8192),
             ("4M", 8192),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn extents_and_percents() {
+    fn extent_counts_and_percentages_parse() {
         let read = |text| extents(text).map(|e| (e.sign, e.number, e.percent_of));
         assert_eq!(read("12"), Ok((ValueSign::To, 12, None)));
         assert_eq!(read("+100%FREE"), Ok((ValueSign::More, 100, Some("FREE"))));

@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_compared_by_their_kind() {
+    fn values_are_compared_by_field_type() {
         let size = FieldValue::Size(16384);
         assert!(["=8", "=8m", ">=8388608b", "<1g", "!=9"].iter().all(|c| holds(&size, c)));
         assert!([">8", "=x", "<8m"].iter().all(|c| !holds(&size, c)));
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_put_together_and_errors_named() {
+    fn conditions_combine_and_syntax_errors_are_reported() {
         let select =
             SelectExpr::parse("!(lv_name=a || lv_name=b), lv_size>1", "lv_", LocalTime::default()).unwrap();
         assert_eq!(select.fields().len(), 3);

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_in_each_form() {
+    fn times_follow_configured_format() {
         let shown = |format: &str| {
             let (units, local) = (Units::usual(), LocalTime::default());
             FieldValue::Time(1_797_863_855).show(&ValueStyle {

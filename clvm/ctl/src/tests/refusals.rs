@@ -104,7 +104,7 @@ fn lvcreate_honors_layout_options_and_their_defaults() {
 }
 
 #[test]
-fn lvreduce_keeps_a_file_system_whole() {
+fn lvreduce_refuses_to_truncate_file_system() {
     let machine = TestHost::with(2, &["lvcreate -an -l16 -i2 -I4 -n data vg"]);
     // An ext4 superblock for 12,288 blocks of 1 KiB. The first stripe begins at 1 MiB.
     let disk = open(machine.disk(0).as_ref()).unwrap();
@@ -121,7 +121,7 @@ fn lvreduce_keeps_a_file_system_whole() {
 }
 
 #[test]
-fn lvreduce_sees_an_xfs_whose_growth_is_only_in_its_log() {
+fn lvreduce_detects_xfs_growth_recorded_only_in_log() {
     let machine = TestHost::with(1, &["lvcreate -an -l16 -n data vg"]);
     // Superblocks of two allocation groups of 1,024 blocks of 4 KiB. The volume begins at 1 MiB.
     let disk = open(machine.disk(0).as_ref()).unwrap();
@@ -163,7 +163,7 @@ fn lvconvert_drops_the_named_images_and_never_the_last_current_one() {
 }
 
 #[test]
-fn a_rebuilt_image_is_kept_before_the_metadata_knows() {
+fn repair_keeps_rebuilt_image_not_yet_marked_in_metadata() {
     let machine = TestHost::with(3, &["lvcreate -an -l1 -n data vg %0", "lvconvert -y -m1 vg/data %1"]);
     std::fs::remove_file(machine.disk(0)).unwrap();
     let _server =
@@ -193,7 +193,7 @@ fn removing_a_missing_pv_keeps_everything_that_is_mirrored() {
 }
 
 #[test]
-fn a_group_with_a_missing_pv_is_removed_only_by_force() {
+fn removing_group_with_missing_pv_requires_force() {
     let machine = TestHost::with(2, &["lvcreate -an -l100 -n data vg"]);
     std::fs::remove_file(machine.disk(1)).unwrap();
     machine.refuses("vgremove -y vg", "PVs are missing");
@@ -228,7 +228,7 @@ fn components_of_unsupported_segment_types_are_left_alone() {
 }
 
 #[test]
-fn selections_look_at_related_objects_and_reject_nonsense() {
+fn selections_match_related_objects_and_reject_invalid_values() {
     let machine = TestHost::new(2);
     for line in [
         "vgcreate keep %0",
@@ -298,7 +298,7 @@ fn malformed_selections_remove_nothing() {
 }
 
 #[test]
-fn a_selection_is_checked_again_under_the_lock() {
+fn selection_is_rechecked_under_lock() {
     for line in [
         "lvremove -f @old",
         "lvremove -f -S lv_tags=old",
@@ -345,14 +345,14 @@ fn test_mode_writes_no_backup_and_disabled_events_activate_nothing() {
 }
 
 #[test]
-fn an_inactive_origin_takes_its_snapshots_along_only_if_confirmed() {
+fn removing_inactive_origin_with_snapshots_requires_confirmation() {
     let machine = TestHost::with(1, &["lvcreate -an -Zn -L4m -n db vg", "lvcreate -an -l1 -s -n snap vg/db"]);
     machine.refuses("lvremove vg/db", "with 1 snapshot(s)");
     machine.succeeds("lvremove -y vg/db");
 }
 
 #[test]
-fn a_relative_reduction_is_rounded_down() {
+fn relative_reduction_is_rounded_down() {
     let machine = TestHost::with(1, &["lvcreate -an -Zn -L8m -n db vg", "lvreduce -f -L-1500k vg/db"]);
     assert_eq!(machine.report("lvs -o lv_size vg/db"), "7.00");
     machine.succeeds("lvreduce -f -l-20%LV vg/db");
@@ -366,7 +366,7 @@ fn lvrename_stays_within_one_group() {
 }
 
 #[test]
-fn a_name_of_two_groups_removes_neither() {
+fn vgremove_refuses_ambiguous_group_name() {
     let (machine, other) = (TestHost::with(1, &[]), TestHost::with(1, &[]));
     std::fs::copy(other.disk(0), machine.disk(1)).unwrap();
     machine.refuses("vgremove -f vg", "Multiple VGs found with the same name");

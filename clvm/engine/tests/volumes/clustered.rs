@@ -221,7 +221,7 @@ fn linear(
 }
 
 #[test]
-fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
+fn extension_on_one_node_is_immediately_usable_on_peer() {
     let mut pair = NodePair::new();
     pair.change(0, linear("shared", 4)).unwrap();
     pair.change(1, linear("between", 1)).unwrap();
@@ -265,7 +265,7 @@ fn a_volume_that_is_extended_on_one_node_is_used_at_once_on_the_other() {
 }
 
 #[test]
-fn a_change_that_somebody_cannot_follow_is_not_made() {
+fn change_is_refused_if_a_node_cannot_apply_it() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     pair.change(0, linear("two", 4)).unwrap();
@@ -286,7 +286,7 @@ fn a_change_that_somebody_cannot_follow_is_not_made() {
 }
 
 #[test]
-fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
+fn commands_wait_for_node_to_join_cluster() {
     let mut pair = NodePair::new();
     let on_its_way = |pair: &NodePair| {
         let (_, volumes, line) = pair.nodes[0].clone();
@@ -321,7 +321,7 @@ fn a_node_that_is_on_its_way_to_the_others_is_waited_for() {
 const CLUSTER_LVM_CONF: &str = "devices { scan = [] }\nglobal { locking_type = 3 }\n";
 
 #[test]
-fn groups_are_activated_once_after_a_start_of_the_machine_and_not_by_the_next_daemon() {
+fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
@@ -338,7 +338,7 @@ fn groups_are_activated_once_after_a_start_of_the_machine_and_not_by_the_next_da
 }
 
 #[test]
-fn nothing_is_activated_on_the_disk_of_a_replicated_device_that_is_not_up_yet() {
+fn backing_disk_of_pending_replicated_device_is_not_activated() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
@@ -356,7 +356,7 @@ fn nothing_is_activated_on_the_disk_of_a_replicated_device_that_is_not_up_yet() 
 }
 
 #[test]
-fn what_only_one_node_can_use_is_not_made_of_what_two_do() {
+fn snapshot_is_refused_while_origin_is_active_on_two_nodes() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     (0..2).for_each(|node| pair.activate(node, "one"));
@@ -377,7 +377,7 @@ fn what_only_one_node_can_use_is_not_made_of_what_two_do() {
 }
 
 #[test]
-fn what_another_node_uses_is_not_removed_or_reduced() {
+fn volume_in_use_on_another_node_cannot_be_removed_or_reduced() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     pair.activate(1, "one");
@@ -400,7 +400,7 @@ fn what_another_node_uses_is_not_removed_or_reduced() {
 }
 
 #[test]
-fn who_is_refused_one_volume_keeps_the_rights_to_all() {
+fn refused_exclusive_activation_keeps_all_existing_locks() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     pair.change(0, linear("two", 4)).unwrap();
@@ -422,7 +422,7 @@ fn who_is_refused_one_volume_keeps_the_rights_to_all() {
 }
 
 #[test]
-fn the_end_of_one_change_is_not_that_of_the_next() {
+fn late_reload_does_not_resume_next_change() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     pair.activate(1, "one");
@@ -442,7 +442,7 @@ fn the_end_of_one_change_is_not_that_of_the_next() {
 }
 
 #[test]
-fn who_looks_on_reads_what_a_pv_says_and_no_data() {
+fn read_only_observer_can_read_pv_metadata_but_not_data() {
     /// A device as a read-only observer sees it.
     struct View(Arc<VolumeEngine>, &'static str);
     impl clvm_store::Device for View {
@@ -488,7 +488,7 @@ fn who_looks_on_reads_what_a_pv_says_and_no_data() {
 }
 
 #[test]
-fn who_is_out_of_the_cluster_does_not_write_any_more() {
+fn fenced_node_stops_writing() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     pair.activate(1, "one");
@@ -504,7 +504,7 @@ fn who_is_out_of_the_cluster_does_not_write_any_more() {
 }
 
 #[test]
-fn what_becomes_active_while_a_node_gives_up_is_given_up_too() {
+fn volume_activated_during_self_fencing_is_also_released() {
     let mut pair = NodePair::new();
     for name in ["one", "two"] {
         pair.change(0, linear(name, 4)).unwrap();
@@ -525,7 +525,7 @@ fn what_becomes_active_while_a_node_gives_up_is_given_up_too() {
 }
 
 #[test]
-fn what_is_activated_on_one_node_is_there_on_all() {
+fn activation_mode_determines_nodes_where_volume_is_active() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     let wish = |share| {
@@ -585,7 +585,7 @@ impl NodePair {
 }
 
 #[test]
-fn an_nbd_export_is_no_pv_of_a_clustered_group() {
+fn nbd_export_is_refused_as_pv_of_clustered_group() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
     let [export, image] = pair.reach_by(["nbd://store1/pv", "rbd:disks/pv"]);
@@ -599,7 +599,7 @@ fn an_nbd_export_is_no_pv_of_a_clustered_group() {
 }
 
 #[test]
-fn a_volume_of_a_plain_group_on_a_remote_disk_is_active_on_one_node_of_a_cluster() {
+fn unclustered_volume_on_remote_disk_is_active_on_one_node_only() {
     for names in [
         ["nbd://store1/pv", "nbd://192.0.2.1:10809/pv?x-timeout=9"],
         ["rbd:disks/pv:id=web1", "rbd:disks/pv:id=web2:conf=/etc/other.conf"],

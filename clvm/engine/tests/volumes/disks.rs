@@ -29,7 +29,7 @@ fn linear(
 }
 
 #[test]
-fn a_disk_that_is_too_small_is_named_until_it_has_grown() {
+fn activation_reports_undersized_disk_until_it_grows() {
     let mut node = TestNode::new(&[17]);
     node.create("vgx");
     node.change("vgx", linear("first", 2));
@@ -47,7 +47,7 @@ fn a_disk_that_is_too_small_is_named_until_it_has_grown() {
 }
 
 #[test]
-fn a_disk_that_a_volume_has_left_can_be_taken_again_while_its_user_is_idle() {
+fn disk_removed_from_idle_open_volume_can_be_added_again() {
     let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
     node.change("vgx", linear("lin", 1));

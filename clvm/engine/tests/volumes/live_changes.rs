@@ -15,7 +15,7 @@ use crate::node::{MIB, TestNode};
 use crate::writer::{BackgroundWriter, is_full_of};
 
 #[test]
-fn a_volume_is_made_and_used_and_goes() {
+fn volume_can_be_created_used_and_removed() {
     let mut node = TestNode::new(&[24, 24]);
     let group = node.create("vgx");
     assert_eq!(node.commit(0, &group).unwrap_err().words.matches("seqno 1").count(), 1);
@@ -50,7 +50,7 @@ fn a_volume_is_made_and_used_and_goes() {
 }
 
 #[test]
-fn what_a_replicated_device_lies_on_is_no_pv() {
+fn backing_disk_of_replicated_device_is_not_a_pv() {
     let mut node = TestNode::new(&[16, 16]);
     let group = node.create("vgx");
     // The replicated device refers to the PV by a different name.
@@ -72,7 +72,7 @@ fn what_a_replicated_device_lies_on_is_no_pv() {
 }
 
 #[test]
-fn a_pv_in_use_is_locked() {
+fn pv_in_use_is_locked() {
     let mut node = TestNode::new(&[16]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
@@ -87,7 +87,7 @@ fn a_pv_in_use_is_locked() {
 }
 
 #[test]
-fn users_go_on_while_their_volume_grows_and_moves() {
+fn io_continues_while_volume_is_extended_and_moved() {
     let mut node = TestNode::new(&[40, 40]);
     node.create("vgx");
     let choice = |group: &_, pv| PvSelection::all(group).only(&[pv]);
@@ -135,7 +135,7 @@ fn users_go_on_while_their_volume_grows_and_moves() {
 }
 
 #[test]
-fn what_fails_changes_nothing() {
+fn failed_commit_leaves_volume_unchanged() {
     let mut node = TestNode::new(&[16, 16]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
@@ -170,7 +170,7 @@ fn extended(group: &VolumeGroup) -> VolumeGroup {
 }
 
 #[test]
-fn volumes_are_in_use_again_after_a_restart_and_wait_for_their_pvs() {
+fn volumes_reactivate_after_restart_once_their_pvs_appear() {
     let mut node = TestNode::new(&[16, 16]);
     node.create("vgx");
     for (pv, name) in ["one", "two"].into_iter().enumerate() {

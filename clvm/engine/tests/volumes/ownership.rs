@@ -46,7 +46,7 @@ fn leave(node: &TestNode) -> Vec<String> {
 }
 
 #[test]
-fn who_was_taken_over_writes_no_more() {
+fn writes_stop_after_another_host_takes_over_group() {
     let mut node = with_volume(&["one"]);
     let owned = |group: &VolumeGroup, id| set_system_id(group, Some(id)).unwrap();
     node.change("vgx", |group, _| Ok(owned(group, "web1")));
@@ -70,7 +70,7 @@ fn who_was_taken_over_writes_no_more() {
 }
 
 #[test]
-fn what_is_gone_from_its_disks_can_be_deactivated() {
+fn volume_can_be_deactivated_after_its_pv_is_wiped() {
     let mut node = with_volume(&["one"]);
     node.activate("vgx", &["one"]).unwrap();
     // Another host has reinitialized the disk for its own use.
@@ -97,7 +97,7 @@ fn what_is_gone_from_its_disks_can_be_deactivated() {
 }
 
 #[test]
-fn what_another_node_uses_on_a_common_disk_is_refused() {
+fn volume_in_use_by_another_node_on_shared_disk_is_refused() {
     let node = with_volume(&["one", "two"]);
     let group = node.group("vgx");
     let disk = reactor::FileDevice::open(Path::new(&node.disks[0]), reactor::FileOptions::default()).unwrap();
@@ -135,7 +135,7 @@ fn what_another_node_uses_on_a_common_disk_is_refused() {
 }
 
 #[test]
-fn of_two_changes_at_once_on_a_common_disk_none_is_lost() {
+fn concurrent_changes_on_shared_disk_lose_no_update() {
     let node = with_volume(&["one"]);
     let group = node.group("vgx");
     let disk = reactor::FileDevice::open(Path::new(&node.disks[0]), reactor::FileOptions::default()).unwrap();
@@ -163,7 +163,7 @@ fn of_two_changes_at_once_on_a_common_disk_none_is_lost() {
 }
 
 #[test]
-fn a_pool_grows_before_it_is_full() {
+fn thin_pool_autoextends_before_it_is_full() {
     let mut node = TestNode::new(&[32, 100]);
     let policy = "activation { thin_pool_autoextend_threshold=70 thin_pool_autoextend_percent=50 }\n";
     node.folder.put("/etc/lvm/lvm.conf", policy);

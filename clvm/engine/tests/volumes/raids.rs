@@ -21,7 +21,7 @@ fn raid(group: &VolumeGroup) -> CreateLv<'static> {
 }
 
 #[test]
-fn a_raid_lives_without_one_pv_and_takes_it_back() {
+fn raid_survives_pv_loss_and_resyncs_on_return() {
     let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
     node.change("vgx", |group, occasion| create(group, &raid(group), occasion));
@@ -58,7 +58,7 @@ fn a_raid_lives_without_one_pv_and_takes_it_back() {
 }
 
 #[test]
-fn a_linear_volume_gets_an_image_while_it_is_used() {
+fn linear_volume_converts_to_raid1_online() {
     let mut node = TestNode::new(&[24, 24]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
@@ -82,7 +82,7 @@ fn a_linear_volume_gets_an_image_while_it_is_used() {
 }
 
 #[test]
-fn a_snapshot_keeps_a_moment_and_goes_back_to_it() {
+fn snapshot_preserves_point_in_time_and_merges_into_origin() {
     // The second PV stays unused.
     let mut node = TestNode::new(&[48, 8]);
     node.create("vgx");
@@ -132,7 +132,7 @@ fn a_snapshot_keeps_a_moment_and_goes_back_to_it() {
 }
 
 #[test]
-fn a_store_is_not_cut_below_what_it_holds() {
+fn snapshot_cannot_be_reduced_below_used_size() {
     let mut node = TestNode::new(&[64]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {
@@ -164,7 +164,7 @@ fn a_store_is_not_cut_below_what_it_holds() {
 }
 
 #[test]
-fn thin_volumes_take_space_as_they_are_written_and_have_snapshots() {
+fn thin_volumes_allocate_on_write_and_support_snapshots() {
     let mut node = TestNode::new(&[80]);
     node.create("vgx");
     node.change("vgx", |group, occasion| {

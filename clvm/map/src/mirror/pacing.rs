@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn users_have_most_of_the_time_and_limits_hold() {
+    fn resync_yields_to_application_io_and_honors_rate_limits() {
         let (disk, usual) = (200 << 20, ResyncRates::default());
         let (speed, busy) = run(usual, false, disk);
         assert!(speed > disk * 9 / 10 && busy > 0.9, "{speed}, {busy}");
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_users_one_region_is_copied_at_a_time() {
+    fn resync_copies_one_region_at_a_time_during_application_io() {
         let (mut pace, now) = (ResyncPacer::default(), Mono::from_nanos(1));
         assert_eq!(pace.begin(now, ResyncRates::default(), 3, REGION), Ok(()));
         pace.is_used(now);

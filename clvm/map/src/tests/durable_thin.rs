@@ -11,7 +11,7 @@ use super::client::{TestClient, bufs};
 use crate::DurableThin;
 
 #[test]
-fn the_first_write_to_a_chunk_waits_for_a_flush() {
+fn first_write_to_chunk_waits_for_flush() {
     let disk = FaultDevice::new(FaultConfig { timing: Timing::Held, ..FaultConfig::calm(1 << 20, 512) });
     let losses: Arc<AtomicU64> = Arc::default();
     let device: Arc<dyn BlockDevice> =

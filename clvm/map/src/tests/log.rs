@@ -81,7 +81,7 @@ fn use_it(copies: &MirrorDevice, offset: u64, is_end: bool) {
 }
 
 #[test]
-fn the_log_is_the_kernels() {
+fn superblock_and_bitmap_match_kernel_format() {
     let images = [image(), image()];
     use_it(&begin(&images, &[0, 1]).unwrap(), 65536 * 9, false);
     for (number, image) in images.iter().enumerate() {
@@ -100,7 +100,7 @@ fn the_log_is_the_kernels() {
 }
 
 #[test]
-fn an_image_that_was_away_gets_what_it_lacks() {
+fn returning_image_resyncs_only_stale_regions() {
     let images = [image(), image()];
     use_it(&begin(&images, &[0, 1]).unwrap(), 0, true);
     let degraded = begin(&images, &[1]).unwrap();
@@ -118,7 +118,7 @@ fn an_image_that_was_away_gets_what_it_lacks() {
 }
 
 #[test]
-fn a_new_image_is_filled_from_the_old_one() {
+fn new_image_is_synced_from_existing_image() {
     let (old, new) = (image(), MirrorImage { is_new: true, ..image() });
     TestClient::of(&old.data).write(65536 * 5, &[9; 512]).unwrap();
     let images = [new, old];
@@ -134,7 +134,7 @@ fn a_new_image_is_filled_from_the_old_one() {
 }
 
 #[test]
-fn what_is_no_raid_is_refused() {
+fn invalid_raid_metadata_is_rejected() {
     let images = [image(), image()];
     assert_eq!(begin(&images, &[]).map(drop), Err(RaidError::Outdated));
     use_it(&begin(&images, &[0]).unwrap(), 0, true);

@@ -241,7 +241,7 @@ impl RaidSimulation {
 }
 
 #[test]
-fn a_raid_keeps_what_it_was_told_to_keep() {
+fn raid_preserves_durable_writes_across_failures_and_crashes() {
     each_seed(150, |seed| {
         let mut world = RaidSimulation::new(seed, raid);
         let mut failed: Option<usize> = None;
@@ -297,7 +297,7 @@ fn same(world: &RaidSimulation) {
 }
 
 #[test]
-fn what_moves_is_whole_at_both_ends() {
+fn move_keeps_source_and_destination_consistent() {
     each_seed(150, |seed| {
         let mut world = RaidSimulation::new(seed, moving);
         for _ in 0..world.dice.below(600) {
@@ -331,7 +331,7 @@ fn what_moves_is_whole_at_both_ends() {
 }
 
 #[test]
-fn a_move_to_a_bad_disk_disturbs_nobody() {
+fn move_to_failing_disk_does_not_disrupt_io() {
     each_seed(30, |seed| {
         let mut world = RaidSimulation::new(seed, moving);
         let fault = Fault::everywhere(FaultScope::Writes, FaultEffect::Fail(IoErrorKind::Medium));
@@ -349,7 +349,7 @@ fn a_move_to_a_bad_disk_disturbs_nobody() {
 }
 
 #[test]
-fn a_halted_keeper_leaves_the_images_alone() {
+fn halted_resync_worker_issues_no_io() {
     each_seed(30, |seed| {
         let mut world = RaidSimulation::new(seed, moving);
         (0..seed).for_each(|_| world.turn());

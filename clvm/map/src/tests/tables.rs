@@ -218,7 +218,7 @@ impl TableSimulation {
 }
 
 #[test]
-fn a_volume_is_as_good_as_a_disk_whatever_it_lies_on() {
+fn volume_behaves_like_disk_for_any_mapping_table() {
     each_seed(60, |seed| {
         let mut world = TableSimulation::new(seed);
         for _ in 0..150 {
@@ -242,7 +242,7 @@ fn linear(device: &MemoryDevice, offset: u64) -> SegmentTarget {
 }
 
 #[test]
-fn what_cannot_be_a_table_is_refused() {
+fn invalid_mapping_table_is_rejected() {
     let disk = MemoryDevice::new(1 << 20, 512);
     let table =
         |bytes: u64, kind: SegmentTarget| MappingTable::new(&[TableSegment { bytes, kind }], false).map(drop);
@@ -265,7 +265,7 @@ fn what_cannot_be_a_table_is_refused() {
 }
 
 #[test]
-fn parts_without_a_device_are_errors_or_zeroes() {
+fn error_and_zero_segments_need_no_device() {
     let disk = MemoryDevice::new(1 << 20, 512);
     let kinds = [linear(&disk, 4096), SegmentTarget::Zero, SegmentTarget::Error, linear(&disk, 16384)];
     let parts = kinds.map(|kind| TableSegment { bytes: 8192, kind });
@@ -301,7 +301,7 @@ fn parts_without_a_device_are_errors_or_zeroes() {
 }
 
 #[test]
-fn stripes_tell_their_holes() {
+fn striped_volume_reports_holes() {
     let disks = [MemoryDevice::new(1 << 20, 512), MemoryDevice::new(1 << 20, 512)];
     let stripes =
         disks.iter().map(|disk| DeviceOffset { device: Arc::new(disk.clone()), offset: 8192 }).collect();
@@ -319,7 +319,7 @@ fn stripes_tell_their_holes() {
 }
 
 #[test]
-fn a_read_only_volume_is_not_written() {
+fn read_only_volume_rejects_writes() {
     let disk = MemoryDevice::new(1 << 20, 512);
     let table = MappingTable::new(&[TableSegment { bytes: 4096, kind: linear(&disk, 0) }], true).unwrap();
     let device = MappedVolume::new(table) as Arc<dyn BlockDevice>;
@@ -330,7 +330,7 @@ fn a_read_only_volume_is_not_written() {
 }
 
 #[test]
-fn of_another_size_watchers_hear() {
+fn watchers_are_notified_only_when_size_changes() {
     #[derive(Default)]
     struct Heard(Mutex<Vec<u64>>);
     impl ResizeWatcher for Heard {
@@ -349,7 +349,7 @@ fn of_another_size_watchers_hear() {
 }
 
 #[test]
-fn a_user_without_requests_lets_go_of_a_disk_that_the_volume_has_left() {
+fn idle_channel_releases_disk_removed_from_table() {
     let table = |device: Arc<dyn BlockDevice>| {
         MappingTable::new(
             &[TableSegment { bytes: 4096, kind: SegmentTarget::Linear(DeviceOffset { device, offset: 0 }) }],

@@ -167,7 +167,7 @@ impl CommitSimulation {
 }
 
 #[test]
-fn a_cut_leaves_old_or_new() {
+fn power_cut_leaves_old_or_new_metadata() {
     let (mut cuts, mut refused) = (0, 0);
     each_seed(2, |seed| {
         let mut world = CommitSimulation::new(seed);
@@ -188,7 +188,7 @@ fn a_cut_leaves_old_or_new() {
 }
 
 #[test]
-fn without_flushes_it_is_seen() {
+fn simulator_detects_missing_flushes() {
     let said = (0..10).find_map(|seed| {
         let mut world = CommitSimulation::new(seed);
         world.never_flushes = true;
@@ -200,7 +200,7 @@ fn without_flushes_it_is_seen() {
 }
 
 #[test]
-fn lives_go_on_from_what_a_cut_left() {
+fn commits_continue_from_state_left_by_power_cut() {
     each_seed(40, |seed| {
         let mut world = CommitSimulation::new(seed);
         for _ in 0..12 {
@@ -229,7 +229,7 @@ fn lives_go_on_from_what_a_cut_left() {
 }
 
 #[test]
-fn damaged_and_stale_copies_are_told_and_repaired() {
+fn corrupt_and_stale_copies_are_reported_and_repaired() {
     let mut world = CommitSimulation::new(3);
     let before = world.disks[0].clone();
     let next = world.change();
@@ -262,7 +262,7 @@ fn damaged_and_stale_copies_are_told_and_repaired() {
 }
 
 #[test]
-fn a_commit_can_be_given_up_until_its_last_step() {
+fn commit_can_be_reverted_until_its_last_step() {
     for steps in 0..4 {
         let mut world = CommitSimulation::new(4);
         let next = world.change();
@@ -278,7 +278,7 @@ fn a_commit_can_be_given_up_until_its_last_step() {
 }
 
 #[test]
-fn removing_always_fits() {
+fn removal_fits_in_full_metadata_area() {
     let target = |kept| CommitTarget { device: 0, area: SMALL_AREA, kept };
     let mut world = CommitSimulation::new(5);
     let mut group = world.group.clone();
@@ -326,7 +326,7 @@ fn removing_always_fits() {
 }
 
 #[test]
-fn a_group_goes_with_the_last_of_its_areas() {
+fn group_exists_until_its_last_metadata_area_is_wiped() {
     let world = CommitSimulation::new(6);
     let wiped = sectors(&wipe(&targets(&world.group, &scan_all(&world.disks))));
     assert_eq!(wiped.len(), 3);
@@ -344,7 +344,7 @@ fn a_group_goes_with_the_last_of_its_areas() {
 }
 
 #[test]
-fn a_disk_that_fails_is_left_behind() {
+fn commit_continues_without_failed_disk() {
     for failing in 0..3 {
         let mut world = CommitSimulation::new(7);
         let next = world.change();
@@ -367,7 +367,7 @@ fn a_disk_that_fails_is_left_behind() {
 }
 
 #[test]
-fn who_was_taken_out_is_told_and_freed() {
+fn removed_pv_with_stale_metadata_is_reported_and_wiped() {
     let mut world = CommitSimulation::new(8);
     let mut next = world.group.clone();
     (next.seqno, next.pvs) = (next.seqno + 1, vec![next.pvs[1].clone()]);

@@ -44,12 +44,12 @@ fn place() -> impl Strategy<Value = TextLocation> {
 
 proptest! {
     #[test]
-    fn labels_come_back(label in label()) {
+    fn label_round_trips(label in label()) {
         prop_assert_eq!(Label::decode(&label.encode(), label.sector), Ok(label));
     }
 
     #[test]
-    fn headers_come_back(
+    fn area_header_round_trips(
         area in area(),
         committed in prop::option::of(place()),
         precommitted in prop::option::of(place()),
@@ -65,7 +65,7 @@ proptest! {
 
     /// Decodes labels with arbitrary field values and valid checksums.
     #[test]
-    fn any_sector(fields in prop::collection::vec((0..500usize, any::<[u8; 8]>()), 0..30), at in 0..4u64) {
+    fn arbitrary_label_is_rejected_or_round_trips(fields in prop::collection::vec((0..500usize, any::<[u8; 8]>()), 0..30), at in 0..4u64) {
         let mut label: Sector = Label::plan(Uuid::NONE, 1 << 30, &PvLayout::default()).unwrap().encode();
         for (at, value) in fields {
             label[at..at + 8].copy_from_slice(&value);
@@ -81,7 +81,7 @@ proptest! {
     }
 
     #[test]
-    fn plans_fit(
+    fn planned_pv_layout_fits_device(
         device_bytes in any::<u64>(),
         metadata_bytes in 0..1u64 << 24,
         copies in 0..4usize,

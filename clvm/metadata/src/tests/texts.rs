@@ -22,7 +22,7 @@ fn on_disk(backup: &str) -> String {
 }
 
 #[test]
-fn what_lvm2_writes_is_written_again() {
+fn lvm2_metadata_round_trips_byte_for_byte() {
     let (group, made) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
     assert_eq!(group.print(&made, TextFormat::Backup(LocalTime::default())), ALL_LV_TYPES_VG);
     let disk = on_disk(ALL_LV_TYPES_VG);
@@ -38,7 +38,7 @@ fn what_lvm2_writes_is_written_again() {
 }
 
 #[test]
-fn what_stands_in_the_place_of_the_lvs_stays_where_it_is() {
+fn unknown_entries_in_place_of_lv_section_round_trip() {
     let disk = on_disk(ALL_LV_TYPES_VG);
     let (start, end) = (disk.find("\n\nlogical_volumes").unwrap(), disk.find("\n# Generated").unwrap());
     for odd in ["\nother {\n}", "\n\nother = 1", "\t# a remark"] {
@@ -48,7 +48,7 @@ fn what_stands_in_the_place_of_the_lvs_stays_where_it_is() {
 }
 
 #[test]
-fn its_parts_are_known() {
+fn lvm2_metadata_parses_into_expected_fields() {
     let (group, made) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
     assert_eq!((made.description.as_str(), made.host.as_str()), ("vgcfgbackup -f \"zoo\" vgx", "node1"));
     assert_eq!((group.seqno, group.extent_size, group.pvs.len()), (8, 2048, 2));
@@ -69,7 +69,7 @@ fn its_parts_are_known() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
+fn parse_errors_name_location_and_cause() {
     for (from, to, said) in [
         ("seqno = 8", "seqno = \"x\"", "line 13: vgx: seqno is \"x\", expected a number of that size"),
         ("seqno = 8", "seqno 8", "line 13: \"seqno\" is followed by neither = nor {"),
@@ -99,7 +99,7 @@ fn what_is_wrong_is_said() {
 }
 
 #[test]
-fn other_ways_to_write_are_read() {
+fn alternative_syntax_is_accepted() {
     let text = r##"a = 1 b = -0755 c = .5 'd e' = 'x\y' f = word g = [1,2 3] # end
 "h#" { } i = "\\ \" \n""##;
     let printed = r##"a = 1
@@ -147,13 +147,13 @@ fn section(item: impl Strategy<Value = Item<'static>>) -> impl Strategy<Value = 
 
 proptest! {
     #[test]
-    fn trees_come_back(tree in section(item())) {
+    fn section_tree_round_trips(tree in section(item())) {
         let text = tree.print();
         prop_assert_eq!(Section::parse(&text).map(Section::into_owned), Ok(tree), "{}", text);
     }
 
     #[test]
-    fn no_text_is_too_much(text in "([a-z]{1,3}|[{}=\\[\\],\"'#\\\\ \n]|[0-9.+-]{1,3}){0,60}") {
+    fn arbitrary_text_is_rejected_or_round_trips(text in "([a-z]{1,3}|[{}=\\[\\],\"'#\\\\ \n]|[0-9.+-]{1,3}){0,60}") {
         if let Ok(tree) = Section::parse(&text) {
             let again = tree.print();
             prop_assert_eq!(Section::parse(&again).unwrap().print(), again);
@@ -162,7 +162,7 @@ proptest! {
 
     /// A group with a few characters changed is either rejected, or survives printing and parsing.
     #[test]
-    fn damaged_groups(changes in prop::collection::vec((0..ALL_LV_TYPES_VG.len(), "[ -~]?|segment1|lin|pv0|99999999999"), 1..3)) {
+    fn corrupt_group_is_rejected_or_round_trips(changes in prop::collection::vec((0..ALL_LV_TYPES_VG.len(), "[ -~]?|segment1|lin|pv0|99999999999"), 1..3)) {
         let mut text = ALL_LV_TYPES_VG.to_owned();
         for (at, new) in changes {
             let at = at.min(text.len() - 1);
@@ -181,7 +181,7 @@ proptest! {
 
     /// Any disk contents are either parsed or rejected, and a parsed group can be changed.
     #[test]
-    fn any_disk(start in any::<u8>(), changes in prop::collection::vec((0..ALL_LV_TYPES_VG.len(), any::<u8>()), 0..3)) {
+    fn arbitrary_disk_contents_do_not_panic(start in any::<u8>(), changes in prop::collection::vec((0..ALL_LV_TYPES_VG.len(), any::<u8>()), 0..3)) {
         let mut disk = vec![start];
         disk.extend(on_disk(ALL_LV_TYPES_VG).into_bytes());
         for (at, new) in changes {

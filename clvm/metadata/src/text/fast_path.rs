@@ -103,7 +103,7 @@ mod tests {
     const MORE: &str = "\n}\n}\n}\n}\n";
 
     #[test]
-    fn what_a_disk_has_of_a_volume_is_taken() {
+    fn fast_path_accepts_typical_on_disk_entries() {
         for entry in [
             "lv-1.a_b {",
             "start_extent = 0",
@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_grammar_reads_alike(entries in prop::collection::vec(
+        fn fast_path_agrees_with_full_parser(entries in prop::collection::vec(
             r#"[a+.]{0,2}( = | = | \{|=)(\[\n?)?((0|7|19|08|"a"|""|"\\"|"\u{e4}\u{a2}!"|-|\.)(, |,\n| |,)?){0,3}\n?\]?"#, 20)
         ) {
             for entry in entries {

@@ -416,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_sizes_in_words() {
+    fn times_and_sizes_are_formatted_for_display() {
         let utc = LocalTime::default();
         assert_eq!(utc.long(1_797_863_855), "Mon Dec 21 14:37:35 2026");
         assert_eq!(utc.short(1_797_863_835), "2026-12-21 14:37:15 +0000");

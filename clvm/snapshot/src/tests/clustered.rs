@@ -80,7 +80,7 @@ impl SimCluster {
 }
 
 #[test]
-fn the_reader_sees_one_moment_however_nodes_race_for_a_chunk() {
+fn snapshot_stays_consistent_when_nodes_race_for_chunk() {
     for seed in 0..300 {
         let site = SimCluster::new(seed, 20 * CHUNK);
         let (before, mut reader) = (site.disks[0].borrow().clone(), SavedChunkIndex::new(site.layout));
@@ -93,7 +93,7 @@ fn the_reader_sees_one_moment_however_nodes_race_for_a_chunk() {
 }
 
 #[test]
-fn a_full_area_and_a_damaged_copy_are_told_and_an_older_snapshot_is_not_seen() {
+fn overflow_and_corruption_are_reported_and_old_snapshot_is_ignored() {
     let site = SimCluster::new(1, 4 * CHUNK);
     // Keep the other nodes from writing.
     let _busy: Vec<_> = site.nodes.iter().map(RefCell::borrow_mut).collect();

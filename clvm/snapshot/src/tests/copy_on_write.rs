@@ -28,7 +28,7 @@ fn storm(machine: &mut SimHost, random: &mut SeededRandom, stores: &[Arc<CowStor
 }
 
 #[test]
-fn a_snapshot_is_right_or_says_that_it_is_invalid_whenever_the_power_goes() {
+fn snapshot_is_correct_or_marked_invalid_after_power_cut() {
     let (mut valid, mut invalid) = (0, 0);
     each_seed(40, |seed| {
         let mut random = SeededRandom::new(seed);
@@ -63,7 +63,7 @@ fn a_snapshot_is_right_or_says_that_it_is_invalid_whenever_the_power_goes() {
 
 /// Writes and reads both the origin and the snapshot. Both must match a model, also after a power cut.
 #[test]
-fn origin_and_snapshot_go_their_own_ways() {
+fn origin_and_snapshot_are_written_independently() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
         let mut machine = SimHost::new(seed, &[2 * SIZE]);
@@ -116,7 +116,7 @@ fn origin_and_snapshot_go_their_own_ways() {
 }
 
 #[test]
-fn writes_to_a_snapshot_that_do_not_fit_leave_it_as_it_is_and_room_can_be_made() {
+fn full_snapshot_rejects_writes_stays_valid_and_can_be_extended() {
     let mut machine = SimHost::new(1, &[64 << 10]);
     let before = machine.fill(&mut SeededRandom::new(1));
     let store = machine.store(1, 8).unwrap();
@@ -140,7 +140,7 @@ fn writes_to_a_snapshot_that_do_not_fit_leave_it_as_it_is_and_room_can_be_made()
 }
 
 #[test]
-fn disks_that_fail_cost_the_snapshot_and_never_the_origin() {
+fn disk_errors_invalidate_snapshot_but_never_fail_origin() {
     for (disk, on) in [(0, FaultScope::Reads), (1, FaultScope::Writes), (1, FaultScope::Flushes)] {
         let mut machine = SimHost::new(2, &[SIZE]);
         machine.fill(&mut SeededRandom::new(2));
@@ -170,7 +170,7 @@ fn disks_that_fail_cost_the_snapshot_and_never_the_origin() {
 }
 
 #[test]
-fn what_is_no_store_is_refused_with_what_would_be_right() {
+fn invalid_cow_header_error_states_expected_value() {
     let mut machine = SimHost::new(4, &[SIZE]);
     let device = machine.disk(1).open(&machine.context).unwrap();
     let mut refused = |word: usize, value: u32| {

@@ -8,7 +8,7 @@ use super::*;
 use crate::MergingOrigin;
 
 #[test]
-fn a_merge_goes_on_after_each_crash_and_leaves_other_snapshots_alone() {
+fn merge_resumes_after_crash_and_preserves_other_snapshots() {
     let mut crashes = 0;
     each_seed(25, |seed| {
         let mut random = SeededRandom::new(seed);

@@ -21,7 +21,7 @@ fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) ->
 }
 
 #[test]
-fn threads_that_write_to_the_same_chunks_share_their_copies() {
+fn concurrent_writes_to_same_chunk_share_one_copy() {
     let below = Arc::new(MemoryDevice::new(SIZE, 512));
     let context = ChannelContext::hostless();
     let channel = below.open(&context).unwrap();

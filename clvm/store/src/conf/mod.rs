@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_set_last_counts_and_the_rest_is_as_usual() {
+    fn later_settings_override_earlier_ones_and_defaults() {
         let folder = world::TestDir::new();
         let text = "devices {\n\t# one\n\tscan = [ \"/srv\", \"/dev\" ]\n}\nbackup/retain_min = 3\nlog { level = 7 }\n";
         folder.put("/etc/lvm/lvm.conf", text);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn another_folder_has_its_backups_too() {
+    fn custom_config_directory_also_holds_backups() {
         let folder = world::TestDir::new();
         let dir = folder.path("/elsewhere");
         folder.put("/elsewhere/lvm.conf", "backup { archive = 0 }");
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn every_default_can_be_read() {
+    fn every_default_value_parses() {
         for (section, keys) in all() {
             for (key, value) in keys {
                 let name = format!("{section}/{key}");

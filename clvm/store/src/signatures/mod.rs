@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_at_the_end_are_where_their_formats_put_them() {
+    fn trailing_signatures_are_found_at_format_specific_offsets() {
         let (_disks, device) = blank();
         let end = 16 * MIB;
         device.write(end - 4096 + 60, b"\x83\x74\x02\x6b").unwrap();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn all_labels_of_zfs_are_one_signature() {
+    fn zfs_labels_count_as_one_signature() {
         let (_disks, device) = blank();
         let uberblocks = [132 << 10, 388 << 10, 16 * MIB - 4096];
         for offset in uberblocks {

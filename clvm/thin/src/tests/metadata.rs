@@ -112,7 +112,7 @@ fn hold(pool: &Pool, io: &mut PoolIoFn<'_>) {
 }
 
 #[test]
-fn volumes_are_what_a_model_says_and_the_counts_are_right() {
+fn mappings_match_model_and_reference_counts_are_correct() {
     each_seed(5, |seed| {
         let mut random = SeededRandom::new(seed);
         let log = LoggingDevice::new(4096);
@@ -165,7 +165,7 @@ pub(super) fn cut_everywhere(
 }
 
 #[test]
-fn at_every_write_the_metadata_are_those_of_a_commit() {
+fn metadata_is_consistent_after_power_cut_at_any_write() {
     each_seed(2, |seed| {
         let mut random = SeededRandom::new(seed);
         let log = LoggingDevice::new(1024);
@@ -180,7 +180,7 @@ fn at_every_write_the_metadata_are_those_of_a_commit() {
 }
 
 #[test]
-fn what_the_last_commit_uses_is_left_alone_where_blocks_are_few() {
+fn committed_blocks_are_not_reused_when_metadata_is_nearly_full() {
     each_seed(5, |seed| {
         let mut random = SeededRandom::new(seed);
         let log = LoggingDevice::new(72);
@@ -204,7 +204,7 @@ fn what_the_last_commit_uses_is_left_alone_where_blocks_are_few() {
 }
 
 #[test]
-fn metadata_that_are_full_stop_and_go_on_once_they_have_grown() {
+fn pool_with_full_metadata_resumes_after_extension() {
     let log = LoggingDevice::new(64);
     let metadata = MemoryDevice::new(64 * BLOCK_BYTES as u64, 512);
     let devices = (Arc::new(metadata.clone()), Arc::new(MemoryDevice::new(BLOCKS << 16, 512)));
@@ -237,7 +237,7 @@ fn metadata_that_are_full_stop_and_go_on_once_they_have_grown() {
 }
 
 #[test]
-fn a_message_that_makes_no_sense_changes_nothing() {
+fn invalid_pool_message_changes_nothing() {
     let log = LoggingDevice::new(128);
     let pool = open(&log, 100);
     let tell = |message| pool.tell(message, &mut io(&log)).map_err(|failure| failure.to_string());

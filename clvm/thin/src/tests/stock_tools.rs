@@ -24,7 +24,7 @@ fn dumped(file: &str) -> String {
 }
 
 #[test]
-fn others_find_our_metadata_good_and_read_the_same_there_needs_thin_check() {
+fn stock_tools_accept_and_round_trip_metadata_needs_thin_check() {
     each_seed(12, |seed| {
         let (mut random, folder) = (SeededRandom::new(seed), TestDir::new());
         let file = |name: &str| folder.path(name).to_str().unwrap().to_owned();
@@ -62,7 +62,7 @@ fn others_find_our_metadata_good_and_read_the_same_there_needs_thin_check() {
 }
 
 #[test]
-fn others_find_our_metadata_good_whenever_the_power_goes_needs_thin_check() {
+fn stock_tools_accept_metadata_after_power_cut_needs_thin_check() {
     let (mut random, folder) = (SeededRandom::new(1), TestDir::new());
     let log = LoggingDevice::new(1024);
     let pool = open(&log, BLOCKS);

@@ -59,7 +59,7 @@ fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<PoolIoFn<'static>>
 }
 
 #[test]
-fn threads_share_blocks_commits_and_space() {
+fn concurrent_threads_keep_pool_metadata_consistent() {
     let (metadata, data) = (MemoryDevice::new(2 << 20, 512), MemoryDevice::new(3 * SIZE, 512));
     let devices = (Arc::new(metadata.clone()), Arc::new(data.clone()));
     let pool =

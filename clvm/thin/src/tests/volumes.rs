@@ -259,7 +259,7 @@ impl Workload {
 }
 
 #[test]
-fn users_see_what_they_wrote_whatever_is_shared_freed_and_lost() {
+fn reads_return_written_data_across_snapshots_discards_and_crashes() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
         let mut machine = SimHost::new(seed, 6 * SIZE);
@@ -308,7 +308,7 @@ fn write(at: u64, byte: u8, len: u64) -> Request {
 }
 
 #[test]
-fn a_full_pool_goes_on_where_blocks_are_there_and_everywhere_once_it_has_grown() {
+fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
     let machine = SimHost::new(1, 4 << 16);
     let pool = machine.pool(PoolOptions { no_space_after: Duration::from_secs(5), ..PoolOptions::default() });
     pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
@@ -346,7 +346,7 @@ fn a_full_pool_goes_on_where_blocks_are_there_and_everywhere_once_it_has_grown()
 }
 
 #[test]
-fn a_full_pool_that_waits_for_nobody_refuses_at_once() {
+fn full_pool_without_timeout_fails_writes_immediately() {
     let machine = SimHost::new(4, 1 << 16);
     let pool = machine.pool(PoolOptions { no_space_after: Duration::ZERO, ..PoolOptions::default() });
     pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
@@ -360,7 +360,7 @@ fn a_full_pool_that_waits_for_nobody_refuses_at_once() {
 }
 
 #[test]
-fn metadata_that_cannot_be_written_stop_and_ask_for_a_check() {
+fn metadata_write_error_makes_pool_read_only_and_needs_check() {
     let mut machine = SimHost::new(2, 16 << 16);
     let pool = machine.pool(PoolOptions::default());
     pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
@@ -390,7 +390,7 @@ fn metadata_that_cannot_be_written_stop_and_ask_for_a_check() {
 }
 
 #[test]
-fn metadata_that_cannot_be_read_cost_a_request_and_damaged_ones_their_changes() {
+fn metadata_read_error_fails_request_and_corruption_stops_writes() {
     let mut machine = SimHost::new(5, 16 << 16);
     let pool = machine.pool(PoolOptions::default());
     pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
@@ -416,7 +416,7 @@ fn metadata_that_cannot_be_read_cost_a_request_and_damaged_ones_their_changes() 
 }
 
 #[test]
-fn a_snapshot_of_a_volume_that_is_written_to_is_refused() {
+fn snapshot_is_refused_while_origin_has_writes_in_flight() {
     let machine = SimHost::new(3, 16 << 16);
     let pool = machine.pool(PoolOptions::default());
     pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();

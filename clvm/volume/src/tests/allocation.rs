@@ -45,7 +45,7 @@ fn raid(name: &'static str) -> impl Fn(&VolumeGroup, &mut ChangeContext<'_>) -> 
 }
 
 #[test]
-fn places_are_those_of_lvm2() {
+fn extent_allocation_matches_lvm2() {
     let mut group = group(&[63, 63, 63]);
     let choice = PvSelection::all(&group);
     step(&mut group, |group, occasion| {

@@ -38,7 +38,7 @@ thin3 Vwi-XXtz--
 ";
 
 #[test]
-fn as_lvm2_has_them() {
+fn attribute_strings_match_lvm2() {
     let (group, _) = VolumeGroup::parse(ALL_LV_TYPES_VG).unwrap();
     let letters = LvAttributes::of(&group);
     for line in LVS_OUTPUT.trim().lines() {

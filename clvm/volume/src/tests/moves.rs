@@ -32,7 +32,7 @@ fn three(extents: &[u64]) -> VolumeGroup {
 }
 
 #[test]
-fn what_lvm2_leaves_between_its_last_two_commits_goes() {
+fn leftover_pvmove_volume_from_lvm2_is_removed() {
     let group = three(&[20, 40]);
     let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
     let over = finish(&under_way, "pvmove0").unwrap();
@@ -47,7 +47,7 @@ fn what_lvm2_leaves_between_its_last_two_commits_goes() {
 }
 
 #[test]
-fn a_move_ends_here_or_there() {
+fn pvmove_can_be_finished_or_aborted() {
     // The extents that leave the first PV fit on no other PV in one piece.
     let group = three(&[20, 10, 8, 8]);
     let under_way = with(&group, |group, occasion| begin(group, &all_of(group, 0), occasion)).unwrap();
@@ -88,7 +88,7 @@ fn a_move_ends_here_or_there() {
 }
 
 #[test]
-fn ranges_over_two_lvs_move_alone() {
+fn pvmove_of_range_spanning_two_lvs_moves_only_that_range() {
     let group = three(&[20, 10, 20]);
     let from = (0, std::iter::once(4..8).collect());
     let wish = PvMoveRequest { from, ..all_of(&group, 0) };
@@ -107,7 +107,7 @@ fn ranges_over_two_lvs_move_alone() {
 }
 
 #[test]
-fn images_never_share_a_pv() {
+fn raid_images_never_share_a_pv() {
     let group = group(&[10, 10, 10]);
     let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
     let wish = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };

@@ -56,7 +56,7 @@ fn thin(group: &VolumeGroup, name: &str, content: ThinSource<'_>) -> VolumeGroup
 }
 
 #[test]
-fn a_missing_pv_takes_nothing_with_it() {
+fn removing_missing_pv_deletes_no_lv_without_force() {
     let group = linear(&group(&[10, 10, 10]), "here", 5, &["/dev/a"]);
     let mut group = linear(&group, "there", 5, &["/dev/b"]);
     group.pvs[1].flags.set(&Flags::MISSING, true);
@@ -81,7 +81,7 @@ fn a_missing_pv_takes_nothing_with_it() {
 }
 
 #[test]
-fn a_raid_outlives_a_pv() {
+fn raid_survives_removal_of_missing_pv() {
     let group = group(&[10, 10, 10]);
     let layout = LvLayout::Raid1 { images: 2, region_size: None, is_synced: false };
     let wish = CreateLv { name: Some("r"), layout, ..CreateLv::linear(&group, SizeSpec::Extents(6)) };
@@ -95,7 +95,7 @@ fn a_raid_outlives_a_pv() {
 }
 
 #[test]
-fn images_come_and_go() {
+fn raid_images_can_be_added_and_removed() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
     let two = with(&before, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
@@ -123,7 +123,7 @@ fn images_come_and_go() {
 }
 
 #[test]
-fn a_raid_is_repaired_on_another_disk() {
+fn raid_is_repaired_onto_another_pv() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
     let two = with(&before, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
@@ -144,7 +144,7 @@ fn a_raid_is_repaired_on_another_disk() {
 }
 
 #[test]
-fn snapshots_have_bounds() {
+fn snapshot_limits_and_dependencies_are_enforced() {
     let group = linear(&group(&[60]), "org", 20, &[]);
     let two = snapshot(&group, "snap", "org", 10).unwrap();
     assert_eq!(two.visible(), [true, true, false]);
@@ -175,7 +175,7 @@ fn snapshots_have_bounds() {
 }
 
 #[test]
-fn a_pool_is_one_behind_at_most() {
+fn thin_pool_lags_by_at_most_one_transaction() {
     let empty = with_pool();
     assert_eq!((pool(&empty).transaction_id, empty.lvs.len()), (0, 4));
     let asked = thin(&empty, "one", ThinSource::New(SizeSpec::Extents(100)));
@@ -212,7 +212,7 @@ fn a_pool_is_one_behind_at_most() {
 }
 
 #[test]
-fn parts_follow_a_new_name() {
+fn rename_also_renames_sub_lvs() {
     let group =
         rename(&thin(&with_pool(), "one", ThinSource::New(SizeSpec::Extents(9))), "pool", "p2").unwrap();
     let mut names: Vec<&str> = group.lvs.iter().map(|lv| lv.name.as_str()).collect();
@@ -230,7 +230,7 @@ fn parts_follow_a_new_name() {
 }
 
 #[test]
-fn pvs_join_and_leave() {
+fn pv_add_remove_and_resize_are_validated() {
     let group = linear(&group(&[10, 10, 10]), "lv", 5, &["/dev/c"]);
     assert_eq!(refusal(reduce_group(&group, "/dev/c")), "Physical volume \"/dev/c\" still in use");
     let less = reduce_group(&group, "/dev/a").unwrap();
@@ -249,7 +249,7 @@ fn pvs_join_and_leave() {
 }
 
 #[test]
-fn a_policy_is_kept() {
+fn extension_honors_allocation_policy() {
     let group = linear(&group(&[10, 10]), "lv", 4, &["/dev/a"]);
     let group = linear(&group, "next", 2, &["/dev/a"]);
     let grow = |allocation| {

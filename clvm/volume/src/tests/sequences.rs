@@ -103,7 +103,7 @@ fn step(
 }
 
 #[test]
-fn data_stay_where_they_are() {
+fn random_changes_preserve_existing_extent_mappings() {
     let (mut made, mut refused) = (0, 0);
     each_seed(60, |seed| {
         let mut random = SeededRandom::new(seed);

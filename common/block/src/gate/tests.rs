@@ -118,7 +118,7 @@ fn write(at: u64, byte: u8) -> Request {
 }
 
 #[test]
-fn epoch_never_goes_back_and_a_fence_ends_in_a_later_one() {
+fn epoch_is_monotonic_and_unfencing_requires_later_epoch() {
     let g = Gate::default();
     assert!(g.is_open());
     assert!(g.set(GateState::Fenced { epoch: 5 }));
@@ -131,7 +131,7 @@ fn epoch_never_goes_back_and_a_fence_ends_in_a_later_one() {
 }
 
 #[test]
-fn a_frozen_gate_keeps_requests_in_order() {
+fn frozen_gate_keeps_requests_in_order() {
     let rig = Rig::new(FencedReads::Refused);
     let channel = rig.channel();
     assert!(rig.gate.set(GateState::Frozen { epoch: 1 }));
@@ -154,7 +154,7 @@ fn a_frozen_gate_keeps_requests_in_order() {
 }
 
 #[test]
-fn a_fence_is_settled_when_what_passed_before_has_ended() {
+fn fence_settles_after_in_flight_requests_complete() {
     let rig = Rig::new(FencedReads::Refused);
     let (channel, idle) = (rig.channel(), rig.channel());
     rig.submit(&channel, 1, write(0, 1));
@@ -184,7 +184,7 @@ fn a_fence_is_settled_when_what_passed_before_has_ended() {
 }
 
 #[test]
-fn a_fence_waits_for_requests_and_not_for_a_thread_that_rests() {
+fn fence_waits_for_requests_but_not_for_idle_thread() {
     let rig = Rig::new(FencedReads::Refused);
     let channel = rig.channel();
     rig.context.calls.rest();
@@ -209,7 +209,7 @@ fn a_fence_waits_for_requests_and_not_for_a_thread_that_rests() {
 }
 
 #[test]
-fn reads_pass_a_fence_where_the_policy_says_so() {
+fn reads_pass_fence_if_policy_allows() {
     let rig = Rig::new(FencedReads::Served);
     let channel = rig.channel();
     assert!(rig.gate.set(GateState::Fenced { epoch: 1 }));
@@ -220,7 +220,7 @@ fn reads_pass_a_fence_where_the_policy_says_so() {
 }
 
 #[test]
-fn a_channel_that_goes_holds_up_a_fence_as_long_as_its_requests() {
+fn dropped_channel_delays_fence_until_its_requests_complete() {
     let rig = Rig::new(FencedReads::Refused);
     let channel = rig.channel();
     rig.submit(&channel, 1, write(0, 1));
@@ -359,7 +359,7 @@ impl Model {
 }
 
 #[test]
-fn no_write_of_a_lost_life_reaches_the_medium_and_a_broken_gate_is_noticed() {
+fn fenced_writes_never_reach_disk_and_mutations_are_detected() {
     let holds = |mutation| (0..200).all(|seed| Model::new(seed, mutation).run());
     assert!(holds(Mutation::None));
     for broken in [Mutation::Bypass, Mutation::Hasty, Mutation::Revived] {

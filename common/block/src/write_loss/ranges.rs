@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holds_what_a_set_of_bytes_holds() {
+    fn range_set_matches_byte_set_model() {
         let mut random = SeededRandom::new(5);
         let (mut ranges, mut bytes) = (ByteRangeSet::default(), BTreeSet::new());
         for _ in 0..20_000 {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn with_too_many_ranges_it_holds_more_and_never_less() {
+    fn range_set_overapproximates_at_range_limit() {
         let mut ranges = ByteRangeSet::default();
         (0..RANGES_MAX as u64).for_each(|n| ranges.add(100 + n * 10, 5));
         ranges.remove(101, 1);

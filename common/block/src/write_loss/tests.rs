@@ -87,7 +87,7 @@ fn write(sector: u64, fua: bool) -> Request {
 }
 
 #[test]
-fn a_flush_fails_until_what_was_lost_is_written_again() {
+fn flush_fails_until_lost_data_is_rewritten() {
     let rig = Rig::of(&Arc::default());
     assert_eq!((rig.write(1, false), rig.flush()), (Ok(()), Ok(())));
     assert_eq!((rig.write(5, false), rig.write(9, false)), (Ok(()), Ok(())));
@@ -102,7 +102,7 @@ fn a_flush_fails_until_what_was_lost_is_written_again() {
 }
 
 #[test]
-fn discarded_data_and_forced_ones_are_missed_no_more() {
+fn discard_or_fua_write_clears_pending_loss() {
     let losses = Arc::default();
     let rig = Rig::of(&losses);
     (0..4).for_each(|n| assert_eq!(rig.write(n * 4, false), Ok(())));
@@ -115,7 +115,7 @@ fn discarded_data_and_forced_ones_are_missed_no_more() {
 }
 
 #[test]
-fn of_the_forced_requests_that_run_while_one_fails_none_succeeds() {
+fn fua_writes_and_flushes_concurrent_with_loss_all_fail() {
     let losses = Arc::default();
     let (a, b) = (Rig::of(&losses), Rig::of(&losses));
     [write(1, true), write(2, true), Request::flush()].into_iter().for_each(|r| a.submit(r));
@@ -131,7 +131,7 @@ fn of_the_forced_requests_that_run_while_one_fails_none_succeeds() {
 }
 
 #[test]
-fn a_write_that_was_refused_concerns_nobody_else() {
+fn failed_write_does_not_fail_later_flush() {
     let rig = Rig::of(&Arc::default());
     assert_eq!(rig.write(1, false), Ok(()));
     rig.submit(write(2, true));
@@ -141,7 +141,7 @@ fn a_write_that_was_refused_concerns_nobody_else() {
 }
 
 #[test]
-fn a_write_under_way_may_be_among_the_lost() {
+fn in_flight_write_may_count_as_lost() {
     let rig = Rig::of(&Arc::default());
     rig.submit(write(1, false));
     rig.submit(write(2, true));
@@ -152,7 +152,7 @@ fn a_write_under_way_may_be_among_the_lost() {
 }
 
 #[test]
-fn a_flush_that_nobody_waits_for_is_in_nobodys_way() {
+fn abandoned_flush_does_not_block_other_channels() {
     let losses = Arc::default();
     let (a, b) = (Rig::of(&losses), Rig::of(&losses));
     a.submit(Request::flush());

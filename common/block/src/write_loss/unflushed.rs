@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn few_writes_are_known_one_by_one() {
+    fn few_writes_are_tracked_individually() {
         let soft = UnflushedLog::default();
         assert!(of(&soft).is_empty() && soft.is_empty());
         for (first, count) in [(8, 8), (16, 8), (16, 4), (100, 1), (0, 1)] {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_for_notes_grows_to_the_last() {
+    fn record_storage_grows_to_its_limit() {
         let soft = UnflushedLog::default();
         let places: Vec<*const AtomicU64> =
             (0..WRITE_RECORDS_MAX).map(|at| std::ptr::from_ref(soft.notes.get(at).unwrap())).collect();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn many_writes_and_odd_ones_are_known_by_their_hull() {
+    fn too_many_or_oversized_writes_collapse_to_bounding_range() {
         let soft = UnflushedLog::default();
         (0..WRITE_RECORDS_MAX as u64).for_each(|n| note(&soft, 10 + n * 2, 1));
         assert_eq!(of(&soft).len(), WRITE_RECORDS_MAX);

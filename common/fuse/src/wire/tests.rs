@@ -27,7 +27,7 @@ fn operation(bytes: &[u8]) -> Operation<'_> {
 }
 
 #[test]
-fn a_write_has_its_data_behind_the_head() {
+fn write_payload_follows_header() {
     let arguments = [8192, 512].map(u64::to_ne_bytes).concat();
     let bytes = request(WRITE, 7, &[&[0; 8][..], &arguments, &[0; 16], &[9; 512]].concat());
     let head = parse(&bytes[..HEAD_BYTES], bytes.len()).unwrap();
@@ -38,7 +38,7 @@ fn a_write_has_its_data_behind_the_head() {
 }
 
 #[test]
-fn names_are_behind_the_numbers() {
+fn names_are_parsed_after_fixed_arguments() {
     let new = request(MKNOD, 1, &[&words(&[0o100_644, 3, 0o22, 0])[..], b"file\0"].concat());
     let wanted = Operation::Mknod { name: b"file", mode: 0o100_644, rdev: 3, umask: 0o22 };
     assert_eq!(operation(&new), wanted);
@@ -52,7 +52,7 @@ fn names_are_behind_the_numbers() {
 }
 
 #[test]
-fn an_old_kernel_is_told_so_and_a_new_one_gets_what_it_offers() {
+fn init_rejects_old_kernel_and_negotiates_features() {
     let offer = |bytes: &[u8]| match operation(&request(INIT, 2, bytes)) {
         Operation::Init(offer) => offer,
         other => panic!("{other:?}"),
@@ -68,7 +68,7 @@ fn an_old_kernel_is_told_so_and_a_new_one_gets_what_it_offers() {
 }
 
 #[test]
-fn a_folder_takes_what_there_is_room_for() {
+fn dirent_buffer_accepts_entries_until_full() {
     let mut folder = DirentBuffer::new(72, false);
     let entry = Entry::default();
     assert!(folder.push(b"a", 1, &entry) && folder.push(b"12345678", 2, &entry));
@@ -78,13 +78,13 @@ fn a_folder_takes_what_there_is_room_for() {
 
 proptest! {
     #[test]
-    fn hostile_bytes_are_refused_or_read(bytes in proptest::collection::vec(any::<u8>(), 0..200), total in 0..4000usize) {
+    fn arbitrary_bytes_do_not_panic_parser(bytes in proptest::collection::vec(any::<u8>(), 0..200), total in 0..4000usize) {
         let _ = parse(&bytes, total);
         let _ = parse(&bytes, bytes.len());
     }
 
     #[test]
-    fn hostile_arguments_never_claim_more_than_came(
+    fn parsed_write_length_matches_received_bytes(
         opcode in 0..60u32,
         arguments in proptest::collection::vec(any::<u8>(), 0..200),
     ) {

@@ -45,7 +45,7 @@ fn shake(said: &[&[u8]]) -> (Result<Export, String>, Vec<u8>) {
 }
 
 #[test]
-fn an_export_with_its_constraints() {
+fn handshake_reads_export_and_block_size_constraints() {
     let size = reply(3, &[b"\0\0", SIZE].concat());
     let (export, asked) =
         shake(&[GREETING, &sizes([4096, 8192, 70_000]), &reply(3, b"\0\x01name"), &size, &reply(1, b"")]);
@@ -60,14 +60,14 @@ fn an_export_with_its_constraints() {
 }
 
 #[test]
-fn a_server_that_is_older_than_go() {
+fn handshake_falls_back_if_server_lacks_opt_go() {
     let (export, asked) = shake(&[b"NBDMAGICIHAVEOPT\0\x01", &reply(1 << 31 | 1, b""), SIZE, &[0; 124]]);
     assert_eq!(export, Ok(Export::new(1 << 20, 5)));
     assert!(asked.ends_with(b"IHAVEOPT\0\0\0\x01\0\0\0\x02ab"));
 }
 
 #[test]
-fn what_is_wrong_is_said() {
+fn handshake_errors_state_the_cause() {
     let cases: [(&[&[u8]], &str); 7] = [
         (&[b"SSH-2.0-OpenSSH"], "no NBD server"),
         (&[b"NBDMAGIC\0\0\x42\x02\x81\x86\x12\x53\0\0"], "fixed newstyle"),

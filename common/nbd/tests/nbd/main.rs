@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use simulation::{ALL_FLAGS, SECTORS, TIMEOUT, World};
 
 #[test]
-fn a_server_that_was_started_anew_gets_what_it_had_not_flushed_before_anything_else() {
+fn unflushed_writes_are_replayed_first_after_server_restart() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 4, 1, false).unwrap();
     w.write(1, 1, 2, true).unwrap();
@@ -27,7 +27,7 @@ fn a_server_that_was_started_anew_gets_what_it_had_not_flushed_before_anything_e
 }
 
 #[test]
-fn writes_are_flushed_without_anybody_asking() {
+fn writes_are_flushed_in_background() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 7, false).unwrap();
     assert_eq!(w.durable(0, 1), [0]);
@@ -37,7 +37,7 @@ fn writes_are_flushed_without_anybody_asking() {
 }
 
 #[test]
-fn requests_wait_for_a_bounded_time_and_what_was_not_flushed_is_lost_then() {
+fn requests_time_out_and_unflushed_writes_are_reported_lost() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 1, false).unwrap();
     w.crash();
@@ -53,7 +53,7 @@ fn requests_wait_for_a_bounded_time_and_what_was_not_flushed_is_lost_then() {
 }
 
 #[test]
-fn a_flush_that_fails_is_a_loss_also_where_nobody_asked_for_it() {
+fn failed_background_flush_is_reported_as_loss() {
     let mut w = World::new(ALL_FLAGS);
     w.write(0, 1, 1, false).unwrap();
     w.fails = Some(NbdCommand::Flush);
@@ -62,7 +62,7 @@ fn a_flush_that_fails_is_a_loss_also_where_nobody_asked_for_it() {
 }
 
 #[test]
-fn another_export_is_refused() {
+fn reconnect_to_changed_export_is_refused() {
     let mut w = World::new(ALL_FLAGS);
     w.crash();
     let same = w.export;
@@ -95,7 +95,7 @@ fn overtaken() -> World {
 }
 
 #[test]
-fn a_write_of_an_old_connection_over_a_newer_one_is_an_error_until_that_is_made_again() {
+fn block_overwritten_by_stale_connection_fails_until_rewritten() {
     let mut w = overtaken();
     assert_eq!(w.read(2, 1).unwrap(), [1]);
     assert_eq!(w.read(0, 8).unwrap_err().offset, Some(3 * 512));
@@ -106,7 +106,7 @@ fn a_write_of_an_old_connection_over_a_newer_one_is_an_error_until_that_is_made_
 }
 
 #[test]
-fn it_is_noticed_without_anybody_reading() {
+fn stale_overwrite_is_detected_in_background() {
     let mut w = overtaken();
     w.pass(Duration::from_secs(10));
     assert_eq!(w.client.overtaken(), Some(3 * 512));
@@ -117,7 +117,7 @@ fn it_is_noticed_without_anybody_reading() {
 }
 
 #[test]
-fn a_server_that_lies_or_is_silent_loses_its_connection() {
+fn invalid_reply_or_timeout_drops_connection() {
     for lie in [reply(99, 0), reply(0, 108), [0x55; 16]] {
         let mut w = World::new(ALL_FLAGS);
         let read = w.submit(simulation::read(0, 1));
@@ -142,14 +142,14 @@ fn a_server_that_lies_or_is_silent_loses_its_connection() {
 }
 
 #[test]
-fn nothing_is_written_to_an_export_that_is_read_only() {
+fn read_only_export_rejects_writes() {
     let mut w = World::new(Export::READ_ONLY);
     assert_eq!(w.write(0, 1, 1, false).unwrap_err().kind, IoErrorKind::ReadOnly);
     assert_eq!(w.read(SECTORS, 1).unwrap_err().kind, IoErrorKind::OutOfRange);
 }
 
 #[test]
-fn uris() {
+fn uris_parse_and_invalid_ones_are_rejected() {
     let read = |uri: &str| uri.parse::<ExportAddress>().map(|a| (a.server, a.export, a.timeout.as_secs()));
     assert_eq!(read("nbd://Far"), Ok((ServerAddress::Tcp("far".into(), 10809), String::new(), 120)));
     assert_eq!(
@@ -169,7 +169,7 @@ proptest! {
     /// Runs one user against any server feature set, with disconnects at any moment. The disk must match the completed requests,
     /// and a flush must make them durable.
     #[test]
-    fn breaks_change_nothing(
+    fn disconnects_lose_no_data(
         flags in prop::sample::select(vec![ALL_FLAGS, Export::FLUSH, Export::FUA, 0]),
         steps in prop::collection::vec((0..6u8, 0..SECTORS - 9, 1..10u64, 0..8usize, any::<bool>()), 1..40),
     ) {
@@ -201,7 +201,7 @@ proptest! {
     }
 
     #[test]
-    fn each_request_ends_once_whatever_is_replied(replies in prop::collection::vec((0..14u64, prop::sample::select(vec![0, 0, 0, 5, 108])), 0..80)) {
+    fn each_request_completes_once_for_arbitrary_replies(replies in prop::collection::vec((0..14u64, prop::sample::select(vec![0, 0, 0, 5, 108])), 0..80)) {
         plinth_nbd::fuzz_server(&replies.into_iter().flat_map(|(cookie, error)| reply(cookie, error)).collect::<Vec<u8>>());
     }
 }

@@ -151,7 +151,7 @@ mod tests {
     use crate::{BlockingDevice, FileDevice, FileOptions};
 
     #[test]
-    fn what_was_not_flushed_before_the_last_close_is_missed_by_who_opens_it_again() {
+    fn write_loss_at_close_is_reported_after_reopen() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
         let open = || std::sync::Arc::new(FileDevice::open(file.path(), FileOptions::default()).unwrap());
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn of_closed_disks_with_losses_some_are_remembered() {
+    fn loss_tracking_for_closed_disks_is_bounded() {
         let folder = tempfile::tempdir().unwrap();
         let open = |n: usize| FileDevice::open(&folder.path().join(n.to_string()), FileOptions::default());
         let all = 0..LOST_DISKS_MAX + 20;
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_the_disks_until_somebody_accepts_it() {
+    fn write_loss_persists_per_disk_until_accepted() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
         let open = || {

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_missing_page_is_seen_anywhere_in_a_large_file() {
+    fn single_missing_page_is_detected_anywhere_in_large_file() {
         // A hole has no page until it is read.
         let (file, window) = (tempfile::tempfile_in("/dev/shm").unwrap(), ResidencyWindow::default());
         file.set_len(3 * STRIDE).unwrap();

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_that_the_kernel_does_not_keep_is_news_once() {
+    fn writeback_error_not_retained_by_kernel_is_reported_once() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let of = WritebackMonitor::of(file.as_file(), file.path()).unwrap();
         assert_eq!((of.count(), of.news()), (0, None));

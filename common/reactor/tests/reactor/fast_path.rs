@@ -60,7 +60,7 @@ fn send(ring: &Ring, socket: &Rc<Handle>, mut batch: TxBatch) -> std::io::Result
 }
 
 #[test]
-fn lent_pages_arrive_in_order_through_a_narrow_socket_also_when_their_file_is_cut() {
+fn lent_pages_arrive_in_order_despite_short_sends_and_truncation() {
     let (ring, file, all) = (Ring::new().unwrap(), file_in("/dev/shm"), pattern());
     let (channel, (socket, mut peer)) = (open(&ring, &file, true), connected(&ring));
     let (mut batch, mut expected) = (TxBatch::default(), Vec::new());
@@ -87,7 +87,7 @@ fn lent_pages_arrive_in_order_through_a_narrow_socket_also_when_their_file_is_cu
 }
 
 #[test]
-fn a_peer_that_goes_ends_a_send_and_what_is_left_reaches_nobody_else() {
+fn peer_close_fails_send_and_leaks_no_data_to_next_socket() {
     let (ring, file) = (Ring::new().unwrap(), file_in("/dev/shm"));
     let channel = open(&ring, &file, true);
     let batch_at = |offset| {
@@ -112,7 +112,7 @@ fn a_peer_that_goes_ends_a_send_and_what_is_left_reaches_nobody_else() {
 }
 
 #[test]
-fn loans_are_few_and_large_and_only_what_is_small_is_copied() {
+fn small_reads_are_copied_and_large_reads_lent_up_to_limit() {
     let (ring, file) = (Ring::new().unwrap(), file_in("/dev/shm"));
     let channel = open(&ring, &file, true);
     for len in [4096, 64 << 10] {
@@ -131,7 +131,7 @@ fn loans_are_few_and_large_and_only_what_is_small_is_copied() {
 }
 
 #[test]
-fn a_write_at_once_is_in_the_file_and_nowhere_else() {
+fn fast_path_write_changes_only_its_range() {
     let (ring, file) = (Ring::new().unwrap(), file_in("/dev/shm"));
     let channel = open(&ring, &file, false);
     assert!(channel.write_now(1024, &[9; 512]));

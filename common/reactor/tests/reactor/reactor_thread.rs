@@ -38,7 +38,7 @@ impl BlockDevice for ReactorBoundDevice {
 }
 
 #[test]
-fn requests_go_to_the_home_and_come_back() {
+fn requests_from_other_threads_complete_on_reactor() {
     let home = ReactorThread::start("home").unwrap();
     let device: Arc<dyn BlockDevice> =
         Arc::new(ReactorBoundDevice { home: home.clone(), memory: MemoryDevice::new(1 << 20, 512) });
@@ -88,7 +88,7 @@ impl Handler for Counter {
 }
 
 #[test]
-fn residents_are_asked_told_and_woken_in_time() {
+fn handlers_receive_calls_messages_and_timer_wakeups() {
     let limit = Duration::from_secs(10);
     let home = ReactorThread::start("home").unwrap();
     let make = |_: &Rc<_>, _| Ok(Counter { heard: Mono::ZERO, woken: 0, due: Mono::NEVER });

@@ -32,7 +32,7 @@ fn sparse_file(bytes: u64) -> tempfile::NamedTempFile {
 }
 
 #[test]
-fn accepts_receives_in_two_parts_and_sends_gathered() {
+fn ring_accepts_and_does_scatter_gather_io() {
     let ring = Ring::new().unwrap();
     let listener = net::listen("127.0.0.1:0".parse().unwrap(), false).unwrap();
     let address = net::local(&listener).unwrap();
@@ -71,7 +71,7 @@ fn accepts_receives_in_two_parts_and_sends_gathered() {
 }
 
 #[test]
-fn a_ring_dropped_with_operations_in_flight_ends() {
+fn dropping_ring_with_operations_in_flight_does_not_hang() {
     let ring = Ring::new().unwrap();
     let listener = net::listen("[::1]:0".parse().unwrap(), false).unwrap();
     let address = net::local(&listener).unwrap();
@@ -88,7 +88,7 @@ fn a_ring_dropped_with_operations_in_flight_ends() {
 }
 
 #[test]
-fn mail_wakes_a_sleeping_ring_and_a_full_box_refuses() {
+fn message_wakes_ring_and_full_queue_rejects_send() {
     let ring = Ring::new().unwrap();
     let mailbox = Mailbox::new(&ring, 2);
     let post = mailbox.post();
@@ -107,7 +107,7 @@ fn mail_wakes_a_sleeping_ring_and_a_full_box_refuses() {
 }
 
 #[test]
-fn an_idle_ring_costs_no_cpu() {
+fn idle_ring_uses_no_cpu() {
     let ring = Ring::new().unwrap();
     let before = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     let end = clock::now() + Duration::from_secs(1);
@@ -157,7 +157,7 @@ fn compare_with_memory(options: FileOptions, seed: u64) {
 }
 
 #[test]
-fn a_file_behaves_like_memory() {
+fn file_device_matches_memory_device() {
     for seed in 0..4 {
         compare_with_memory(FileOptions::default(), seed);
         compare_with_memory(FileOptions { sync: true, block_bytes: 4096, ..FileOptions::default() }, seed);
@@ -165,7 +165,7 @@ fn a_file_behaves_like_memory() {
 }
 
 #[test]
-fn a_direct_file_behaves_like_memory() {
+fn direct_io_file_device_matches_memory_device() {
     let probe = sparse_file(1 << 20);
     let options = FileOptions { direct: true, block_bytes: 4096, ..FileOptions::default() };
     match FileDevice::open(probe.path(), options.clone()) {
@@ -227,7 +227,7 @@ fn holes_are_mapped_punched_and_reported() {
 }
 
 #[test]
-fn growth_is_noticed_and_a_cut_file_is_an_error() {
+fn growth_is_detected_and_read_past_truncation_fails() {
     let file = sparse_file(1 << 20);
     let device = Arc::new(FileDevice::open(file.path(), FileOptions::default()).unwrap());
     struct Watch(std::sync::Mutex<u64>);
@@ -248,7 +248,7 @@ fn growth_is_noticed_and_a_cut_file_is_an_error() {
 }
 
 #[test]
-fn a_file_has_one_writer_and_a_directory_is_no_disk() {
+fn open_rejects_second_writer_directory_and_bad_block_size() {
     let file = sparse_file(1 << 20);
     let first = FileDevice::open(file.path(), FileOptions::default()).unwrap();
     let second = FileDevice::open(file.path(), FileOptions::default());
@@ -267,7 +267,7 @@ fn a_file_has_one_writer_and_a_directory_is_no_disk() {
 }
 
 #[test]
-fn a_read_only_device_refuses_changes() {
+fn read_only_device_rejects_writes_and_discards() {
     let file = sparse_file(1 << 20);
     let device =
         FileDevice::open(file.path(), FileOptions { read_only: true, ..FileOptions::default() }).unwrap();
@@ -278,7 +278,7 @@ fn a_read_only_device_refuses_changes() {
 }
 
 #[test]
-fn a_device_that_is_closed_can_be_opened_again_at_once() {
+fn closed_device_can_be_reopened_immediately() {
     let file = sparse_file(1 << 20);
     for _ in 0..50 {
         let device = FileDevice::open(file.path(), FileOptions::default()).unwrap();
@@ -290,7 +290,7 @@ fn a_device_that_is_closed_can_be_opened_again_at_once() {
 
 /// An unanswered connection attempt ends when it is cancelled, not after the kernel's timeout of several minutes.
 #[test]
-fn an_attempt_to_connect_is_cancelled() {
+fn pending_connect_can_be_cancelled() {
     let ring = Ring::new().unwrap();
     // A listener with a full backlog drops new connections silently, like a host that is off.
     let listener =
@@ -330,7 +330,7 @@ fn an_attempt_to_connect_is_cancelled() {
 
 /// Cutting a connection discards the data that the peer has not received. A connection without unsent data closes gracefully.
 #[test]
-fn a_cut_connection_sends_nothing_more() {
+fn aborted_connection_discards_unsent_data() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let pair = || (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0);
 
@@ -360,7 +360,7 @@ fn a_cut_connection_sends_nothing_more() {
 
 /// If a connection is cut while its peer is not reading, its pending operations complete.
 #[test]
-fn a_cut_connection_gives_its_buffers_back() {
+fn aborted_connection_completes_pending_operations() {
     let ring = Ring::new().unwrap();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let caller = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -87,7 +87,7 @@ impl Server {
 }
 
 #[test]
-fn a_disk_is_open_once_and_for_as_long_as_somebody_has_a_channel() {
+fn disk_is_opened_once_and_closed_with_last_channel() {
     let server = Server::start(None);
     let other = format!("{}&x-timeout=500", server.name);
     let (disk, same) = (remote::open(&server.name).unwrap(), remote::open(&other).unwrap());
@@ -103,7 +103,7 @@ fn a_disk_is_open_once_and_for_as_long_as_somebody_has_a_channel() {
 }
 
 #[test]
-fn a_flush_outlasts_a_server_that_loses_its_cache() {
+fn flush_survives_server_cache_loss() {
     let server = Server::start(Some(false));
     let user = BlockingDevice::open(remote::open(&server.name).unwrap()).unwrap();
     user.write(0, &vec![3; BYTES], false).unwrap();
@@ -113,7 +113,7 @@ fn a_flush_outlasts_a_server_that_loses_its_cache() {
 }
 
 #[test]
-fn what_a_server_may_have_lost_fails_flushes_also_after_the_disk_was_closed() {
+fn possible_write_loss_fails_flushes_even_after_reopen() {
     let server = Server::start(Some(true));
     let name = format!("{}&x-timeout=3", server.name);
     let disk = remote::open(&name).unwrap();
@@ -134,7 +134,7 @@ fn what_a_server_may_have_lost_fails_flushes_also_after_the_disk_was_closed() {
 }
 
 #[test]
-fn names() {
+fn remote_names_are_normalized_and_validated() {
     assert!(
         remote::is_same("nbd://far/a", "nbd://FAR:10809/%61")
             && !remote::is_same("nbd://far/a", "nbd://far/b")

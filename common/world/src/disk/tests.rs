@@ -84,7 +84,7 @@ fn calm() -> FaultDevice {
 }
 
 #[test]
-fn a_crash_takes_what_no_flush_covered() {
+fn crash_loses_unflushed_writes() {
     let d = calm();
     let n = Node::new(&d);
     n.write(1, 1, false).unwrap();
@@ -100,7 +100,7 @@ fn a_crash_takes_what_no_flush_covered() {
 }
 
 #[test]
-fn a_crash_may_keep_everything_also_what_is_in_flight() {
+fn crash_may_persist_in_flight_writes() {
     let d = FaultDevice::new(FaultConfig {
         timing: Timing::Held,
         ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
@@ -115,7 +115,7 @@ fn a_crash_may_keep_everything_also_what_is_in_flight() {
 }
 
 #[test]
-fn held_requests_finish_in_the_order_that_the_test_chooses() {
+fn held_requests_complete_in_release_order() {
     let d = FaultDevice::new(FaultConfig {
         timing: Timing::Held,
         ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
@@ -140,7 +140,7 @@ fn held_requests_finish_in_the_order_that_the_test_chooses() {
 }
 
 #[test]
-fn requests_overtake_each_other_in_virtual_time() {
+fn requests_are_reordered_in_virtual_time() {
     let d = FaultDevice::new(FaultConfig::harsh(1 << 20, BLOCK_BYTES as u32, 3));
     let n = Node::new(&d);
     (0..32).for_each(|i| n.submit(i, Request::read(i * BLOCK_BYTES, bufs(&[0; BLOCK_BYTES as usize]))));
@@ -152,7 +152,7 @@ fn requests_overtake_each_other_in_virtual_time() {
 }
 
 #[test]
-fn errors_hit_their_range_and_count() {
+fn injected_errors_honor_range_and_count() {
     let d = calm();
     let n = Node::new(&d);
     let bad = d.inject(
@@ -171,7 +171,7 @@ fn errors_hit_their_range_and_count() {
 }
 
 #[test]
-fn a_failed_write_may_be_done_up_to_the_faulty_block() {
+fn failed_write_may_be_applied_up_to_faulty_block() {
     let d = calm();
     let n = Node::new(&d);
     d.inject(
@@ -183,7 +183,7 @@ fn a_failed_write_may_be_done_up_to_the_faulty_block() {
 }
 
 #[test]
-fn after_a_failed_flush_the_next_one_succeeds_and_some_writes_are_lost() {
+fn failed_flush_loses_writes_although_next_flush_succeeds() {
     let d = calm();
     let n = Node::new(&d);
     (0..64).for_each(|b| n.write(b, 9, false).unwrap());
@@ -197,7 +197,7 @@ fn after_a_failed_flush_the_next_one_succeeds_and_some_writes_are_lost() {
 }
 
 #[test]
-fn a_stall_holds_until_it_is_cleared() {
+fn stall_holds_request_until_cleared() {
     let d = calm();
     let n = Node::new(&d);
     let stall = d.inject(Fault::everywhere(FaultScope::Writes, FaultEffect::Stall).times(1));
@@ -211,7 +211,7 @@ fn a_stall_holds_until_it_is_cleared() {
 }
 
 #[test]
-fn a_disk_that_is_gone_fails_everything_and_may_come_back() {
+fn removed_disk_fails_all_requests_until_restored() {
     let d = FaultDevice::new(FaultConfig {
         timing: Timing::Held,
         ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
@@ -229,7 +229,7 @@ fn a_disk_that_is_gone_fails_everything_and_may_come_back() {
 }
 
 #[test]
-fn silent_faults_are_silent() {
+fn silent_faults_corrupt_data_without_error() {
     let d = calm();
     let n = Node::new(&d);
     n.write(0, 1, true).unwrap();
@@ -248,7 +248,7 @@ fn silent_faults_are_silent() {
 }
 
 #[test]
-fn a_lie_about_flushes_is_a_loss() {
+fn ignored_flush_loses_data_on_crash() {
     let d = calm();
     let n = Node::new(&d);
     d.lie_on_flush(true);
@@ -259,7 +259,7 @@ fn a_lie_about_flushes_is_a_loss() {
 }
 
 #[test]
-fn discards_and_zeroes_do_as_told_and_the_map_says_so() {
+fn discard_and_write_zeroes_are_mapped_as_holes() {
     let d = calm();
     let n = Node::new(&d);
     assert!(n.run(Request::write(0, bufs(&[1; 16384]), true)).result.is_ok());
@@ -276,7 +276,7 @@ fn discards_and_zeroes_do_as_told_and_the_map_says_so() {
 }
 
 #[test]
-fn a_dropped_channel_gives_its_requests_up_but_the_disk_does_them() {
+fn requests_of_dropped_channel_execute_without_completion() {
     let d = FaultDevice::new(FaultConfig {
         timing: Timing::Held,
         ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
@@ -293,7 +293,7 @@ fn a_dropped_channel_gives_its_requests_up_but_the_disk_does_them() {
 }
 
 #[test]
-fn torn_at_physical_blocks_never_within_one() {
+fn writes_tear_only_at_configured_granularity() {
     let config = FaultConfig {
         crash: CrashPolicy::AnyOrder(TearGranularity::Physical),
         ..FaultConfig::calm(1 << 20, BLOCK_BYTES as u32)
@@ -502,7 +502,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
     #[test]
-    fn a_harsh_disk_holds_only_what_the_oracle_allows(seed: u64) {
+    fn faulty_disk_contents_satisfy_oracle(seed: u64) {
         let trace = Workload::new(config(seed)).run(600, true);
         prop_assert!(trace.is_ok(), "seed {seed}: {}", trace.unwrap_err());
         prop_assert_eq!(trace, Workload::new(config(seed)).run(600, true), "seed {} does not replay", seed);
@@ -511,7 +511,7 @@ proptest! {
 
 /// A successful flush or FUA write is always durable, regardless of earlier failures and of which caller saw them.
 #[test]
-fn a_disk_that_forgets_its_failures_is_guarded() {
+fn guard_keeps_flushes_durable_on_disk_that_forgets_errors() {
     let run = |seed, has_news| Workload::guarded(config(seed), has_news).run(600, true);
     for seed in 0..100 {
         assert_eq!(run(seed, true).map(drop), Ok(()), "seed {seed}");
@@ -535,7 +535,7 @@ fn inject(device: &FaultDevice, fault: Fault) {
 }
 
 #[test]
-fn the_oracle_sees_lies_losses_and_corruption() {
+fn oracle_detects_ignored_flushes_lost_writes_and_corruption() {
     assert_eq!(found(|_| {}), 0);
     assert!(found(|d| d.lie_on_flush(true)) > 80);
     assert!(found(|d| inject(d, Fault::everywhere(FaultScope::Writes, FaultEffect::Lose).times(3))) > 50);
@@ -545,7 +545,7 @@ fn the_oracle_sees_lies_losses_and_corruption() {
 }
 
 #[test]
-fn a_refused_write_must_not_be_seen() {
+fn oracle_flags_read_of_refused_write() {
     let mut o = Oracle::new(512);
     let (w, data) = o.write(0..1, false);
     o.write_refused(w);
@@ -561,7 +561,7 @@ fn a_refused_write_must_not_be_seen() {
 }
 
 #[test]
-fn the_oracle_forgets_what_no_longer_matters() {
+fn oracle_prunes_superseded_versions() {
     let mut o = Oracle::new(512);
     for _ in 0..1000 {
         let (w, _) = o.write(0..4, true);
@@ -572,7 +572,7 @@ fn the_oracle_forgets_what_no_longer_matters() {
 }
 
 #[test]
-fn the_device_is_shared_between_threads() {
+fn device_is_shared_between_threads() {
     let d = calm();
     let other = d.clone();
     std::thread::scope(|s| {

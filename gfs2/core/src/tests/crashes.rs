@@ -247,17 +247,17 @@ fn overlapping(seed: u64) {
 }
 
 #[test]
-fn operations_go_on_during_commits() {
+fn operations_continue_during_commits() {
     each_seed(25, overlapping);
 }
 
 #[test]
-fn what_was_synced_outlives_a_power_cut() {
+fn synced_data_survives_power_cut() {
     each_seed(25, |seed| cut_off(seed, Mutation::None));
 }
 
 #[test]
-fn each_way_to_get_it_wrong_is_noticed() {
+fn simulator_detects_every_mutation() {
     for mutation in [Mutation::Careless, Mutation::Reviving, Mutation::Hasty] {
         let noticed = (0..200).find(|seed| caught(|| cut_off(*seed, mutation)).is_err());
         assert!(noticed.is_some(), "{mutation:?}");

@@ -298,7 +298,7 @@ pub(super) fn compare<D: Disk>(
 }
 
 #[test]
-fn as_a_model_says() {
+fn random_operations_match_model() {
     each_seed(12, |seed| {
         let mut random = SeededRandom::new(seed);
         let block_bytes = [512, 1024, 4096][random.below(3) as usize];

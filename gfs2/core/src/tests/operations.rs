@@ -9,7 +9,7 @@ use crate::xattr::XattrPrecondition;
 
 /// Writes the last byte that each metadata tree height can address, and the byte after it.
 #[test]
-fn files_of_every_height() {
+fn files_work_at_every_metadata_tree_height() {
     for block_bytes in [512, 4096] {
         let mut mount = mounted(made(24, block_bytes, 1));
         let top = root(&mount);
@@ -87,7 +87,7 @@ fn directories_grow_and_are_emptied() {
 }
 
 #[test]
-fn attributes_of_all_sizes() {
+fn xattrs_of_all_sizes_round_trip() {
     for block_bytes in [512, 4096] {
         let mut mount = mounted(made(24, block_bytes, 1));
         let top = root(&mount);
@@ -138,7 +138,7 @@ fn attributes_of_all_sizes() {
 
 /// The last free block can be allocated, df then reports no free space, and deleting the files frees their blocks.
 #[test]
-fn a_full_file_system() {
+fn file_system_fills_to_last_block_and_frees_on_delete() {
     let mut mount = mounted(made(14, 4096, 1));
     let top = root(&mount);
     let free = |mount: &mut BlockingMount<MemoryDisk>| mount.look(quota::statfs).unwrap().free;
@@ -172,7 +172,7 @@ fn a_full_file_system() {
 }
 
 #[test]
-fn quotas_count_and_hold() {
+fn quotas_are_accounted_and_enforced() {
     let mut mount = mounted(made(24, 4096, 1));
     let top = root(&mount);
     mount.change(&[], |change| quota::set(change, Owner::User(70_000), 12, 8)).unwrap();
@@ -197,7 +197,7 @@ fn quotas_count_and_hold() {
 }
 
 #[test]
-fn renames() {
+fn renames_keep_namespace_consistent() {
     let mut mount = mounted(made(24, 1024, 1));
     let top = root(&mount);
     let [a, b] = [b"a", b"b"].map(|name| create(&mut mount, top, name, DIRECTORY).unwrap());
@@ -225,7 +225,7 @@ fn renames() {
 
 /// The next mount frees files that were unlinked while open.
 #[test]
-fn unlinked_files_are_found_again() {
+fn next_mount_frees_unlinked_open_files() {
     let mut mount = mounted(made(24, 4096, 2));
     let top = root(&mount);
     for number in 0..20 {
@@ -248,7 +248,7 @@ fn unlinked_files_are_found_again() {
 
 /// Grows the file system and adds journals while it is mounted, then checks a copy taken while it is frozen.
 #[test]
-fn more_room_and_more_journals_while_mounted() {
+fn file_system_grows_and_adds_journals_while_mounted() {
     for block_bytes in [512, 4096] {
         let (_, bytes) = made(24, block_bytes, 1);
         let mut mount = mounted((64 << 20, bytes));

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_stock_agent_is_given_is_read() {
+    fn stock_agent_parameters_are_parsed() {
         let p = read(&[("device", "-U 12-34"), ("force_unmount", "safe"), ("CRM_meta_on_node", "web1")]);
         assert_eq!((p.device.as_str(), p.ends_users), ("/dev/disk/by-uuid/12-34", true));
         assert_eq!(p.status_file.to_str(), Some("/nonexistent/a/.Filesystem_status/Filesystem_web1"));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_writes_only_with_locks() {
+    fn clone_requires_cluster_locking_for_read_write_mount() {
         let suits = |on_disk, more| read(&[("CRM_meta_clone_max", "2"), more]).suits(on_disk).is_ok();
         assert!(suits("lock_dlm", ("options", "noatime")));
         assert!(!suits("lock_dlm", ("options", "lockproto=lock_nolock")));

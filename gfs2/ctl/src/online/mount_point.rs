@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_of_the_mount_that_lies_uppermost() {
+    fn path_resolves_to_topmost_mount() {
         let all = places(
             b"1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
               2 1 0:51 / /mnt/a\\040b rw shared:4 - fuse.gfs2 /dev/vg/lv rw\n\

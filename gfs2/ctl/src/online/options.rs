@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_fstab_are_read() {
+    fn fstab_options_are_parsed() {
         let options = read(
             "rw,_netdev,noatime,acl,quota=account,hostdata=id=7:jid=2:first=0,x-systemd.requires=a,nodev",
         )
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_options_are_reported() {
         assert!(read("acls").unwrap_err().contains("\"acls\""));
         assert_eq!(
             ParsedMountOptions::read("acls", MountRequest::default(), true).unwrap().warnings.len(),

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_of_other_mounts_stay() {
+    fn entries_of_other_mounts_are_preserved() {
         let (folder, other) = (world::TestDir::new(), "SRC=server:/a TARGET=/mnt/a ROOT=/ OPTS=user\n");
         let (path, at) = (folder.put(FILE, other), Path::new("/mnt/a b"));
         for device in ["/dev/old", "/dev/vg/lv"] {

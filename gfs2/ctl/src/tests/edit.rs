@@ -2,7 +2,7 @@ use super::*;
 use crate::edit::run;
 
 #[test]
-fn it_looks_also_while_the_file_system_is_mounted() {
+fn inspection_works_while_file_system_is_mounted() {
     let image = ImageFile::made("-t c:f");
     let _mount = image.in_use();
     for (line, words) in [

@@ -35,7 +35,7 @@ impl ImageFile {
 }
 
 #[test]
-fn answers_decide_what_is_repaired() {
+fn prompt_answers_control_repairs() {
     let image = ImageFile::made("-p lock_nolock");
     assert_eq!(image.run(run, "-q IMAGE", ""), (0, String::new(), String::new()));
     image.change_root(|root| (root.links, root.entries) = (7, 9));
@@ -54,7 +54,7 @@ fn answers_decide_what_is_repaired() {
 }
 
 #[test]
-fn preening_leaves_a_cluster_alone_and_gives_nothing_up() {
+fn preen_skips_cluster_journals_and_destructive_repairs() {
     let image = ImageFile::made("-t c:f");
     assert_eq!(image.run(run, "-p IMAGE", ""), (0, "Initializing fsck\n".into(), "IMAGE: clean.\n".into()));
     image.soil_journal();
@@ -67,7 +67,7 @@ fn preening_leaves_a_cluster_alone_and_gives_nothing_up() {
 }
 
 #[test]
-fn what_is_in_use_or_something_else_is_refused() {
+fn fsck_refuses_bad_usage_busy_device_and_foreign_file_system() {
     let image = ImageFile::made("-p lock_nolock");
     for line in ["", "-n -y IMAGE", "-z IMAGE", "--json IMAGE", "-n IMAGE IMAGE", "-n IMAGE.not"] {
         assert_eq!(image.run(run, line, "").0, 16, "{line}");

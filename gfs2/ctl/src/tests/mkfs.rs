@@ -2,7 +2,7 @@ use super::*;
 use crate::mkfs::run;
 
 #[test]
-fn it_asks_and_tells_what_it_made() {
+fn mkfs_prompts_and_prints_summary() {
     let image = ImageFile::empty(200);
     let line = "-t c:f -j 2 -U 00112233-4455-6677-8899-aabbccddeeff IMAGE";
     for refusal in ["", "n\n", "maybe\n"] {
@@ -33,7 +33,7 @@ UUID:                      00112233-4455-6677-8899-aabbccddeeff
 }
 
 #[test]
-fn a_refusal_says_what_would_be_right() {
+fn mkfs_errors_state_valid_values() {
     let image = ImageFile::empty(40);
     for (line, code, words) in [
         ("IMAGE", 255, "-t CLUSTER:NAME"),

@@ -7,7 +7,7 @@ fn sb(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 #[test]
-fn one_tool_shows_what_the_other_one_changed() {
+fn tunegfs2_and_gfs2_tool_see_each_others_changes() {
     let image = ImageFile::made("-p lock_nolock -o format=1801");
     let uuid = "00112233-4455-6677-8899-aabbccddeeff";
     assert_eq!(image.run(tune, &format!("-o lockproto=lock_dlm -L a:b -r 1802 -U {uuid} IMAGE"), "").0, 0);
@@ -22,7 +22,7 @@ fn one_tool_shows_what_the_other_one_changed() {
 }
 
 #[test]
-fn what_no_kernel_mounts_is_refused_and_so_is_a_change_while_it_is_mounted() {
+fn invalid_values_and_changes_while_mounted_are_refused() {
     let image = ImageFile::made("-t a:b");
     let before = image.run(sb, "IMAGE all", "");
     for line in ["proto x", "table x", "ondisk 1801", "ondisk 7", "multihost 1", "uuid 1", "size", "all 1"] {

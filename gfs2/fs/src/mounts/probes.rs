@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_request_is_unanswered_until_it_completes() {
+    fn disk_request_is_reported_pending_until_it_completes() {
         let (probe, context) = (MountProbes::new(&MountRequest::default()).disk, ChannelContext::hostless());
         let channel = MemoryDevice::new(1 << 20, 512).open(&context).unwrap();
         ProbedChannel(channel, probe.clone()).submit(Request::flush());

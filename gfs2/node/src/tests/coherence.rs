@@ -89,7 +89,7 @@ pub fn records_are_written_at_the_end(seed: u64) {
 }
 
 #[test]
-fn seek_end_is_right_although_the_kernel_discards_replies() {
+fn seek_end_is_correct_although_kernel_discards_replies() {
     world::each_seed(40, records_are_written_at_the_end);
 }
 
@@ -107,7 +107,7 @@ pub fn a_mapped_file_is_extended(seed: u64) {
 }
 
 #[test]
-fn the_kernel_has_the_size_before_it_gets_a_page() {
+fn kernel_gets_file_size_before_pages() {
     world::each_seed(5, a_mapped_file_is_extended);
 }
 
@@ -121,7 +121,7 @@ pub fn an_open_file_is_resized(seed: u64) {
 }
 
 #[test]
-fn the_size_of_an_open_file_follows_without_a_request() {
+fn open_file_size_is_pushed_to_kernel() {
     world::each_seed(5, an_open_file_is_resized);
 }
 
@@ -160,12 +160,12 @@ pub fn appends_arrive_in_pieces(seed: u64) {
 }
 
 #[test]
-fn appends_of_several_requests_stay_in_one_piece() {
+fn multi_request_appends_stay_contiguous() {
     world::each_seed(40, appends_arrive_in_pieces);
 }
 
 #[test]
-fn a_write_of_unknown_placement_does_not_overwrite_at_an_outdated_end() {
+fn write_of_unknown_placement_does_not_overwrite_at_stale_eof() {
     let (world, [a, b], file) = shared_file(1);
     world.on(&a, async move |life| pwrite(life, file, 0, &[1; RECORD]).await);
     let write = || {
@@ -182,7 +182,7 @@ fn a_write_of_unknown_placement_does_not_overwrite_at_an_outdated_end() {
 }
 
 #[test]
-fn a_size_update_that_overtakes_a_write_does_not_hide_its_outdated_offset() {
+fn size_update_overtaking_write_does_not_hide_stale_offset() {
     let (world, [a, b], file) = shared_file(1);
     let write = |offset| {
         world.on(&b, async move |life| {
@@ -222,12 +222,12 @@ pub fn a_file_is_made_private(seed: u64) {
 }
 
 #[test]
-fn a_discarded_mode_still_denies_access() {
+fn mode_change_discarded_by_kernel_still_denies_access() {
     world::each_seed(10, a_file_is_made_private);
 }
 
 #[test]
-fn a_program_does_not_run_with_a_set_id_bit_that_the_kernel_may_have_kept() {
+fn exec_is_denied_while_kernel_may_cache_stale_set_id_bit() {
     let (world, [a, b], file) = shared_file(1);
     let chmod = |mode| {
         let changes = SetattrRequest {
@@ -308,7 +308,7 @@ fn faults_and_writeback_stop_at_the_quota() {
 }
 
 #[test]
-fn the_owner_cannot_clear_protecting_flags() {
+fn owner_cannot_clear_immutable_or_append_only_flag() {
     let (world, a, _b) = pair(1);
     world.on(&a, async |life| {
         let (node, file) = (life.node(), fill(life, "f", 0).await.0.unwrap());

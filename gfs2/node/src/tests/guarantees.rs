@@ -55,7 +55,7 @@ pub fn a_file_is_given_away(seed: u64) {
 }
 
 #[test]
-fn no_kernel_goes_by_an_old_owner() {
+fn kernel_never_uses_stale_owner() {
     world::each_seed(3, a_file_is_given_away);
 }
 
@@ -75,12 +75,12 @@ pub fn a_lent_name_is_moved(seed: u64) {
 }
 
 #[test]
-fn no_kernel_goes_by_a_name_that_it_has_moved_and_another_node_changed() {
+fn kernel_drops_renamed_dentry_changed_by_another_node() {
     world::each_seed(3, a_lent_name_is_moved);
 }
 
 #[test]
-fn a_file_is_not_opened_by_a_name_that_a_starved_process_has_kept_good() {
+fn open_through_stale_cached_dentry_returns_estale() {
     let (world, a, b) = pair(1);
     let file = by(&a, async |user| user.provide(&key(user, "f"), FILE).await);
     world.pass(6 * SECOND);
@@ -92,7 +92,7 @@ fn a_file_is_not_opened_by_a_name_that_a_starved_process_has_kept_good() {
 }
 
 #[test]
-fn a_frozen_disk_has_the_totals_of_all_nodes_in_one_place() {
+fn freeze_folds_statfs_changes_of_all_nodes() {
     world::each_seed(20, |seed| {
         let (world, a, b) = pair(seed);
         for (life, name) in [(&a, "a"), (&b, "b")] {
@@ -107,7 +107,7 @@ fn a_frozen_disk_has_the_totals_of_all_nodes_in_one_place() {
 }
 
 #[test]
-fn what_is_committed_right_after_a_thaw_outlives_the_power() {
+fn commit_right_after_thaw_survives_power_cut() {
     world::each_seed(20, |seed| {
         let (world, a, b) = pair(seed);
         let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
@@ -127,7 +127,7 @@ fn what_is_committed_right_after_a_thaw_outlives_the_power() {
 }
 
 #[test]
-fn it_is_mounted_again_where_the_power_went_in_the_checkpoint_of_new_groups_or_a_new_journal() {
+fn mount_succeeds_after_power_cut_in_grow_or_jadd_checkpoint() {
     for (seed, adds_journal) in (0..16).map(|seed| (seed, seed % 4 == 0)) {
         let world = SimCluster::new(
             seed,
@@ -173,7 +173,7 @@ impl Caller for TestCaller {
 }
 
 #[test]
-fn a_change_is_judged_by_the_owner_and_the_group_that_a_file_has_now() {
+fn setattr_permission_uses_current_owner_and_group() {
     let (world, a, b) = pair(1);
     let (file, same) = (made(&a, "f", 0), Inode::default());
     let [chmod, chown, chgrp] = [
@@ -213,7 +213,7 @@ fn a_change_is_judged_by_the_owner_and_the_group_that_a_file_has_now() {
 }
 
 #[test]
-fn who_is_killed_waits_neither_for_a_fence_nor_for_a_thaw_nor_for_quorum() {
+fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
     let (world, a, b) = pair(1);
     let (theirs, own) = (made(&a, "theirs", 1), made(&b, "own", 1));
     let is_let_go = |file| {
@@ -247,7 +247,7 @@ fn who_is_killed_waits_neither_for_a_fence_nor_for_a_thaw_nor_for_quorum() {
 }
 
 #[test]
-fn a_write_that_a_crash_took_does_not_show_in_a_gap() {
+fn write_lost_in_crash_is_not_exposed_in_file_gap() {
     const PIECES: u64 = 100;
     let (world, a, b) = pair(1);
     let (file, block) = (made(&a, "f", 1), BLOCK as u64);
@@ -287,7 +287,7 @@ fn filled(life: &SimMount) -> usize {
 }
 
 #[test]
-fn the_disk_is_told_of_free_blocks_at_once_or_when_asked() {
+fn free_blocks_are_discarded_online_or_by_trim() {
     for discards in [true, false] {
         let (world, life) = alone(NodeOptions { discards, ..NodeOptions::default() });
         for (name, blocks) in [("stays", 30), ("goes", 300)] {
@@ -304,7 +304,7 @@ fn the_disk_is_told_of_free_blocks_at_once_or_when_asked() {
 }
 
 #[test]
-fn with_dirsync_names_outlive_the_power() {
+fn dirsync_makes_directory_changes_survive_power_cut() {
     let (world, life) = alone(NodeOptions { is_dirsync: true, ..NodeOptions::default() });
     made(&life, "f", 0);
     world.cut_power();
@@ -316,7 +316,7 @@ fn with_dirsync_names_outlive_the_power() {
 }
 
 #[test]
-fn the_log_tells_once_of_an_owner_beyond_the_warning() {
+fn quota_warning_is_logged_once() {
     let (world, a, _b) = pair(1);
     world.on(&a, async |life| life.node().set_quota(Owner::Group(1), [None, Some(20), None]).await).unwrap();
     let warnings = || a.lines.borrow().iter().filter(|line| *line == "quota warning for group 1").count();
@@ -327,7 +327,7 @@ fn the_log_tells_once_of_an_owner_beyond_the_warning() {
 }
 
 #[test]
-fn another_file_system_does_not_get_into_the_lockspace() {
+fn file_system_with_different_uuid_cannot_join_lockspace() {
     let (world, a) = alone(NodeOptions { node: Some(NodeId(0)), ..NodeOptions::default() });
     let mount_another = || {
         let life = world.boot(2);
@@ -342,7 +342,7 @@ fn another_file_system_does_not_get_into_the_lockspace() {
 }
 
 #[test]
-fn few_of_many_new_files_and_few_of_many_removals_wait_for_a_glock() {
+fn bulk_creates_and_removals_rarely_wait_for_glocks() {
     const FILES: u64 = 600;
     let (world, a, b) = pair(1);
     let waits = |life: &SimMount| life.node().status().counts.waits.count();

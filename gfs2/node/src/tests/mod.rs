@@ -21,12 +21,12 @@ use simulations::story;
 use crate::safety_rules::{BROKEN, SafetyRule};
 
 #[test]
-fn worlds_are_one_file_system() {
+fn simulated_cluster_behaves_as_one_file_system() {
     world::each_seed(200, |seed| _ = story(seed));
 }
 
 #[test]
-fn a_seed_is_the_same_world_each_time() {
+fn simulation_is_deterministic_per_seed() {
     (0..3).for_each(|seed| assert_eq!(story(seed), story(seed)));
 }
 
@@ -61,7 +61,7 @@ fn witness(rule: SafetyRule) -> (fn(u64), u64) {
 }
 
 #[test]
-fn each_rule_is_missed_where_it_is_broken() {
+fn simulator_detects_every_broken_safety_rule() {
     use SafetyRule::*;
     let rules = [
         WriteBack,

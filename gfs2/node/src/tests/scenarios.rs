@@ -86,7 +86,7 @@ pub fn free(life: &Rc<SimMount>) -> i64 {
 }
 
 #[test]
-fn a_reader_has_its_turn_beside_a_busy_writer() {
+fn reader_is_not_starved_by_busy_writer() {
     let (world, a, b) = pair(2);
     let (rounds, ends) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
     let (counted, ended) = (Rc::clone(&rounds), Rc::clone(&ends));
@@ -109,7 +109,7 @@ fn a_reader_has_its_turn_beside_a_busy_writer() {
 }
 
 #[test]
-fn the_first_node_after_a_power_cut_replays_all_journals() {
+fn first_mount_after_power_cut_replays_all_journals() {
     let world = cluster(8, 3);
     for life in [1, 2, 3].map(|id| world.mount(id)) {
         world.begin(&life, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(1000).await);
@@ -129,7 +129,7 @@ fn the_first_node_after_a_power_cut_replays_all_journals() {
 }
 
 #[test]
-fn a_wrong_count_of_blocks_takes_one_mount_away_and_no_more() {
+fn corrupt_block_count_withdraws_only_one_mount() {
     let (world, a, b) = pair(9);
     let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
     world.unmount(&b);
@@ -162,7 +162,7 @@ fn a_wrong_count_of_blocks_takes_one_mount_away_and_no_more() {
 }
 
 #[test]
-fn a_fence_that_fails_holds_up_only_what_the_lost_node_had() {
+fn failed_fencing_blocks_only_locks_of_failed_node() {
     let (world, a, b) = pair(12);
     let [theirs, own] = [(&a, "d0"), (&b, "d1")].map(|(life, name)| {
         by(life, async move |user| {
@@ -210,7 +210,7 @@ pub fn wishes_cross(seed: u64) {
 }
 
 #[test]
-fn no_wish_for_a_glock_is_lost_in_any_order() {
+fn glock_requests_are_not_lost_in_any_order() {
     world::each_seed(5, wishes_cross);
 }
 
@@ -231,7 +231,7 @@ pub fn two_are_lost(seed: u64) {
 }
 
 #[test]
-fn a_journal_is_replayed_although_its_glock_was_refused() {
+fn journal_is_replayed_although_its_glock_was_refused() {
     two_are_lost(0);
 }
 
@@ -256,12 +256,12 @@ pub fn content_is_late(seed: u64) {
 }
 
 #[test]
-fn a_commit_waits_for_the_content_that_it_speaks_of() {
+fn commit_waits_for_data_it_references() {
     world::each_seed(3, content_is_late);
 }
 
 #[test]
-fn nodes_keep_to_their_own_groups_of_a_disk_that_fills() {
+fn nodes_keep_separate_resource_groups_as_disk_fills() {
     let (world, a, b) = pair(14);
     let before = free(&a) as usize;
     let fills = [(&a, "a"), (&b, "b")]
@@ -278,7 +278,7 @@ fn nodes_keep_to_their_own_groups_of_a_disk_that_fills() {
 }
 
 #[test]
-fn the_last_free_block_can_be_used() {
+fn last_free_block_can_be_allocated() {
     let (world, a, b) = pair(15);
     world.on(&a, async |life| {
         let mut count = 0;
@@ -299,7 +299,7 @@ fn the_last_free_block_can_be_used() {
 }
 
 #[test]
-fn totals_are_right_after_a_crash() {
+fn statfs_totals_are_correct_after_crash() {
     let (world, a, b) = pair(16);
     let before = free(&b);
     world.on(&a, async |life| fill(life, "f", 300).await);
@@ -313,7 +313,7 @@ fn totals_are_right_after_a_crash() {
 }
 
 #[test]
-fn a_file_that_a_dead_node_had_open_is_freed_once() {
+fn unlinked_file_open_on_dead_node_is_freed_once() {
     let (world, a, b) = pair(17);
     let before = free(&b);
     world.on(&a, async |life| fill(life, "f", 300).await);
@@ -334,7 +334,7 @@ fn a_file_that_a_dead_node_had_open_is_freed_once() {
 }
 
 #[test]
-fn two_nodes_pass_a_quota_by_a_quarter_at_most() {
+fn two_nodes_exceed_quota_by_at_most_a_quarter() {
     let (world, a, b) = pair(18);
     world.on(&a, async |life| life.node().set_quota(Owner::User(1), [Some(400), None, None]).await).unwrap();
     let fills = [(&a, "a"), (&b, "b")]
@@ -354,7 +354,7 @@ fn two_nodes_pass_a_quota_by_a_quarter_at_most() {
 }
 
 #[test]
-fn owner_without_a_limit_does_not_wait_for_the_quota_file_of_an_unfenced_node() {
+fn unlimited_owner_does_not_wait_for_unfenced_nodes_quota_lock() {
     let (world, a, b) = pair(18);
     let file = world.on(&a, async |life| fill(life, "a", 4).await).0.unwrap();
     world.on(&a, async |life| life.node().lookup(life.node().root(), b"a").await).unwrap();
@@ -389,7 +389,7 @@ fn lookup_finishes_an_interrupted_truncate() {
 }
 
 #[test]
-fn a_node_without_a_journal_gets_one_once_the_disk_has_grown() {
+fn node_can_mount_after_grow_and_journal_add() {
     let (world, a, b) = pair(19);
     assert!(world.try_mount(3).err().unwrap().to_string().contains("gfs2_jadd"));
     let add = || world.on(&a, async |life| life.node().add_journal(8 << 20).await);
@@ -404,7 +404,7 @@ fn a_node_without_a_journal_gets_one_once_the_disk_has_grown() {
 }
 
 #[test]
-fn a_journal_without_room_gives_back_all_that_it_took() {
+fn failed_journal_add_frees_all_its_blocks() {
     let world =
         SimCluster::new(19, FsLayout { block_bytes: 512, journals: 1, groups: 1 }, NodeOptions::default());
     let life = world.mount(1);
@@ -419,7 +419,7 @@ fn a_journal_without_room_gives_back_all_that_it_took() {
 }
 
 #[test]
-fn appends_of_two_nodes_are_all_there_and_whole() {
+fn concurrent_appends_from_two_nodes_are_complete_and_atomic() {
     let (world, a, b) = pair(21);
     let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
     let appends = [&a, &a, &b, &b].map(|life| {
@@ -434,7 +434,7 @@ fn appends_of_two_nodes_are_all_there_and_whole() {
 }
 
 #[test]
-fn content_that_goes_through_the_journal_fills_it_many_times() {
+fn journaled_data_survives_repeated_journal_wraparound() {
     world::each_seed(3, |seed| {
         let (world, a, _b) = pair(seed);
         for name in ["f0", "f1", "f2", "f3", "f4"] {
@@ -458,7 +458,7 @@ fn content_that_goes_through_the_journal_fills_it_many_times() {
 }
 
 #[test]
-fn a_spectator_sees_what_others_write_and_writes_nothing() {
+fn spectator_sees_writes_of_others_and_is_read_only() {
     let (world, a, b) = pair(3);
     let file = by(&a, async |user| user.provide(&key(user, "log"), FILE).await);
     let spectator =
@@ -522,13 +522,13 @@ fn crash_at(write: u64, is_total: bool) -> bool {
 }
 
 #[test]
-fn a_crash_at_each_write_loses_nothing_that_was_synced_or_seen() {
+fn crash_at_any_write_loses_no_synced_or_observed_data() {
     let writes = (1..).take_while(|write| crash_at(*write, true) & crash_at(*write, false)).count();
     assert!(writes > 10, "{writes}");
 }
 
 #[test]
-fn a_replay_can_be_cut_off_at_each_of_its_writes() {
+fn journal_replay_survives_power_cut_at_every_write() {
     let cut_at = |write: u64| {
         let (world, a, _) = pair(5);
         assert!(world.on(&a, async |life| short_story(SimUser::new(life, DEFAULT_WORKLOAD)).await.is_ok()));

@@ -16,7 +16,7 @@ const METADATA_SCRIPT: &str = r#"echo noise >&2; cat <<END
 END"#;
 
 #[test]
-fn agents_are_listed_and_describe_themselves() {
+fn agents_are_listed_with_metadata() {
     let node = Node::new();
     node.write(OCF, METADATA_SCRIPT);
     node.write("/usr/lib/ocf/resource.d/test/.hidden", "");
@@ -51,7 +51,7 @@ fn agents_are_listed_and_describe_themselves() {
 }
 
 #[test]
-fn what_is_no_description_is_refused() {
+fn invalid_agent_metadata_is_rejected() {
     let node = Node::new();
     assert!(describe(&node.root, AGENT).unwrap_err().contains("not installed"));
     node.write(OCF, "echo broken >&2; exit 3");

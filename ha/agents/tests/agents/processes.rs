@@ -12,7 +12,7 @@ use testkit::wait::wait_for;
 use crate::{AGENT, Node, OCF, call};
 
 #[test]
-fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
+fn timed_out_agent_gets_sigterm_then_is_killed_with_children() {
     let node = Node::new();
     node.write(OCF, "trap 'echo asked >term' TERM\n(trap '' TERM; exec sleep 600) &\necho $! >child\nwhile :; do wait; done");
     // Increase the timeout until the script has enough time to set its traps.
@@ -26,14 +26,14 @@ fn a_late_one_is_asked_to_end_and_then_ended_with_its_children() {
 }
 
 #[test]
-fn one_that_says_much_is_heard_to_its_end() {
+fn exit_reason_is_captured_after_large_output() {
     let node = Node::new();
     node.write(OCF, "head -c 20000000 /dev/zero >&2; printf '\\nocf-exit-reason:enough\\n' >&2; exit 6");
     assert_eq!(node.ask(Start, AGENT, &[]), (OcfCode::NotConfigured, "enough".into()));
 }
 
 #[test]
-fn a_service_inherits_no_descriptors() {
+fn service_inherits_no_descriptors() {
     let inherited = rustix::io::dup(std::fs::File::open("/dev/full").unwrap()).unwrap();
     let node = Node::new();
     node.write(OCF, "ls -l /proc/$$/fd >open");
@@ -51,8 +51,8 @@ if [ -f daemon ]; then sleep 600 & echo $! >work; echo $$ >agent; wait; fi
 echo $! >daemon";
 
 #[test]
-fn what_was_started_outlives_the_daemon_and_a_start_does_not() {
-    const NAME: &str = "processes::what_was_started_outlives_the_daemon_and_a_start_does_not";
+fn started_service_outlives_daemon_but_pending_start_does_not() {
+    const NAME: &str = "processes::started_service_outlives_daemon_but_pending_start_does_not";
     if let Some(root) = std::env::var_os("AS_DAEMON_OF") {
         let agents = Agents::new(&Root::new(root), Vec::new());
         return (0..2).for_each(|_| assert_eq!(agents.run(&call(Start, AGENT, &[])).code, OcfCode::Ok));
@@ -93,7 +93,7 @@ impl BuiltInAgent for BlockingAgent {
 }
 
 #[test]
-fn no_stop_overtakes_a_late_start() {
+fn stop_does_not_overtake_timed_out_start() {
     let (node, (word, waiting)) = (Node::new(), channel());
     let agents = Agents::new(&node.root, vec![Arc::new(BlockingAgent(Mutex::new(waiting)))]);
     let soon = |operation| agents.run(&AgentCall { timeout_ms: 20, ..call(operation, "service", &[]) }).code;
@@ -108,7 +108,7 @@ fn no_stop_overtakes_a_late_start() {
 }
 
 #[test]
-fn only_a_start_waits_for_what_is_on_its_way() {
+fn only_start_waits_for_pending_dependency() {
     let (node, looks) = (Node::new(), Arc::new(Mutex::new(0)));
     let counted = looks.clone();
     let agents = Agents::new(&node.root, Vec::new()).waiting_while(move |_| {

@@ -8,7 +8,7 @@ use crate::{AGENT, Node, OCF, call, pairs};
 const EXITS: &str = "echo $1 >>asked; exit $OCF_RESKEY_code";
 
 #[test]
-fn an_ocf_agent_has_what_pacemaker_gives_it() {
+fn ocf_agent_gets_pacemaker_environment() {
     let node = Node::new();
     node.write(
         OCF,
@@ -38,7 +38,7 @@ fn an_ocf_agent_has_what_pacemaker_gives_it() {
 }
 
 #[test]
-fn exit_codes_and_reasons_come_through() {
+fn exit_codes_and_reasons_are_propagated() {
     let node = Node::new();
     node.write(OCF, EXITS);
     for exit in (0..=9).chain([190, 191]) {
@@ -58,7 +58,7 @@ fn exit_codes_and_reasons_come_through() {
 }
 
 #[test]
-fn without_its_agent_only_what_never_ran_is_stopped() {
+fn stop_with_missing_agent_succeeds_only_if_never_started() {
     let node = Node::new();
     for agent in [
         AGENT,
@@ -82,7 +82,7 @@ fn without_its_agent_only_what_never_ran_is_stopped() {
 }
 
 #[test]
-fn init_scripts_have_a_status_of_their_own() {
+fn init_script_status_codes_map_to_ocf_codes() {
     let node = Node::new();
     let file = node.write("/etc/init.d/web", EXITS).display().to_string();
     for agent in ["lsb:web", "service:web", "script"] {
@@ -112,7 +112,7 @@ fn init_scripts_have_a_status_of_their_own() {
 }
 
 #[test]
-fn an_agent_of_rgmanager_has_failed_only_where_it_was_started() {
+fn rgmanager_status_error_is_failure_only_after_start() {
     let node = Node::new();
     node.write("/usr/share/cluster/apache.sh", EXITS);
     let code = |operation, exit| node.code(operation, "apache", &[("code", exit)]);
@@ -122,7 +122,7 @@ fn an_agent_of_rgmanager_has_failed_only_where_it_was_started() {
 }
 
 #[test]
-fn the_next_daemon_knows_which_services_were_started() {
+fn started_services_are_remembered_across_daemon_restart() {
     let node = Node::new();
     let names =
         ["service:a/b".to_owned(), "service:a%2fb".into(), "..".into(), "ä".repeat(400), "ä".repeat(401)];
@@ -143,7 +143,7 @@ fn the_next_daemon_knows_which_services_were_started() {
 }
 
 #[test]
-fn wrong_parameters_are_named_and_fail_no_stop() {
+fn invalid_parameters_are_reported_and_do_not_fail_stop() {
     let node = Node::new();
     let volumes = "ocf:plinth:LVM-activate";
     for (agent, parameters, words) in [

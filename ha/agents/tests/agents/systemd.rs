@@ -26,7 +26,7 @@ fn is(node: &Node, states: &[&str]) {
 }
 
 #[test]
-fn a_unit_is_what_its_state_comes_to() {
+fn result_follows_final_unit_state() {
     let (up, down) = ("loaded active running disabled", "loaded inactive dead disabled");
     let (coming, going) = ("loaded activating start disabled", "loaded deactivating stop disabled");
     let (failed, none) = ("loaded failed failed disabled", "not-found inactive dead");
@@ -54,7 +54,7 @@ fn a_unit_is_what_its_state_comes_to() {
 }
 
 #[test]
-fn a_probe_names_a_unit_that_is_enabled() {
+fn probe_warns_about_enabled_unit() {
     let node = node();
     is(&node, &["loaded active running enabled"]);
     let (code, reason) = node.ask(Monitor, "service:web", &[]);
@@ -64,7 +64,7 @@ fn a_probe_names_a_unit_that_is_enabled() {
 }
 
 #[test]
-fn a_stop_that_nobody_hears_has_failed() {
+fn stop_fails_if_systemd_is_unreachable() {
     let node = node();
     node.write("deaf", "");
     assert_eq!(

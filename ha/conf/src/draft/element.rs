@@ -186,7 +186,7 @@ impl Element {
     }
 
     /// Returns the attributes' names and values in file order.
-    pub fn attributes(&self) -> impl Iterator<ChildItem = (&str, &str)> {
+    pub fn attributes(&self) -> impl Iterator<Item = (&str, &str)> {
         self.attributes.iter().map(|a| (a.name.as_str(), a.value.as_str()))
     }
 
@@ -221,12 +221,12 @@ impl Element {
     }
 
     /// Returns the child elements.
-    pub fn children(&self) -> impl Iterator<ChildItem = &Element> {
+    pub fn children(&self) -> impl Iterator<Item = &Element> {
         self.items.iter().filter_map(ChildItem::element)
     }
 
     /// Returns mutable references to the child elements.
-    pub fn children_mut(&mut self) -> impl Iterator<ChildItem = &mut Element> {
+    pub fn children_mut(&mut self) -> impl Iterator<Item = &mut Element> {
         self.items.iter_mut().filter_map(|item| match &mut item.body {
             ItemBody::Element(element) => Some(element),
             ItemBody::Other(_) => None,
@@ -234,7 +234,7 @@ impl Element {
     }
 
     /// Returns the children with the given tag.
-    pub fn named<'a>(&'a self, tag: &'a str) -> impl Iterator<ChildItem = &'a Element> {
+    pub fn named<'a>(&'a self, tag: &'a str) -> impl Iterator<Item = &'a Element> {
         self.children().filter(move |child| child.tag == tag)
     }
 

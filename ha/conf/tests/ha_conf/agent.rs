@@ -47,7 +47,7 @@ fn parameters(all: &[(&str, &str)]) -> Parameters {
 }
 
 #[test]
-fn metadata() {
+fn fence_agent_metadata_is_parsed() {
     let data = FenceAgentMetadata::parse(METADATA).unwrap();
     assert_eq!((data.name.as_str(), data.long.as_str()), ("fence_socket", "Switches a socket off & on."));
     let names: Vec<_> = data.parameters.iter().map(|p| p.name.as_str()).collect();
@@ -74,7 +74,7 @@ fn metadata() {
 }
 
 #[test]
-fn what_an_agent_gets() {
+fn agent_input_is_formatted_and_validated() {
     let given = parameters(&[
         ("agent", "fence_x"),
         ("action", "status"),
@@ -98,13 +98,13 @@ fn what_an_agent_gets() {
 }
 
 #[test]
-fn reading_it_as_an_agent_does() {
+fn input_is_parsed_like_stock_agents() {
     let read = read_input("# a comment\n  port=1\nport=2\nnothing\noption = on\nv=a=b\n").unwrap();
     assert_eq!(read, parameters(&[("port", "2"), ("option", " on"), ("v", "a=b")]));
 }
 
 #[test]
-fn only_zero_is_a_success() {
+fn only_exit_code_zero_is_success() {
     for action in ["off", "ON", "Reboot", "status", "monitor", "list", "metadata", "validate-all"] {
         let action: FenceAction = action.parse().unwrap();
         let off = if matches!(action, FenceAction::Status | FenceAction::Monitor) {
@@ -124,7 +124,7 @@ fn only_zero_is_a_success() {
 
 proptest! {
     #[test]
-    fn an_agent_reads_what_it_was_told(given in prop::collection::btree_map("[a-z_][a-z0-9_.-]{0,8}", "[ -~äß]{0,12}", 0..8)) {
+    fn agent_input_round_trips(given in prop::collection::btree_map("[a-z_][a-z0-9_.-]{0,8}", "[ -~äß]{0,12}", 0..8)) {
         let mut expected = given.clone();
         expected.remove("option");
         expected.entry("nodename".into()).or_insert_with(|| "web1".into());
@@ -134,7 +134,7 @@ proptest! {
 }
 
 #[test]
-fn what_was_made_plain_stays_as_it_is() {
+fn output_sanitizing_is_idempotent() {
     for text in ["web, st \u{1}", "\u{1b}[31m red \u{1b}[0m", "\n a\n\n b \n", "\u{202e} x"] {
         let once = plinth_ha_conf::fence_agent::plain(text);
         assert_eq!(plinth_ha_conf::fence_agent::plain(&once), once, "{text:?}");

@@ -26,7 +26,7 @@ fn difference(before: &str, after: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_cluster_from_nothing() {
+fn cluster_conf_can_be_built_from_scratch() {
     let text = create(&Skeleton { name: "MyCluster".into(), ..Skeleton::default() }).unwrap();
     let text =
         add_fence(&text, "apc", "fence_apc", &parameters(&["ipaddr=apc.example.com", "passwd=a=b"])).unwrap();
@@ -71,7 +71,7 @@ fn a_cluster_from_nothing() {
 }
 
 #[test]
-fn a_file_of_somebody_keeps_its_looks() {
+fn edits_preserve_existing_formatting() {
     let new = NewNode { fence: Some(("pdu".into(), parameters(&["port=4"]))), ..node("web5", 5) };
     let added = add_node(FOUR, &new).unwrap();
     let expected = "-<cluster name=\"mycluster\" config_version=\"35\">
@@ -92,7 +92,7 @@ fn a_file_of_somebody_keeps_its_looks() {
 }
 
 #[test]
-fn votes_of_a_node() {
+fn set_votes_updates_node_and_config_version() {
     let text = "<cluster name='c' config_version='7'><clusternodes><clusternode name='a' nodeid='1'/>\
                 <clusternode votes = '1' name='b' nodeid='2'/></clusternodes></cluster>";
     let both = set_votes(&set_votes(text, "a", 3, 0).unwrap(), "b", 0, 7).unwrap();
@@ -107,7 +107,7 @@ fn votes_of_a_node() {
 }
 
 #[test]
-fn unusual_layouts() {
+fn edits_handle_unusual_layouts() {
     let one_line =
         "<cluster config_version='1' name='c'><clusternodes/><fencedevices></fencedevices></cluster>";
     let text = add_node(one_line, &node("a", 1)).unwrap();
@@ -129,7 +129,7 @@ fn unusual_layouts() {
 }
 
 #[test]
-fn refusals_in_the_words_of_ccs_tool() {
+fn edit_errors_match_ccs_tool() {
     let said = |result: Result<String, EditError>| result.unwrap_err().said("/etc/cluster/cluster.conf");
     let file = "/etc/cluster/cluster.conf";
     let unknown = NewNode { fence: Some(("nope".into(), Parameters::new())), ..node("new", 9) };
@@ -158,7 +158,7 @@ fn refusals_in_the_words_of_ccs_tool() {
 }
 
 #[test]
-fn skeletons_are_to_be_completed() {
+fn skeletons_parse_and_contain_placeholders() {
     let two =
         create(&Skeleton { name: "a&b".into(), two_node: true, agent: Some("fence_x".into()), nodes: 0 })
             .unwrap();
@@ -171,7 +171,7 @@ fn skeletons_are_to_be_completed() {
 }
 
 #[test]
-fn lists_as_ccs_tool_prints_them() {
+fn listings_match_ccs_tool() {
     let expected = "
 Cluster name: mycluster, config_version: 35
 
@@ -201,7 +201,7 @@ lun              fence_scsi\n";
 }
 
 #[test]
-fn an_update_has_a_greater_version() {
+fn update_requires_greater_version() {
     let current = parse(FOUR).unwrap();
     let refused = "Proposed updated config file does not have greater version number.
   Current config_version :: 35
@@ -226,7 +226,7 @@ Failed to update config file.";
 
 /// RHEL 4 files have no node IDs.
 #[test]
-fn nodes_without_ids_get_them() {
+fn missing_node_ids_are_assigned() {
     let before = "<cluster name=\"c\" config_version=\"1\"><clusternodes>\n<clusternode name=\"a\" votes=\"1\"/>\n\
                   <clusternode name=\"b\" nodeid=\"2\"/>\n<clusternode name='c'/>\n</clusternodes></cluster>";
     let (after, given) = add_node_ids(before, 1).unwrap();

@@ -20,7 +20,7 @@ fn told(problems: &[Diagnostic]) -> Vec<String> {
 }
 
 #[test]
-fn four_nodes_with_a_quorum_disk() {
+fn four_node_config_with_quorum_disk_parses() {
     let read = read(FOUR).unwrap();
     let conf = &read.conf;
     assert_eq!((conf.name.as_str(), conf.version, conf.cluster_id()), ("mycluster", 35, 56756));
@@ -89,7 +89,7 @@ fn four_nodes_with_a_quorum_disk() {
 }
 
 #[test]
-fn two_nodes() {
+fn two_node_config_parses() {
     let read = read(TWO).unwrap();
     let conf = &read.conf;
     assert!(conf.cman.two_node);
@@ -114,7 +114,7 @@ fn two_nodes() {
 }
 
 #[test]
-fn written_and_read_again() {
+fn config_round_trips() {
     for text in [FOUR, TWO] {
         let conf = parse(text).unwrap();
         let again = read(&write(&conf)).unwrap();
@@ -125,7 +125,7 @@ fn written_and_read_again() {
 
 /// All errors are reported together, in order and with their positions.
 #[test]
-fn every_problem_of_a_file() {
+fn all_errors_are_reported_in_order_with_positions() {
     let text = r#"<cluster name="a-very-long-name" config_version="x" versoin="1">
   <cman two_node="maybe" expected_vote="3" allow_downscale="1"/>
   <cman two_node="1"/>
@@ -174,7 +174,7 @@ fn cluster(nodes: u32, attributes: &str, rest: &str) -> String {
 }
 
 #[test]
-fn settings_that_contradict_each_other() {
+fn conflicting_settings_are_rejected() {
     let disk = "<quorumd label=\"q\"";
     let cases = [
         (3, "", "<cman two_node=\"1\"/>", "7 two_node is for two nodes, and there are 3"),
@@ -259,7 +259,7 @@ fn settings_that_contradict_each_other() {
 }
 
 #[test]
-fn settings_that_go_together() {
+fn compatible_settings_are_accepted() {
     let disk = "<quorumd label=\"q\"";
     let cases = [
         (
@@ -307,7 +307,7 @@ fn settings_that_go_together() {
 }
 
 #[test]
-fn what_guides_for_qdiskd_say_is_told_where_it_has_no_effect() {
+fn ineffective_qdiskd_settings_are_reported() {
     let rest = "<totem token=\"3000\"/>\n<quorumd label=\"q\" device=\"/dev/sdb\" tko=\"10\"/>";
     let notes = ha_conf::read(&cluster(2, "", rest)).unwrap().notes;
     assert_eq!(
@@ -321,7 +321,7 @@ fn what_guides_for_qdiskd_say_is_told_where_it_has_no_effect() {
 }
 
 #[test]
-fn signs_of_life_that_are_too_rare_are_told() {
+fn too_long_keepalive_interval_is_reported() {
     let notes = |times: &str| told(&ha_conf::read(&cluster(2, "", times)).unwrap().notes);
     let times = "<heartbeat keepalive=\"400ms\" warntime=\"800ms\" deadtime=\"1\" initdead=\"2\"/>";
     let why = "keepalive is 400 ms, and a node is dead after 1000 ms: signs of life come every 250 ms, so that some may be lost";
@@ -333,7 +333,7 @@ fn signs_of_life_that_are_too_rare_are_told() {
 
 /// A method that leaves the node running is rejected, because it would be mistaken for successful fencing.
 #[test]
-fn methods_that_do_not_fence() {
+fn methods_that_do_not_fence_are_rejected() {
     let method = |devices: &str| {
         format!(
             "<cluster name=\"c\" config_version=\"1\"><clusternodes><clusternode name=\"a\" nodeid=\"1\"><fence>\
@@ -359,20 +359,20 @@ fn methods_that_do_not_fence() {
 
 /// A fence agent's input is line-based, so a parameter must not be able to inject another parameter.
 #[test]
-fn a_parameter_is_one_line() {
+fn parameter_with_newline_is_rejected() {
     let text = FOUR.replace("login=\"admin\"", "login=\"admin&#10;action=status\"");
     let problems = parse(&text).unwrap_err();
     assert_eq!(told(&problems), ["41:69 \"login\" has line ends or control characters in it"]);
 }
 
 #[test]
-fn devices_keep_what_they_say() {
+fn fence_device_parameters_are_preserved() {
     let devices: BTreeMap<_, _> = parse(FOUR).unwrap().devices;
     assert_eq!(devices["lun"], parameters(&[("agent", "fence_scsi")]));
 }
 
 #[test]
-fn the_examples_of_the_documentation_are_in_order() {
+fn documentation_examples_are_valid() {
     let text = concat!(
         include_str!("../../../../docs/how-to/create-cluster.md"),
         include_str!("../../../../docs/how-to/configure-fencing.md"),
@@ -396,7 +396,7 @@ fn the_examples_of_the_documentation_are_in_order() {
 }
 
 #[test]
-fn a_host_is_known_with_and_without_its_domain() {
+fn host_name_matches_with_or_without_domain() {
     let nodes = |names: &[&str]| {
         let nodes: String = (names.iter().zip(1..))
             .map(|(name, id)| format!("<clusternode name=\"{name}\" nodeid=\"{id}\"/>"))

@@ -13,7 +13,7 @@ fn first(text: &str) -> String {
 }
 
 #[test]
-fn entities_are_not_unfolded() {
+fn xml_entities_are_not_expanded() {
     let bomb = "<!DOCTYPE c [<!ENTITY a \"ha\"><!ENTITY b \"&a;&a;\">]>\n<cluster name=\"&b;\"/>";
     let said = "line 1, column 1: a document type has no place here: take it out";
     assert_eq!(first(bomb), said);
@@ -24,7 +24,7 @@ fn entities_are_not_unfolded() {
 
 /// Runs on a small stack, to show that stack use does not depend on nesting depth.
 #[test]
-fn deep_nesting() {
+fn deep_nesting_does_not_overflow_stack() {
     let deep = |n: usize| {
         format!(
             "<cluster name=\"c\" config_version=\"1\"><rm>{}{}</rm></cluster>",
@@ -47,7 +47,7 @@ fn deep_nesting() {
 }
 
 #[test]
-fn more_than_anybody_needs() {
+fn oversized_input_hits_limits() {
     let wide: String = (0..100_000).map(|i| format!(" a{i}=\"\"")).collect();
     assert_eq!(
         first(&format!("<cluster>\n<cman{wide}/></cluster>")),
@@ -146,14 +146,14 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn every_configuration_comes_back(conf in cluster()) {
+    fn arbitrary_config_round_trips(conf in cluster()) {
         let text = write(&conf);
         prop_assert_eq!(parse(&text), Ok(conf), "{}", text);
     }
 
     /// Adding and then deleting a node changes nothing but the version.
     #[test]
-    fn a_node_comes_and_goes(conf in cluster()) {
+    fn adding_then_deleting_node_changes_only_version(conf in cluster()) {
         prop_assume!(conf.version < i32::MAX as u64 - 2 && conf.node(NodeId(16)).is_none());
         let text = write(&conf);
         let added = add_node(&text, &NewNode { name: "new".into(), id: 16, ..NewNode::default() }).unwrap();
@@ -170,7 +170,7 @@ proptest! {
     /// If any part of a file is removed, duplicated or changed, the parser returns, and every error position lies within the
     /// text.
     #[test]
-    fn mangled_files(at in any::<prop::sample::Index>(), length in 0usize..60, with in "[<>/=\"a-z0-9&;! -]{0,6}", two in any::<bool>()) {
+    fn mangled_files_yield_valid_error_positions(at in any::<prop::sample::Index>(), length in 0usize..60, with in "[<>/=\"a-z0-9&;! -]{0,6}", two in any::<bool>()) {
         let text = if two { include_str!("data/two.conf") } else { include_str!("data/four.conf") };
         let start = at.index(text.len());
         let mangled = format!("{}{with}{}", &text[..start], &text[(start + length).min(text.len())..]);

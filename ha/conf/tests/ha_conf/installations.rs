@@ -32,7 +32,7 @@ fn accepted(text: &str) -> ParsedConf {
 }
 
 #[test]
-fn what_pcs_writes_for_two_rings() {
+fn pcs_redundant_ring_config_is_accepted() {
     let text = r#"<cluster config_version="14" name="cname">
   <fence_daemon/>
   <clusternodes>
@@ -78,7 +78,7 @@ fn what_pcs_writes_for_two_rings() {
 
 /// RHCS searched all sections with the same name for each setting.
 #[test]
-fn sections_in_parts() {
+fn repeated_sections_are_merged() {
     let inside = "<totem token=\"45000\"/><totem consensus=\"4800\"/>\n<fence_daemon post_fail_delay=\"0\" post_join_delay=\"3\"/> \
                   <fence_daemon clean_start=\"1\"/>\n<cman port=\"6809\"/><cman two_node=\"1\" expected_votes=\"1\"/>";
     let conf = accepted(&pair(inside)).conf;
@@ -91,7 +91,7 @@ fn sections_in_parts() {
 }
 
 #[test]
-fn sections_without_effect_may_hold_anything() {
+fn ignored_sections_accept_any_content() {
     let inside = r#"<logging to_stderr="yes"><logger ident="CPG" debug="on" tags="enter|leave"/>of RHEL 5</logging>
 <dlm plock_ownership="1" plock_rate_limit="0" new_setting="1"><lockspace name="x"><master name="web1"/></lockspace></dlm>
 <gfs_controld plock_rate_limit="0" enable_plock="1"/><group groupd_compat="0"/><clvmd interface="cman"/>
@@ -108,7 +108,7 @@ fn sections_without_effect_may_hold_anything() {
 
 /// The quorum disk configuration from Red Hat's guides, and qdiskd's defaults for the remaining settings.
 #[test]
-fn quorum_disks() {
+fn red_hat_quorum_disk_config_is_accepted() {
     let reading = accepted(&pair(
         "<cman expected_votes=\"3\" quorum_dev_poll=\"21000\"/><totem token=\"21000\"/>\n\
          <quorumd device=\"\" interval=\"1\" label=\"myQDisk\" min_score=\"1\" master_wins=\"1\" tko=\"10\" votes=\"1\">\n\
@@ -140,7 +140,7 @@ fn quorum_disks() {
 }
 
 #[test]
-fn devices_that_never_fence_are_told() {
+fn devices_that_never_fence_produce_warnings() {
     let warnings = |from: &str, to: &str| told(&accepted(&pair("").replace(from, to)).warnings);
     assert_eq!(warnings("", ""), [""; 0]);
     let by_hand = "4: no device fences web1, web2: when such a node is lost, the cluster waits until a person says that it is off \
@@ -227,7 +227,7 @@ const ILO: &str = r#"<?xml version="1.0" ?>
 </resource-agent>"#;
 
 #[test]
-fn agents_are_asked_what_they_know() {
+fn parameters_are_checked_against_agent_metadata() {
     let text = pair("")
         .replace("ipaddr=\"apc\" login=", "ssl-secure=\"1\" hostname=\"ilo2\" timeout=\"90\" verbos=")
         .replace(" port=\"2\"", "");

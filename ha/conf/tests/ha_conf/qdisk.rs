@@ -68,7 +68,7 @@ fn golden() -> StatusBlock {
 }
 
 #[test]
-fn what_qdiskd_wrote() {
+fn blocks_written_by_qdiskd_decode() {
     let header = Header::decode(&block(HEADER)).unwrap();
     let expected = Header {
         label: "mycluster-qdisk".into(),
@@ -84,14 +84,14 @@ fn what_qdiskd_wrote() {
 
 /// Our encoding matches in all fields that readers use. The shared header's timestamp and checksum depend on the time of writing.
 #[test]
-fn what_we_write_is_the_same() {
+fn status_block_encoding_matches_qdiskd() {
     let ours = golden().encode(layout());
     assert_eq!(ours[8..24], block(SLOT)[8..24]);
     assert_eq!(ours[32..], block(SLOT)[32..]);
 }
 
 #[test]
-fn places() {
+fn slot_offsets_follow_sector_size() {
     let small = layout();
     let slot = |layout: Layout, node| layout.slot(NodeId(node));
     assert_eq!((small.header(), slot(small, 1), slot(small, 16)), (0, Some(4096), Some(65536)));
@@ -102,7 +102,7 @@ fn places() {
 }
 
 #[test]
-fn a_torn_slot_is_no_slot() {
+fn torn_slot_is_rejected() {
     let (old, new) = (block(SLOT), StatusBlock { sequence: 8, writes: 1, ..golden() }.encode(layout()));
     for cut in 1..112 {
         let torn = [&new[..cut], &old[cut..]].concat();
@@ -117,7 +117,7 @@ fn a_torn_slot_is_no_slot() {
 }
 
 #[test]
-fn only_new_writes_are_a_sign_of_life() {
+fn only_new_writes_count_as_heartbeat() {
     let status = |incarnation, writes, written_s| StatusBlock { incarnation, writes, written_s, ..golden() };
     let before = status(1, 10, 1000);
     let beats = |now: StatusBlock| beat(Some(&before), &Ok(now));
@@ -138,7 +138,7 @@ fn only_new_writes_are_a_sign_of_life() {
 }
 
 #[test]
-fn listings_of_mkqdisk() {
+fn listings_match_mkqdisk() {
     let date = |s: u64| format!("@{s}");
     let expected = "/dev/sdb1:\n\tMagic:                eb7a62c2\n\tLabel:                mycluster-qdisk\n\
                     \tCreated:              @1600000000\n\tHost:                 node1\n\
@@ -170,7 +170,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn slots_come_back_as_they_were(status in status(), sector in prop::sample::select(vec![512, 4096, 8192])) {
+    fn status_block_round_trips(status in status(), sector in prop::sample::select(vec![512, 4096, 8192])) {
         let layout = Layout::new(sector).unwrap();
         let block = status.encode(layout);
         prop_assert_eq!(block.len(), layout.sector());
@@ -178,7 +178,7 @@ proptest! {
     }
 
     #[test]
-    fn a_changed_byte_is_found(status in status(), at in 0usize..112, to in any::<u8>()) {
+    fn corrupted_byte_is_detected(status in status(), at in 0usize..112, to in any::<u8>()) {
         let whole = status.encode(layout());
         let mut block = whole.clone();
         block[at] = to;
@@ -186,14 +186,14 @@ proptest! {
     }
 
     #[test]
-    fn headers_come_back_as_they_were(label in "[ -~äß€]{0,60}", host in "[a-z0-9.-]{0,126}", created_s in any::<u64>()) {
+    fn header_round_trips(label in "[ -~äß€]{0,60}", host in "[a-z0-9.-]{0,126}", created_s in any::<u64>()) {
         prop_assume!(label.len() <= LABEL_BYTES_MAX);
         let header = Header { label, host, created_s, sector: Some(512) };
         prop_assert_eq!(Header::decode(&header.encode(layout())), Ok(header));
     }
 
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..600), node in any::<u32>()) {
+    fn arbitrary_bytes_are_rejected_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..600), node in any::<u32>()) {
         prop_assert!(StatusBlock::decode(NodeId(node), &bytes).is_err() && Header::decode(&bytes).is_err());
     }
 }

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_meant_is_refused_before_anything_is_locked() {
+    fn invalid_arguments_are_rejected_before_locking() {
         for (words, wanted) in [
             (&["-m", "PR", "--set-value", "x", "a", "--", "true"][..], "PR cannot --set-value"),
             (&["--set-value", &"x".repeat(33), "a", "--", "true"], "up to 32 bytes"),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn patience_is_what_is_left() {
+    fn remaining_timeout_follows_wait_options() {
         let parse = |words: &[&str]| {
             let all = [&["plinth lock"], words, &["a", "--", "true"]].concat();
             LockArgs::try_parse_from(all).unwrap()

@@ -27,7 +27,7 @@ const STEPS: &[&str] = &[
 ];
 
 #[test]
-fn a_configuration_step_by_step() {
+fn ccs_tool_builds_configuration_step_by_step() {
     let machine = TestHost::quiet();
     machine.build(STEPS);
     let listed = "
@@ -56,7 +56,7 @@ web2                               2    2    apc
 }
 
 #[test]
-fn what_ccs_tool_refuses() {
+fn ccs_tool_rejects_invalid_edits() {
     let machine = TestHost::quiet();
     machine.build(STEPS);
     let before = machine.text(CONF);
@@ -88,7 +88,7 @@ fn what_ccs_tool_refuses() {
 }
 
 #[test]
-fn the_cluster_gets_the_configuration() {
+fn ccs_tool_update_sends_configuration_to_cluster() {
     let mut machine = TestHost::quiet();
     machine.build(STEPS);
     machine.answer("cluster.configure", json!({ "from": 35, "to": 36 }));
@@ -110,7 +110,7 @@ fn the_cluster_gets_the_configuration() {
 }
 
 #[test]
-fn an_update_where_no_cluster_runs() {
+fn update_without_running_cluster_works_locally() {
     let machine = TestHost::quiet();
     machine.build(STEPS);
     let alone = "no cluster runs on this node: the other nodes need the file as well, before they start";
@@ -148,7 +148,7 @@ fn an_update_where_no_cluster_runs() {
 
 /// Every command that checks a file reports devices that can never fence.
 #[test]
-fn a_file_is_checked() {
+fn config_checks_report_devices_that_never_fence() {
     let machine = TestHost::quiet();
     machine.build(STEPS);
     let path = machine.path(CONF).display().to_string();
@@ -206,7 +206,7 @@ fn a_file_is_checked() {
 }
 
 #[test]
-fn an_update_is_the_first_file_of_a_new_node() {
+fn update_installs_first_config_on_new_node() {
     let machine = TestHost::quiet();
     let new = machine.path("/tmp/new.conf").display().to_string();
     machine.put("/tmp/new.conf", "<cluster name=\"mycluster\" config_version=\"6\"><zork/></cluster>");
@@ -222,7 +222,7 @@ fn an_update_is_the_first_file_of_a_new_node() {
 }
 
 #[test]
-fn commands_at_the_same_time_lose_nothing() {
+fn concurrent_edits_lose_no_update() {
     let machine = TestHost::quiet();
     machine.build(&["create mycluster"]);
     std::thread::scope(|scope| {
@@ -240,7 +240,7 @@ fn commands_at_the_same_time_lose_nothing() {
 }
 
 #[test]
-fn a_cluster_in_one_step() {
+fn cluster_init_creates_config_and_key() {
     let machine = TestHost::quiet();
     let (code, text, err) = machine.run(cluster::run, "cluster init mycluster web1 web2");
     let made = format!("{}\n{}\n", machine.path(CONF).display(), machine.path(keygen::KEY_PATH).display());
@@ -277,7 +277,7 @@ fn a_cluster_in_one_step() {
 }
 
 #[test]
-fn a_key_is_never_lost_silently() {
+fn keygen_overwrites_key_only_with_force() {
     let machine = TestHost::quiet();
     let path = machine.path(keygen::KEY_PATH);
     let key = || std::fs::read(&path).unwrap();

@@ -46,7 +46,7 @@ fn text(rm: &str, status: &ManagerStatus, line: &str) -> String {
 }
 
 #[test]
-fn a_cluster_in_order() {
+fn healthy_cluster_is_rendered() {
     let all = format!(
         "Cluster Summary:
   * Stack: plinth
@@ -87,7 +87,7 @@ Full List of Resources:
 }
 
 #[test]
-fn a_cluster_in_trouble() {
+fn degraded_cluster_shows_failures() {
     let (all, when) = (text(RM, &wounded(), "crm_mon -1f"), ctime(JOINED_UNIX));
     let end = format!(
         "  * 16 resource instances configured (1 DISABLED, 1 BLOCKED from further action due to failure)
@@ -129,7 +129,7 @@ Failed Resource Actions:
 }
 
 #[test]
-fn rgmanagers_services_are_groups() {
+fn rgmanager_services_are_shown_as_groups() {
     let mut status = web(ServiceState::Started, &["web2"]);
     status.services[0].frozen = true;
     let end = "  * Resource Group: service:web (unmanaged):
@@ -141,7 +141,7 @@ fn rgmanagers_services_are_groups() {
 }
 
 #[test]
-fn notices_and_what_moves_have_left_come_first() {
+fn notices_and_leftover_move_constraints_are_shown_first() {
     let rm = format!(
         r#"{RM}<location id="usual" rsc="san" node="web1" score="50"/>
         <location id="cli-prefer-san" rsc="san" node="web2" score="INFINITY"/>
@@ -169,7 +169,7 @@ fn notices_and_what_moves_have_left_come_first() {
 }
 
 #[test]
-fn the_xml_has_what_exporters_read() {
+fn xml_contains_fields_used_by_exporters() {
     for (line, root) in
         [("crm_mon -X --inactive", "crm_mon"), ("crm_mon --output-as=xml", "pacemaker-result")]
     {
@@ -195,7 +195,7 @@ fn the_xml_has_what_exporters_read() {
 }
 
 #[test]
-fn the_xml_has_how_long_a_start_took_and_whether_all_is_stopped() {
+fn xml_reports_start_duration_and_stop_all_resources() {
     let mut status = well();
     status.instances.iter_mut().for_each(|one| one.took_ms = if one.resource == "ip" { 12 } else { 0 });
     let all = super::service_status::configuration(RM).replacen("<rm", "<rm stop-all-resources='yes'", 1);
@@ -207,7 +207,7 @@ fn the_xml_has_how_long_a_start_took_and_whether_all_is_stopped() {
 }
 
 #[test]
-fn status_and_configuration_are_of_one_version() {
+fn status_and_configuration_use_same_version() {
     let machine = TestHost::of(&four(), &domain());
     [ManagerStatus { config_version: 35, ..idle() }, well()]
         .iter()
@@ -217,7 +217,7 @@ fn status_and_configuration_are_of_one_version() {
 }
 
 #[test]
-fn it_goes_on_without_a_daemon_until_nobody_reads() {
+fn crm_mon_waits_for_daemon_until_output_closes() {
     let (machine, mut screen) = (TestHost::quiet(), [0; 2000]);
     let (input, err) = (&mut std::io::empty(), &mut Vec::new());
     let (root, variables) = (machine.folder.root().clone(), Default::default());
@@ -228,7 +228,7 @@ fn it_goes_on_without_a_daemon_until_nobody_reads() {
 }
 
 #[test]
-fn errors_have_pacemakers_codes() {
+fn exit_codes_match_pacemaker() {
     for machine in [TestHost::quiet(), TestHost::of(&four(), &domain())] {
         let (code, text, err) = machine.run(crm_mon::run, "crm_mon -1");
         assert!(

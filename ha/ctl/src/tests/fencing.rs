@@ -16,7 +16,7 @@ members       1 2 3 4
 ";
 
 #[test]
-fn the_fence_domain() {
+fn fence_tool_lists_fence_domain() {
     let machine = TestHost::of(&four(), &domain());
     assert_eq!(machine.run(fence_tool::run, "fence_tool ls"), ok(DOMAIN));
     assert_eq!(machine.run(cman_tool::run, "cman_tool services"), ok(DOMAIN));
@@ -57,7 +57,7 @@ nodeid 4 member 0 victim 1 last fence master 2 how override
 }
 
 #[test]
-fn fence_tool_where_nobody_answers() {
+fn fence_tools_report_unreachable_daemon() {
     let machine = TestHost::quiet();
     let words = "fence_tool: ls: can't communicate with fenced\n";
     assert_eq!(machine.run(fence_tool::run, "fence_tool ls"), bad(1, words));
@@ -89,7 +89,7 @@ fn fencing(histories: &[Vec<FenceRecord>]) -> TestHost {
 }
 
 #[test]
-fn fence_node_waits_for_what_comes_of_it() {
+fn fence_node_waits_for_result() {
     let old = record(2, true);
     let new = FenceRecord { unix: old.unix + 9, ..old.clone() };
     let before = vec![old.clone()];
@@ -104,7 +104,7 @@ fn fence_node_waits_for_what_comes_of_it() {
 }
 
 #[test]
-fn fence_node_without_a_way() {
+fn fence_node_fails_without_method_or_valid_node() {
     let mut cluster = four();
     cluster.nodes[1].methods.clear();
     cluster.nodes[0].unfence = true;
@@ -122,7 +122,7 @@ fn fence_node_without_a_way() {
 }
 
 #[test]
-fn a_person_says_that_a_node_is_off() {
+fn fence_ack_manual_requires_confirmation() {
     let warning = "About to override fencing for web4.
 Improper use of this command can cause severe file system damage.
 
@@ -145,7 +145,7 @@ Continue [NO/absolutely]? ";
 }
 
 #[test]
-fn a_drill_tells_who_could_be_fenced() {
+fn drill_reports_which_nodes_can_be_fenced() {
     let check = |node, method: &str, device: &str, problem: Option<&str>| DrillCheck {
         node: NodeId(node),
         method: method.into(),

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{TestHost, bad, domain, four};
 
 #[test]
-fn who_does_not_get_a_lock_hears_of_the_fencing_that_it_waits_for() {
+fn lock_refusal_reports_pending_fencing() {
     let machine = TestHost::refusing(&[api::REQUEST_LOCK], Failure::BUSY, "vg is in use");
     for waits_for in [json!(["the fencing of node 3"]), json!([])] {
         machine
@@ -19,7 +19,7 @@ fn who_does_not_get_a_lock_hears_of_the_fencing_that_it_waits_for() {
 }
 
 #[test]
-fn who_joins_a_lockspace_without_quorum_hears_of_that() {
+fn lockspace_join_reports_missing_quorum() {
     let mut cluster = four();
     (cluster.quorum.quorate, cluster.quorum.why) = (false, "1 of 4 votes".into());
     let machine = TestHost::of(&cluster, &domain());

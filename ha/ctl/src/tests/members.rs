@@ -6,7 +6,7 @@ use super::*;
 use crate::{clustat, cluster, cman_tool};
 
 #[test]
-fn status_of_four_nodes_and_a_quorum_disk() {
+fn status_shows_four_nodes_and_quorum_disk() {
     let machine = TestHost::of(&four(), &domain());
     let text = "Version: 6.2.0
 Config Version: 36
@@ -36,7 +36,7 @@ Node addresses: 192.168.12.240
 }
 
 #[test]
-fn status_without_quorum() {
+fn status_shows_activity_blocked_without_quorum() {
     let (cluster, domain) = wounded();
     let (code, text, _) = TestHost::of(&cluster, &domain).run(cman_tool::run, "cman_tool status");
     assert_eq!(code, 0);
@@ -50,7 +50,7 @@ fn status_without_quorum() {
 }
 
 #[test]
-fn nodes() {
+fn cman_tool_nodes_lists_and_filters_members() {
     let joined = time::iso(JOINED_UNIX);
     let (cluster, domain) = wounded();
     let machine = TestHost::of(&cluster, &domain);
@@ -88,7 +88,7 @@ Node  Sts   Inc   Joined               Name
 }
 
 #[test]
-fn what_is_done_to_the_cluster() {
+fn cman_tool_commands_send_expected_requests() {
     let machine = TestHost::of(&four(), &domain());
     for op in ["cluster.join", "cluster.leave", "cluster.expected", "cluster.kill", "log.level"] {
         machine.answer(op, json!({}));
@@ -129,7 +129,7 @@ fn what_is_done_to_the_cluster() {
 }
 
 #[test]
-fn waiting_for_quorum_ends_in_time() {
+fn waiting_for_quorum_times_out() {
     let (cluster, domain) = wounded();
     let machine = TestHost::of(&cluster, &domain);
     let late = bad(2, "Timed-out waiting for cluster\n");
@@ -140,7 +140,7 @@ fn waiting_for_quorum_ends_in_time() {
 }
 
 #[test]
-fn refusals_of_cman_tool() {
+fn cman_tool_reports_refused_commands() {
     let machine = TestHost::of(&four(), &domain());
     machine.refuse("cluster.join", "joined", "this node is in mycluster");
     machine.refuse(
@@ -176,7 +176,7 @@ fn refusals_of_cman_tool() {
 
 /// plinthd joins automatically at startup, so a join that waits succeeds even if the node is already a member.
 #[test]
-fn a_node_that_is_there_already_is_waited_for() {
+fn join_with_wait_accepts_existing_membership() {
     let machine = TestHost::of(&four(), &domain());
     machine.refuse("cluster.join", "joined", "this node is in mycluster");
     assert_eq!(machine.run(cman_tool::run, "cman_tool join -w -q"), ok(""));
@@ -188,7 +188,7 @@ fn a_node_that_is_there_already_is_waited_for() {
 }
 
 #[test]
-fn the_usage_of_one_operation() {
+fn cman_tool_prints_usage_per_operation() {
     let machine = TestHost::quiet();
     let usage = |line| {
         let (code, text, err) = machine.run(cman_tool::run, line);
@@ -203,7 +203,7 @@ fn the_usage_of_one_operation() {
 }
 
 #[test]
-fn where_no_cluster_is() {
+fn tools_report_when_no_cluster_is_running() {
     let none = "Cannot open connection to cman, is it running ?";
     let ops = ["cluster.status", "fence.status", "cluster.leave"];
     let out = TestHost::refusing(&ops, "not_joined", "this node is in no cluster");
@@ -263,7 +263,7 @@ fn clustat_shows_members() {
 }
 
 #[test]
-fn clustat_as_xml() {
+fn clustat_prints_xml() {
     let mut cluster = four();
     cluster.nodes.truncate(1);
     cluster.nodes[0].name = "a<b".into();
@@ -289,7 +289,7 @@ fn clustat_as_xml() {
 }
 
 #[test]
-fn the_cluster_at_a_glance() {
+fn cluster_status_prints_summary() {
     let machine = TestHost::of(&four(), &domain());
     let (code, text, _) = machine.run(cluster::run, "cluster status");
     let begin = "Cluster mycluster, configuration 36, epoch 12

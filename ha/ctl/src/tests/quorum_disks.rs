@@ -46,7 +46,7 @@ impl TestHost {
 const SIZE: u64 = 10 << 20;
 
 #[test]
-fn a_quorum_disk_is_made_and_found() {
+fn mkqdisk_creates_and_lists_quorum_disk() {
     let machine = TestHost::with_disk(SIZE);
     let device = machine.path(DISK).display().to_string();
     let none = bad(255, "mkqdisk: there is no quorum disk (devices looked at: 1)\n");
@@ -90,7 +90,7 @@ WARNING: About to destroy all data on {device}; proceed [N/y] ? Initializing sta
 }
 
 #[test]
-fn data_is_kept_unless_somebody_says_so() {
+fn mkqdisk_overwrites_data_only_after_confirmation() {
     let machine = TestHost::with_disk(SIZE);
     let file = OpenOptions::new().read(true).write(true).open(machine.path(DISK)).unwrap();
     file.write_all_at(&[0x5a; 4096], 0).unwrap();
@@ -113,7 +113,7 @@ fn data_is_kept_unless_somebody_says_so() {
 }
 
 #[test]
-fn the_disk_of_a_running_cluster_is_refused() {
+fn mkqdisk_refuses_disk_of_running_cluster() {
     let machine = TestHost::with_disk(SIZE);
     assert_eq!(machine.make("q", "y\n").0, 0);
     machine.write(3, SlotState::Running, time::now());
@@ -130,7 +130,7 @@ fn the_disk_of_a_running_cluster_is_refused() {
 }
 
 #[test]
-fn what_mkqdisk_refuses() {
+fn mkqdisk_rejects_small_device_and_invalid_arguments() {
     let machine = TestHost::with_disk(4096 * 17);
     let device = machine.path(DISK).display().to_string();
     let words = format!("mkqdisk: {device} has 69632 bytes; a quorum disk needs 73728\n");

@@ -21,7 +21,7 @@ fn run(machine: &TestHost, line: &str) -> CommandOutput {
 }
 
 #[test]
-fn each_command_is_a_wish() {
+fn each_command_sends_matching_request() {
     let (off, on1, on2) = (web(Disabled, &[]), web(Started, &["web1"]), web(Started, &["web2"]));
     let (stopped, mut frozen) = (web(Stopped, &[]), on1.clone());
     frozen.services[0].frozen = true;
@@ -66,7 +66,7 @@ fn each_command_is_a_wish() {
 }
 
 #[test]
-fn success_is_what_the_status_shows() {
+fn exit_code_reflects_resulting_service_state() {
     let (on1, mut back) = (web(Started, &["web1"]), web(Started, &["web1"]));
     back.failures.push(failure("service:web/script:log", "web2", "no\x1b[2J disk"));
     let (code, text, err) = call(&on1, "-r web -m web2", &back).0;
@@ -90,7 +90,7 @@ fn success_is_what_the_status_shows() {
 }
 
 #[test]
-fn a_promotable_clone_is_where_it_is_promoted() {
+fn promotable_clone_is_reported_on_promoted_node() {
     let status = |promoted: usize| {
         let mut instances = vec![instance("r0", "web1"), instance("r0", "web2")];
         instances[promoted].role = Some(Role::Promoted);
@@ -105,7 +105,7 @@ fn a_promotable_clone_is_where_it_is_promoted() {
 }
 
 #[test]
-fn refusals_have_the_words_and_codes_of_rgmanager() {
+fn error_messages_and_codes_match_rgmanager() {
     for (refusal, code, words) in [
         (AdminRefusal::NoQuorum, 247, "Operation requires quorum"),
         (AdminRefusal::UnknownService, 252, "Service does not exist"),
@@ -132,7 +132,7 @@ fn refusals_have_the_words_and_codes_of_rgmanager() {
 }
 
 #[test]
-fn the_lock() {
+fn resource_groups_can_be_locked_and_unlocked() {
     let locked = ManagerStatus { locked: true, ..idle() };
     assert_eq!(call(&idle(), "-l", &locked), (ok("Resource groups locked\n"), vec![json!("lock")]));
     assert_eq!(call(&locked, "-u", &idle()), (ok("Resource groups unlocked\n"), vec![json!("unlock")]));
@@ -141,7 +141,7 @@ fn the_lock() {
 }
 
 #[test]
-fn nothing_is_wished_for_by_a_wrong_line() {
+fn invalid_command_line_sends_no_request() {
     let on = web(Started, &["web1"]);
     for (line, wanted, words) in [
         ("", 1, "usage"),

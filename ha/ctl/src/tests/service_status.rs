@@ -134,7 +134,7 @@ fn clustat_lists_services_below_the_members() {
 }
 
 #[test]
-fn clustat_shows_what_is_frozen_partial_or_lost() {
+fn clustat_shows_frozen_partial_and_recoverable_services() {
     let mut status = web(ServiceState::Started, &["web2"]);
     (status.services[0].frozen, status.services[0].last_owner) = (true, Some("web3".into()));
     status.instances.pop();
@@ -170,7 +170,7 @@ fn clustat_shows_what_is_frozen_partial_or_lost() {
 }
 
 #[test]
-fn a_node_by_itself_does_not_call_stopped_what_may_run_elsewhere() {
+fn inquorate_node_does_not_report_services_as_stopped() {
     let notices = vec!["this node has no quorum".into()];
     let alone =
         machine(TREES, &ManagerStatus { coordinator: None, notices, ..web(ServiceState::Stopped, &[]) });
@@ -182,7 +182,7 @@ fn a_node_by_itself_does_not_call_stopped_what_may_run_elsewhere() {
 }
 
 #[test]
-fn clustat_without_services_is_as_with_a_daemon_that_knows_none() {
+fn clustat_without_services_matches_output_with_older_daemon() {
     let (new, old) = (machine("", &idle()), TestHost::of(&four(), &domain()));
     for line in ["clustat -x", "clustat --json", "clustat -m web1", "clustat -l"] {
         let said = |machine: &TestHost| {

@@ -24,7 +24,7 @@ fn run(command: super::CommandFn, conf: &str, line: &str) -> CommandOutput {
 }
 
 #[test]
-fn a_file_is_listed() {
+fn rg_test_lists_resources_and_tree() {
     let listing = r#"=== Resources List ===
 Resource type: script
 Agent: script.sh
@@ -74,7 +74,7 @@ Flags: Ordered Restricted"#;
 }
 
 #[test]
-fn a_start_and_a_stop_are_pretended_and_never_done() {
+fn rg_test_simulates_start_and_stop_without_running_agents() {
     let up = "Starting san...\n[start] service:san\n[start] ip:10.9.0.5\n[start] script:tgt\nStart of san complete\n";
     assert_eq!(run(rg_test::run, CONF, "rg_test noop FILE start service san").1, up);
     let down: Value =
@@ -86,7 +86,7 @@ fn a_start_and_a_stop_are_pretended_and_never_done() {
 }
 
 #[test]
-fn problems_are_told_with_their_place() {
+fn errors_are_reported_with_position() {
     let wrong = CONF.replace("ref=\"tgt\"", "ref=\"tgd\"");
     let said = "FILE: line 7, column 40: there is no script \"tgd\" in resources; is it tgt?\n";
     assert_eq!(run(service::run, &wrong, "service explain san --config FILE"), bad(1, said));
@@ -99,7 +99,7 @@ fn problems_are_told_with_their_place() {
 }
 
 #[test]
-fn a_placement_is_explained_and_so_is_a_death() {
+fn explain_shows_placement_and_failover() {
     let told = "service:san would run on n2.
 
 Nodes:

@@ -74,7 +74,7 @@ fn requests_are_granted_in_order() {
 }
 
 #[test]
-fn some_do_not_wait_in_order() {
+fn queue_flags_bypass_grant_order() {
     let mut one = SingleResource::new();
     let a = one.has(Pr);
     let b = one.ask(Ex, Flags::NONE);
@@ -96,7 +96,7 @@ fn some_do_not_wait_in_order() {
 }
 
 #[test]
-fn who_does_not_want_to_wait_does_not() {
+fn noqueue_request_is_not_queued() {
     let mut one = SingleResource::new();
     let a = one.has(Ex);
     let b = one.ask(Cr, Flags::NOQUEUE);
@@ -107,7 +107,7 @@ fn who_does_not_want_to_wait_does_not() {
 }
 
 #[test]
-fn conversions_go_first_and_in_place() {
+fn conversions_take_priority_and_are_granted_in_place() {
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Cr), one.has(Cr));
     let new = one.ask(Ex, Flags::NONE);
@@ -121,7 +121,7 @@ fn conversions_go_first_and_in_place() {
 }
 
 #[test]
-fn a_conversion_queues_behind_others_if_it_says_so() {
+fn quecvt_queues_conversion_behind_others() {
     for (flags, expected) in [(Flags::NONE, 1), (Flags::QUECVT, 0)] {
         let mut one = SingleResource::new();
         let (a, b, _c) = (one.has(Nl), one.has(Nl), one.has(Cr));
@@ -132,7 +132,7 @@ fn a_conversion_queues_behind_others_if_it_says_so() {
 }
 
 #[test]
-fn conversions_that_wait_for_each_other_do_not() {
+fn conversion_deadlock_is_detected_and_resolved() {
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Pr), one.has(Pr));
     one.convert(a, Ex, Flags::NONE);
@@ -151,7 +151,7 @@ fn conversions_that_wait_for_each_other_do_not() {
 }
 
 #[test]
-fn another_mode_will_do() {
+fn alternate_mode_is_granted_if_compatible() {
     let mut one = SingleResource::new();
     let _a = one.has(Pr);
     one.ask(Ex, Flags::ALTPR);
@@ -164,7 +164,7 @@ fn another_mode_will_do() {
 }
 
 #[test]
-fn holders_are_told_once_of_each_stronger_mode() {
+fn holders_get_one_blocking_callback_per_stronger_mode() {
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Pr), one.has(Cr));
     let cw = one.ask(Cw, Flags::NONE);
@@ -179,7 +179,7 @@ fn holders_are_told_once_of_each_stronger_mode() {
 }
 
 #[test]
-fn a_cancelled_conversion_keeps_its_mode_and_lets_others_go_on() {
+fn cancelled_conversion_keeps_mode_and_unblocks_waiters() {
     let mut one = SingleResource::new();
     let (a, b) = (one.has(Cr), one.has(Pw));
     one.convert(a, Ex, Flags::NONE);
@@ -191,7 +191,7 @@ fn a_cancelled_conversion_keeps_its_mode_and_lets_others_go_on() {
 }
 
 #[test]
-fn crosswise_conversions_that_were_rebuilt_get_a_legal_mode() {
+fn recovered_pr_cw_conversion_gets_compatible_mode() {
     // The previous master had granted CW to the second lock. It had also granted the first lock's conversion to CW, but the first
     // lock's owner never got that reply.
     let mut one = SingleResource::new();
@@ -207,7 +207,7 @@ fn crosswise_conversions_that_were_rebuilt_get_a_legal_mode() {
 }
 
 #[test]
-fn places_and_names_are_used_again() {
+fn lock_and_resource_slots_are_reused() {
     let mut core = LockTable::new();
     let name = |n: u32| ResourceName::new(&n.to_le_bytes()).unwrap();
     for round in 0..3 {

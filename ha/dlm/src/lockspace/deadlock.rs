@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn only_circles_are_found() {
+    fn only_cycles_are_reported_as_deadlocks() {
         assert_eq!(found(&[(1, 2), (1, 3), (2, 4), (3, 4), (4, 5)]), None);
         assert_eq!(found(&[(1, 2), (2, 3), (2, 4), (4, 1)]), Some(vec![1, 2, 4]));
         assert_eq!(found(&[(9, 1), (1, 2), (2, 1)]), Some(vec![1, 2]), "not who only waits for it");

@@ -138,7 +138,7 @@ impl Nodes {
 }
 
 #[test]
-fn masters_are_spread_and_known_to_all() {
+fn masters_are_distributed_and_agreed_by_all_nodes() {
     let mut nodes = Nodes::new(3, 0);
     for name in (0..100).map(|n| format!("{n}")) {
         let masters = [0, 1, 2].map(|n| nodes.node(n).master(name.as_bytes()));
@@ -157,7 +157,7 @@ fn masters_are_spread_and_known_to_all() {
 }
 
 #[test]
-fn neighbours_are_locked_without_a_word() {
+fn adjacent_names_are_locked_without_messages() {
     let mut nodes = Nodes::new(2, 3);
     let name = |n: u32| format!("       2{:>16x}", 0x10_0000 + n);
     // After using some of the names, the node becomes master of all of them.
@@ -174,7 +174,7 @@ fn neighbours_are_locked_without_a_word() {
 }
 
 #[test]
-fn value_blocks_go_with_locks_and_masters() {
+fn value_blocks_survive_unlock_and_master_change() {
     let mut nodes = Nodes::new(3, 0);
     let name = nodes.name_of(0);
     let writer = nodes.has(1, &name, Mode::Ex);
@@ -206,7 +206,7 @@ fn value_blocks_go_with_locks_and_masters() {
 /// A node releases the lock that wrote the value block while the reply to another request is in flight. The connection then
 /// breaks before the master receives the unlock.
 #[test]
-fn a_value_that_only_its_writer_has_is_not_replaced_by_an_older_one() {
+fn undelivered_value_block_is_not_replaced_by_older_value() {
     let mut nodes = Nodes::new(2, 0);
     let (name, now) = (nodes.name_of(0), nodes.now);
     let first = nodes.has(1, &name, Mode::Ex);
@@ -233,7 +233,7 @@ fn only_lock(nodes: &mut Nodes, node: usize) -> LockId {
 }
 
 #[test]
-fn what_a_lost_node_holds_stays_until_it_is_harmless() {
+fn locks_of_failed_node_are_held_until_it_is_fenced() {
     let mut nodes = Nodes::new(3, 0);
     let (kept, orphaned, free) = (nodes.name_of(1), nodes.name_of(0), nodes.name_of(2));
     nodes.has(0, &kept, Mode::Ex);
@@ -262,7 +262,7 @@ fn what_a_lost_node_holds_stays_until_it_is_harmless() {
 }
 
 #[test]
-fn orphans_outlive_their_process() {
+fn orphan_locks_outlive_their_process() {
     let mut nodes = Nodes::new(2, 0);
     for master in [0, 1] {
         let name = nodes.name_of(master);
@@ -291,7 +291,7 @@ fn orphans_outlive_their_process() {
 }
 
 #[test]
-fn without_quorum_nothing_is_granted_and_said_so() {
+fn no_lock_is_granted_without_quorum() {
     let mut nodes = Nodes::new(2, 0);
     let name = nodes.name_of(0);
     let held = nodes.has(0, &name, Mode::Ex);
@@ -319,7 +319,7 @@ fn without_quorum_nothing_is_granted_and_said_so() {
 /// Every fence is followed by a new view, which briefly suspends all nodes. If a journal's lock is refused, GFS2 assumes that the
 /// journal belongs to a live node.
 #[test]
-fn a_master_that_may_not_act_refuses_no_lock_that_is_free() {
+fn suspended_master_does_not_refuse_free_lock() {
     for (was_master, is_free) in [(0, true), (0, false), (2, true), (2, false)] {
         let mut nodes = Nodes::new(3, 0);
         let name = nodes.name_of(was_master);
@@ -343,7 +343,7 @@ fn a_master_that_may_not_act_refuses_no_lock_that_is_free() {
 }
 
 #[test]
-fn what_is_asked_ends_once_whatever_its_user_does() {
+fn request_completes_once_despite_cancel_or_forced_unlock() {
     let mut nodes = Nodes::new(2, 0);
     let name = nodes.name_of(0);
     let held = nodes.has(0, &name, Mode::Pr);
@@ -373,7 +373,7 @@ fn what_is_asked_ends_once_whatever_its_user_does() {
 }
 
 #[test]
-fn many_conversions_go_in_one_frame() {
+fn conversions_are_batched_in_one_frame() {
     let mut nodes = Nodes::new(2, 0);
     let masters: Vec<String> = (0..400).map(|n| format!("r{n}")).collect();
     let its = |nodes: &mut Nodes, name: &String| nodes.node(1).master(name.as_bytes()) == NodeId(1);
@@ -390,7 +390,7 @@ fn many_conversions_go_in_one_frame() {
 }
 
 #[test]
-fn who_lost_its_membership_hears_what_it_lost() {
+fn evicted_node_is_notified_of_lost_locks() {
     let mut nodes = Nodes::new(2, 0);
     let name = nodes.name_of(0);
     nodes.has(0, &name, Mode::Ex);
@@ -407,7 +407,7 @@ fn who_lost_its_membership_hears_what_it_lost() {
 }
 
 #[test]
-fn unused_names_are_forgotten() {
+fn unused_resources_are_freed() {
     let mut nodes = Nodes::new(1, 0);
     for n in 0..100 {
         let id = nodes.has(0, &format!("{n}"), Mode::Ex);
@@ -421,7 +421,7 @@ fn unused_names_are_forgotten() {
 }
 
 #[test]
-fn who_is_evicted_before_it_can_have_locks_hears_of_it_too() {
+fn node_evicted_before_joining_lockspace_is_notified() {
     let (now, why) = (Mono::from_nanos(1), "others went on without it".to_owned());
     let evicted = GroupEvent::Evicted { why: why.clone() };
     let mut machine = Lockspace::new(LockspaceConfig { me: life(1).node, id: 1, tail: 0 });
@@ -440,7 +440,7 @@ fn who_is_evicted_before_it_can_have_locks_hears_of_it_too() {
 }
 
 #[test]
-fn who_is_lost_after_its_connection_may_have_been_writing_too() {
+fn node_failure_after_disconnect_invalidates_value_blocks() {
     for moves in [false, true] {
         let mut nodes = Nodes::new(3, 0);
         let its = |name: &String| nodes.node(0).master(name.as_bytes()) == life(0).node;

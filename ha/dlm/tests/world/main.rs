@@ -50,27 +50,27 @@ fn each(usual: u64, plan: impl Fn(SimParameters) -> SimParameters) {
 }
 
 #[test]
-fn users_of_nodes_that_are_well() {
+fn invariants_hold_on_healthy_cluster() {
     each(25, |plan| SimParameters { cancels: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
-fn connections_break_between_nodes_that_are_well() {
+fn invariants_hold_when_connections_flap() {
     each(25, |plan| SimParameters { flaps: 6, cancels: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
-fn nodes_come_and_go_in_order() {
+fn invariants_hold_when_nodes_leave_and_rejoin() {
     each(25, |plan| SimParameters { leaves: 3, ..plan });
 }
 
 #[test]
-fn nodes_lose_their_power() {
+fn invariants_hold_when_nodes_crash() {
     each(25, |plan| SimParameters { crashes: 3, cancels: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
-fn nodes_are_cut_off_and_stand_still() {
+fn invariants_hold_under_partitions_and_pauses() {
     // With this seed, an isolated node detects a deadlock whose victim cannot back off yet.
     each_seed_and(25, &[1352], |seed| {
         run(SimParameters { cuts: 3, pauses: 2, ..SimParameters::new(seed) });
@@ -78,7 +78,7 @@ fn nodes_are_cut_off_and_stand_still() {
 }
 
 #[test]
-fn recoveries_are_interrupted() {
+fn invariants_hold_when_recovery_is_interrupted() {
     // With these seeds, a restarted node receives the reply to a request from its previous incarnation.
     each_seed_and(25, &[6257, 7772], |seed| {
         run(SimParameters {
@@ -94,12 +94,12 @@ fn recoveries_are_interrupted() {
 }
 
 #[test]
-fn conversions_between_pr_and_cw_while_masters_are_lost() {
+fn pr_cw_conversions_survive_master_failures() {
     each(25, |plan| SimParameters { modes: Modes::Middle, resources: 2, crashes: 3, flaps: 4, ..plan });
 }
 
 #[test]
-fn exclusive_locks_in_order() {
+fn exclusive_locks_are_granted_in_order() {
     each(25, |plan| SimParameters {
         modes: Modes::Exclusive,
         keeps: ms(3),
@@ -115,12 +115,12 @@ fn greedy(plan: SimParameters) -> SimParameters {
 }
 
 #[test]
-fn processes_wait_for_each_other() {
+fn deadlocks_between_processes_are_resolved() {
     each(25, greedy);
 }
 
 #[test]
-fn processes_wait_for_each_other_while_nodes_are_lost() {
+fn deadlocks_are_resolved_during_node_failures() {
     each(25, |plan| SimParameters { crashes: 2, flaps: 2, ..greedy(plan) });
 }
 
@@ -131,7 +131,7 @@ fn replay(plan: SimParameters) {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_world() {
+fn simulation_is_deterministic_per_seed() {
     each_seed(4, |seed| {
         replay(SimParameters { crashes: 2, cuts: 2, flaps: 2, cancels: true, ..SimParameters::new(seed) })
     });

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_file_is_a_cluster_and_the_own_one_counts() {
+    fn keys_load_per_cluster_and_own_key_takes_precedence() {
         let folder = world::TestDir::new();
         let root = folder.root().clone();
         assert!(!is_configured(&root) && read(&root).0.is_empty());

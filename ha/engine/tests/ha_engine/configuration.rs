@@ -59,7 +59,7 @@ fn goes_by(engine: &Engine, root: &Root, text: &str) {
 }
 
 #[test]
-fn all_nodes_take_another_configuration_or_none() {
+fn configuration_update_applies_to_all_nodes_or_none() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));

@@ -66,7 +66,7 @@ fn members(engines: &[&Engine], count: usize) {
 }
 
 #[test]
-fn three_nodes_come_together_and_one_leaves_and_returns() {
+fn three_nodes_form_cluster_and_one_leaves_and_rejoins() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let roots = [1, 2, 3].map(|id| prepare(dir.path(), port, id));
@@ -101,7 +101,7 @@ fn three_nodes_come_together_and_one_leaves_and_returns() {
 }
 
 #[test]
-fn members_of_a_group_hear_the_same_and_one_leaves() {
+fn group_members_receive_same_events_and_one_leaves() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let engines = [1, 2].map(|id| start(&configure(dir.path(), port, id, 2, "")));
@@ -157,7 +157,7 @@ impl Admission for NoStorage {
 }
 
 #[test]
-fn of_two_nodes_with_a_witness_each_can_be_the_last_one() {
+fn either_of_two_nodes_stays_quorate_with_witness() {
     let dir = tempfile::tempdir().unwrap();
     let witness = |address: SocketAddr| {
         let keys = BTreeMap::from([("mycluster".to_owned(), ClusterKey([9; 32]))]);
@@ -205,7 +205,7 @@ fn make_quorum_disk(path: &Path, label: &str) {
 
 /// Two nodes share a quorum disk that appears as sdb. The last remaining node stays quorate because of the disk's vote.
 #[test]
-fn a_quorum_disk_votes_for_its_master() {
+fn quorum_disk_votes_for_its_master() {
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path().join("disk");
     make_quorum_disk(&disk, "mycluster-qdisk");
@@ -261,7 +261,7 @@ fn quorum_disk_whose_header_is_wiped_loses_its_vote() {
 }
 
 #[test]
-fn a_node_that_is_in_the_cluster_tells_the_storage_that_could_fence_it() {
+fn joined_node_unfences_itself_at_storage_fence_device() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let root = configure(dir.path(), port, 1, 1, "");
@@ -379,7 +379,7 @@ fn reinstalled_node_joins_after_a_restart_although_its_clock_is_behind() {
 }
 
 #[test]
-fn member_without_the_quorum_disk_is_named_by_the_other() {
+fn member_without_quorum_disk_is_reported_by_peer() {
     let dir = tempfile::tempdir().unwrap();
     let (port, disk) = (reserve_port(), dir.path().join("disk"));
     make_quorum_disk(&disk, "votes");

@@ -109,7 +109,7 @@ fn flood(targets: &[SocketAddr]) {
 }
 
 #[test]
-fn nobody_without_the_key_moves_anything() {
+fn traffic_without_cluster_key_has_no_effect() {
     let dir = tempfile::tempdir().unwrap();
     let port = reserve_port();
     let engines = [1, 2].map(|id| start(dir.path(), port, id));

@@ -134,7 +134,7 @@ fn claim(node: u32, holds: bool) -> WitnessRequest {
 }
 
 #[test]
-fn the_storage_closes_to_a_node_that_then_fences_nobody() {
+fn fenced_node_is_locked_out_and_cannot_fence_others() {
     let world = world();
     assert_eq!(fence_plinth(&world.run(1, 2, DeviceAction::Status), &ClusterKey(KEY)), Ok(()));
     assert_eq!(world.fence(1, 2), Ok(()));
@@ -147,7 +147,7 @@ fn the_storage_closes_to_a_node_that_then_fences_nobody() {
 }
 
 #[test]
-fn of_two_that_fence_each_other_one_is_refused() {
+fn mutual_fencing_has_only_one_winner() {
     let world = world();
     *world.storage.drains.lock().unwrap() = true;
     std::thread::scope(|scope| {
@@ -163,7 +163,7 @@ fn of_two_that_fence_each_other_one_is_refused() {
 }
 
 #[test]
-fn storage_that_does_not_drain_in_time_is_a_failure() {
+fn fencing_fails_if_storage_does_not_drain_in_time() {
     let world = world();
     *world.storage.drains.lock().unwrap() = true;
     let run = FenceRun { limit: Duration::from_millis(700), ..world.run(1, 2, DeviceAction::Off) };
@@ -171,7 +171,7 @@ fn storage_that_does_not_drain_in_time_is_a_failure() {
 }
 
 #[test]
-fn errors_say_what_would_be_right() {
+fn errors_suggest_the_fix() {
     let world = world();
     let said = |cluster: &str, key: u8| {
         WitnessClient::open(&world.name(), cluster, &ClusterKey([key; 32]), TEST_TIMEOUT)
@@ -202,7 +202,7 @@ fn say(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn garbage_and_oversize_end_their_connection_and_nothing_else() {
+fn malformed_or_oversized_frame_closes_only_its_connection() {
     let world = world();
     assert_eq!(say(world.address(), b"\x00\x10GET / HTTP/1.1\r\n"), [0, 1, 1]);
     assert_eq!(say(world.address(), &[0xff; 5000]), [0u8; 0]);
@@ -237,7 +237,7 @@ fn record(to: SocketAddr, client: impl FnOnce(String)) -> Vec<u8> {
 }
 
 #[test]
-fn a_recorded_request_is_worth_nothing() {
+fn replayed_request_is_rejected() {
     let world = world();
     let sent = record(world.address(), |name| {
         let mut run = world.run(1, 2, DeviceAction::Off);
@@ -252,7 +252,7 @@ fn a_recorded_request_is_worth_nothing() {
 }
 
 #[test]
-fn strangers_who_say_nothing_keep_nobody_out() {
+fn idle_unauthenticated_connections_do_not_block_clients() {
     let world = world();
     let mut known = world.open();
     // Open more connections than the server allows. Some send an incomplete frame.
@@ -275,7 +275,7 @@ fn strangers_who_say_nothing_keep_nobody_out() {
 }
 
 #[test]
-fn a_cluster_whose_key_was_removed_is_served_no_more() {
+fn cluster_is_refused_after_its_key_is_removed() {
     let world = world();
     let mut channel = world.open();
     assert!(matches!(channel.ask(&claim(1, false), TEST_TIMEOUT), Ok(WitnessReply::Yours { .. })));
@@ -289,7 +289,7 @@ fn a_cluster_whose_key_was_removed_is_served_no_more() {
 }
 
 #[test]
-fn many_nodes_ask_at_a_time_and_one_has_the_vote() {
+fn concurrent_claims_give_vote_to_one_node() {
     let world = world();
     let ask = |node| {
         let mut channel = world.open();
@@ -309,7 +309,7 @@ fn many_nodes_ask_at_a_time_and_one_has_the_vote() {
 }
 
 #[test]
-fn a_witness_that_restarts_knows_its_memory_and_the_holder_alone_goes_on_at_once() {
+fn restarted_witness_keeps_state_and_renews_only_the_holder() {
     let world = world();
     let mut one = world.open();
     assert_eq!(one.ask(&claim(1, false), TEST_TIMEOUT).unwrap(), WitnessReply::Yours { memory: Vec::new() });

@@ -178,7 +178,7 @@ impl Net {
 }
 
 #[test]
-fn a_small_message_is_one_datagram_at_once_and_acknowledgements_ride_along() {
+fn small_message_is_sent_immediately_and_acks_are_piggybacked() {
     let mut net = Net::up(1);
     // Neither node's next keepalive is due soon.
     net.run(5 * MS);
@@ -195,7 +195,7 @@ fn a_small_message_is_one_datagram_at_once_and_acknowledgements_ride_along() {
 }
 
 #[test]
-fn messages_of_every_size_arrive_and_the_queue_has_an_end() {
+fn messages_of_every_size_arrive_and_queue_is_bounded() {
     let mut net = Net::up(1);
     let message = |len: usize| (0..len).map(|n| (n * 31 + len) as u8).collect::<Vec<_>>();
     let sizes = [0, 1, 3, 1299, 1300, 1301, 100_000, MESSAGE_BYTES_MAX, 0, 7];
@@ -218,7 +218,7 @@ fn messages_of_every_size_arrive_and_the_queue_has_an_end() {
 }
 
 #[test]
-fn a_lost_datagram_is_repeated_as_soon_as_others_overtake_it() {
+fn lost_datagram_triggers_fast_retransmit() {
     let mut net = Net::up(1);
     net.run(5 * MS);
     net.send(1, &vec![5; 30_000]).unwrap();
@@ -230,7 +230,7 @@ fn a_lost_datagram_is_repeated_as_soon_as_others_overtake_it() {
 }
 
 #[test]
-fn another_key_cluster_or_node_gets_no_answer() {
+fn wrong_key_cluster_or_node_gets_no_reply() {
     let other_key = LinkConfig { key: ClusterKey([8; 32]), ..config(2, 1, 1) };
     let other_cluster = LinkConfig { cluster: "mycluster2".into(), ..config(2, 1, 1) };
     let other_node = LinkConfig { me: NodeId(7), peers: vec![peer(1, 1)], ..config(2, 1, 1) };
@@ -252,7 +252,7 @@ fn another_key_cluster_or_node_gets_no_answer() {
 }
 
 #[test]
-fn what_was_recorded_does_nothing_when_it_comes_again_or_back() {
+fn replayed_or_reflected_datagrams_have_no_effect() {
     let mut net = Net::up(2);
     net.send(1, b"once").unwrap();
     net.run(10 * MS);
@@ -280,7 +280,7 @@ fn what_was_recorded_does_nothing_when_it_comes_again_or_back() {
 }
 
 #[test]
-fn a_new_life_replaces_the_old_one_at_once() {
+fn new_incarnation_replaces_old_one_immediately() {
     for id in [1, 2] {
         let mut net = Net::up(1);
         net.start(config(id, 2, 1));
@@ -301,7 +301,7 @@ fn a_new_life_replaces_the_old_one_at_once() {
 }
 
 #[test]
-fn silence_is_death_after_the_deadtime() {
+fn silent_peer_is_declared_down_after_deadtime() {
     let mut net = Net::up(2);
     net.nodes[1] = None;
     let killed = net.now();
@@ -314,7 +314,7 @@ fn silence_is_death_after_the_deadtime() {
 }
 
 #[test]
-fn when_one_end_is_deaf_both_know_it_within_the_deadtime() {
+fn one_way_failure_is_detected_by_both_ends_within_deadtime() {
     for deaf in [1, 2] {
         let mut net = Net::up(2);
         net.cut = vec![(3 - deaf, 0), (3 - deaf, 1)];
@@ -332,7 +332,7 @@ fn when_one_end_is_deaf_both_know_it_within_the_deadtime() {
 
 /// A node's lease is measured from the last datagram that its peer is known to have received.
 #[test]
-fn a_node_knows_what_was_heard_of_it() {
+fn node_tracks_last_datagram_its_peer_received() {
     let mut net = Net::up(2);
     net.run(200 * MS);
     let (sent, deadtime) = net.with(1, |l, _| l.heard_by(NodeId(2))).unwrap();
@@ -350,7 +350,7 @@ fn a_node_knows_what_was_heard_of_it() {
 }
 
 #[test]
-fn who_was_paused_learns_it_first() {
+fn paused_node_detects_timeout_before_handling_queued_datagrams() {
     let mut net = Net::up(2);
     let sleeper = net.nodes[1].take();
     let asleep = net.now();
@@ -371,7 +371,7 @@ fn who_was_paused_learns_it_first() {
 }
 
 #[test]
-fn messages_move_to_another_path_without_an_event_above() {
+fn path_failover_is_transparent() {
     for both in [false, true] {
         let mut net = Net::up(2);
         let active = |net: &mut Net| {
@@ -400,7 +400,7 @@ fn messages_move_to_another_path_without_an_event_above() {
 }
 
 #[test]
-fn good_bye_is_seen_at_once() {
+fn graceful_disconnect_is_detected_immediately() {
     for id in [1, 2] {
         let mut net = Net::up(2);
         net.with(id, |l, cx| l.close(cx));
@@ -417,7 +417,7 @@ fn good_bye_is_seen_at_once() {
 }
 
 #[test]
-fn keys_are_replaced_without_a_trace_above() {
+fn rekeying_is_transparent() {
     let mut net = Net::up(1);
     let mut indexes = [0, 1].map(|_| std::collections::BTreeSet::new());
     for n in 0..700_u32 {
@@ -456,7 +456,7 @@ fn new_keys_are_used_once_the_peer_has_them() {
 }
 
 #[test]
-fn peers_come_go_and_move() {
+fn peers_can_be_added_removed_and_readdressed() {
     let mut net = Net::up(1);
     net.send(1, b"before").unwrap();
     for id in [1, 2] {
@@ -482,7 +482,7 @@ fn peers_come_go_and_move() {
 }
 
 #[test]
-fn garbage_does_nothing() {
+fn corrupt_datagrams_are_ignored() {
     let mut net = Net::up(1);
     let mut random = SeededRandom::new(5);
     let log = net.log.clone();
@@ -506,7 +506,7 @@ fn garbage_does_nothing() {
 
 /// This happens during a rolling restart with a new cluster.conf.
 #[test]
-fn of_two_nodes_with_different_times_the_slower_ones_hold() {
+fn longer_timers_apply_when_peers_disagree() {
     let slow = Timers { keepalive: 1000 * MS, warntime: 5000 * MS, deadtime: 10_000 * MS };
     for slower in [1, 2] {
         let with = |id| {
@@ -534,7 +534,7 @@ fn patient(id: u32) -> LinkConfig {
 }
 
 #[test]
-fn a_process_that_ended_is_lost_long_before_a_silent_one() {
+fn exited_process_is_detected_before_deadtime() {
     for closed in [&[(2, 0), (2, 1)][..], &[(2, 0)], &[]] {
         let mut net = Net::new([patient(1), patient(2)]);
         net.run(1000 * MS);
@@ -551,7 +551,7 @@ fn a_process_that_ended_is_lost_long_before_a_silent_one() {
 }
 
 #[test]
-fn who_is_heard_has_not_ended_whatever_is_said_in_its_name() {
+fn port_unreachable_is_ignored_while_peer_responds() {
     let mut net = Net::new([patient(1), patient(2)]);
     net.run(1000 * MS);
     net.changes();
@@ -561,7 +561,7 @@ fn who_is_heard_has_not_ended_whatever_is_said_in_its_name() {
 }
 
 #[test]
-fn after_a_pause_a_lost_datagram_is_repeated_as_soon_as_before() {
+fn pause_does_not_inflate_retransmission_timeout() {
     let mut net = Net::new([patient(1), patient(2)]);
     net.run(1000 * MS);
     let (two, before) = (net.nodes[1].take(), net.log.len());

@@ -482,7 +482,7 @@ fn play(seed: u64) -> (u64, u64) {
 }
 
 #[test]
-fn messages_come_once_and_in_order_whatever_happens() {
+fn messages_arrive_once_and_in_order_under_faults() {
     // SEEDS=10000 takes a few minutes.
     let mut delivered = 0;
     each_seed(200, |seed| delivered += play(seed).1);
@@ -490,7 +490,7 @@ fn messages_come_once_and_in_order_whatever_happens() {
 }
 
 #[test]
-fn a_seed_replays_exactly() {
+fn simulation_is_deterministic_per_seed() {
     for seed in 1000..1005 {
         assert_eq!(play(seed), play(seed), "seed {seed}");
     }
@@ -498,7 +498,7 @@ fn a_seed_replays_exactly() {
 }
 
 #[test]
-fn a_bad_network_alone_breaks_no_association() {
+fn lossy_network_alone_breaks_no_association() {
     for seed in 0..20 {
         let mut world = World::new(3, 2, seed, weather(100, 50, 300), 100);
         world.run(500 * MS);
@@ -513,7 +513,7 @@ fn a_bad_network_alone_breaks_no_association() {
 }
 
 #[test]
-fn keys_are_replaced_on_a_bad_network() {
+fn rekeying_succeeds_on_lossy_network() {
     for seed in 0..8 {
         let mut world = World::new(2, 1, seed, weather(200, 50, 300), 0);
         world.run(599_000 * MS);

@@ -383,7 +383,7 @@ mod tests {
     use crate::maps::READERS;
 
     #[test]
-    fn programs_count_their_runs_and_insert_nothing_during_a_deletion_needs_root() {
+    fn programs_count_runs_and_skip_inserts_during_deletion_needs_root() {
         let scheduling = Scheduling::BeforeFirewall;
         let settings = AcceleratorOptions { hook: Hook::Tc, interfaces: Vec::new(), room: 16, scheduling };
         let namespace = Namespace::new("reclaim").unwrap();

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn insertions_stay_blocked_until_a_run_that_overlapped_a_deletion_has_ended_needs_root() {
+    fn inserts_stay_blocked_until_run_overlapping_deletion_ends_needs_root() {
         let maps = Maps::new(16).unwrap();
         let [board, readers] =
             [&maps.board.map, &maps.readers.map].map(|map| map.share(0, 4096, true).unwrap());

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_script_is_left_to_finish() {
+    fn slow_notify_script_is_not_killed() {
         let folder = tempfile::tempdir().unwrap();
         let run = |text: &str, patience| {
             let words = ["/bin/sh", "-c", &format!("cd \"$0\" && {text}"), folder.path().to_str().unwrap()];

@@ -71,7 +71,7 @@ fn batches(played: &MockDaemon) -> Vec<usize> {
 }
 
 #[test]
-fn a_restore_goes_in_batches_and_on_after_a_refusal() {
+fn restore_is_batched_and_continues_after_a_rejected_rule() {
     let played = Arc::new(MockDaemon::default());
     let many: String = (10..CHANGES_MAX + 15).map(|n| format!("ipvsadm -A -f {n} # one more\n\n")).collect();
     assert_eq!(call(&played, ipvsadm::run, "-R", &many), (0, String::new(), String::new()));
@@ -83,7 +83,7 @@ fn a_restore_goes_in_batches_and_on_after_a_refusal() {
 }
 
 #[test]
-fn a_wrong_line_ends_a_restore_after_those_before_it() {
+fn invalid_line_aborts_restore_after_applying_earlier_lines() {
     let played = Arc::new(MockDaemon::default());
     let said = call(&played, ipvsadm::run_restore, "", "# saved\n-A -f 1\n-A -f 0\n-A -f 2\n");
     assert_eq!(said, (2, String::new(), "invalid fwmark value `0' specified\n".into()));
@@ -95,7 +95,7 @@ fn a_wrong_line_ends_a_restore_after_those_before_it() {
 }
 
 #[test]
-fn without_a_daemon_there_is_only_help() {
+fn only_help_works_without_a_daemon() {
     let alone = |line: &str| {
         Terminal::capture(&Root::new("/nonexistent"), "", |t| {
             ipvsadm::run(&["ipvsadm".into(), line.into()], t)
@@ -145,7 +145,7 @@ fn busy() -> Arc<MockDaemon> {
 }
 
 #[test]
-fn large_numbers_get_units_unless_they_are_to_be_exact() {
+fn large_numbers_use_unit_suffixes_unless_exact() {
     let played = busy();
     let last = |line| call(&played, ipvsadm::run, line, "").1.lines().last().unwrap().to_owned();
     assert_eq!(
@@ -164,7 +164,7 @@ fn large_numbers_get_units_unless_they_are_to_be_exact() {
 }
 
 #[test]
-fn listings_are_json_too() {
+fn listings_support_json_output() {
     let played = busy();
     let json = |played, line| serde_json::from_str::<Value>(&call(played, ipvsadm::run, line, "").1).unwrap();
     assert_eq!(json(&played, "-L --json"), json!(played.table.services));
@@ -175,7 +175,7 @@ fn listings_are_json_too() {
 }
 
 #[test]
-fn what_there_is_not_is_refused_by_name() {
+fn unsupported_features_are_rejected_by_name() {
     for (line, word) in
         [("-A --sctp-service 10.0.0.1:80", "SCTP"), ("-A -u 10.0.0.1:5060 -p --pe sip", "sip")]
     {
@@ -250,7 +250,7 @@ fn server(key: ServiceKey) -> impl Strategy<Value = Server> {
 
 proptest! {
     #[test]
-    fn whatever_can_be_made_is_saved_and_restored(
+    fn any_service_round_trips_through_save_and_restore(
         (service, servers) in service().prop_flat_map(|s| (Just(s.clone()), proptest::collection::vec(server(s.key), 0..6)))
     ) {
         let mut changes = vec![TableChange::AddService(Service { local_addresses: Vec::new(), ..service.clone() })];

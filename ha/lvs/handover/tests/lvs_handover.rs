@@ -125,27 +125,27 @@ fn peers(one: &str, two: &str) -> [SyncTransport; 2] {
 }
 
 #[test]
-fn in_a_group_of_ipv4_needs_root() {
+fn connections_sync_over_ipv4_multicast_needs_root() {
     hands_over(&[group(IPVS_SYNC_GROUP), group(IPVS_SYNC_GROUP)], None);
 }
 
 #[test]
-fn in_a_group_of_ipv6_needs_root() {
+fn connections_sync_over_ipv6_multicast_needs_root() {
     hands_over(&[(); 2].map(|()| group(address("[ff02::81]:8848"))), Some(b"secret"));
 }
 
 #[test]
-fn between_peers_of_ipv4_needs_root() {
+fn connections_sync_over_ipv4_unicast_needs_root() {
     hands_over(&peers("10.9.0.1:8848", "10.9.0.2:8848"), Some(b"secret"));
 }
 
 #[test]
-fn between_peers_of_ipv6_needs_root() {
+fn connections_sync_over_ipv6_unicast_needs_root() {
     hands_over(&peers("[fd09::1]:8848", "[fd09::2]:8849"), None);
 }
 
 #[test]
-fn an_interface_that_is_made_anew_is_found_again_needs_root() {
+fn sync_resumes_after_interface_is_recreated_needs_root() {
     let (hosts, tables) = (hosts(), [table(), table()]);
     let both = [0, 1].map(|n| hosts[n].start(group(IPVS_SYNC_GROUP), None, &tables[n]).unwrap());
     wait_for("company", || both[0].view().peers.iter().any(|peer| peer.hears_us));
@@ -158,7 +158,7 @@ fn an_interface_that_is_made_anew_is_found_again_needs_root() {
 }
 
 #[test]
-fn bad_settings_are_refused_in_words_needs_root() {
+fn invalid_settings_are_rejected_with_a_reason_needs_root() {
     let (hosts, table) = (hosts(), table());
     let refusal = |reach| hosts[0].start(reach, None, &table).err().unwrap().to_string();
     let elsewhere = SyncTransport::Group { interface: "eth9".into(), address: IPVS_SYNC_GROUP, ttl: 1 };

@@ -11,7 +11,7 @@ fn figures(key: ServiceKey, server: &str, forward: ForwardMethod) -> ServiceStat
 }
 
 #[test]
-fn a_line_of_the_kernel_finds_its_service_and_way() {
+fn kernel_connection_line_maps_to_service_and_forward_method() {
     let web = ServiceKey::Port { protocol: Protocol::Tcp, address: "10.0.0.1:80".parse().unwrap() };
     let marked = ServiceKey::Mark { mark: 7, family: Family::Inet };
     let owners = ServersByService::of(&[

@@ -71,7 +71,7 @@ fn shell(text: &str) -> Script {
 }
 
 #[test]
-fn a_master_has_its_addresses_and_routes_gets_them_back_and_leaves_nothing_needs_root() {
+fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
     let _machines = machines();
     let mut one = instance("10.9.0.100");
     one.addresses[0] = Address { prefix: 24, label: Some("eth0:1".into()), ..one.addresses[0].clone() };
@@ -146,7 +146,7 @@ fn routers_without_an_address_elect_a_master_needs_root() {
 }
 
 #[test]
-fn an_owner_leaves_the_interfaces_own_address_alone_needs_root() {
+fn address_owner_keeps_the_interface_address_on_stop_needs_root() {
     let _machines = machines();
     let routers = start(&alone(Instance { priority: 255, ..instance("10.9.0.1") }));
     reach(&routers, VrrpState::Master);
@@ -156,7 +156,7 @@ fn an_owner_leaves_the_interfaces_own_address_alone_needs_root() {
 }
 
 #[test]
-fn static_addresses_and_routes_go_with_their_lines_and_not_with_the_daemon_needs_root() {
+fn static_addresses_and_routes_follow_config_and_survive_stop_needs_root() {
     let _machines = machines();
     let own = |text| Address { prefix: 24, interface: Some("eth0".into()), ..Address::new(address(text)) };
     let route = Route { via: Some(address("10.8.0.2")), ..Route::new(address("10.7.0.0"), 16) };
@@ -172,7 +172,7 @@ fn static_addresses_and_routes_go_with_their_lines_and_not_with_the_daemon_needs
 }
 
 #[test]
-fn an_address_that_the_kernel_refuses_is_a_fault_needs_root() {
+fn address_rejected_by_kernel_causes_fault_state_needs_root() {
     let _machines = machines();
     let mut one = instance("10.9.0.100");
     one.addresses[0].prefix = 33;
@@ -182,7 +182,7 @@ fn an_address_that_the_kernel_refuses_is_a_fault_needs_root() {
 }
 
 #[test]
-fn a_virtual_mac_answers_and_moves_needs_root() {
+fn virtual_mac_is_reachable_and_moves_on_failover_needs_root() {
     for (vip, mac) in [("10.9.0.100", "00:00:5e:00:01:33"), ("fd09::100", "00:00:5e:00:02:33")] {
         let [first, second] = machines();
         let with = |priority| alone(Instance { vmac: Some("vrrp.51".into()), priority, ..instance(vip) });

@@ -52,7 +52,7 @@ impl World {
 }
 
 #[test]
-fn a_daemon_that_is_killed_and_back_at_once_touches_nothing() {
+fn quick_daemon_restart_does_not_disturb_services() {
     let mut world = start(3, WEB);
     world.kill(0);
     world.again(0);
@@ -60,7 +60,7 @@ fn a_daemon_that_is_killed_and_back_at_once_touches_nothing() {
 }
 
 #[test]
-fn all_daemons_restart_under_a_service_and_the_first_one_back_waits() {
+fn service_keeps_running_when_all_daemons_restart() {
     let mut world = start(2, WEB);
     world.fences_at_start = false;
     world.leave(1, true);
@@ -73,7 +73,7 @@ fn all_daemons_restart_under_a_service_and_the_first_one_back_waits() {
 }
 
 #[test]
-fn a_detached_node_keeps_its_services_until_an_admin_says_that_it_is_off() {
+fn detached_node_keeps_services_until_admin_releases_it() {
     let mut world = start(2, WEB);
     world.leave(0, true);
     world.pass(10 * MINUTE);
@@ -84,7 +84,7 @@ fn a_detached_node_keeps_its_services_until_an_admin_says_that_it_is_off() {
 }
 
 #[test]
-fn a_slow_start_keeps_no_other_service_from_being_taken_over() {
+fn slow_start_does_not_block_failover_of_other_services() {
     let slow = r#"<service name="db" autostart="0"><script name="d" file="/d"/></service>"#;
     let mut world = start(3, &[WEB, slow].concat());
     world.answers("service:db/script:d", "start", OcfCode::Ok, 200_000);
@@ -101,7 +101,7 @@ fn a_slow_start_keeps_no_other_service_from_being_taken_over() {
 }
 
 #[test]
-fn a_late_monitor_is_no_failure_until_it_stays_so() {
+fn monitor_timeout_is_a_failure_only_if_it_persists() {
     let mut world = start(2, &primitive("p", ""));
     world.answers("p", "monitor", OcfCode::Late, 20_000);
     world.pass(ms(35_000));
@@ -114,7 +114,7 @@ fn a_late_monitor_is_no_failure_until_it_stays_so() {
 }
 
 #[test]
-fn a_failure_is_forgotten_by_a_timer_of_its_own() {
+fn failure_expires_after_failure_timeout() {
     let home = r#"<location rsc="p" node="n1" score="100"/>"#;
     let mut world = start(2, &(primitive("p", r#"migration-threshold="1" failure-timeout="30s""#) + home));
     world.machines[0].real.values_mut().for_each(|real| real.is_broken = true);
@@ -125,7 +125,7 @@ fn a_failure_is_forgotten_by_a_timer_of_its_own() {
 }
 
 #[test]
-fn a_wrong_parameter_fences_nobody_and_is_tried_once() {
+fn misconfigured_resource_is_tried_once_and_causes_no_fencing() {
     let mut world = start(3, "");
     ["start", "stop", "monitor"]
         .into_iter()
@@ -139,7 +139,7 @@ fn a_wrong_parameter_fences_nobody_and_is_tried_once() {
 }
 
 #[test]
-fn a_move_that_cannot_arrive_stops_nothing_and_one_that_fails_leaves_nothing() {
+fn impossible_move_is_rejected_and_failed_move_is_rolled_back() {
     let mut world = start(3, &(primitive("p", "") + r#"<location rsc="p" node="n3" score="-INFINITY"/>"#));
     let to = |node: &str| AdminRequest::Move { service: "p".into(), node: Some(node.into()) };
     let refused = world.grant(1, &to("n3")).unwrap_err();
@@ -156,7 +156,7 @@ fn a_move_that_cannot_arrive_stops_nothing_and_one_that_fails_leaves_nothing() {
 }
 
 #[test]
-fn wishes_outlive_a_power_cut_of_all_nodes_and_the_latest_counts() {
+fn latest_admin_request_survives_cluster_wide_power_loss() {
     let mut world = start(2, WEB);
     world.crash(0);
     world.come_to_rest(MINUTE);
@@ -169,7 +169,7 @@ fn wishes_outlive_a_power_cut_of_all_nodes_and_the_latest_counts() {
 }
 
 #[test]
-fn other_parameters_restart_only_what_has_them_and_a_mistake_touches_nothing() {
+fn config_change_restarts_only_changed_resources_and_none_if_invalid() {
     let with = |file: &str| {
         format!(r#"<service name="web"><ip address="10.0.0.1"/><script name="a" file="{file}"/></service>"#)
     };
@@ -186,7 +186,7 @@ fn other_parameters_restart_only_what_has_them_and_a_mistake_touches_nothing() {
 }
 
 #[test]
-fn a_ban_ends_by_itself() {
+fn ban_expires_automatically() {
     let ban = r#"<location rsc="p" node="n1" score="-INFINITY" expires="1800000300"/><location rsc="p" node="n1" score="9"/>"#;
     let mut world = start(2, &(primitive("p", "") + ban));
     assert_eq!(world.places("p"), [2]);
@@ -195,7 +195,7 @@ fn a_ban_ends_by_itself() {
 }
 
 #[test]
-fn what_two_services_share_runs_until_the_last_one_stops() {
+fn shared_resource_runs_until_its_last_service_stops() {
     let shared = r#"<resources><clusterfs name="g" mountpoint="/g" device="/dev/g"/></resources>
         <service name="a"><clusterfs ref="g"/></service><service name="b"><clusterfs ref="g"/></service>"#;
     let mut world = start(1, shared);
@@ -208,7 +208,7 @@ fn what_two_services_share_runs_until_the_last_one_stops() {
 }
 
 #[test]
-fn a_node_whose_stop_has_failed_is_fenced_and_taken_over_however_quick_the_switch() {
+fn failed_stop_causes_fencing_and_failover_regardless_of_timing() {
     for delay in 0..8 {
         let mut world = start(3, WEB);
         (0..delay).for_each(|_| _ = world.below(2));
@@ -231,14 +231,14 @@ fn only_the_services_of_a_node_that_leaves_move() {
 }
 
 #[test]
-fn a_move_that_would_not_last_is_refused() {
+fn move_that_would_immediately_revert_is_rejected() {
     let mut world = start(2, &(primitive("p", "") + r#"<location rsc="p" node="n1" score="50"/>"#));
     let refused = world.grant(1, &AdminRequest::Move { service: "p".into(), node: None }).unwrap_err();
     assert!(refused.words.contains("would come back at once") && world.count("stop") == 0, "{refused:?}");
 }
 
 #[test]
-fn a_halt_stops_all_in_order_and_nothing_is_taken_over_while_the_nodes_leave() {
+fn halt_stops_services_in_order_and_suppresses_failover() {
     let apart = r#"<order first="p" then="q"/><colocation rsc="q" with-rsc="p" score="-INFINITY"/>"#;
     let mut world = start(3, &(primitive("p", "") + &primitive("q", "") + apart));
     world.grant(2, &AdminRequest::Halt).unwrap();

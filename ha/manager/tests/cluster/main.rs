@@ -23,12 +23,12 @@ use ::world::seeds::{caught, each_seed_and};
 use crate::world::{Mutation, World};
 
 #[test]
-fn services_outlive_crashes_partitions_pauses_and_bad_agents() {
+fn services_survive_crashes_partitions_pauses_and_bad_agents() {
     each_seed_and(200, &[1928, 6786, 7549, 8309, 9820], |seed| World::random(seed, None).story());
 }
 
 #[test]
-fn each_invariant_is_missed_where_something_lies() {
+fn each_mutation_violates_its_invariant() {
     let lies = [
         (Mutation::RestartIsNotSeen, "I2"),
         (Mutation::FencedBeforeItIs, "I3"),

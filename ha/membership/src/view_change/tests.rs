@@ -58,7 +58,7 @@ fn member(me: u32) -> Membership {
 }
 
 #[test]
-fn who_is_left_over_waits_for_the_others_to_notice() {
+fn proposal_is_delayed_until_peers_notice_the_link_change() {
     let ms = |machine: &Membership, members: &[u32]| {
         machine.patience(&members.iter().map(|&id| life(id)).collect::<Vec<_>>()).as_millis()
     };
@@ -88,7 +88,7 @@ fn who_is_left_over_waits_for_the_others_to_notice() {
 }
 
 #[test]
-fn who_slept_past_the_end_of_its_round_does_not_install_it() {
+fn view_is_not_installed_after_its_round_times_out() {
     for late in [false, true] {
         let mut machine = member(1);
         let mut judge = NullJudge;
@@ -108,7 +108,7 @@ fn who_slept_past_the_end_of_its_round_does_not_install_it() {
 }
 
 #[test]
-fn a_view_ends_where_a_member_forfeits_it() {
+fn view_is_invalidated_when_a_member_forfeits_it() {
     let mut machine = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
@@ -122,7 +122,7 @@ fn a_view_ends_where_a_member_forfeits_it() {
 }
 
 #[test]
-fn who_continues_tells_the_groups_though_it_did_not_know_them_yet() {
+fn group_state_source_is_a_continuing_member() {
     let machine = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
@@ -140,7 +140,7 @@ fn who_continues_tells_the_groups_though_it_did_not_know_them_yet() {
 }
 
 #[test]
-fn who_waits_for_links_is_not_called_for_that_within_a_round_or_as_it_leaves() {
+fn link_wait_timer_is_suspended_during_view_change_and_shutdown() {
     let mut machine = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO + Duration::from_millis(500), judge: &mut judge };
@@ -157,7 +157,7 @@ fn who_waits_for_links_is_not_called_for_that_within_a_round_or_as_it_leaves() {
 }
 
 #[test]
-fn who_joins_a_group_in_a_new_life_left_it_first() {
+fn group_rejoin_by_new_incarnation_reports_leave_then_join() {
     let mut machine = member(1);
     machine.groups.insert("cpg".into(), [NodeId(1), NodeId(2)].into());
     machine.outputs.clear();
@@ -170,7 +170,7 @@ fn who_joins_a_group_in_a_new_life_left_it_first() {
 }
 
 #[test]
-fn a_member_with_a_slow_disk_is_waited_for_while_it_is_there() {
+fn proposer_waits_for_slow_disk_member_while_it_is_reachable() {
     let asks = |judge: &mut NullJudge| {
         let mut machine = member(1);
         let mut cx = Cx { now: Mono::ZERO, judge };
@@ -200,7 +200,7 @@ fn a_member_with_a_slow_disk_is_waited_for_while_it_is_there() {
 }
 
 #[test]
-fn who_cannot_store_stays_out_until_it_can() {
+fn node_that_cannot_persist_stays_out_until_its_write_completes() {
     let mut judge = NullJudge;
     let mut machine = member(2);
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
@@ -222,7 +222,7 @@ fn who_cannot_store_stays_out_until_it_can() {
 }
 
 #[test]
-fn who_accepted_a_view_is_bound_until_its_round_is_over() {
+fn accepted_view_blocks_other_proposals_until_its_round_ends() {
     let mut machine = member(3);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };

@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn the_greatest_version_and_of_two_texts_that_of_most() {
+    fn highest_version_wins_and_majority_breaks_ties() {
         let (one, two, other) = (version(1, 1), version(2, 2), version(2, 9));
         let all =
             |files: &[ConfVersion]| decided(&files.iter().map(|f| have(*f, 0, None)).collect::<Vec<_>>());
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_prepared_holds_unless_somebody_knows_better() {
+    fn prepared_config_is_committed_unless_superseded() {
         let (one, two, three) = (version(1, 1), version(2, 2), version(3, 3));
         let ready = have(one, 5, Some((5, two)));
         assert_eq!(decided(&[ready.clone(), ready.clone()]), (two, 1), "another one may go by it");

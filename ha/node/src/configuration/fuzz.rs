@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_lies_and_babbles() {
+    fn corrupted_member_messages_do_not_panic() {
         let (epoch, here) = (Epoch(1), ConfVersion::of(7, &text(7)));
         let ballot = Ballot { epoch, number: 1 };
         let piece = |text: &str| TextChunk { first: true, last: true, text: text.into() };

@@ -134,7 +134,7 @@ impl World {
 }
 
 #[test]
-fn one_text_for_all_or_for_nobody() {
+fn config_change_applies_to_all_nodes_or_none() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
     world.view(&[1, 2, 3], &[]);
@@ -152,7 +152,7 @@ fn one_text_for_all_or_for_nobody() {
 }
 
 #[test]
-fn of_two_at_a_time_one_wins() {
+fn only_one_concurrent_config_change_succeeds() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one]);
     world.view(&[1, 2, 3], &[]);
@@ -170,7 +170,7 @@ fn of_two_at_a_time_one_wins() {
 }
 
 #[test]
-fn a_member_that_is_lost_before_it_agreed() {
+fn change_is_aborted_if_a_member_fails_before_voting() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
     world.view(&[1, 2, 3], &[]);
@@ -194,7 +194,7 @@ fn a_member_that_is_lost_before_it_agreed() {
 }
 
 #[test]
-fn a_power_failure_after_all_said_yes() {
+fn prepared_change_is_committed_after_power_failure() {
     let (one, two) = (text(1, ""), text(2, ""));
     let mut world = World::new([one.clone(), one.clone(), one.clone()]);
     world.view(&[1, 2, 3], &[]);
@@ -214,7 +214,7 @@ fn a_power_failure_after_all_said_yes() {
 }
 
 #[test]
-fn texts_that_people_made_by_hand() {
+fn manually_edited_configs_are_reconciled() {
     let one = text(1, "");
     // While all nodes were stopped, one of them got the new file.
     let mut world = World::new([one.clone(), one.clone(), text(4, "")]);
@@ -245,7 +245,7 @@ fn texts_that_people_made_by_hand() {
 }
 
 #[test]
-fn a_number_that_was_given_out_elsewhere() {
+fn version_used_by_an_absent_node_is_not_reused() {
     let (one, three) = (text(1, ""), text(3, "of web3 alone"));
     let mut world = World::new([one.clone(), one.clone(), three.clone()]);
     // The other nodes continued, and know only the version of node 3's change.
@@ -272,7 +272,7 @@ fn a_number_that_was_given_out_elsewhere() {
 }
 
 #[test]
-fn of_two_texts_with_a_number_none_is_free() {
+fn conflicting_configs_with_one_version_are_both_disallowed() {
     let (a, b, next) = (ConfVersion::of(3, "a"), ConfVersion::of(3, "b"), ConfVersion::of(4, "a"));
     let taken = HighestVersion::from(a);
     assert!(taken.allows(a) && !taken.allows(b) && taken.allows(next));
@@ -284,7 +284,7 @@ fn of_two_texts_with_a_number_none_is_free() {
 }
 
 #[test]
-fn whoever_waits_too_long_hears_for_what() {
+fn config_change_timeout_reports_its_cause() {
     let one = text(1, "");
     let mut world = World::new([one.clone(), one.clone(), one]);
     let now = world.now;

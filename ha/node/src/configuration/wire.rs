@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_texts_go_in_pieces() {
+    fn long_config_is_chunked_and_reassembled() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES * 3] {
             let text = format!("ä{}", "€".repeat(length / 3));
             let mut gathered = TextAssembler::default();

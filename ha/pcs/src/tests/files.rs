@@ -22,7 +22,7 @@ const HAND_WRITTEN_CONF: &str = "<cluster name='shop'  config_version=\"7\">\r
 ";
 
 #[test]
-fn comments_and_layout_stay() {
+fn edits_preserve_comments_and_layout() {
     let node = TestNode::with(HAND_WRITTEN_CONF);
     let said = node.ok("pcs resource disable a\npcs resource enable a\npcs resource enable a");
     assert_eq!(said.matches("the other nodes need").count(), 2);
@@ -46,7 +46,7 @@ fn comments_and_layout_stay() {
 }
 
 #[test]
-fn what_is_refused_changes_nothing() {
+fn rejected_commands_leave_the_config_unchanged() {
     let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x\npcs resource create b lsb:x\npcs constraint order a then b");
     for (line, words) in [
@@ -74,7 +74,7 @@ fn what_is_refused_changes_nothing() {
 }
 
 #[test]
-fn what_has_no_effect_is_said_once() {
+fn setting_without_effect_warns_once() {
     let node = TestNode::with(EMPTY);
     let said = node.ok("pcs property set stonith-enabled=false\npcs resource create a lsb:x op reload timeout=1 meta interleave=true");
     for name in ["stonith-enabled", "op reload", "interleave"] {
@@ -90,7 +90,7 @@ fn what_has_no_effect_is_said_once() {
 }
 
 #[test]
-fn a_copy_is_pushed_without_losing_what_came_between() {
+fn cib_push_preserves_concurrent_changes() {
     let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x --group g
         pcs resource create b lsb:x --group g
@@ -150,7 +150,7 @@ fn fence_devices_become_methods_of_their_nodes() {
 }
 
 #[test]
-fn each_answer_can_be_json() {
+fn commands_support_json_output() {
     let node = TestNode::with(EMPTY);
     let json = |line: &str| serde_json::from_str::<Value>(&node.run(&format!("{line} --json")).1).unwrap();
     assert_eq!(json("pcs resource create a lsb:x")["config_version"], 2);
@@ -186,7 +186,7 @@ fn said_to_devices(node: &TestNode) -> Vec<String> {
 }
 
 #[test]
-fn no_port_of_a_node_is_lost() {
+fn fence_device_update_preserves_all_ports_of_a_node() {
     let node = TestNode::with(TWO_SUPPLIES);
     let (shown, before) = (node.run("crm configure show").1, said_to_devices(&node));
     assert!(shown.contains(r#"pcmk_host_map="n1:1,2;n2:3""#), "{shown}");
@@ -206,7 +206,7 @@ fn no_port_of_a_node_is_lost() {
 }
 
 #[test]
-fn a_device_gets_what_it_can_act_on() {
+fn stonith_options_are_translated_or_rejected() {
     let node = TestNode::with(EMPTY);
     node.ok("pcs stonith create a fence_plinth ipaddr=x 'pcmk_delay_base=n1:1min;n2:0'");
     assert_eq!(said_to_devices(&node), ["60", "0"]);
@@ -219,7 +219,7 @@ fn a_device_gets_what_it_can_act_on() {
 }
 
 #[test]
-fn scripts_are_read_however_they_were_saved() {
+fn crm_scripts_parse_with_any_line_endings_and_whitespace() {
     let plain = "# two\nprimitive a lsb:x \\\n meta priority=1\nprimitive b lsb:x\n";
     for text in [plain.replace('\n', "\r"), plain.replace('\\', "\\ \t"), plain.replace(' ', "\u{a0}")] {
         let (typed, loaded) = (TestNode::with(EMPTY), TestNode::with(EMPTY));
@@ -237,7 +237,7 @@ fn scripts_are_read_however_they_were_saved() {
 }
 
 #[test]
-fn text_from_outside_does_not_reach_the_terminal() {
+fn control_characters_are_escaped_in_output() {
     let node = TestNode::with(&EMPTY.replace(
         "</cluster>",
         "<rm><primitive id='a' agent='lsb:x' description='x&#x9b;2J&#10;Resource: b'/></rm></cluster>",
@@ -247,7 +247,7 @@ fn text_from_outside_does_not_reach_the_terminal() {
 }
 
 #[test]
-fn programs_find_the_keys_of_pcs() {
+fn json_output_uses_the_keys_of_stock_pcs() {
     let node = TestNode::with(EMPTY);
     node.ok("pcs resource create a lsb:x --group g
         pcs resource create b lsb:x --group g

@@ -108,7 +108,7 @@ fn cluster(played: MockDaemonState) -> (TestNode, Arc<MockDaemon>, ControlServer
 }
 
 #[test]
-fn commands_at_once_lose_nothing_even_after_a_version_was_used_up() {
+fn concurrent_commands_lose_no_updates_after_a_skipped_version() {
     let (node, daemon, _server) = cluster(MockDaemonState { taken: 5, ..MockDaemonState::default() });
     std::thread::scope(|scope| {
         for thread in 0..6 {
@@ -125,7 +125,7 @@ fn commands_at_once_lose_nothing_even_after_a_version_was_used_up() {
 }
 
 #[test]
-fn what_runs_is_stopped_before_it_is_deleted() {
+fn running_resource_is_stopped_before_deletion() {
     let (node, daemon, _server) = cluster(MockDaemonState { host: Some("n1"), ..MockDaemonState::default() });
     assert!(
         node.ok("pcs resource create a lsb:x --wait").ends_with("resource 'a' is running on node 'n1'\n")
@@ -146,7 +146,7 @@ fn what_runs_is_stopped_before_it_is_deleted() {
 }
 
 #[test]
-fn only_what_has_happened_is_called_done() {
+fn success_is_reported_only_for_completed_actions() {
     let (node, daemon, _server) = cluster(MockDaemonState { host: Some("n1"), ..MockDaemonState::default() });
     node.ok("pcs resource create a lsb:x");
     assert!(

@@ -5,7 +5,7 @@ use ha_conf::rm::{OnFail, Operation, Role, Score};
 use super::{EMPTY, TestNode};
 
 #[test]
-fn a_replica_with_a_file_system_is_made_in_a_copy() {
+fn drbd_and_filesystem_resources_are_created_in_a_cib_copy() {
     let node = TestNode::with(EMPTY);
     // Only the `plinth` binary has this agent's metadata, and the test binary does not.
     let said = node.ok("pcs cluster cib @F
@@ -25,7 +25,7 @@ fn a_replica_with_a_file_system_is_made_in_a_copy() {
 }
 
 #[test]
-fn clones_in_the_words_of_an_older_pcs_interleave() {
+fn legacy_pcs_clone_syntax_sets_interleave() {
     let node = TestNode::with(EMPTY);
     let said = node.ok("pcs resource create core systemd:core --clone interleave=true --force
         pcs resource create api systemd:api meta interleave=true op monitor interval=60s start interval=0s timeout=200s --clone --force
@@ -37,7 +37,7 @@ fn clones_in_the_words_of_an_older_pcs_interleave() {
 }
 
 #[test]
-fn a_cloned_group_takes_more_members() {
+fn cloned_group_accepts_new_members() {
     let node = TestNode::with(EMPTY);
     node.ok(
         "pcs resource create dlm ocf:pacemaker:controld op monitor interval=30s on-fail=fence --group locking
@@ -70,7 +70,7 @@ op_defaults timeout=1min
 "#;
 
 #[test]
-fn statements_are_one_change_and_are_read_back_as_they_are_shown() {
+fn crm_script_applies_atomically_and_round_trips_through_show() {
     let node = TestNode::with(EMPTY);
     let (code, _, err) = node.run_with("crm -F configure", &format!("{TARGET}group h nosuch\n"));
     assert!(code == 1 && err.contains("ERROR: 16: h refers to missing object nosuch"), "{err}");

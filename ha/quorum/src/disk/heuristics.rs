@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_fails_tko_times_in_a_row_until_its_score_is_gone() {
+    fn heuristic_loses_its_score_after_tko_consecutive_failures() {
         let ping = |score, tko| Heuristic { program: "ping".into(), score, interval: 2, tko };
         let mut all = Heuristics::new(&[ping(2, 3), ping(1, 1)]);
         assert_eq!(all.score(), 0);

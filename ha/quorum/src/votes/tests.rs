@@ -62,7 +62,7 @@ impl Cluster {
 }
 
 #[test]
-fn the_last_of_four_with_a_quorum_disk_is_quorate() {
+fn last_of_four_nodes_is_quorate_with_a_quorum_disk() {
     let mut c = Cluster::new(&rules(4, 2));
     c.1 = Some(NodeId(1));
     assert!(c.all(&[1, 2, 3, 4]));
@@ -80,7 +80,7 @@ fn the_last_of_four_with_a_quorum_disk_is_quorate() {
 }
 
 #[test]
-fn without_the_disk_the_same_sequence_loses_quorum_and_says_why() {
+fn last_of_four_nodes_loses_quorum_without_a_quorum_disk() {
     let mut c = Cluster::new(&rules(4, 0));
     assert!(c.all(&[1, 2, 3, 4]) && c.all(&[2, 3, 4]));
     c.fence(&[2, 3, 4], 1);
@@ -94,7 +94,7 @@ fn without_the_disk_the_same_sequence_loses_quorum_and_says_why() {
 }
 
 #[test]
-fn expected_votes_by_hand_never_make_two_sides() {
+fn manual_expected_votes_never_create_two_quorate_partitions() {
     let set = |c: &mut Cluster, node, expected| {
         c.0.get_mut(&NodeId(node)).unwrap().set_expected(expected).unwrap();
     };
@@ -128,7 +128,7 @@ fn expected_votes_by_hand_never_make_two_sides() {
 
 /// The last nodes relied on the quorum disk until they were stopped, and cluster.conf no longer has the disk when they restart.
 #[test]
-fn a_cluster_starts_without_the_disk_that_it_had() {
+fn cluster_starts_after_quorum_disk_is_removed_from_config() {
     let mut c = Cluster::new(&rules(3, 2));
     c.1 = Some(NodeId(3));
     assert!(c.all(&[1, 2, 3]) && c.all(&[2, 3]));
@@ -144,7 +144,7 @@ fn a_cluster_starts_without_the_disk_that_it_had() {
 }
 
 #[test]
-fn a_fenced_node_does_not_vote_elsewhere() {
+fn fenced_node_does_not_vote_in_another_partition() {
     let mut c = Cluster::new(&rules(5, 0));
     assert!(c.all(&[1, 2, 3, 4, 5]) && c.all(&[1, 2, 3]));
     c.fence(&[1, 2, 3], 4);
@@ -155,7 +155,7 @@ fn a_fenced_node_does_not_vote_elsewhere() {
 }
 
 #[test]
-fn of_two_nodes_the_survivor_goes_on_after_it_fenced_the_other() {
+fn two_node_survivor_is_quorate_after_fencing_its_peer() {
     let mut c = Cluster::new(&QuorumRules { two_node: true, ..rules(2, 0) });
     let start = ids(&[1]);
     assert!(!c.view(&start, false, usize::MAX), "nobody knows what the other one does");
@@ -170,7 +170,7 @@ fn of_two_nodes_the_survivor_goes_on_after_it_fenced_the_other() {
 }
 
 #[test]
-fn one_after_the_other_is_lost_and_the_last_man_stands() {
+fn last_man_standing_survives_sequential_node_losses() {
     for tie in [false, true] {
         let mut c = Cluster::new(&QuorumRules { auto_tie_breaker: tie, lower: false, ..rules(8, 0) });
         assert!(c.all(&[1, 2, 3, 4, 5, 6, 7, 8]));
@@ -190,7 +190,7 @@ fn one_after_the_other_is_lost_and_the_last_man_stands() {
 }
 
 #[test]
-fn after_all_were_off_any_two_of_three_start() {
+fn any_two_of_three_nodes_are_quorate_after_full_shutdown() {
     for first in 1..=3 {
         for (gone, stays) in [(first, 0), (first, 1), (first, 2)] {
             let mut c = Cluster::new(&rules(3, 0));
@@ -217,7 +217,7 @@ fn after_all_were_off_any_two_of_three_start() {
 }
 
 #[test]
-fn ties_and_waiting_for_all() {
+fn auto_tie_breaker_and_wait_for_all_affect_quorum() {
     let mut c = Cluster::new(&QuorumRules { auto_tie_breaker: true, ..rules(4, 0) });
     assert!(c.all(&[1, 2, 3, 4]) && !c.all(&[3, 4]) && c.all(&[1, 2]));
     let mut c = Cluster::new(&QuorumRules { wait_for_all: true, ..rules(3, 0) });
@@ -228,7 +228,7 @@ fn ties_and_waiting_for_all() {
 /// Two fully installed views are never both quorate, wherever view changes are interrupted and whichever node holds the device.
 /// The device preserves its holder's state for the next holder.
 #[test]
-fn never_two_quorate_sides() {
+fn two_partitions_are_never_both_quorate() {
     let mut by_device = 0;
     for seed in 0..6000 {
         let mut random = SeededRandom::new(seed);
@@ -297,7 +297,7 @@ fn never_two_quorate_sides() {
 }
 
 #[test]
-fn an_earlier_life_of_a_member_proves_nothing_about_the_present_one() {
+fn fencing_an_old_incarnation_does_not_cover_the_current_one() {
     let mut c = Cluster::new(&QuorumRules { two_node: true, ..rules(2, 0) });
     assert!(c.all(&[1, 2]));
     assert!(!c.0.get_mut(&NodeId(1)).unwrap().fenced(NodeId(2)));
@@ -307,7 +307,7 @@ fn an_earlier_life_of_a_member_proves_nothing_about_the_present_one() {
 }
 
 #[test]
-fn who_knows_nothing_does_not_count_where_others_know_something() {
+fn node_without_history_does_not_vote_among_nodes_with_history() {
     let mut c = Cluster::new(&rules(3, 0));
     assert!(c.all(&[1, 2]) && c.all(&[1, 2, 3]) && c.all(&[1, 3]));
     c.0.insert(NodeId(3), Quorum::new(rules(3, 0), &[]));

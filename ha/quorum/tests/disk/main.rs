@@ -27,7 +27,7 @@ fn started(nodes: u32, seed: u64) -> World {
 }
 
 #[test]
-fn the_lowest_is_master_and_another_one_follows_it() {
+fn lowest_node_becomes_master_and_is_replaced_on_failure() {
     let mut w = started(3, 1);
     assert!(w.said(1, "Assuming master role") && w.said(2, "Node 1 is the master"), "{:#?}", w.logs());
     let status = w.all[&2].disk.as_ref().unwrap().status(w.cx(2));
@@ -58,7 +58,7 @@ fn the_lowest_is_master_and_another_one_follows_it() {
 }
 
 #[test]
-fn a_master_that_is_proven_dead_is_followed_at_once() {
+fn fenced_master_is_replaced_without_waiting_for_its_lease() {
     let mut w = started(3, 2);
     w.stop(1);
     for id in [2, 3] {
@@ -70,7 +70,7 @@ fn a_master_that_is_proven_dead_is_followed_at_once() {
 
 /// A node that is fenced by storage may keep running and keep writing to the quorum disk.
 #[test]
-fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
+fn fenced_master_that_still_writes_is_replaced_only_after_release() {
     let mut w = started(3, 8);
     for id in [2, 3] {
         w.call(id, |d, cx| d.fenced(cx, NodeId(1), Some(Incarnation(1))));
@@ -86,7 +86,7 @@ fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
 
 /// Nodes may have been started with different timeouts.
 #[test]
-fn who_follows_waits_for_as_long_as_the_side_of_the_last_master_goes_on() {
+fn new_master_waits_for_the_previous_masters_handover_time() {
     let mut w = started(3, 9);
     let side = LocalPartition { handover: seconds(9), ..w.all[&1].side.clone() };
     w.call(1, |d, cx| d.side(cx, side));
@@ -100,7 +100,7 @@ fn who_follows_waits_for_as_long_as_the_side_of_the_last_master_goes_on() {
 }
 
 #[test]
-fn who_cannot_write_lets_go_and_says_why() {
+fn master_that_cannot_write_steps_down_and_logs_why() {
     let mut w = started(2, 3);
     w.at(1).cut = true;
     w.master(2);
@@ -112,7 +112,7 @@ fn who_cannot_write_lets_go_and_says_why() {
 }
 
 #[test]
-fn a_low_score_and_a_side_that_has_no_use_for_it_let_go() {
+fn master_steps_down_on_low_score_or_if_it_cannot_use_the_votes() {
     let mut w = started(4, 4);
     w.call(1, |d, cx| d.scored(cx, 0));
     assert_eq!(w.holders(), [0; 0]);
@@ -133,7 +133,7 @@ fn a_low_score_and_a_side_that_has_no_use_for_it_let_go() {
 }
 
 #[test]
-fn a_paused_master_finds_its_lease_over_before_it_does_anything() {
+fn paused_master_detects_lease_expiry_before_acting() {
     let mut w = started(2, 5);
     w.at(1).paused = w.now() + seconds(60);
     w.master(2);
@@ -142,7 +142,7 @@ fn a_paused_master_finds_its_lease_over_before_it_does_anything() {
 }
 
 #[test]
-fn old_foreign_and_torn_slots_are_no_signs_of_life() {
+fn stale_foreign_and_torn_slots_are_not_heartbeats() {
     let mut w = started(2, 6);
     let layout = Layout::new(512).unwrap();
     let at = layout.slot(NodeId(1)).unwrap() as usize;
@@ -170,7 +170,7 @@ fn old_foreign_and_torn_slots_are_no_signs_of_life() {
 /// Under any faults of the disk, the nodes and their clocks, there is at most one holder, and it knows the state that earlier
 /// holders persisted. After the faults end, a master is elected again.
 #[test]
-fn never_two_holders() {
+fn quorum_disk_never_has_two_holders() {
     let mut masters = 0;
     each_seed(40, |seed| {
         let mut w = World::new(4, seed);

@@ -73,7 +73,7 @@ const REPLICA: &str = r#"<clone id="m" promotable="1"><primitive id="r" agent="o
     <order first="m" first-action="promote" then="g"/><location rsc="g" node="n2" score="50"/>"#;
 
 #[test]
-fn a_service_fails_over_after_the_fence_and_back_unless_told_not_to() {
+fn service_fails_over_after_fencing_and_back_unless_nofailback() {
     let mut c = Cluster::new(3, &in_domain("ordered='1' restricted='1'", "", ""));
     assert_eq!(c.go(), "start service:s on n2");
     assert_eq!(c.lose(2), "fence n2 | start service:s on n1");
@@ -122,7 +122,7 @@ fn an_independent_subtree_restarts_alone() {
 }
 
 #[test]
-fn addresses_and_file_systems_go_at_once_unless_one_lies_in_another() {
+fn addresses_and_file_systems_start_in_parallel_unless_nested() {
     let fs = |name, at| format!("<fs name='{name}' mountpoint='{at}' device='/dev/{name}'/>");
     let inner = [fs("a", "/a"), fs("b", "/ab"), fs("c", "/a/c"), "<ip address='1'/><ip address='2'/>".into()]
         .concat();
@@ -137,7 +137,7 @@ fn addresses_and_file_systems_go_at_once_unless_one_lies_in_another() {
 }
 
 #[test]
-fn dependents_stop_first_and_start_last_and_soft_ones_go_on() {
+fn dependents_stop_first_and_start_last_and_soft_ones_keep_running() {
     let rm = "<rm><service name='a'/><service name='b' depend='service:a'/><service name='c' depend='a' depend_mode='soft'/></rm>";
     let mut c = Cluster::new(3, rm);
     assert_eq!(c.go().replace("service:", ""), "start a on n1 | start b on n2, start c on n3");
@@ -148,7 +148,7 @@ fn dependents_stop_first_and_start_last_and_soft_ones_go_on() {
 }
 
 #[test]
-fn an_exclusive_service_has_its_node_and_drives_nobody_away() {
+fn exclusive_service_runs_alone_and_evicts_no_other_service() {
     let mut c =
         Cluster::new(2, "<rm><service name='a'/><service name='b'/><service name='x' exclusive='1'/></rm>");
     assert_eq!(c.go().replace("service:", ""), "start a on n2, start b on n2, start x on n1");
@@ -156,7 +156,7 @@ fn an_exclusive_service_has_its_node_and_drives_nobody_away() {
 }
 
 #[test]
-fn the_replica_is_promoted_where_its_user_wants_to_be() {
+fn replica_is_promoted_where_its_dependent_prefers_to_run() {
     let mut c = Cluster::new(2, &format!("<rm>{REPLICA}</rm>"));
     assert_eq!(c.go(), "start r on n1, start r on n2 | promote r on n2 | start t on n2 | start ip on n2");
     c.state.nodes.insert(NodeId(2), NodePresence::Leaving);
@@ -172,7 +172,7 @@ fn a_failed_stop_fences_or_blocks() {
 }
 
 #[test]
-fn on_fail_says_what_follows() {
+fn on_fail_selects_the_recovery_action() {
     let moved = "stop p on n1 | start p on n2";
     let restarted = "stop p on n1 | start p on n1";
     for (answer, steps) in [
@@ -193,7 +193,7 @@ fn on_fail_says_what_follows() {
 }
 
 #[test]
-fn failures_drive_away_until_their_time_is_over() {
+fn migration_threshold_bans_node_until_failure_timeout() {
     let rm = "<rm><primitive id='p' agent='lsb:p' migration-threshold='2' failure-timeout='10s'/><location rsc='p' node='n1' score='5'/></rm>";
     let mut c = Cluster::running(2, rm);
     assert_eq!(c.fail("p", Operation::Monitor), "stop p on n1 | start p on n1");
@@ -206,7 +206,7 @@ fn failures_drive_away_until_their_time_is_over() {
 }
 
 #[test]
-fn what_is_found_twice_is_stopped_everywhere_first() {
+fn multiply_active_resource_is_stopped_everywhere_first() {
     let mut c = Cluster::running(2, "<rm><primitive id='p' agent='systemd:p'/></rm>");
     c.state.joined(NodeId(2));
     c.state.probed(NodeId(2), &[("p".into(), 0, Role::Started)]);
@@ -235,7 +235,7 @@ fn a_new_instance_restarts_dependent_clones_unless_they_interleave() {
 }
 
 #[test]
-fn what_must_not_be_touched_holds_what_it_needs_and_is_not_taken_over() {
+fn unmanaged_resource_pins_dependencies_and_frozen_one_stays_put() {
     let rm = |managed| {
         format!(
             "<rm><group id='g'><primitive id='a' agent='lsb:a'/><primitive id='b' agent='lsb:b' is-managed='{managed}'/></group></rm>"
@@ -253,7 +253,7 @@ fn what_must_not_be_touched_holds_what_it_needs_and_is_not_taken_over() {
 }
 
 #[test]
-fn without_quorum_the_policy_decides() {
+fn no_quorum_policy_selects_the_action() {
     let down = "stop ip on n2 | stop t on n2 | demote r on n2";
     let all = format!("{down} | stop r on n2");
     for (policy, steps) in [
@@ -270,7 +270,7 @@ fn without_quorum_the_policy_decides() {
 }
 
 #[test]
-fn what_leaves_the_configuration_stops_first_in_reverse() {
+fn removed_resources_stop_first_in_reverse_order() {
     let mut c = Cluster::running(
         1,
         "<rm><group id='g'><primitive id='b' agent='lsb:b'/><primitive id='a' agent='lsb:a'/></group></rm>",
@@ -280,7 +280,7 @@ fn what_leaves_the_configuration_stops_first_in_reverse() {
 }
 
 #[test]
-fn service_with_two_primaries_brings_them_together() {
+fn service_colocated_with_two_resources_places_them_together() {
     let rm = |more: &str| {
         format!(
             r#"<rm resource-stickiness="100"><primitive id="address" agent="ocf:x:y"/><primitive id="files" agent="ocf:x:y"/>

@@ -14,7 +14,7 @@ fn told(problems: &[Diagnostic]) -> Vec<String> {
 }
 
 #[test]
-fn children_of_a_service_go_by_type_and_others_by_the_file() {
+fn service_children_are_ordered_by_type_and_others_by_file_order() {
     let ParsedRm { rm, .. } = read(
         r#"<service name="s"><apache name="u"/><script name="a" file="/a"><ip address="2"/><lvm name="w" vg_name="w"/></script>
            <smb name="m"/><ip address="1"/><fs name="f" mountpoint="/f" device="/d"><nfsexport name="e"/></fs>
@@ -34,7 +34,7 @@ fn children_of_a_service_go_by_type_and_others_by_the_file() {
 }
 
 #[test]
-fn each_mistake_is_told_with_what_would_be_right() {
+fn config_errors_suggest_a_correction() {
     const A: &str = r#"<primitive id="a" agent="lsb:a"/><primitive id="b" agent="lsb:b"/>"#;
     let cases = [
         (
@@ -99,7 +99,7 @@ fn each_mistake_is_told_with_what_would_be_right() {
 }
 
 #[test]
-fn what_rgmanager_passes_over_is_accepted_and_said() {
+fn settings_that_rgmanager_ignores_are_accepted_and_reported() {
     let ParsedRm { notes, warnings, .. } = read(
         r#"<failoverdomains><failoverdomain name="d1" ordered="1"><failoverdomainnode name="n1" priority="1"/>
            <failoverdomainnode name="n2"/><failoverdomainnode name="gone"/></failoverdomain></failoverdomains>
@@ -124,7 +124,7 @@ fn what_rgmanager_passes_over_is_accepted_and_said() {
 }
 
 #[test]
-fn everything_has_a_limit() {
+fn config_size_and_depth_limits_are_enforced() {
     let first = |inner: String| read(&inner).unwrap_err().remove(0).message;
     let nested: String = (0..5000).map(|n| format!("<smb name='{n}'>")).collect();
     let deep = format!("<service name='s'>{nested}{}</service>", "</smb>".repeat(5000));
@@ -139,7 +139,7 @@ fn everything_has_a_limit() {
 }
 
 #[test]
-fn never_outweighs_always() {
+fn negative_infinity_outweighs_positive_infinity() {
     assert_eq!(Score::ALWAYS + Score::NEVER, Score::NEVER);
     assert_eq!(Score::ALWAYS + Score::new(-999_999), Score::ALWAYS);
     assert_eq!(Score::parse("2000000"), Some(Score::ALWAYS));
@@ -148,7 +148,7 @@ fn never_outweighs_always() {
 }
 
 #[test]
-fn a_threshold_that_is_never_reached_is_none() {
+fn unreachable_migration_threshold_counts_as_infinity() {
     let of = |value: &str| read(&format!("<primitive id='p' agent='lsb:p' migration-threshold='{value}'/>"));
     let ParsedRm { rm, notes, .. } = of("5000").unwrap();
     assert!(rm == of("INFINITY").unwrap().rm && told(&notes)[0].contains("counts as INFINITY"), "{notes:?}");
@@ -156,7 +156,7 @@ fn a_threshold_that_is_never_reached_is_none() {
 }
 
 #[test]
-fn an_outline_has_the_same_services_and_no_parameter_that_names_nothing() {
+fn outline_keeps_services_and_omits_non_identifying_parameters() {
     let outline = |text: &str| Draft::open(text).unwrap().outline().unwrap();
     let secrets = r#"<rm><!-- secret --><resources><own name="o" word="secret"/></resources><vm name="v" key="secret" autostart="0"/>
         <service name="s"><own ref="o"/><netfs name="n" mountpoint="/n" host="h" export="/e" options="password=secret"/></service>

@@ -144,7 +144,7 @@ impl World {
 }
 
 #[test]
-fn plans_keep_all_constraints_all_the_way_and_come_to_rest() {
+fn plans_satisfy_constraints_at_every_step_and_converge() {
     world::each_seed(300, |seed| {
         let mut world = World::new(seed);
         world.come_to_rest();
@@ -156,7 +156,7 @@ fn plans_keep_all_constraints_all_the_way_and_come_to_rest() {
 }
 
 #[test]
-fn an_explanation_tells_what_the_plan_does_and_its_terms_add_up() {
+fn explanation_matches_the_plan_and_its_scores_add_up() {
     world::each_seed(100, |seed| {
         let mut world = World::new(seed);
         world.come_to_rest();

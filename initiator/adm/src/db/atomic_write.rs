@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_file_outlives_a_new_one_that_fails() {
+    fn failed_write_preserves_the_old_file() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("a/b");
         let mut touched = Vec::new();

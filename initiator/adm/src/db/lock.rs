@@ -138,7 +138,7 @@ mod tests {
     const SHORT: Duration = Duration::from_millis(50);
 
     #[test]
-    fn one_at_a_time_and_no_link_for_ever() {
+    fn lock_is_exclusive_and_stale_link_expires() {
         let dir = tempfile::tempdir().unwrap();
         let take = |stale| DatabaseLock::take_within(dir.path(), dir.path(), SHORT, stale);
         let held = take(STALE_LINK_AGE).unwrap();

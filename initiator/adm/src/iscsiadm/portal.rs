@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn portals() {
+    fn portal_arguments_are_parsed_and_validated() {
         for (text, host, port, group) in [
             ("10.0.0.1", "10.0.0.1", None, -1),
             ("10.0.0.1:3261", "10.0.0.1", Some(3261), -1),

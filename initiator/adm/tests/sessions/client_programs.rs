@@ -19,7 +19,7 @@ fn found(stage: &Fixture) {
 
 /// OpenStack's os-brick treats any output on stderr as a failure, whatever the exit code.
 #[test]
-fn openstack() {
+fn openstack_os_brick_workflow_succeeds() {
     let stage = Fixture::new();
     let node = format!("-m node -T {A} -p {PORTAL}");
     let (_, err) = call(&stage, &node, &[0, 21, 255]);
@@ -54,7 +54,7 @@ fn openstack() {
 
 /// Kubernetes' csi-lib-iscsi creates a record in addition to the discovered one, and must end up with one session.
 #[test]
-fn kubernetes_csi() {
+fn kubernetes_csi_workflow_succeeds() {
     let stage = Fixture::new();
     found(&stage);
     let discovery = format!("-m discoverydb -t sendtargets -p {PORTAL} -I default");
@@ -79,7 +79,7 @@ fn kubernetes_csi() {
 
 /// The kubelet copies an interface value by value from its `show` output, to a name that contains colons.
 #[test]
-fn kubelet() {
+fn kubelet_workflow_succeeds() {
     let stage = Fixture::new();
     let shown = call(&stage, "-m iface -I default -o show", &[0]).0;
     let copy = format!("-m iface -I {PORTAL}:volume");
@@ -108,7 +108,7 @@ fn kubelet() {
 
 /// Ansible's open_iscsi treats a line with more than two words as an error.
 #[test]
-fn ansible() {
+fn ansible_open_iscsi_workflow_succeeds() {
     let stage = Fixture::new();
     call(&stage, "--mode node", &[21]);
     found(&stage);
@@ -137,7 +137,7 @@ fn ansible() {
 /// libvirt finds its interface by the last value in a line, and a session by the second and fourth words. Proxmox makes the same
 /// calls.
 #[test]
-fn libvirt_and_proxmox() {
+fn libvirt_and_proxmox_workflows_succeed() {
     let stage = Fixture::new();
     let name = "iqn.1993-08.org.debian:01:guest";
     call(&stage, "--mode iface --interface libvirt-iface-0abc --op new", &[0]);

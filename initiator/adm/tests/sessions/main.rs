@@ -19,7 +19,7 @@ fn without_hosts(text: &str) -> String {
 }
 
 #[test]
-fn says_what_the_real_one_says() {
+fn output_matches_stock_iscsiadm() {
     let stage = Fixture::new();
     stage.finds(&[("iqn.2020-01.com.example:a", "127.0.0.1"), ("iqn.2020-01.com.example:b", "127.0.0.1")]);
     let mut calls = 0;
@@ -42,7 +42,7 @@ fn says_what_the_real_one_says() {
 }
 
 #[test]
-fn names_of_a_hostile_target_stay_in_the_database() {
+fn hostile_target_names_cannot_escape_the_database_directory() {
     let stage = Fixture::new();
     let long = format!("iqn.2020-01.com.example:{}", "x".repeat(300));
     stage.finds(&[
@@ -62,7 +62,7 @@ fn names_of_a_hostile_target_stay_in_the_database() {
 }
 
 #[test]
-fn a_broken_record_takes_nothing_from_the_others() {
+fn corrupt_record_does_not_affect_other_records() {
     let stage = Fixture::new();
     for target in ["a", "b"] {
         let line = format!("-m node -T iqn.2020-01.com.example:{target} -p 10.0.2.2,1 -o new");
@@ -107,7 +107,7 @@ fn without_a_daemon_there_are_no_sessions_and_no_logins() {
 }
 
 #[test]
-fn the_daemon_is_told_of_the_sessions_that_come_by_themselves() {
+fn automatic_startup_sessions_are_listed_for_the_daemon() {
     let stage = Fixture::new();
     let root = Root::new(stage.dir.path());
     assert!(wanted(&root, &[]).unwrap().is_empty());
@@ -146,7 +146,7 @@ fn the_daemon_is_told_of_the_sessions_that_come_by_themselves() {
 }
 
 #[test]
-fn an_empty_record_harms_nothing() {
+fn empty_record_is_reported_and_does_not_block_commands() {
     let stage = Fixture::new();
     for target in ["a", "b"] {
         let line = format!("-m node -T iqn.2020-01.com.example:{target} -p 10.0.2.2,1 -o new");
@@ -167,7 +167,7 @@ fn an_empty_record_harms_nothing() {
 }
 
 #[test]
-fn files_as_people_have_them() {
+fn hand_edited_config_files_are_accepted() {
     let stage = Fixture::new();
     let file = |name: &str| stage.dir.path().join("etc/iscsi").join(name);
     let discover = || stage.run("-m discovery -t st -p 10.0.2.2");

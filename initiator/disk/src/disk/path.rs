@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn the_path_that_is_done_sooner_gets_more() {
+    fn service_time_selector_prefers_the_faster_path() {
         let [fast, slow] = done(PathSelector::ServiceTime);
         assert!((7..=9).contains(&(fast / 1200)) && (2000..2600).contains(&slow), "{fast} {slow}");
         let [fast, slow] = done(PathSelector::RoundRobin);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_follows_the_unit() {
+    fn queue_depth_adapts_to_task_set_full() {
         let mut path = DiskPath::new(PathId(0), 0, None, 32);
         let now = Mono::from_nanos(1);
         for _ in 0..10 {

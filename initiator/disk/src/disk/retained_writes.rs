@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_are_what_was_written_last() {
+    fn newest_parts_cover_each_block_with_its_latest_write() {
         for seed in 0..500 {
             let mut random = SeededRandom::new(seed);
             let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn data_stay_until_they_are_flushed() {
+    fn write_data_is_retained_until_flushed() {
         let mut random = SeededRandom::new(1);
         let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
         let mut all = VecDeque::new();
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn room_has_an_end() {
+    fn retained_write_memory_is_bounded() {
         let (pool, mut kept) = (Pool::default(), RetainedWriteLog::default());
         let (op, buf) = (Op::Write { fua: false }, [Buf::zeroed(5120)]);
         while kept.reserve(&pool, cost(op, 5120)) {

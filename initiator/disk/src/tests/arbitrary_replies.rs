@@ -151,12 +151,12 @@ fn world(seed: u64) {
 }
 
 #[test]
-fn any_answer_at_all() {
+fn disk_tolerates_arbitrary_replies() {
     (0..150).for_each(world);
 }
 
 #[test]
-fn a_scan_of_anything_ends() {
+fn lun_scan_terminates_on_arbitrary_replies() {
     for seed in 0..2000 {
         let mut random = SeededRandom::new(seed);
         let mut honest = MockTarget::new(config(), world::FaultConfig::calm(1 << 20, 512));

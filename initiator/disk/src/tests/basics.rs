@@ -239,7 +239,7 @@ impl Rig {
 }
 
 #[test]
-fn what_the_unit_says() {
+fn disk_info_matches_the_lun() {
     let rig = Rig::new(config(), DiskConfig::default(), 1);
     let info = rig.disk.info();
     assert_eq!(info.designator, "360000000000000000000000000000007");
@@ -251,7 +251,7 @@ fn what_the_unit_says() {
 }
 
 #[test]
-fn reads_what_was_written() {
+fn read_returns_written_data() {
     let mut rig = Rig::new(config(), DiskConfig::default(), 1);
     rig.write(4096, 8192, 7).unwrap();
     assert_eq!(rig.read(8192, 8192), [[7; 4096], [0; 4096]].concat());
@@ -267,7 +267,7 @@ fn reads_what_was_written() {
 }
 
 #[test]
-fn pieces_of_a_large_request_and_its_buffers_as_they_were() {
+fn large_request_is_split_and_its_buffers_are_returned_unchanged() {
     let mut rig = Rig::new(config(), DiskConfig::default(), 1);
     let mut first = Buf::zeroed(3 << 20);
     first.fill(1);
@@ -286,7 +286,7 @@ fn pieces_of_a_large_request_and_its_buffers_as_they_were() {
 }
 
 #[test]
-fn errors_have_their_kinds() {
+fn errors_map_to_io_error_kinds() {
     let mut rig = Rig::new(config(), DiskConfig::default(), 1);
     assert_eq!(rig.write(8 << 20, 512, 1).unwrap_err().kind, IoErrorKind::OutOfRange);
     assert_eq!(rig.write(100, 512, 1).unwrap_err().kind, IoErrorKind::Misaligned);
@@ -306,7 +306,7 @@ fn errors_have_their_kinds() {
 }
 
 #[test]
-fn a_lost_path_comes_back() {
+fn io_resumes_after_a_lost_path_recovers() {
     let mut rig = Rig::new(config(), DiskConfig::default(), 1);
     rig.down(0);
     rig.submit(Request::write(0, Bufs::from_iter([Buf::copy_of(&[9; 512])]), false));

@@ -56,7 +56,7 @@ fn scanned(recorded: &str, lun: u64) -> UnitInfo {
 }
 
 #[test]
-fn tgt() {
+fn recorded_tgt_replies_are_parsed() {
     let info = scanned(include_str!("answers/tgt.txt"), 1);
     assert_eq!(info.designator, "360000000000000000e00000000010001");
     assert_eq!((&*info.vendor, &*info.product, &*info.revision), ("IET", "VIRTUAL-DISK", "0001"));
@@ -71,7 +71,7 @@ fn tgt() {
 }
 
 #[test]
-fn lio() {
+fn recorded_lio_replies_are_parsed() {
     let info = scanned(include_str!("answers/lio.txt"), 0);
     assert_eq!(info.designator, "360014055f3c1b2a11112222333344445");
     assert_eq!((&*info.vendor, &*info.product, &*info.revision), ("LIO-ORG", "FILEIO", "4.0"));

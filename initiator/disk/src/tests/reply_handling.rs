@@ -30,7 +30,7 @@ fn end(rig: &mut Rig) -> Result<(), IoErrorKind> {
 }
 
 #[test]
-fn errors_of_the_unit() {
+fn sense_data_and_status_map_to_io_errors() {
     let cases = [
         (check(0x3, 0x1100), Err(IoErrorKind::Medium)),
         (check(0x7, 0x2707), Err(IoErrorKind::NoSpace)),
@@ -48,7 +48,7 @@ fn errors_of_the_unit() {
 }
 
 #[test]
-fn another_path_has_the_medium() {
+fn not_ready_or_write_protected_path_is_retried_on_another() {
     let other = IoErrorKind::Other;
     let answers = [
         (0x2, 0x3a00, other),
@@ -68,7 +68,7 @@ fn another_path_has_the_medium() {
 
 /// Models two nodes, one of which has restarted, so that its replicated device is briefly read-only.
 #[test]
-fn a_unit_that_is_protected_on_one_path_takes_writes() {
+fn write_succeeds_if_only_one_path_is_write_protected() {
     let mut rig = rig(2);
     rig.down(0);
     let protect = |yes| LuChange { read_only: Some(yes), ..LuChange::default() };
@@ -86,7 +86,7 @@ fn a_unit_that_is_protected_on_one_path_takes_writes() {
 }
 
 #[test]
-fn a_path_that_pauses_is_another_path() {
+fn busy_path_still_counts_as_an_alternative_path() {
     let mut rig = rig(2);
     rig.script.extend([says(Status::Busy), check(0x2, 0x3a00)]);
     rig.submit(write(0, 1));
@@ -95,7 +95,7 @@ fn a_path_that_pauses_is_another_path() {
 }
 
 #[test]
-fn a_request_outlasts_a_reset_by_each_node_of_a_cluster() {
+fn request_survives_a_reset_by_each_cluster_node() {
     let mut rig = rig(1);
     rig.script.extend((0..base::NODES_MAX).flat_map(|_| [says(Status::TaskAborted), check(0x6, 0x2903)]));
     rig.submit(write(0, 1));
@@ -104,7 +104,7 @@ fn a_request_outlasts_a_reset_by_each_node_of_a_cluster() {
 }
 
 #[test]
-fn what_passes_is_tried_again() {
+fn transient_errors_are_retried() {
     for answer in [
         says(Status::Busy),
         says(Status::TaskSetFull),
@@ -128,7 +128,7 @@ fn what_passes_is_tried_again() {
 }
 
 #[test]
-fn not_for_ever() {
+fn retries_are_bounded() {
     // Retries are limited by count or by time. Each case names the error that the caller then gets.
     for (answer, kind) in [
         (says(Status::Busy), IoErrorKind::TimedOut),
@@ -149,7 +149,7 @@ fn not_for_ever() {
 }
 
 #[test]
-fn a_path_that_is_lost_costs_a_retry_on_another() {
+fn command_on_a_lost_path_is_retried_on_another() {
     let mut rig = rig(2);
     rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
     rig.submit(read(0));
@@ -171,7 +171,7 @@ fn a_path_that_is_lost_costs_a_retry_on_another() {
 
 /// The target may still execute commands that it received on the lost session.
 #[test]
-fn a_lost_write_is_repeated_once_the_unit_was_reset() {
+fn lost_write_is_retried_only_after_lun_reset() {
     let mut rig = rig(1);
     rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
     rig.submit(write(0, 1));
@@ -189,7 +189,7 @@ fn a_lost_write_is_repeated_once_the_unit_was_reset() {
 }
 
 #[test]
-fn over_another_path_once_everything_has_arrived() {
+fn lost_write_is_retried_on_another_path_after_delay_and_reset() {
     let mut rig = rig(2);
     rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
     rig.submit(write(0, 1));
@@ -203,7 +203,7 @@ fn over_another_path_once_everything_has_arrived() {
 }
 
 #[test]
-fn a_target_that_refuses_resets_has_a_minute() {
+fn lost_write_is_retried_after_a_minute_if_resets_are_refused() {
     let mut rig = rig(1);
     rig.resets = ResetOutcome::Refused;
     rig.script.push_back(Some(CommandOutcome::Lost { sent: true }));
@@ -215,7 +215,7 @@ fn a_target_that_refuses_resets_has_a_minute() {
 }
 
 #[test]
-fn what_an_earlier_disk_left_ends_before_the_first_write() {
+fn stale_writes_trigger_a_reset_before_the_first_write() {
     let mut rig = rig(1);
     rig.expect_stale_writes(0);
     rig.read(0, 512);
@@ -226,7 +226,7 @@ fn what_an_earlier_disk_left_ends_before_the_first_write() {
 }
 
 #[test]
-fn a_reset_ends_what_others_wait_for() {
+fn lun_reset_aborts_pending_commands_on_other_paths() {
     let mut rig = rig(3);
     rig.hold = true;
     (0..3).for_each(|i| rig.submit(read(i * 512)));
@@ -245,7 +245,7 @@ fn a_reset_ends_what_others_wait_for() {
 }
 
 #[test]
-fn access_states_are_followed() {
+fn path_selection_follows_alua_access_states() {
     let mut rig = rig(2);
     rig.target.unit.set_access_state(1, AccessState::ActiveNonOptimized, false);
     // The first command receives the unit attention for the change.
@@ -271,7 +271,7 @@ fn access_states_are_followed() {
 }
 
 #[test]
-fn a_new_size_is_heard_of() {
+fn capacity_change_is_detected() {
     let mut rig = rig(1);
     rig.target.device.resize(16 << 20);
     rig.target.unit.resized(block::BlockDevice::geometry(&rig.target.device));
@@ -285,7 +285,7 @@ fn a_new_size_is_heard_of() {
 }
 
 #[test]
-fn another_unit_in_its_place_is_left_alone() {
+fn replaced_lun_is_not_written_to() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
     rig.down(0);
@@ -306,7 +306,7 @@ fn another_unit_in_its_place_is_left_alone() {
 }
 
 #[test]
-fn the_time_of_a_lost_session_is_not_the_units() {
+fn session_outage_does_not_count_toward_the_retry_timeout() {
     let mut rig = rig(1);
     rig.down(0);
     rig.submit(write(0, 1));
@@ -318,7 +318,7 @@ fn the_time_of_a_lost_session_is_not_the_units() {
 }
 
 #[test]
-fn after_the_replacement_time_nothing_old_is_written() {
+fn retained_writes_are_not_replayed_after_replacement_timeout() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
     rig.down(0);
@@ -333,7 +333,7 @@ fn after_the_replacement_time_nothing_old_is_written() {
 }
 
 #[test]
-fn what_a_flush_had_no_space_for_is_written_again() {
+fn writes_are_replayed_after_flush_fails_with_no_space() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
     rig.opcodes();
@@ -347,7 +347,7 @@ fn what_a_flush_had_no_space_for_is_written_again() {
 }
 
 #[test]
-fn what_is_kept_is_bounded() {
+fn retained_writes_are_flushed_by_size_and_idle_time() {
     let mut rig = rig(1);
     let buf = Buf::zeroed(1 << 20);
     let mut request = Request::write(0, Bufs::from_iter([buf]), false);
@@ -363,7 +363,7 @@ fn what_is_kept_is_bounded() {
 }
 
 #[test]
-fn a_unit_that_says_more_than_it_can() {
+fn advertised_but_rejected_unmap_and_write_same_fall_back() {
     // The LUN rejects UNMAP, and then WRITE SAME.
     let mut rig = rig(1);
     rig.script.extend([check(0x5, 0x2000), None]);
@@ -391,7 +391,7 @@ fn without_a_volatile_cache_nothing_is_flushed() {
 }
 
 #[test]
-fn the_last_path_takes_its_requests_with_it() {
+fn removing_the_last_path_fails_pending_requests() {
     let mut rig = rig(1);
     rig.down(0);
     rig.submit(read(0));
@@ -401,7 +401,7 @@ fn the_last_path_takes_its_requests_with_it() {
 }
 
 #[test]
-fn a_reset_does_not_wait_for_what_it_ended() {
+fn reset_recovery_does_not_wait_for_aborted_commands() {
     let mut rig = rig(2);
     rig.write(0, 512, 1).unwrap();
     // Two commands that get no reply, one on each path.
@@ -422,7 +422,7 @@ fn a_reset_does_not_wait_for_what_it_ended() {
 }
 
 #[test]
-fn what_is_written_again_comes_before_what_is_newer() {
+fn replayed_writes_complete_before_newer_writes() {
     let mut rig = rig(1);
     rig.write(0, 512, 1).unwrap();
     rig.write(512, 512, 1).unwrap();
@@ -446,7 +446,7 @@ fn what_is_written_again_comes_before_what_is_newer() {
 
 /// A LUN whose disk hangs is reset repeatedly, and every path reports each reset.
 #[test]
-fn losses_before_anything_was_written_again_give_nothing_up() {
+fn repeated_path_loss_before_replay_keeps_retained_writes() {
     let mut rig = rig(2);
     rig.write(0, 512, 1).unwrap();
     rig.taken.clear();

@@ -625,14 +625,14 @@ fn first(seeds: std::ops::Range<u64>, shared: bool) -> Option<Box<Violation>> {
 }
 
 #[test]
-fn nothing_is_lost() {
+fn exclusive_lun_loses_no_data_under_faults() {
     if let Some(found) = first(seeds(400), false) {
         panic!("{found:?}");
     }
 }
 
 #[test]
-fn a_shared_unit_is_told_of_losses() {
+fn shared_lun_reports_lost_writes_under_faults() {
     if let Some(found) = first(seeds(400), true) {
         panic!("{found:?}");
     }
@@ -640,7 +640,7 @@ fn a_shared_unit_is_told_of_losses() {
 
 /// Disabling any one rule must cause a violation in either the shared or the exclusive simulation.
 #[test]
-fn every_rule_is_needed() {
+fn disabling_any_safety_rule_causes_a_violation() {
     for rule in SafetyRule::ALL {
         let shared = matches!(rule, SafetyRule::OrderWrites | SafetyRule::FailInDoubt);
         LEFT_OUT.set(Some(rule));

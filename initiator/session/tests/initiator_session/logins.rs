@@ -33,7 +33,7 @@ fn answer(p: &mut ScriptedTarget, to: &LoginRequest, status: LoginStatus, text: 
 
 /// Stock tgt behaves this way.
 #[test]
-fn a_target_that_cannot_do_what_it_chose_is_offered_the_other_algorithms() {
+fn login_retries_with_other_chap_algorithms_if_chosen_one_fails() {
     for (algorithms, again) in [
         (vec![], Some("CHAP_A=8,6,5\0")),
         (vec![Algorithm::Sha256, Algorithm::Md5], Some("CHAP_A=5\0")),
@@ -70,7 +70,7 @@ fn a_target_that_cannot_do_what_it_chose_is_offered_the_other_algorithms() {
 }
 
 #[test]
-fn a_long_text_goes_out_in_pieces_and_may_come_in_pieces() {
+fn long_login_text_is_split_and_reassembled() {
     let mut c = config();
     c.alias = Some("long ".repeat(2000));
     let mut p = ScriptedTarget::connected(c);
@@ -108,7 +108,7 @@ fn a_long_text_goes_out_in_pieces_and_may_come_in_pieces() {
 }
 
 #[test]
-fn a_target_may_change_what_it_takes_later() {
+fn target_can_renegotiate_max_recv_data_segment_length() {
     let mut p = ScriptedTarget::up(config());
     let (lun, sn) = (0, p.sn());
     let event = AsyncEvent::NegotiationRequest;
@@ -136,7 +136,7 @@ fn a_target_may_change_what_it_takes_later() {
 }
 
 #[test]
-fn another_connection_names_its_session_and_not_its_type() {
+fn additional_connection_sends_tsih_and_omits_session_type() {
     let mut c = config();
     c.connections = 2;
     let mut p = ScriptedTarget::connected(c);
@@ -156,7 +156,7 @@ fn of_a_node() -> initiator_session::SessionConfig {
 const FENCED: &str = "X-dev.plinth.life=Fenced\0";
 
 #[test]
-fn every_login_of_a_session_names_the_life_of_its_node() {
+fn every_session_login_carries_the_node_incarnation() {
     let named = "X-dev.plinth.life=mycluster/4/12/17\0";
     let mut c = of_a_node();
     c.connections = 2;
@@ -191,7 +191,7 @@ fn every_login_of_a_session_names_the_life_of_its_node() {
 }
 
 #[test]
-fn a_fenced_life_is_over_for_good() {
+fn fenced_incarnation_never_retries_login() {
     // At the first login, a fenced incarnation does not retry, although other failures would be retried.
     let fenced = SessionEndReason::Failed(LoginFailure::Fenced("mycluster/4/12/17".parse().unwrap()));
     let mut c = of_a_node();
@@ -220,7 +220,7 @@ fn a_fenced_life_is_over_for_good() {
 }
 
 #[test]
-fn other_refusals_are_not_the_end_of_a_life() {
+fn other_login_refusals_are_not_treated_as_fencing() {
     for (life, status, text) in [
         (None, LoginStatus::AuthorizationFailure, FENCED),
         (of_a_node().life, LoginStatus::AuthorizationFailure, ""),

@@ -58,7 +58,7 @@ fn scsi(sn: TargetSequenceNumbers, itt: Tag) -> ScsiResponse {
 }
 
 #[test]
-fn data_in_that_does_not_fit() {
+fn invalid_data_in_is_a_protocol_error() {
     let one = |data_sn, offset, len: usize| {
         move |p: &mut ScriptedTarget, read: Tag, _: Tag| {
             let pdu = data_in(read, p.numbers(0), data_sn, offset, None);
@@ -81,7 +81,7 @@ fn data_in_that_does_not_fit() {
 }
 
 #[test]
-fn r2ts_that_do_not_fit() {
+fn invalid_r2t_is_a_protocol_error() {
     let one = |n, offset, len| {
         move |p: &mut ScriptedTarget, _: Tag, write: Tag| {
             wire(&ResponsePdu::R2t(r2t(p, write, n, offset, len)), &[])
@@ -98,7 +98,7 @@ fn r2ts_that_do_not_fit() {
 }
 
 #[test]
-fn numbers_that_are_wrong() {
+fn invalid_sequence_numbers_are_protocol_errors() {
     says("StatSN 9 where", |p, read, _| wire(&ResponsePdu::Scsi(scsi(p.numbers(9), read)), &[]));
     says("ExpCmdSN 1000 where the next command is 3", |p, read, _| {
         let sn = TargetSequenceNumbers { exp_cmd_sn: Serial(1000), max_cmd_sn: Serial(1100), ..p.sn() };
@@ -109,7 +109,7 @@ fn numbers_that_are_wrong() {
 }
 
 #[test]
-fn responses_that_answer_nothing_or_say_nonsense() {
+fn unsolicited_or_malformed_responses_are_protocol_errors() {
     says("a SCSI Response for task 0x00400000", |p, _, _| {
         wire(&ResponsePdu::Scsi(scsi(p.sn(), Tag(0x40_0000))), &[])
     });
@@ -152,7 +152,7 @@ fn responses_that_answer_nothing_or_say_nonsense() {
 }
 
 #[test]
-fn headers_that_are_none() {
+fn malformed_headers_are_protocol_errors() {
     says("opcode 0x1f", |_, _, _| vec![0x1f; 48]);
     says("wrong end of the connection", |_, _, _| vec![1; 48]);
     says("TotalAHSLength must be 0", |p, read, _| {
@@ -169,7 +169,7 @@ fn headers_that_are_none() {
 }
 
 #[test]
-fn what_is_rejected_or_made_up() {
+fn rejects_async_drops_and_ping_floods_close_the_connection() {
     says("rejected ScsiCommand: reason 0x09 (InvalidPduField)", |p, read, _| {
         let mut bhs = [0; 48];
         bhs[0] = 1;
@@ -207,7 +207,7 @@ fn what_is_rejected_or_made_up() {
 }
 
 #[test]
-fn digests_that_are_wrong() {
+fn digest_error_closes_the_connection() {
     use iscsi::params::DigestKind;
     for (header, data) in [(true, false), (false, true)] {
         let mut c = config();
@@ -228,7 +228,7 @@ fn digests_that_are_wrong() {
 }
 
 #[test]
-fn logins_that_break_the_protocol_say_how() {
+fn login_protocol_violations_are_reported_with_a_reason() {
     let base = |p: &mut ScriptedTarget| {
         let [(RequestPdu::Login(asked), _)] = &p.requests()[..] else { panic!() };
         LoginResponse {
@@ -277,7 +277,7 @@ fn logins_that_break_the_protocol_say_how() {
 }
 
 #[test]
-fn a_login_without_end_ends() {
+fn endless_login_negotiation_is_aborted() {
     let mut p = ScriptedTarget::connected(config());
     for _ in 0..100 {
         if p.closed {
@@ -344,7 +344,7 @@ proptest! {
 
     /// Whatever the target sends, every command completes exactly once with its buffers, and the session ends on logout.
     #[test]
-    fn nothing_is_lost_to_nonsense(pdus in prop::collection::vec(nearly(), 1..30), piece in 1usize..5000, in_login: bool) {
+    fn commands_complete_exactly_once_under_arbitrary_pdus(pdus in prop::collection::vec(nearly(), 1..30), piece in 1usize..5000, in_login: bool) {
         let mut p = if in_login { ScriptedTarget::connected(config()) } else { ScriptedTarget::up(config()) };
         p.piece = piece;
         let mut submitted = 0;

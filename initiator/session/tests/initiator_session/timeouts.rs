@@ -11,7 +11,7 @@ use iscsi::serial::Serial;
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn silence_is_noticed_in_its_time_whatever_is_sent_meanwhile() {
+fn ping_timeout_fires_even_while_commands_are_sent() {
     let mut p = ScriptedTarget::up(config());
     for second in 1..=10 {
         assert!(!p.closed, "{second}");
@@ -23,7 +23,7 @@ fn silence_is_noticed_in_its_time_whatever_is_sent_meanwhile() {
 }
 
 #[test]
-fn an_answer_keeps_the_connection_and_a_zero_interval_asks_for_none() {
+fn ping_reply_keeps_connection_and_zero_interval_disables_pings() {
     let mut p = ScriptedTarget::up(config());
     for _ in 0..20 {
         p.wait(5 * SECOND);
@@ -66,7 +66,7 @@ fn quiet() -> initiator_session::SessionConfig {
 }
 
 #[test]
-fn each_function_that_fails_is_followed_by_a_stronger_one() {
+fn failed_task_management_escalates_to_a_stronger_function() {
     for refuse in [false, true] {
         let mut p = ScriptedTarget::up(quiet());
         let late = p.command(1, room(512));
@@ -94,7 +94,7 @@ fn each_function_that_fails_is_followed_by_a_stronger_one() {
 }
 
 #[test]
-fn a_reset_ends_the_commands_before_it_on_its_unit() {
+fn lun_reset_ends_only_commands_sent_before_it() {
     let mut p = ScriptedTarget::up(quiet());
     p.command(1, room(512));
     p.wait(20 * SECOND);
@@ -117,7 +117,7 @@ fn a_reset_ends_the_commands_before_it_on_its_unit() {
 }
 
 #[test]
-fn a_command_that_ends_while_it_is_aborted_has_its_answer() {
+fn command_completing_during_abort_keeps_its_response() {
     let mut p = ScriptedTarget::up(quiet());
     let late = p.command(1, room(512));
     p.wait(30 * SECOND);
@@ -130,7 +130,7 @@ fn a_command_that_ends_while_it_is_aborted_has_its_answer() {
 }
 
 #[test]
-fn a_command_that_never_had_room_times_out_unsent() {
+fn command_outside_the_cmdsn_window_times_out_unsent() {
     let mut p = ScriptedTarget::connected(quiet());
     p.window = 1;
     p.login();
@@ -143,7 +143,7 @@ fn a_command_that_never_had_room_times_out_unsent() {
 }
 
 #[test]
-fn a_command_that_is_late_during_a_logout_changes_nothing() {
+fn command_timeout_during_logout_sends_no_abort() {
     let mut c = quiet();
     c.timeouts.logout = 60 * SECOND;
     let mut p = ScriptedTarget::up(c);
@@ -159,7 +159,7 @@ fn a_command_that_is_late_during_a_logout_changes_nothing() {
 }
 
 #[test]
-fn a_buffer_that_the_kernel_has_is_waited_for() {
+fn command_completion_waits_for_the_kernel_to_return_its_buffer() {
     let mut p = ScriptedTarget::up(quiet());
     p.submit(1, content(4096));
     let batch = near!(p, take_tx, p.conn, 64, 1 << 20).unwrap();
@@ -178,7 +178,7 @@ fn a_buffer_that_the_kernel_has_is_waited_for() {
 }
 
 #[test]
-fn a_large_read_goes_straight_into_its_buffer_also_when_it_is_cut() {
+fn large_read_uses_its_buffer_directly_and_returns_it_on_failure() {
     let mut p = ScriptedTarget::up(quiet());
     let read = p.command(1, room(65536));
     let sn = p.sn();

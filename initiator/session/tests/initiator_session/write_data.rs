@@ -26,7 +26,7 @@ fn unasked(initial_r2t: bool, immediate: bool, len: usize) -> (bool, Vec<usize>)
 }
 
 #[test]
-fn as_much_goes_out_unasked_as_was_agreed() {
+fn unsolicited_data_follows_negotiated_parameters() {
     // The target accepts 8192 bytes per segment.
     assert_eq!(unasked(true, true, 30_000), (true, vec![8192]));
     assert_eq!(unasked(true, false, 30_000), (true, vec![0]));
@@ -57,7 +57,7 @@ fn a_small_command_does_not_wait_for_a_large_write() {
 }
 
 #[test]
-fn several_requests_for_data_are_served_in_their_order() {
+fn outstanding_r2ts_are_served_in_order() {
     let mut p = ScriptedTarget::up(config());
     assert_eq!(p.s.info().params.max_outstanding_r2t, 8);
     let write = p.command(1, content(1 << 20));

@@ -18,14 +18,14 @@ fn cib([resources, constraints, sections]: [&str; 3], code: i32) -> (String, Str
 }
 
 #[test]
-fn a_file_of_rhcs_stays_and_gets_ids() {
+fn rhcs_cluster_conf_is_preserved_and_gets_node_ids() {
     let (said, text) = cluster(&[&sample("cluster.conf")], 0);
     has(&text, &["From before", "name=\"n2\" nodeid=\"2\"", "config_version=\"8\"", "SECRET-of-apc"]);
     has(&said, &["plinth keygen", "service web"]);
 }
 
 #[test]
-fn another_cluster_gets_a_greater_version() {
+fn import_over_existing_cluster_conf_increments_config_version() {
     let m = TestHost::new();
     m.import(&[&sample("cluster.conf")], 0);
     m.import(&[&sample("ha.cf"), &sample("haresources")], 0);
@@ -34,7 +34,7 @@ fn another_cluster_gets_a_greater_version() {
 }
 
 #[test]
-fn heartbeat_s_lines_are_groups() {
+fn haresources_lines_become_groups() {
     let lines = "n1 drbddisk::r0 Filesystem::/dev/drbd0::/srv::ext4 IPaddr::192.0.2.7/24/eth0:1 nfs\nn2 192.0.2.8 mine::SECRET\n";
     let (said, text) = cluster(&[&sample("ha.cf"), lines], 3);
     has(
@@ -59,7 +59,7 @@ fn heartbeat_s_lines_are_groups() {
 }
 
 #[test]
-fn a_cib_is_fencing_resources_and_constraints() {
+fn cib_imports_fencing_resources_and_constraints() {
     let disk = r#"<master id="ms"><primitive id="r0" class="ocf" provider="linbit" type="drbd"/></master>
         <clone id="locks"><primitive id="lvmlockd" class="ocf" provider="heartbeat" type="lvmlockd"/></clone>"#;
     let sets = r#"<rsc_order id="o"><resource_set id="s1" action="promote"><resource_ref id="ms"/></resource_set>
@@ -89,7 +89,7 @@ fn a_cib_is_fencing_resources_and_constraints() {
 }
 
 #[test]
-fn what_loses_a_mandatory_constraint_is_stopped() {
+fn resource_losing_a_mandatory_constraint_is_imported_stopped() {
     let rule = |score| {
         format!(
             r#"<rsc_location id="p" rsc="web"><rule id="q" score="{score}"><expression id="x" attribute="pingd" operation="not_defined"/></rule></rsc_location>"#
@@ -108,7 +108,7 @@ fn what_loses_a_mandatory_constraint_is_stopped() {
 }
 
 #[test]
-fn a_device_that_could_lie_fences_nobody() {
+fn unsafe_fence_device_and_its_level_are_not_imported() {
     let blind = r#"<primitive id="bmc" class="stonith" type="fence_ipmilan"/>"#;
     let level = r#"<fencing-topology><fencing-level id="f" target="n1" index="1" devices="power,bmc"/></fencing-topology>"#;
     let (said, text) = cib([blind, "", level], 3);
@@ -117,7 +117,7 @@ fn a_device_that_could_lie_fences_nobody() {
 }
 
 #[test]
-fn commands_of_pcs_change_the_new_file() {
+fn pcs_commands_are_applied_to_the_imported_config() {
     let script = "pcs resource create --no-default-ops --force -- a ocf:heartbeat:Dummy \\\n  op monitor interval=10s id=a-monitor;\npcs constraint location a prefers n1=5\n";
     let (_, text) = cluster(&[&sample("corosync.conf"), script], 0);
     has(&text, &["agent=\"ocf:heartbeat:Dummy\"", "interval=\"10s\"", "score=\"5\""]);
@@ -127,7 +127,7 @@ fn commands_of_pcs_change_the_new_file() {
 }
 
 #[test]
-fn what_waited_for_clvmd_still_waits_for_what_that_waited_for() {
+fn replacing_clvmd_preserves_order_constraints() {
     let resources = r#"<primitive id="below" class="ocf" provider="heartbeat" type="Dummy"/>
         <clone id="locks-clone"><primitive id="locks" class="ocf" provider="heartbeat" type="clvm"/></clone>
         <clone id="tree-clone"><primitive id="tree" class="ocf" provider="heartbeat" type="Filesystem"><instance_attributes id="t">
@@ -150,7 +150,7 @@ fn what_waited_for_clvmd_still_waits_for_what_that_waited_for() {
 }
 
 #[test]
-fn a_target_that_stays_the_old_one_is_named() {
+fn resource_that_still_runs_the_old_target_is_reported() {
     let (said, text) = cluster(&[&sample("ha.cf"), "n1 datadisk::r0 192.0.2.8 tgt\n"], 0);
     has(&said, &["group1-tgt still starts the old target"]);
     has(&text, &["drbd_resource=\"r0\""]);

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use crate::{TestHost, has, sample};
 
 #[test]
-fn nothing_is_written_without_a_yes() {
+fn nothing_is_written_without_confirmation() {
     let m = TestHost::new();
     m.put("/etc/target/saveconfig.json", sample("saveconfig.json"));
     for (input, args, code) in
@@ -21,7 +21,7 @@ fn nothing_is_written_without_a_yes() {
 }
 
 #[test]
-fn all_is_found_at_its_place_and_what_is_replaced_is_kept() {
+fn default_paths_are_searched_and_replaced_files_are_backed_up() {
     let m = TestHost::new();
     has(&m.answer("", &[]).1, &["nothing to import", "/etc/corosync/corosync.conf"]);
     for (folder, name) in [
@@ -41,7 +41,7 @@ fn all_is_found_at_its_place_and_what_is_replaced_is_kept() {
 }
 
 #[test]
-fn one_bad_file_keeps_all_from_being_written() {
+fn one_invalid_file_aborts_the_whole_import() {
     let lio = sample("saveconfig.json");
     for (bad, why) in [
         ("Dear all,\nno file here.\n", "is none of"),
@@ -57,7 +57,7 @@ fn one_bad_file_keeps_all_from_being_written() {
 }
 
 #[test]
-fn files_are_read_as_editors_save_them() {
+fn encoding_and_line_endings_do_not_affect_import() {
     let forms: [fn(&str) -> Vec<u8>; 4] = [
         |text| text.into(),
         |text| format!("\u{feff}{}", text.replace('\n', "\r\n")).into(),

@@ -25,7 +25,7 @@ fn said_of(m: &TestHost, edit: impl FnOnce(&mut [u8]), code: i32) -> String {
 }
 
 #[test]
-fn metadata_are_told_apart() {
+fn metadata_format_and_state_are_detected() {
     let m = TestHost::new();
     let clean = said_of(&m, |_| {}, 0);
     assert!(
@@ -45,7 +45,7 @@ fn metadata_are_told_apart() {
 }
 
 #[test]
-fn a_third_node_is_not_carried_over() {
+fn three_node_resource_is_not_imported() {
     let three = sample("drbd.conf").replace("    on n2", "    on n3 { address 192.0.2.3:7789; }\n    on n2");
     has(&TestHost::new().import(&[&three], 3), &["it has 3 nodes"]);
 }

@@ -42,7 +42,7 @@ fn each_initiator_keeps_its_disks_and_its_password() {
 }
 
 #[test]
-fn what_cannot_be_said_of_lio_is_closed() {
+fn unrepresentable_lio_settings_fail_closed() {
     let (said, text) =
         lio(|saved| saved["targets"][0]["tpgs"][0]["node_acls"][1]["chap_userid"] = "alice".into(), 3);
     has(&said, &["bob cannot log in", "another password"]);
@@ -69,13 +69,13 @@ fn what_cannot_be_said_of_lio_is_closed() {
 }
 
 #[test]
-fn a_password_that_the_file_would_change_is_refused() {
+fn password_that_cannot_round_trip_is_rejected() {
     let saved = sample("saveconfig.json").replace("SECRET-of-bob", "SECRET/*of*/bob");
     has(&TestHost::new().import(&[&saved], 1), &["bob has another password"]);
 }
 
 #[test]
-fn what_tgt_derives_is_written_out() {
+fn identifiers_that_tgt_derives_are_written_explicitly() {
     let m = TestHost::new();
     m.import(&[&sample("targets.conf")], 0);
     let text = m.text(TGT);
@@ -91,7 +91,7 @@ fn what_tgt_derives_is_written_out() {
 }
 
 #[test]
-fn a_dump_alone_opens_nothing() {
+fn dump_without_passwords_imports_the_target_offline() {
     let m = TestHost::new();
     has(&m.import(&[&sample("dump")], 3), &["OFFLINE", "password of carol"]);
     let text = m.text(TGT);
@@ -110,7 +110,7 @@ fn discovery_is_not_opened_if_its_password_is_unknown() {
 }
 
 #[test]
-fn what_a_daemon_shows_counts_with_the_passwords_of_its_file() {
+fn live_tgt_state_is_merged_with_passwords_from_targets_conf() {
     let m = TestHost::new();
     m.put(TGT, sample("targets.conf"));
     has(&m.import(&[&sample("dump"), &sample("show")], 3), &["LUN 2: there is no cd/dvd"]);
@@ -130,7 +130,7 @@ fn what_a_daemon_shows_counts_with_the_passwords_of_its_file() {
 }
 
 #[test]
-fn disks_that_plinth_has_served_keep_their_names() {
+fn targets_conf_already_served_by_plinth_is_unchanged() {
     let m = TestHost::new();
     m.put(TGT, sample("targets.conf"));
     m.put("/var/lib/plinth/instance-id", "");
@@ -138,7 +138,7 @@ fn disks_that_plinth_has_served_keep_their_names() {
 }
 
 #[test]
-fn an_image_of_tcmu_runner_keeps_its_client_and_its_names() {
+fn tcmu_runner_rbd_image_keeps_its_client_and_identifiers() {
     let with = |config: &'static str| {
         move |saved: &mut serde_json::Value| {
             saved["storage_objects"][2] = serde_json::json!({
@@ -157,7 +157,7 @@ fn an_image_of_tcmu_runner_keeps_its_client_and_its_names() {
 }
 
 #[test]
-fn an_image_in_a_dump_is_no_file() {
+fn rbd_image_in_a_dump_is_not_imported_as_a_file() {
     let m = TestHost::new();
     has(
         &m.import(&[&sample("dump").replace("/srv/z.img", "disks/z")], 3),
@@ -173,7 +173,7 @@ fn an_image_in_a_dump_is_no_file() {
 }
 
 #[test]
-fn a_key_of_ceph_is_neither_carried_over_nor_shown() {
+fn cephx_key_is_neither_imported_nor_printed() {
     let m = TestHost::new();
     let unit = "bs-type rbd\nbacking-store disks/z\nbsopts \"id=gate;cephx_key=SECRET==\"";
     m.put(TGT, format!("<target iqn.2001-04.org.example:c>\n{unit}\n</target>\n"));

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_another_device() {
+    fn device_lock_blocks_only_the_same_device() {
         let turns = DeviceLocks::default();
         let slow = turns.take("/dev/vg/slow");
         drop(turns.take("/dev/vg/other"));

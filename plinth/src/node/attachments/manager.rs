@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_attach_is_what_it_asks_for_or_none() {
+    fn second_attach_with_different_options_is_rejected() {
         let there = |read_only| Attachment {
             name: "/srv/disk".into(),
             path: "/dev/loop3".into(),

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_new_mistakes_are_refused() {
+    fn only_newly_introduced_config_errors_are_rejected() {
         let with = |lun: u32, more: &str| {
             format!(
                 r#"<cluster name="c" config_version="1"><clusternodes><clusternode name="a" nodeid="1"/></clusternodes><rm>

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_needs_its_own_units_that_are_not_stopped() {
+    fn target_requires_only_its_own_luns_that_are_not_stopped() {
         let unit = |id: &str, target: &str, lun: u64, more: &str| {
             format!(
                 r#"<primitive id="{id}" agent="{LUN_AGENT}" {more}><params target_iqn="{target}" lun="{lun}"/></primitive>"#

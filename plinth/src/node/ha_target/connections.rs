@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_list_of_a_known_version_counts_and_the_longest_one_fits() {
+    fn latest_valid_connection_list_wins_and_largest_fits_a_message() {
         let far: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
         let said = |version, count| {
             let said =

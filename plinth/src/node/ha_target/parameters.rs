@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_has_rules_accounts_and_portals() {
+    fn target_parameters_set_acls_accounts_and_portals() {
         assert_eq!(target(&call("iqn=iqn.a|implementation=tgt")).unwrap().addresses, ["ALL"]);
         let all = "iqn=iqn.a|allowed_initiators=10.0.0.0/24 iqn.host|portals=10.0.0.5 [fd00::5]:3261 fd00::6|\
                    incoming_username=a|incoming_password=one|incoming_accounts=b=t=wo|additional_parameters=MaxBurstLength=4096";
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn initiators_need_not_wait_unless_that_is_asked_for() {
+    fn default_time2wait_is_zero_unless_configured() {
         for (more, seconds) in [("", "0"), ("DefaultTime2Wait=5", "5")] {
             let read = target(&call(&format!("iqn=iqn.a|additional_parameters={more}"))).unwrap();
             assert_eq!(read.parameters, [(TIME2WAIT.to_owned(), seconds.to_owned())]);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_has_what_is_given_and_a_memory_in_the_cluster() {
+    fn lun_parameters_are_parsed_and_state_is_stored_in_the_cluster() {
         let mut asked = call(
             "target_iqn=iqn.a|lun=2|path=/dev/drbd0|scsi_sn=abc|iops_limit=50|emulate_tpu=1|block_size=4096",
         );
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_parameter_is_named_in_the_error() {
         for (parameters, word) in [
             ("tid=1", "iqn"),
             ("iqn=iqn a", "target name"),

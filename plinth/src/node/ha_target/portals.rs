@@ -89,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_moves_is_one_group_and_a_clone_has_one_for_each_portal() {
+    fn failover_target_has_one_portal_group_and_clone_one_per_portal() {
         assert_eq!(tags(&read("10.0.0.5 [fd00::5] fd00::6,3".split(' '), false).unwrap()), [1, 1, 3]);
         assert_eq!(of_clone("10.0.0.2 10.0.0.1 10.0.1.1").unwrap(), [vec![2, 3], vec![1]]);
         assert_eq!(of_clone("10.0.0.1:3261,7 10.0.1.1,7 10.0.0.2").unwrap(), [vec![7, 7], vec![3]]);
     }
 
     #[test]
-    fn a_clone_needs_groups_of_its_own_on_each_node() {
+    fn clone_requires_distinct_portal_groups_on_each_node() {
         for (text, words) in [
             ("", "each of its nodes"),
             ("0.0.0.0 10.0.0.2", "each of its nodes"),

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_has_its_ports_and_its_checksum() {
+    fn tickle_segment_has_correct_ports_and_checksum() {
         let of = |local: &str, peer: &str| segment((local.parse().unwrap(), peer.parse().unwrap()));
         // The one's complement sum of 0a00 0005 0a00 0009 0006 0014 0cbc 9c40 5011 0400 is 1136.
         let four = of("10.0.0.5:3260", "10.0.0.9:40000");

@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_tried_until_it_is_there_and_others_do_not_wait_for_it() {
+    fn failed_login_is_retried_without_blocking_other_sessions() {
         let attempts = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&attempts);
         let startup = AutoLogin::start(move |w| {
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_several_leading_records_is_enough() {
+    fn leading_login_logs_in_once_per_target() {
         let logins = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&logins);
         let startup = AutoLogin::start(move |_| {

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_daemon_knows_the_sessions_of_this_one() {
+    fn sessions_persist_across_daemon_restart() {
         let folder = world::TestDir::new();
         let session = |target: &str| ConnectParams {
             target: Some(target.into()),

@@ -251,7 +251,7 @@ mod tests {
                              on alice { address 10.1.0.1:7789; }\n on bob { address 10.1.0.2:7789; } }\n";
 
     #[test]
-    fn a_peer_is_met_by_the_files_of_this_moment() {
+    fn peer_handshake_uses_the_current_config_files() {
         let folder = tempfile::tempdir().unwrap();
         let root = Root::new(folder.path());
         let (peers, [local, peer]) = (peers(&root), ["10.1.0.1", "10.1.0.2"].map(address));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn lives_are_over_once_the_cluster_says_so() {
+    fn incarnations_end_on_fence_and_membership_events() {
         let folder = tempfile::tempdir().unwrap();
         let peers = peers(&Root::new(folder.path()));
         let over =

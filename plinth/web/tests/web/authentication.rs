@@ -14,7 +14,7 @@ use crate::browser::{Browser, HttpResponse, PASSWORD};
 use crate::rig::TestHost;
 
 #[test]
-fn without_a_login_there_are_the_files_and_nothing_else() {
+fn only_static_files_are_served_without_login() {
     let mut machine = TestHost::new();
     let stranger = machine.serve();
     for what in ["session", "overview", "history", "events"] {
@@ -39,7 +39,7 @@ fn without_a_login_there_are_the_files_and_nothing_else() {
 }
 
 #[test]
-fn other_sites_and_bad_bodies_are_refused() {
+fn cross_origin_requests_and_invalid_bodies_are_rejected() {
     let mut machine = TestHost::new();
     let ann = machine.serve().login("ann");
     let topic = json!({ "kind": "machine", "machine": ann.get("session").json()["machine"] });
@@ -66,7 +66,7 @@ fn other_sites_and_bad_bodies_are_refused() {
 }
 
 #[test]
-fn sessions_end_with_a_logout_a_password_and_their_user() {
+fn sessions_end_on_logout_password_change_and_user_removal() {
     let mut machine = TestHost::new();
     let stranger = machine.serve();
     let cookie = stranger.post("session", &json!({ "user": "ann", "password": PASSWORD }));
@@ -92,7 +92,7 @@ fn sessions_end_with_a_logout_a_password_and_their_user() {
 }
 
 #[test]
-fn the_file_of_users_has_hashes_for_its_owner_alone() {
+fn users_file_stores_hashes_and_is_owner_only() {
     let machine = TestHost::new();
     let file = machine.folder.path(users::FILE);
     let text = std::fs::read_to_string(&file).unwrap();
@@ -115,7 +115,7 @@ fn the_file_of_users_has_hashes_for_its_owner_alone() {
 }
 
 #[test]
-fn who_guesses_has_to_wait() {
+fn password_guessing_is_throttled() {
     let mut machine = TestHost::new();
     let stranger = machine.serve();
     let guess = |user: &str| stranger.post("session", &json!({ "user": user, "password": "a wrong one" }));
@@ -126,7 +126,7 @@ fn who_guesses_has_to_wait() {
 }
 
 #[test]
-fn slow_callers_are_dropped_and_keep_nobody_out_for_long() {
+fn slow_clients_are_disconnected_and_do_not_block_others() {
     let mut machine = TestHost::new();
     let stranger = machine.serve();
     let mut slow: Vec<_> = (0..60).map(|_| stranger.connect()).collect();
@@ -155,7 +155,7 @@ fn login_with_tls(browser: &Browser, certificate: CertificateDer<'static>) -> Ht
 }
 
 #[test]
-fn beyond_loopback_there_is_tls_with_a_certificate_that_stays() {
+fn non_loopback_listener_uses_tls_with_a_persistent_certificate() {
     let mut machine = TestHost::new();
     let fingerprint =
         |machine: &TestHost| machine.server.as_ref().unwrap().listening().fingerprint.clone().unwrap();

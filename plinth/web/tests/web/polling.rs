@@ -9,7 +9,7 @@ use crate::browser::find;
 use crate::rig::TestHost;
 
 #[test]
-fn while_nobody_looks_only_graphs_and_the_timeline_are_fed() {
+fn only_graphs_and_timeline_are_polled_without_viewers() {
     let mut machine = TestHost::new();
     let stranger = machine.serve();
     wait_for("a second look", || machine.node.asked(plinth_web::TARGETS) >= 2);
@@ -25,7 +25,7 @@ fn while_nobody_looks_only_graphs_and_the_timeline_are_fed() {
 }
 
 #[test]
-fn a_part_that_hangs_is_named_and_asked_no_second_time() {
+fn hung_subsystem_is_reported_and_not_polled_again() {
     let mut machine = TestHost::new();
     machine.node.hang(&["status", "lock.explain"]);
     let ann = machine.serve().login("ann");
@@ -41,7 +41,7 @@ fn a_part_that_hangs_is_named_and_asked_no_second_time() {
 }
 
 #[test]
-fn an_answer_says_whose_part_is_not_read_yet() {
+fn overview_lists_hosts_with_pending_data() {
     let mut machine = TestHost::new();
     machine.node.hang(&["volumes.list"]);
     let ann = machine.serve().login("ann");
@@ -53,7 +53,7 @@ fn an_answer_says_whose_part_is_not_read_yet() {
 }
 
 #[test]
-fn the_timeline_outlives_the_server_and_a_bad_file_keeps_nobody_out() {
+fn timeline_survives_restart_and_bad_file_does_not_block_login() {
     let mut machine = TestHost::new();
     machine.folder.put("/var/lib/plinth/web/timeline", "{\"version\":99}");
     let ann = machine.serve().login("ann");
@@ -74,7 +74,7 @@ fn conf(name: &str, node: &str, storages: &str) -> String {
 }
 
 #[test]
-fn machines_tell_who_has_their_key_and_the_silent_hold_nothing_up() {
+fn status_exchange_requires_the_key_and_tolerates_silent_hosts() {
     // This listener accepts connections but never responds.
     let mute = TcpListener::bind("127.0.18.5:0").unwrap();
     let at = |last: u8| Some(SocketAddr::from(([127, 0, 18, last], mute.local_addr().unwrap().port())));

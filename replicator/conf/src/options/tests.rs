@@ -2,7 +2,7 @@ use super::value::{OptionValue, number};
 use super::*;
 
 #[test]
-fn the_table_holds_together() {
+fn option_table_is_consistent() {
     for section in OptionSection::ALL {
         let names: Vec<_> = section.options().iter().map(|spec| spec.name).collect();
         for spec in section.options() {
@@ -42,7 +42,7 @@ fn numbers_fit_their_fields() {
 }
 
 #[test]
-fn values() {
+fn option_values_are_parsed_and_validated() {
     for (text, unit, expected) in [
         ("3", OptionUnit::KibPerSecond, Some(3)),
         ("10M", OptionUnit::KibPerSecond, Some(10 << 10)),
@@ -93,7 +93,7 @@ fn typed_options_begin_with_the_defaults() {
 }
 
 #[test]
-fn the_manual_says_what_changes_nothing() {
+fn manual_lists_all_ignored_options() {
     let manual = include_str!("../../../../docs/reference/drbd-conf.md");
     for (names, why) in IGNORED_OPTIONS {
         let all = OptionSection::ALL.map(OptionSection::options);

@@ -43,7 +43,7 @@ mod tests {
     use crate::replica::tests::{resource, state};
 
     #[test]
-    fn better_data_have_a_higher_score() {
+    fn promotion_score_increases_with_data_quality() {
         let of = |words: &str| score(&resource(state(words)), [5, 10, 1000, 10_000]);
         for (words, expected) in [
             ("Primary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(10_000)),

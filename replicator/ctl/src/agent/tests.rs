@@ -151,7 +151,7 @@ impl AgentFixture {
 }
 
 #[test]
-fn a_life_in_a_cluster() {
+fn agent_starts_promotes_demotes_and_stops_a_resource() {
     let stage = AgentFixture::new();
     let code = |action| {
         let (code, err) = stage.call(action, &[]);
@@ -173,7 +173,7 @@ fn a_life_in_a_cluster() {
 }
 
 #[test]
-fn a_promotion_that_cannot_be_ends_at_once() {
+fn impossible_promotion_fails_immediately() {
     let stage = AgentFixture::new();
     assert_eq!(stage.call("promote", &[]).0, 1, "it was not started");
     assert_eq!(stage.call("start", &[]).0, 0);
@@ -186,7 +186,7 @@ fn a_promotion_that_cannot_be_ends_at_once() {
 }
 
 #[test]
-fn a_wrong_configuration_is_named() {
+fn invalid_configuration_is_reported() {
     let stage = AgentFixture::new();
     for (action, name, value, code, why) in [
         ("start", "OCF_RESKEY_drbd_resource", "", 6, "drbd_resource is ''"),
@@ -209,7 +209,7 @@ fn a_wrong_configuration_is_named() {
 }
 
 #[test]
-fn the_description_names_each_parameter_that_is_read() {
+fn meta_data_lists_every_parameter_that_is_read() {
     let (code, text, _) = Terminal::capture(&base::Root::new("/nonexistent"), "", |t| {
         super::run(&["drbd", "meta-data"].map(str::to_owned), t)
     });

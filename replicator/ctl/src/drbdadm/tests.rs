@@ -91,7 +91,7 @@ fn done(said: &str) -> Result<ReplicatorReply, Failure> {
 }
 
 #[test]
-fn the_node_is_asked_for_each_call() {
+fn each_command_sends_its_requests_to_the_daemon() {
     let ((code, out, err), asked) = with_node("-v connect --timeout=30 --discard-my-data r", done("ok\n"));
     let printed = "drbdsetup connect r ipv4:10.0.0.1:1 ipv4:10.0.0.2:1 --protocol=B --timeout=30 --discard-my-data\nok\n";
     assert_eq!((code, out.as_str(), err.as_str()), (0, printed, ""));
@@ -108,7 +108,7 @@ fn the_node_is_asked_for_each_call() {
 }
 
 #[test]
-fn what_the_node_refuses_ends_the_command() {
+fn daemon_refusal_aborts_the_command() {
     let answer =
         |absent| ReplicatorReply { code: 17, said: String::new(), complaint: "no data".into(), absent };
     let ((code, _, err), asked) = with_node("primary all", Ok(answer(false)));
@@ -131,7 +131,7 @@ fn what_the_node_refuses_ends_the_command() {
 }
 
 #[test]
-fn plans() {
+fn dry_run_prints_the_backend_commands() {
     let folder = folder();
     for (line, plan) in [
         (
@@ -158,7 +158,7 @@ fn running(name: &str, state: ConnectionState) -> api::ResourceStatus {
 }
 
 #[test]
-fn adjust_does_only_what_differs() {
+fn adjust_applies_only_differences() {
     // Record all requests, as `up` would make them. `true` stands in for drbdmeta.
     let (_, all) = with_node("-m true adjust all", done(""));
     let plan = |kept: &[ReplicatorRequest]| {
@@ -212,7 +212,7 @@ drbdsetup connect r ";
 }
 
 #[test]
-fn names_that_mean_nothing_here() {
+fn invalid_commands_and_resource_names_are_rejected() {
     let folder = folder();
     for (line, complaint) in [
         ("up", "up needs the name of a resource, or all"),
@@ -239,7 +239,7 @@ fn names_that_mean_nothing_here() {
 }
 
 #[test]
-fn files_are_found_in_drbds_order() {
+fn config_files_are_read_in_drbd_order() {
     let folder = folder();
     folder.put("etc/drbd-84.conf", "global { usage-count no; } include \"/etc/x/*.res\"; include y;");
     folder.put("etc/y", "resource y { }");
@@ -255,7 +255,7 @@ fn files_are_found_in_drbds_order() {
 }
 
 #[test]
-fn texts_about_the_command() {
+fn help_and_version_output_are_complete() {
     let folder = folder();
     let (all, hidden) = (say(&folder, "--help").1, say(&folder, "hidden-commands").1);
     for command in COMMANDS {
@@ -269,7 +269,7 @@ fn texts_about_the_command() {
 }
 
 #[test]
-fn a_handler_knows_its_event_and_answers() {
+fn handler_receives_its_event_and_returns_its_exit_code() {
     // The handler prints to the process's own streams, so only its exit code is visible here.
     assert_eq!(say(&folder(), "fence-peer r"), (4, String::new(), String::new()));
     assert_eq!(say(&folder(), "unfence-peer r").0, 0);
@@ -298,7 +298,7 @@ fn a_handler_knows_its_event_and_answers() {
 }
 
 #[test]
-fn command_lines() {
+fn command_line_options_are_parsed() {
     let read = |line: &str| {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
         DrbdadmArguments::read(&args)
@@ -322,7 +322,7 @@ fn command_lines() {
 }
 
 #[test]
-fn failed_disk_leaves_the_other_resources_and_devices() {
+fn failed_disk_does_not_block_other_resources_and_devices() {
     let brought_up = |command: &str| {
         let folder = folder();
         // A fake drbdmeta that fails for the disk of minor 5.
@@ -380,7 +380,7 @@ fn each_accepted_option_changes_what_is_done() {
 }
 
 #[test]
-fn options_behind_two_dashes_are_checked() {
+fn backend_options_after_double_dash_are_validated() {
     let folder = folder();
     for (line, complaint) in [
         ("-d -- --dry-run connect q", "connect has no option --dry-run"),

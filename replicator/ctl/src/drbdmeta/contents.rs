@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn file_systems_say_how_large_they_are() {
+    fn file_system_type_and_size_are_detected() {
         let ext: [(usize, &[u8]); 3] = [(1080, &[0x53, 0xef]), (1028, &[0, 0x40]), (1116, &[4])];
         assert_eq!(with(&ext), DeviceContents::Known("ext3 filesystem", Some(16 << 20)));
         assert_eq!(with(&ext[..2]), DeviceContents::Known("ext2 filesystem", Some(16 << 20)));

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_have_units() {
+    fn sizes_are_parsed_and_formatted_with_units() {
         let parsed = |text| parse(text, 1024).ok();
         assert_eq!(
             ["64", "64k", "1M", "8s"].map(parsed),

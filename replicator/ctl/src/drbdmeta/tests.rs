@@ -41,7 +41,7 @@ impl ImageFixture {
 }
 
 #[test]
-fn a_file_gets_metadata_and_loses_them_only_with_a_yes() {
+fn metadata_is_created_and_destroyed_only_after_confirmation() {
     let bench = ImageFixture::new(64 << 20);
     assert!(bench.said("create-md").ends_with("New drbd meta data block successfully created.\n"));
     assert_eq!(bench.said("dstate"), "Inconsistent\n");
@@ -59,7 +59,7 @@ fn a_file_gets_metadata_and_loses_them_only_with_a_yes() {
 }
 
 #[test]
-fn new_metadata_keep_what_ties_a_disk_to_its_kept_versions() {
+fn create_md_preserves_divergence_snapshot_uuids() {
     let bench = ImageFixture::new(64 << 20);
     bench.said("create-md");
     let layout = MetadataLayout::new(MetadataLocation::Internal, 64 << 20, LogStripes::default()).unwrap();
@@ -80,7 +80,7 @@ fn new_metadata_keep_what_ties_a_disk_to_its_kept_versions() {
 }
 
 #[test]
-fn data_are_not_overwritten_unasked() {
+fn existing_data_is_not_overwritten_without_confirmation() {
     let bench = ImageFixture::new(64 << 20);
     fs::OpenOptions::new().write(true).open(&bench.disk).unwrap();
     let mut begin = vec![0; 66000];
@@ -113,7 +113,7 @@ fn a_device_in_use_is_refused() {
 }
 
 #[test]
-fn a_bad_dump_changes_nothing() {
+fn restoring_an_invalid_dump_changes_nothing() {
     let bench = ImageFixture::new(64 << 20);
     bench.said("create-md");
     bench.typed("set-gi 5", "yes\n");
@@ -138,7 +138,7 @@ fn a_bad_dump_changes_nothing() {
 }
 
 #[test]
-fn a_file_that_grew_is_found_by_its_former_size() {
+fn metadata_of_a_grown_file_is_found_by_its_previous_size() {
     let bench = ImageFixture::new(120 << 20);
     bench.said("create-md");
     // Write the metadata that a killed node would leave.
@@ -162,7 +162,7 @@ fn a_file_that_grew_is_found_by_its_former_size() {
 }
 
 #[test]
-fn a_file_that_grew_after_a_daemon_had_it_is_found_by_what_that_said() {
+fn metadata_of_a_grown_file_is_found_by_size_the_daemon_recorded() {
     let bench = ImageFixture::new(64 << 20);
     bench.said("create-md");
     let disk = bench.disk.to_str().unwrap();
@@ -175,7 +175,7 @@ fn a_file_that_grew_after_a_daemon_had_it_is_found_by_what_that_said() {
 }
 
 #[test]
-fn what_is_wrong_is_said() {
+fn invalid_arguments_are_reported_with_exit_codes() {
     let bench = ImageFixture::new(64 << 20);
     for (line, code, part) in [
         ("crate-md", 20, "did you mean create-md?"),

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn lines() {
+    fn valid_command_lines_are_parsed() {
         let given =
             read("connect r ipv4:1.2.3.4:5 ipv6:[::1]:6 --proto=A --timeout 30 --discard-my-data").unwrap();
         assert_eq!(given.arguments.len(), 3);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_are_wrong() {
+    fn invalid_command_lines_are_rejected_with_a_reason() {
         for (line, why) in [
             ("primry 0", "there is no command primry; is it primary?"),
             ("primary", "Missing argument 'minor'"),
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_and_addresses() {
+    fn minors_and_addresses_are_parsed() {
         for (text, found) in [
             ("0", Some(0)),
             ("minor-7", Some(7)),

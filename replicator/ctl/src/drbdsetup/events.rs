@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_names_its_zone() {
+    fn timestamp_includes_the_utc_offset() {
         let at = 1_798_035_091_188_140;
         assert_eq!(line(at, false, "exists -"), "exists -\n");
         let said = line(at, true, "exists -");

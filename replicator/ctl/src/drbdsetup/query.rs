@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn colors_change_no_words() {
+    fn coloring_does_not_change_the_text() {
         let text = "r0 role:Primary\n  disk:Inconsistent\n  peer role:Secondary\n    replication:SyncTarget done:1.00\n\n";
         let painted = colored(text);
         assert!(

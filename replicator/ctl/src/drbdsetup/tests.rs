@@ -140,7 +140,7 @@ fn asked(line: &str) -> ReplicatorRequest {
 }
 
 #[test]
-fn each_call_is_a_request() {
+fn each_command_maps_to_its_request() {
     let resource = "r0".to_owned();
     let address =
         |host: u8| HostAddress { family: TransportFamily::Ipv4, ip: format!("10.0.0.{host}"), port: 7789 };
@@ -194,7 +194,7 @@ fn each_call_is_a_request() {
 }
 
 #[test]
-fn refusals_have_drbds_texts_and_codes() {
+fn errors_use_drbd_messages_and_exit_codes() {
     let said = |line, answer| say(line, answer, ConnectionState::Connected).0;
     let refused = answer(17, "0: State change failed: (-2) Need access to UpToDate data\n", false);
     let text = "0: State change failed: (-2) Need access to UpToDate data\n".to_owned();
@@ -212,7 +212,7 @@ fn refusals_have_drbds_texts_and_codes() {
 }
 
 #[test]
-fn views() {
+fn query_commands_print_drbd_compatible_output() {
     let said = |line| {
         let ((code, out, err), asked) = say(line, answer(0, "", false), ConnectionState::WFConnection);
         assert_eq!((code, err.as_str(), asked.len()), (0, "", 0), "{line}");
@@ -239,7 +239,7 @@ fn views() {
 }
 
 #[test]
-fn waits() {
+fn wait_commands_return_drbd_exit_codes() {
     let code = |line, state| say(line, answer(0, "", false), state).0.0;
     assert_eq!(code("wait-connect 3", ConnectionState::Connected), 0);
     assert_eq!(code("wait-sync 3", ConnectionState::Connected), 0);
@@ -250,7 +250,7 @@ fn waits() {
 }
 
 #[test]
-fn texts_about_the_commands() {
+fn help_and_xml_help_cover_every_command() {
     let help = |line: &str| {
         let args: Vec<String> =
             std::iter::once("drbdsetup").chain(line.split(' ')).map(str::to_owned).collect();

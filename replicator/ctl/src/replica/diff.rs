@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn each_byte_has_those_who_wrote_it() {
+    fn diff_attributes_each_range_to_the_nodes_that_wrote_it() {
         let own = written(&[(0, 8192), (16384, 4096), (65536, 4096)]);
         let other = theirs(&[(4096, 8192), (16384, 4096), (69632, 4096)]);
         let found = compare(&own, &other).unwrap();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_say_anything_do_no_harm() {
+    fn invalid_peer_ranges_are_clamped_and_stale_lists_are_rejected() {
         let own = written(&[(0, 4096)]);
         let wild = theirs(&[
             (u64::MAX, u64::MAX),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn who_never_wrote_alone_is_compared_by_what_both_had() {
+    fn peer_without_diverged_writes_is_compared_by_common_generation() {
         let own = written(&[(0, 4096)]);
         let idle = DivergedWrites {
             generation: own.parted_from.clone(),
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_named_as_drbdadm_has_it() {
+    fn volume_argument_uses_drbdadm_syntax() {
         assert_eq!(wanted("r0"), Ok(DiffRequest { resource: "r0".into(), volume: None }));
         assert_eq!(wanted("r0/1"), Ok(DiffRequest { resource: "r0".into(), volume: Some(1) }));
         assert!(wanted("r0/x").unwrap_err().contains("from 0 to 65535"));
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_listed_is_said() {
+    fn truncated_range_list_is_reported() {
         let long = DivergedWrites { listed_to: 8192, ..theirs(&[(0, 4096)]) };
         assert!(alone(&long).contains("behind byte 8192 are not listed"));
         let compared = compare(&written(&[(0, 4096), (16384, 4096)]), &long).unwrap();

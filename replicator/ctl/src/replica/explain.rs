@@ -334,7 +334,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn each_state_has_its_reason() {
+    fn each_state_has_an_explanation() {
         for (words, said) in [
             (
                 "Primary/Secondary Connected UpToDate/UpToDate",
@@ -367,14 +367,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_peer_that_stays_fenced_is_named() {
+    fn peer_that_remains_fenced_is_reported() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.has_fenced = true;
         assert!(explain(&r0).join("\n").contains("before the handler `unfence-peer` has worked"));
     }
 
     #[test]
-    fn requests_that_wait_and_data_that_differ_are_named() {
+    fn suspended_io_and_out_of_sync_data_are_reported() {
         let mut r0 = resource(state("Primary/Unknown WFConnection UpToDate/DUnknown"));
         r0.volumes[0].state.suspended_fencing = true;
         r0.volumes[0].out_of_sync_bytes = Some(8192);
@@ -393,7 +393,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_has_requests_wait_is_named_with_the_end_of_it() {
+    fn suspension_is_reported_with_its_caller_and_expiry() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.volumes[0].state.suspended = true;
         let one = |pid| SuspensionStatus {
@@ -421,7 +421,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_somebody_left_behind_is_named_though_all_is_well() {
+    fn skipped_sync_and_dual_primary_grant_are_reported_while_healthy() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.volumes[0].is_uncompared = true;
         let loan = DualPrimaryStatus { since: 1_000_000_000, until: Some(1_000_000_600), is_over: false };

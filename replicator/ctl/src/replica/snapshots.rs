@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_says_where_it_is_and_what_is_missing() {
+    fn snapshot_listing_shows_location_and_missing_data() {
         let version = DivergenceSnapshot {
             id: 3,
             resource: "r0".into(),

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resync_has_a_bar() {
+    fn resync_shows_a_progress_bar() {
         let mut r0 = resource(state("Primary/Secondary SyncSource UpToDate/Inconsistent"));
         r0.volumes[0].out_of_sync_bytes = Some(3 << 30);
         r0.volumes[0].progress = Some(SyncProgress {

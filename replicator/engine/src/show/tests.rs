@@ -71,7 +71,7 @@ fn syncing() -> ResourceStatus {
 }
 
 #[test]
-fn status_of_a_pair() {
+fn status_output_matches_drbd_format() {
     let whole = DiskState::UpToDate;
     let connected = state(Role::Primary, Role::Secondary, Conn::Connected, whole, whole);
     let r0 = resource(vec![volume(0, connected)], Some(Conn::Connected));
@@ -99,7 +99,7 @@ fn status_of_a_pair() {
 }
 
 #[test]
-fn proc_of_a_resync_and_of_nobody() {
+fn proc_drbd_shows_resync_verify_and_standalone_states() {
     let said = "version: 8.4.11 (api:1/proto:86-101)
  0: cs:SyncSource ro:Primary/Secondary ds:UpToDate/Inconsistent C r-----
     ns:0 nr:0 dw:0 dr:4 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:16344
@@ -119,7 +119,7 @@ fn proc_of_a_resync_and_of_nobody() {
 
 /// Parsers depend on the format: node_exporter splits at spaces, and collectd counts the fields.
 #[test]
-fn proc_has_one_shape() {
+fn proc_drbd_format_is_stable_for_parsers() {
     let text = proc(&[syncing()]);
     assert!(text.lines().all(|line| !line.trim().is_empty()), "collectd breaks on empty lines");
     let counters = text.lines().find(|line| line.trim().starts_with("ns:")).unwrap();
@@ -132,7 +132,7 @@ fn proc_has_one_shape() {
 }
 
 #[test]
-fn words_for_a_shell() {
+fn sh_status_output_is_valid_shell() {
     let r0 = syncing();
     let script = format!(
         "_sh_status_process() {{ echo $_minor $_res_name $_volume $_known $_cstate $_role $_peer $_disk $_pdsk \
@@ -150,7 +150,7 @@ fn texts(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>) -> Vec<Stri
 }
 
 #[test]
-fn events_of_a_life() {
+fn events_cover_the_resource_lifecycle() {
     let one = |state| vec![volume(0, state)];
     let (made, diskless) = (resource(Vec::new(), None), resource(one(UNCONFIGURED_STATE), None));
     assert_eq!(texts(None, Some(&made)), ["create resource name:r0 role:Secondary suspended:no"]);
@@ -198,7 +198,7 @@ fn address(host: u8) -> HostAddress {
 
 /// Uses the configuration from one of Ganeti's tests, and checks the output that Ganeti parses.
 #[test]
-fn what_was_configured() {
+fn show_prints_the_configuration_that_ganeti_parses() {
     let mut kept = PersistedConfig::default();
     let options = NetOptions {
         cram_hmac_alg: "md5".into(),

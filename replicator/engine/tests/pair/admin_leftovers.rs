@@ -64,7 +64,7 @@ fn volume(node: &TestNode) -> api::VolumeStatus {
 }
 
 #[test]
-fn requests_wait_for_the_last_of_two_callers_and_over_a_restart() {
+fn suspension_lasts_until_last_caller_resumes_and_survives_restart() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(folder.path());
     let (one, other) = callers();
@@ -99,7 +99,7 @@ fn requests_wait_for_the_last_of_two_callers_and_over_a_restart() {
 }
 
 #[test]
-fn a_suspension_that_nobody_ends_ends_by_itself_and_its_caller_is_told() {
+fn abandoned_suspension_expires_and_its_caller_gets_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(folder.path());
     let (one, other) = callers();
@@ -145,7 +145,7 @@ fn promotes(node: &TestNode) -> u8 {
 }
 
 #[test]
-fn two_primaries_that_a_migration_needed_are_refused_after_it() {
+fn dual_primary_grant_is_revoked_after_migration() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(folder.path());
     assert_eq!(promotes(&b), 11);
@@ -183,7 +183,7 @@ fn two_primaries_that_a_migration_needed_are_refused_after_it() {
 }
 
 #[test]
-fn a_permission_that_nobody_used_ends_and_keeps_no_peer_away() {
+fn unused_dual_primary_grant_expires_and_does_not_block_reconnect() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(folder.path());
     allow(&a, [one, two], "yes");
@@ -208,7 +208,7 @@ fn a_permission_that_nobody_used_ends_and_keeps_no_peer_away() {
 }
 
 #[test]
-fn what_connect_allows_stays() {
+fn dual_primary_allowed_by_connect_does_not_expire() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -228,7 +228,7 @@ fn what_connect_allows_stays() {
 }
 
 #[test]
-fn disks_that_nobody_compared_are_known_until_somebody_does() {
+fn skipped_initial_sync_is_flagged_until_a_full_verify() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -261,7 +261,7 @@ fn disks_that_nobody_compared_are_known_until_somebody_does() {
 }
 
 #[test]
-fn a_full_copy_makes_a_comparison_needless() {
+fn full_resync_clears_the_unverified_flag() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -278,7 +278,7 @@ fn a_full_copy_makes_a_comparison_needless() {
 }
 
 #[test]
-fn who_waited_for_a_killed_daemon_gets_no_error() {
+fn write_during_daemon_restore_waits_and_succeeds() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(folder.path());
     let mut kept = a.replicator.kept();
@@ -315,7 +315,7 @@ fn who_waited_for_a_killed_daemon_gets_no_error() {
 }
 
 #[test]
-fn a_volume_that_comes_long_after_the_daemon_is_attached_then() {
+fn late_backing_volume_is_attached_when_it_appears() {
     const VOLUME: &str = "/dev/plinth-test-far/one";
     let folder = tempfile::tempdir().unwrap();
     let a = TestNode::start(folder.path(), 0);

@@ -17,7 +17,7 @@ use testkit::wait::{wait_for, wait_for_value};
 use super::{SIZE, TestNode, courts, create_at, create_with, handler, ports, synced};
 
 #[test]
-fn a_disk_that_is_replaced_gets_all_data_whatever_its_size() {
+fn replacement_disk_gets_a_full_resync_at_equal_or_larger_size() {
     let folder = tempfile::tempdir().unwrap();
     let [one, two] = ports();
     let a = TestNode::start(folder.path(), 0);
@@ -37,7 +37,7 @@ fn a_disk_that_is_replaced_gets_all_data_whatever_its_size() {
 }
 
 #[test]
-fn a_sparse_volume_is_no_fatter_on_the_target() {
+fn resync_keeps_a_sparse_volume_sparse() {
     let folder = tempfile::tempdir().unwrap();
     let (one, two) = (folder.path().join("disk0"), folder.path().join("disk1"));
     let [first, second] = ports();
@@ -70,7 +70,7 @@ fn a_sparse_volume_is_no_fatter_on_the_target() {
 }
 
 #[test]
-fn nobody_takes_the_device_while_a_disk_grows() {
+fn peer_cannot_be_promoted_during_resize() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(folder.path());
     let device = a.open();
@@ -101,7 +101,7 @@ fn nobody_takes_the_device_while_a_disk_grows() {
 }
 
 #[test]
-fn after_a_resync_a_restart_copies_nothing_again() {
+fn restart_after_resync_copies_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(folder.path());
     let layout = MetadataLayout::new(MetadataLocation::Internal, SIZE, LogStripes::default()).unwrap();
@@ -125,7 +125,7 @@ fn after_a_resync_a_restart_copies_nothing_again() {
 }
 
 #[test]
-fn a_primary_whose_daemon_crashed_does_not_need_its_peer() {
+fn crashed_primary_resumes_without_its_peer() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(folder.path());
     a.open().write(10 << 20, &[1; 4096], true).unwrap();
@@ -155,7 +155,7 @@ fn a_primary_whose_daemon_crashed_does_not_need_its_peer() {
 }
 
 #[test]
-fn an_admin_may_grow_a_device_whose_peer_is_away() {
+fn device_can_be_grown_while_the_peer_is_disconnected() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(folder.path());
     b.disconnect([two, one]);
@@ -180,7 +180,7 @@ fn an_admin_may_grow_a_device_whose_peer_is_away() {
 }
 
 #[test]
-fn a_disk_that_failed_is_old_wherever_it_is_found() {
+fn failed_disk_is_outdated_when_reattached_after_reboot() {
     let folder = tempfile::tempdir().unwrap();
     let gate = Arc::new(Gate::new(FencedReads::Refused));
     assert!(gate.set(GateState::Open { epoch: 1 }));
@@ -237,7 +237,7 @@ fn a_disk_that_failed_is_old_wherever_it_is_found() {
 }
 
 #[test]
-fn a_primary_lets_go_of_a_disk_that_hangs() {
+fn primary_detaches_a_hung_disk() {
     let folder = tempfile::tempdir().unwrap();
     let gate = Arc::new(Gate::new(FencedReads::Refused));
     assert!(gate.set(GateState::Open { epoch: 1 }));
@@ -281,7 +281,7 @@ fn a_primary_lets_go_of_a_disk_that_hangs() {
 }
 
 #[test]
-fn a_primary_without_a_disk_waits_for_a_peer_that_restarts() {
+fn diskless_primary_waits_for_a_restarting_peer() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, two]) = TestNode::two(folder.path());
     a.ask(&ReplicatorRequest::Detach { minor: 0, force: false });
@@ -302,7 +302,7 @@ fn a_primary_without_a_disk_waits_for_a_peer_that_restarts() {
 }
 
 #[test]
-fn a_disk_that_grew_after_the_other_one_is_seen_by_the_next_resize() {
+fn device_grows_on_resize_once_both_disks_have_grown() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(folder.path());
     let size = || a.registry.get("/dev/drbd0").unwrap().geometry().size_bytes;
@@ -322,7 +322,7 @@ fn a_disk_that_grew_after_the_other_one_is_seen_by_the_next_resize() {
 }
 
 #[test]
-fn a_connection_whose_address_comes_late_is_made_then() {
+fn connection_is_established_once_its_address_becomes_available() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, [one, _]) = TestNode::two(folder.path());
     let kept = a.replicator.kept();
@@ -338,7 +338,7 @@ fn a_connection_whose_address_comes_late_is_made_then() {
 }
 
 #[test]
-fn a_new_disk_that_is_too_small_leaves_the_device_to_the_peers() {
+fn undersized_disk_is_rejected_and_io_continues_on_the_peer() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(folder.path());
     let device = a.open();
@@ -362,7 +362,7 @@ fn a_new_disk_that_is_too_small_leaves_the_device_to_the_peers() {
 }
 
 #[test]
-fn the_only_good_disk_stays_though_a_copy_finds_a_bad_block() {
+fn only_good_disk_stays_attached_after_resync_read_error() {
     let folder = tempfile::tempdir().unwrap();
     let metadata = folder.path().join("metadata");
     create_at(&metadata, 1 << 20, MetadataLocation::Flexible, SIZE / 512);

@@ -78,7 +78,7 @@ fn pair(folder: &Path) -> ([TestNode; 2], [u16; 2]) {
 }
 
 #[test]
-fn what_either_node_wrote_is_listed_while_both_stand_alone() {
+fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
     let folder = tempfile::tempdir().unwrap();
     let ([a, b], _) = pair(folder.path());
     assert_eq!((a.written().bytes, a.written().ranges), (0, vec![]));
@@ -104,7 +104,7 @@ fn what_either_node_wrote_is_listed_while_both_stand_alone() {
 }
 
 #[test]
-fn a_restart_in_the_middle_of_the_resync_loses_nothing_that_was_given_up() {
+fn restart_during_resync_preserves_the_divergence_snapshot() {
     let folder = tempfile::tempdir().unwrap();
     let ([a, b], [one, two]) = pair(folder.path());
     a.writes(&[(2 * MIB, 30 * MIB)], 1);
@@ -152,7 +152,7 @@ fn a_restart_in_the_middle_of_the_resync_loses_nothing_that_was_given_up() {
 }
 
 #[test]
-fn a_version_that_was_away_while_its_disk_was_written_to_has_nothing_newer() {
+fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     let folder = tempfile::tempdir().unwrap();
     let ([a, b], [one, two]) = pair(folder.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
@@ -189,7 +189,7 @@ fn a_version_that_was_away_while_its_disk_was_written_to_has_nothing_newer() {
 }
 
 #[test]
-fn a_version_ends_where_a_later_one_is_gone_that_it_needs() {
+fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     let ([a, mut b], [one, two]) = pair(folder.path());
     let least = AfterSb0Pri::DiscardLeastChanges;
@@ -221,7 +221,7 @@ fn a_version_ends_where_a_later_one_is_gone_that_it_needs() {
 }
 
 #[test]
-fn a_policy_gives_data_up_too_and_where_nothing_can_be_kept_the_resync_goes_on() {
+fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     let folder = tempfile::tempdir().unwrap();
     let ([a, b], [one, two]) = pair(folder.path());
     a.writes(&[(0, 2 * MIB)], 1);

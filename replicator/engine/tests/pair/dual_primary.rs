@@ -107,7 +107,7 @@ pub fn two_primaries(folder: &Path, courts: &[Arc<MockCluster>; 2]) -> [TestNode
 }
 
 #[test]
-fn the_cluster_says_which_of_two_primaries_goes_on() {
+fn cluster_verdict_decides_which_of_two_primaries_continues() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = two_primaries(folder.path(), &courts);
     let on_b = b.open();
@@ -161,7 +161,7 @@ fn the_cluster_says_which_of_two_primaries_goes_on() {
 
 /// A paused node resumes. Its target submits old commands while its replicator receives the verdict to demote.
 #[test]
-fn requests_that_meet_the_closing_door_are_refused_as_fenced() {
+fn requests_racing_with_io_gate_close_fail_as_fenced() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = two_primaries(folder.path(), &courts);
     let (go_on, held) = std::sync::mpsc::channel::<()>();
@@ -187,7 +187,7 @@ fn requests_that_meet_the_closing_door_are_refused_as_fenced() {
 }
 
 #[test]
-fn a_door_stays_closed_until_the_threads_of_its_users_know() {
+fn io_gate_stays_closed_until_all_user_threads_acknowledge() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = two_primaries(folder.path(), &courts);
     // This channel's thread never checks the gate, so the gate must assume that it has a request in flight.

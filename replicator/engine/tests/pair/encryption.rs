@@ -41,7 +41,7 @@ fn both_encrypted(nodes: [&TestNode; 2]) {
 }
 
 #[test]
-fn nodes_of_a_cluster_meet_encrypted_or_say_why_not() {
+fn cluster_nodes_connect_encrypted_or_report_key_mismatch() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
     let [one, two] = ports();
@@ -75,7 +75,7 @@ fn nodes_of_a_cluster_meet_encrypted_or_say_why_not() {
 }
 
 #[test]
-fn a_plain_peer_is_refused_until_an_admin_allows_it_and_then_until_it_encrypts() {
+fn plaintext_peer_is_accepted_only_if_allowed_and_until_it_encrypts() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
     let [one, two] = ports();
@@ -173,7 +173,7 @@ impl CorruptingProxy {
 }
 
 #[test]
-fn what_was_changed_on_its_way_reaches_no_disk() {
+fn data_corrupted_in_transit_is_never_written_to_disk() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = [0, 1].map(|n| TestNode::start_in(folder.path(), n, courts[n as usize].clone()));
     let [one, two] = ports();

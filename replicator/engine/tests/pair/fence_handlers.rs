@@ -62,7 +62,7 @@ fn exit_code_of_fence_peer_decides_whether_a_consistent_disk_is_promoted() {
 }
 
 #[test]
-fn peer_is_unfenced_by_the_next_daemon() {
+fn peer_is_unfenced_after_daemon_restart() {
     let (directory, before) = (tempfile::tempdir().unwrap(), Arc::<MockHandlers>::default());
     before.fence_code.store(4, Ordering::SeqCst);
     let (a, b) = (start(directory.path(), 0, &before), TestNode::start(directory.path(), 1));

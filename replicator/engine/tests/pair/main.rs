@@ -28,7 +28,7 @@ use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock
 use testkit::wait::{wait_for, wait_for_state};
 
 #[test]
-fn a_write_is_on_both_disks_and_what_was_missed_is_copied() {
+fn writes_are_replicated_and_missed_writes_are_resynced() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -144,7 +144,7 @@ fn two_primaries_see_each_others_writes() {
 }
 
 #[test]
-fn what_differs_is_found_and_mended_and_who_leaves_says_so() {
+fn verify_mismatches_are_repaired_and_disconnect_is_graceful() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -193,7 +193,7 @@ fn what_differs_is_found_and_mended_and_who_leaves_says_so() {
 }
 
 #[test]
-fn a_primary_whose_daemon_was_away_asks_before_it_goes_on() {
+fn restarted_primary_rejects_writes_if_peer_was_promoted() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -270,7 +270,7 @@ fn both_disks_grow_while_the_device_is_in_use() {
 }
 
 #[test]
-fn a_resync_keeps_to_the_speed_that_somebody_wants() {
+fn resync_respects_configured_rate() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     // At this rate, the 63 MiB cannot be copied before the test checks the progress.
@@ -298,7 +298,7 @@ fn a_resync_keeps_to_the_speed_that_somebody_wants() {
 }
 
 #[test]
-fn what_the_process_before_still_holds_is_waited_for() {
+fn restore_waits_for_previous_process_to_release_resources() {
     let folder = tempfile::tempdir().unwrap();
     let (old, new) = (TestNode::start(folder.path(), 0), TestNode::without_resources(folder.path(), 0));
     let kept = old.replicator.kept();
@@ -312,7 +312,7 @@ fn what_the_process_before_still_holds_is_waited_for() {
     new.stop();
 }
 #[test]
-fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
+fn two_initial_primaries_are_reconciled_by_full_resync() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     for (node, byte) in [(&a, 1), (&b, 2)] {
@@ -358,7 +358,7 @@ fn two_that_were_both_the_first_primary_are_brought_together_by_a_full_copy() {
 }
 
 #[test]
-fn a_fence_handler_that_fails_or_works_too_late_lets_nobody_go_on() {
+fn failed_or_late_fence_handler_does_not_resume_io() {
     let folder = tempfile::tempdir().unwrap();
     // Each run of the handler waits for its exit code.
     let (begun, runs) = std::sync::mpsc::channel();
@@ -414,7 +414,7 @@ fn a_fence_handler_that_fails_or_works_too_late_lets_nobody_go_on() {
 }
 
 #[test]
-fn a_part_of_the_disks_is_used_and_more_of_it_later() {
+fn device_size_limit_can_be_raised_and_removed() {
     let folder = tempfile::tempdir().unwrap();
     let options = DiskOptions { size_sectors: 65536, ..DiskOptions::default() };
     let a = TestNode::without_resources(folder.path(), 0).attached(options);
@@ -471,7 +471,7 @@ fn resize_with_a_size_grows_the_peer_too() {
 }
 
 #[test]
-fn a_node_that_grew_alone_is_followed() {
+fn peer_grows_after_node_was_resized_while_disconnected() {
     let folder = tempfile::tempdir().unwrap();
     let half = || DiskOptions { size_sectors: 65536, ..DiskOptions::default() };
     let a = TestNode::without_resources(folder.path(), 0).attached(half());
@@ -514,7 +514,7 @@ fn a_node_that_grew_alone_is_followed() {
 }
 
 #[test]
-fn a_dry_run_copies_nothing_and_ends() {
+fn dry_run_connect_copies_nothing_and_disconnects() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     a.device(DeviceAction::Primary { force: true });
@@ -537,7 +537,7 @@ fn a_dry_run_copies_nothing_and_ends() {
 }
 
 #[test]
-fn a_split_brain_is_told_to_those_whom_the_configuration_names() {
+fn split_brain_runs_configured_handlers() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 6), TestNode::start(folder.path(), 7));
     let [one, two] = ports();
@@ -575,7 +575,7 @@ fn a_split_brain_is_told_to_those_whom_the_configuration_names() {
 }
 
 #[test]
-fn a_peer_whose_disk_hangs_is_left_behind() {
+fn primary_disconnects_from_peer_whose_disk_hangs() {
     let folder = tempfile::tempdir().unwrap();
     let a = TestNode::start(folder.path(), 0);
     let b = TestNode::without_resources(folder.path(), 1);

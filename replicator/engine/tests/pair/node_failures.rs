@@ -29,7 +29,7 @@ pub fn fence_when_told() {
 }
 
 #[test]
-fn what_one_node_wrote_alone_is_not_forgotten_by_a_crash_nor_overtaken_by_a_promotion() {
+fn unreplicated_writes_survive_crash_and_peer_promotion() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), 0), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -60,7 +60,7 @@ fn what_one_node_wrote_alone_is_not_forgotten_by_a_crash_nor_overtaken_by_a_prom
 }
 
 #[test]
-fn a_first_sync_goes_on_after_both_nodes_lost_their_power() {
+fn initial_sync_resumes_after_both_nodes_lose_power() {
     let folder = tempfile::tempdir().unwrap();
     let [one, two] = ports();
     let begin = || {
@@ -86,7 +86,7 @@ fn a_first_sync_goes_on_after_both_nodes_lost_their_power() {
 }
 
 #[test]
-fn a_fence_handler_that_ends_late_says_nothing_of_the_next_loss() {
+fn late_fence_handler_result_does_not_apply_to_next_peer_loss() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b) = (TestNode::start(folder.path(), SLOW_FENCE_MINOR), TestNode::start(folder.path(), 1));
     let [one, two] = ports();
@@ -144,7 +144,7 @@ impl ClusterInterface for FreezingCluster {
 }
 
 #[test]
-fn a_node_takes_over_at_once_from_one_that_is_gone() {
+fn promotion_does_not_wait_for_failed_peer_to_time_out() {
     for was_primary in [true, false] {
         let folder = tempfile::tempdir().unwrap();
         let freezer = Arc::new(FreezingCluster::default());
@@ -178,7 +178,7 @@ fn a_node_takes_over_at_once_from_one_that_is_gone() {
 }
 
 #[test]
-fn an_admins_force_counts_where_the_handler_cannot_fence() {
+fn forced_promotion_succeeds_when_fence_handler_fails() {
     let folder = tempfile::tempdir().unwrap();
     let options = || DiskOptions { fencing: Fencing::ResourceOnly, ..DiskOptions::default() };
     let a = TestNode::without_resources(folder.path(), FAILING_FENCE_MINOR).attached(options());
@@ -200,7 +200,7 @@ fn an_admins_force_counts_where_the_handler_cannot_fence() {
 }
 
 #[test]
-fn a_primary_does_not_give_its_data_up() {
+fn discard_my_data_is_rejected_on_primary() {
     let folder = tempfile::tempdir().unwrap();
     let a = TestNode::start(folder.path(), 0);
     a.device(DeviceAction::Primary { force: true });

@@ -102,7 +102,7 @@ fn behind_gates(folder: &std::path::Path) -> [(TestNode, Arc<Gate>); 2] {
 }
 
 #[test]
-fn a_read_waits_for_a_write_that_the_peer_does_not_have_and_for_no_other() {
+fn read_waits_only_for_overlapping_unreplicated_write() {
     let folder = tempfile::tempdir().unwrap();
     let [(a, _), (b, far)] = behind_gates(folder.path());
     a.open().write(1 << 20, &[1; 4096], false).unwrap();
@@ -125,7 +125,7 @@ fn a_read_waits_for_a_write_that_the_peer_does_not_have_and_for_no_other() {
 }
 
 #[test]
-fn a_read_that_the_disk_had_meanwhile_waits_with_all_others() {
+fn in_flight_read_is_held_when_io_is_suspended() {
     let folder = tempfile::tempdir().unwrap();
     let [(a, near), (b, _)] = behind_gates(folder.path());
     let user = RingReader::of(&a);
@@ -145,7 +145,7 @@ fn a_read_that_the_disk_had_meanwhile_waits_with_all_others() {
 }
 
 #[test]
-fn a_disk_that_is_detached_is_free_and_the_next_one_is_read() {
+fn detach_releases_disk_and_reads_use_newly_attached_disk() {
     let folder = tempfile::tempdir().unwrap();
     let (a, b, _) = TestNode::two(folder.path());
     a.open().write(0, &[1; 4096], false).unwrap();
@@ -173,7 +173,7 @@ fn a_disk_that_is_detached_is_free_and_the_next_one_is_read() {
 }
 
 #[test]
-fn a_node_that_may_not_act_answers_no_read() {
+fn node_without_valid_lease_holds_reads() {
     let (folder, courts) = (tempfile::tempdir().unwrap(), courts());
     let [a, b] = two_primaries(folder.path(), &courts);
     let user = RingReader::of(&a);

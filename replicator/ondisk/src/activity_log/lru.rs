@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_leaves_first() {
+    fn least_recently_used_entry_is_evicted_first() {
         let mut lru = Lru::full(4);
         lru.push(3);
         lru.remove(1);

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_transactions_count() {
+    fn replay_applies_newest_intact_transactions() {
         let blocks = ring();
         assert_eq!(extents(&blocks), (vec![11, 12], 0));
         let torn = |at: usize| {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_go_round() {
+    fn transaction_numbers_wrap_around() {
         let block = |number, extent| {
             LogTransaction {
                 number,
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_are_no_log_and_blank_blocks_are_an_empty_one() {
+    fn zeroed_blocks_are_not_a_log_but_blank_blocks_are_an_empty_log() {
         assert!(replay([&[0; 4096][..]; 8]).is_no_log());
         let empty = replay([&blank()[..]; 8]);
         assert!(!empty.is_no_log() && empty.extents.is_empty());

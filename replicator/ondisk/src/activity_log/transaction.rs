@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_those_of_drbd() {
+    fn transaction_blocks_match_drbd_encoding() {
         assert_eq!(checksum_of(&blank()), 0x709c_c651);
         // What DRBD 8.4.11 wrote for the first write to extent 1, and its second transaction, which has no updates.
         let first = LogTransaction {
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_block_is_seen() {
+    fn torn_or_malformed_block_is_detected() {
         let mut block = blank();
         block[4000] ^= 1;
         assert!(matches!(

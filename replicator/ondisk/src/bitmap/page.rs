@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bits_lie_as_drbd_has_them() {
+    fn bit_layout_matches_drbd() {
         let mut bits = PageBits::none();
         assert_eq!(bits.set(1024..2048), 1024);
         let block = bits.encode();
@@ -99,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_are_what_single_bits_would_be(changes in prop::collection::vec((0..300u64, 0..300u64, any::<bool>()), 0..12)) {
+        fn range_operations_match_per_bit_model(changes in prop::collection::vec((0..300u64, 0..300u64, any::<bool>()), 0..12)) {
             let (mut bits, mut model) = (PageBits::none(), [false; 300]);
             for (a, b, set) in changes {
                 let range = a.min(b)..a.max(b);

@@ -43,7 +43,7 @@ fn log_of(disk: &VolatileDisk, layout: &MetadataLayout) -> LogReplay {
 }
 
 #[test]
-fn new_metadata_are_never_mixed_with_old_ones() {
+fn interrupted_create_never_mixes_old_and_new_metadata() {
     let mut random = SeededRandom::new(1);
     for stripes in [LogStripes::default(), LogStripes::new(3, 5).unwrap()] {
         let (mut disk, before, old) = made(200 * MIB, LogStripes::default());
@@ -69,7 +69,7 @@ fn new_metadata_are_never_mixed_with_old_ones() {
 }
 
 #[test]
-fn recovery_can_be_cut_off_and_begun_again() {
+fn interrupted_recovery_can_be_restarted() {
     let mut random = SeededRandom::new(2);
     let (mut disk, superblock, layout) = made(200 * MIB, LogStripes::default());
     let crashed = Superblock { flags: SuperblockFlags::PRIMARY, is_attached: true, ..superblock };
@@ -99,7 +99,7 @@ fn recovery_can_be_cut_off_and_begun_again() {
 }
 
 #[test]
-fn only_a_primary_needs_its_log() {
+fn damaged_activity_log_fails_recovery_only_on_primary() {
     let (_, superblock, layout) = made(64 * MIB, LogStripes::default());
     let nothing = LogReplay { damaged: 8, ..LogReplay::default() };
     let with = |flags| recover(&Superblock { flags, ..superblock }, &layout, &nothing);
@@ -108,7 +108,7 @@ fn only_a_primary_needs_its_log() {
 }
 
 #[test]
-fn a_device_that_grows_keeps_its_bitmap() {
+fn growing_device_preserves_bitmap() {
     let mut random = SeededRandom::new(3);
     let sizes = [
         (64 * MIB, 80 * MIB),
@@ -152,7 +152,7 @@ fn a_device_that_grows_keeps_its_bitmap() {
 }
 
 #[test]
-fn data_do_not_lose_their_end() {
+fn relocation_that_would_truncate_data_is_rejected() {
     let (_, superblock, layout) = made(64 * MIB, LogStripes::default());
     assert_eq!(relocate(&superblock, &layout, 64 * MIB + 512).unwrap(), (layout, vec![]));
     assert!(matches!(relocate(&superblock, &layout, 63 * MIB), Err(RelocateError::Data { .. })));
@@ -163,7 +163,7 @@ fn data_do_not_lose_their_end() {
 }
 
 #[test]
-fn a_wiped_device_has_none() {
+fn wiped_device_has_no_metadata() {
     let (mut disk, _, layout) = made(64 * MIB, LogStripes::default());
     wipe(&layout).iter().for_each(|step| disk.apply(step));
     assert!(find(&disk, 64 * MIB).is_none());

@@ -203,7 +203,7 @@ fn some_of(blocks: &Range<u64>) -> [u64; 3] {
 }
 
 #[test]
-fn no_block_is_forgotten() {
+fn no_dirty_block_is_lost_in_a_crash() {
     let mut granted = 0;
     each_seed(60, |seed| {
         let mut world = CrashSimulation::new(seed);
@@ -217,7 +217,7 @@ fn no_block_is_forgotten() {
 }
 
 #[test]
-fn a_log_or_a_bitmap_that_is_not_written_is_missed() {
+fn simulation_detects_lost_log_or_bitmap_writes() {
     for is_log in [true, false] {
         let said = (0..60).find_map(|seed| {
             let mut world = CrashSimulation::new(seed);
@@ -238,7 +238,7 @@ fn a_log_or_a_bitmap_that_is_not_written_is_missed() {
 }
 
 #[test]
-fn every_write_gets_its_turn() {
+fn waiting_writes_do_not_starve() {
     each_seed(20, |seed| {
         let mut world = CrashSimulation::new(seed);
         (0..3000).for_each(|_| world.step());
@@ -267,7 +267,7 @@ fn every_write_gets_its_turn() {
 }
 
 #[test]
-fn a_failed_write_of_metadata_ends_all_that_wait() {
+fn metadata_write_error_fails_all_waiting_writes() {
     each_seed(40, |seed| {
         let mut world = CrashSimulation::new(seed);
         let io = loop {

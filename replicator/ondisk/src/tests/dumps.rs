@@ -39,7 +39,7 @@ fn made() -> (Superblock, MetadataLayout) {
 }
 
 #[test]
-fn the_bitmap_is_written_as_drbd_does() {
+fn bitmap_dump_matches_drbd_format() {
     let mut all = vec![0; 512];
     all[16..32].fill(u64::MAX);
     assert_eq!(
@@ -58,7 +58,7 @@ fn the_bitmap_is_written_as_drbd_does() {
 }
 
 #[test]
-fn a_dump_is_read_again() {
+fn dump_round_trips() {
     let (superblock, layout) = made();
     let text = head(&superblock, &layout, "") + &bitmap(&[3; 512]);
     let dump = DumpReader::new(text.bytes()).unwrap();
@@ -74,7 +74,7 @@ fn a_dump_is_read_again() {
 }
 
 #[test]
-fn what_is_no_dump_is_refused_with_its_line() {
+fn malformed_dump_is_rejected_with_line_number() {
     let (superblock, layout) = made();
     let text = head(&superblock, &layout, "") + &bitmap(&[0; 512]);
     let refused = |from: &str, to: &str| {
@@ -110,7 +110,7 @@ fn what_is_no_dump_is_refused_with_its_line() {
 
 proptest! {
     #[test]
-    fn all_words_come_back(picked in prop::collection::vec((0..4usize, 1..40usize), 1..60)) {
+    fn arbitrary_bitmap_words_round_trip(picked in prop::collection::vec((0..4usize, 1..40usize), 1..60)) {
         let of = [0, u64::MAX, 5, 0x8000_0000_0000_0000];
         let mut all: Vec<u64> = picked.iter().flat_map(|&(i, n)| std::iter::repeat_n(of[i], n)).collect();
         all.resize(all.len().div_ceil(512) * 512, 0);
@@ -119,7 +119,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_read_or_refused(text in "(version \"v08\";|uuid|[{};\"#\n ]|0x[0-9A-F]{8}|0x[0-9A-F]{16}|[0-9]{1,25}|bm|[a-z-]{1,90}){0,40}") {
+    fn arbitrary_text_never_panics(text in "(version \"v08\";|uuid|[{};\"#\n ]|0x[0-9A-F]{8}|0x[0-9A-F]{16}|[0-9]{1,25}|bm|[a-z-]{1,90}){0,40}") {
         if let Ok(mut dump) = DumpReader::new(text.bytes()) {
             while let Ok(Some(_)) = dump.next_words() {}
         }

@@ -54,7 +54,7 @@ fn several_writes_share_a_transaction() {
 }
 
 #[test]
-fn what_nobody_uses_leaves_the_oldest_first() {
+fn oldest_unused_extent_is_evicted_first() {
     let mut log = ActivityLog::new(7, LogStripes::default()).unwrap();
     for e in 0..7 {
         assert_eq!(log.begin(e, extent(e, 1)), Ok(BeginResult::Wait));
@@ -71,7 +71,7 @@ fn what_nobody_uses_leaves_the_oldest_first() {
 }
 
 #[test]
-fn a_write_that_could_never_go_on_is_refused() {
+fn oversized_write_and_invalid_slot_count_are_rejected() {
     let mut log = ActivityLog::new(7, LogStripes::default()).unwrap();
     assert_eq!(log.begin(0, extent(0, 8)), Err(LogError::TooLarge { count: 8, most: 7 }));
     assert_eq!(
@@ -86,7 +86,7 @@ fn a_write_that_could_never_go_on_is_refused() {
 }
 
 #[test]
-fn a_failure_ends_all_who_wait() {
+fn log_failure_fails_all_waiters() {
     let mut log = ActivityLog::new(7, LogStripes::default()).unwrap();
     assert_eq!(log.begin(1, extent(1, 1)), Ok(BeginResult::Wait));
     assert!(matches!(log.next_step(), Some(TransactionStep::Prepare { .. })));
@@ -132,7 +132,7 @@ fn pages_in_memory_are_bounded() {
 }
 
 #[test]
-fn writes_all_over_a_large_device_need_no_more_memory() {
+fn scattered_writes_on_large_device_use_bounded_memory() {
     let layout = MetadataLayout::new(MetadataLocation::Internal, 40 << 30, LogStripes::default()).unwrap();
     let pages = 300;
     let mut metadata = AttachedMetadata::new(layout, pages * PAGE_BITS, 7, 0).unwrap();
@@ -152,7 +152,7 @@ fn writes_all_over_a_large_device_need_no_more_memory() {
 }
 
 #[test]
-fn bits_that_are_set_while_a_page_is_written_are_written_again() {
+fn bits_set_during_page_writeback_are_written_again() {
     let mut bitmap = Bitmap::new(PAGE_BITS, 4);
     bitmap.hold(0).unwrap();
     serve(&mut bitmap);
@@ -175,7 +175,7 @@ fn bits_that_are_set_while_a_page_is_written_are_written_again() {
 }
 
 #[test]
-fn going_through_skips_pages_without_bits() {
+fn cursor_skips_empty_pages() {
     let mut bitmap = Bitmap::new(1000 * PAGE_BITS - 7, 4);
     bitmap.count_all();
     serve(&mut bitmap);
@@ -205,7 +205,7 @@ fn going_through_skips_pages_without_bits() {
 }
 
 #[test]
-fn another_size_keeps_what_is_left() {
+fn resize_preserves_bits_within_new_size() {
     let mut bitmap = Bitmap::new(2 * PAGE_BITS, 4);
     bitmap.count_all();
     (0..2).for_each(|page| assert_eq!(bitmap.hold(page), Ok(PinResult::Loading)));

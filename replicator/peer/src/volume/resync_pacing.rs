@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_is_filled_and_its_users_hardly_wait() {
+    fn resync_fills_the_link_and_keeps_application_latency_low() {
         let users = CompetingIo::Users { bytes_per_second: 250 << 10 };
         let ways = [
             // Memory, a disk, a slow link, and a link around the world.
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quick_way_has_a_small_window_unless_its_disk_flushes_slowly() {
+    fn fast_link_uses_small_window_unless_flushes_are_slow() {
         let way = Way { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
         for (flush, wanted) in [(Duration::ZERO, WINDOW_CACHED), (Duration::from_millis(5), MAX)] {
             let mut window = ResyncWindow::default();
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_way_leaves_the_least_speed() {
+    fn saturated_link_shrinks_window_to_minimum_rate() {
         let (mut window, least) = (ResyncWindow::default(), 250 << 10);
         let (users, mut now) = (CompetingIo::Users { bytes_per_second: least }, Mono::from_nanos(1));
         assert!(window.next(now, users, 0).is_some());

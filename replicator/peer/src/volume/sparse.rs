@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zeroes_are_holes_and_the_rest_is_written() {
+    fn zero_blocks_become_holes_and_other_blocks_are_written() {
         let block = BLOCK_BYTES as usize;
         let mut bytes = vec![0; 5 * block + 512];
         bytes[block] = 1;
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_zeroes_is_not_copied() {
+    fn data_without_zero_blocks_is_not_copied() {
         let data = Bufs::from_iter([Buf::copy_of(&[1; 8192])]);
         let place = data[0].as_ptr();
         let requests = requests(&Pool::default(), 4096, data);

@@ -188,7 +188,7 @@ impl HostilePeer {
 }
 
 #[test]
-fn whatever_a_peer_says_users_get_their_answers() {
+fn requests_complete_despite_hostile_peer() {
     each_seed(150, |seed| {
         let mut world = HostilePeer::new(seed);
         (0..600).for_each(|_| world.act());
@@ -207,7 +207,7 @@ fn whatever_a_peer_says_users_get_their_answers() {
 }
 
 #[test]
-fn a_peer_that_asks_without_end_has_to_wait() {
+fn flooding_peer_gets_backpressure() {
     let mut world = PairSimulation::new(SimPlan::new(1));
     world.begin();
     let now = world.time.now();

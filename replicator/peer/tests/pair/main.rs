@@ -27,7 +27,7 @@
 //! | 19 | growing can be interrupted at each step | replicator/ondisk, test `changes`; here both disks grow in use: `Same` |
 //! | 20 | a verify finds differing blocks, but none that are being written | `Verified` |
 //! | 21 | a digest covers the bytes that are sent | replicator/engine, module `stream`; a packet owns its data |
-//! | 22 | memory is bounded | `Bounds`, test `a_peer_that_asks_without_end_has_to_wait` |
+//! | 22 | memory is bounded | `Bounds`, test `flooding_peer_gets_backpressure` |
 //! | 23 | no peer causes a panic or a write outside the data | `Bounds`, `hostile`; fuzzers `drbd-packets`, `drbd-bitmaps`, `replica` |
 //! | 24 | all of these hold with older peers | one seed in seven uses version 95, and one uses 100 (`Words`); handshake tests |
 //!
@@ -61,22 +61,22 @@ fn each_and(usual: u64, more: &[u64], plan: impl Fn(SimPlan) -> SimPlan) {
 }
 
 #[test]
-fn one_primary_over_a_good_link() {
+fn single_primary_replicates_without_faults() {
     each(20, |plan| SimPlan { discards: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
-fn one_primary_over_a_link_that_breaks() {
+fn single_primary_survives_link_failures() {
     each(25, |plan| SimPlan { cuts: 4, discards: plan.seed.is_multiple_of(3), ..plan });
 }
 
 #[test]
-fn nodes_that_lose_their_power() {
+fn pair_survives_node_power_loss() {
     each(25, |plan| SimPlan { crashes: 3, cuts: 2, ..plan });
 }
 
 #[test]
-fn both_nodes_lose_their_power_at_once() {
+fn pair_survives_simultaneous_power_loss() {
     each_and(40, &[91, 170], |plan| {
         let (primaries, crashes) = (1 + plan.seed as usize / 2 % 2, plan.seed as u32 % 2);
         SimPlan { primaries, blackouts: 2, cuts: 3, crashes, ..plan }
@@ -84,32 +84,32 @@ fn both_nodes_lose_their_power_at_once() {
 }
 
 #[test]
-fn two_primaries_that_lose_each_other() {
+fn dual_primary_survives_link_failures_and_crashes() {
     each(25, |plan| SimPlan { primaries: 2, cuts: 2, crashes: 1, ..plan });
 }
 
 #[test]
-fn two_primaries_of_which_one_gives_up_and_comes_back() {
+fn dual_primary_survives_demotion_and_rejoin_of_one_node() {
     each_and(30, &[65, 144], |plan| SimPlan { primaries: 2, cuts: 3, crashes: 1, gives_up: true, ..plan });
 }
 
 #[test]
-fn two_primaries_write_the_same_blocks() {
+fn dual_primary_resolves_conflicting_writes() {
     each_and(25, &[51], |plan| SimPlan { primaries: 2, discards: plan.seed.is_multiple_of(2), ..plan });
 }
 
 #[test]
-fn a_link_breaks_at_any_packet() {
+fn pair_survives_link_failure_at_any_packet() {
     each(40, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, flaps: 8, repeats: true, ..plan });
 }
 
 #[test]
-fn one_direction_is_slow_and_signs_of_life_are_late() {
+fn pair_survives_one_way_lag_and_late_heartbeats() {
     each(25, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, lags: 4, timeouts: 2, cuts: 1, ..plan });
 }
 
 #[test]
-fn disks_err_on_either_side() {
+fn pair_survives_disk_errors_on_either_node() {
     each_and(25, &[30, 33], |plan| SimPlan {
         primaries: 1 + plan.seed as usize % 2,
         disk_errors: 3,
@@ -119,22 +119,22 @@ fn disks_err_on_either_side() {
 }
 
 #[test]
-fn both_disks_grow_while_everything_breaks() {
+fn resize_survives_link_failures_and_crashes() {
     each(20, |plan| SimPlan { grows: true, cuts: 2, crashes: plan.seed as u32 % 2, ..plan });
 }
 
 #[test]
-fn disks_are_compared_while_users_write_to_them() {
+fn online_verify_runs_concurrently_with_writes() {
     each(20, |plan| SimPlan { primaries: 1 + plan.seed as usize % 2, verifies: 5, requests: 500, ..plan });
 }
 
 #[test]
-fn an_admin_does_things_while_the_device_is_in_use() {
+fn admin_actions_are_safe_during_io() {
     each_and(25, &[143, 432], |plan| SimPlan { wishes: 4, ..plan });
 }
 
 #[test]
-fn an_admin_does_things_while_everything_breaks() {
+fn admin_actions_are_safe_during_link_failures_and_crashes() {
     each_and(25, &[106], |plan| {
         let (primaries, crashes) = if plan.seed % 2 == 0 { (1, 2) } else { (2, 0) };
         SimPlan { primaries, crashes, cuts: 2, wishes: 4, ..plan }
@@ -142,22 +142,22 @@ fn an_admin_does_things_while_everything_breaks() {
 }
 
 #[test]
-fn what_a_verify_found_is_copied_by_drbds_rules_too() {
+fn verify_mismatches_are_resynced_under_drbd_rules() {
     each(10, |plan| SimPlan { cuts: 1, drbd: true, ..plan });
 }
 
 #[test]
-fn data_that_went_apart_are_not_merged() {
+fn split_brain_data_is_not_merged() {
     each_seed(10, |seed| split(SimPlan { splits: true, ..SimPlan::new(seed) }));
 }
 
 #[test]
-fn disks_are_taken_as_equal_while_the_nodes_greet_each_other() {
+fn initial_sync_can_be_skipped_during_handshake() {
     each_seed(40, |seed| equal_at_once(SimPlan { repeats: true, ..SimPlan::new(seed) }));
 }
 
 #[test]
-fn each_mutation_is_found_by_its_check() {
+fn each_mutation_is_detected_by_its_invariant() {
     let mut missed = Vec::new();
     for (mutation, check, plan) in mutation::all() {
         let live = if plan.splits { split } else { run };
@@ -176,6 +176,6 @@ fn each_mutation_is_found_by_its_check() {
 }
 
 #[test]
-fn a_node_goes_ahead_of_a_slow_link_and_comes_back() {
+fn ahead_mode_on_slow_link_returns_to_sync() {
     each(25, |plan| SimPlan { cuts: (plan.seed % 3) as u32, ahead: true, ..plan });
 }

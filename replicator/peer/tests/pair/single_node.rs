@@ -18,7 +18,7 @@ fn outputs(node: &mut SimNode) -> Vec<EngineAction> {
 }
 
 #[test]
-fn a_superblock_waits_for_the_one_before_it() {
+fn superblock_writes_are_serialized() {
     let mut node = machine();
     let mut last = 0;
     for _ in 0..3 {
@@ -44,7 +44,7 @@ fn a_superblock_waits_for_the_one_before_it() {
 }
 
 #[test]
-fn an_old_peer_is_asked_to_part_with_the_words_that_it_knows() {
+fn disconnect_request_uses_packet_that_peer_version_supports() {
     for (seed, knows) in [(3, false), (5, true)] {
         let mut world = PairSimulation::new(SimPlan::new(seed));
         world.begin();

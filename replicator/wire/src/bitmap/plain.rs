@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_set_is_found() {
+    fn next_run_finds_the_bits_that_were_set() {
         for start in 0..40 {
             for end in start..=40 {
                 let mut bytes = [0; 5];

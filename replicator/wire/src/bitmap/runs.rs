@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_length_leads_back_at_the_ends_of_each_row() {
+    fn run_lengths_round_trip_at_code_row_boundaries() {
         let mut lengths: Vec<u64> = (1..400).collect();
         for row in &CODE_ROWS {
             lengths.extend([row.from, row.from + 1, row.from + ones(row.data_bits)]);
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_begin_where_drbds_do() {
+    fn code_row_boundaries_match_drbd() {
         let from: Vec<u64> = CODE_ROWS.iter().map(|row| row.from).collect();
         assert_eq!(from[..8], [1, 3, 5, 9, 17, 49, 305, 8497]);
         let mut out = [0; 8];
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_is_cut_is_an_error() {
+    fn truncated_run_length_is_an_error() {
         let mut reader = RunReader::new(&[0xff, 0xff], 0);
         assert_eq!(reader.next(), Some(Err(())));
         let mut reader = RunReader::new(&[0], 7);

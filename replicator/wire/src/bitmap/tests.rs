@@ -49,7 +49,7 @@ fn received(bits: u64, packets: &[(DataPacket, Vec<u8>)]) -> Vec<Range<u64>> {
 }
 
 #[test]
-fn a_stock_nodes_bitmaps_are_made_and_read() {
+fn bitmap_encoding_matches_drbd_recordings() {
     type Case<'a> = (u64, &'a [Range<u64>], &'a [u8]);
     let cases: [Case<'_>; 4] = [
         (4086, &[10..11, 12..14, 1024..1025], &[0x72, 0x17, 0xf0, 0x27, 0x58, 0xf0, 0x43, 0xac, 0]),
@@ -86,7 +86,7 @@ fn random_runs(random: &mut SeededRandom, bits: u64) -> Vec<Range<u64>> {
 }
 
 #[test]
-fn any_bitmap_arrives_as_it_was() {
+fn random_bitmaps_round_trip() {
     let mut random = SeededRandom::new(11);
     let mut several = 0;
     for round in 0..60 {
@@ -104,7 +104,7 @@ fn any_bitmap_arrives_as_it_was() {
 }
 
 #[test]
-fn words_and_run_lengths_take_turns() {
+fn encoder_switches_between_plain_and_run_length_packets() {
     // Alternating bits are smaller as plain words, and a long run is smaller as a run length.
     let alternating = |from: u64| (from..from + 50_000).step_by(2).map(|bit| bit..bit + 1);
     let runs: Vec<_> = alternating(70_001).chain(alternating(1_000_000)).collect();
@@ -115,7 +115,7 @@ fn words_and_run_lengths_take_turns() {
 }
 
 #[test]
-fn the_largest_bitmap_is_a_few_bytes_if_little_is_set() {
+fn largest_sparse_bitmap_fits_in_one_packet() {
     let bits = crate::block::BITS_MAX;
     let runs = [5..6, bits - 1..bits];
     let sent = packets(BitmapEncoder::new(&dialect(101), bits, true).unwrap(), &runs);
@@ -126,7 +126,7 @@ fn the_largest_bitmap_is_a_few_bytes_if_little_is_set() {
 }
 
 #[test]
-fn bitmaps_that_do_not_fit_are_refused_whole() {
+fn bitmap_packet_of_wrong_size_is_rejected_entirely() {
     let take = |bits, packet: &DataPacket, payload: &[u8]| {
         let mut receiver = BitmapDecoder::new(bits).unwrap();
         let refused = receiver.take(packet, payload).err();

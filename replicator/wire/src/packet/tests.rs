@@ -40,7 +40,7 @@ fn meta(hex: &str) -> MetaPacket {
 }
 
 #[test]
-fn writes_and_answers_are_a_stock_nodes() {
+fn write_and_ack_packets_match_drbd() {
     let id = BlockId([0x40, 0xe5, 0x59, 0xd6, 0x7a, 0x8d, 0xff, 0xff]);
     let extent = Extent::new(80, 4096).unwrap();
     let flags = DpFlags::SYNC | DpFlags::SEND_WRITE_ACK;
@@ -64,7 +64,7 @@ fn writes_and_answers_are_a_stock_nodes() {
 }
 
 #[test]
-fn resync_and_verify_are_a_stock_nodes() {
+fn resync_and_verify_packets_match_drbd() {
     let request = "8620ec20 0000 0021 00000028 00000000 0000000000000050 ffffffffffffffff 00001000 00000000 \
         58455c489b43aca90a7985b1db72a952";
     let asked = BlockRequest { extent: Extent::new(80, 4096).unwrap(), id: BlockId::SYNCER };
@@ -78,7 +78,7 @@ fn resync_and_verify_are_a_stock_nodes() {
 }
 
 #[test]
-fn introductions_are_a_stock_nodes() {
+fn connection_setup_and_state_packets_match_drbd() {
     let protocol = "8620ec20 0000 000b 00000019 00000000 \
         00000003 00000000 00000000 00000000 00000001 00000000 00";
     let settings = ProtocolSettings {
@@ -119,7 +119,7 @@ fn introductions_are_a_stock_nodes() {
 }
 
 #[test]
-fn fields_that_make_no_sense_are_named() {
+fn decode_error_names_the_invalid_field() {
     let refused = |hex: &str| {
         let all = bytes(hex);
         let frame = Frame::decode(&NEWEST_FORMAT, SocketKind::Data, &all[..16]).unwrap();
@@ -241,7 +241,7 @@ fn digest_len(packet: &DataPacket, dialect: &WireFormat) -> usize {
 }
 
 #[test]
-fn every_packet_leads_back_in_every_version_that_has_it() {
+fn data_packets_round_trip_in_every_supporting_version() {
     let (mut random, mut room) = (SeededRandom::new(5), PacketHead::default());
     for version in 86..=101 {
         let dialect = WireFormat::new(
@@ -270,7 +270,7 @@ fn every_packet_leads_back_in_every_version_that_has_it() {
 }
 
 #[test]
-fn every_answer_leads_back_in_every_version_that_has_it() {
+fn meta_packets_round_trip_in_every_supporting_version() {
     let (mut random, mut room) = (SeededRandom::new(6), PacketHead::default());
     for version in 86..=101 {
         let dialect = WireFormat::new(ProtocolVersion::new(version).unwrap(), Features::ALL);
@@ -314,7 +314,7 @@ fn every_answer_leads_back_in_every_version_that_has_it() {
 }
 
 #[test]
-fn a_packet_that_cannot_be_is_not_sent() {
+fn invalid_packet_fails_to_encode() {
     let room = &mut PacketHead::default();
     let old = WireFormat::new(ProtocolVersion::new(94).unwrap(), Features::NONE);
     let extent = Extent::new(0, 64 * 1024).unwrap();

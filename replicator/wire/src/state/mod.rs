@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_belong_to_each_other() {
+    fn mirroring_connection_state_twice_restores_it() {
         for state in ConnectionState::ALL {
             let back = state.mirrored().mirrored();
             assert!(back == state || state == ConnectionState::Disconnecting, "{state}");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_disk_state_is_worth_more() {
+    fn disk_and_connection_states_are_ordered() {
         assert!(DiskState::UpToDate > DiskState::Consistent && DiskState::Outdated > DiskState::Inconsistent);
         assert!(ConnectionState::WFConnection < ConnectionState::WFReportParams, "no sockets before it");
     }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_is_refused() {
+    fn unknown_negative_reply_code_is_not_granted() {
         assert!(StateChangeReply::GRANTED.is_granted() && StateChangeReply(3).is_granted());
         assert!(!StateChangeReply::TWO_PRIMARIES.is_granted() && !StateChangeReply(-99).is_granted());
     }

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_says_what_a_stock_node_means_by_it() {
+    fn state_word_encoding_matches_drbd() {
         let state = ReplicaState::unpack(0x0000_c882).unwrap();
         assert_eq!((state.role, state.peer), (Role::Secondary, Role::Unknown));
         assert_eq!(state.connection, ConnectionState::WFConnection);
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_without_a_meaning_are_named() {
+    fn unpack_error_names_the_invalid_field() {
         for (word, field) in [
             (0x3, "role"),
             (0xc, "the peer's role"),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_names_whole_parts() {
+    fn state_change_mask_must_cover_whole_fields() {
         let promote = StateChange { role: Some(Role::Primary), ..StateChange::default() };
         assert_eq!((promote.pack(), StateChange::unpack(3, 1)), ((3, 1), Ok(promote)));
         let force = StateChange { disk: Some(DiskState::UpToDate), ..promote };

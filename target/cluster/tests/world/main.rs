@@ -15,7 +15,7 @@ use simulation::Mutation;
 use world::{caught, each_seed};
 
 #[test]
-fn nothing_that_was_answered_is_lost_or_contradicted() {
+fn acknowledged_changes_are_never_lost_or_contradicted() {
     let mut good = BTreeMap::<&str, u64>::new();
     let mut seeds = 0;
     each_seed(40, |seed| {
@@ -34,7 +34,7 @@ fn nothing_that_was_answered_is_lost_or_contradicted() {
 }
 
 #[test]
-fn each_lie_is_found() {
+fn each_mutation_is_detected() {
     // The search starts at the seed that last detected the mutation.
     for (mutation, first, words) in [
         (Mutation::StoredBeforeDurable, 15, "an older state is back"),
@@ -55,7 +55,7 @@ fn each_lie_is_found() {
 }
 
 #[test]
-fn whatever_a_member_says_is_taken_or_left() {
+fn arbitrary_member_messages_never_panic() {
     each_seed(3000, |seed| {
         let mut random = SeededRandom::new(seed);
         let mut bytes = Vec::new();

@@ -78,7 +78,7 @@ fn write_cache(world: &mut Simulation, node: usize) -> bool {
 }
 
 #[test]
-fn the_next_node_has_all_that_initiators_have_made_of_a_unit() {
+fn failover_preserves_lun_state_set_by_initiators() {
     let mut world = Simulation::of(2);
     assert_eq!(world.serve(A, "u", false), Some(Ok(())));
     let mut page = world.data((A, 0), cdb::plain(&[0x1a, 8, 8, 0, 255, 0]));
@@ -110,7 +110,7 @@ fn the_next_node_has_all_that_initiators_have_made_of_a_unit() {
 }
 
 #[test]
-fn a_node_whose_file_a_change_waits_for_is_named() {
+fn report_names_node_that_has_not_persisted_a_change() {
     let mut world = Simulation::of(2);
     world.serve(A, "u", false);
     assert_eq!(world.ask((A, 0), cdb::six(0)), GOOD);
@@ -125,7 +125,7 @@ fn a_node_whose_file_a_change_waits_for_is_named() {
 }
 
 #[test]
-fn a_second_node_is_refused_unless_both_share() {
+fn second_node_is_rejected_unless_both_serve_lun_as_shared() {
     for (first, second) in [(false, false), (false, true), (true, false)] {
         let mut world = Simulation::of(2);
         world.serve(A, "u", first);
@@ -138,7 +138,7 @@ fn a_second_node_is_refused_unless_both_share() {
 }
 
 #[test]
-fn after_a_power_cut_the_node_that_was_away_waits() {
+fn after_power_loss_stale_node_waits_for_node_with_newer_state() {
     let mut world = Simulation::of(2);
     world.crash(A);
     world.fence(A);
@@ -156,7 +156,7 @@ fn after_a_power_cut_the_node_that_was_away_waits() {
 }
 
 #[test]
-fn what_an_administrator_has_accepted_counts_from_then_on() {
+fn state_accepted_by_admin_becomes_authoritative() {
     let mut world = Simulation::of(2);
     world.crash(A);
     world.fence(A);
@@ -178,7 +178,7 @@ fn what_an_administrator_has_accepted_counts_from_then_on() {
 }
 
 #[test]
-fn a_damaged_file_is_replaced_by_who_runs_and_guessed_by_nobody() {
+fn corrupt_ledger_file_is_repaired_only_from_running_peer() {
     let mut world = Simulation::of(2);
     for all in [false, true] {
         if all {
@@ -194,7 +194,7 @@ fn a_damaged_file_is_replaced_by_who_runs_and_guessed_by_nobody() {
 }
 
 #[test]
-fn many_full_units_reach_a_node_that_comes_and_one_is_forgotten() {
+fn joining_node_receives_full_luns_and_forget_propagates() {
     let mut world = Simulation::of(2);
     world.crash(B);
     world.fence(B);
@@ -242,7 +242,7 @@ fn shared() -> Simulation {
 }
 
 #[test]
-fn initiators_of_the_other_node_are_told() {
+fn unit_attentions_reach_initiators_on_other_node() {
     let (mut world, one, other) = (shared(), (A, 0), (B, 1));
     let tur = || cdb::six(0);
     for (action, key, told) in
@@ -270,7 +270,7 @@ fn initiators_of_the_other_node_are_told() {
 }
 
 #[test]
-fn a_reservation_by_reserve_6_ends_with_a_reset_a_session_or_a_node() {
+fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
     let (mut world, one, other) = (shared(), (A, 0), (B, 1));
     for end in 0..3 {
         assert_eq!(world.ask(one, cdb::six(0x16)), GOOD);
@@ -303,7 +303,7 @@ fn a_reservation_by_reserve_6_ends_with_a_reset_a_session_or_a_node() {
 }
 
 #[test]
-fn both_nodes_tell_of_both_ports_and_their_health() {
+fn both_nodes_report_both_port_groups_and_their_states() {
     let mut world = shared();
     let groups = |world: &mut Simulation, node| {
         let data = world.data((node, 0), cdb::plain(&[0xa3, 0x0a, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0]));

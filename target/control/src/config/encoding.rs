@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_end_as_on_each_system() {
+    fn lf_crlf_and_cr_line_endings_are_accepted() {
         let lines = |text: &str| {
             DecodedText::decode(text.as_bytes()).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
         };
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_passed_over_and_foreign_letters_found() {
+    fn byte_order_marks_are_skipped_and_invalid_utf8_is_detected() {
         let wide =
             |order: fn(u16) -> [u8; 2]| "\u{feff}é".encode_utf16().flat_map(order).collect::<Vec<u8>>();
         for bytes in [wide(u16::to_le_bytes), wide(u16::to_be_bytes), "\u{feff}é".into()] {

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns() {
+    fn glob_patterns_match_and_braces_expand() {
         for (pattern, text) in [
             ("*.conf", "a.conf"),
             ("*", ""),
@@ -195,13 +195,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_pattern_ends(pattern in "[a\\[\\]*?\\\\{},-]{0,20}", text in "[a\\[\\]-]{0,20}") {
+        fn arbitrary_patterns_terminate(pattern in "[a\\[\\]*?\\\\{},-]{0,20}", text in "[a\\[\\]-]{0,20}") {
             let _ = is(&pattern, &text);
             let _ = braces(&pattern);
         }
 
         #[test]
-        fn a_text_matches_itself_and_stars(text in "[a-z]{0,20}") {
+        fn literal_matches_itself_with_or_without_wildcards(text in "[a-z]{0,20}") {
             prop_assert!(is(&text, &text));
             let stars = format!("*{text}*");
             prop_assert!(is(&stars, &text));

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines() {
+    fn statements_are_parsed_or_rejected_with_reason() {
         let block = |kind, name, whole| Ok(Statement::Begin { kind, name, whole });
         let option = |name, value| Ok(Statement::Option { name, value });
         for (line, read) in [
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_and_backslashes() {
+    fn quotes_escapes_and_comments_are_parsed() {
         for (text, inside) in [
             ("\"a b\"", "a b"),
             ("'a \"b\"'", "a \"b\""),

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_that_match_nobody_are_refused() {
+    fn address_rules_are_normalized_or_rejected() {
         for (text, rule) in [
             ("all", "ALL"),
             ("10.0.0.1", "10.0.0.1"),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_have_units() {
+    fn sizes_accept_unit_suffixes() {
         let sizes = ["5", "4k", "256K", "1MiB", "2GB", "1T", "512 K"].map(size);
         assert_eq!(sizes, [5, 4096, 1 << 18, 1 << 20, 2 << 30, 1 << 40, 1 << 19].map(Some));
         assert_eq!(["", "K", "1.5G", "1X", "-1", "99999999T"].map(size), [None; 6]);

@@ -44,7 +44,7 @@ fn error(text: &str) -> String {
 }
 
 #[test]
-fn every_form_of_line() {
+fn comments_continuations_and_quoted_values_are_parsed() {
     let e = error(
         "# a comment
 default-driver = iscsi   # another
@@ -71,7 +71,7 @@ include /d/none*.conf
 }
 
 #[test]
-fn numbers_follow_tgt_admin() {
+fn lun_numbering_matches_tgt_admin() {
     let conf = read(
         "<target iqn.a>
             backing-store /z
@@ -88,7 +88,7 @@ fn numbers_follow_tgt_admin() {
 }
 
 #[test]
-fn a_unit_inherits_and_overrides() {
+fn lun_inherits_and_overrides_target_options() {
     let conf = read(
         "<target iqn.a>
             write-cache off
@@ -119,7 +119,7 @@ fn a_unit_inherits_and_overrides() {
 }
 
 #[test]
-fn relative_paths_and_files_to_make() {
+fn relative_paths_are_resolved_and_create_size_is_parsed() {
     let files = MemoryFiles::new(&[(
         "/etc/tgt/c",
         "<target iqn.a>\n<backing-store disk.img>\ncreate 64M\n</backing-store>\n<backing-store x>\nbs-type null\n</backing-store>\n</target>",
@@ -131,7 +131,7 @@ fn relative_paths_and_files_to_make() {
 }
 
 #[test]
-fn includes() {
+fn include_loads_globs_and_directories_once() {
     let files = MemoryFiles::new(&[
         (
             "/etc/tgt/targets.conf",
@@ -152,7 +152,7 @@ fn includes() {
 }
 
 #[test]
-fn errors_name_the_place_and_what_is_right() {
+fn errors_report_location_and_expected_value() {
     for (text, wanted) in [
         ("zork 1", "/c:1: zork is no option here"),
         ("defaultdriver iscsi", "/c:1: defaultdriver is no option here; is it default-driver?"),
@@ -221,7 +221,7 @@ fn errors_name_the_place_and_what_is_right() {
 }
 
 #[test]
-fn every_directive_is_taken_and_in_the_documentation() {
+fn every_directive_is_accepted_and_documented() {
     let page = include_str!("../../../../docs/reference/targets-conf.md");
     let listed = |place: &str| -> BTreeSet<&str> {
         let row = page.lines().find(|line| line.starts_with(&format!("| {place} |"))).expect(place);
@@ -245,7 +245,7 @@ fn every_directive_is_taken_and_in_the_documentation() {
 }
 
 #[test]
-fn a_target_with_an_error_leaves_the_others() {
+fn invalid_target_does_not_affect_other_targets() {
     let conf = read(
         "<target iqn.a>\n<backing-store /iso>\ndevice-type cd\n</backing-store>\n</target>
         <target iqn.b>\ncontroller_tid 2\n</target>\n<target iqn.c>\ncontroller_tid 2\n</target>
@@ -258,7 +258,7 @@ fn a_target_with_an_error_leaves_the_others() {
 }
 
 #[test]
-fn words_in_any_letter_case_and_units_behind_numbers() {
+fn keywords_are_case_insensitive_and_numbers_accept_units() {
     let conf = read(
         "ignore-errors YES\niSNS on\n<target iqn.a>
             backing-store /a
@@ -282,7 +282,7 @@ fn words_in_any_letter_case_and_units_behind_numbers() {
 }
 
 #[test]
-fn quotes_are_the_shells() {
+fn quoting_follows_shell_rules() {
     let conf = read(
         r##"account "disk1 it is \"quoted\""
         account bob 'two  words'
@@ -314,7 +314,7 @@ fn quotes_are_the_shells() {
 }
 
 #[test]
-fn rules_as_people_and_tools_write_them() {
+fn acl_rules_accept_common_notations() {
     let conf = read(
         "<target iqn.a>
             initiator-address 10.0.0.1, 10.0.0.2 10.1.0.0/255.255.0.0
@@ -332,7 +332,7 @@ fn rules_as_people_and_tools_write_them() {
 }
 
 #[test]
-fn options_outside_of_targets_are_passed_over_with_a_word() {
+fn target_option_outside_target_is_ignored_with_warning() {
     let files = MemoryFiles::new(&[("/c", "MaxBurstLength 4096\n<target iqn.a>\n</target>")]);
     let loaded = load(Path::new("/c"), &files).unwrap();
     assert!(loaded.conf.targets.contains_key("iqn.a"));
@@ -344,7 +344,7 @@ fn options_outside_of_targets_are_passed_over_with_a_word() {
 }
 
 #[test]
-fn letters_of_another_encoding_matter_outside_of_comments_only() {
+fn invalid_utf8_is_allowed_only_in_comments() {
     let read = |text: &[u8]| {
         load(Path::new("/c"), &MemoryFiles(BTreeMap::from([(PathBuf::from("/c"), text.to_vec())])))
             .map(|l| l.conf.targets.len())
@@ -356,7 +356,7 @@ fn letters_of_another_encoding_matter_outside_of_comments_only() {
 }
 
 #[test]
-fn include_loops_and_depth_end() {
+fn include_loops_and_deep_nesting_terminate() {
     let files = MemoryFiles::new(&[("/c", "include /d\n"), ("/d", "include /c\nignore-errors yes")]);
     let loaded = load(Path::new("/c"), &files).unwrap();
     assert!(loaded.conf.ignore_errors && loaded.warnings.len() == 1);
@@ -369,13 +369,13 @@ fn include_loops_and_depth_end() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
         let files = MemoryFiles(BTreeMap::from([(PathBuf::from("/c"), bytes)]));
         let _ = load(Path::new("/c"), &files);
     }
 
     #[test]
-    fn any_lines_are_read_or_refused(lines in proptest::collection::vec(
+    fn arbitrary_lines_parse_or_fail_with_valid_line_number(lines in proptest::collection::vec(
         "(</?(target|backing-store)( iqn\\.a| /x)?/?>)|((lun|write-cache|params|bs-type|include|state|zork)[ =](on|1|aio|/c|ready|[*?{\\[\\\\]{0,4}))|(#?/\\*)|(\\*/)|[ a-z\\\\]{0,5}|(backing-store /[ab])",
         0..30,
     )) {

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_is_that_of_a_stock_tgtadm() {
+    fn request_layout_matches_stock_tgtadm() {
         // Taken from `tgtadm -C 1 -m lu -o new -t 1 -l 2 -b /x` (tgt 1.0.85, little endian).
         let mut r = MgmtRequest::new(Mode::Device, Op::New);
         r.tid = 1;
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_lie_are_refused() {
+    fn inconsistent_lengths_are_rejected() {
         let mut bytes = MgmtRequest::new(Mode::System, Op::Show).encode();
         bytes[LEN_OFFSET..LEN_OFFSET + 4].copy_from_slice(&119u32.to_ne_bytes());
         assert_eq!(decode(&bytes), Err(MalformedMessage::TooShort(119)));
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn responses() {
+    fn response_header_encodes_error_and_text_length() {
         let ok = encode_response(&Ok("x\n".to_owned()));
         let header = ResponseHeader::decode(ok[..8].try_into().unwrap()).unwrap();
         assert_eq!(header, ResponseHeader { error: 0, text_bytes: 3 });
@@ -342,7 +342,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_or_refused(bytes in proptest::collection::vec(any::<u8>(), HEADER_BYTES..HEADER_BYTES + 300)) {
+        fn arbitrary_bytes_round_trip_or_are_rejected(bytes in proptest::collection::vec(any::<u8>(), HEADER_BYTES..HEADER_BYTES + 300)) {
             let mut bytes = bytes;
             let _ = decode(&bytes);
             let len = bytes.len() as u32;

@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stock_daemons_text_is_understood() {
+    fn stock_tgtd_show_output_is_parsed() {
         let shown = "Target 3: iqn.a
     System information:
         Driver: iscsi

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_directories_and_who_has_them_open() {
+    fn backing_files_are_created_and_checked_for_usability() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("f");
         let name = file.display().to_string();
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_describes_itself() {
+    fn direct_store_parameters_are_read_from_sysfs() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("device")).unwrap();
         fs::create_dir_all(dir.path().join("queue")).unwrap();

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parameter_that_is_added_is_dumped() {
+    fn new_lun_parameter_appears_in_dump() {
         let spec = LunSpec { rotation_rate: 7200, ..LunSpec::new(1, DeviceType::Disk) };
         let dumped = |exact| {
             let mut out = String::new();

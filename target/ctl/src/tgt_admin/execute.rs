@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_somebody_has_by_now_stays() {
+    fn cleanup_keeps_created_file_that_is_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let made: CreatedFiles = ["used", "unused"].map(|n| dir.path().join(n).display().to_string()).into();
         made.iter().for_each(|path| std::fs::write(path, "").unwrap());

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn forms() {
+    fn command_line_options_are_parsed_or_rejected() {
         let o = read("-C 5 --conf=/x -e -p --ignore -v -f").unwrap();
         assert_eq!(o.action, TgtAdminAction::Execute);
         assert_eq!((o.control_port.as_deref(), o.conf.as_deref()), (Some("5"), Some("/x")));

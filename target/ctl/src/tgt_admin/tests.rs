@@ -169,7 +169,7 @@ incomingdiscoveryuser disc dpass
 ";
 
 #[test]
-fn execute_makes_targets_as_tgt_admin_numbers_them() {
+fn execute_creates_targets_with_stock_tgt_admin_numbering() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
     let saved = d.saved();
@@ -189,7 +189,7 @@ fn execute_makes_targets_as_tgt_admin_numbers_them() {
 }
 
 #[test]
-fn a_target_with_names_alone_is_not_open_to_all() {
+fn target_with_only_initiator_names_is_not_bound_to_all() {
     let d = TestDaemon::new();
     d.apply(
         "<target iqn.a>\ninitiator-name iqn.i\n</target>\n<target iqn.b>\ninitiator-address none\n</target>",
@@ -200,7 +200,7 @@ fn a_target_with_names_alone_is_not_open_to_all() {
 }
 
 #[test]
-fn pretend_prints_tgt_admins_commands_and_does_nothing() {
+fn pretend_prints_stock_commands_and_changes_nothing() {
     let d = TestDaemon::new();
     d.conf(FULL_CONFIG);
     let (code, out, err) = d.admin("-e -p");
@@ -228,7 +228,7 @@ fn pretend_prints_tgt_admins_commands_and_does_nothing() {
 }
 
 #[test]
-fn an_update_touches_only_what_differs() {
+fn update_applies_only_differences() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
     d.session(5);
@@ -278,7 +278,7 @@ fn an_update_touches_only_what_differs() {
 }
 
 #[test]
-fn what_disturbs_a_session_needs_force_and_keeps_nothing_else_waiting() {
+fn disruptive_change_needs_force_and_does_not_block_other_changes() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
     d.session(6);
@@ -300,7 +300,7 @@ fn what_disturbs_a_session_needs_force_and_keeps_nothing_else_waiting() {
 }
 
 #[test]
-fn whoever_the_file_names_no_more_keeps_his_session_until_force() {
+fn initiator_removed_from_config_keeps_session_until_force() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
     d.session(6);
@@ -315,7 +315,7 @@ fn whoever_the_file_names_no_more_keeps_his_session_until_force() {
 }
 
 #[test]
-fn what_fails_is_named_and_costs_its_own_target_alone() {
+fn failure_is_reported_and_affects_only_its_target() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
     let before = d.saved();
@@ -358,7 +358,7 @@ fn what_fails_is_named_and_costs_its_own_target_alone() {
 }
 
 #[test]
-fn execute_makes_the_good_targets_and_tells_of_the_bad_ones() {
+fn execute_creates_valid_targets_and_reports_invalid_ones() {
     let d = TestDaemon::new();
     let bad = "<target iqn.b>\nbacking-store @/nosuch\n</target>\n<target iqn.c>\nbacking-store /dev/missing\n</target>";
     d.conf(&(FULL_CONFIG.to_owned() + bad));
@@ -378,7 +378,7 @@ fn execute_makes_the_good_targets_and_tells_of_the_bad_ones() {
 }
 
 #[test]
-fn a_new_target_leaves_the_owner_of_its_number_alone() {
+fn new_target_does_not_displace_target_with_same_tid() {
     let d = TestDaemon::new();
     d.tgtadm(Mode::Target, Op::New, 3, 0, "targetname=iqn.hand");
     let text = "<target iqn.a>\nbacking-store @/a\n</target>\n";
@@ -405,7 +405,7 @@ fn a_new_target_leaves_the_owner_of_its_number_alone() {
 }
 
 #[test]
-fn what_tgtadm_made_is_not_the_files() {
+fn targets_created_by_tgtadm_are_not_managed_by_config_file() {
     let d = TestDaemon::new();
     d.tgtadm(Mode::Target, Op::New, 1, 0, "targetname=iqn.hand");
     let one = "<target iqn.a>\n</target>\n";
@@ -432,7 +432,7 @@ fn what_tgtadm_made_is_not_the_files() {
 }
 
 #[test]
-fn updates_at_once_all_hold() {
+fn concurrent_updates_all_take_effect() {
     let d = TestDaemon::new();
     let names: Vec<_> = (0..8).map(|n| format!("iqn.{n}")).collect();
     d.conf(
@@ -454,7 +454,7 @@ fn updates_at_once_all_hold() {
 }
 
 #[test]
-fn updates_at_once_keep_the_files_that_they_create() {
+fn concurrent_updates_keep_created_files() {
     let d = TestDaemon::new();
     for turn in 0..10 {
         let file = format!("{turn}.img");
@@ -470,7 +470,7 @@ fn updates_at_once_keep_the_files_that_they_create() {
 }
 
 #[test]
-fn an_update_gives_the_serial_numbers_of_the_file() {
+fn update_applies_serial_numbers_from_config_file() {
     let d = TestDaemon::new();
     let text =
         "<target iqn.a>\n<backing-store @/a>\nscsi_id MYDISK\nscsi_sn ABC123\n</backing-store>\n</target>";
@@ -485,7 +485,7 @@ fn an_update_gives_the_serial_numbers_of_the_file() {
 }
 
 #[test]
-fn one_secret_for_both_sides_is_told() {
+fn same_incoming_and_outgoing_secret_causes_warning() {
     let d = TestDaemon::new();
     d.conf("<target iqn.a>\nincominguser joe secret\noutgoinguser disk secret\n</target>");
     let (code, _, err) = d.admin("-e");
@@ -493,7 +493,7 @@ fn one_secret_for_both_sides_is_told() {
 }
 
 #[test]
-fn a_dump_makes_the_same_state_again() {
+fn dump_reproduces_the_same_state() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
     let ask = |mode, op, tid, lun, payload: &str| d.tgtadm(mode, op, tid, lun, payload);
@@ -545,7 +545,7 @@ fn a_dump_makes_the_same_state_again() {
 }
 
 #[test]
-fn a_file_to_make_is_made_once() {
+fn create_directive_creates_backing_file_only_once() {
     let d = TestDaemon::new();
     let text = "<target iqn.a>\n<backing-store made/disk.img>\ncreate 1M\n</backing-store>\n</target>";
     d.conf(text);
@@ -561,7 +561,7 @@ fn a_file_to_make_is_made_once() {
 }
 
 #[test]
-fn states_deletes_and_misuse() {
+fn offline_ready_and_delete_work_and_report_usage_errors() {
     let d = TestDaemon::new();
     d.apply(FULL_CONFIG, "-e");
     assert_eq!(d.admin("--offline ALL").0, 0);
@@ -607,7 +607,7 @@ impl ControlPlane for DirectControlPlane {
 }
 
 #[test]
-fn a_daemon_of_this_process_needs_no_socket() {
+fn in_process_daemon_needs_no_socket() {
     let d = TestDaemon::new();
     d.conf(FULL_CONFIG);
     let root = d.folder.root().clone();

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_of_ours_are_told() {
+    fn help_lists_plinth_specific_parameters() {
         let limits = "--params naa=<text>,initiators=<text>,iops_limit=<n>,bps_limit=<n>,write-cache=<on|off>
 \tits NAA id, in hexadecimal digits, who sees it: NAME[/LUN][/ro] ..., limit the unit (0: no limit), switch its write cache.
 --root";

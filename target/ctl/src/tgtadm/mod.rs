@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn command_lines_that_ask_nothing() {
+    fn invalid_command_lines_give_stock_messages_and_exit_codes() {
         let hint = "Try `tgtadm --help' for more information.\n";
         let cases = [
             ("tgtadm", 22, "tgtadm: specify the operation type\n"),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_with_a_daemon() {
+    fn commands_work_against_a_running_daemon() {
         let dir = tempfile::tempdir().unwrap();
         let root = base::Root::new(dir.path());
         let socket = MgmtSocket::bind(&path(&root, None, 3)).unwrap();

@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_as_strtoull() {
+    fn numbers_are_parsed_like_strtoull() {
         assert_eq!(integer('l', "0x10"), Ok(16));
         assert_eq!(integer('l', "010"), Ok(8));
         assert_eq!(integer('l', "18446744073709551614"), Ok(u64::MAX - 1));
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_as_tgts() {
+    fn request_payloads_match_stock_tgtadm() {
         let payload = |line: &str| {
             let args: Vec<_> = line.split(' ').map(str::to_owned).collect();
             TgtadmOptions::read(&args).unwrap().payload()

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_moves_where_that_evens_two_workers_out() {
+    fn session_migrates_only_if_it_balances_two_workers() {
         let chosen = |own, other, works: &[u64]| {
             let sessions: Vec<_> = (0..).map(SessionId).zip(works.iter().copied()).collect();
             choose(own, other, &sessions).iter().map(|id| id.0).collect::<Vec<_>>()
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_is_what_was_not_waited() {
+    fn load_is_the_share_of_time_not_spent_waiting() {
         let (mut load, ms) = (LoadTracker::default(), Duration::from_millis);
         for (now, waited, busy) in [(1000, 900, 100), (1100, 900, 100), (1500, 950, 900)] {
             load.look(Mono::ZERO + ms(now), ms(waited));

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bsopts_name_a_unit_of_the_cluster() {
+    fn bsopts_select_clustered_or_shared_lun() {
         let read = |options: &str| {
             let spec = LunSpec { bsopts: Some(options.into()), ..LunSpec::default() };
             wanted(&spec).map(|found| found.map(|(name, is_shared)| (name.to_owned(), is_shared)))

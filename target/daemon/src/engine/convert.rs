@@ -231,7 +231,7 @@ mod tests {
     use target_control::mgmt::{MgmtRequest, Mode, Op};
 
     #[test]
-    fn a_serial_number_makes_every_designator() {
+    fn all_designators_are_derived_from_serial_number() {
         let (mut control, mut backend) = (ControlState::new([1; 16]), FakeBackend::default());
         for (mode, op, payload) in [
             (Mode::Target, Op::New, "targetname=iqn.a"),

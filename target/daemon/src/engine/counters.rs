@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ended_sessions_did_is_added_up() {
+    fn counters_of_ended_sessions_are_accumulated() {
         let past = EndedSessionTotals::default();
         assert!(past.view().is_none());
         for bytes in [512, 1024] {

@@ -373,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_the_first_release_is_opened() {
+    fn state_file_from_first_release_is_readable() {
         let registration = r#"{"initiator":"iqn.2001-04.com.example:host","isid":"800000000001","portal_group":1,"key":"abc0000000000001"}"#;
         let image = format!(
             r#"{{"version":1,"registrations":[{registration}],"reservation":{{"type":5,"holder":0}}}}"#
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_file_at_the_same_path_is_another_disk() {
+    fn recreated_file_at_same_path_has_new_identity() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("disk");
         let make = || {

@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_registered_once_and_its_handle_is_free_again_after_it() {
+    fn session_registers_once_and_tsih_is_freed_on_unregister() {
         let mut table = SessionTable::default();
         let RegisterOutcome::Registered { tsih } = table.register(&key(1), 3) else {
             panic!("not registered")

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn saves_replaces_and_reports() {
+    fn writer_replaces_files_and_reports_errors() {
         let dir = tempfile::tempdir().unwrap();
         let writer = StateWriter::start(dir.path().join("a/b")).unwrap();
         assert_eq!(writer.read("x").unwrap(), None);

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_spread_over_time() {
+    fn throttle_enforces_iops_and_bandwidth_limits() {
         let t = Throttle::default();
         let now = Mono::from_nanos(5_000_000_000);
         assert!(!t.is_on());

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_made_once() {
+    fn instance_id_is_generated_once() {
         let (dir, root) = root();
         let first = instance_id(&root).unwrap();
         assert_eq!(instance_id(&root).unwrap(), first);
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_start_that_could_not_write_it_had_the_same_one() {
+    fn instance_id_is_stable_if_first_write_fails() {
         let (dir, root) = root();
         fs::create_dir_all(dir.path().join("etc")).unwrap();
         fs::write(dir.path().join("etc/machine-id"), "0123456789abcdef0123456789abcdef\n").unwrap();

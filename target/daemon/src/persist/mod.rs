@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_configured_comes_back() {
+    fn configuration_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("deep/state.json");
         let (mut m, _, mut b) = start(&path).unwrap();
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_is_gone_stays_configured() {
+    fn lun_with_missing_device_stays_configured() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         let (mut m, _, mut b) = start(&path).unwrap();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_file_is_an_error_and_is_not_written_over() {
+    fn corrupt_state_file_is_an_error_and_is_not_overwritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         for (text, why) in [
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_does_not_happen() {
+    fn change_that_cannot_be_persisted_is_rolled_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sub/state.json");
         let (mut m, _, mut b) = start(&path).unwrap();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_ends_takes_everything_offline_for_this_time_alone() {
+    fn offline_state_set_during_shutdown_is_not_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         let (mut m, _, mut b) = start(&path).unwrap();

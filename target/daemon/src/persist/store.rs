@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_costs_what_it_changes_and_nothing_is_lost() {
+    fn changes_are_persisted_incrementally_and_survive_compaction() {
         let mut rig = Rig::new();
         assert_eq!(rig.found().unwrap(), (None, vec![]));
         for tid in 1..=400 {
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_was_cut_off_is_left_out_and_a_damaged_one_is_an_error() {
+    fn truncated_change_is_skipped_and_corrupt_change_is_an_error() {
         let mut rig = Rig::new();
         (1..4).for_each(|tid| rig.target(tid).unwrap());
         let whole = fs::read(rig.changes()).unwrap();

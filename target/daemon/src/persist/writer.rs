@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_that_hangs_costs_its_own_change_and_no_more() {
+    fn config_writer_times_out_on_hung_disk_and_recovers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tgtd.0.json");
         let mut keeper =

@@ -23,7 +23,7 @@ fn is_blank(disk: &MemoryDevice) -> bool {
 }
 
 #[test]
-fn who_only_reads_changes_neither_the_data_nor_what_others_may_do() {
+fn read_only_initiator_cannot_modify_data_or_restrict_others() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
     let rig = start(dir.path(), vec![("disk", Arc::new(disk.clone()))]);
     rig.configure("disk");
@@ -64,7 +64,7 @@ fn who_only_reads_changes_neither_the_data_nor_what_others_may_do() {
 }
 
 #[test]
-fn a_copy_writes_no_unit_that_is_protected_hidden_or_taken_away_meanwhile() {
+fn xcopy_does_not_write_to_protected_hidden_or_unmapped_lun() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
     let source = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
     let devices: Vec<(&str, Arc<dyn BlockDevice>)> =
@@ -103,7 +103,7 @@ fn a_copy_writes_no_unit_that_is_protected_hidden_or_taken_away_meanwhile() {
 }
 
 #[test]
-fn a_readers_writes_that_wait_do_not_pass_once_it_has_lost_the_unit() {
+fn queued_writes_of_read_only_initiator_fail_after_lun_is_unmapped() {
     let (dir, disk) = (tempfile::tempdir().unwrap(), MemoryDevice::new(MIB, BLOCK));
     let rig = start(dir.path(), vec![("disk", Arc::new(disk.clone()))]);
     rig.configure("disk");
@@ -121,7 +121,7 @@ fn a_readers_writes_that_wait_do_not_pass_once_it_has_lost_the_unit() {
 }
 
 #[test]
-fn a_portal_that_is_taken_away_has_no_logins_and_by_force_no_sessions() {
+fn removed_portal_rejects_logins_and_force_closes_its_sessions() {
     let dir = tempfile::tempdir().unwrap();
     let rig = start(dir.path(), vec![("disk", Arc::new(MemoryDevice::new(MIB, BLOCK)))]);
     rig.configure("disk");

@@ -26,7 +26,7 @@ pub fn log_in_to(rig: &Rig, target: &str, initiator: &str) -> Client {
 }
 
 #[test]
-fn a_reset_waits_for_writes_that_came_by_another_target() {
+fn reset_waits_for_writes_received_through_another_target() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
     let rig = start(dir.path(), vec![("sticky", Arc::new(InlineProgressDevice(disk.clone())))]);
@@ -51,7 +51,7 @@ fn a_reset_waits_for_writes_that_came_by_another_target() {
 }
 
 #[test]
-fn what_waits_for_one_medium_does_not_go_to_the_next() {
+fn queued_writes_do_not_reach_replacement_backing_store() {
     let dir = tempfile::tempdir().unwrap();
     let (old, new) = (MemoryDevice::new(MIB, BLOCK), MemoryDevice::new(MIB, BLOCK));
     let rig = start(dir.path(), vec![("old", Arc::new(old)), ("new", Arc::new(new.clone()))]);
@@ -75,7 +75,7 @@ fn what_waits_for_one_medium_does_not_go_to_the_next() {
 }
 
 #[test]
-fn a_copy_does_not_go_on_with_another_medium_of_the_unit_that_it_writes() {
+fn xcopy_does_not_continue_on_replacement_backing_store() {
     let dir = tempfile::tempdir().unwrap();
     let source = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
     let (old, new) = (MemoryDevice::new(MIB, BLOCK), MemoryDevice::new(MIB, BLOCK));
@@ -113,7 +113,7 @@ fn a_copy_does_not_go_on_with_another_medium_of_the_unit_that_it_writes() {
 }
 
 #[test]
-fn a_disk_that_is_sanitized_gets_no_other_name() {
+fn lun_identity_cannot_change_during_sanitize() {
     let dir = tempfile::tempdir().unwrap();
     // Sanitizing a disk of this size takes minutes.
     let rig = start(dir.path(), vec![("large", Arc::new(MemoryDevice::new(16 << 30, BLOCK)))]);
@@ -134,7 +134,7 @@ fn a_disk_that_is_sanitized_gets_no_other_name() {
 }
 
 #[test]
-fn a_disk_is_flushed_before_its_unit_lets_go_of_it() {
+fn backing_store_is_flushed_before_lun_releases_it() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultDevice::new(FaultConfig { volatile_cache: true, ..FaultConfig::calm(MIB, BLOCK) });
     let other = MemoryDevice::new(MIB, BLOCK);

@@ -123,7 +123,7 @@ fn write_without_pause(mut client: Client, written: &AtomicU64) {
 }
 
 #[test]
-fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
+fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
     let dir = tempfile::tempdir().unwrap();
     let disk = dir.path().join("disk");
     std::fs::File::create(&disk).unwrap().set_len(MIB).unwrap();
@@ -184,7 +184,7 @@ fn nothing_of_a_fenced_life_reaches_the_file_after_the_answer() {
 }
 
 #[test]
-fn a_daemon_does_not_start_with_a_damaged_table() {
+fn daemon_does_not_start_with_corrupt_admission_table() {
     let dir = tempfile::tempdir().unwrap();
     let kept = dir.path().join("var/lib/plinth");
     std::fs::create_dir_all(&kept).unwrap();
@@ -194,7 +194,7 @@ fn a_daemon_does_not_start_with_a_damaged_table() {
 }
 
 #[test]
-fn a_foreign_initiator_is_out_until_its_node_is_back() {
+fn foreign_initiator_is_rejected_until_its_node_rejoins() {
     let dir = tempfile::tempdir().unwrap();
     let rig = Rig::start(dir.path(), &Arc::default());
     let disk = dir.path().join("disk");
@@ -244,7 +244,7 @@ impl Channel for InlineProgressChannel {
 }
 
 #[test]
-fn a_medium_that_hangs_is_named_and_never_confirmed() {
+fn fence_reports_hung_backing_store_and_is_not_confirmed() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
     let registry = Arc::new(Registry::default());

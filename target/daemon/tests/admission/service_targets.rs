@@ -44,7 +44,7 @@ fn rig(dir: &Path, disk: Arc<dyn BlockDevice>) -> (Rig, Arc<ServiceTargets>, Arc
 }
 
 #[test]
-fn logins_are_put_off_until_it_is_open_and_once_it_is_closed() {
+fn logins_are_deferred_before_target_opens_and_after_it_closes() {
     let dir = tempfile::tempdir().unwrap();
     let (rig, services, lease) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
     rig.ask(1, (Mode::Target, Op::New), 0, "targetname=iqn.2001-04.com.example:other");
@@ -68,7 +68,7 @@ fn logins_are_put_off_until_it_is_open_and_once_it_is_closed() {
 }
 
 #[test]
-fn it_is_reached_at_its_own_portals_alone() {
+fn service_target_is_reachable_only_on_its_own_portals() {
     let dir = tempfile::tempdir().unwrap();
     let (rig, ..) = rig(dir.path(), Arc::new(NullDevice::new(MIB, BLOCK)));
     let taken = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, reserve_port())).unwrap();
@@ -87,7 +87,7 @@ fn it_is_reached_at_its_own_portals_alone() {
 }
 
 #[test]
-fn a_device_that_was_given_up_ends_the_session_without_an_answer() {
+fn fenced_device_closes_session_without_scsi_response() {
     let dir = tempfile::tempdir().unwrap();
     let gate = Arc::new(Gate::new(FencedReads::Refused));
     let (rig, ..) =
@@ -109,7 +109,7 @@ fn a_device_that_was_given_up_ends_the_session_without_an_answer() {
 }
 
 #[test]
-fn an_error_of_the_disk_is_told_by_a_node_that_may_act_alone() {
+fn disk_error_is_reported_only_while_node_holds_valid_lease() {
     let dir = tempfile::tempdir().unwrap();
     let disk = FaultDevice::new(FaultConfig::calm(MIB, BLOCK));
     let (rig, _, lease) = rig(dir.path(), Arc::new(InlineProgressDevice(disk.clone())));

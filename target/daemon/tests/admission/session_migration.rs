@@ -45,7 +45,7 @@ fn login(rig: &Rig, name: &str) -> Client {
 }
 
 #[test]
-fn one_of_two_busy_sessions_moves_and_is_found_there_by_a_login_and_by_a_fence() {
+fn migrated_session_can_be_reinstated_and_fenced() {
     let (dir, registry, threads) = (tempfile::tempdir().unwrap(), Arc::<Registry>::default(), Arc::default());
     registry
         .insert("heavy", Arc::new(BlockingDevice(MemoryDevice::new(MIB, BLOCK), Arc::clone(&threads))))
@@ -101,7 +101,7 @@ fn lending(dir: &Path, options: &str) -> (Rig, Client, Vec<u8>) {
 }
 
 #[test]
-fn a_whole_window_of_large_reads_reaches_a_late_reader() {
+fn full_window_of_zero_copy_reads_reaches_slow_reader() {
     for dir in [tempfile::tempdir().unwrap(), tempfile::tempdir_in("/dev/shm").unwrap()] {
         let (_rig, mut client, data) = lending(dir.path(), ",bsopts=zero-copy");
         let mut expected: HashSet<&[u8]> = (0..128).map(|n| &data[n * 499 * 512..][..501 * 512]).collect();
@@ -111,7 +111,7 @@ fn a_whole_window_of_large_reads_reaches_a_late_reader() {
 }
 
 #[test]
-fn only_with_zero_copy_does_a_later_write_reach_a_reader() {
+fn later_write_affects_in_flight_read_only_with_zero_copy() {
     for (options, is_lent) in [("", false), (",bsopts=zero-copy", true)] {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let (_rig, mut client, data) = lending(dir.path(), options);

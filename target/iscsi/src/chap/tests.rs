@@ -40,7 +40,7 @@ fn run(initiator: &mut InitiatorAuth, target: &mut TargetAuth, seed: u64) -> Res
 
 /// Computed with Python's hashlib.
 #[test]
-fn vectors() {
+fn chap_responses_match_test_vectors() {
     let challenge: Vec<u8> = (0..16).collect();
     for (algorithm, expected) in [
         (Algorithm::Md5, "0x49e7f627124cba1f274909b861b0cbe1"),
@@ -59,7 +59,7 @@ fn vectors() {
 }
 
 #[test]
-fn every_algorithm_one_way_and_mutual() {
+fn one_way_and_mutual_chap_work_with_every_algorithm() {
     for algorithm in Algorithm::ALL {
         for target_account in [None, Some(account("target", "another secret"))] {
             let alice = account("alice", "alices own secret");
@@ -73,7 +73,7 @@ fn every_algorithm_one_way_and_mutual() {
 }
 
 #[test]
-fn picks_by_the_targets_preference() {
+fn algorithm_is_chosen_by_target_preference() {
     let mut t = TargetAuth::new(vec![account("a", "b")], None, &[Algorithm::Sha256, Algorithm::Md5]);
     let mut out = TextWriter::new();
     let mut random = SeededRandom::new(1);
@@ -86,7 +86,7 @@ fn picks_by_the_targets_preference() {
 }
 
 #[test]
-fn without_accounts_nobody_is_asked() {
+fn target_without_accounts_requires_no_authentication() {
     let mut t = TargetAuth::new(vec![], None, &[]);
     assert!(t.is_satisfied());
     let mut random = SeededRandom::new(1);
@@ -102,7 +102,7 @@ fn without_accounts_nobody_is_asked() {
 }
 
 #[test]
-fn with_accounts_everybody_is() {
+fn target_with_accounts_requires_chap() {
     let mut random = SeededRandom::new(1);
     let mut t = TargetAuth::new(vec![account("a", "b")], None, &[]);
     assert_eq!(t.step(&[], &mut random, &mut TextWriter::new()), Ok(AuthProgress::Continue));
@@ -146,7 +146,7 @@ fn right_response(challenge: &Text) -> String {
 }
 
 #[test]
-fn base64_is_taken() {
+fn base64_response_is_accepted() {
     let (mut t, sent) = challenged(None);
     let response = right_response(&sent);
     let keys = [(Key::ChapN, "alice"), (Key::ChapR, &response)];
@@ -184,7 +184,7 @@ fn one_secret_for_both_directions_is_refused() {
 }
 
 #[test]
-fn a_target_does_not_prove_itself_to_an_impostor() {
+fn target_does_not_answer_challenge_of_unauthenticated_initiator() {
     let (mut t, _) = challenged(Some(account("t", "other")));
     let wrong = Hex(&[0; 16]).to_string();
     let keys = [(Key::ChapN, "alice"), (Key::ChapR, &wrong), (Key::ChapI, "1"), (Key::ChapC, "0x0102")];
@@ -194,7 +194,7 @@ fn a_target_does_not_prove_itself_to_an_impostor() {
 }
 
 #[test]
-fn an_impostor_target_is_refused() {
+fn initiator_rejects_target_that_fails_mutual_chap() {
     for (target, expected) in [
         (account("target", "wrong"), AuthError::Refused("target".into())),
         (account("other", "proof"), AuthError::Refused("other".into())),
@@ -218,7 +218,7 @@ fn an_impostor_target_is_refused() {
 }
 
 #[test]
-fn malformed_steps() {
+fn malformed_chap_steps_are_rejected() {
     let (t, sent) = challenged(None);
     let response = right_response(&sent);
     let long = Hex(&[1; 1025]).to_string();
@@ -259,7 +259,7 @@ fn malformed_steps() {
 }
 
 #[test]
-fn secrets_are_not_shown() {
+fn debug_output_omits_secrets() {
     let t = TargetAuth::new(vec![account("alice", "hushhush")], Some(account("t", "hushhush")), &[]);
     let i = InitiatorAuth::new(Some(account("alice", "hushhush")), None, &[]).unwrap();
     let shown = format!("{t:?} {i:?} {:?}", account("alice", "hushhush"));
@@ -270,7 +270,7 @@ fn secrets_are_not_shown() {
 proptest! {
     /// Only the correct secret authenticates.
     #[test]
-    fn only_the_secret_passes(a in "[ -~]{1,20}", b in "[ -~]{1,20}", seed in any::<u64>()) {
+    fn only_correct_secret_authenticates(a in "[ -~]{1,20}", b in "[ -~]{1,20}", seed in any::<u64>()) {
         let seed = seed / 2;
         let mut t = TargetAuth::new(vec![account("alice", &a)], None, &[]);
         let mut i = InitiatorAuth::new(Some(account("alice", &b)), None, &[]).unwrap();

@@ -33,7 +33,7 @@ fn with(settings: &[(&str, &str)]) -> NegotiationSettings {
 }
 
 #[test]
-fn answers_by_the_rule_of_each_key() {
+fn each_key_is_answered_by_its_negotiation_rule() {
     let settings = with(&[
         ("MaxConnections", "4"),
         ("InitialR2T", "No"),
@@ -110,7 +110,7 @@ fn answers_by_the_rule_of_each_key() {
 }
 
 #[test]
-fn each_key_once() {
+fn key_cannot_be_negotiated_twice() {
     for (key, again) in [
         ("MaxConnections=1", "MaxConnections=1"),
         ("HeaderDigest=None", "HeaderDigest=None"),
@@ -138,7 +138,7 @@ fn each_key_once() {
 }
 
 #[test]
-fn declarations() {
+fn declarative_keys_are_recorded_and_validated() {
     let mut n = target();
     let pairs = "InitiatorName=IQN.2001-04.com.example:Host InitiatorAlias=x SessionType=Normal \
                  TargetName=iqn.2001-04.com.example:Disk MaxRecvDataSegmentLength=0x10000";
@@ -173,7 +173,7 @@ fn declarations() {
 }
 
 #[test]
-fn stages() {
+fn keys_are_accepted_only_in_their_login_stage() {
     let receive = |stage, pairs: &str| {
         let mut out = TextWriter::new();
         let text = text(pairs);
@@ -199,7 +199,7 @@ fn stages() {
 }
 
 #[test]
-fn a_life_is_declared_in_any_stage_of_a_login() {
+fn incarnation_can_be_declared_in_any_login_stage() {
     assert_eq!(Key::parse(base::INCARNATION_KEY), Some(Key::Life));
     let life = text("X-dev.plinth.life=mycluster/4/12/17");
     for stage in [LoginStage::Security, LoginStage::Operational] {
@@ -219,7 +219,7 @@ fn a_life_is_declared_in_any_stage_of_a_login() {
 }
 
 #[test]
-fn lengths_are_declared_again_in_full_feature_phase() {
+fn segment_length_can_be_redeclared_in_full_feature_phase() {
     let mut n = target();
     answer(&mut n, "MaxRecvDataSegmentLength=4096").unwrap();
     let mut out = TextWriter::new();
@@ -232,7 +232,7 @@ fn lengths_are_declared_again_in_full_feature_phase() {
 }
 
 #[test]
-fn discovery_makes_much_irrelevant_wherever_the_type_stands() {
+fn discovery_makes_session_keys_irrelevant_in_any_key_order() {
     let mut n = target();
     let out = answer(
         &mut n,
@@ -246,7 +246,7 @@ fn discovery_makes_much_irrelevant_wherever_the_type_stands() {
 }
 
 #[test]
-fn burst_lengths() {
+fn first_burst_length_never_exceeds_max_burst_length() {
     // Both keys in one request, in either order.
     let mut n = target();
     assert_eq!(
@@ -288,7 +288,7 @@ fn burst_lengths() {
 }
 
 #[test]
-fn a_target_proposes_what_it_needs_and_nothing_else() {
+fn target_proposes_only_required_keys() {
     let mut out = TextWriter::new();
     target().offer(&mut out);
     assert_eq!(written(&out), "MaxRecvDataSegmentLength=262144");
@@ -327,7 +327,7 @@ fn a_target_proposes_what_it_needs_and_nothing_else() {
 }
 
 #[test]
-fn another_connection_takes_the_session_as_it_is() {
+fn additional_connection_cannot_change_session_parameters() {
     let session =
         SessionParams { max_connections: 3, max_burst_len: 1024, first_burst_len: 512, ..Default::default() };
     let mut n = Negotiator::joining(Role::Target, NegotiationSettings::default(), session.clone());
@@ -371,7 +371,7 @@ fn negotiate(
 }
 
 #[test]
-fn both_roles_agree() {
+fn initiator_and_target_agree_on_parameters() {
     let (i, t) = negotiate(
         with(&[("HeaderDigest", "CRC32C,None"), ("InitialR2T", "No"), ("MaxBurstLength", "16776192")]),
         with(&[("InitialR2T", "Yes"), ("MaxBurstLength", "1048576")]),
@@ -386,7 +386,7 @@ fn both_roles_agree() {
 }
 
 #[test]
-fn an_initiator_lives_with_an_old_target() {
+fn initiator_tolerates_target_without_newer_keys() {
     let mut i = Negotiator::leading(
         Role::Initiator,
         with(&[("TaskReporting", "FastAbort,RFC3720"), ("iSCSIProtocolLevel", "2")]),
@@ -402,7 +402,7 @@ fn an_initiator_lives_with_an_old_target() {
 
 /// The kernel's target (LIO) omits the replies that RFC 7143 6.2.2 makes optional.
 #[test]
-fn what_a_proposal_decides_alone_needs_no_answer() {
+fn boolean_key_decided_by_proposal_needs_no_reply() {
     let settings = with(&[("ImmediateData", "No"), ("InitialR2T", "Yes")]);
     let mut n = Negotiator::leading(Role::Initiator, settings);
     n.offer(&mut TextWriter::new());
@@ -457,7 +457,7 @@ fn any_settings() -> impl Strategy<Value = NegotiationSettings> {
 proptest! {
     /// With any settings, both sides either agree on the same values or find no common digest.
     #[test]
-    fn any_two_agree(a in any_settings(), b in any_settings(), discovery in any::<bool>()) {
+    fn any_two_settings_agree_or_have_no_common_digest(a in any_settings(), b in any_settings(), discovery in any::<bool>()) {
         let kind = if discovery { SessionType::Discovery } else { SessionType::Normal };
         match negotiate(a.clone(), b.clone(), kind) {
             Ok((i, t)) => {

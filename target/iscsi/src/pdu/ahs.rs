@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_round_trip() {
+    fn extended_cdb_and_bidi_length_round_trip() {
         for n in 1..=244 {
             let cdb: Vec<u8> = (0..n).map(|i| i as u8).collect();
             for bidi_read_len in [None, Some(0x0102_0304)] {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn known_bytes() {
+    fn ahs_encoding_matches_known_bytes() {
         // A 32-byte CDB: AHSLength = 32 - 15.
         let ahs = Ahs { cdb_rest: &[7; 16], bidi_read_len: Some(512) };
         let mut out = vec![];
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_malformed() {
+    fn malformed_ahs_is_rejected() {
         let long = {
             let mut b = vec![0, 246, 1, 0];
             b.resize(252, 0);

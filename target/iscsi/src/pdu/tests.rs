@@ -6,7 +6,7 @@ use base::random::SeededRandom;
 
 /// Parsing random headers with every opcode does not panic, and each parsed PDU survives encoding and parsing again.
 #[test]
-fn whatever_parses_round_trips() {
+fn every_parsed_pdu_round_trips() {
     let mut random = SeededRandom::new(1);
     let mut parsed = [0u32; 64];
     for round in 0..200_000u32 {
@@ -44,7 +44,7 @@ fn opcodes_are_distinct_and_complete() {
 }
 
 #[test]
-fn scsi_command_bytes() {
+fn scsi_command_encoding_matches_known_bytes() {
     let command = ScsiCommand {
         immediate: false,
         final_: true,
@@ -73,7 +73,7 @@ fn scsi_command_bytes() {
 }
 
 #[test]
-fn login_response_bytes() {
+fn login_response_encoding_matches_known_bytes() {
     let login = LoginResponse {
         continues: false,
         stage: LoginStage::Operational,
@@ -96,7 +96,7 @@ fn login_response_bytes() {
 }
 
 #[test]
-fn data_in_with_status_and_residual() {
+fn data_in_with_status_and_residual_round_trips() {
     let data = DataIn {
         final_: true,
         acknowledge: false,
@@ -122,7 +122,7 @@ fn data_in_with_status_and_residual() {
 }
 
 #[test]
-fn residuals() {
+fn residual_reports_underflow_and_overflow() {
     assert_eq!(Residual::of(512, 512), Residual::None);
     assert_eq!(Residual::of(512, 0), Residual::Underflow(512));
     assert_eq!(Residual::of(0, 512), Residual::Overflow(512));
@@ -130,7 +130,7 @@ fn residuals() {
 }
 
 #[test]
-fn frames() {
+fn wire_length_includes_ahs_padding_and_digests() {
     let mut bhs = [0u8; BHS_LEN];
     assert_eq!(SegmentLengths::of(&bhs).wire_len(true, true), 52, "no data, no data digest");
     bhs[4] = 2;

@@ -10,7 +10,7 @@ fn parse(bytes: &[u8]) -> Result<Text, TextError> {
 }
 
 #[test]
-fn reads_pairs() {
+fn key_value_pairs_are_parsed() {
     let text = parse(b"InitiatorName=iqn.a=b\0InitiatorAlias=\0X-com.example.key=1,2\0").unwrap();
     let pairs: Vec<_> = text.iter().collect();
     assert_eq!(pairs, [("InitiatorName", "iqn.a=b"), ("InitiatorAlias", ""), ("X-com.example.key", "1,2")]);
@@ -23,7 +23,7 @@ fn reads_pairs() {
 }
 
 #[test]
-fn refuses_malformed() {
+fn malformed_text_is_rejected() {
     use TextError as E;
     let long_key = format!("{}=1\0", "K".repeat(64));
     type Check = fn(&E) -> bool;
@@ -78,7 +78,7 @@ fn accumulates_up_to_the_limit() {
 }
 
 #[test]
-fn a_zero_byte_does_not_smuggle_a_key() {
+fn nul_byte_in_value_cannot_inject_a_key() {
     let mut writer = TextWriter::new();
     writer.pair("TargetAlias", "a\0MaxConnections=8");
     writer.pair("HeaderDigest", "None");
@@ -86,7 +86,7 @@ fn a_zero_byte_does_not_smuggle_a_key() {
 }
 
 #[test]
-fn goes_out_in_segments() {
+fn long_text_is_sent_in_segments() {
     let mut writer = TextWriter::new();
     writer.pair("TargetName", "iqn.2001-04.com.example");
     let whole = writer.as_bytes().to_vec();
@@ -114,7 +114,7 @@ proptest! {
     }
 
     #[test]
-    fn nearly_text_never_panics(text in "([A-Za-z]{0,3}=?[^\0]{0,4}\0?){0,12}") {
+    fn text_like_input_round_trips_or_is_rejected(text in "([A-Za-z]{0,3}=?[^\0]{0,4}\0?){0,12}") {
         if let Ok(parsed) = parse(text.as_bytes()) {
             let mut writer = TextWriter::new();
             parsed.iter().for_each(|(k, v)| writer.pair(k, v));
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn any_split_gives_the_same(text in "([A-C][a-z]{0,3}=[^\0]{0,9}\0){0,6}", cuts in proptest::collection::vec(0usize..80, 0..6)) {
+    fn parse_result_is_independent_of_segmentation(text in "([A-C][a-z]{0,3}=[^\0]{0,9}\0){0,6}", cuts in proptest::collection::vec(0usize..80, 0..6)) {
         let bytes = text.as_bytes();
         let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(bytes.len())).collect();
         cuts.sort_unstable();

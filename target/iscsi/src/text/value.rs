@@ -152,7 +152,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn numbers() {
+    fn numbers_and_ranges_are_parsed_strictly() {
         for (text, n) in
             [("0", 0), ("8192", 8192), ("0x2000", 8192), ("0XfF", 255), ("0x0", 0), ("0x00ff", 255)]
         {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_and_booleans() {
+    fn lists_and_booleans_are_parsed_strictly() {
         assert_eq!(list("CRC32C,None").unwrap().collect::<Vec<_>>(), ["CRC32C", "None"]);
         assert!(list("").is_none() && list("a,").is_none() && list(",").is_none());
         assert_eq!(
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn binaries() {
+    fn hex_and_base64_values_are_parsed_strictly() {
         assert_eq!(binary("0xabc", 8), Some(vec![0x0a, 0xbc]));
         assert_eq!(binary("0X00Ff", 8), Some(vec![0, 255]));
         for (text, bytes) in [("0bZg==", "f"), ("0bZm8=", "fo"), ("0BZm9v", "foo"), ("0bZm9vYmFy", "foobar")]
@@ -220,7 +220,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_panics(text in any::<String>(), max in 0usize..64) {
+        fn value_parsers_never_panic(text in any::<String>(), max in 0usize..64) {
             let _ = (number(&text), number_range(&text), boolean(&text), list(&text).map(Iterator::count));
             for prefix in ["", "0x", "0b"] {
                 if let Some(bytes) = binary(&format!("{prefix}{text}"), max) {

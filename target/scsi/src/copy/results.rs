@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identifiers_are_unique_while_they_run_and_records_are_bounded() {
+    fn active_list_identifiers_are_unique_and_records_are_bounded() {
         let mut c = CopyResults::default();
         let a = c.begin(NexusId(1), Some(7), false).unwrap();
         assert_eq!(c.begin(NexusId(1), Some(7), false).unwrap_err().asc, OPERATION_IN_PROGRESS);

@@ -174,7 +174,7 @@ mod tests {
 
     /// Checks that the table is sorted, that every row is reachable, and that its columns are consistent.
     #[test]
-    fn the_table_is_sorted_and_complete_where_it_branches() {
+    fn conflict_table_is_sorted_reachable_and_consistent() {
         for pair in RULES.windows(2) {
             assert!(
                 pair[0].opcode <= pair[1].opcode,
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_differ_as_the_standards_say() {
+    fn conflicts_per_reservation_type_match_the_standards() {
         let views = [NexusAccess::Legacy, NexusAccess::WriteExclusive, NexusAccess::ExclusiveAccess];
         let row = |cdb: &[u8]| views.map(|v| conflicts(v, cdb));
         assert_eq!(row(&[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0]), [true, false, true], "READ(10)");

@@ -112,7 +112,7 @@ fn register_follows_table_61() {
 }
 
 #[test]
-fn types_exclude_whom_they_should() {
+fn each_reservation_type_excludes_the_right_initiators() {
     // Columns: type, whether other registrants may read and write, whether unregistered initiators may read and write.
     let table = [
         (1, true, false, true, false),
@@ -144,7 +144,7 @@ fn types_exclude_whom_they_should() {
 }
 
 #[test]
-fn unregistering_the_holder_releases() {
+fn unregistering_the_holder_releases_the_reservation() {
     for kind in [1, 3, 5, 6] {
         let (mut r, [a, b, c]) = three();
         out(&mut r, &a, RESERVE, kind, 1, 0).unwrap();
@@ -168,7 +168,7 @@ fn unregistering_the_holder_releases() {
 }
 
 #[test]
-fn release_is_the_holders_with_the_right_type() {
+fn release_requires_holder_and_matching_type() {
     for kind in [1, 3, 5, 6, 7, 8] {
         let (mut r, [a, b, c]) = three();
         assert_eq!(
@@ -199,7 +199,7 @@ fn release_is_the_holders_with_the_right_type() {
 }
 
 #[test]
-fn clear_tells_every_registrant_but_the_sender() {
+fn clear_notifies_every_registrant_except_the_sender() {
     let (mut r, [a, b, c]) = three();
     out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
     assert_eq!(out(&mut r, &b, CLEAR, 0, 1, 0), Err(ReservationError::Conflict));
@@ -246,7 +246,7 @@ fn preempt_of_the_holder_takes_the_reservation_over() {
 }
 
 #[test]
-fn preempt_of_an_all_registrants_reservation() {
+fn preempt_takes_all_registrants_reservation_only_with_key_zero() {
     let (mut r, [a, b, c]) = three();
     out(&mut r, &a, RESERVE, 7, 1, 0).unwrap();
     let effect = out(&mut r, &a, PREEMPT, 3, 1, 2).unwrap();
@@ -259,7 +259,7 @@ fn preempt_of_an_all_registrants_reservation() {
 }
 
 #[test]
-fn several_nexuses_with_one_key_go_together() {
+fn preempt_removes_all_nexuses_with_the_same_key() {
     let (mut r, [a, b, c]) = three();
     out(&mut r, &b, REGISTER, 0, 2, 1).unwrap();
     out(&mut r, &a, RESERVE, 1, 1, 0).unwrap();
@@ -321,7 +321,7 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
 }
 
 #[test]
-fn a_registration_outlives_its_session_and_a_reset() {
+fn registration_survives_session_loss_and_reset() {
     let (mut r, [a, b, _]) = three();
     out(&mut r, &a, RESERVE, 3, 1, 0).unwrap();
     r.detach(a.id);
@@ -445,7 +445,7 @@ fn malformed_parameter_lists_are_refused() {
 }
 
 #[test]
-fn the_capacity_bounds_registrations() {
+fn registrations_are_limited_by_capacity() {
     let mut r = Reservations::new(3);
     for n in 0..3 {
         out(&mut r, &nexus(n, 1), REGISTER, 0, 0, 1).unwrap();
@@ -474,7 +474,7 @@ fn move_to(key: u64, action_key: u64, flags: u8, group: u16, id: &[u8]) -> Vec<u
 }
 
 #[test]
-fn register_and_move_gives_the_reservation_away() {
+fn register_and_move_transfers_the_reservation() {
     let (mut r, [a, b, c]) = three();
     r.set_ports(vec![1, 2]);
     let d = nexus(6, 2);
@@ -518,7 +518,7 @@ fn register_and_move_gives_the_reservation_away() {
 }
 
 #[test]
-fn allocation_length_cuts_but_lengths_stay_true() {
+fn allocation_length_truncates_data_but_not_length_fields() {
     let (r, [a, ..]) = three();
     for action in 0..4 {
         let whole = fetch(&r, &a, action);
@@ -530,7 +530,7 @@ fn allocation_length_cuts_but_lengths_stay_true() {
 }
 
 #[test]
-fn capabilities_are_what_is_there() {
+fn report_capabilities_reflects_features_and_aptpl_state() {
     let (mut r, [a, ..]) = three();
     assert_eq!(fetch(&r, &a, 2), [0, 8, 0x1d, 0x90, 0xea, 0x01, 0, 0]);
     raw(&mut r, &a, IGNORE, 0, &basic(0, 1, 1)).unwrap();
@@ -538,7 +538,7 @@ fn capabilities_are_what_is_there() {
 }
 
 #[test]
-fn durable_before_good() {
+fn aptpl_changes_are_persisted_before_good_status() {
     let (mut r, [a, b, _]) = three();
     assert_eq!(out(&mut r, &b, REGISTER, 0, 2, 22).unwrap().persist, None, "APTPL was never asked for");
     let ticket = raw(&mut r, &a, REGISTER, 0, &basic(1, 11, 1)).unwrap().persist.expect("must be written");
@@ -564,7 +564,7 @@ fn durable_before_good() {
 }
 
 #[test]
-fn a_damaged_image_is_refused_with_its_place() {
+fn corrupt_aptpl_image_is_rejected_with_error_location() {
     let (mut r, [a, ..]) = three();
     raw(&mut r, &a, IGNORE, 0, &basic(0, 1, 1)).unwrap();
     out(&mut r, &a, RESERVE, 6, 1, 0).unwrap();

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_and_short_isids() {
+    fn device_ids_and_short_isids_are_parsed() {
         let (id, n) = TransportId::parse(&wire(0, "iqn.A")).unwrap();
         assert_eq!((id, n), (TransportId::Device("iqn.A".into()), 24));
         let (id, _) = TransportId::parse(&wire(1, "iqn.a,i,0x17")).unwrap();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_ones_are_refused() {
+    fn malformed_transport_ids_are_rejected() {
         let at = |b: &[u8]| TransportId::parse(b).unwrap_err().0;
         assert_eq!(at(&[5, 0, 0]), 0);
         assert_eq!(at(&wire(2, "iqn.a")), 0, "unknown format");

@@ -83,7 +83,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_that_is_sent_breaks_anything(kind in 0..5u8, commands in prop::collection::vec(sent(), 1..60)) {
+    fn arbitrary_commands_get_valid_replies_and_leave_lun_usable(kind in 0..5u8, commands in prop::collection::vec(sent(), 1..60)) {
         let rig = rig(kind);
         let mut nexuses = [rig.attach_anyhow(1), rig.attach_anyhow(2)];
         for sent in commands {
@@ -104,7 +104,7 @@ proptest! {
     }
 
     #[test]
-    fn nowhere_is_answered_too(cdb in cdb(), expected_in in 0..300u32) {
+    fn arbitrary_command_to_missing_lun_gets_a_reply(cdb in cdb(), expected_in in 0..300u32) {
         let inventory = TestInventory(vec![0, 1 << 48], Vec::new());
         let answer = TestReply::from(no_such_lun(&Rig::command(&cdb, b"", expected_in), &inventory));
         prop_assert!(answer.data.len() <= expected_in as usize);
@@ -112,7 +112,7 @@ proptest! {
 
     /// A task may be dropped between any two steps: its range is free afterwards.
     #[test]
-    fn a_task_that_is_dropped_leaves_nothing_behind(sent in sent(), steps in 0..6usize) {
+    fn dropped_task_releases_its_range_lock(sent in sent(), steps in 0..6usize) {
         let rig = rig(1);
         let mut at = rig.attach(1);
         let mut task = rig.task(&mut at, &sent.cdb, &sent.out, sent.expected_in);

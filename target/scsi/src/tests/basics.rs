@@ -5,7 +5,7 @@ use block::{BlockDevice, IoErrorKind};
 use super::*;
 
 #[test]
-fn reads_back_what_was_written_in_all_sizes() {
+fn write_and_read_round_trip_with_every_cdb_size() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     let data: Vec<u8> = (0..1024).map(|n| n as u8).collect();
@@ -36,7 +36,7 @@ fn fua_and_write_through_reach_the_device() {
 }
 
 #[test]
-fn refuses_what_lies_outside_or_is_too_long_or_protected() {
+fn out_of_range_oversized_and_invalid_commands_are_rejected() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     let blocks = 8 << 20 >> 9;
@@ -65,7 +65,7 @@ fn refuses_what_lies_outside_or_is_too_long_or_protected() {
 }
 
 #[test]
-fn a_cdb_may_have_the_logical_unit_number_of_scsi_2() {
+fn scsi2_lun_bits_in_cdb_are_ignored() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     for lun in 1..8 {
@@ -79,7 +79,7 @@ fn a_cdb_may_have_the_logical_unit_number_of_scsi_2() {
 }
 
 #[test]
-fn residuals() {
+fn transfer_length_mismatch_produces_residuals() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     for (expected, got) in [(0, 0), (200, 200), (512, 512), (10_000, 1024)] {
@@ -107,7 +107,7 @@ fn residuals() {
 }
 
 #[test]
-fn device_errors_become_sense_with_the_address() {
+fn device_errors_produce_sense_with_lba() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     *rig.fail.borrow_mut() = Some(IoError::at(IoErrorKind::Medium, 10 * 512));
@@ -119,7 +119,7 @@ fn device_errors_become_sense_with_the_address() {
 }
 
 #[test]
-fn inquiry_and_its_pages() {
+fn inquiry_returns_standard_data_and_vpd_pages() {
     let mut naa = [0; 16];
     naa[0] = 0x60;
     naa[15] = 7;
@@ -155,7 +155,7 @@ fn inquiry_and_its_pages() {
 }
 
 #[test]
-fn capacity_and_resize() {
+fn read_capacity_reports_size_before_and_after_resize() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     let c10 = rig.run(&mut at, &cdb10(0x25, 0, 0, 0), b"", 8).good();
@@ -249,7 +249,7 @@ fn attentions_are_reported_once_and_not_to_inquiry() {
 }
 
 #[test]
-fn read_only_and_offline() {
+fn read_only_lun_rejects_writes_and_offline_lun_rejects_reads() {
     let rig = Rig::new(LuConfig { read_only: true, ..LuConfig::default() });
     let mut at = rig.attach(1);
     rig.run(&mut at, &cdb10(0x2a, 0, 0, 1), &[1; 512], 0).sense_is(7, 0x2700);

@@ -125,7 +125,7 @@ fn copies_blocks_within_a_unit() {
 }
 
 #[test]
-fn copies_between_units_of_different_blocks() {
+fn copies_between_luns_with_different_block_sizes() {
     let (one, mut two) = (rig(1, 512), rig(2, 4096));
     two.inventory.1.push(Arc::clone(&one.unit));
     let mut at = two.attach(1);
@@ -174,7 +174,7 @@ fn results_are_kept_by_list_identifier_and_nexus() {
 }
 
 #[test]
-fn a_list_identifier_is_used_once_at_a_time() {
+fn list_identifier_cannot_be_reused_while_active() {
     let rig = rig(1, 512);
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let l = list(7, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
@@ -230,7 +230,7 @@ fn malformed_lists_are_refused_as_a_whole() {
 }
 
 #[test]
-fn what_a_segment_cannot_reach_aborts_the_copy() {
+fn invalid_or_unreachable_segment_aborts_the_copy() {
     let rig = rig(1, 512);
     let mut at = rig.attach(1);
     let size = 16384;
@@ -258,7 +258,7 @@ fn what_a_segment_cannot_reach_aborts_the_copy() {
 }
 
 #[test]
-fn a_copy_may_only_what_its_nexus_may() {
+fn copy_is_subject_to_access_rights_of_its_nexus() {
     let (one, mut two) = (rig(1, 512), rig(2, 512));
     two.inventory.1.push(Arc::clone(&one.unit));
     let (mut at, mut other) = (two.attach(1), one.attach(2));
@@ -283,7 +283,7 @@ fn a_copy_may_only_what_its_nexus_may() {
 }
 
 #[test]
-fn an_atomic_command_on_the_range_is_waited_for() {
+fn copy_waits_for_atomic_command_on_its_range() {
     let rig = rig(1, 512);
     let mut at = rig.attach(1);
     let waker = || -> Waker { Box::new(|| {}) };
@@ -308,7 +308,7 @@ fn an_atomic_command_on_the_range_is_waited_for() {
 }
 
 #[test]
-fn says_what_it_can() {
+fn copy_capabilities_and_limits_are_reported() {
     let rig = rig(1, 512);
     let mut at = rig.attach(1);
     let parameters = rig.run(&mut at, &results(3, 0), b"", 1024).good();
@@ -336,7 +336,7 @@ proptest! {
 
     /// Any byte copy, overlapping or not, behaves like memmove and changes nothing else.
     #[test]
-    fn bytes_move_as_in_memory(
+    fn byte_copy_behaves_like_memmove(
         len in 0..40_000u32,
         far in proptest::bool::weighted(0.1),
         from in (0..150u64, 0..512u16),
@@ -370,7 +370,7 @@ proptest! {
 }
 
 #[test]
-fn a_copy_is_a_write_of_its_host_to_whoever_is_lent_pages() {
+fn copy_counts_as_write_by_its_host_for_zero_copy_reads() {
     let rig = rig(1, 512);
     let (mut copier, reader) = (rig.attach(1), rig.attach(2));
     copy(&rig, &mut copier, &list(0, 3, &[cscd(1, 512)], &[blocks(0, 0, 8, 0, 100)])).good();

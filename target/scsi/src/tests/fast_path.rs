@@ -63,7 +63,7 @@ fn compare_and_write(rig: &Rig, at: &mut ItNexusLun) -> Task {
 }
 
 #[test]
-fn any_cdb_is_done_at_once_exactly_where_a_task_does_the_same_plain_thing() {
+fn fast_path_takes_exactly_the_plain_reads_and_writes() {
     let rig = Rig::plain();
     let (mut at, mut random, mut done) = (rig.attach(1), SeededRandom::new(1), 0);
     task_reads(&rig, &mut at).good();
@@ -98,7 +98,7 @@ fn any_cdb_is_done_at_once_exactly_where_a_task_does_the_same_plain_thing() {
 }
 
 #[test]
-fn whatever_changes_a_unit_sends_the_next_command_the_long_way() {
+fn lun_change_sends_next_command_to_slow_path() {
     let changes: [fn(&Rig, &mut ItNexusLun); 4] = [
         |rig, _| rig.unit.reset(ResetKind::LogicalUnit),
         |rig, other| drop(rig.run(other, &[0x16, 0, 0, 0, 0, 0], b"", 0).good()),
@@ -123,7 +123,7 @@ fn whatever_changes_a_unit_sends_the_next_command_the_long_way() {
 }
 
 #[test]
-fn an_atomic_write_is_neither_seen_in_part_nor_overtaken() {
+fn fast_path_neither_tears_nor_overtakes_atomic_write() {
     let rig = Rig::plain();
     let (mut at, other) = (rig.attach(1), RefCell::new(rig.attach(2)));
     task_reads(&rig, &mut at).good();
@@ -137,7 +137,7 @@ fn an_atomic_write_is_neither_seen_in_part_nor_overtaken() {
 }
 
 #[test]
-fn pages_are_lent_only_to_the_one_host_that_writes() {
+fn zero_copy_reads_are_limited_to_the_only_writing_host() {
     let rig = Rig::plain();
     let (mut one, mut two) = (rig.attach(1), rig.attach(2));
     let mut path = rig.unit.attach(&Nexus { id: NexusId(3), ..nexus(1) });
@@ -154,7 +154,7 @@ fn pages_are_lent_only_to_the_one_host_that_writes() {
 }
 
 #[test]
-fn the_first_atomic_write_waits_for_loans_and_ends_them() {
+fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     task_reads(&rig, &mut at).good();

@@ -4,7 +4,7 @@ use block::IoErrorKind;
 const SYNC: [u8; 10] = [0x35, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
 #[test]
-fn every_nexus_hears_once_of_a_failed_flush() {
+fn failed_flush_is_reported_once_to_every_nexus() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
@@ -17,7 +17,7 @@ fn every_nexus_hears_once_of_a_failed_flush() {
 }
 
 #[test]
-fn a_flush_that_runs_while_another_fails_is_no_success() {
+fn flush_concurrent_with_failed_flush_also_fails() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let mut slow = rig.task(&mut b, &SYNC, b"", 0);
@@ -29,7 +29,7 @@ fn a_flush_that_runs_while_another_fails_is_no_success() {
 }
 
 #[test]
-fn of_the_flushes_of_a_nexus_that_run_while_one_fails_none_is_a_success() {
+fn all_concurrent_flushes_of_a_nexus_fail_if_one_fails() {
     let rig = Rig::plain();
     let mut a = rig.attach(1);
     let mut slow: Vec<_> = (0..2).map(|_| rig.task(&mut a, &SYNC, b"", 0)).collect();
@@ -46,7 +46,7 @@ fn of_the_flushes_of_a_nexus_that_run_while_one_fails_none_is_a_success() {
 }
 
 #[test]
-fn a_failed_flush_whose_command_was_aborted_is_told_of_too() {
+fn failure_of_aborted_flush_is_still_reported() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let mut aborted = rig.task(&mut a, &SYNC, b"", 0);
@@ -59,7 +59,7 @@ fn a_failed_flush_whose_command_was_aborted_is_told_of_too() {
 }
 
 #[test]
-fn a_failed_fua_write_and_a_port_that_was_away() {
+fn failed_fua_write_is_reported_to_reconnecting_nexus() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     rig.run(&mut b, &SYNC, b"", 0).good();
@@ -77,7 +77,7 @@ fn a_failed_fua_write_and_a_port_that_was_away() {
 }
 
 #[test]
-fn a_failure_whose_answer_may_be_lost_is_told_of_again() {
+fn flush_error_is_reported_again_if_reply_may_be_lost() {
     let rig = Rig::plain();
     let mut a = rig.attach(1);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
@@ -96,7 +96,7 @@ fn a_failure_whose_answer_may_be_lost_is_told_of_again() {
 }
 
 #[test]
-fn who_goes_on_for_a_while_has_heard() {
+fn flush_error_counts_as_delivered_after_a_full_command_window() {
     let rig = Rig::plain();
     let mut a = rig.attach(1);
     *rig.fail.borrow_mut() = Some(IoErrorKind::Medium.into());
@@ -108,7 +108,7 @@ fn who_goes_on_for_a_while_has_heard() {
 }
 
 #[test]
-fn a_failed_fua_write_does_not_tell_of_a_flush_that_failed_before() {
+fn failed_fua_write_does_not_consume_earlier_flush_error() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     *rig.fail.borrow_mut() = Some(IoErrorKind::NoSpace.into());

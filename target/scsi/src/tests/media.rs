@@ -21,7 +21,7 @@ fn caw(lba: u64, n: u8) -> Vec<u8> {
 }
 
 #[test]
-fn compare_and_write() {
+fn compare_and_write_writes_only_on_match() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 4, 2, 1);
@@ -42,7 +42,7 @@ fn compare_and_write() {
 }
 
 #[test]
-fn or_write_and_write_atomic() {
+fn orwrite_merges_data_and_write_atomic_checks_limits() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 4, 0x0f);
@@ -63,7 +63,7 @@ fn or_write_and_write_atomic() {
 
 /// Interleaves the steps of several tasks manually.
 #[test]
-fn an_atomic_write_excludes_writes_and_reads_notice_it() {
+fn atomic_write_excludes_writes_and_retries_concurrent_reads() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 2, 1);
@@ -106,7 +106,7 @@ fn an_atomic_write_excludes_writes_and_reads_notice_it() {
 }
 
 #[test]
-fn verify_compares() {
+fn verify_detects_miscompares_and_read_errors() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 3000, 3);
@@ -127,7 +127,7 @@ fn verify_compares() {
 }
 
 #[test]
-fn write_and_verify_is_on_the_medium() {
+fn write_and_verify_writes_with_fua() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     for byte1 in [0, 2] {
@@ -199,7 +199,7 @@ fn unmap_zeroes_ranges_of_different_lengths_if_the_device_cannot() {
 }
 
 #[test]
-fn unmap_refuses() {
+fn unmap_rejects_invalid_requests() {
     let rig = thin();
     let mut at = rig.attach(1);
     run_unmap(&rig, &mut at, &unmap_list(&[(BLOCKS, 1)])).sense_is(5, 0x2100);
@@ -217,7 +217,7 @@ fn unmap_refuses() {
 }
 
 #[test]
-fn write_same_patterns_zeroes_and_limits() {
+fn write_same_writes_patterns_and_zeroes_within_limits() {
     let rig = thin();
     let mut at = rig.attach(1);
     let pattern: Vec<u8> = (0..512).map(|n| n as u8).collect();
@@ -254,7 +254,7 @@ fn write_same_patterns_zeroes_and_limits() {
 }
 
 #[test]
-fn caches() {
+fn synchronize_cache_flushes_and_pre_fetch_checks_range() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     rig.run(&mut at, &cdb10(0x35, 0, 0, 0), b"", 0).good();
@@ -279,7 +279,7 @@ fn caches() {
 }
 
 #[test]
-fn removable_media() {
+fn eject_requires_removable_medium_and_no_removal_prevention() {
     let rig = Rig::new(LuConfig { removable: true, ..LuConfig::default() });
     let mut at = rig.attach(1);
     let mut other = rig.attach(2);
@@ -318,7 +318,7 @@ fn removable_media() {
 }
 
 #[test]
-fn what_is_reported_is_what_there_is() {
+fn reported_opcodes_and_task_management_functions_match_support() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     let ask = |at: &mut ItNexusLun, option: u8, op: u8, sa: u16| {
@@ -347,7 +347,7 @@ fn what_is_reported_is_what_there_is() {
 }
 
 #[test]
-fn diagnostics_and_logs() {
+fn send_diagnostic_runs_self_test_and_log_sense_returns_pages() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     rig.run(&mut at, &[0x1d, 4, 0, 0, 0, 0], b"", 0).good();
@@ -421,7 +421,7 @@ fn sanitize_overwrites_everything() {
 }
 
 #[test]
-fn work_on_the_whole_disk_is_told_by_every_path_to_it() {
+fn sanitize_state_is_reported_on_every_path_to_the_disk() {
     let (rig, other) = (Rig::plain(), Rig::plain());
     other.unit.share_reservations(&rig.unit);
     let (mut at, mut by_other) = (rig.attach(1), other.attach(2));
@@ -441,7 +441,7 @@ fn work_on_the_whole_disk_is_told_by_every_path_to_it() {
 }
 
 #[test]
-fn sanitize_checks_its_list_and_its_failure_stays() {
+fn sanitize_validates_parameters_and_failure_state_is_sticky() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     for list in [&[1, 0, 0, 1][..], &[0, 0, 0, 1, 9], &[1, 0, 0, 0, 9], &[1, 0, 0, 2, 9], &[0x21, 0, 0, 1, 9]]

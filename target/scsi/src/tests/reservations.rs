@@ -25,7 +25,7 @@ fn conflict(a: &TestReply) {
 
 /// Commands such as reservations and atomic writes are rejected, because only one of the two nodes would know about them.
 #[test]
-fn a_disk_that_two_nodes_serve_has_nothing_that_one_would_forget() {
+fn dual_node_lun_rejects_commands_that_need_shared_state() {
     let rig = Rig::new(LuConfig { at_once: true, place: 1, ..LuConfig::default() });
     let mut at = rig.attach(1);
     for opcode in [0x16, 0x17, 0x56, 0x57, 0x5e, 0x5f, 0x89, 0x8b, 0x9c, 0x04, 0x48, 0x15, 0x55] {
@@ -75,7 +75,7 @@ fn the_command_table_and_the_reservation_table_agree() {
 }
 
 #[test]
-fn a_reservation_stops_others_at_once_and_its_end_lets_them_go() {
+fn reservation_and_release_take_effect_immediately_for_others() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let (read, write) = (cdb10(0x28, 0, 0, 1), cdb10(0x2a, 0, 0, 1));
@@ -105,7 +105,7 @@ fn a_reservation_stops_others_at_once_and_its_end_lets_them_go() {
 }
 
 #[test]
-fn attentions_come_in_the_order_of_the_architecture() {
+fn unit_attentions_follow_sam_precedence() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     rig.run(&mut a, &prout(6, 0), &keys(0, 7, 0), 0).good();
@@ -124,7 +124,7 @@ fn attentions_come_in_the_order_of_the_architecture() {
 }
 
 #[test]
-fn preempt_and_abort_waits_for_the_victims_and_for_the_medium() {
+fn preempt_and_abort_waits_for_aborted_tasks_and_stable_storage() {
     let rig = Rig::plain();
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     rig.run(&mut a, &prout(0, 0), &keys(0, 7, 1), 0).good();
@@ -161,7 +161,7 @@ fn preempt_and_abort_waits_for_the_victims_and_for_the_medium() {
 }
 
 #[test]
-fn what_cannot_be_made_durable_has_never_been() {
+fn reservation_change_that_cannot_be_persisted_is_rolled_back() {
     let rig = Rig::plain();
     let mut a = rig.attach(1);
     let failed = || TaskInput::Persisted(Err(IoError::new(block::IoErrorKind::NoSpace)));
@@ -191,7 +191,7 @@ fn what_cannot_be_made_durable_has_never_been() {
 }
 
 #[test]
-fn a_damaged_state_is_refused_with_a_reason() {
+fn corrupt_state_is_rejected_with_reason() {
     let rig = Rig::plain();
     for (bytes, text) in [
         (&b""[..], "not a unit's state"),
@@ -268,7 +268,7 @@ fn parameter_lists_of_every_length_are_answered() {
 }
 
 #[test]
-fn access_states_refuse_and_tell() {
+fn alua_states_reject_commands_and_raise_unit_attentions() {
     let rig = Rig::plain();
     let mut a = rig.attach(1);
     rig.unit.set_port_groups(&[1, 2]);
@@ -312,7 +312,7 @@ fn access_states_refuse_and_tell() {
 
 /// With two threads, a write that starts after RESERVE has completed and before RELEASE is sent never passes.
 #[test]
-fn no_write_slips_past_a_reservation_on_another_thread() {
+fn reservation_blocks_writes_from_another_thread() {
     let rig = Rig::plain();
     let (unit, rounds) = (Arc::clone(&rig.unit), 300);
     // Odd while the reservation is definitely held.

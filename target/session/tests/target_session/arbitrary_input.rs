@@ -160,7 +160,7 @@ fn valid_stream() -> Vec<u8> {
 }
 
 #[test]
-fn the_valid_stream_is_valid() {
+fn unmutated_stream_is_accepted_without_errors() {
     let (mut w, i, s) = logged_in(&[("InitialR2T", "No")]);
     let all = valid_stream();
     // Remove the SNACKs, which error recovery level 0 does not support.
@@ -186,7 +186,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_bytes(
+    fn target_survives_arbitrary_bytes(
         bytes in prop::collection::vec(any::<u8>(), 0..4000),
         chunk in 1usize..5000,
         first in any::<bool>(),
@@ -195,7 +195,7 @@ proptest! {
     }
 
     #[test]
-    fn headers_with_lengths_that_fit(
+    fn target_survives_random_headers_with_valid_lengths(
         pdus in prop::collection::vec((any::<[u8; 48]>(), 0usize..18, 0u8..3, 0usize..600), 1..30),
         chunk in 1usize..5000,
         level in 0u8..3,
@@ -217,7 +217,7 @@ proptest! {
     }
 
     #[test]
-    fn mutated_streams(
+    fn target_survives_mutated_streams(
         flips in prop::collection::vec((0usize..12_000, any::<u8>()), 1..8),
         cut in 0usize..12_000,
         chunk in 1usize..5000,
@@ -236,7 +236,7 @@ proptest! {
     }
 
     #[test]
-    fn mutated_logins(
+    fn target_survives_mutated_logins(
         flips in prop::collection::vec((0usize..400, any::<u8>()), 0..6),
         stage in 0u8..16,
         chunk in 1usize..100,
@@ -258,7 +258,7 @@ proptest! {
 }
 
 #[test]
-fn commands_that_promise_everything_and_send_nothing() {
+fn large_writes_that_send_no_data_hold_bounded_memory() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[("InitialR2T", "No"), ("FirstBurstLength", "262144")]);

@@ -7,7 +7,7 @@ use scsi::{DataIn as Din, ScsiReply, Status};
 use target_session::*;
 
 #[test]
-fn read_with_status_in_the_last_data_in() {
+fn read_status_is_sent_in_last_data_in() {
     let (mut w, mut i, _) = logged_in(&[]);
     let read = i.read10(20_000);
     let itt = i.start(&mut w, read);
@@ -40,7 +40,7 @@ fn a_4k_read_reply_is_one_header_and_one_buffer() {
 }
 
 #[test]
-fn long_reads_end_bursts_with_f_and_survive_short_sends() {
+fn long_reads_end_bursts_with_final_bit_and_survive_short_sends() {
     let (mut w, mut i, _) = logged_in(&[("MaxBurstLength", "65536"), ("MaxRecvDataSegmentLength", "20000")]);
     w.tx_chunk = 777;
     let read = i.read10(1_000_000);
@@ -62,7 +62,7 @@ fn long_reads_end_bursts_with_f_and_survive_short_sends() {
 }
 
 #[test]
-fn digests_both_ways() {
+fn digests_are_sent_and_verified() {
     let (mut w, mut i, s) = logged_in(&[("HeaderDigest", "CRC32C"), ("DataDigest", "CRC32C")]);
     let write = i.write10(1001);
     i.send(&mut w, &RequestPdu::ScsiCommand(write), &pattern(1001));
@@ -85,7 +85,7 @@ fn digests_both_ways() {
 }
 
 #[test]
-fn immediate_unsolicited_and_solicited_data() {
+fn write_accepts_immediate_unsolicited_and_solicited_data() {
     let (mut w, mut i, s) = logged_in(&[
         ("InitialR2T", "No"),
         ("ImmediateData", "Yes"),
@@ -128,7 +128,7 @@ fn immediate_unsolicited_and_solicited_data() {
 }
 
 #[test]
-fn large_writes_go_straight_into_their_buffers() {
+fn large_writes_are_received_directly_into_their_buffers() {
     let (mut w, mut i, _) = logged_in(&[("MaxBurstLength", "16776704")]);
     let len = 5_000_000;
     let data = pattern(len);
@@ -149,7 +149,7 @@ fn large_writes_go_straight_into_their_buffers() {
 }
 
 #[test]
-fn byte_by_byte() {
+fn commands_work_when_transferred_byte_by_byte() {
     let mut w = Harness::new();
     w.rx_chunk = 1;
     w.tx_chunk = 1;
@@ -171,7 +171,7 @@ fn byte_by_byte() {
 }
 
 #[test]
-fn residuals() {
+fn residual_underflow_and_overflow_are_reported() {
     let (mut w, mut i, _) = logged_in(&[]);
     // Columns: expected length, bytes returned, the command's transfer length, residual.
     for (expected, n, transfer, residual) in [
@@ -206,7 +206,7 @@ fn residuals() {
 }
 
 #[test]
-fn check_condition_after_data() {
+fn check_condition_is_sent_after_data_in() {
     let (mut w, mut i, _) = logged_in(&[]);
     let read = i.read10(20_000);
     i.start(&mut w, read);
@@ -228,7 +228,7 @@ fn check_condition_after_data() {
 }
 
 #[test]
-fn wrong_data_numbers_are_not_accepted() {
+fn wrong_data_sn_fails_the_command() {
     for (first, second) in [(0, 0), (27, 28), (u32::MAX, 0), (1, 0)] {
         let (mut w, mut i, _) = logged_in(&[("ImmediateData", "No")]);
         let write = i.write10(1024);
@@ -249,7 +249,7 @@ fn wrong_data_numbers_are_not_accepted() {
 }
 
 #[test]
-fn data_that_was_not_agreed_fails_the_command() {
+fn data_that_violates_negotiated_parameters_fails_the_command() {
     // Unsolicited data despite InitialR2T=Yes.
     let (mut w, mut i, _) = logged_in(&[("InitialR2T", "Yes"), ("FirstBurstLength", "1024")]);
     let mut write = i.write10(2048);
@@ -276,7 +276,7 @@ fn data_that_was_not_agreed_fails_the_command() {
 }
 
 #[test]
-fn the_command_window() {
+fn command_window_is_enforced() {
     let (mut w, mut i, s) = logged_in(&[]);
     let read = i.read10(512);
     i.start(&mut w, read);
@@ -334,7 +334,7 @@ fn immediate_commands_are_bounded_and_tags_unique() {
 }
 
 #[test]
-fn extended_cdbs() {
+fn extended_cdb_is_reassembled_from_ahs() {
     let (mut w, mut i, _) = logged_in(&[]);
     let cdb: Vec<u8> = [0x7f, 0, 0, 0, 0, 0, 0, 24].into_iter().chain(1..=24).collect();
     let mut ahs = vec![];
@@ -347,7 +347,7 @@ fn extended_cdbs() {
 }
 
 #[test]
-fn writes_wait_for_room() {
+fn writes_wait_for_buffer_credit() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[("ImmediateData", "No"), ("MaxBurstLength", "16776704")]);
@@ -374,7 +374,7 @@ fn writes_wait_for_room() {
 }
 
 #[test]
-fn back_pressure() {
+fn unread_replies_cause_backpressure_and_then_timeout() {
     let dir = MockDirectory::new();
     let config = MachineConfig { connection_tx_bytes_max: 100_000, ..MachineConfig::default() };
     let mut w = Harness::with(dir, config);

@@ -65,7 +65,7 @@ fn bytes(i: &TestInitiator, pdu: ScsiCommand, data: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn both_ways_send_the_same_bytes_and_count_the_same() {
+fn fast_and_slow_path_produce_same_bytes_and_statistics() {
     let settings: [&[(&str, &str)]; 4] = [
         &[],
         &[("HeaderDigest", "CRC32C")],
@@ -101,7 +101,7 @@ fn both_ways_send_the_same_bytes_and_count_the_same() {
 }
 
 #[test]
-fn only_plain_reads_and_writes_are_overtaken() {
+fn fast_path_overtakes_only_plain_reads_and_writes() {
     type Make = fn(&mut TestInitiator) -> ScsiCommand;
     let firsts: [(Make, usize); 6] = [
         (|i| ScsiCommand { lun: 9 << 48, ..i.read10(512) }, 1),
@@ -143,7 +143,7 @@ fn writes_keep_their_order() {
 }
 
 #[test]
-fn what_is_wrong_goes_the_long_way() {
+fn invalid_commands_fall_back_to_slow_path() {
     let (mut w, mut i, _) = logged_in(&[("HeaderDigest", "CRC32C")]);
     let mut units = FastPathLuns::default();
     let running = ScsiCommand { lun: 9 << 48, ..i.read10(512) };
@@ -161,7 +161,7 @@ fn what_is_wrong_goes_the_long_way() {
 }
 
 #[test]
-fn nothing_passes_task_management_and_what_has_to_be_kept_is_a_task() {
+fn fast_path_is_off_during_task_management_and_at_recovery_level_1() {
     let (mut w, mut i, _) = logged_in(&[]);
     i.tmf(&mut w, iscsi::pdu::TmfFunction::LogicalUnitReset, Tag::RESERVED, 0);
     let (read, mut units) = (i.read10(512), FastPathLuns::default());
@@ -176,7 +176,7 @@ fn nothing_passes_task_management_and_what_has_to_be_kept_is_a_task() {
 }
 
 #[test]
-fn it_stops_for_a_send_and_the_long_way_goes_on() {
+fn fast_path_stops_at_send_limit_and_slow_path_continues() {
     let (mut w, mut i, _) = logged_in(&[]);
     let reads: Vec<ScsiCommand> = (0..10).map(|_| i.read10(4096)).collect();
     let all: Vec<u8> = reads.iter().flat_map(|&pdu| bytes(&i, pdu, &[])).collect();
@@ -188,7 +188,7 @@ fn it_stops_for_a_send_and_the_long_way_goes_on() {
 }
 
 #[test]
-fn a_loan_is_asked_for_without_a_digest_and_goes_whole_into_one_send() {
+fn zero_copy_read_requires_no_data_digest_and_uses_one_send() {
     let large = ("MaxRecvDataSegmentLength", "65536");
     for (keys, lent) in [(&[large][..], 16), (&[large, ("DataDigest", "CRC32C")], 0), (&[], 0)] {
         let (mut w, mut i, _) = logged_in(keys);
@@ -201,7 +201,7 @@ fn a_loan_is_asked_for_without_a_digest_and_goes_whole_into_one_send() {
 }
 
 #[test]
-fn a_session_goes_on_at_another_machine_in_the_middle_of_a_pdu() {
+fn session_migrates_in_the_middle_of_a_pdu() {
     let (mut w, mut i, session) =
         logged_in(&[("HeaderDigest", "CRC32C"), ("MaxRecvDataSegmentLength", "1024")]);
     let (read, write, mut units) = (i.read10(512), i.write10(8192), FastPathLuns::default());
@@ -241,7 +241,7 @@ fn a_session_goes_on_at_another_machine_in_the_middle_of_a_pdu() {
 }
 
 #[test]
-fn a_session_stays_while_it_waits_for_its_initiator_or_is_to_end() {
+fn session_does_not_migrate_while_awaiting_initiator_or_closing() {
     let keepers: [fn(&mut Harness, &mut TestInitiator, SessionId); 5] = [
         |w, i, _| {
             let write = i.write10(4096);

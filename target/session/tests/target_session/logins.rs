@@ -64,7 +64,7 @@ fn close_admission(w: &Harness) {
 }
 
 #[test]
-fn a_fenced_life_gets_no_session() {
+fn fenced_incarnation_cannot_log_in() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
     i.login(&mut w, &[(base::INCARNATION_KEY, LIFE)]);
@@ -113,7 +113,7 @@ fn late_session_type_does_not_bypass_discovery_chap() {
 }
 
 #[test]
-fn a_login_is_judged_by_what_holds_at_its_end() {
+fn login_is_checked_against_policy_at_completion() {
     type Change = fn(&mut Harness);
     let changes: [(Change, LoginStatus); 4] = [
         (|w| w.dir.0.borrow_mut().refuse = Some(LoginRefusal::NotFound), LoginStatus::NotFound),
@@ -143,7 +143,7 @@ fn a_login_is_judged_by_what_holds_at_its_end() {
 }
 
 #[test]
-fn a_session_has_one_life() {
+fn all_connections_of_a_session_must_have_same_incarnation() {
     let mut w = Harness::new();
     w.dir.0.borrow_mut().params.session.max_connections = 4;
     let mut i = TestInitiator::new(&mut w);
@@ -163,7 +163,7 @@ fn a_session_has_one_life() {
 }
 
 #[test]
-fn one_request_and_its_answers() {
+fn single_request_login_negotiates_keys_and_creates_session() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
     let answer =
@@ -191,7 +191,7 @@ fn one_request_and_its_answers() {
 }
 
 #[test]
-fn all_stages() {
+fn login_passes_through_all_stages() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
     let mut data = text(&NAMES);
@@ -207,7 +207,7 @@ fn all_stages() {
 }
 
 #[test]
-fn refusals() {
+fn rejected_logins_return_matching_status() {
     let names = text(&NAMES);
     assert_eq!(status_of(&text(&NAMES[1..]), Operational), LoginStatus::MissingParameter);
     assert_eq!(status_of(&text(&NAMES[..1]), Operational), LoginStatus::MissingParameter);
@@ -232,7 +232,7 @@ fn refusals() {
 }
 
 #[test]
-fn redirection() {
+fn redirect_returns_moved_status_and_target_address() {
     for (permanent, status) in [(false, LoginStatus::MovedTemporarily), (true, LoginStatus::MovedPermanently)]
     {
         let mut w = Harness::new();
@@ -246,7 +246,7 @@ fn redirection() {
 }
 
 #[test]
-fn requests_that_are_none() {
+fn invalid_login_requests_are_rejected() {
     let mut w = Harness::new();
     // A SCSI command before the login.
     let mut i = TestInitiator::new(&mut w);
@@ -281,7 +281,7 @@ fn requests_that_are_none() {
 }
 
 #[test]
-fn too_slow_too_long_too_many() {
+fn login_time_length_and_connection_limits_are_enforced() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
     i.login_step(&mut w, Operational, None, &text(&NAMES));
@@ -324,7 +324,7 @@ fn too_slow_too_long_too_many() {
 }
 
 #[test]
-fn long_text_both_ways() {
+fn long_login_text_is_continued_in_both_directions() {
     let mut w = Harness::new();
     let mut i = TestInitiator::new(&mut w);
     // Each unknown key gets its own reply, so 400 of them produce a response of more than 8192 bytes.
@@ -356,7 +356,7 @@ fn long_text_both_ways() {
 }
 
 #[test]
-fn chap_one_way_and_mutual() {
+fn one_way_and_mutual_chap_logins_work() {
     for algorithm in Algorithm::ALL {
         let mut w = Harness::new();
         w.dir.0.borrow_mut().auth = AuthPolicy {
@@ -383,7 +383,7 @@ fn chap_one_way_and_mutual() {
 }
 
 #[test]
-fn authentication_cannot_be_gone_around() {
+fn authentication_cannot_be_bypassed() {
     let required = || {
         let w = Harness::new();
         w.dir.0.borrow_mut().auth.incoming = vec![account("bob", "secret-of-bob-1")];
@@ -412,7 +412,7 @@ fn authentication_cannot_be_gone_around() {
 }
 
 #[test]
-fn discovery() {
+fn send_targets_lists_targets_according_to_session_type() {
     let mut w = Harness::new();
     w.dir.0.borrow_mut().discovery.incoming = vec![account("disco", "secret-of-disco")];
     let mut i = TestInitiator::new(&mut w);
@@ -522,7 +522,7 @@ fn second(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
 }
 
 #[test]
-fn several_connections() {
+fn session_supports_multiple_connections_up_to_the_limit() {
     let (mut w, mut i, s) = logged_in(&[("MaxConnections", "2"), ("ImmediateData", "Yes")]);
     let mut j = second(&mut w, &i, 1);
     j.login(&mut w, &[]);
@@ -557,7 +557,7 @@ fn several_connections() {
 }
 
 #[test]
-fn connection_reinstatement() {
+fn connection_reinstatement_waits_for_old_tasks_and_keeps_session() {
     let (mut w, mut i, s) = logged_in(&[("MaxConnections", "2")]);
     let read = i.read10(512);
     i.start(&mut w, read);
@@ -582,7 +582,7 @@ fn connection_reinstatement() {
 }
 
 #[test]
-fn a_lost_connection_takes_the_session_along_at_level_0() {
+fn connection_loss_ends_session_at_recovery_level_0() {
     let (mut w, i, _) = logged_in(&[("MaxConnections", "2")]);
     let mut j = second(&mut w, &i, 1);
     j.login(&mut w, &[]);
@@ -593,7 +593,7 @@ fn a_lost_connection_takes_the_session_along_at_level_0() {
 }
 
 #[test]
-fn handover_to_the_thread_of_the_session() {
+fn new_connection_is_handed_over_to_thread_of_its_session() {
     let dir = MockDirectory::new();
     let mut a = Harness::with(dir.clone(), MachineConfig { thread: 0, ..MachineConfig::default() });
     let mut b = Harness::with(dir, MachineConfig { thread: 1, ..MachineConfig::default() });

@@ -28,7 +28,7 @@ fn manage(w: &mut Harness) -> (target_session::TmfId, u64, TmfFunction) {
 }
 
 #[test]
-fn abort_task() {
+fn abort_task_aborts_running_and_not_yet_received_commands() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No")]);
     let read = i.read10(512);
     let itt = i.start(&mut w, read);
@@ -70,7 +70,7 @@ fn abort_task() {
 }
 
 #[test]
-fn a_cut_session_waits_for_its_tasks_and_not_for_its_peer() {
+fn forced_session_close_waits_for_tasks_but_not_for_peer() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No")]);
     let read = i.read10(512);
     i.start(&mut w, read);
@@ -90,7 +90,7 @@ fn a_cut_session_waits_for_its_tasks_and_not_for_its_peer() {
 }
 
 #[test]
-fn task_sets_and_resets() {
+fn task_set_functions_and_resets_abort_tasks_before_completing() {
     for (f, function, all) in [
         (F::AbortTaskSet, TmfFunction::AbortTaskSet, false),
         (F::ClearTaskSet, TmfFunction::ClearTaskSet, false),
@@ -129,7 +129,7 @@ fn task_sets_and_resets() {
 }
 
 #[test]
-fn functions_that_are_refused() {
+fn unsupported_and_excess_task_management_functions_are_rejected() {
     let (mut w, mut i, _) = logged_in(&[]);
     for f in [F::ClearAca, F::QueryTask, F::Other(99)] {
         i.tmf(&mut w, f, Tag::RESERVED, 0);
@@ -173,7 +173,7 @@ fn a_reset_waits_for_commands_that_were_sent_before_it() {
 }
 
 #[test]
-fn aborts_for_other_nexuses() {
+fn abort_on_behalf_of_another_nexus_reports_completion() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No"), ("TaskReporting", "FastAbort")]);
     let read = i.read10(512);
     i.start(&mut w, read);
@@ -201,7 +201,7 @@ fn aborts_for_other_nexuses() {
 }
 
 #[test]
-fn nops() {
+fn pings_are_echoed_and_unanswered_pings_close_connection() {
     let mut w = Harness::new();
     w.dir.0.borrow_mut().nop = (5, 2);
     let mut i = TestInitiator::new(&mut w);
@@ -235,7 +235,7 @@ fn nops() {
 }
 
 #[test]
-fn sessions_closed_by_management() {
+fn management_can_request_logout_or_drop_connections() {
     let (mut w, mut i, s) = logged_in(&[]);
     w.m.close_session(cx!(w), s, CloseMode::AsyncLogout { seconds: 10 });
     w.turn();
@@ -268,7 +268,7 @@ fn sessions_closed_by_management() {
 }
 
 #[test]
-fn scsi_events() {
+fn scsi_events_are_sent_as_async_messages() {
     let (mut w, mut i, s) = logged_in(&[]);
     w.m.send_async(cx!(w), s, AsyncEvent::Scsi { lun: 1 << 48, sense: vec![0x70; 18] });
     w.turn();
@@ -277,7 +277,7 @@ fn scsi_events() {
 }
 
 #[test]
-fn logout_with_running_tasks() {
+fn logout_waits_for_running_tasks() {
     let (mut w, mut i, _) = logged_in(&[]);
     let read = i.read10(512);
     i.start(&mut w, read);
@@ -293,7 +293,7 @@ fn logout_with_running_tasks() {
 }
 
 #[test]
-fn unknown_and_malformed_pdus() {
+fn unknown_and_malformed_pdus_are_rejected() {
     let (mut w, mut i, s) = logged_in(&[]);
     let mut bytes = [0u8; 48];
     bytes[0] = 0x1c;
@@ -320,7 +320,7 @@ fn unknown_and_malformed_pdus() {
 }
 
 #[test]
-fn idle_connections_hold_little() {
+fn idle_connections_hold_little_memory() {
     let mut w = Harness::with(MockDirectory::new(), MachineConfig::default());
     let mut all = vec![];
     for n in 0..50u8 {
@@ -353,7 +353,7 @@ fn idle_connections_hold_little() {
 }
 
 #[test]
-fn who_loses_a_task_to_another_nexus_is_told_when_it_is_over() {
+fn task_aborted_by_another_nexus_gets_task_aborted_status() {
     let (mut w, mut i, s) = logged_in(&[("ImmediateData", "No")]);
     let (read, own, write) = (i.read10(512), i.read10(512), i.write10(512));
     i.start(&mut w, read);
@@ -379,7 +379,7 @@ fn who_loses_a_task_to_another_nexus_is_told_when_it_is_over() {
 }
 
 #[test]
-fn an_abort_finds_commands_however_their_lun_is_written() {
+fn abort_matches_lun_in_any_addressing_method() {
     for function in [Some(F::AbortTask), Some(F::LogicalUnitReset), None] {
         let (mut w, mut i, session) = logged_in(&[]);
         let (flat, other) = (

@@ -53,7 +53,7 @@ fn read_done(w: &mut Harness, i: &mut TestInitiator, len: usize) -> (ScsiCommand
 }
 
 #[test]
-fn data_and_status_again() {
+fn snack_retransmits_data_and_status() {
     let (mut w, mut i, _) = at_level("1");
     let before = i.exp_stat_sn;
     let (read, all, last) = read_done(&mut w, &mut i, 50_000);
@@ -111,7 +111,7 @@ fn data_and_status_again() {
 }
 
 #[test]
-fn damaged_data_is_asked_for_again() {
+fn corrupt_data_is_requested_again_with_r2t() {
     let (mut w, mut i, s) = at_level("1");
     let data = pattern(12_000);
     let write = i.write10(12_000);
@@ -150,7 +150,7 @@ fn damaged_data_is_asked_for_again() {
 }
 
 #[test]
-fn damaged_data_fails_the_command_at_level_0() {
+fn corrupt_data_fails_command_at_recovery_level_0() {
     let (mut w, mut i, _) = logged_in(&[("DataDigest", "CRC32C"), ("ImmediateData", "No")]);
     let write = i.write10(512);
     i.start(&mut w, write);
@@ -181,7 +181,7 @@ fn second(w: &mut Harness, i: &TestInitiator, cid: u16) -> TestInitiator {
 }
 
 #[test]
-fn tasks_go_on_on_another_connection() {
+fn tasks_can_be_reassigned_to_another_connection() {
     let (mut w, mut i, s) = at_level("2");
     // Start three tasks: one is running, one has an unacknowledged reply, and one is receiving data.
     let running = i.read10(512);
@@ -224,7 +224,7 @@ fn tasks_go_on_on_another_connection() {
 }
 
 #[test]
-fn a_failed_session_is_kept_for_a_while() {
+fn failed_session_is_retained_until_timeout() {
     let (mut w, mut i, _) = at_level("2");
     let read = i.read10(512);
     i.start(&mut w, read);
@@ -242,7 +242,7 @@ fn a_failed_session_is_kept_for_a_while() {
 }
 
 #[test]
-fn what_is_kept_is_bounded() {
+fn data_retained_for_recovery_is_bounded() {
     let (mut w, mut i, s) = at_level("2");
     let exp = i.exp_stat_sn;
     for _ in 0..1500 {

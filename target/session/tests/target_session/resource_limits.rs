@@ -27,7 +27,7 @@ fn initiator(w: &mut Harness, ip: &str, number: u8) -> TestInitiator {
 }
 
 #[test]
-fn silent_connections_of_one_host_keep_no_other_one_out() {
+fn silent_connections_from_one_host_do_not_lock_out_others() {
     let limits = MachineConfig { unauthenticated_max: 8, connections_max: 16, ..MachineConfig::default() };
     let mut w = Harness::with(MockDirectory::new(), limits);
     let silent: Vec<ConnId> = (0..8).map(|_| connect(&mut w, "10.0.0.66").unwrap()).collect();
@@ -47,7 +47,7 @@ fn silent_connections_of_one_host_keep_no_other_one_out() {
 }
 
 #[test]
-fn discovery_sessions_without_end_are_strangers() {
+fn lingering_discovery_sessions_count_as_unauthenticated() {
     let limits = MachineConfig { unauthenticated_max: 4, connections_max: 16, ..MachineConfig::default() };
     let mut w = Harness::with(MockDirectory::new(), limits);
     let names = text(&[("InitiatorName", INITIATOR), ("SessionType", "Discovery")]);
@@ -77,7 +77,7 @@ fn crowded() -> (Harness, TestInitiator, SessionId) {
 }
 
 #[test]
-fn who_has_the_least_room_is_served_first() {
+fn session_with_least_buffer_credit_is_served_first() {
     let (mut w, mut a, _) = crowded();
     assert_eq!((a.recv_r2t(&mut w).itt, a.recv_r2t(&mut w).itt), (Tag(1), Tag(2)));
     assert!(a.silent(&w), "its other commands wait");
@@ -92,7 +92,7 @@ fn who_has_the_least_room_is_served_first() {
 }
 
 #[test]
-fn room_of_a_host_that_vanished_goes_to_who_waits() {
+fn buffer_credit_of_stalled_host_goes_to_waiting_session() {
     let (mut w, a, _) = crowded();
     let mut b = initiator(&mut w, "10.0.0.2", 2);
     b.login(&mut w, &[]);
@@ -112,7 +112,7 @@ fn room_of_a_host_that_vanished_goes_to_who_waits() {
 }
 
 #[test]
-fn a_host_whose_data_come_keeps_its_room() {
+fn host_that_sends_data_keeps_its_buffer_credit() {
     let (mut w, mut a, _) = crowded();
     let (first, second) = (a.recv_r2t(&mut w), a.recv_r2t(&mut w));
     let mut b = initiator(&mut w, "10.0.0.2", 2);
@@ -131,7 +131,7 @@ fn a_host_whose_data_come_keeps_its_room() {
 }
 
 #[test]
-fn buffers_of_replies_that_nobody_reads_come_back_where_they_are_needed() {
+fn unread_reply_buffers_are_reclaimed_under_memory_pressure() {
     let (mut w, mut i, _) = logged_in(&[]);
     w.tx_chunk = 0;
     let read = i.read10(1 << 20);

@@ -44,7 +44,7 @@ fn an_ordered_command_runs_alone_on_its_unit() {
 }
 
 #[test]
-fn the_head_of_the_queue_waits_for_nothing_and_later_ones_for_it() {
+fn head_of_queue_command_starts_immediately_and_blocks_later_ones() {
     let (mut w, mut i, _) = logged_in(&[]);
     send(&mut w, &mut i, 1, Ordered, 1);
     let [ordered] = begun(&mut w, [1]);
@@ -58,7 +58,7 @@ fn the_head_of_the_queue_waits_for_nothing_and_later_ones_for_it() {
 }
 
 #[test]
-fn a_write_with_its_data_waits_for_one_whose_data_are_asked_for_and_takes_no_room() {
+fn ordered_write_waits_for_solicited_write_without_taking_credit() {
     let config = MachineConfig { write_bytes_max: 4096, ..MachineConfig::default() };
     let mut w = Harness::with(MockDirectory::new(), config);
     let mut i = TestInitiator::new(&mut w);
@@ -82,7 +82,7 @@ fn a_write_with_its_data_waits_for_one_whose_data_are_asked_for_and_takes_no_roo
 }
 
 #[test]
-fn an_aborted_command_lets_the_next_one_go_and_gives_its_place_in_the_window_back() {
+fn aborted_command_unblocks_next_one_and_frees_its_window_slot() {
     let (mut w, mut i, _) = logged_in(&[]);
     let window = i.max_cmd_sn - i.exp_cmd_sn;
     send(&mut w, &mut i, 1, Simple, 1);
@@ -96,7 +96,7 @@ fn an_aborted_command_lets_the_next_one_go_and_gives_its_place_in_the_window_bac
 }
 
 #[test]
-fn none_of_an_aborted_set_begins_since_the_one_before_it_went_first() {
+fn aborting_task_set_does_not_start_its_dormant_commands() {
     for is_lost in [false, true] {
         let (mut w, mut i, _) = logged_in(&[]);
         let without_data = i.write10(4096);

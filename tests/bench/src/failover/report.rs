@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_subjects_of_an_accident_stand_together() {
+    fn comparison_table_groups_rows_by_fault() {
         let table = comparison(&runs());
         let rows = [
             "| kill -9 | Plinth | 3 | 640 | 2190 | 490 | 60 | 10 | 30 | 50 |",
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_of_ours_beyond_the_budget_shows() {
+    fn budget_table_highlights_runs_over_budget() {
         let table =
             budget(&runs(), FailoverBudget { detection_ms: 550, agreement_ms: 210, post_fail_delay_ms: 0 });
         for row in [

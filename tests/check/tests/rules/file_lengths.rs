@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tests_in_the_file_do_not_count() {
+    fn inline_tests_do_not_count_toward_file_length() {
         let lines = |n| "// x\n".repeat(n);
         let check = |path: &str, text: String| check(&SourceFile::new("ha/link", path, text));
         assert_eq!(check("src/a.rs", lines(LINES_MAX)), None);

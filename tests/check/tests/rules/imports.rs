@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn circles_between_folders_are_found_however_they_are_written() {
+    fn import_cycles_between_directories_are_found_in_any_syntax() {
         let circle = ["a uses b::x, and back", "b::x uses a, and back"];
         let b = ("b::x", "use super::super::a::{self, Thing as Other};");
         assert_eq!(found(&[("a::deep", ""), ("a", "fn f() { crate::b::x::g() }"), b]), circle);
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_one_folder_and_those_below_it_are_one_matter() {
+    fn imports_within_a_directory_or_its_children_are_not_cycles() {
         assert!(found(&[("a", "use crate::b::T;"), ("b", "use super::a::U;")]).is_empty());
         assert!(found(&[("a", "mod b; use b::T;"), ("a::b", "use super::U;")]).is_empty());
         assert!(found(&[("a::x", "use crate::b::x::T;"), ("b::x", "")]).is_empty());

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_graph_passes() {
+    fn valid_layer_graph_passes() {
         let graph = [
             krate("plinth-base", "L1.1", &[("thiserror", false)]),
             krate("plinth-block", "L1", &[("plinth-base", true)]),
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_graph_is_refused() {
+    fn layer_violations_are_reported() {
         let graph = [
             krate("plinth-base", "L1", &[("plinth-block", true)]),
             krate("plinth-block", "L1", &[("plinth-target-scsi", true)]),
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn tests_of_a_crate_may_use_a_kit() {
+    fn test_crates_are_allowed_only_as_dev_dependencies() {
         let uses = |dev| {
             let mut machine = krate("plinth-ha-link", "L3", &[("plinth-world", true)]);
             machine.dependencies[0].dev = dev;
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_does_not_use_a_command_and_engines_stand_beside_each_other() {
+    fn upward_and_same_layer_dependencies_are_rejected() {
         let graph = [
             krate(
                 "plinth-target-daemon",

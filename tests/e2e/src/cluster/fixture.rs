@@ -478,7 +478,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_is_one() {
+    fn generated_cluster_configuration_parses() {
         let conf = ha_conf::parse(&ClusterSpec::nodes(5).configuration()).unwrap();
         assert_eq!((conf.nodes.len(), conf.cluster_id()), (5, 56756));
     }

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_read() {
+    fn log_timestamps_are_parsed() {
         let found = line("2026-12-17T09:23:33.25Z  INFO [SYNC] text").unwrap();
         assert_eq!(
             (found.at, found.text.as_str()),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_are_measured() {
+    fn longest_membership_pause_is_measured() {
         let line =
             |ms, text: &str| LogLine { at: Duration::from_millis(ms), text: format!("[TOTEM] {text}") };
         let mut lines = vec![
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn two_sides_are_found() {
+    fn conflicting_quorate_views_are_detected() {
         let good = lines(&["1.1: nodes 1 2 3, quorate", "3.1: nodes 1 2, quorate"]);
         let lonely = lines(&["1.1: nodes 1 2 3, quorate", "2.3: nodes 3, not quorate"]);
         assert!(one_side([&good[..], &lonely]).is_ok());

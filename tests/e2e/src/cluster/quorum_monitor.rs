@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_stays_quorate_without_the_others_is_found() {
+    fn node_that_stays_quorate_after_exclusion_is_detected() {
         let begin = Instant::now();
         let word = |node, ms, epoch, members: &[u32]| QuorumSample {
             node,

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_datagrams_are_known() {
+    fn cluster_datagrams_are_recognized() {
         let packet = datagram(Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2), b"words");
         assert!(is_ours(&packet) && &packet[PAYLOAD_OFFSET..] == b"words");
         assert_eq!(receiver(&packet), Some(Ipv4Addr::new(10, 0, 0, 2)));

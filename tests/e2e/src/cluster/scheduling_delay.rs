@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_without_a_processor_is_read() {
+    fn run_queue_wait_time_is_parsed() {
         assert_eq!(waited("14310293 2500000 2\n"), Some(Duration::from_micros(2500)));
         assert_eq!(waited(""), None);
         assert!(stood(std::process::id()).is_ok());

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_says_the_same_is_told_once() {
+    fn identical_lines_from_several_nodes_are_merged() {
         let line = |ms, text: &str| LogLine { at: Duration::from_millis(ms), text: text.to_owned() };
         let lines = [(1020, "x", "web2"), (1000, "x", "web1"), (900, "early", "web1"), (3000, "x", "web1")];
         let lines = lines.map(|(ms, text, name)| (line(ms, text), name.to_owned())).to_vec();

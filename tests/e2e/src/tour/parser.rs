@@ -20,7 +20,7 @@ pub fn typed(page: &str) -> Vec<TourCommand<'_>> {
 }
 
 #[test]
-fn only_blocks_of_a_console_are_typed() {
+fn only_console_blocks_are_executed() {
     let all = typed("$ no\n```console\n$ ls\na\n$ true\n```\n```sh\n$ no\n```\n");
     let seen: Vec<_> = all.iter().map(|typed| (typed.command, typed.prints.len())).collect();
     assert_eq!(seen, [("ls", 1), ("true", 0)]);

@@ -129,7 +129,7 @@ passed
 ";
 
     #[test]
-    fn each_verdict_is_read_for_what_it_is() {
+    fn each_test_outcome_is_parsed() {
         let (outcomes, open) = parse(LOG);
         let got: Vec<(&str, &str)> = outcomes
             .iter()
@@ -157,7 +157,7 @@ passed
     }
 
     #[test]
-    fn a_failure_says_what_was_sent() {
+    fn failure_includes_the_command_that_was_sent() {
         let (outcomes, _) = parse(LOG);
         let Some(TestOutcome::Failed(why)) = outcomes.get("iSCSITMF.Bad") else { panic!("not failed") };
         assert!(why.contains("status 2") && why.contains("WRITE10 (Expecting SUCCESS) LBA:0"), "{why}");

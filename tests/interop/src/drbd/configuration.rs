@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_many_and_stock_never_asks_anybody() {
+    fn there_are_enough_cases_and_all_disable_usage_count() {
         let all: Vec<Case> =
             [include_str!("good.txt"), include_str!("bad.txt")].into_iter().flat_map(read).collect();
         assert!(all.len() >= 60, "{}", all.len());

@@ -404,7 +404,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernels_own_words_are_read() {
+    fn proc_drbd_output_is_parsed() {
         let text = "version: 8.4.11 (api:1/proto:86-101)\n\
             \x200: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C r-----\n    ns:0 nr:7 dw:0 dr:0 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:48\n\
             \x201: cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate C r-----\n    ns:0 nr:0 dw:0 dr:0 al:8 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:0\n";

@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_script_is_long_and_mostly_the_same() {
+    fn script_has_enough_steps_and_few_expected_differences() {
         let steps = script::steps();
         let differing = steps.iter().filter(|s| s.difference.is_some()).count();
         assert!(steps.len() >= 300 && differing * 5 < steps.len(), "{differing} of {}", steps.len());

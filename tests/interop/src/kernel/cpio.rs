@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folders_come_before_files_and_everything_is_aligned() {
+    fn directories_precede_files_and_archive_is_aligned() {
         let mut archive = Archive::new(Vec::new());
         archive.file(Path::new("/a/b/c"), 0o755, b"hello").expect("written");
         archive.file(Path::new("a/b/c"), 0o755, b"again").expect("left alone");

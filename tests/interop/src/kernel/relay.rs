@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_relays_and_can_be_cut() {
+    fn relay_forwards_data_and_can_be_cut_and_restored() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let mut relay = Relay::start(listener.local_addr().expect("an address")).expect("started");
         let mut near = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port())).expect("connected");

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_troubles_and_codes() {
+    fn rows_errors_and_exit_codes_are_parsed() {
         let report = "  Logical Volume\n  ==============\n  l1;4\n  l7;8\n  \n  Command Log\n  ===========\n  LogType RetCode Msg\n  \
                       warn          0 WARNING: Activation disabled. No\n  status        1 success\n";
         let report = said(report);

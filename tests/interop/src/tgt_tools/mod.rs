@@ -428,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_script_is_long_enough_and_mostly_the_same() {
+    fn script_has_enough_steps_and_few_expected_differences() {
         let steps = script::steps();
         let compared = steps.iter().filter(|s| !s.quiet).count();
         let differing = steps.iter().filter(|s| !s.differences.is_empty()).count();
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn words_and_lines() {
+    fn words_are_split_and_generated_serials_are_normalized() {
         assert_eq!(words("a \"b c\" \"\" d"), ["a", "b c", "", "d"]);
         assert_eq!(normal_line("    SCSI SN: beaf11"), "    SCSI SN: $SN\n");
         assert_eq!(normal_line("    SCSI SN: 0123456789abcdef"), "    SCSI SN: $SN\n");

@@ -61,7 +61,7 @@ impl Load {
 }
 
 #[test]
-fn a_target_that_is_killed_and_comes_back_costs_no_error() {
+fn target_restart_causes_no_io_errors() {
     let mut rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let load = Load::start(&rig.only_device());
@@ -127,7 +127,7 @@ impl TcpRelay {
 }
 
 #[test]
-fn of_two_paths_one_may_be_cut() {
+fn io_continues_when_one_of_two_paths_fails() {
     let rig = EngineFixture::new(2);
     let wires = [0, 1].map(|i| TcpRelay::to(rig.target.portals()[i]));
     for wire in &wires {
@@ -156,7 +156,7 @@ fn of_two_paths_one_may_be_cut() {
 }
 
 #[test]
-fn a_session_that_does_not_come_back_fails_its_requests_and_can_be_logged_out() {
+fn replacement_timeout_fails_requests_and_logout_still_works() {
     let mut rig = EngineFixture::new(1);
     let limits = SessionLimits { replacement_timeout: 1, ..SessionLimits::default() };
     let sid = rig.initiator.login(&ConnectParams { limits, ..rig.connect(0) }).unwrap();
@@ -181,7 +181,7 @@ fn signal(rig: &EngineFixture, signal: rustix::process::Signal) {
 }
 
 #[test]
-fn a_target_that_hangs_is_noticed_and_can_be_left() {
+fn hung_target_is_detected_and_logout_still_works() {
     use rustix::process::Signal;
     let rig = EngineFixture::new(1);
     let limits = SessionLimits {

@@ -10,7 +10,7 @@ use testkit::wait::wait_for;
 use crate::rig::{EngineFixture, MIB};
 
 #[test]
-fn a_disk_comes_serves_several_threads_and_goes() {
+fn disk_appears_at_login_serves_threads_and_disappears_at_logout() {
     let rig = EngineFixture::new(1);
     let connect = rig.connect(0);
     let sid = rig.initiator.login(&connect).unwrap();
@@ -73,7 +73,7 @@ impl ResizeWatcher for ResizeRecorder {
 }
 
 #[test]
-fn units_come_grow_and_go_with_a_rescan_and_without() {
+fn added_resized_and_removed_luns_are_detected() {
     let mut rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let first = rig.only_device();
@@ -102,7 +102,7 @@ fn units_come_grow_and_go_with_a_rescan_and_without() {
 }
 
 #[test]
-fn another_unit_in_the_same_place_is_another_disk() {
+fn replaced_lun_with_same_number_is_a_new_disk() {
     let mut rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let (old, name) = (rig.only_device(), rig.initiator.disks().unwrap()[0].device.clone());

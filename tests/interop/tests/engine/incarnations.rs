@@ -16,7 +16,7 @@ fn life(text: &str) -> Option<NodeIncarnation> {
 }
 
 #[test]
-fn a_life_ends_with_its_sessions_and_the_next_has_disks_of_its_own() {
+fn ending_incarnation_closes_its_sessions_and_next_gets_new_disks() {
     let rig = EngineFixture::new(1);
     let old = life("c/1/3/7");
     let sid = rig.initiator.login_as(&rig.connect(0), old.clone()).unwrap();
@@ -43,7 +43,7 @@ fn a_life_ends_with_its_sessions_and_the_next_has_disks_of_its_own() {
 }
 
 #[test]
-fn a_command_beside_the_requests_of_a_disk_has_its_limits() {
+fn raw_command_returns_status_and_validates_lun_and_length() {
     let rig = EngineFixture::new(1);
     let sid = rig.initiator.login(&rig.connect(0)).unwrap();
     let limit = Duration::from_secs(20);
@@ -58,7 +58,7 @@ fn a_command_beside_the_requests_of_a_disk_has_its_limits() {
 }
 
 #[test]
-fn a_path_that_is_no_registrant_leaves_writes_to_one_that_is() {
+fn writes_use_registered_path_if_other_path_is_unregistered() {
     let rig = EngineFixture::new(1);
     let one = rig.initiator.login(&rig.connect(0)).unwrap();
     rig.initiator.login(&ConnectParams { qualifier: 1, ..rig.connect(0) }).unwrap();

@@ -8,7 +8,7 @@ use testkit::ports::reserve_port;
 use crate::rig::{EngineFixture, IQN};
 
 #[test]
-fn a_session_is_shown_as_it_is_and_cannot_be_made_twice() {
+fn session_is_listed_accurately_and_duplicate_login_fails() {
     let rig = EngineFixture::new(1);
     let connect = ConnectParams { keys: vec![("HeaderDigest".into(), "CRC32C".into())], ..rig.connect(0) };
     let sid = rig.initiator.login(&connect).unwrap();
@@ -41,7 +41,7 @@ fn a_session_is_shown_as_it_is_and_cannot_be_made_twice() {
 }
 
 #[test]
-fn chap_works_both_ways_and_a_wrong_secret_does_not() {
+fn mutual_chap_works_and_wrong_secret_is_rejected() {
     let mut rig = EngineFixture::new(1);
     fn account<'a>(rest: &[&'a str]) -> Vec<&'a str> {
         [&["--mode", "account"], rest].concat()
@@ -77,7 +77,7 @@ fn chap_works_both_ways_and_a_wrong_secret_does_not() {
 }
 
 #[test]
-fn what_cannot_be_reached_is_said_by_its_kind() {
+fn connection_failures_report_matching_error_kind() {
     let rig = EngineFixture::new(1);
     let limits = SessionLimits { login_timeout: 1, initial_login_retry_max: 2, ..SessionLimits::default() };
     let connect = ConnectParams { limits, ..rig.connect(0) };
@@ -114,7 +114,7 @@ fn what_cannot_be_reached_is_said_by_its_kind() {
 }
 
 #[test]
-fn a_portal_tells_its_targets() {
+fn discovery_lists_all_targets_and_portals() {
     let mut rig = EngineFixture::new(2);
     rig.target.add_target(2, "iqn.2001-04.com.example:more").unwrap();
     let connect = rig.connect(0);
@@ -135,7 +135,7 @@ fn a_portal_tells_its_targets() {
 
 /// Data must arrive intact with digests, multiple connections, small bursts and IPv6.
 #[test]
-fn whatever_is_negotiated_data_stay_whole() {
+fn data_is_intact_with_any_negotiated_parameters() {
     let rig = EngineFixture::with(|options| {
         let port = options.portals[0].port();
         options.portals.push(std::net::SocketAddr::new("::1".parse().unwrap(), port));

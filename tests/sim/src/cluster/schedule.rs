@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_back() {
+    fn schedule_round_trips_through_text() {
         for scenario in super::super::ALL {
             for seed in 0..50 {
                 let drawn = draw(scenario, &mut SeededRandom::new(seed), 5, 2, None);

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_way_is_back_only_after_a_time_in_peace() {
+    fn path_recovers_only_after_a_fault_free_period() {
         let at = |s| Mono::ZERO + Duration::from_secs(s);
         let recovery = Duration::from_secs(10);
         let mut h = PathHistory::new(at(0));

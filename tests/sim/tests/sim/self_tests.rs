@@ -10,7 +10,7 @@ const SEEDS: u64 = 800;
 
 /// Both disks fail and the outdated one returns first; a resync source fails one write from its peer and one of its own.
 #[test]
-fn seeds_that_showed_a_fault_pass() {
+fn regression_seeds_pass() {
     let scenario = AnyScenario::by_name("cluster-replica").expect("a scenario");
     assert_eq!(first_failure(scenario, [514, 6554, 7048], None), None);
     // The last holder of a lock is fenced, and releases the lock before the master learns of the fencing.
@@ -24,7 +24,7 @@ fn seeds_that_showed_a_fault_pass() {
 
 /// Two directors take over simultaneously, and the announcement of the one that yields arrives last.
 #[test]
-fn the_winner_of_a_race_has_the_last_word() {
+fn winner_of_lvs_takeover_race_announces_last() {
     assert_eq!(first_failure(AnyScenario::Lvs, [1425], None), None);
 }
 

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_found_in_each_way() {
+    fn fields_resolve_by_full_or_abbreviated_name() {
         assert_eq!(find("lv_name", "lv_").unwrap().name, "lv_name");
         assert_eq!(find("name", "vg_").unwrap().name, "vg_name");
         assert_eq!(find("size", "lv_").unwrap().name, "lv_size");

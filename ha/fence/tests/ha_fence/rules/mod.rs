@@ -15,7 +15,7 @@ use plinth_ha_fence::{DeviceAction, DrillCheck, FenceOutput, FenceProof, FenceRe
 use cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
 #[test]
-fn a_lost_member_is_fenced_once_by_the_lowest() {
+fn failed_member_is_fenced_once_by_lowest_node() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
@@ -48,7 +48,7 @@ fn a_lost_member_is_fenced_once_by_the_lowest() {
 }
 
 #[test]
-fn a_lost_member_that_may_not_know_it_is_given_time_to_stop() {
+fn fencing_waits_for_victims_lease_to_expire() {
     let mut c = Cluster::whole(conf(3, &[&["san"]]));
     let until = c.cx().now + Duration::from_secs(2);
     c.at(1).acts(NodeId(3), until);
@@ -60,7 +60,7 @@ fn a_lost_member_that_may_not_know_it_is_given_time_to_stop() {
 }
 
 #[test]
-fn methods_come_in_order_and_a_timeout_is_a_failure() {
+fn methods_run_in_order_and_timeout_counts_as_failure() {
     let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let first = c.run();
@@ -88,7 +88,7 @@ fn methods_come_in_order_and_a_timeout_is_a_failure() {
 }
 
 #[test]
-fn it_is_tried_for_ever_with_pauses() {
+fn fencing_is_retried_indefinitely_with_backoff() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let mut waited = Vec::new();
@@ -107,7 +107,7 @@ fn it_is_tried_for_ever_with_pauses() {
 }
 
 #[test]
-fn without_a_method_a_person_says_it() {
+fn node_without_method_requires_manual_acknowledgement() {
     let mut c = Cluster::whole(conf(3, &[]));
     let cx = c.cx();
     assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(FenceRefusal::NoVictim("web3".into())));
@@ -123,7 +123,7 @@ fn without_a_method_a_person_says_it() {
 }
 
 #[test]
-fn another_configuration_is_tried_at_once() {
+fn new_configuration_is_tried_immediately() {
     let mut c = Cluster::whole(conf(3, &[]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let (cx, better) = (c.cx(), conf(3, &[&["ipmi"]]));
@@ -133,7 +133,7 @@ fn another_configuration_is_tried_at_once() {
 }
 
 #[test]
-fn who_leaves_cleanly_is_left_alone() {
+fn node_that_leaves_cleanly_is_not_fenced() {
     let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
     let cx = c.cx();
     c.at(4).leave(cx);
@@ -148,7 +148,7 @@ fn who_leaves_cleanly_is_left_alone() {
 }
 
 #[test]
-fn another_goes_on_where_one_dies() {
+fn next_node_takes_over_when_fencing_node_fails() {
     let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     assert_eq!((c.run().by, c.epoch), (1, 2));
@@ -159,7 +159,7 @@ fn another_goes_on_where_one_dies() {
 }
 
 #[test]
-fn a_change_of_views_does_not_fence_twice() {
+fn view_change_does_not_fence_twice() {
     let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     let run = c.run();
@@ -170,7 +170,7 @@ fn a_change_of_views_does_not_fence_twice() {
 }
 
 #[test]
-fn nothing_is_begun_without_quorum_and_what_ran_is_unknown() {
+fn fencing_needs_quorum_and_repeats_runs_with_unknown_result() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
@@ -200,7 +200,7 @@ fn nothing_is_begun_without_quorum_and_what_ran_is_unknown() {
 }
 
 #[test]
-fn where_others_bring_the_quorum_back_the_rest_may_come_too() {
+fn fencing_waits_for_more_nodes_after_quorum_returns() {
     let mut conf = conf(5, &[&["ipmi"]]);
     conf.fence_daemon.post_join_delay = 6;
     let mut c = Cluster::whole(conf);
@@ -222,7 +222,7 @@ fn where_others_bring_the_quorum_back_the_rest_may_come_too() {
 }
 
 #[test]
-fn who_comes_back_in_time_is_spared() {
+fn node_returning_within_post_fail_delay_is_not_fenced() {
     let mut conf = conf(3, &[&["ipmi"]]);
     conf.fence_daemon.post_fail_delay = 20;
     let mut c = Cluster::whole(conf);
@@ -244,7 +244,7 @@ fn who_comes_back_in_time_is_spared() {
 }
 
 #[test]
-fn the_storage_refuses_the_old_life_only() {
+fn storage_fences_only_old_incarnation() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"], &["san"]]));
     c.start(3);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
@@ -256,7 +256,7 @@ fn the_storage_refuses_the_old_life_only() {
 }
 
 #[test]
-fn nodes_that_never_came_are_fenced_after_post_join_delay() {
+fn nodes_that_never_joined_are_fenced_after_post_join_delay() {
     let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
     c.pass(5);
     assert!(c.runs.is_empty() && !c.at(1).is_settled());
@@ -274,7 +274,7 @@ fn nodes_that_never_came_are_fenced_after_post_join_delay() {
 }
 
 #[test]
-fn nodes_that_may_only_be_slower_are_waited_for_longer() {
+fn slow_starting_nodes_get_longer_join_delay() {
     let start = |why| {
         let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
         c.at(1).expect(NodeId(4), why);
@@ -297,7 +297,7 @@ fn nodes_that_may_only_be_slower_are_waited_for_longer() {
 }
 
 #[test]
-fn delays_are_waited_for_here() {
+fn device_delay_is_applied_by_daemon_not_agent() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi delay=15"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(14);
@@ -307,7 +307,7 @@ fn delays_are_waited_for_here() {
 }
 
 #[test]
-fn what_cannot_work_is_said_and_the_next_is_tried() {
+fn invalid_method_is_reported_and_next_is_tried() {
     let wrong: &[&[&str]] =
         &[&["scsi action=reboot"], &["ipmi action=on"], &["none"], &["nothing"], &["ipmi action=melt"]];
     let mut c = Cluster::whole(conf(3, &[wrong, &[&["scsi"]]].concat()));
@@ -330,7 +330,7 @@ fn what_cannot_work_is_said_and_the_next_is_tried() {
 }
 
 #[test]
-fn a_node_is_let_in_before_it_is_used() {
+fn node_is_unfenced_before_it_is_usable() {
     let mut conf = conf(2, &[&["scsi"]]);
     for node in &mut conf.nodes {
         node.unfence = vec![device("scsi")];
@@ -350,7 +350,7 @@ fn a_node_is_let_in_before_it_is_used() {
 }
 
 #[test]
-fn a_node_is_fenced_by_hand() {
+fn member_can_be_fenced_on_request() {
     let mut c = Cluster::whole(conf(3, &[&["san"]]));
     let cx = c.cx();
     c.at(3).request(cx, NodeId(2)).unwrap();
@@ -371,7 +371,7 @@ fn a_node_is_fenced_by_hand() {
 }
 
 #[test]
-fn a_newcomer_learns_it_all() {
+fn joining_node_receives_fence_history_and_victims() {
     let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let run = c.run();
@@ -387,7 +387,7 @@ fn a_newcomer_learns_it_all() {
 }
 
 #[test]
-fn a_drill_asks_everything_and_hurts_nobody() {
+fn drill_checks_every_device_without_fencing() {
     let mut conf = conf(3, &[&["apc1 port=1", "apc2 port=1"], &["ipmi"]]);
     conf.nodes[1].methods = vec![Method { name: "m0".into(), devices: vec![device("none")] }];
     conf.nodes[2].methods = Vec::new();
@@ -418,7 +418,7 @@ fn a_drill_asks_everything_and_hurts_nobody() {
 
 /// No message from a member causes a panic or unbounded growth.
 #[test]
-fn messages_are_hostile() {
+fn corrupt_messages_cause_no_panic_or_unbounded_growth() {
     let mut random = SeededRandom::new(7);
     let mut seen: Vec<Vec<u8>> = Vec::new();
     for round in 0..300 {

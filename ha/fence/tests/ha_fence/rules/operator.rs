@@ -7,7 +7,7 @@ use plinth_ha_fence::{DeviceAction, FenceProof, FenceRefusal};
 use super::cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
 #[test]
-fn confirmation_ends_the_wait_at_the_start_only_for_that_node() {
+fn acknowledgement_ends_startup_wait_only_for_that_node() {
     let mut conf = conf(5, &[&["ipmi"]]);
     conf.fence_daemon.post_join_delay = 300;
     let mut c = Cluster::new(conf, &[1, 2, 3]);
@@ -131,7 +131,7 @@ fn default_key_cannot_change_through_the_cluster_id() {
 }
 
 #[test]
-fn keys_of_a_file_that_the_cluster_never_used_are_forgotten() {
+fn keys_from_never_agreed_configuration_are_forgotten() {
     let mut c = Cluster::whole(conf(3, &[]));
     let cx = c.cx();
     c.at(3).set_conf_agreed(cx, false);
@@ -188,7 +188,7 @@ fn fence_waits_for_a_registration_that_could_undo_it() {
 }
 
 #[test]
-fn return_is_proof_only_if_the_unreachable_storage_is_just_the_witness() {
+fn rejoin_proves_fencing_only_if_failed_device_is_witness_only() {
     for (method, is_proof) in
         [("san ipaddr=w", true), ("san ipaddr=other", false), ("san ipaddr=w initiator=iqn.a", false)]
     {

@@ -7,7 +7,7 @@ use super::cluster::{CONTINUING, Cluster, FRESH, conf};
 
 /// Without the wait, the node could return and be admitted before the switch turns it off.
 #[test]
-fn a_late_success_waits_for_the_switch_that_was_asked_since() {
+fn late_success_waits_for_pending_power_switch() {
     for answers in [true, false] {
         let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
@@ -26,7 +26,7 @@ fn a_late_success_waits_for_the_switch_that_was_asked_since() {
 }
 
 #[test]
-fn two_supplies_go_off_before_one_comes_on() {
+fn both_power_supplies_go_off_before_either_comes_on() {
     let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     for (device, verb) in
@@ -52,7 +52,7 @@ fn two_supplies_go_off_before_one_comes_on() {
 /// Other nodes may be fencing the same victim. If the first supply came back on just as the second went off, the victim would
 /// keep running but count as fenced.
 #[test]
-fn without_quorum_no_supply_of_several_comes_on() {
+fn redundant_supplies_are_not_powered_on_without_quorum() {
     let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let first = c.run();
@@ -76,7 +76,7 @@ fn without_quorum_no_supply_of_several_comes_on() {
 }
 
 #[test]
-fn a_supply_that_went_off_in_vain_comes_on_again() {
+fn supply_turned_off_by_failed_method_is_powered_on_again() {
     let mut c = Cluster::whole(conf(3, &[&["apc1 port=3", "apc2 port=3"], &["san"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     for (device, result) in [("apc1", Ok(())), ("apc2", Err("no route to host")), ("san", Ok(()))] {
@@ -89,7 +89,7 @@ fn a_supply_that_went_off_in_vain_comes_on_again() {
 }
 
 #[test]
-fn what_a_person_has_turned_off_stays_off() {
+fn manually_acknowledged_node_is_not_powered_on() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
@@ -102,7 +102,7 @@ fn what_a_person_has_turned_off_stays_off() {
 }
 
 #[test]
-fn a_supply_that_fails_is_no_proof() {
+fn method_fails_if_one_power_supply_fails() {
     let mut c = Cluster::whole(conf(3, &[&["apc1", "apc2"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
@@ -115,7 +115,7 @@ fn a_supply_that_fails_is_no_proof() {
 }
 
 #[test]
-fn who_comes_back_is_not_let_in_while_a_switch_may_still_turn_it_off() {
+fn returning_node_is_not_admitted_while_power_off_is_pending() {
     for answers in [true, false] {
         let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
         c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
@@ -139,7 +139,7 @@ fn who_comes_back_is_not_let_in_while_a_switch_may_still_turn_it_off() {
 
 /// A node that was powered off is powered on again, even if a third node completes the fencing.
 #[test]
-fn what_one_had_turned_off_comes_on_again_though_another_fences_it() {
+fn victim_is_powered_on_even_if_another_node_completes_fencing() {
     let mut c = Cluster::whole(conf(4, &[&["san"], &["ipmi"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let san = c.run();
@@ -171,7 +171,7 @@ fn what_one_had_turned_off_comes_on_again_though_another_fences_it() {
 }
 
 #[test]
-fn who_is_turned_on_again_and_does_not_come_is_fenced() {
+fn node_that_does_not_join_after_power_on_is_fenced() {
     let mut c = Cluster::whole(conf(4, &[&["apc1", "apc2"]]));
     c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let off = c.run();

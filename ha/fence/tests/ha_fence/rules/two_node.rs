@@ -71,7 +71,7 @@ fn turned_off_too_late(restarts: bool) {
 }
 
 #[test]
-fn who_was_turned_off_too_late_comes_on_again_however_it_is_fenced() {
+fn node_powered_off_late_is_powered_on_however_it_is_fenced() {
     turned_off_too_late(true);
     turned_off_too_late(false);
 }
@@ -79,7 +79,7 @@ fn who_was_turned_off_too_late_comes_on_again_however_it_is_fenced() {
 /// Like the previous test, but the node that sent the switch request was itself fenced in the meantime, and returns without
 /// state.
 #[test]
-fn who_gave_up_its_state_still_turns_on_what_it_had_turned_off() {
+fn node_that_lost_its_state_still_powers_its_victim_on() {
     let mut c = Cluster::whole(conf(2, &[&["san"], &["ipmi"]]));
     race(&mut c, 1);
     let san = c.run();
@@ -99,7 +99,7 @@ fn who_gave_up_its_state_still_turns_on_what_it_had_turned_off() {
 }
 
 #[test]
-fn of_two_nodes_the_higher_one_waits() {
+fn higher_node_delays_fencing_in_two_node_cluster() {
     let waits = |two: bool, methods: &[&[&str]], me: u32| {
         let mut conf = conf(2, methods);
         conf.cman.two_node = two;
@@ -118,7 +118,7 @@ fn of_two_nodes_the_higher_one_waits() {
 }
 
 #[test]
-fn who_stood_still_lets_the_other_one_go_first() {
+fn paused_node_lets_peer_fence_first() {
     let waits = |me: u32, since_then: u64| {
         let mut conf = conf(2, &[&["ipmi"]]);
         conf.cman.two_node = true;
@@ -168,7 +168,7 @@ fn start_alone_by(conf: ClusterConf, patience: Option<u64>) -> Cluster {
 }
 
 #[test]
-fn who_starts_alone_turns_the_other_one_off_once() {
+fn node_starting_alone_powers_peer_off_once() {
     // Storage fencing would cut node 2 off, but would leave it quorate.
     let mut c = start_alone(&[&["san"], &["ipmi"]], Some(20));
     c.pass(10);
@@ -191,7 +191,7 @@ fn who_starts_alone_turns_the_other_one_off_once() {
 }
 
 #[test]
-fn a_person_lets_it_go_on_where_it_may_not_fence() {
+fn lone_node_that_cannot_fence_needs_manual_acknowledgement() {
     let cases = [
         (None, &["ipmi"], "may be running"),
         (Some(0), &["san"], "no method that turns it off"),
@@ -217,7 +217,7 @@ fn a_person_lets_it_go_on_where_it_may_not_fence() {
 }
 
 #[test]
-fn where_the_other_one_comes_in_time_nobody_is_fenced() {
+fn peer_that_joins_in_time_is_not_fenced() {
     let mut c = start_alone(&[&["ipmi"]], Some(20));
     c.pass(20);
     c.start(2);
@@ -228,7 +228,7 @@ fn where_the_other_one_comes_in_time_nobody_is_fenced() {
 }
 
 #[test]
-fn a_device_that_counts_as_a_power_switch_has_to_be_one() {
+fn power_switch_is_required_only_without_storage_fallback() {
     for (methods, must_turn_off) in [(&[&["ipmi"][..]][..], true), (&[&["ipmi"], &["san"]], false)] {
         let mut two_nodes = conf(2, methods);
         two_nodes.cman.two_node = true;

@@ -434,7 +434,7 @@ fn play(n: u32, seed: u64, fault: Mutation) -> World {
 }
 
 #[test]
-fn clusters_fence_with_proof() {
+fn simulated_clusters_fence_only_with_proof() {
     let sizes = match std::env::var("NODES").ok().and_then(|s| s.parse().ok()) {
         Some(n) => vec![n],
         None => vec![2, 3, 4, 5],
@@ -452,7 +452,7 @@ fn clusters_fence_with_proof() {
 
 /// In a two-node cluster, both partitions are quorate after they lose contact.
 #[test]
-fn of_two_nodes_one_is_left() {
+fn two_node_fence_race_leaves_one_survivor() {
     for seed in 1..200 {
         let mut world = World::new(2, seed * 3 + 2, Mutation::None);
         world.run(30 * S);
@@ -471,7 +471,7 @@ fn of_two_nodes_one_is_left() {
 }
 
 #[test]
-fn broken_wiring_is_found() {
+fn simulator_detects_every_mutation() {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| {}));
     let faults = [

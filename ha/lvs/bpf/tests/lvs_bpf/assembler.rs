@@ -4,7 +4,7 @@ use plinth_lvs_bpf::asm::{Asm, Operand, R0, R1, R2, R3, R6, STACK};
 use plinth_lvs_bpf::sys::{Program, ProgramType};
 
 #[test]
-fn loops_conditions_and_functions_compute_needs_root() {
+fn loops_branches_and_calls_compute_correctly_needs_root() {
     let mut a = Asm::new();
     let double = a.label();
     a.set(R6, 0)
@@ -17,7 +17,7 @@ fn loops_conditions_and_functions_compute_needs_root() {
 }
 
 #[test]
-fn a_refusal_has_the_verifiers_words_needs_root() {
+fn load_error_includes_verifier_log_needs_root() {
     let mut a = Asm::new();
     a.exit(R3);
     let refusal = Program::load(ProgramType::Xdp, "wrong", &a.finish().unwrap()).unwrap_err().to_string();

@@ -504,7 +504,7 @@ fn pair(net: &TestHost, seed: u64) -> DifferentialPair {
 
 /// Set `SEEDS=1000` to run more seeds, starting at `FIRST_SEED`.
 #[test]
-fn random_tables_and_packets_needs_root() {
+fn bpf_matches_reference_on_random_tables_and_packets_needs_root() {
     let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
     let (net, first) = (director(), number("FIRST_SEED", 0));
     for seed in first..first + number("SEEDS", 13) {
@@ -525,7 +525,7 @@ fn random_tables_and_packets_needs_root() {
 }
 
 #[test]
-fn the_last_of_1024_servers_is_found_by_every_scheduler_needs_root() {
+fn every_scheduler_reaches_last_of_1024_servers_needs_root() {
     let net = director();
     let mut pair = pair(&net, 0);
     let (key, now) = (pair.keys[0], pair.now);

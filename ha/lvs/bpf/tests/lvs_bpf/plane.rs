@@ -41,7 +41,7 @@ fn serve(plane: &mut Accelerator, protocol: Protocol, persistence: Option<Persis
 }
 
 #[test]
-fn what_is_odd_is_passed_unchanged_and_uncounted_needs_root() {
+fn malformed_packets_pass_unchanged_and_uncounted_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Xdp, 100);
     serve(&mut plane, Protocol::Tcp, None);
@@ -90,7 +90,7 @@ fn what_is_odd_is_passed_unchanged_and_uncounted_needs_root() {
 }
 
 #[test]
-fn other_directors_hear_what_they_need_needs_root() {
+fn connection_changes_are_reported_for_sync_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
     let key =
@@ -134,7 +134,7 @@ fn other_directors_hear_what_they_need_needs_root() {
 }
 
 #[test]
-fn many_connections_overflow_the_ring_and_are_walked_and_swept_in_pieces_needs_root() {
+fn large_table_overflows_ring_and_is_scanned_in_batches_needs_root() {
     const COUNT: u32 = 90_000;
     let net = director();
     let mut plane = open(&net, Hook::Tc, COUNT);
@@ -167,7 +167,7 @@ fn many_connections_overflow_the_ring_and_are_walked_and_swept_in_pieces_needs_r
 }
 
 #[test]
-fn routes_and_neighbours_are_followed_and_no_packet_moves_them_needs_root() {
+fn next_hop_follows_routes_and_neighbours_not_packets_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
     serve(&mut plane, Protocol::Tcp, None);
@@ -207,7 +207,7 @@ fn routes_and_neighbours_are_followed_and_no_packet_moves_them_needs_root() {
 }
 
 #[test]
-fn each_interface_gets_what_it_can_have_and_says_why_needs_root() {
+fn each_interface_gets_a_supported_hook_and_reports_why_needs_root() {
     let net = TestHost::new();
     net.sh("for name in plain jumbo taken port bare; do ip link add $name type veth peer name $name-peer; done
         ip link add br0 type bridge; ip link set port master br0; ip link set jumbo mtu 9000; ip link set jumbo-peer mtu 9000
@@ -266,7 +266,7 @@ fn each_interface_gets_what_it_can_have_and_says_why_needs_root() {
 }
 
 #[test]
-fn replies_that_two_connections_share_go_to_the_newer_and_then_back_needs_root() {
+fn shared_reply_tuple_maps_to_newest_live_connection_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100);
     let (client, server) = (end(7, 1, 1000), end(2, 1, 8080));
@@ -284,7 +284,7 @@ fn replies_that_two_connections_share_go_to_the_newer_and_then_back_needs_root()
 }
 
 #[test]
-fn the_limits_are_reached_and_rows_are_used_again_needs_root() {
+fn table_fills_to_its_limits_and_reuses_rows_needs_root() {
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100_000);
     let key = |port| ServiceKey::Port { protocol: Protocol::Tcp, address: end(9, 1, port) };
@@ -321,7 +321,7 @@ fn the_limits_are_reached_and_rows_are_used_again_needs_root() {
 }
 
 #[test]
-fn a_machine_that_leaves_all_services_at_once_costs_no_walk_for_each_needs_root() {
+fn removing_server_from_all_services_avoids_repeated_scans_needs_root() {
     const COUNT: u16 = 1000;
     let net = director();
     let mut plane = open(&net, Hook::Tc, 100_000);
@@ -354,7 +354,7 @@ fn a_machine_that_leaves_all_services_at_once_costs_no_walk_for_each_needs_root(
 }
 
 #[test]
-fn many_routes_are_read_less_often_and_still_followed_needs_root() {
+fn large_routing_table_is_polled_less_often_but_tracked_needs_root() {
     let net = director();
     net.sh("for a in $(seq 100 116); do seq -f \"route add 10.$a.%g.0/24 via 10.2.0.2\" 0 255; done | ip -batch -");
     let mut plane = open(&net, Hook::Tc, 100);

@@ -262,7 +262,7 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
 }
 
 #[test]
-fn connections_outlive_the_daemon_and_the_next_one_takes_over_needs_root() {
+fn connections_survive_daemon_restart_needs_root() {
     let site = TestNetwork::new(false);
     let mut first = open(&site.director, Hook::Xdp, 1000);
     site.settle(&mut first);
@@ -320,7 +320,7 @@ fn connections_outlive_the_daemon_and_the_next_one_takes_over_needs_root() {
 }
 
 #[test]
-fn counts_stay_right_while_the_daemon_ends_what_packets_change_needs_root() {
+fn counters_stay_consistent_when_expiry_races_with_packets_needs_root() {
     let site = TestNetwork::new(false);
     let mut plane = open(&site.director, Hook::Tc, 1000);
     site.settle(&mut plane);

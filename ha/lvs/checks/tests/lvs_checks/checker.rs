@@ -23,7 +23,7 @@ fn sh(text: &str) -> Script {
 }
 
 #[test]
-fn changes_wake_and_a_script_that_nobody_wants_is_killed_with_its_children() {
+fn state_change_notifies_and_removed_check_kills_its_process_tree() {
     let folder = tempfile::tempdir().unwrap();
     let (flag, pid) = (folder.path().join("flag"), folder.path().join("pid"));
     let watched =
@@ -50,7 +50,7 @@ fn changes_wake_and_a_script_that_nobody_wants_is_killed_with_its_children() {
 }
 
 #[test]
-fn scripts() {
+fn script_exit_status_sets_health_and_weight() {
     let of = |text, sets_weight| verdict(&local(Probe::Script { script: sh(text), sets_weight }));
     assert_eq!(
         [of("exit 0", true), of("exit 1", true), of("exit 12", true)],
@@ -74,7 +74,7 @@ fn script_runs_as_the_configured_user_needs_root() {
 }
 
 #[test]
-fn a_guarded_script_is_roots_alone_needs_root() {
+fn guarded_script_must_be_writable_only_by_root_needs_root() {
     let folder = tempfile::tempdir().unwrap();
     let (inner, link) = (folder.path().join("inner"), folder.path().join("link"));
     fs::create_dir(&inner).unwrap();
@@ -113,7 +113,7 @@ fn a_guarded_script_is_roots_alone_needs_root() {
 }
 
 #[test]
-fn numbers_in_files() {
+fn file_check_derives_health_and_weight_from_number() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("number").display().to_string();
     let of =

@@ -41,7 +41,7 @@ fn datagram(probe: Probe, answer: impl Fn(&[u8]) -> Vec<u8> + Send + 'static) ->
 }
 
 #[test]
-fn connections() {
+fn tcp_check_reports_success_timeout_refusal_and_bad_source() {
     assert_eq!(against(&Probe::Tcp, "").0, "up");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
@@ -54,14 +54,14 @@ fn connections() {
 }
 
 #[test]
-fn pings_needs_root() {
+fn ping_check_succeeds_over_ipv4_and_ipv6_needs_root() {
     for own in ["127.0.0.1:0", "[::1]:0"] {
         assert_eq!(verdict(&check(own.parse().unwrap(), Probe::Ping(2))), "up", "this needs root");
     }
 }
 
 #[test]
-fn pages() {
+fn http_check_validates_responses_and_follows_redirects() {
     let (plain, chunked) = (
         "HTTP/1.0 200 OK\r\n\r\nall fine",
         "HTTP/1.1 100 Go\r\n\r\nHTTP/1.1 200\r\nTransfer-Encoding: chunked\r\n\r\n5;x\r\nall f\r\n3\r\nine\r\n0\r\n\r\n",
@@ -107,7 +107,7 @@ fn pages() {
 }
 
 #[test]
-fn tls_needs_openssl() {
+fn tls_check_verifies_certificates_and_sends_sni_needs_openssl() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).display().to_string();
     for arguments in [
@@ -161,7 +161,7 @@ fn tls_needs_openssl() {
 }
 
 #[test]
-fn dialogues_of_lines() {
+fn line_protocol_checks_validate_server_replies() {
     let plain = || talk(Dialogue::Plain { send: Secret { text: "PING\n".into() }, expect: "^.PONG$".into() });
     let smtp = || talk(Dialogue::Smtp("lb1".into()));
     for (probe, answer, wanted, said) in [
@@ -217,7 +217,7 @@ fn dialogues_of_lines() {
 }
 
 #[test]
-fn datagrams() {
+fn udp_protocol_checks_validate_server_replies() {
     let udp = || {
         Probe::Udp(Udp { payload: vec![7], reply: Some(vec![(7, 0xff), (0x10, 0xf0)]), reply_bytes: (2, 9) })
     };
@@ -265,7 +265,7 @@ fn datagrams() {
 }
 
 #[test]
-fn directories_and_databases() {
+fn ldap_and_database_checks_validate_server_replies() {
     let ldap = talk(Dialogue::Ldap { login: login(), base: "o=x".into(), expect: "o=x".into() });
     let result = |operation: u8, code: u8| vec![0x30, 12, 2, 1, 1, operation, 7, 10, 1, code, 4, 0, 4, 0];
     let entry = b"\x30\x81\x0c\x02\x01\x02\x64\x07\x04\x03o=x\x30\0".to_vec();
@@ -299,7 +299,7 @@ fn directories_and_databases() {
 }
 
 #[test]
-fn iscsi_logins() {
+fn iscsi_check_interprets_login_status() {
     let pdu = |opcode: u8, flags: u8, status: [u8; 2], text: &str| {
         let mut all = vec![0; 48 + text.len().next_multiple_of(4)];
         (all[0], all[1], all[7], all[36], all[37]) = (opcode, flags, text.len() as u8, status[0], status[1]);

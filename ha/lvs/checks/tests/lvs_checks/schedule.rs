@@ -42,14 +42,14 @@ fn play(rhythm: &mut CheckSchedule, results: &str) -> String {
 }
 
 #[test]
-fn fall_and_rise() {
+fn health_changes_only_at_fall_and_rise_thresholds() {
     assert_eq!(play(&mut begin(&checks(1, 3, 2)), "+--+---+-++"), "UUUUUUDDDDU");
     assert_eq!(play(&mut begin(&checks(1, 3, 1)), "-+"), "DU", "the first result is a verdict");
     assert_eq!(play(&mut begin(&checks(1, 1, 1)), "?+??-?"), ".UUUDD", "the director's own failure is none");
 }
 
 #[test]
-fn one_that_fails_every_third_time_comes_to_rest() {
+fn flapping_check_is_damped() {
     let mut patient = begin(&checks(1, 2, 1));
     play(&mut patient, &"++-".repeat(100));
     assert_eq!(health(&patient).changes, 0);
@@ -63,7 +63,7 @@ fn one_that_fails_every_third_time_comes_to_rest() {
 }
 
 #[test]
-fn what_is_known_survives_a_reload_and_a_late_result_is_dropped() {
+fn health_survives_reload_and_stale_result_is_dropped() {
     let mut rhythm = begin(&checks(1, 1, 1));
     play(&mut rhythm, "+-");
     let (known, due) = (health(&rhythm), rhythm.due());
@@ -77,7 +77,7 @@ fn what_is_known_survives_a_reload_and_a_late_result_is_dropped() {
 }
 
 #[test]
-fn rounds_are_bounded_and_spread() {
+fn checks_are_limited_in_flight_and_spread_over_the_interval() {
     let mut rhythm = begin(&checks(1000, 1, 1));
     for wanted in [IN_FLIGHT_MAX, IN_FLIGHT_MAX, IN_FLIGHT_MAX, 1000 - 3 * IN_FLIGHT_MAX] {
         let runs: Vec<_> = std::iter::from_fn(|| rhythm.take(START)).collect();

@@ -51,7 +51,7 @@ const INVALID_EDITS: &[(&str, &str, &str, &str)] = &[
 ];
 
 #[test]
-fn one_mistake_in_a_good_file() {
+fn invalid_setting_is_reported_without_leaking_secrets() {
     let wrong = INVALID_EDITS.iter().filter_map(|(name, old, new, wanted)| {
         let found = changed(name, old, new).err().unwrap_or_default();
         (!found.contains(wanted) || found.contains("s3cret")).then(|| format!("{new}: {found}"))
@@ -60,7 +60,7 @@ fn one_mistake_in_a_good_file() {
 }
 
 #[test]
-fn what_has_no_end_gets_one() {
+fn unbounded_expansion_and_bad_includes_are_rejected() {
     let long = "x".repeat(4000);
     for (text, wanted) in [
         ("include *", "/a includes itself"),

@@ -51,7 +51,7 @@ fn probe(wanted: &DesiredConfig, service: usize, check: usize) -> &Probe {
 }
 
 #[test]
-fn the_file_of_a_distribution() {
+fn distribution_keepalived_conf_is_parsed() {
     let wanted = file("packaged.conf");
     let server =
         "10.9.1.1:443 Masq 0, HTTPS 10.9.1.1:443 / 6000/3000/4, HTTPS 10.9.1.1:443 /ready 6000/3000/4";
@@ -69,7 +69,7 @@ fn the_file_of_a_distribution() {
 }
 
 #[test]
-fn virtual_routers() {
+fn vrrp_instances_and_sync_groups_are_parsed() {
     let wanted = file("kubernetes.conf");
     let (instance, script) = (&wanted.vrrp.instances[0], &wanted.vrrp.scripts["api"]);
     assert_eq!(
@@ -96,7 +96,7 @@ fn virtual_routers() {
 }
 
 #[test]
-fn what_keepalived_runs_with() {
+fn unusual_configs_that_keepalived_accepts_are_accepted() {
     let cloud = changed("kubernetes.conf", "10.9.0.5/24 dev eth0 label eth0:1", "").unwrap();
     assert_eq!(cloud.vrrp.instances[0].addresses, []);
     notices(&cloud, &["first 8 bytes", "nopreempt"]);
@@ -111,7 +111,7 @@ fn what_keepalived_runs_with() {
 }
 
 #[test]
-fn values_in_small_letters_mean_what_they_do_to_keepalived() {
+fn lowercase_values_are_interpreted_as_in_keepalived() {
     let wanted = changed("gateway.conf", "state MASTER", "state master").unwrap();
     assert!(!wanted.vrrp.instances[1].starts_as_master);
     notices(&wanted, &["state master has no effect, as in keepalived: write MASTER"]);
@@ -124,7 +124,7 @@ fn values_in_small_letters_mean_what_they_do_to_keepalived() {
 }
 
 #[test]
-fn scripts_that_stop_keepalived() {
+fn script_that_stops_keepalived_causes_a_notice() {
     for (command, script, is_named) in [
         ("/check", "if ! pidof nginx; then\n  systemctl stop keepalived.service\nfi", true),
         ("/bin/bash /check", "/etc/init.d/keepalived stop", true),
@@ -139,7 +139,7 @@ fn scripts_that_stop_keepalived() {
 }
 
 #[test]
-fn groups_templates_and_our_own_words() {
+fn groups_templates_and_plinth_keywords_are_parsed() {
     let wanted = file("resolvers.conf");
     let checks = "Tunnel 4, DNS 10.9.1.1:53 example.net 60000/5000/4, ping 10.9.1.1 60000/5000/2, UDP 10.9.1.1:53 60000/5000/2";
     assert_eq!(
@@ -184,7 +184,7 @@ fn groups_templates_and_our_own_words() {
 }
 
 #[test]
-fn files_of_ldirectord() {
+fn ldirectord_configs_are_parsed() {
     let wanted = file("shop.cf");
     assert_eq!(
         table(&wanted),
@@ -240,7 +240,7 @@ fn files_of_ldirectord() {
 }
 
 #[test]
-fn perls_expressions() {
+fn perl_regular_expressions_are_translated() {
     for (perl, found, not) in [
         (r#"{"a":"#, r#"{"a":1}"#, "a"),
         (r"^OK$", "OK\n", "OK\n\n"),
@@ -255,7 +255,7 @@ fn perls_expressions() {
 }
 
 #[test]
-fn conditions() {
+fn conditional_lines_apply_only_to_the_named_host() {
     let other = text("templated.conf").replace("lb1", "main");
     let weight = |wanted: &DesiredConfig| wanted.services[0].servers[0].server.weight;
     let wanted = read(&[("a", other.as_bytes())]).unwrap();
@@ -267,7 +267,7 @@ fn conditions() {
 }
 
 #[test]
-fn includes() {
+fn include_expands_globs_in_sorted_order() {
     let service = |port: u16| format!("virtual_server 10.9.0.5 {port} {{\nprotocol TCP\ninclude ../pool\n}}");
     let (main, a, b) = ("include conf.d/*.{conf,on}\ninclude none/*\n", service(1), service(2));
     let files = [
@@ -288,7 +288,7 @@ fn includes() {
 }
 
 #[test]
-fn however_they_were_saved() {
+fn encoding_and_line_endings_do_not_affect_parsing() {
     for (name, _) in FILES {
         let text = text(name);
         for bytes in [

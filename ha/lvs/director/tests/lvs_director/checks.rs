@@ -5,7 +5,7 @@ use plinth_lvs_director::DrainedServer;
 use super::*;
 
 #[test]
-fn a_server_that_is_down_keeps_its_tcp_connections_and_loses_those_of_udp() {
+fn failed_server_keeps_tcp_connections_and_loses_udp_flows() {
     let dns = key(Protocol::Udp, 53);
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1]), wanted(dns, &[1])]);
     let (port, _) = rig.connect(web());
@@ -19,7 +19,7 @@ fn a_server_that_is_down_keeps_its_tcp_connections_and_loses_those_of_udp() {
 }
 
 #[test]
-fn no_reload_new_check_or_restart_changes_a_verdict() {
+fn health_survives_reload_check_change_and_restart() {
     let mut service = wanted(web(), &[1, 2]);
     service.servers[1].alpha = true;
     let mut rig = DirectorFixture::new(std::slice::from_ref(&service));
@@ -38,7 +38,7 @@ fn no_reload_new_check_or_restart_changes_a_verdict() {
 }
 
 #[test]
-fn the_sorry_server_stands_in_below_the_quorum_by_its_hysteresis() {
+fn sorry_server_is_used_below_quorum_with_hysteresis() {
     let mut service = DesiredService {
         sorry: Some(server(9, 1)),
         quorum: 3,
@@ -68,7 +68,7 @@ fn the_sorry_server_stands_in_below_the_quorum_by_its_hysteresis() {
 }
 
 #[test]
-fn a_server_that_comes_back_gets_a_growing_share_even_of_weight_one() {
+fn slow_start_ramps_up_recovered_server_even_with_weight_one() {
     let mut rig = DirectorFixture::new(&[DesiredService { slow_start_ms: 9000, ..wanted(web(), &[1, 2]) }]);
     let share = |rig: &mut DirectorFixture| (0..660).filter(|_| rig.connect(web()).1 == Some(at(1))).count();
     assert_eq!(share(&mut rig), 330, "who is there from the start begins in full");
@@ -83,7 +83,7 @@ fn a_server_that_comes_back_gets_a_growing_share_even_of_weight_one() {
 }
 
 #[test]
-fn a_script_sets_the_weight_unless_the_hand_has() {
+fn manual_weight_overrides_script_weight() {
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     rig.health.insert(check(1), CheckHealth { is_up: Some(true), weight: Some(7), ..CheckHealth::default() });
     rig.round();
@@ -93,7 +93,7 @@ fn a_script_sets_the_weight_unless_the_hand_has() {
 }
 
 #[test]
-fn a_drain_asks_iscsi_sessions_away_once_and_others_not() {
+fn drain_requests_logout_once_and_only_for_iscsi() {
     let iscsi = key(Protocol::Tcp, 3260);
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1]), wanted(iscsi, &[1])]);
     let (port, _) = rig.connect(iscsi);
@@ -110,7 +110,7 @@ fn a_drain_asks_iscsi_sessions_away_once_and_others_not() {
 }
 
 #[test]
-fn rates_come_to_what_is_counted_and_totals_outlive_services() {
+fn rates_converge_and_totals_survive_service_removal() {
     let dns = key(Protocol::Udp, 53);
     let mut rig = DirectorFixture::new(&[wanted(dns, &[1])]);
     for _ in 0..60 {

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_server_that_leaves_its_file_goes_with_its_last_connection_or_at_the_limit() {
+fn removed_server_drains_until_last_connection_or_timeout() {
     let with = |hosts: &[u8]| [DesiredService { drain_ms: 60_000, ..wanted(web(), hosts) }];
     let mut rig = DirectorFixture::new(&with(&[1, 2]));
     let mut open = [rig.connect(web()), rig.connect(web())];
@@ -19,7 +19,7 @@ fn a_server_that_leaves_its_file_goes_with_its_last_connection_or_at_the_limit()
 }
 
 #[test]
-fn so_does_a_service() {
+fn removed_service_drains_until_its_last_connection_ends() {
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     let (port, _) = rig.connect(web());
     rig.load(&[]);
@@ -29,7 +29,7 @@ fn so_does_a_service() {
 }
 
 #[test]
-fn the_hand_wins_until_the_file_changes() {
+fn manual_changes_persist_until_the_config_file_changes() {
     let services = [wanted(web(), &[1, 2])];
     let mut rig = DirectorFixture::new(&services);
     rig.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
@@ -44,7 +44,7 @@ fn the_hand_wins_until_the_file_changes() {
 }
 
 #[test]
-fn what_the_hand_puts_back_is_the_files_again() {
+fn manually_restored_server_is_managed_by_the_config_file_again() {
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     rig.change(&TableChange::DeleteServer(web(), at(1))).unwrap();
     rig.change(&TableChange::AddServer(web(), server(1, 1))).unwrap();
@@ -54,7 +54,7 @@ fn what_the_hand_puts_back_is_the_files_again() {
 }
 
 #[test]
-fn a_deleted_service_is_back_at_a_reload_with_its_connections() {
+fn reload_restores_deleted_service_with_its_connections() {
     let services = [wanted(web(), &[1])];
     let mut rig = DirectorFixture::new(&services);
     let (port, _) = rig.connect(web());
@@ -69,7 +69,7 @@ fn a_deleted_service_is_back_at_a_reload_with_its_connections() {
 }
 
 #[test]
-fn a_file_that_cannot_be_read_at_the_start_costs_no_service() {
+fn unreadable_config_at_startup_keeps_all_services() {
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1, 2])]);
     rig.change(&TableChange::EditServer(web(), server(2, 0))).unwrap();
     rig.restart();
@@ -84,7 +84,7 @@ fn a_file_that_cannot_be_read_at_the_start_costs_no_service() {
 }
 
 #[test]
-fn what_another_program_has_set_stays_and_what_it_spoils_is_mended() {
+fn foreign_services_are_kept_and_external_changes_are_repaired() {
     let (mut rig, theirs) = (DirectorFixture::new(&[wanted(web(), &[1])]), key(Protocol::Tcp, 443));
     rig.table.set_service(&Service::new(theirs, Scheduler::Rr)).unwrap();
     rig.table.set_server(&theirs, &server(7, 1)).unwrap();
@@ -96,7 +96,7 @@ fn what_another_program_has_set_stays_and_what_it_spoils_is_mended() {
 }
 
 #[test]
-fn wrong_files_change_nothing() {
+fn invalid_config_files_leave_the_table_unchanged() {
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     let wrong = [
         vec![wanted(web(), &[1]), wanted(web(), &[2])],

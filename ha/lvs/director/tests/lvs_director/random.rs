@@ -55,7 +55,7 @@ fn modelled(model: &mut Model, change: &TableChange) -> Result<(), TableChangeEr
 
 proptest! {
     #[test]
-    fn the_hand_alone_makes_the_table_of_ip_vs(steps in prop::collection::vec((change(), 0..8), 0..60)) {
+    fn manual_changes_match_the_ip_vs_model(steps in prop::collection::vec((change(), 0..8), 0..60)) {
         let (mut rig, mut model) = (DirectorFixture::new(&[]), Model::new());
         for (change, then) in steps {
             prop_assert_eq!(rig.change(&change), modelled(&mut model, &change));
@@ -72,7 +72,7 @@ proptest! {
     }
 
     #[test]
-    fn only_who_is_listed_with_a_weight_gets_connections(
+    fn only_listed_servers_with_nonzero_weight_get_connections(
         steps in prop::collection::vec((change(), 0..6, prop::collection::btree_set(1u8..5, 0..4), 1u8..5), 0..60),
     ) {
         let (mut services, mut rig) = (Vec::new(), DirectorFixture::new(&[]));

@@ -25,7 +25,7 @@ fn quote(packet: &[u8]) -> &[u8] {
 
 proptest! {
     #[test]
-    fn errors_follow_their_connection(
+    fn icmp_errors_are_translated_like_their_connection(
         is_v4: bool, has_extras: bool, protocol in protocols(), data in bytes(60), lacking in 0_usize..60,
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route][..]),
     ) {
@@ -49,7 +49,7 @@ proptest! {
     }
 
     #[test]
-    fn a_narrow_tunnel_is_told_to_the_client_and_remembered(is_v4: bool, outer_is_v4: bool, tunnel in select(&TUNNELS[..])) {
+    fn tunnel_mtu_is_reported_to_the_client_and_cached(is_v4: bool, outer_is_v4: bool, tunnel in select(&TUNNELS[..])) {
         let mut course = course(is_v4, Protocol::Tcp, ForwardMethod::Tunnel(tunnel));
         let (server, own, router) = (host(outer_is_v4, SERVER), host(outer_is_v4, DIRECTOR), host(outer_is_v4, ROUTER));
         course.destination.set_ip(server);
@@ -71,7 +71,7 @@ proptest! {
 }
 
 #[test]
-fn an_error_for_a_server_behind_a_tunnel_goes_through_it() {
+fn icmp_error_for_tunneled_server_is_encapsulated() {
     let course = course(true, Protocol::Tcp, ForwardMethod::Tunnel(Tunnel::Ipip));
     let error =
         too_big(host(true, ROUTER), host(true, VIRTUAL), 1300, &packet(&course.tuple.reversed(), &[], b""));
@@ -82,7 +82,7 @@ fn an_error_for_a_server_behind_a_tunnel_goes_through_it() {
 }
 
 #[test]
-fn errors_that_are_harmed_or_misdirected_are_not_ours() {
+fn corrupt_or_misdirected_icmp_errors_pass_unchanged() {
     for is_v4 in [true, false] {
         let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let about = packet(&course.tuple.reversed(), &[], b"abc");
@@ -95,7 +95,7 @@ fn errors_that_are_harmed_or_misdirected_are_not_ours() {
 }
 
 #[test]
-fn senders_hear_why_their_packet_went_no_further() {
+fn undeliverable_packet_returns_icmp_error_to_sender() {
     for is_v4 in [true, false] {
         let (course, host) = (course(is_v4, Protocol::Tcp, ForwardMethod::Nat), |last| host(is_v4, last));
         let mut bench = ForwarderFixture::new(course);
@@ -117,7 +117,7 @@ fn senders_hear_why_their_packet_went_no_further() {
 }
 
 #[test]
-fn no_error_is_about_an_error_or_concerns_many() {
+fn no_icmp_error_for_icmp_errors_or_non_unicast_addresses() {
     for (is_v4, many) in
         [(true, "224.0.0.1"), (true, "255.255.255.255"), (true, "0.0.0.0"), (false, "ff02::1"), (false, "::")]
     {
@@ -138,7 +138,7 @@ fn no_error_is_about_an_error_or_concerns_many() {
 }
 
 #[test]
-fn refusals_are_limited_and_leave_room_for_the_mtu() {
+fn icmp_rejects_are_rate_limited_without_starving_mtu_errors() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut bench, client) = (ForwarderFixture::new(course), course.tuple.source);
     bench.flows.otherwise = PacketVerdict::Refuse;

@@ -16,7 +16,7 @@ fn packets(sent: Vec<(PacketEgress, Vec<u8>)>) -> Vec<Vec<u8>> {
 
 proptest! {
     #[test]
-    fn fragments_come_in_any_order_and_leave_no_larger(
+    fn fragments_reassemble_in_any_order_and_leave_no_larger(
         is_v4: bool, is_ours: bool, protocol in protocols(), eighths in 1_usize..150, twice in 0_usize..7,
         order in Just(Vec::from_iter(0..8_usize)).prop_shuffle(),
     ) {
@@ -38,7 +38,7 @@ proptest! {
 }
 
 #[test]
-fn fragments_that_contradict_each_other_end_their_datagram() {
+fn conflicting_fragments_discard_their_datagram() {
     for is_v4 in [true, false] {
         let course = course(is_v4, Protocol::Udp, ForwardMethod::Nat);
         let [whole, longer] = [56, 100].map(|bytes| packet(&course.tuple, &[], &vec![7; bytes]));
@@ -60,7 +60,7 @@ fn fragments_that_contradict_each_other_end_their_datagram() {
 }
 
 #[test]
-fn a_datagram_beyond_64_kib_is_none() {
+fn reassembled_datagram_over_64_kib_is_dropped() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut bench, mut whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b""));
     whole.resize(66_000, 0);
@@ -72,7 +72,7 @@ fn a_datagram_beyond_64_kib_is_none() {
 }
 
 #[test]
-fn fragments_wait_within_a_memory_and_a_time() {
+fn reassembly_is_bounded_in_memory_and_time() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut bench, whole) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1500]));
     for id in 1..=5000 {
@@ -89,7 +89,7 @@ fn fragments_wait_within_a_memory_and_a_time() {
 }
 
 #[test]
-fn what_may_be_cut_is_cut_with_the_options_that_are_copied() {
+fn ipv4_fragmentation_repeats_only_options_with_the_copy_flag() {
     let course = course(true, Protocol::Udp, ForwardMethod::Route);
     let mut whole = with_extras(packet(&course.tuple, &[], &[7; 3000]));
     whole[6] = 0;
@@ -101,7 +101,7 @@ fn what_may_be_cut_is_cut_with_the_options_that_are_copied() {
 }
 
 #[test]
-fn only_its_sender_cuts_ipv6() {
+fn only_locally_generated_ipv6_is_fragmented() {
     let course = course(false, Protocol::Udp, ForwardMethod::Route);
     let (mut bench, whole) =
         (ForwarderFixture::new(course), with_extras(packet(&course.tuple, &[], &[7; 3000])));
@@ -113,7 +113,7 @@ fn only_its_sender_cuts_ipv6() {
 }
 
 #[test]
-fn a_tunnel_too_narrow_for_ipv6_is_cut_itself() {
+fn outer_packet_is_fragmented_if_tunnel_mtu_is_below_ipv6_minimum() {
     let course = course(false, Protocol::Udp, ForwardMethod::Tunnel(Tunnel::Ipip));
     let (mut bench, least) = (ForwarderFixture::new(course), packet(&course.tuple, &[], &[7; 1232]));
     bench.mtu.0 = Some(1280);

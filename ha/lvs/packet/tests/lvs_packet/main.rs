@@ -50,7 +50,7 @@ fn options_of(segment: &[u8]) -> Vec<Vec<u8>> {
 
 proptest! {
     #[test]
-    fn a_translated_packet_is_what_its_sender_would_have_made(
+    fn translated_packet_equals_one_built_from_scratch(
         is_v4: bool, has_extras: bool, protocol in protocols(), port in 1_u16.., data in bytes(300),
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route][..]),
     ) {
@@ -68,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn a_wrong_checksum_stays_wrong(
+    fn translation_preserves_a_bad_checksum(
         is_v4: bool, is_opening: bool, protocol in protocols(), options in bytes(40), data in bytes(99), harm in 1_u8..,
         forward in select(&[ForwardMethod::Nat, ForwardMethod::FullNat][..]),
     ) {
@@ -82,7 +82,7 @@ proptest! {
     }
 
     #[test]
-    fn a_server_behind_full_nat_finds_no_address_but_the_clients(
+    fn full_nat_address_option_carries_only_the_real_client_address(
         is_v4: bool, is_opening: bool, data in bytes(40), room in 0_usize..40,
         options in vec(select(&[0_u8, 1, 1, 1, 2, 3, 4, 8, 20, 254, 254][..]), 0..=40),
     ) {
@@ -99,7 +99,7 @@ proptest! {
     }
 
     #[test]
-    fn tunnels_have_their_headers(
+    fn tunnel_encapsulation_writes_correct_headers(
         is_v4: bool, outer_is_v4: bool, protocol in protocols(), data in bytes(300), tunnel in select(&TUNNELS[..]),
     ) {
         let mut course = course(is_v4, protocol, ForwardMethod::Tunnel(tunnel));
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn harmed_packets_break_nothing(
+    fn corrupt_packets_do_not_panic(
         is_v4: bool, protocol in protocols(), choices: [u8; 2], shape in 0..5, data in bytes(1400),
         harms in vec((0_usize..130, any::<u8>()), 0..4), cut in 0_usize..2000,
     ) {
@@ -147,7 +147,7 @@ proptest! {
 }
 
 #[test]
-fn udp_without_a_checksum_gets_none_and_with_one_never_loses_it() {
+fn translation_preserves_presence_or_absence_of_udp_checksum() {
     let course = course(true, Protocol::Udp, ForwardMethod::Nat);
     let (mut bench, mut bare) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));
     bare[26..28].fill(0);
@@ -158,7 +158,7 @@ fn udp_without_a_checksum_gets_none_and_with_one_never_loses_it() {
 }
 
 #[test]
-fn what_is_not_ours_passes_as_it_is_and_nonsense_goes_nowhere() {
+fn unrelated_packets_pass_unchanged_and_malformed_ones_are_dropped() {
     for is_v4 in [true, false] {
         let course = course(is_v4, Protocol::Tcp, ForwardMethod::Nat);
         let (mut bench, ours) = (ForwarderFixture::new(course), packet(&course.tuple, &[], b"abc"));

@@ -14,7 +14,7 @@ fn at(text: &str) -> SocketAddr {
 }
 
 #[test]
-fn each_kind_of_entry_arrives_as_it_is() {
+fn every_entry_kind_syncs_unchanged() {
     let gue = |checksum| Tunnel::Gue { port: 6080, checksum };
     let sums = [TunnelChecksum::None, TunnelChecksum::Outer, TunnelChecksum::Remote];
     let tunnels = [Tunnel::Ipip, Tunnel::Gre { checksum: false }, Tunnel::Gre { checksum: true }]
@@ -67,7 +67,7 @@ fn each_kind_of_entry_arrives_as_it_is() {
 }
 
 #[test]
-fn the_layout_is_that_of_version_1_and_ip_vs_drops_it() {
+fn wire_format_is_version_1_and_ignored_by_ip_vs() {
     let mut site = SimulatedSite::pair(None);
     site.recorded = Some(Vec::new());
     site.connect(0, tuple(80, 1, 258));
@@ -80,7 +80,7 @@ fn the_layout_is_that_of_version_1_and_ip_vs_drops_it() {
 }
 
 #[test]
-fn another_key_or_none_is_refused_and_named() {
+fn wrong_or_missing_key_is_rejected_and_logged() {
     for (other, words) in [(Some(&b"other"[..]), ["another key"; 2]), (None, ["prove no key", "has none"])] {
         let mut site = SimulatedSite::pair(Some(b"secret"));
         site.connect(0, tuple(80, 1, 1));
@@ -117,7 +117,7 @@ fn recording(key_of_both: Option<&'static [u8]>) -> (SimulatedSite, Vec<Vec<u8>>
 }
 
 #[test]
-fn a_replay_adds_nothing_and_keeps_nobody_alive() {
+fn replayed_datagrams_add_no_entries_and_are_not_heartbeats() {
     let (mut site, said) = recording(Some(b"secret"));
     site.directors.remove(&0);
     // Replay while the sender is known, after it goes silent, after it is forgotten, and after the receiver restarts.
@@ -135,7 +135,7 @@ fn a_replay_adds_nothing_and_keeps_nobody_alive() {
 }
 
 #[test]
-fn no_flipped_bit_and_no_cut_gets_through() {
+fn bit_flips_and_truncation_are_rejected() {
     for key in [None, Some(&b"secret"[..])] {
         let mut site = SimulatedSite::pair(key);
         site.net.cut(site.time.now(), id(0), id(1));
@@ -163,7 +163,7 @@ fn stock() -> Vec<u8> {
 }
 
 #[test]
-fn connections_of_a_stock_director_go_on_here() {
+fn connections_from_stock_ip_vs_director_are_adopted() {
     let mut site = SimulatedSite::pair(None);
     let marked = ServiceKey::Mark { mark: 9, family: Family::Inet6 };
     let persistence = Some(Persistence { timeout_s: 300, mask: Family::Inet6.mask(128) });
@@ -189,7 +189,7 @@ fn connections_of_a_stock_director_go_on_here() {
 }
 
 #[test]
-fn what_cannot_go_on_here_is_left_out_of_a_stock_datagram() {
+fn unsupported_entries_in_stock_datagram_are_skipped() {
     // Change the first entry to SCTP, to FTP with shifted sequence numbers, and to an invalid TCP state.
     for (place, byte) in [(9, 132), (14, 6), (17, 11)] {
         let (mut site, mut datagram) = (SimulatedSite::pair(None), stock());

@@ -8,7 +8,7 @@ use world::NetworkConditions;
 use crate::simulation::{ACK, PERSISTENCE_S, SYN, SimulatedSite, id, key, tuple};
 
 #[test]
-fn a_change_and_an_end_are_there_within_eleven_milliseconds() {
+fn new_and_expired_connections_sync_within_11_ms() {
     let mut site = SimulatedSite::pair(None);
     let course = site.connect(1, tuple(80, 1, 1));
     site.run(11);
@@ -21,7 +21,7 @@ fn a_change_and_an_end_are_there_within_eleven_milliseconds() {
 /// Set `ENTRIES=1000000` to test a large table.
 #[test]
 #[allow(clippy::disallowed_methods, reason = "an option of the test")]
-fn who_joins_gets_all_without_being_flooded_also_from_one_that_only_adopted_it() {
+fn joining_director_gets_paced_full_sync_including_adopted_entries() {
     let count: u32 = std::env::var("ENTRIES").map_or(50_000, |count| count.parse().unwrap());
     let mut site = SimulatedSite::new(1, 3, true, NetworkConditions::noisy(30));
     site.room = count;
@@ -43,7 +43,7 @@ fn who_joins_gets_all_without_being_flooded_also_from_one_that_only_adopted_it()
 }
 
 #[test]
-fn more_changes_than_are_kept_are_made_up_for_by_a_walk() {
+fn change_queue_overflow_is_recovered_by_a_table_scan() {
     let mut site = SimulatedSite::new(1, 2, false, NetworkConditions::CALM);
     (site.room, site.bytes_max) = (1 << 17, 256);
     (0..2).for_each(|node| site.start(node));
@@ -64,7 +64,7 @@ fn more_changes_than_are_kept_are_made_up_for_by_a_walk() {
 }
 
 #[test]
-fn alone_it_goes_on_after_a_second_and_warns_once() {
+fn lone_director_proceeds_after_one_second_and_warns_once() {
     let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::CALM);
     site.start(0);
     assert!((1000..1100).contains(&site.until_whole(0)));
@@ -78,7 +78,7 @@ fn alone_it_goes_on_after_a_second_and_warns_once() {
 }
 
 #[test]
-fn one_whose_network_comes_late_waits_for_the_table_after_all() {
+fn director_with_late_network_still_waits_for_full_sync() {
     let mut site = SimulatedSite::new(1, 2, true, NetworkConditions::CALM);
     (0..2).for_each(|node| site.net.cut(site.time.now(), id(node), id(1 - node)));
     (0..2).for_each(|node| site.start(node));
@@ -94,7 +94,7 @@ fn one_whose_network_comes_late_waits_for_the_table_after_all() {
 }
 
 #[test]
-fn one_whose_cable_was_pulled_is_not_whole_before_it_has_what_it_missed() {
+fn reconnected_director_is_not_in_sync_until_it_catches_up() {
     let mut site = SimulatedSite::pair(None);
     (0..2).for_each(|node| site.net.cut(site.time.now(), id(node), id(1 - node)));
     site.run(3000);
@@ -112,7 +112,7 @@ fn one_whose_cable_was_pulled_is_not_whole_before_it_has_what_it_missed() {
 }
 
 #[test]
-fn a_port_that_is_blocked_one_way_is_named_on_both_sides() {
+fn one_way_block_is_reported_on_both_directors() {
     let mut site = SimulatedSite::pair(None);
     site.connect(0, tuple(80, 1, 1));
     site.run(300);
@@ -132,7 +132,7 @@ fn a_port_that_is_blocked_one_way_is_named_on_both_sides() {
 }
 
 #[test]
-fn the_wait_for_one_that_does_not_hear_has_a_limit() {
+fn wait_for_full_sync_times_out_if_peer_cannot_receive() {
     let mut site = SimulatedSite::pair(None);
     site.connect(0, tuple(80, 1, 1));
     site.net.cut(site.time.now(), id(1), id(0));
@@ -142,7 +142,7 @@ fn the_wait_for_one_that_does_not_hear_has_a_limit() {
 }
 
 #[test]
-fn a_table_without_room_is_a_problem() {
+fn full_table_is_reported_as_a_problem() {
     let mut site = SimulatedSite::pair(None);
     (0..20).for_each(|client| _ = site.send(0, tuple(53, client, 1), 0));
     site.room = 10;
@@ -152,7 +152,7 @@ fn a_table_without_room_is_a_problem() {
 }
 
 #[test]
-fn what_came_behind_a_gap_is_used_when_the_sender_dies() {
+fn entries_after_a_sequence_gap_are_applied_when_sender_dies() {
     let mut site = SimulatedSite::pair(None);
     site.net.cut(site.time.now(), id(0), id(1));
     site.connect(0, tuple(80, 1, 1));
@@ -168,7 +168,7 @@ fn what_came_behind_a_gap_is_used_when_the_sender_dies() {
 
 /// Both directors took the address while partitioned, and they assigned the same client to different servers.
 #[test]
-fn what_waited_in_a_stream_does_not_replace_what_is_newer() {
+fn delayed_update_does_not_replace_a_newer_entry() {
     let mut site = SimulatedSite::pair(None);
     (0..2).for_each(|node| site.net.cut(site.time.now(), id(node), id(1 - node)));
     let old = site.connect(0, tuple(53, 1, 1));
@@ -183,7 +183,7 @@ fn what_waited_in_a_stream_does_not_replace_what_is_newer() {
 
 /// A connection's last packet arrives before the next update to the other directors is due. Then its director dies.
 #[test]
-fn nothing_expires_early_at_a_survivor_or_at_one_that_joins_it_at_once() {
+fn entries_do_not_expire_early_on_survivor_or_new_director() {
     let mut site = SimulatedSite::pair(None);
     let timeouts = Timeouts { tcp: 30, ..Timeouts::default() };
     let set = |site: &mut SimulatedSite, node| {
@@ -211,7 +211,7 @@ fn nothing_expires_early_at_a_survivor_or_at_one_that_joins_it_at_once() {
 
 /// Covers the usual cause of a failover: the director has lost its link to the servers, so its checks report them all as down.
 #[test]
-fn the_verdicts_of_one_director_free_clients_only_where_the_other_agrees() {
+fn failed_check_expires_synced_entries_only_if_peer_agrees() {
     let mut site = SimulatedSite::pair(None);
     let [udp, tcp] = [53, 443].map(|port| [1, 2].map(|client| site.connect(0, tuple(port, client, 1)))[1]);
     site.run(1000);
@@ -236,7 +236,7 @@ fn the_verdicts_of_one_director_free_clients_only_where_the_other_agrees() {
 
 /// The kernel's table outlives the daemon, and holds connections that have since ended on the other director.
 #[test]
-fn who_comes_back_with_an_old_table_revives_nothing_and_takes_what_is_newer() {
+fn rejoining_director_replaces_stale_entries_with_newer_ones() {
     let mut site = SimulatedSite::pair(None);
     let [closed, reused] = [1, 2].map(|client| site.connect(0, tuple(80, client, 1)));
     site.run(1000);

@@ -11,7 +11,7 @@ use plinth_lvs_table::{FULL_NAT_PORTS, next_state};
 use crate::{ACK, FIN, RST, SYN, TableFixture, address, server};
 
 #[test]
-fn states_follow_the_three_tables_of_ip_vs() {
+fn tcp_state_transitions_match_ip_vs() {
     // One row each for SYN, FIN, ACK and RST. Each digit is the next state, indexed by the current state.
     let tables = [
         (Direction::Inbound, true, ["31133333333", "67255567895", "11214567691", "66636666893"]),
@@ -52,7 +52,7 @@ fn nat_maps_the_port_and_finds_replies() {
 }
 
 #[test]
-fn a_mark_goes_before_a_port_and_that_before_port_0() {
+fn service_lookup_prefers_mark_then_port_then_port_0() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]);
     let persistence = Some(Persistence { timeout_s: 300, mask: Family::Inet.mask(24) });
     let all_ports = ServiceKey::Port { protocol: Protocol::Tcp, address: address("192.0.2.1:0") };
@@ -105,7 +105,7 @@ fn a_quiesced_server_keeps_its_clients_only_while_it_has_connections() {
 }
 
 #[test]
-fn connections_of_a_removed_server_wait_for_it_and_udp_goes_elsewhere() {
+fn removed_server_keeps_tcp_entries_and_udp_is_rescheduled() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     let tuple = rig.tuple(1, 1);
     assert_eq!([SYN, ACK].map(|flags| rig.to(tuple, flags)), [2, 2]);
@@ -126,7 +126,7 @@ fn connections_of_a_removed_server_wait_for_it_and_udp_goes_elsewhere() {
 }
 
 #[test]
-fn one_packet_leaves_no_entry() {
+fn one_packet_scheduling_creates_no_entry() {
     let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1, 1]);
     rig.change(|service| service.one_packet = true);
     assert_eq!([0; 3].map(|_| rig.to(rig.tuple(1, 1), 0)), [2, 1, 2]);
@@ -134,7 +134,7 @@ fn one_packet_leaves_no_entry() {
 }
 
 #[test]
-fn full_nat_takes_each_source_once_for_a_server_and_says_when_it_has_none() {
+fn full_nat_sources_are_unique_per_server_and_exhaustion_is_reported() {
     let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::FullNat, &[1, 1]);
     assert_eq!(rig.packet(rig.tuple(0, 1), 0), PacketVerdict::Drop);
     assert!(rig.table.path().problems[0].starts_with("full NAT has no source left towards 10.1.0.2:80"));
@@ -163,7 +163,7 @@ fn full_nat_takes_each_source_once_for_a_server_and_says_when_it_has_none() {
 }
 
 #[test]
-fn a_full_table_evicts_nothing_and_makes_room_without_being_tended() {
+fn full_table_evicts_nothing_and_reclaims_expired_entries_on_demand() {
     let mut rig =
         TableFixture::of(TableFixture::tcp(Scheduler::Rr, &[]).service, 10, ForwardMethod::Route, &[1]);
     assert_eq!(rig.next(10), [1; 10]);
@@ -174,7 +174,7 @@ fn a_full_table_evicts_nothing_and_makes_room_without_being_tended() {
 }
 
 #[test]
-fn expiry_comes_in_pieces() {
+fn expiry_runs_in_batches() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]);
     rig.next(40_000);
     rig.ms += 3_600_000;

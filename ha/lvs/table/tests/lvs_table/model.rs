@@ -259,7 +259,7 @@ fn act(rig: &mut TableFixture, model: &mut Model, random: &mut SeededRandom) {
 }
 
 #[test]
-fn the_table_does_what_the_model_does() {
+fn table_matches_reference_model() {
     each_seed(13 * 8, |seed| {
         let (mut random, mut model) = (SeededRandom::new(seed), Model::default());
         let protocol = random.pick(&[Protocol::Tcp, Protocol::Tcp, Protocol::Udp]);

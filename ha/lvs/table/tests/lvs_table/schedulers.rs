@@ -6,7 +6,7 @@ use plinth_lvs_table::{MH_BUCKETS, Wrr, dh_bucket, mh_bucket, mh_order, sh_bucke
 use crate::{SYN, TableFixture, address, server};
 
 #[test]
-fn rr_stays_behind_the_server_that_it_took_last() {
+fn rr_continues_after_the_last_selected_server() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 9, 1]);
     assert_eq!(rig.next(5), [3, 2, 1, 3, 2]);
     rig.weigh(4, 1);
@@ -17,7 +17,7 @@ fn rr_stays_behind_the_server_that_it_took_last() {
 }
 
 #[test]
-fn wrr_goes_through_its_levels_and_keeps_one_over_a_change() {
+fn wrr_selects_servers_by_descending_weight_level() {
     let order: Vec<usize> = Wrr::order(&[40, 30, 0, 20]).map(|(_, place)| place).collect();
     assert_eq!(order, [0, 0, 1, 0, 1, 3, 0, 1, 3]);
     assert_eq!(TableFixture::tcp(Scheduler::Wrr, &[3, 2, 1]).next(9), [3, 2, 1, 1, 2, 1, 3, 2, 1]);
@@ -25,7 +25,7 @@ fn wrr_goes_through_its_levels_and_keeps_one_over_a_change() {
 }
 
 #[test]
-fn wrr_does_not_count_down_from_an_overloaded_giant() {
+fn wrr_skips_overloaded_server_with_maximum_weight() {
     let mut rig = TableFixture::tcp(Scheduler::Wrr, &[1]);
     let giant = Server { upper: 1, ..Server::new(server(2), ForwardMethod::Nat, WEIGHT_MAX) };
     rig.table.set_server(&rig.service.key, &giant).unwrap();
@@ -34,7 +34,7 @@ fn wrr_does_not_count_down_from_an_overloaded_giant() {
 }
 
 #[test]
-fn those_that_count_give_a_tie_to_the_first_of_the_list() {
+fn load_based_schedulers_break_ties_by_list_order() {
     for (scheduler, weights, order) in [
         (Scheduler::Lc, [1, 5, 1], [3, 2, 1, 3, 2, 1, 3, 2]),
         (Scheduler::Wlc, [1, 2, 3], [3, 2, 1, 3, 2, 3, 3, 2]),
@@ -48,7 +48,7 @@ fn those_that_count_give_a_tie_to_the_first_of_the_list() {
 }
 
 #[test]
-fn a_server_is_overloaded_from_its_upper_threshold_until_it_is_below_the_lower_one() {
+fn overload_starts_at_upper_threshold_and_ends_below_lower() {
     let mut rig = TableFixture::tcp(Scheduler::Fo, &[1]);
     rig.table
         .set_server(&rig.service.key, &Server { upper: 4, ..Server::new(server(2), ForwardMethod::Nat, 2) })
@@ -64,7 +64,7 @@ fn a_server_is_overloaded_from_its_upper_threshold_until_it_is_below_the_lower_o
 }
 
 #[test]
-fn hashes_and_tables_are_those_of_linux() {
+fn hashes_and_lookup_tables_match_linux() {
     let ips = ["10.0.0.1:0", "192.0.2.77:40000", "[2001:db8::1:2]:443"].map(address);
     assert_eq!(ips.map(|a| sh_bucket(a.ip(), a.port(), 0)), [39, 222, 80,]);
     assert_eq!(ips.map(|a| dh_bucket(a.ip())), [39, 58, 26,]);
@@ -77,7 +77,7 @@ fn hashes_and_tables_are_those_of_linux() {
 }
 
 #[test]
-fn clients_of_a_quiesced_server_are_refused_or_fall_back_and_the_others_stay() {
+fn quiescing_a_hashed_server_affects_only_its_own_clients() {
     for scheduler in [Scheduler::Sh, Scheduler::Mh] {
         let mut rig = TableFixture::tcp(scheduler, &[1, 1, 1]);
         let all = |rig: &mut TableFixture, port| {
@@ -121,7 +121,7 @@ fn ask(rig: &mut TableFixture, destination: u8, count: usize) -> Vec<u8> {
 }
 
 #[test]
-fn dh_goes_by_the_destination_alone() {
+fn dh_hashes_only_the_destination() {
     let mut rig = marked(Scheduler::Dh, &[1, 50, 1]);
     for destination in 0..30 {
         let place = dh_bucket([8, 8, 8, destination].into()) % 3;
@@ -130,7 +130,7 @@ fn dh_goes_by_the_destination_alone() {
 }
 
 #[test]
-fn lblc_keeps_a_destination_until_its_server_is_too_busy_or_a_day_is_over() {
+fn lblc_keeps_destination_until_overload_or_24_hour_expiry() {
     let mut rig = marked(Scheduler::Lblc, &[2, 2]);
     assert_eq!(ask(&mut rig, 1, 8), [2, 2, 2, 1, 1, 1, 1, 1]);
     rig.pass(70);
@@ -140,7 +140,7 @@ fn lblc_keeps_a_destination_until_its_server_is_too_busy_or_a_day_is_over() {
 }
 
 #[test]
-fn lblcr_shares_a_busy_destination_and_takes_a_server_out_after_a_day() {
+fn lblcr_replicates_busy_destination_and_shrinks_after_24_hours() {
     let mut rig = marked(Scheduler::Lblcr, &[2, 2]);
     assert_eq!(ask(&mut rig, 1, 9), [2, 2, 2, 1, 1, 1, 1, 2, 1]);
     rig.pass(23 * 3600);

@@ -27,7 +27,7 @@ impl TableFixture {
 }
 
 #[test]
-fn tcp_is_told_from_its_handshake_on_and_again_before_half_its_time() {
+fn tcp_is_synced_once_established_and_refreshed_before_half_timeout() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1]).watched();
     let tuple = rig.tuple(1, 1);
     rig.to(tuple, SYN);
@@ -50,7 +50,7 @@ fn tcp_is_told_from_its_handshake_on_and_again_before_half_its_time() {
 }
 
 #[test]
-fn too_many_changes_are_said_to_be_so() {
+fn change_queue_overflow_is_reported() {
     let mut rig = TableFixture::new(Protocol::Udp, Scheduler::Rr, ForwardMethod::Route, &[1]).watched();
     rig.next(CHANGES_MAX + 1);
     let changes = rig.table.changes(rig.now()).unwrap();
@@ -59,7 +59,7 @@ fn too_many_changes_are_said_to_be_so() {
 }
 
 #[test]
-fn what_is_adopted_counts_is_not_told_and_waits_for_an_unknown_server() {
+fn adopted_entry_is_not_echoed_and_counts_once_its_server_is_added() {
     let [mut first, mut second] =
         [&[1, 1][..], &[1]].map(|weights| TableFixture::tcp(Scheduler::Rr, weights).watched());
     let tuple = first.tuple(1, 1);
@@ -72,7 +72,7 @@ fn what_is_adopted_counts_is_not_told_and_waits_for_an_unknown_server() {
 }
 
 #[test]
-fn what_lives_here_is_not_replaced_by_another_server_or_by_hearsay() {
+fn local_entry_is_not_replaced_by_conflicting_or_relayed_update() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     assert_eq!([SYN, ACK].map(|flags| rig.to(rig.tuple(1, 1), flags)), [2, 2]);
     let own = rig.all()[0];
@@ -92,7 +92,7 @@ fn what_lives_here_is_not_replaced_by_another_server_or_by_hearsay() {
 }
 
 #[test]
-fn the_later_packet_decides_between_two_directors() {
+fn most_recent_packet_wins_a_conflict_between_directors() {
     let mut rig = TableFixture::tcp(Scheduler::Rr, &[1, 1]);
     assert_eq!([SYN, ACK].map(|flags| rig.to(rig.tuple(1, 1), flags)), [2, 2]);
     rig.pass(10);

@@ -121,7 +121,7 @@ fn saved_ruleset_loads_on_a_host_without_interfaces_and_is_cleaned_up_needs_root
 }
 
 #[test]
-fn source_nat_is_named_needs_root() {
+fn source_nat_chains_are_reported_needs_root() {
     let mut net = TestNetwork::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     net.director
@@ -151,7 +151,7 @@ fn added_service_rewrites_no_rule_and_a_closed_one_frees_its_port_needs_root() {
 }
 
 #[test]
-fn flush_is_noticed_needs_root() {
+fn ruleset_flush_is_detected_needs_root() {
     let mut net = TestNetwork::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     let (watcher, mut is_noticed) = (net.director.run(plinth_lvs_trap::FlushWatcher::open).unwrap(), false);

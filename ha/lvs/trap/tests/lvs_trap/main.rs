@@ -75,7 +75,7 @@ fn direct_routing_serves_all_ports_of_an_address_needs_root() {
 }
 
 #[test]
-fn marks_of_the_firewall_choose_the_service_needs_root() {
+fn firewall_marks_select_the_service_needs_root() {
     let mut net = TestNetwork::new();
     net.director.sh("nft 'table inet admin {
         chain marks { type filter hook prerouting priority 0; th dport 81 meta mark set 1; th dport 82 meta mark set 0x80c1f00d; }
@@ -96,7 +96,7 @@ fn marks_of_the_firewall_choose_the_service_needs_root() {
 }
 
 #[test]
-fn servers_and_clients_on_the_director_needs_root() {
+fn servers_and_clients_can_run_on_the_director_needs_root() {
     let mut net = TestNetwork::new();
     for family in FAMILIES {
         let service = |port| at(family, 9, 1, port);
@@ -129,7 +129,7 @@ fn servers_and_clients_on_the_director_needs_root() {
 
 /// The service covers all ports, so all of the server's packets are trapped.
 #[test]
-fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
+fn non_service_traffic_passes_a_stateful_firewall_needs_root() {
     let mut net = TestNetwork::new();
     net.director.sh(FORWARDING);
     net.director.sh("nft 'table inet admin {
@@ -161,7 +161,7 @@ fn what_is_no_services_goes_on_through_a_stateful_firewall_needs_root() {
 }
 
 #[test]
-fn a_segment_without_a_connection_is_reset_by_the_machine_needs_root() {
+fn segment_without_a_connection_is_reset_by_the_host_needs_root() {
     let mut net = TestNetwork::new();
     for family in FAMILIES {
         let (address, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
@@ -179,7 +179,7 @@ fn a_segment_without_a_connection_is_reset_by_the_machine_needs_root() {
 }
 
 #[test]
-fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_root() {
+fn daemon_outage_resets_nothing_and_spares_other_traffic_needs_root() {
     let mut net = TestNetwork::new();
     net.director.sh(FORWARDING);
     for family in FAMILIES {
@@ -208,7 +208,7 @@ fn without_a_daemon_nothing_is_reset_and_the_rest_of_the_machine_works_needs_roo
 }
 
 #[test]
-fn refusals_reach_the_client_needs_root() {
+fn connection_refused_reaches_the_client_needs_root() {
     let mut net = TestNetwork::new();
     for family in FAMILIES {
         for protocol in PROTOCOLS {
@@ -233,7 +233,7 @@ fn refusals_reach_the_client_needs_root() {
 }
 
 #[test]
-fn both_ends_learn_of_a_narrow_way_needs_root() {
+fn path_mtu_discovery_works_in_both_directions_needs_root() {
     for narrow in [1, 2] {
         let mut net = TestNetwork::new();
         net.director.sh(&format!(
@@ -256,7 +256,7 @@ fn both_ends_learn_of_a_narrow_way_needs_root() {
 }
 
 #[test]
-fn a_clients_error_reaches_the_real_server_needs_root() {
+fn client_icmp_error_reaches_the_real_server_needs_root() {
     for forward in [ForwardMethod::Nat, ForwardMethod::FullNat, ForwardMethod::Route] {
         let mut net =
             if forward == ForwardMethod::Route { TestNetwork::with_way_back() } else { TestNetwork::new() };
@@ -279,7 +279,7 @@ fn a_clients_error_reaches_the_real_server_needs_root() {
 }
 
 #[test]
-fn what_somebody_takes_away_is_made_again_needs_root() {
+fn deleted_rules_and_interfaces_are_restored_needs_root() {
     let mut net = TestNetwork::new();
     for family in FAMILIES {
         net.serve(at(family, 9, 1, 80), at(family, 2, 2, 8080), ForwardMethod::Nat);
@@ -309,7 +309,7 @@ fn what_somebody_takes_away_is_made_again_needs_root() {
 }
 
 #[test]
-fn a_firewall_that_lets_nothing_out_is_named_needs_root() {
+fn blocking_output_chain_is_reported_needs_root() {
     let mut net = TestNetwork::new();
     let (service, server) = (at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080));
     net.serve(service, server, ForwardMethod::Nat);
@@ -324,7 +324,7 @@ fn a_firewall_that_lets_nothing_out_is_named_needs_root() {
 }
 
 #[test]
-fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone_needs_root() {
+fn director_decrements_ttl_and_preserves_other_ip_fields_needs_root() {
     let (mut net, family) = (TestNetwork::new(), Family::Inet);
     let (client, service, server) = (at(family, 1, 2, 999), at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, ForwardMethod::FullNat);
@@ -350,7 +350,7 @@ fn the_director_is_one_hop_and_leaves_the_rest_of_a_header_alone_needs_root() {
 }
 
 #[test]
-fn nobody_reaches_a_server_as_the_director_itself_needs_root() {
+fn packets_spoofing_the_directors_address_are_dropped_needs_root() {
     let mut net = TestNetwork::new();
     for family in FAMILIES {
         let (service, server) = (at(family, 9, 1, 80), loopback(family, 8080));
@@ -367,7 +367,7 @@ fn nobody_reaches_a_server_as_the_director_itself_needs_root() {
 }
 
 #[test]
-fn the_largest_table_is_caught_needs_root() {
+fn interception_works_with_maximum_table_size_needs_root() {
     let (mut net, family) = (TestNetwork::new(), Family::Inet6);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, ForwardMethod::Nat);
@@ -383,7 +383,7 @@ fn the_largest_table_is_caught_needs_root() {
 }
 
 #[test]
-fn a_change_to_the_rules_of_others_leaves_ours_alone_needs_root() {
+fn foreign_ruleset_change_does_not_rewrite_our_rules_needs_root() {
     let mut net = TestNetwork::new();
     net.serve(at(Family::Inet, 9, 1, 80), at(Family::Inet, 2, 2, 8080), ForwardMethod::Nat);
     net.tend();
@@ -395,7 +395,7 @@ fn a_change_to_the_rules_of_others_leaves_ours_alone_needs_root() {
 }
 
 #[test]
-fn a_bridge_is_an_interface_like_any_other_needs_root() {
+fn nat_works_over_a_bridge_interface_needs_root() {
     let mut net = TestNetwork::new();
     net.director
         .sh("ip link add b2 type bridge mcast_snooping 0; ip addr flush dev n2; ip link set n2 master b2
@@ -408,7 +408,7 @@ fn a_bridge_is_an_interface_like_any_other_needs_root() {
 }
 
 #[test]
-fn input_chains_that_would_have_guarded_a_service_are_named_needs_root() {
+fn bypassed_input_chains_are_reported_needs_root() {
     let mut net = TestNetwork::new();
     net.scheduling = Scheduling::BeforeFirewall;
     net.start();
@@ -458,7 +458,7 @@ fn replies_and_errors_follow_rules_for_the_virtual_address_needs_root() {
 }
 
 #[test]
-fn connections_outlast_a_table_that_is_cleared_and_restored_needs_root() {
+fn connections_survive_table_clear_and_restore_needs_root() {
     let (mut net, family) = (TestNetwork::new(), Family::Inet);
     let (service, server) = (at(family, 9, 1, 80), at(family, 2, 2, 8080));
     net.serve(service, server, ForwardMethod::Nat);
@@ -507,7 +507,7 @@ fn frames_that_are_only_bridged_are_not_served_needs_root() {
 }
 
 #[test]
-fn a_daemon_without_rights_is_told_which_it_needs_needs_root() {
+fn missing_capability_is_named_in_the_error_needs_root() {
     let net = TestNetwork::new();
     let plane = std::sync::Arc::clone(&net.table);
     let refusal = net.client.run(|| {

@@ -49,7 +49,7 @@ fn through(net: &mut TestNetwork, tunnel: Tunnel, inner: Family, outer: Family, 
 }
 
 #[test]
-fn tunnels_carry_either_family_in_either_needs_root() {
+fn tunnels_carry_all_inner_and_outer_address_families_needs_root() {
     let mut net = TestNetwork::with_way_back();
     let gue = Tunnel::Gue { port: 6080, checksum: TunnelChecksum::Outer };
     let mut port = 80;

@@ -8,7 +8,7 @@ fn written(instance: &Instance) -> VrrpPacket {
 }
 
 #[test]
-fn both_versions_have_the_bytes_of_their_standards() {
+fn v2_and_v3_adverts_match_the_rfc_wire_format() {
     let v2 = Instance { password: Some(*b"ab\0\0\0\0\0\0"), ..instance(100) };
     let bytes = [0x21, 51, 100, 1, 1, 1, 0x0e, 0x04, 10, 0, 0, 100, b'a', b'b', 0, 0, 0, 0, 0, 0];
     assert_eq!(written(&v2).bytes, bytes);
@@ -18,7 +18,7 @@ fn both_versions_have_the_bytes_of_their_standards() {
 }
 
 #[test]
-fn each_refusal_has_its_reason() {
+fn each_rejected_advert_reports_its_reason() {
     let ours = Instance { password: Some(*b"s3cret\0\0"), ..instance(100) };
     let word = |packet: VrrpPacket| advert::read(&ours, &packet).err().map(|refusal| refusal.word);
     let good = || written(&ours);
@@ -44,7 +44,7 @@ fn each_refusal_has_its_reason() {
 }
 
 #[test]
-fn claims_are_read() {
+fn address_claims_are_parsed_from_arp_and_neighbour_adverts() {
     let arp = [&[0, 1, 8, 0, 6, 4, 0, 2][..], &[7; 6], &[10, 0, 0, 100], &[0; 10]].concat();
     assert_eq!(AddressClaim::of_arp(&arp), Some(AddressClaim { ip: VIP, mac: [7; 6] }));
     let head = [&[136, 0, 0, 0, 0x20, 0, 0, 0][..], &[9; 16]].concat();
@@ -55,7 +55,7 @@ fn claims_are_read() {
 }
 
 #[test]
-fn files_that_contradict_each_other_are_not_merged() {
+fn conflicting_config_files_are_not_merged() {
     let mut setup = alone(instance(100));
     let second = Instance { name: "W".into(), place: "other:7".into(), ..instance(100) };
     let refused = "other:7: vrrp_instance W: V (file:1) has virtual_router_id 51 on eth0 already";

@@ -34,7 +34,7 @@ fn version_3_learns_the_masters_interval() {
 }
 
 #[test]
-fn a_master_that_stops_is_replaced_after_the_skew() {
+fn stopped_master_is_replaced_after_skew_time() {
     let mut lan = pair(150, 100);
     lan.routers[0].set(&VrrpConfig::default(), lan.now);
     lan.pass(630);
@@ -43,7 +43,7 @@ fn a_master_that_stops_is_replaced_after_the_skew() {
 }
 
 #[test]
-fn of_equal_masters_the_higher_address_stays_and_an_equal_backup_never_preempts() {
+fn higher_address_wins_priority_tie_and_equal_backup_never_preempts() {
     let mut lan = Lan::of([100, 100].map(|priority| alone(instance(priority))));
     lan.is_split = true;
     lan.pass(5000);
@@ -58,7 +58,7 @@ fn of_equal_masters_the_higher_address_stays_and_an_equal_backup_never_preempts(
 }
 
 #[test]
-fn an_owner_is_master_at_once_and_state_master_after_one_interval() {
+fn owner_is_master_immediately_and_state_master_after_one_interval() {
     let mut lan = pair(50, 100);
     lan.start(0, &alone(Instance { preempts: false, ..instance(255) }));
     lan.pass(10);
@@ -71,7 +71,7 @@ fn an_owner_is_master_at_once_and_state_master_after_one_interval() {
 }
 
 #[test]
-fn a_second_owner_is_named_once_and_answered_ever_more_seldom() {
+fn duplicate_address_is_logged_once_and_defended_with_backoff() {
     let mut lan = pair(150, 100);
     lan.deaf = vec![(0, 1), (1, 0)];
     lan.pass(300_000);
@@ -87,7 +87,7 @@ fn a_second_owner_is_named_once_and_answered_ever_more_seldom() {
 }
 
 #[test]
-fn after_a_heal_the_master_announces_whoever_is_heard_first() {
+fn master_announces_after_partition_heals_regardless_of_timing() {
     for phase_ms in (0..1000).step_by(100) {
         let mut lan = pair(150, 100);
         lan.is_split = true;
@@ -100,7 +100,7 @@ fn after_a_heal_the_master_announces_whoever_is_heard_first() {
 }
 
 #[test]
-fn one_that_gives_way_just_after_its_announcement_has_the_winner_announce_again() {
+fn yielding_router_makes_the_winner_announce_again() {
     let mut lan = pair(150, 100);
     lan.deaf = vec![(0, 1)];
     while lan.view(1).state != Master {
@@ -142,7 +142,7 @@ fn with_nopreempt_a_router_that_returns_sends_nothing() {
 }
 
 #[test]
-fn preemption_waits_for_its_delay_and_for_the_connections() {
+fn preemption_waits_for_delay_and_connection_sync() {
     let mut lan = pair(50, 100);
     lan.start(0, &alone(Instance { preempt_delay_ms: 20_000, ..instance(150) }));
     lan.pass(20_000);
@@ -163,7 +163,7 @@ fn preemption_waits_for_its_delay_and_for_the_connections() {
 }
 
 #[test]
-fn refused_adverts_are_counted_and_said_once() {
+fn rejected_adverts_are_counted_and_logged_once() {
     let with = |password| alone(Instance { password: Some([password; 8]), ..instance(100) });
     let mut lan = Lan::of([with(1), with(2)]);
     lan.pass(13_700);
@@ -185,7 +185,7 @@ fn a_reload_with_another_name_and_address_keeps_the_master() {
 }
 
 #[test]
-fn a_master_that_stood_still_listens_first() {
+fn stalled_master_falls_back_to_backup() {
     let mut lan = Lan::of([alone(instance(100))]);
     lan.pass(5000);
     lan.now = lan.now + Duration::from_secs(5);
@@ -194,7 +194,7 @@ fn a_master_that_stood_still_listens_first() {
 }
 
 #[test]
-fn addresses_that_cannot_be_had_depose_nobody() {
+fn router_that_cannot_add_addresses_does_not_preempt() {
     let mut lan = pair(50, 100);
     lan.start(0, &alone(instance(255)));
     lan.routers[0].tick(lan.now);

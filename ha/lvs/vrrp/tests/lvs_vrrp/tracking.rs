@@ -28,7 +28,7 @@ fn ran(lan: &mut Lan, is_well: bool, ms: u64) {
 }
 
 #[test]
-fn a_script_decides_by_its_first_run_and_then_by_fall_and_rise() {
+fn track_script_uses_first_result_then_fall_and_rise() {
     let mut lan = Lan::of([tracking(instance(150), 0, TrackedScript { fall: 2, rise: 3, ..plain() })]);
     lan.pass(10_000);
     assert_eq!(lan.why(0), "it waits for the first verdict of the script api");
@@ -41,7 +41,7 @@ fn a_script_decides_by_its_first_run_and_then_by_fall_and_rise() {
 }
 
 #[test]
-fn a_weight_moves_the_addresses_unless_nopreempt_and_a_fault_always() {
+fn weight_causes_failover_unless_nopreempt_and_fault_always_does() {
     for (weight, preempts, states, why) in [
         (-60, true, [Backup, Master], "the script api fails (status 1): -60"),
         (-60, false, [Master, Backup], "with nopreempt no lower priority moves"),
@@ -58,7 +58,7 @@ fn a_weight_moves_the_addresses_unless_nopreempt_and_a_fault_always() {
 }
 
 #[test]
-fn a_script_that_fails_every_third_time_moves_the_addresses_once() {
+fn flapping_script_causes_only_one_failover() {
     for (weight, interval_ms) in [(0, 1000), (0, 3000), (0, 60_000), (-60, 5000)] {
         let first = tracking(instance(150), weight, TrackedScript { interval_ms, ..plain() });
         let mut lan = Lan::of([first, alone(instance(100))]);
@@ -73,7 +73,7 @@ fn a_script_that_fails_every_third_time_moves_the_addresses_once() {
 }
 
 #[test]
-fn the_pause_never_leaves_the_addresses_nowhere() {
+fn flap_damping_never_leaves_addresses_without_a_master() {
     let mut lan = Lan::of([tracking(instance(150), 0, plain())]);
     (0..21).for_each(|run| ran(&mut lan, run % 2 == 0, 1000));
     lan.pass(2500);
@@ -81,7 +81,7 @@ fn the_pause_never_leaves_the_addresses_nowhere() {
 }
 
 #[test]
-fn a_files_number_is_multiplied_by_the_weight() {
+fn track_file_value_is_multiplied_by_the_weight() {
     for (weight, is_reversed, number, priority) in [
         (1, false, -30, Some(70)),
         (2, true, 10, Some(80)),
@@ -105,7 +105,7 @@ fn a_files_number_is_multiplied_by_the_weight() {
 }
 
 #[test]
-fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
+fn sync_group_fails_over_together_and_runs_notify_scripts() {
     let group = |mut setup: VrrpConfig| {
         let notify = NotifyScripts {
             master: Some(script("up")),

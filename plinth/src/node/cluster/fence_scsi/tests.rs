@@ -16,7 +16,7 @@ use crate::node::target::TARGETS_CONF;
 const IQN: &str = "iqn.2026-01.com.example:shared";
 
 #[test]
-fn keys_are_those_of_rhcs() {
+fn reservation_keys_match_rhcs() {
     // printf mycluster | md5sum
     assert_eq!(default_key("mycluster", NodeId(12)), Ok(0x6c9d_000c));
     assert!(default_key("mycluster", NodeId(70000)).unwrap_err().contains("`key`"));
@@ -99,7 +99,7 @@ fn words(result: Result<(), FenceAgentError>) -> String {
 }
 
 #[test]
-fn a_fenced_node_writes_nothing_and_the_others_go_on() {
+fn fenced_node_cannot_write_while_others_can() {
     let folder = world::TestDir::new();
     let image = folder.path("lun");
     std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();

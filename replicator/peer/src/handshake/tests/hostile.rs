@@ -46,7 +46,7 @@ fn words(random: &mut SeededRandom, own: bool, settings: ProtocolSettings) -> Ve
 }
 
 #[test]
-fn whatever_a_peer_does_no_connection_is_forgotten() {
+fn hostile_peer_cannot_leak_connections() {
     each_seed(600, |seed| {
         let random = &mut SeededRandom::new(seed);
         let config = if seed % 3 == 0 { with_secret("secret") } else { config() };

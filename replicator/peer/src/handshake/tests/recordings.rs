@@ -157,7 +157,7 @@ fn alice_meets_bob(config: HandshakeConfig, challenge: &str) -> ReplayNode {
 }
 
 #[test]
-fn handshake() {
+fn handshake_matches_recording() {
     let mut alice = alice_meets_bob(config(), "");
     assert_eq!(alice.receive(1, &features()), 0);
     assert_eq!(alice.sent(1), bytes(PROTOCOL_C));
@@ -171,7 +171,7 @@ fn handshake() {
 }
 
 #[test]
-fn handshake_crossed() {
+fn handshake_recovers_from_crossed_connections() {
     let mut alice = ReplayNode::new(config(), "");
     alice.connected(1);
     assert_eq!(alice.sent(1), bytes(DATA));
@@ -194,7 +194,7 @@ fn handshake_crossed() {
 }
 
 #[test]
-fn handshake_secret() {
+fn shared_secret_handshake_matches_recording() {
     let own = "a36aebafbfb171c147e79f18751583fe3fd5050ea8ab25ce56052d1d6840a115 \
         afdcbd6b6a8fadffa58d62f5054e09f9a4907c43d17f6b43109b93933cde574a";
     let mut alice = alice_meets_bob(with_secret("plinth-test-1"), own);
@@ -211,7 +211,7 @@ fn handshake_secret() {
 }
 
 #[test]
-fn refused_secret() {
+fn wrong_shared_secret_is_rejected() {
     let own = "7a46b183f783ed5bf5693f6f98e257dd74b1d1c59480b3687347c7030864b012 \
         e1cd944d9d2e19ae694b85d728e574ff5c8d2d6eb91ab7e1c867f247a66e8c37";
     // This time, alice makes the data connection.
@@ -233,7 +233,7 @@ fn refused_secret() {
 }
 
 #[test]
-fn refused_protocol() {
+fn protocol_mismatch_is_rejected() {
     let mut alice = alice_meets_bob(config(), "");
     alice.receive(1, &features());
     alice.receive(1, &bytes(PROTOCOL_A));
@@ -242,7 +242,7 @@ fn refused_protocol() {
 }
 
 #[test]
-fn one_secret_is_not_enough() {
+fn shared_secret_on_only_one_side_fails_handshake() {
     let mut wants = alice_meets_bob(with_secret("x"), "");
     wants.receive(1, &features());
     wants.receive(1, &bytes(PROTOCOL_C));
@@ -258,7 +258,7 @@ fn one_secret_is_not_enough() {
 }
 
 #[test]
-fn versions_that_do_not_meet() {
+fn disjoint_version_ranges_are_rejected() {
     let mut alice = alice_meets_bob(config(), "");
     let mut newer = features();
     (newer[11], newer[19]) = (110, 121);
@@ -267,7 +267,7 @@ fn versions_that_do_not_meet() {
 }
 
 #[test]
-fn a_peer_of_version_86_has_its_own_headers() {
+fn version_86_peer_uses_old_header_format() {
     let mut alice = alice_meets_bob(config(), "");
     let mut old = features();
     old[19] = 86;
@@ -279,7 +279,7 @@ fn a_peer_of_version_86_has_its_own_headers() {
 }
 
 #[test]
-fn a_silent_peer_is_left_after_four_ping_timeouts() {
+fn silent_peer_is_dropped_after_four_ping_timeouts() {
     let mut alice = alice_meets_bob(config(), "");
     let asked = alice.now;
     alice.wait();
@@ -293,7 +293,7 @@ fn a_silent_peer_is_left_after_four_ping_timeouts() {
 }
 
 #[test]
-fn strangers_are_sent_away() {
+fn invalid_and_silent_connections_are_closed() {
     let mut alice = ReplayNode::new(config(), "");
     alice.accepted(7, "474554202f204854");
     assert_eq!(alice.closed, [SocketId(7)]);

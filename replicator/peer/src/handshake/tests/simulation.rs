@@ -367,7 +367,7 @@ impl HandshakeSimulation {
 }
 
 #[test]
-fn two_nodes_always_find_each_other() {
+fn two_nodes_eventually_connect_despite_faults() {
     each_seed(300, |seed| {
         let config = if seed % 2 == 0 { config() } else { with_secret("one secret") };
         let mut world = HandshakeSimulation::new(seed, [config.clone(), config]);
@@ -378,7 +378,7 @@ fn two_nodes_always_find_each_other() {
 }
 
 #[test]
-fn a_stock_node_is_found_too() {
+fn node_connects_to_stock_drbd_despite_faults() {
     each_seed(300, |seed| {
         let mut stock = config();
         stock.offer.plinth = None;
@@ -392,7 +392,7 @@ fn a_stock_node_is_found_too() {
 }
 
 #[test]
-fn a_quiet_network_needs_no_second_try() {
+fn handshake_succeeds_on_first_attempt_without_faults() {
     let mut tenths = Vec::new();
     each_seed(200, |seed| {
         let mut world = HandshakeSimulation::new(seed, [config(), config()]);
@@ -414,7 +414,7 @@ fn a_quiet_network_needs_no_second_try() {
 }
 
 #[test]
-fn what_was_allowed_for_a_migration_keeps_nobody_away() {
+fn temporary_two_primaries_for_migration_does_not_block_connect() {
     each_seed(40, |seed| {
         let mut lender = config();
         lender.settings.two_primaries = true;
@@ -427,7 +427,7 @@ fn what_was_allowed_for_a_migration_keeps_nobody_away() {
 }
 
 #[test]
-fn what_differs_ends_alone_on_both_sides() {
+fn mismatched_settings_leave_both_nodes_standalone() {
     let name = |name| AlgorithmName::new(name).unwrap();
     let mut changed = [(); 5].map(|()| config());
     changed[0].settings.two_primaries = true;
@@ -452,7 +452,7 @@ fn what_differs_ends_alone_on_both_sides() {
 }
 
 #[test]
-fn opposite_wishes_after_a_split_brain_are_alike() {
+fn mirrored_split_brain_policies_are_compatible() {
     let (mut one, mut two) = (config(), config());
     one.settings.after_sb_0pri = AfterSb0pri::DiscardLocal;
     two.settings.after_sb_0pri = AfterSb0pri::DiscardRemote;

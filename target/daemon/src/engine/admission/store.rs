@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_durable_and_a_damaged_file_opens_nothing() {
+    fn fences_are_durable_and_corrupt_file_fails_to_open() {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
         let book = AdmissionStore::open(&root, 0).unwrap();
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_is_not_confirmed() {
+    fn fence_that_cannot_be_persisted_is_not_confirmed() {
         let dir = tempfile::tempdir().unwrap();
         let book = AdmissionStore::open(&Root::new(dir.path()), 0).unwrap();
         // A file cannot replace a directory, so the write fails.
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn it_waits_for_what_a_killed_daemon_left_in_the_kernel() {
+    fn store_waits_for_in_flight_io_of_killed_daemon() {
         let dir = tempfile::tempdir().unwrap();
         let root = Root::new(dir.path());
         let killed = AdmissionStore::open(&root, 0).unwrap();

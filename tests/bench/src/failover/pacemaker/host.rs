@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_its_time_also_across_midnight() {
+    fn log_timestamps_are_parsed_across_midnight() {
         let midnight = Duration::from_secs(20_000 * SECONDS_PER_DAY);
         let at = |text| line(text, midnight + Duration::from_secs(1)).map(|line| line.at);
         assert_eq!(at("Oct 04 00:00:00.250 [7] node1 corosync"), Some(midnight + Duration::from_millis(250)));

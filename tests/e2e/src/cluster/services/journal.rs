@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_start_is_found() {
+    fn service_running_on_two_nodes_is_detected() {
         let judge =
             |text: &str| never_twice(&text.split(", ").map(str::to_owned).collect::<JournalLines>()).is_ok();
         assert!(judge("up a 1, up a 1, down a 1, up a 2, off - 2, up a 3, up each-b 1, up each-b 2"));

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_files_events_and_answers_are_told_apart() {
+    fn parser_distinguishes_commands_files_events_and_output() {
         let page = "## One\n### Files\n```console\nall# cat > f <<EOF\nweb1# no command\nEOF\n(web1 is switched on)\n\
                     web1,web2# vgs\n  VG # PV\n```\nweb1# prose\n## Two\n```console\nweb1# other\n```\n";
         let all = steps(page, "One").unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_dots_stand_for_may_differ() {
+    fn output_may_differ_only_at_ellipses() {
         let answer = ["Nodes:  2", "...", "Id ... of ..."].map(String::from);
         assert!(fits(&answer, "Nodes: 2\n\nId 7 of 9\n") && fits(&answer, " Nodes: 2\nx\ny\nId 1 of 2"));
         for other in

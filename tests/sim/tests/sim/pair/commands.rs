@@ -3,7 +3,7 @@
 use initiator_scsi::cdb::{self, ReserveAction};
 
 #[test]
-fn the_target_knows_every_command_of_the_initiator_by_its_name() {
+fn target_knows_name_of_every_initiator_command() {
     let far = 1 << 32;
     for (cdb, name) in [
         (cdb::test_unit_ready(), "TEST UNIT READY"),

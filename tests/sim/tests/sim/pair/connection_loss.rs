@@ -47,7 +47,7 @@ fn story(cut_after: Option<u64>) -> u64 {
 }
 
 #[test]
-fn a_cut_at_any_byte_loses_nothing_that_was_acknowledged() {
+fn connection_loss_at_any_byte_loses_no_acknowledged_data() {
     let whole = story(None);
     assert!(whole > 8000, "{whole}");
     for at in 1..whole {
@@ -92,7 +92,7 @@ fn several_connections_carry_one_session() {
 }
 
 #[test]
-fn more_commands_than_the_window_takes_wait_their_turn() {
+fn commands_beyond_the_window_are_queued() {
     let mut far = TargetEnd::new(2);
     far.dir.queue = 4;
     let mut r = PairFixture::with(config(), far, 1);
@@ -109,7 +109,7 @@ fn more_commands_than_the_window_takes_wait_their_turn() {
 }
 
 #[test]
-fn a_command_that_takes_too_long_is_aborted_and_others_go_on() {
+fn timed_out_command_is_aborted_while_others_continue() {
     let mut r = PairFixture::new(config());
     r.up();
     r.far.hold = true;
@@ -127,7 +127,7 @@ fn a_command_that_takes_too_long_is_aborted_and_others_go_on() {
 }
 
 #[test]
-fn a_function_of_the_caller_ends_what_it_concerns() {
+fn lun_reset_aborts_only_commands_of_that_lun() {
     use iscsi::pdu::{TmfFunction, TmfResponse};
     let mut r = PairFixture::new(config());
     r.up();
@@ -151,7 +151,7 @@ fn a_function_of_the_caller_ends_what_it_concerns() {
 }
 
 #[test]
-fn a_silent_target_is_given_up_and_found_again() {
+fn silent_target_times_out_and_session_recovers() {
     let mut r = PairFixture::new(config());
     r.up();
     let before = r.s.info().stats.noop_rx_pdus;
@@ -190,7 +190,7 @@ fn pings_of_the_target_are_answered() {
 }
 
 #[test]
-fn a_target_that_asks_for_a_logout_gets_one_and_is_logged_in_to_again() {
+fn initiator_logs_in_again_after_target_closes_session() {
     for how in [CloseMode::AsyncLogout { seconds: 10 }, CloseMode::DropNow] {
         let mut r = PairFixture::new(config());
         r.up();
@@ -223,7 +223,7 @@ fn a_target_that_asks_for_a_logout_gets_one_and_is_logged_in_to_again() {
 }
 
 #[test]
-fn events_of_units_are_passed_on() {
+fn async_lun_events_are_forwarded() {
     let mut r = PairFixture::new(config());
     r.up();
     let id = r.far.m.sessions().next().unwrap().id;

@@ -38,7 +38,7 @@ fn failed(mut r: PairFixture) -> LoginFailure {
 }
 
 #[test]
-fn chap_one_way_and_mutual_in_every_algorithm() {
+fn one_way_and_mutual_chap_work_with_every_algorithm() {
     for algorithm in Algorithm::ALL {
         for mutual in [false, true] {
             for discovery in [false, true] {
@@ -66,7 +66,7 @@ fn chap_one_way_and_mutual_in_every_algorithm() {
 }
 
 #[test]
-fn an_authentication_that_fails_says_which_side_and_why() {
+fn authentication_failure_reports_side_and_reason() {
     let bob = || Some(account("bob", "a long secret"));
     let policy = || AuthPolicy {
         incoming: vec![account("bob", "a long secret")],
@@ -102,7 +102,7 @@ fn an_authentication_that_fails_says_which_side_and_why() {
 }
 
 #[test]
-fn an_account_is_no_hindrance_where_none_is_asked_for() {
+fn login_with_credentials_succeeds_if_target_requires_none() {
     let credentials =
         ChapCredentials { initiator: Some(account("bob", "a long secret")), ..ChapCredentials::default() };
     let mut r = chap(credentials, AuthPolicy::default(), false);
@@ -114,7 +114,7 @@ fn an_account_is_no_hindrance_where_none_is_asked_for() {
 }
 
 #[test]
-fn each_refusal_is_told_and_only_those_that_pass_are_tried_again() {
+fn login_failures_are_reported_and_only_transient_ones_are_retried() {
     for (refusal, status, attempts) in [
         (LoginRefusal::NotFound, LoginStatus::NotFound, 1),
         (LoginRefusal::Removed, LoginStatus::TargetRemoved, 1),

@@ -39,7 +39,7 @@ fn logs_in_reads_what_it_wrote_and_logs_out() {
 }
 
 #[test]
-fn comes_back_after_a_cut() {
+fn session_recovers_after_connection_loss() {
     let mut r = PairFixture::new(config());
     r.up();
     r.cut_all();
@@ -51,7 +51,7 @@ fn comes_back_after_a_cut() {
 
 /// Covers every key that affects data transfer, and every digest, with pieces of every size.
 #[test]
-fn data_is_whole_whatever_was_agreed() {
+fn data_is_intact_with_any_negotiated_parameters() {
     use iscsi::params::DigestKind::{Crc32c, None as Plain};
     let mut seen = std::collections::BTreeSet::new();
     for variant in 0..64u64 {
