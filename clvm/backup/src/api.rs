@@ -2,10 +2,10 @@
 //! warnings after it has cleaned up.
 //!
 //! ```text
-//!   BACKUP                                       RESTORE
-//!   ◀─ Prepared, as one line                     ◀─ GO: the volume is ready for writing
-//!   ─▶ GO: any mounted file system is frozen     ─▶ the image
-//!   ◀─ GO: the snapshot has been taken           ─▶ GO: the image's checksum matched
+//!   BACKUP                                               RESTORE
+//!   ◀─ BackupPrepared, as one line                       ◀─ PROCEED_BYTE: the volume is ready for writing
+//!   ─▶ PROCEED_BYTE: any mounted file system is frozen   ─▶ the image
+//!   ◀─ PROCEED_BYTE: the snapshot has been taken         ─▶ PROCEED_BYTE: the image's checksum matched
 //!   ◀─ the image; its last piece is sent only if the whole image is valid
 //! ```
 //! Either side signals a failure by closing the socket.

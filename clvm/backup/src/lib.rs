@@ -1,9 +1,9 @@
 //! `plinth backup` and `plinth restore`, and the node daemon's side of both.
 //!
 //! ```text
-//!   backup:  freeze ◀─ command ◀─ data socket ─ serve ◀─ clvm_engine::copy::Backup: a snapshot on all nodes
+//!   backup:  freeze ◀─ command ◀─ data socket ─ serve ◀─ clvm_engine::backup_restore::BackupCoordinator: a snapshot on all nodes
 //!                         └─▶ image, checksum, description
-//!   restore: image ─ verified ─▶ command ─ socket ─▶ serve ─▶ clvm_engine::copy::Restore: exclusive use of the volume
+//!   restore: image ─ verified ─▶ command ─ socket ─▶ serve ─▶ clvm_engine::backup_restore::RestoreCoordinator: exclusive use of the volume
 //! ```
 //!
 //! The daemon makes and undoes all changes to volumes, and a helper process freezes and thaws the file system. Both see their

@@ -1,17 +1,17 @@
 //! The lvm2 commands (`pvs`, `vgcreate`, `lvcreate` and the others), with lvm2's options, output and exit codes.
 //!
 //! ```text
-//!   arguments ─▶ options ─▶ Session ─▶ World: devices, VGs, active volumes
-//!                                        │  clvm/volume plans the changed VG
-//!                                        ▼
+//!   arguments ─▶ options ─▶ CommandSession ─▶ Inventory: devices, VGs, active volumes
+//!                                               │  clvm/volume plans the changed VG
+//!                                               ▼
 //!                                 change: through the node daemon, or directly on the devices
 //! ```
 //!
 //! | module | purpose |
 //! |---|---|
 //! | [`commands`], [`options`] | the command and option tables, which drive parsing, validation and help |
-//! | `session`, `scan`, `world` | a command's context and its view of the system |
-//! | `locks`, `change` | locking and committing changes |
+//! | `session`, `device_selection`, `inventory` | a command's context and its view of the system |
+//! | `locks`, `vg_commit` | locking and committing changes |
 //! | `report` | reports, with a table of fields |
 //! | `pv`, `vg`, `lv`, `misc` | the commands |
 //!

@@ -1,4 +1,4 @@
-//! Hex encoding of the data in a [`Piece`](crate::api::DeviceRange). Most of that data is zeroes, for example in journals, so runs of
+//! Hex encoding of the data in a [`DeviceRange`](crate::api::DeviceRange). Most of that data is zeroes, for example in journals, so runs of
 //! zeroes take a fast path.
 
 const ZERO_RUN_BYTES: usize = 256;

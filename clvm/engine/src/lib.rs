@@ -1,12 +1,12 @@
 //! The node daemon's volume engine. It creates devices for active logical volumes, and changes their VGs while they are in use.
 //!
 //! ```text
-//!   ACTIVATE, COMMIT ─▶ Volumes ─▶ Group: current metadata, open PVs, LVs in use
-//!                          │         │ specs: what each LV consists of
-//!                          │         ▼
-//!                          │        Next: tables, images, stores ─▶ suspend, write the metadata, swap, resume
+//!   ACTIVATE, COMMIT ─▶ VolumeEngine ─▶ ActiveGroup: current metadata, open PVs, LVs in use
+//!                          │              │ specs: what each LV consists of
+//!                          │              ▼
+//!                          │            GroupBuilder: tables, images, stores ─▶ suspend, write the metadata, swap, resume
 //!                          ▼
-//!                       Keepers: one resync thread    Clerk: completes moves, handles PVs that appear late
+//!                       ResyncThread: one resync thread    MaintenanceWorker: completes moves, handles PVs that appear late
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

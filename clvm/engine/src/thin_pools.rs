@@ -125,7 +125,7 @@ impl ActivePool {
         }
     }
 
-    /// Commits the metadata, bypassing the gates of the pool's volumes. The caller must hold `Volumes::changes`, so that their
+    /// Commits the metadata, bypassing the gates of the pool's volumes. The caller must hold `VolumeEngine::changes`, so that their
     /// tables cannot be replaced meanwhile.
     pub fn commit(&self) -> Result<(), VolumeError> {
         self.with_io(Pool::commit)

@@ -2,7 +2,7 @@
 //! only.
 //!
 //! ```text
-//!   Machine::run(disks, "lvcreate ...") ─▶ resulting disks, and every write and flush ─▶ power_cuts ─▶ possible disk states
+//!   SimHost::run(disks, "lvcreate ...") ─▶ resulting disks, and every write and flush ─▶ power_cuts ─▶ possible disk states
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

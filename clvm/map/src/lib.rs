@@ -2,8 +2,8 @@
 //! write.
 //!
 //! ```text
-//!   user ─▶ Volume: gate ─▶ Table ─▶ linear, striped ─▶ devices that the caller supplies: PVs, other volumes
-//!            ▲ suspend, swap, resume    └────────▶ Copies ─▶ mirror images: a raid1, or extents being moved
+//!   user ─▶ MappedVolume: gate ─▶ MappingTable ─▶ linear, striped ─▶ devices that the caller supplies: PVs, other volumes
+//!            ▲ suspend, swap, resume    └────────▶ MirrorDevice ─▶ mirror images: a raid1, or extents being moved
 //! ```
 //!
 //! | type | purpose |

@@ -2,17 +2,17 @@
 //! earlier contents.
 //!
 //! ```text
-//!   users ─▶ Origin ─ write ─▶ its chunks are in every snapshot's store, on stable storage ─▶ underlying volume
-//!                └─── read ─────────────────────────────────────────────────────────────────▶ underlying volume
-//!   users ─▶ Snapshot ─▶ chunks with an exception: the store; all others: the underlying volume
-//!   users ─▶ Merging ──▶ the same, while a Merger copies exceptions back to the underlying volume
+//!   users ─▶ OriginDevice ─ write ─▶ its chunks are in every snapshot's store, on stable storage ─▶ underlying volume
+//!                └─── read ───────────────────────────────────────────────────────────────────────▶ underlying volume
+//!   users ─▶ SnapshotDevice ─▶ chunks with an exception: the store; all others: the underlying volume
+//!   users ─▶ MergingOrigin ──▶ the same, while a Merger copies exceptions back to the underlying volume
 //! ```
 //!
 //! # How an engine uses this
 //! 1. Open a [`CowStore`] for each snapshot with [`CowStore::open`]: it reads the volume that holds the exceptions, or initializes it
 //!    if it starts with zeroes. All threads share the one object. It does blocking I/O through a function such as
-//!    `|ask| match ask { Ask::Read(at, len) => blocking.read(at, len), Ask::Write(at, bytes) => blocking.write(at, bytes,
-//!    true).map(|()| Buf::zeroed(0)) }`.
+//!    `|ask| match ask { StoreRequest::Read(at, len) => blocking.read(at, len),
+//!    StoreRequest::Write(at, bytes) => blocking.write(at, bytes, true).map(|()| Buf::zeroed(0)) }`.
 //! 2. Call [`OriginDevice::new`] with the underlying volume and all stores. Call [`SnapshotDevice::new`] with the underlying volume (not the
 //!    origin) and the snapshot's own store.
 //! 3. A new snapshot needs a new [`OriginDevice`], and no write may be in flight in the old one. Freeze its gate, wait until it has

@@ -1,10 +1,10 @@
 //! The volume groups of a host: which devices are scanned, what they contain, and how a change is written to all of them.
 //!
 //! ```text
-//!   lvm.conf ─▶ places ─▶ open ─▶ look ─▶ Looked: devices, PVs, VGs
-//!                                            │  a change, made with clvm/volume under the VG lock
-//!                                            ▼
-//!                          backup ─▶ commit ─▶ all devices ─▶ backup
+//!   lvm.conf ─▶ discovery ─▶ open ─▶ scanner ─▶ ScanResult: devices, PVs, VGs
+//!                                                  │  a change, made with clvm/volume under the VG lock
+//!                                                  ▼
+//!                                backup ─▶ commit ─▶ all devices ─▶ backup
 //! ```
 //!
 //! | part | purpose |

@@ -1,7 +1,7 @@
 //! Thin pools in the kernel's format: blocks are allocated on first write, and snapshots share them.
 //!
 //! ```text
-//!   users ─▶ Thin ─ mapped and not shared ─────────────────────────────────────────────▶ data device
+//!   users ─▶ ThinVolume ─ mapped and not shared ───────────────────────────────────────▶ data device
 //!              └── write the data to a free block, then map the block into the volume ─▶ data device
 //!   flush ─▶ data on stable storage ─▶ write new metadata blocks ─▶ write the first block, which commits them
 //! ```

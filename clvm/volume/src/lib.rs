@@ -2,8 +2,8 @@
 //! message.
 //!
 //! ```text
-//!   &VolumeGroup, request, Occasion ─▶ next VolumeGroup (seqno + 1)   ─▶ clvm_metadata::commit
-//!                                   └▶ Refusal
+//!   &VolumeGroup, request, ChangeContext ─▶ next VolumeGroup (seqno + 1)   ─▶ clvm_metadata::commit
+//!                                        └▶ VgChangeError
 //! ```
 //!
 //! | module | purpose |

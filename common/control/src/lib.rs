@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   command                                   plinthd
-//!   {"version":1,"op":"status","body":{}} ──▶ Handler::handle(op, body, progress)
+//!   {"version":1,"op":"status","body":{}} ──▶ ControlHandler::handle(op, body, progress)
 //!                                         ◀── {"progress":{..}}   any number, for a progress bar
 //!                                         ◀── {"ok":{..}}  or  {"error":{"kind":"..","message":".."}}
 //! ```

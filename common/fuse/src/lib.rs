@@ -1,9 +1,9 @@
 //! File systems in user space: the kernel's FUSE protocol, and a server loop that runs on a reactor ([`reactor::ReactorThread`]).
 //!
 //! ```text
-//!   a file on the mount ── kernel ── /dev/fuse ──▶ Server ── wire::parse ──▶ FileSystem::call(request, reply)
-//!                                        ▲                                          │ immediately, or on completion
-//!                                        └──────────── Connection ◀── Reply ◀───────┘
+//!   a file on the mount ── kernel ── /dev/fuse ──▶ FuseServer ── wire::parse ──▶ FileSystem::call(request, reply)
+//!                                        ▲                                              │ immediately, or on completion
+//!                                        └──────────── Connection ◀── Reply ◀───────────┘
 //! ```
 //!
 //! [`wire`] contains only the wire format. A [`FileSystem`] receives requests as [`wire::Operation`]s, and rejects those that it

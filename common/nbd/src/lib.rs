@@ -1,9 +1,9 @@
 //! An NBD server's export as a block device, and the protocol's wire format for clients and servers.
 //!
 //! ```text
-//!   users ══relay══▶ link (dedicated reactor: socket, timers) ─▶ Client (sans-IO) ─▶ commands, replies
-//!                      ▲ connection                                ├─ unflushed: replayed after a disconnect
-//!                      └─ handshake, on a thread that may block    └─ doubts: writes that an old connection may still execute
+//!   users ══relay══▶ connection (dedicated reactor: socket, timers) ─▶ NbdClient (sans-IO) ─▶ commands, replies
+//!                      ▲ connection                                      ├─ unflushed: replayed after a disconnect
+//!                      └─ handshake, on a thread that may block          └─ in_doubt: writes that an old connection may still execute
 //! ```
 //!
 //! Invariants: a flush succeeds only if the server that answered it has every previously acknowledged write. If that cannot be

@@ -1,10 +1,10 @@
 //! A reactor thread that several engines share, so that a request passes between them without a thread switch.
 //!
 //! ```text
-//!            ┌─────────────────────── Home: one thread, one ring ───────────────────────┐
-//!   sockets ─┤ event in lane n ──▶ handler n                                            │
+//!            ┌─────────────────────── ReactorThread: one thread, one ring ──────────────┐
+//!   sockets ─┤ event in token range n ──▶ handler n                                     │
 //!   files   ─┤ completed block requests ──▶ their frames                                │
-//!   jobs    ─┤ Home::run, ResidentRef::tell/ask ──▶ run on this thread                  │
+//!   jobs    ─┤ ReactorThread::run, HandlerRef::tell/ask ──▶ run on this thread          │
 //!            │ then each handler's `turn`, in installation order, until all are idle    │
 //!            └──────────────────────────────────────────────────────────────────────────┘
 //! ```

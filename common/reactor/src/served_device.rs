@@ -1,9 +1,9 @@
 //! A [`BlockDevice`] whose requests a handler on a reactor serves.
 //!
 //! ```text
-//!   on the reactor's thread  Port::submit ───────────────────────▶ Inbox ─▶ the handler's `turn`
-//!   on any other thread      relay ══message══▶ Port::submit ────▶   │             │
-//!                                             CompletionQueue ◀──────┴─────────────┘
+//!   on the reactor's thread  LocalChannel::submit ───────────────────────▶ DeviceInbox ─▶ the handler's `turn`
+//!   on any other thread      relay ══message══▶ LocalChannel::submit ────▶   │                   │
+//!                                             CompletionQueue ◀──────────────┴───────────────────┘
 //! ```
 //!
 //! The device is shared between threads. Its [`LocalChannel`] belongs to the reactor's thread, which looks it up by the device's number.

@@ -1,9 +1,9 @@
 //! Daemon infrastructure: backgrounding, logging, signals, the supervisor protocol and the pid file.
 //!
 //! ```text
-//!   foreground ── run ──▶ the same program in a new session ── Service::ready ──▶ the foreground process exits
+//!   foreground ── run ──▶ the same program in a new session ── StartingDaemon::ready ──▶ the foreground process exits
 //!                                  │
-//!                                  └── Ending::wait ◀── signals, an administrator, a failed component
+//!                                  └── ShutdownReceiver::wait ◀── signals, an administrator, a failed component
 //! ```
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

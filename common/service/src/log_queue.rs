@@ -1,7 +1,7 @@
 //! Non-blocking log output: a queue of lines, and a thread that writes them.
 //!
 //! ```text
-//!   any thread ── Lines::push, never blocks ──▶ queue ──▶ thread "log" ──▶ Out (may block indefinitely)
+//!   any thread ── LogQueue::push, never blocks ──▶ queue ──▶ thread "log" ──▶ LogSink (may block indefinitely)
 //!                     └ queue full: the line is dropped and counted; the next line that fits reports the count
 //! ```
 

@@ -1,8 +1,8 @@
 //! The operations of a mounted GFS2 file system, without I/O (sans-IO).
 //!
 //! ```text
-//!   user ─▶ operation ─▶ Look: reads cached blocks ─▶ result, and the disk location of file data
-//!                     └▶ Change: new blocks overlay the old ones ─▶ applied atomically, or not at all
+//!   user ─▶ operation ─▶ ReadOnlyView: reads cached blocks ─▶ result, and the disk location of file data
+//!                     └▶ FsChange: new blocks overlay the old ones ─▶ applied atomically, or not at all
 //!                                           │ if a block or its glock is missing, it is fetched and the operation restarts
 //!                                           ▼
 //!   FileSystem::commit ─▶ journal ─▶ FileSystem::checkpoint ─▶ in-place writes

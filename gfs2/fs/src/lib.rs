@@ -1,8 +1,8 @@
 //! The GFS2 mounts of this host. Connects gfs2/node to a thread, FUSE, a device and the lock manager.
 //!
 //! ```text
-//!   kernel ─ /dev/fuse ─▶ ┌─ one Home per mount: fuse::Server ─▶ calls ─▶ gfs2_node::Node ─▶ block::Channel ─┐
-//!      ▲                  └──────────────── locks ◀─▶ ha_locks::Session ──── jobs: one thread each ──────────┘
+//!   kernel ─ /dev/fuse ─▶ ┌─ one ReactorThread per mount: fuse::FuseServer ─▶ dispatch ─▶ gfs2_node::Node ─▶ block::Channel ─┐
+//!      ▲                  └──────────── dlm_locks ◀─▶ ha_locks::Session ──── jobs: one thread each ──────────────────────────┘
 //!      └─ a helper process, which may block on this one, invalidates cached pages
 //! ```
 //!

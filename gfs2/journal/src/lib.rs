@@ -1,7 +1,7 @@
 //! The first steps in opening a file system: finding its system files, and replaying the journals of crashed mounts.
 //!
 //! ```text
-//!   Disk ─▶ System::find: superblock, master directory, resource groups ─▶ Journal::open ─▶ Journal::head ─▶ replay ─▶ clean
+//!   Disk ─▶ SystemFiles::find: superblock, master directory, resource groups ─▶ JournalLocation::open ─▶ head ─▶ replay ─▶ clean
 //!   a node's changes ─▶ Transaction::encode ─▶ its journal
 //! ```
 //!

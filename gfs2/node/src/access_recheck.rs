@@ -1,7 +1,7 @@
 //! Repeats the kernel's permission check after another node changed a file's mode or owner.
 //!
 //! `fuse_permission` asks for the attributes and then checks the inode's copy of them. If the kernel has discarded the reply (see
-//! `size.rs`), it checks the old mode. The node knows which mode it reported, and checks the request that follows against that.
+//! `kernel_size.rs`), it checks the old mode. The node knows which mode it reported, and checks the request that follows against that.
 
 use std::time::Duration;
 

@@ -34,7 +34,7 @@ pub struct WriteOptions {
 /// The part of a request that is still to be written.
 struct RemainingWrite {
     file: FileId,
-    /// Identifies the request in `Known::bypassed`.
+    /// Identifies the request in `ReferencedInode::bypassed`.
     number: u64,
     /// Where the kernel believes that it goes.
     offset: u64,

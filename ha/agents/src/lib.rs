@@ -5,7 +5,7 @@
 //!                                            └─▶ a program: OCF, LSB, systemctl, rgmanager's scripts, `plinth ocf-filesystem`
 //! ```
 //!
-//! - A call returns on time, whatever its agent does. A call that times out keeps its resource locked (its "turn") until the
+//! - A call returns on time, whatever its agent does. A call that times out keeps its resource locked until the
 //!   agent finishes, so a stop never reports success while a start could still succeed.
 //! - The daemon makes no system call that could wait for a device that it serves. Child processes handle mounts and volume
 //!   groups.

@@ -1,4 +1,4 @@
-//! Parses cluster.conf. Names are checked against the schema, values as they are read, and their combination by the `rules`
+//! Parses cluster.conf. Names are checked against the schema, values as they are read, and their combination by the `validate`
 //! module.
 
 use std::collections::BTreeSet;

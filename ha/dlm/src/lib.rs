@@ -2,15 +2,15 @@
 //! the kernel's DLM. Mastering, recovery and deadlock detection form a state machine without I/O.
 //!
 //! ```text
-//!                     Lockspace::lock, convert, unlock ──▶ Reply::Done immediately, or Event::Done later
+//!                     Lockspace::lock, convert, unlock ──▶ LockReply::Done immediately, or LockEvent::Done later
 //!                                     │ master?
 //!                     this node ◀─────┴─────▶ another node: Message, batched in frames ──▶ its Lockspace ──▶ Done, Blocks
 //!
-//!   ha_node's group ─ News ─▶ handle_news: assigns masters, identically on all nodes        poll_word ─▶ the same group
+//!   ha_node's group ─ GroupEvent ─▶ handle_news: assigns masters, identically on all nodes        poll_word ─▶ the same group
 //! ```
 //!
 //! [`Lockspace`] is one lockspace on one node, and [`Dlm`] holds all of a node's lockspaces. `core` has the tables and rules of
-//! one master, `space` has the protocol between nodes, and [`wire`] has its messages. `plinth-bench volumes locks` is the
+//! one master, `lockspace` has the protocol between nodes, and [`wire`] has its messages. `plinth-bench volumes locks` is the
 //! benchmark, and tests/world injects faults.
 //!
 //! # Masters

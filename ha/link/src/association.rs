@@ -1,10 +1,10 @@
 //! An association: the keys, paths and two streams between one incarnation of this node and one of a peer.
 //!
 //! ```text
-//!   Outgoing ─▶ segment ─┐                              ┌─▶ Path: what was received, round-trip time
-//!                        ├─▶ body ─▶ Keys ─▶ datagram   │
-//!   Incoming ─▶ ack ─────┘                 ─▶ Replay ─▶ Keys ─▶ body ─▶ ack ─▶ Outgoing
-//!                                                            └─▶ segment ─▶ Incoming ─▶ messages
+//!   Outgoing ─▶ segment ─┐                                                   ┌─▶ Path: what was received, round-trip time
+//!                        ├─▶ body ─▶ SessionKeys ─▶ datagram                 │
+//!   Incoming ─▶ ack ─────┘                        ─▶ ReplayWindow ─▶ SessionKeys ─▶ body ─▶ ack ─▶ Outgoing
+//!                                                                                    └─▶ segment ─▶ Incoming ─▶ messages
 //! ```
 //!
 //! Rekeying happens within the stream. The initiator sends the first handshake message and the responder replies. Each end

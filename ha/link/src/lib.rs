@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   send(peer, message) ─▶ number, split into datagrams ─▶ encrypt ─▶ poll_datagram ─▶ UDP, on the best path
-//!   handle_datagram ─▶ decrypt, drop replays ─▶ acknowledge, put in order ─▶ Event::Message
+//!   handle_datagram ─▶ decrypt, drop replays ─▶ acknowledge, put in order ─▶ LinkEvent::Message
 //! ```
 //!
 //! Each pair of node incarnations has one *association*. It begins with a handshake that proves knowledge of the cluster key. It

@@ -1,9 +1,9 @@
 //! A node's lock manager ([`ha_dlm`]), with its threads and connections.
 //!
 //! ```text
-//!   callers ── Locks ──▶ ┌ "locks": one thread ┐ ◀── News ── a thread for each lockspace's group
-//!                        │  ha_dlm::Dlm        │
-//!   TCP, encrypted ────▶ └─────────────────────┘ ──▶ a writer for each member
+//!   callers ── LockManager ──▶ ┌ "locks": one thread ┐ ◀── GroupEvent ── a thread for each lockspace's group
+//!                              │  ha_dlm::Dlm        │
+//!   TCP, encrypted ──────────▶ └─────────────────────┘ ──▶ a writer for each member
 //! ```
 //!
 //! Each pair of members has one connection, which the node with the lower ID opens, encrypted with the cluster key

@@ -2,9 +2,9 @@
 //! [`Plan`].
 //!
 //! ```text
-//!   Rm, State ─▶ facts: what may run where ─▶ place: scores, service by service ─▶ settle: unmet order constraints, restarts
-//!                                               ▲                                    │
-//!                                               └────── until nothing changes ───────┴─▶ plan: a graph of actions, or explain
+//!   Rm, PlannerState ─▶ facts: what may run where ─▶ placement_pass: scores per service ─▶ ordering: unmet order constraints, restarts
+//!                                                      ▲                                     │
+//!                                                      └────── until nothing changes ────────┴─▶ plan: a graph of actions, or explain
 //! ```
 //!
 //! The function uses neither a clock nor randomness, so all nodes with the same state compute the same plan. Every plan has these

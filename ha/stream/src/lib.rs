@@ -20,8 +20,8 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `card` | the identity that each end presents |
-//! | `meeting` | the handshake |
+//! | `identity` | the identity that each end presents |
+//! | `handshake` | the handshake |
 //! | `keys` | ciphers, sequence numbers and rekeying |
 //! | `records` | conversion between bytes and records |
 

@@ -3,7 +3,7 @@
 //! ```text
 //!  sockets ─▶ Session ─ Completed ─▶ Disk ─ Finish ─▶ the thread's completion queue ─▶ submitter
 //!     ▲          ▲                    │  ▲
-//!     │          └────── Issue ───────┘  └── Inbox ◀── Port::submit
+//!     │          └────── Issue ───────┘  └── DeviceInbox ◀── LocalChannel::submit
 //!     └── one send per connection and loop iteration
 //! ```
 //!

@@ -1,8 +1,8 @@
 //! Ends a cluster node's incarnation: its sessions, its disks and all of their requests.
 //!
 //! ```text
-//!   a target rejects the incarnation's login ─┬▶ requests fail ─▶ sessions log out ─▶ disks are removed (Change::Went, fenced)
-//!   the node discards its state ──────────────┘                                       └─▶ Change::Fenced, if a target said so
+//!   a target rejects the incarnation's login ─┬▶ requests fail ─▶ sessions log out ─▶ disks are removed (DiskChange::Went, fenced)
+//!   the node discards its state ──────────────┘                                       └─▶ DiskChange::Fenced, if a target said so
 //! ```
 //!
 //! A write from one incarnation never reaches the LUN through a session of the next, because a disk never has paths of both.

@@ -6,13 +6,13 @@
 //! | module | content |
 //! |---|---|
 //! | [`api`] | requests and replies, as plain data |
-//! | `engine` | the event loop, and the table of commands in flight |
+//! | `event_loop` | the event loop, and the table of commands in flight |
 //! | `sockets` | name lookups, sockets, sending and receiving |
 //! | `sessions` | logins, connection losses, logouts, scans, and their waiters |
 //! | `disks` | the grouping of LUNs into disks, with their names and paths |
-//! | `lives` | the end of a cluster node's incarnation |
-//! | `marks` | markers for the sessions that a killed process left behind |
-//! | `raw` | individual SCSI commands for managing LUNs |
+//! | `incarnation` | the end of a cluster node's incarnation |
+//! | `login_markers` | markers for the sessions that a killed process left behind |
+//! | `raw_commands` | individual SCSI commands for managing LUNs |
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

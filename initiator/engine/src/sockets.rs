@@ -1,8 +1,8 @@
 //! Connections: resolves names, connects sockets, and moves data between sockets and sessions.
 //!
 //! ```text
-//!   Action::Connect ─▶ Finding ─addresses─▶ Dialing ─connected─▶ Open ─Action::Close─▶ Closed ─▶ freed once the kernel has
-//!                         └────────────────────┴──── no address left: connect_failed             returned every buffer
+//!   SessionAction::Connect ─▶ Finding ─addresses─▶ Dialing ─connected─▶ Open ─SessionAction::Close─▶ Closed ─▶ freed once the kernel has
+//!                                └────────────────────┴──── no address left: connect_failed                    returned every buffer
 //! ```
 
 use std::io;

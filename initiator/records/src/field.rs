@@ -33,7 +33,7 @@ pub struct RecordField<R: 'static> {
     pub get_mut: fn(&mut R) -> &mut dyn RecordValue,
 }
 
-/// A table of fields: `"key" => path.of.field, Mark;`.
+/// A table of fields: `"key" => path.of.field, KeyAttribute;`.
 macro_rules! fields {
     ($record:ty; $($key:literal => $($path:ident).+, $mark:ident;)*) => {
         &[$($crate::field::RecordField {

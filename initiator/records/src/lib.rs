@@ -1,7 +1,7 @@
 //! Parses and writes open-iscsi's records: nodes, discovery portals, interfaces, `iscsid.conf` and `initiatorname.iscsi`.
 //!
 //! ```text
-//!   # BEGIN RECORD 2.1.8            Record::parse ──▶  Node { name, startup, session, conn, iface, .. }
+//!   # BEGIN RECORD 2.1.8            Record::parse ──▶  NodeRecord { name, startup, session, conn, iface, .. }
 //!   node.name = iqn.2020-01.com.x   ◀── Record::write
 //!   ...
 //!   # node.plinth.shared = Yes      Plinth-specific keys, which open-iscsi treats as comments

@@ -2,10 +2,10 @@
 //! machine sees it).
 //!
 //! ```text
-//!   Action::Connect          connected            final Login Response
+//!   SessionAction::Connect   connected            final Login Response
 //!   ───────────────▶ Opening ─────────▶ Login ─────────────────────▶ Full
 //!                       │                 │                            │
-//!                       └─────────────────┴──── Action::Close ─────────┴──▶ Dead ──(both batches returned)──▶ freed
+//!                       └─────────────────┴──── SessionAction::Close ──┴──▶ Dead ──(both batches returned)──▶ freed
 //! ```
 
 use base::Mono;
@@ -56,7 +56,7 @@ pub(crate) struct Conn {
     /// When a send last made progress.
     pub last_tx: Mono,
     pub ping: Option<PendingPing>,
-    /// Whether an `Action::Transmit` is pending.
+    /// Whether a `SessionAction::Transmit` is pending.
     pub announced: bool,
     /// The number of commands in flight on this connection.
     pub tasks: u32,

@@ -3,7 +3,7 @@
 //! ```text
 //!   names, AuthMethod ──▶ Security ──CHAP, as many texts as needed──▶ Operational ──all keys──▶ full feature phase
 //!                            │                                             │
-//!                            └───── status 0x01xx: redirect; 0x02xx, 0x03xx: refused ──▶ Action::Close, then the next step
+//!                            └───── status 0x01xx: redirect; 0x02xx, 0x03xx: refused ──▶ SessionAction::Close, then the next step
 //! ```
 //!
 //! Either side may split a text across several PDUs (C bit). The other side replies with empty PDUs until the text is complete.

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   plan ─┬─▶ script: for real hosts
-//!         └─▶ cluster: the foreground process ─▶ `room` ─▶ demo machines, each with its own init, on a switch
+//!         └─▶ cluster: the foreground process ─▶ `rack` ─▶ demo machines, each with its own init, on a switch
 //!                 ▲ control socket
-//!   `verbs`, `status`, `load`
+//!   `commands`, `status`, `load`
 //! ```
 //!
 //! Invariant: the kernel objects that the demo creates are unnamed, and exist only while a pipe from the demo process is open.

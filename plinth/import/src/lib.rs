@@ -2,7 +2,7 @@
 //! (docs/migration/import.md).
 //!
 //! ```text
-//!   input: files, detected by content ─▶ targets, drbd, cluster ─▶ Plan: notes and complete files ─▶ report ─ confirmed ─▶ apply
+//!   input: files, detected by content ─▶ targets, drbd, cluster ─▶ ImportPlan: notes and complete files ─▶ report ─ confirmed ─▶ apply
 //! ```
 //!
 //! Only `apply` writes files. Every file in a plan has been validated by the daemon's own parser. Anything that Plinth cannot

@@ -1,7 +1,7 @@
 //! Sequential device I/O on one thread, with several requests in flight.
 //!
 //! ```text
-//!   Reader::next ◀─ in order ─ window of reads ◀── Lane (the thread's ring) ──▶ writes in flight ◀─ Writer::put
+//!   PipelinedReader::next ◀─ in order ─ window of reads ◀── IoPipeline (the thread's ring) ──▶ writes in flight ◀─ PipelinedWriter::put
 //! ```
 //!
 //! The reader and the writer each drive the shared ring while they wait, so reads continue while a write is pending.

@@ -1,16 +1,16 @@
 //! `plinthd`, the node daemon. It runs every subsystem that this host's configuration requires, in one process.
 //!
 //! ```text
-//!   commands ── control socket ──▶ Control ─▶ Parts ─┬─ attachments   the host's block devices
-//!   tgtadm ──── its own socket ──▶ target            ├─ target        LUNs backed by files and registry devices
-//!   signals ──▶ Ending                               ├─ initiator     sessions, and what starts with the node
-//!                                                    ├─ cluster       the node's cluster membership
-//!                                                    └─ witness       the witness service for other clusters
-//!                                                         │
-//!                                                      Context: root, registry, ring thread, state that subsystems publish
+//!   commands ── control socket ──▶ ControlDispatcher ─▶ Subsystems ─┬─ attachments   the host's block devices
+//!   tgtadm ──── its own socket ──▶ target                           ├─ target        LUNs backed by files and registry devices
+//!   signals ──▶ ShutdownReceiver                                    ├─ initiator     sessions, and what starts with the node
+//!                                                                   ├─ cluster       the node's cluster membership
+//!                                                                   └─ witness       the witness service for other clusters
+//!                                                                        │
+//!                                                                     NodeContext: root, registry, ring thread, state that subsystems publish
 //! ```
 //!
-//! Each subsystem (`Part`) has an entry in the list in parts.rs, and a file or directory next to that file. Subsystems reach each
+//! Each subsystem (`Subsystem`) has an entry in the list in subsystems.rs, and a file or directory next to that file. Subsystems reach each
 //! other through the state that they publish in the [`context::NodeContext`].
 //!
 //! The initiator and the attachments share one reactor ([`reactor::ReactorThread`]), so a request from a mounted file system reaches the

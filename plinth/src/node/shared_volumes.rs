@@ -1,10 +1,10 @@
 //! Volume groups that several cluster nodes share: the messages between the nodes, and the locks that control access.
 //!
 //! ```text
-//!   volumes ── Others ──▶ ┌ "volumes-cluster" ┐ ◀─ News, ─▶ messages: the cluster's group "volumes"
-//!      ▲                  │  Everywhere       │
-//!      │                  └───────────────────┘ ─ other nodes' tasks ─▶ two threads: one suspends volumes, one does the rest
-//!      └──────────────────────────────────────────────────────────────────┘
+//!   volumes ── PeerNodes ──▶ ┌ "volumes-cluster" ┐ ◀─ GroupEvent, ─▶ messages: the cluster's group "volumes"
+//!      ▲                     │  Broadcaster      │
+//!      │                     └───────────────────┘ ─ other nodes' tasks ─▶ two threads: one suspends volumes, one does the rest
+//!      └─────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! Two worker threads are needed to avoid a deadlock. A local change may wait for other nodes to suspend their volumes, while

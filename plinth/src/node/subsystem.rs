@@ -1,4 +1,4 @@
-//! The trait for the node's subsystems. To add one, create a module next to this file and add it to the list in parts.rs.
+//! The trait for the node's subsystems. To add one, create a module next to this file and add it to the list in subsystems.rs.
 
 use std::fmt;
 use std::sync::Arc;

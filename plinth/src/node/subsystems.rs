@@ -53,7 +53,7 @@ pub static SUBSYSTEMS: &[&dyn Subsystem] = &[
     &Web,
 ];
 
-/// Each subsystem may take `1 / SHARE` of the shutdown timeout.
+/// Each subsystem may take `1 / STOP_TIMEOUT_DIVISOR` of the shutdown timeout.
 const STOP_TIMEOUT_DIVISOR: u32 = 3;
 
 /// How long the status waits for a subsystem.

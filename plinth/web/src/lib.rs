@@ -1,13 +1,13 @@
 //! The web UI for monitoring and managing a SAN: its server, which runs in the node daemon, and `plinth web`.
 //!
 //! ```text
-//!   browser ─▶ http ─▶ guard ─▶ routes ─▶ overview ◀─ report ◀─ Station ◀─ pollers ─▶ the control socket
-//!                                 │           ▲                   │ history, timeline
-//!                                 │           └─ peers ◀─ channel ─▶ other hosts: their reports
+//!   browser ─▶ http ─▶ guard ─▶ routes ─▶ overview ◀─ report ◀─ StatusCache ◀─ pollers ─▶ the control socket
+//!                                 │           ▲                        │ history, timeline
+//!                                 │           └─ peers ◀─ peer_channel ─▶ other hosts: their reports
 //!                                 └─▶ explain, actions ─▶ the commands that an admin would type
 //! ```
 //!
-//! A browser's status request never waits for storage. Each subsystem has a poller thread ("lookout") that sends one request at a
+//! A browser's status request never waits for storage. Each subsystem has a poller thread that sends one request at a
 //! time, and stores the reply in the status cache (`StatusCache`). A hung subsystem blocks only its own poller, and is shown as
 //! unresponsive. While there are no viewers, the pollers fetch only what the timeline and graphs need, and other hosts are not
 //! queried.

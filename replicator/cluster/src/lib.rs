@@ -1,9 +1,9 @@
 //! Replication between two nodes of one cluster. If the nodes lose contact, the cluster decides which one continues.
 //!
 //! ```text
-//!   cluster group ─ News ─▶ Referee ─ Word ─▶ Guard ─ Step ─▶ the device's state machine, connection and users
-//!                              ▲                                                          │
-//!                              └────────────── "the peer is unreachable" ─────────────────┘
+//!   cluster group ─ GroupEvent ─▶ ReplicaArbiter ─ ClusterVerdict ─▶ ResourceGuard ─ GuardStep ─▶ the device's state machine,
+//!                                    ▲                                                            connection and users
+//!                                    └────────────── "the peer is unreachable" ────────────────────────┘
 //! ```
 //!
 //! Each node has one [`ReplicaArbiter`], and both reach the same decision. Each resource has one [`ResourceGuard`].

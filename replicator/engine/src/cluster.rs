@@ -1,12 +1,12 @@
 //! Resources whose peer is a node of the same cluster. If the nodes lose contact, the cluster decides which one continues.
 //!
 //! ```text
-//!   connection lost ─▶ requests wait ─▶ Happened::Apart ─▶ the cluster ─┬─▶ Word::Harmless ─▶ they resume without the peer
-//!                                                                       └─▶ Word::GiveUp ───▶ they fail, the I/O gate closes
-//!   the peer is a member ─▶ Word::Together ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
+//!   connection lost ─▶ requests wait ─▶ ReplicaEvent::Apart ─▶ the cluster ─┬─▶ ClusterVerdict::Harmless ─▶ they resume without the peer
+//!                                                                           └─▶ ClusterVerdict::GiveUp ───▶ they fail, the I/O gate closes
+//!   the peer is a member ─▶ ClusterVerdict::Together ─▶ connected ─▶ both are in sync ─▶ primary again, the I/O gate opens
 //! ```
 //!
-//! Each resource has a `Guard` from `replicator/cluster`, which decides what a verdict requires. This module carries that out.
+//! Each resource has a `ResourceGuard` from `replicator/cluster`, which decides what a verdict requires. This module carries that out.
 //! A volume's `door` is its I/O gate.
 
 use std::time::Duration;

@@ -10,29 +10,29 @@
 //! | `resource` | a resource with its state machine, volumes and connection; executes the state machine's outputs |
 //! | `connection` | the handshake that establishes both sockets, and pings |
 //! | `sockets` | socket I/O on the ring |
-//! | `sealed` | encrypted connections between cluster nodes |
-//! | `stream` | packet framing |
+//! | `encryption` | encrypted connections between cluster nodes |
+//! | `framing` | packet framing |
 //! | [`cluster`] | cluster verdicts for a resource whose peer is a cluster node |
-//! | `door` | a volume's I/O gate |
+//! | `io_gate` | a volume's I/O gate |
 //! | `backing` | opening and recovering a backing disk |
 //! | [`local_disk`] | opening a block device or an image file |
-//! | `small_sectors` | 512-byte sectors on a disk with larger ones |
+//! | `sector_emulation` | 512-byte sectors on a disk with larger ones |
 //! | `disk_watch` | disks that hang or are replaced |
 //! | `revisions` | disks that were rolled back to a snapshot |
-//! | `calls` | the drbdsetup requests |
+//! | `requests` | the drbdsetup requests |
 //! | `options` | translation of drbd.conf options for the state machine, and changes at run time |
-//! | `wishes` | administrative actions on a device, and their waiting callers |
+//! | `admin_actions` | administrative actions on a device, and their waiting callers |
 //! | `suspensions` | `suspend-io` callers and timeouts |
-//! | `loans` | temporary allowances for two primaries, for a migration |
-//! | `leaving` | disconnecting, detaching, and deleting devices and resources |
+//! | `dual_primary_grant` | temporary allowances for two primaries, for a migration |
+//! | `teardown` | disconnecting, detaching, and deleting devices and resources |
 //! | `resize` | online growth |
-//! | `happened` | dispatch of state machine events to the log, handlers and waiting callers |
+//! | `event_dispatch` | dispatch of state machine events to the log, handlers and waiting callers |
 //! | `handlers` | the programs in drbd.conf's `handlers` section |
-//! | `questions` | read-only requests |
-//! | `given_up` | divergence snapshots |
-//! | `kept` | the persisted configuration, for the next process |
-//! | `journal` | incremental saving of that configuration |
-//! | [`api`] | status and events as data, produced by `view`, `pace` and `news` |
+//! | `queries` | read-only requests |
+//! | `divergence` | divergence snapshots |
+//! | `persisted_config` | the persisted configuration, for the next process |
+//! | `config_journal` | incremental saving of that configuration |
+//! | [`api`] | status and events as data, produced by `status`, `sync_progress` and `event_log` |
 //! | [`show`] | status and events in the formats of DRBD's tools |
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

@@ -1,9 +1,9 @@
 //! Copy-on-write snapshots, which preserve a point-in-time image of a disk while it is written to.
 //!
 //! ```text
-//!   replicator ─▶ Keeper ─ write ─▶ the old data and its map entry are on the store's stable storage ─▶ disk
-//!                    └──── read ──────────────────────────────────────────────────────────────────────▶ disk
-//!   snapshot reader ─▶ Kept ─▶ copied chunks: from the store; all others: from the disk
+//!   replicator ─▶ CowChannel ─ write ─▶ the old data and its map entry are on the store's stable storage ─▶ disk
+//!                    └──── read ──────────────────────────────────────────────────────────────────────────▶ disk
+//!   snapshot reader ─▶ SnapshotDevice ─▶ copied chunks: from the store; all others: from the disk
 //! ```
 //!
 //! Each [`Snapshot`] has its own store, normally a sparse file. It holds a header, a map with two bits per chunk of the disk, and

@@ -2,9 +2,9 @@
 //! serve concurrently. Sans-IO, built on the group [`GROUP`] of [`ha_node::group`].
 //!
 //! ```text
-//!   scsi::LogicalUnit ── Wish ──▶ Machine ── message ──▶ total order ──▶ Ledger, identical on every ledger holder ──▶ its file
-//!          ▲                                                               │ one round: every server has applied it,
-//!          └──────────────── install, hold, abort; Verdict ◀───────────────┘ and every ledger holder has persisted it
+//!   scsi::LogicalUnit ── ClusterRequest ──▶ LedgerMachine ── message ──▶ total order ──▶ Ledger, identical on every ledger holder ──▶ its file
+//!          ▲                                                                               │ one round: every server has applied it,
+//!          └──────────────── install, hold, abort; ClusterVerdict ◀────────────────────────┘ and every ledger holder has persisted it
 //! ```
 //!
 //! The *ledger* is the replicated state. A *ledger holder* ("keeper" in the code) is a member that has it. A *server* of a LUN

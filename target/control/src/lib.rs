@@ -3,9 +3,9 @@
 //! targets.conf parser ([`config`]), the saved state, and the table of fenced nodes ([`admission`]).
 //!
 //! ```text
-//!   management socket ── Request ──▶ Control::apply ── open, update, close ──▶ Backend (the engine)
-//!          ▲                             │                                         ▲
-//!          └────────── Response ◀────────┴──────────── Snapshot after a change ────┘
+//!   management socket ── MgmtRequest ──▶ ControlState::apply ── open, update, close ──▶ Backend (the engine)
+//!          ▲                                 │                                              ▲
+//!          └────────── MgmtResponse ◀────────┴──────────── Snapshot after a change ─────────┘
 //! ```
 //!
 //! [`ControlState`] is a plain struct owned by one thread. A request, or a batch of requests, changes it atomically ([`transaction`]).

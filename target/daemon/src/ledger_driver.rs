@@ -2,9 +2,9 @@
 //! state of the cluster's LUNs whether or not it serves any.
 //!
 //! ```text
-//!   workers, control plane ── Input ──▶ "units" ──▶ "units-send" ──▶ the group
-//!                                        ▲   └────▶ "units-store" ─▶ the file
-//!                      "units-hear" ─────┘
+//!   workers, control plane ── DriverInput ──▶ "units" ──▶ "units-send" ──▶ the group
+//!                                              ▲   └────▶ "units-store" ─▶ the file
+//!                      "units-hear" ───────────┘
 //! ```
 //!
 //! The "units" thread blocks only on its input. Its queue is bounded by the number of tasks that wait for its replies, and by

@@ -1,9 +1,9 @@
 //! A clustered LUN, whose state the cluster persists: its requests to the cluster, and the cluster's calls into it.
 //!
 //! ```text
-//!   task ── Wish ──▶ Cluster ── total order ──▶ every node that serves the LUN: LogicalUnit::install, hold, ...
-//!     ▲                                              │
-//!     └───────────────── Verdict ◀── applied by all of them, and durable
+//!   task ── ClusterRequest ──▶ LunCluster ── total order ──▶ every node that serves the LUN: LogicalUnit::install, hold, ...
+//!     ▲                                                           │
+//!     └───────────────── ClusterVerdict ◀── applied by all of them, and durable
 //! ```
 //!
 //! While [`LunCluster::serves`] returns false, no task of the LUN advances, so nothing is changed and no reply is sent.

@@ -1,9 +1,9 @@
 //! Transport-independent SCSI logical units (SPC-4, SBC-3/4).
 //!
 //! ```text
-//!  transport ── Command ──▶ Task::new(&ItNexusLun) ── step(Input::Start) ──▶ Step::Io ... Step::Done(Reply)
-//!                                       ▲                                      │
-//!                                       └────── step(Input::Io { .. }) ◀───────┘  the engine runs the operation
+//!  transport ── Command ──▶ Task::new(&ItNexusLun) ── step(TaskInput::Start) ──▶ TaskStep::Io ... TaskStep::Done(ScsiReply)
+//!                                       ▲                                            │
+//!                                       └────── step(TaskInput::Io { .. }) ◀─────────┘  the engine runs the operation
 //! ```
 //!
 //! A [`Task`] is a sans-IO state machine: it requests one operation at a time, and is resumed with the result. The engine owns

@@ -3,7 +3,7 @@
 //! ```text
 //!   Start
 //!     ▼ checks in the order of SAM-5 5.3: unit attention, reservation, sanitize, ready, writable, CDB
-//!   handler ──▶ reply, or a Job that is stepped until it is done
+//!   handler ──▶ reply, or a CommandJob that is stepped until it is done
 //! ```
 //!
 //! A task may be dropped at any time, except while one of its operations is running. Dropping it releases its range locks.

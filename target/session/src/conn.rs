@@ -8,7 +8,7 @@
 //!                             │ refused, timeout                   │ protocol error, tx stall,    │ all sent, or
 //!                             │                                    │ peer timeout, management     │ `close_by` passed
 //!                             ▼                                    ▼                              ▼
-//!                          Closing ────────────────────────────▶ Closing ─────────────────────▶ (free, Action::Close)
+//!                          Closing ────────────────────────────▶ Closing ─────────────────────▶ (free, TargetAction::Close)
 //!      any state: socket failed, end of stream, handover ───────────────────────────────────▶ (free)
 //! ```
 
@@ -70,7 +70,7 @@ pub(crate) struct Conn {
     pub close_by: Mono,
     /// The deadline of the timer that is currently armed for this connection.
     pub timer_at: Mono,
-    /// Whether an `Action::Transmit` is pending.
+    /// Whether a `TargetAction::Transmit` is pending.
     pub announced: bool,
     /// PDUs received.
     pub pdus_in: u64,

@@ -5,10 +5,10 @@
 //! completions and time, and takes out bytes and [`TargetAction`]s.
 //!
 //! ```text
-//!   bytes ─▶ rx ─▶ login ─▶ join ─▶ session            Action::Execute ─▶ engine ─▶ task_done ─▶ reply
-//!             └──▶ full ─▶ command ─▶ write (data) ─────────┘                                     │
-//!                   ├────▶ tmf, text, logout, nop                                                 ▼
-//!                   └────▶ erl (SNACK, reassign)              bytes ◀──────── tx ◀──────── queued PDUs
+//!   bytes ─▶ rx ─▶ login ─▶ login_session ─▶ session          TargetAction::Execute ─▶ engine ─▶ task_done ─▶ reply
+//!             └──▶ full_feature ─▶ command ─▶ write_data ───────────┘                                           │
+//!                   ├────▶ tmf, text, logout, nop                                                               ▼
+//!                   └────▶ error_recovery (SNACK, reassign)                 bytes ◀──────── tx ◀──────── queued PDUs
 //! ```
 //!
 //! Buffers move out for an operation, and come back with its completion. The batches from [`SessionMachine::take_rx`] and

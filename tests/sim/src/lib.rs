@@ -4,7 +4,7 @@
 //! There are four kinds of simulation. The first has real targets and a checking initiator:
 //!
 //! ```text
-//!   Initiator ─┐                                        ┌─ session Machine ── scsi Task ── LogicalUnit
+//!   Initiator ─┐                                        ┌─ SessionMachine ── scsi Task ── LogicalUnit
 //!   Initiator ─┼─ Net: fragments, delays, disconnects ──┤ Target (plays the role of the engine)  │
 //!   Initiator ─┘                                        └──────────────── FaultDevice: cache, torn writes, stalls, errors
 //!         └─ checked by: Oracle (data), Reservations (write access), the initiator's own protocol checks

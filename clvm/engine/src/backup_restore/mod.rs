@@ -1,9 +1,9 @@
 //! Point-in-time backups of volumes that may be in use on any node, and restores.
 //!
 //! ```text
-//!   copying node: Backup                     all nodes: Snapshot
+//!   copying node: BackupCoordinator          all nodes: BackupSnapshot
 //!   create the store (an LV) ─ Prepare ────▶ activate the store, or ensure that the volume stays inactive
-//!   suspend the volume everywhere ─ Begin ─▶ resume I/O; a write waits until its chunks are copied (clvm_snapshot::shared)
+//!   suspend the volume everywhere ─ Begin ─▶ resume I/O; a write waits until its chunks are copied (clvm_snapshot::clustered)
 //!   read ─ Check (periodic, and last) ─────▶ was all old data preserved? Data already read needs no copy
 //!   End, then remove the store
 //! ```

@@ -2,10 +2,10 @@
 //! image is filled while I/O continues.
 //!
 //! ```text
-//!   user threads: channels ─▶ images        State: in-sync images, regions that may differ, I/O in flight
-//!                     │  ▲ wait, resume       ▲
-//!                     ▼  │                    │
-//!   one thread:     Keeper ─ copies regions, writes the log ─▶ images, metadata volumes
+//!   user threads: channels ─▶ images        MirrorState: in-sync images, regions that may differ, I/O in flight
+//!                     │  ▲ wait, resume             ▲
+//!                     ▼  │                          │
+//!   one thread:     ResyncWorker ─ copies regions, writes the log ─▶ images, metadata volumes
 //! ```
 //!
 //! Invariants:

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`Section`], [`Entry`] | a text as a tree, for entries whose meaning is unknown |
 //! | `grammar` | the parser rules |
-//! | `usual` | a fast path for entries in the form that lvm2 writes to disk |
+//! | `fast_path` | a fast path for entries in the form that lvm2 writes to disk |
 //! | `reader` | reads entry by entry, with the position of each error; [`crate::VolumeGroup`] uses it without building a tree |
 //! | `printer` | writes like lvm2: plain on disk, with indentation and comments in a backup file |
 //!

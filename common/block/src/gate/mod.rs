@@ -2,7 +2,7 @@
 //! fenced. Only the cluster changes its state, and the [`GatedDevice`] layer enforces it.
 //!
 //! ```text
-//!   cluster ── Gate::set ──▶ ┌ Gate ┐ ◀── one load per request ── channels of Gated, on any thread ──▶ device
+//!   cluster ── Gate::set ──▶ ┌ Gate ┐ ◀── one load per request ── channels of GatedDevice, on any thread ──▶ device
 //!           ◀─ when_settled ─┘      └──── notifies them ──▶ they release or reject waiting requests, and report
 //!                                                           when all requests that passed earlier have completed
 //! ```

@@ -1,4 +1,4 @@
-//! The tables of resources and locks. A master's decisions are in `rules`.
+//! The tables of resources and locks. A master's decisions are in `grant`.
 //!
 //! Locks and resources are stored in two vectors and refer to each other by index. Freed slots are reused first, so locking and
 //! unlocking allocate nothing once the vectors have grown. `index` finds resources by name. Each shard (a *family* in the code)

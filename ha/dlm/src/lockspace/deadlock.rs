@@ -1,6 +1,6 @@
 //! Detects deadlocks between processes, across resources and nodes.
 //!
-//! A resource's master detects a conversion deadlock immediately (`core::rules`). Any other deadlock is searched for only after a
+//! A resource's master detects a conversion deadlock immediately (`core::grant`). Any other deadlock is searched for only after a
 //! long wait. The first member collects the wait-for graph from all members three times, and keeps the edges that were in every
 //! round.
 //!

@@ -2,11 +2,11 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `server`, `caller` | the server thread and its connections |
-//! | `service` | request handling: storage admission, votes and their files |
+//! | `server`, `connection` | the server thread and its connections |
+//! | `handler` | request handling: storage admission, votes and their files |
 //! | `vote_files` | where each cluster's state is stored |
 //! | `keys` | the clusters that a host serves |
-//! | `client`, `agent` | the client, and `fence_plinth` |
+//! | `client`, `fence_agent` | the client, and `fence_plinth` |
 //! | `vote` | the thread with which a node requests and renews the vote |
 
 mod client;

@@ -7,8 +7,8 @@
 //! a.set(R2, R1.u32(0)).set(R3, R1.u32(4));
 //! a.set(R4, R2).add(R4, 14).when(R4.gt(R3), |a| a.exit(XDP_PASS));
 //! a.set(R2.u32(0), 0x0202_0202).set(R2.u16(4), 0x0202);
-//! a.set(R1, link).set(R2, 0).call(Helper::Redirect).exit(R0);
-//! Program::load(Kind::Xdp, "forward", &a.finish()?)
+//! a.set(R1, link).set(R2, 0).call(BpfHelper::Redirect).exit(R0);
+//! Program::load(ProgramType::Xdp, "forward", &a.finish()?)
 //! ```
 //!
 //! R0 is the assembler's scratch register. Any operation that needs a temporary (a memory-to-memory move, a comparison with

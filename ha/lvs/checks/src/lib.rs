@@ -1,4 +1,4 @@
-//! Health checks: their schedule (`rhythm`), the thread that runs them (`checker`), and the protocols that they speak (`probe`).
+//! Health checks: their schedule (`schedule`), the thread that runs them (`checker`), and the protocols that they speak (`probe`).
 //!
 //! Every reply is treated as untrusted. Its size and duration are limited, and quotations from it are short and sanitised.
 

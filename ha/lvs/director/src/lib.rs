@@ -6,7 +6,7 @@
 //!   health checks ──┘            └─▶ effects: log lines, scripts, logout requests to iSCSI sessions
 //! ```
 //!
-//! - A manual change (`hand`) overrides a file until that file changes. The exception is a deleted service, which returns at any
+//! - A manual change (`manual_changes`) overrides a file until that file changes. The exception is a deleted service, which returns at any
 //!   reload, because an administrator who cleared the table expects a reload to restore it.
 //! - Only a manual change removes a server while it has connections. A server that is down, or was removed from its file, gets
 //!   weight 0 first.

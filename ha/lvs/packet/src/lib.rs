@@ -1,7 +1,7 @@
 //! Parses packets and rewrites them for forwarding.
 //!
 //! ```text
-//!   packet ─▶ reassemble fragments ─▶ Flows ─▶ NAT, client's address ─▶ TTL, MTU ─▶ fragment ─▶ tunnel ─▶ Output
+//!   packet ─▶ reassemble fragments ─▶ Flows ─▶ NAT, client's address ─▶ TTL, MTU ─▶ fragment ─▶ tunnel ─▶ OutputPackets
 //!               └─ ICMP error: the quoted packet's connection ─┘          └─ ICMP error to the sender
 //! ```
 //!

@@ -1,9 +1,9 @@
 //! The threads, sockets and address management for VRRP.
 //!
 //! ```text
-//!   wire: adverts, ARP, NA ──┐                         ┌─▶ holder: addresses with a lease, routes, macvlans
-//!   kernel link events ──────┼─▶ engine: one thread, ──┼─▶ wire: adverts, announcements
-//!   trackers: a thread each ─┘   lvs_vrrp::Machine     └─▶ notifier: scripts in order, on other threads
+//!   sockets: adverts, ARP, NA ──┐                                  ┌─▶ address_manager: addresses with a lease, routes, macvlans
+//!   kernel link events ─────────┼─▶ engine: one thread, ───────────┼─▶ sockets: adverts, announcements
+//!   trackers: a thread each ────┘   lvs_vrrp::VrrpStateMachine     └─▶ notifier: scripts in order, on other threads
 //! ```
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]

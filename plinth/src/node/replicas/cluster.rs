@@ -2,9 +2,9 @@
 //! users.
 //!
 //! ```text
-//!   cluster ─ News ─▶ ┌ "replica-cluster" ┐ ─ Word ─▶ replicator ─▶ the device's I/O gate
-//!                     │  Referee          │ ◀─ Happened ──┘
-//!                     └───────────────────┘ ─▶ "replica-users": the target and attachments
+//!   cluster ─ GroupEvent ─▶ ┌ "replica-cluster" ┐ ─ ClusterVerdict ─▶ replicator ─▶ the device's I/O gate
+//!                           │  ReplicaArbiter   │ ◀─ ReplicaEvent ────────┘
+//!                           └───────────────────┘ ─▶ "replica-users": the target and attachments
 //! ```
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};

@@ -1,8 +1,8 @@
 //! `drbdsetup`: individual calls to the node's replicator, with the arguments, output and exit codes of DRBD 8.4.
 //!
 //! ```text
-//!   arguments ─▶ command ─┬─▶ change: a request like those that drbdadm sends
-//!                         ├─▶ look: the node's state as text
+//!   arguments ─▶ command ─┬─▶ build_request: a request like those that drbdadm sends
+//!                         ├─▶ query: the node's state as text
 //!                         └─▶ events: streamed until the reader stops
 //! ```
 

@@ -2,8 +2,8 @@
 //! anything is overwritten.
 //!
 //! ```text
-//!   Event::Met: this node discards its data ─▶ disk writes wait ─▶ a store is created ─▶ writes resume with copy-on-write
-//!   Event::BeforeResync ─▶ waits for the store ─▶ before-resync-target ─▶ the resync
+//!   VolumeEvent::Met: this node discards its data ─▶ disk writes wait ─▶ a store is created ─▶ writes resume with copy-on-write
+//!   VolumeEvent::BeforeResync ─▶ waits for the store ─▶ before-resync-target ─▶ the resync
 //! ```
 
 mod catalog;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   begin ─▶ already in the log: proceed
-//!        └─▶ wait ─▶ Step::Prepare (bitmap of the evicted extents) ─▶ Step::Write ─▶ granted
+//!        └─▶ wait ─▶ TransactionStep::Prepare (bitmap of the evicted extents) ─▶ TransactionStep::Write ─▶ granted
 //! ```
 //!
 //! Only one transaction is in flight, and writes that arrive meanwhile share the next one. A write gets all its extents or none,

@@ -10,7 +10,7 @@
 //!        │
 //!   [Protocol]    both sides send the settings that must match, and compare them
 //!        ▼
-//!   Outcome::Connected, or Outcome::Failed with what to do next
+//!   HandshakeOutcome::Connected, or HandshakeOutcome::Failed with what to do next
 //! ```
 //!
 //! If both nodes connect simultaneously, their first packets cross. Each node takes the other's connection and closes its own, so

@@ -46,7 +46,7 @@ pub enum AdminAction {
 }
 
 impl ReplicatedVolume {
-    /// Performs an administrative action. [`Event::Answered`] follows.
+    /// Performs an administrative action. [`VolumeEvent::Answered`] follows.
     pub fn wish(&mut self, env: &mut VolumeContext<'_, '_>, wish: AdminAction) {
         match wish {
             AdminAction::Invalidate => self.invalidate(env),

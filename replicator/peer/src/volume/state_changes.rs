@@ -42,7 +42,7 @@ pub(super) fn with(state: &ReplicaState, change: StateChange) -> ReplicaState {
 }
 
 impl ReplicatedVolume {
-    /// Promotes this node. `forced` does so regardless of the state of its data. [`Event::Answered`] follows.
+    /// Promotes this node. `forced` does so regardless of the state of its data. [`VolumeEvent::Answered`] follows.
     pub fn promote(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
         let whole = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
         let disk = whole.then_some(DiskState::UpToDate);
@@ -55,7 +55,7 @@ impl ReplicatedVolume {
         self.want(env, StateChange { role: Some(Role::Secondary), ..StateChange::default() });
     }
 
-    /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`Event::Detached`] follows.
+    /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`VolumeEvent::Detached`] follows.
     pub fn detach(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
         if forced {
             self.let_disk_go(env);

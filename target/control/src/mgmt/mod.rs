@@ -64,7 +64,7 @@ pub enum Op {
 pub mod verb {
     /// Returns the whole configuration as JSON, including secrets. The tools of the first release use this.
     pub const STATE: &str = "state";
-    /// Returns the state needed for planning ([`Inspected`](crate::InspectReply)) as JSON. If a space and a target name follow, only
+    /// Returns the state needed for planning ([`InspectReply`](crate::InspectReply)) as JSON. If a space and a target name follow, only
     /// that target's LUNs are included.
     pub const INSPECT: &str = "inspect";
     /// Applies many requests as one change. A space and a [`Batch`](crate::batch::Batch) in JSON follow. This request may be

@@ -1,11 +1,11 @@
 //! The engine: reactor threads that run sessions and execute SCSI tasks on block devices.
 //!
 //! ```text
-//!  control thread ── Backend ──▶ Mail ──▶ ┌ Worker 0 ┐ ┌ Worker 1 ┐ ...   one per core
-//!        ▲                                │ Ring     │ │          │
-//!        └─────────── replies ◀───────────│ Machine  │◀┼── Mail ──┤  task management, moved connections
-//!                                         │ tasks    │ │          │
-//!                                         └──────────┘ └──────────┘
+//!  control thread ── Backend ──▶ WorkerMessage ──▶ ┌ Worker 0 ───────┐ ┌ Worker 1 ─────────┐ ...   one per core
+//!        ▲                                         │ Ring            │ │                   │
+//!        └─────────── replies ◀────────────────────│ SessionMachine  │◀┼── WorkerMessage ──┤  task management, moved connections
+//!                                                  │ tasks           │ │                   │
+//!                                                  └─────────────────┘ └───────────────────┘
 //! ```
 //!
 //! Invariants:

@@ -1,12 +1,12 @@
 //! Moves a session to another worker.
 //!
 //! ```text
-//!   chosen ── a receive ends, no data is expected ──▶ receives paused ── its commands and sends have finished ──▶ Mail::Session
+//!   chosen ── a receive ends, no data is expected ──▶ receives paused ── its commands and sends have finished ──▶ WorkerMessage::Session
 //!      └────────────── timeout: the session stays ◀───────────┘
 //! ```
 //!
 //! A broadcast to all workers (a fence, a reset, a LUN removal) must find each session on one of them. Broadcasts are posted
-//! under the lock [`Shared::to_all`](super::shared::EngineShared::to_all), and a session leaves only while that lock is free and its
+//! under the lock [`EngineShared::to_all`](super::shared::EngineShared::to_all), and a session leaves only while that lock is free and its
 //! worker's queue is empty. So either the old worker handles the broadcast before the session leaves, or the new worker receives
 //! it after the session.
 

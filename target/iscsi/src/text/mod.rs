@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!   data segment (C=1) ──┐
-//!   data segment (C=1) ──┼─▶ Accumulator ─▶ Text ─▶ negotiate, chap
-//!   data segment (C=0) ──┘   bounded         checked pairs
+//!   data segment (C=1) ──┼─▶ TextAccumulator ─▶ Text ─▶ negotiate, chap
+//!   data segment (C=0) ──┘   bounded            checked pairs
 //!
-//!   TextWriter ─▶ Outgoing ─▶ data segments within the peer's size limit, C=1 in all but the last
+//!   TextWriter ─▶ OutgoingText ─▶ data segments within the peer's size limit, C=1 in all but the last
 //! ```
 //!
 //! A peer's text is limited in bytes and in keys before it is interpreted. A key or value that is longer than the RFC allows is

@@ -23,7 +23,7 @@ pub enum TestOutcome {
     Skipped(String),
     /// The test failed, crashed or timed out.
     Failed(String),
-    /// The test does not apply to this LUN kind, according to `known`.
+    /// The test does not apply to this LUN kind, according to `known_results`.
     NotApplicable(&'static str),
 }
 

@@ -8,19 +8,19 @@
 //! |---|---|---|---|
 //! | I1 | at most one partition is quorate: quorate views form a sequence, and each builds on its predecessor | `invariants::viewed` | `ForceQuorum`, `ForgetStored` |
 //! | | in a two-node cluster, a node that starts alone continues only after its peer has stopped | `viewed` | `FalseSwitch` |
-//! | | one node at a time holds the quorum device | `disk` | `LongLease` |
+//! | | one node at a time holds the quorum device | `quorum_disk` | `LongLease` |
 //! | I3, I6 | an incarnation counts as fenced only when it can no longer write; a device timeout is not a success | `fence_devices::is_fenced` | `TimeoutIsSuccess` |
 //! | I4 | a node that discarded its state or was fenced starts a new incarnation only after the old one has stopped writing | `told` | `KeepState` |
 //! | I5 | once an incarnation counts as fenced, none of its writes reaches stable storage, not even one in flight | `fence_devices::reached` | `SkipDrain` |
 //! | I7 | all nodes see the same views and the same message order, without gaps | `invariants::delivered` | `SwapMessages`, `LoseMessage` |
-//! | | no group client acts on state that was taken over from it | `group` | `ActLate` |
+//! | | no group client acts on state that was taken over from it | `group_client` | `ActLate` |
 //! | I8 | nodes do not fence each other until none is left | `fence_devices::affect` | `ShootAtOnce` |
 //! | I10 | all nodes use the same cluster.conf, and an online change applies to all nodes or to none | `configuration` | `WriteEarly` |
 //! | I14 | the cluster converges after the faults end; after one node dies, the others continue within their stated budget | `come_together`, `lose_one` | `SlowStorage` |
-//! | | the last node stays quorate if all others have left permanently | `stories` | `KeepVotes` |
+//! | | the last node stays quorate if all others have left permanently | `scripted_faults` | `KeepVotes` |
 //! | I15 | one faulty node does not separate the others | `viewed` | `WaitForSlow` |
-//! | | a paused node is not mistaken for one that has exited | `stories` | `RefuseForPaused` |
-//! | I16 | a stale or torn slot of the quorum disk never counts as alive | `disk` | `OldSlots` |
+//! | | a paused node is not mistaken for one that has exited | `scripted_faults` | `RefuseForPaused` |
+//! | I16 | a stale or torn slot of the quorum disk never counts as alive | `quorum_disk` | `OldSlots` |
 
 mod configuration;
 mod faults;

@@ -1,8 +1,8 @@
 //! The host simulation: block requests on real initiator sessions and disks, against real targets.
 //!
 //! ```text
-//!   users ─▶ Host: Disk ─ Sessions ─▶ portals ─ Net ─▶ Node: Target ─ FaultDevices
-//!     └─ checked by Requests (data, buffers, exactly-once completion) and Health (whether an error is allowed)
+//!   users ─▶ Host: Disk ─ Sessions ─▶ portals ─ Net ─▶ TargetNode: Target ─ FaultDevices
+//!     └─ checked by RequestChecker (data, buffers, exactly-once completion) and PathHistory (whether an error is allowed)
 //! ```
 //!
 //! The load comes in bursts and faults occur within them, because idle virtual time costs nothing. Then all faults end. All paths

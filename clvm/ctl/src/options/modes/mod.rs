@@ -1,7 +1,7 @@
 //! The modes of each command, and the options that each mode accepts.
 //!
 //! A command such as `lvcreate` does different things depending on its options, and most options apply to only some of them. An option with
-//! [`Support::Read`](super::OptionSupport::Read) is accepted only if the selected mode lists it. The test `every_accepted_option_is_read` runs each
+//! [`OptionSupport::Read`](super::OptionSupport::Read) is accepted only if the selected mode lists it. The test `every_accepted_option_is_read` runs each
 //! mode with each option that it claims to read, and fails if the command never looked at the option.
 
 mod lv;

@@ -1,8 +1,8 @@
 //! `ipvsadm` 1.31, `ipvsadm-save` and `ipvsadm-restore`.
 //!
 //! ```text
-//!   line ─▶ tokens ─▶ options ─▶ Order ─┬─ a change ─▶ batch ─▶ node daemon
-//!                                       └─ show ─▶ listing │ rules
+//!   line ─▶ tokens ─▶ options ─▶ IpvsadmAction ─┬─ a change ─▶ batch ─▶ node daemon
+//!                                               └─ show ─▶ listing │ save
 //! ```
 
 mod command_line;

@@ -1,20 +1,20 @@
 //! Simulates a dual-primary replicated device on two of three nodes. The third node has no disk and only votes.
 //!
 //! ```text
-//!   users ─▶ replicator_cluster::Guard ─▶ replicator_peer::Resource ─▶ disk, packets to the other node
-//!                     ▲ Word
-//!   ha_node::Node ─ News ─▶ replicator_cluster::Referee ─ messages ─▶ ha_node::Node
+//!   users ─▶ replicator_cluster::ResourceGuard ─▶ replicator_peer::ReplicatedResource ─▶ disk, packets to the other node
+//!                     ▲ ClusterVerdict
+//!   ha_node::Node ─ GroupEvent ─▶ replicator_cluster::ReplicaArbiter ─ messages ─▶ ha_node::Node
 //! ```
 //!
-//! These components are production code. The simulator supplies the threads between them (`node`), the connection (`line`) and
-//! the clients (`users`).
+//! These components are production code. The simulator supplies the threads between them (`node`), the connection (`connection`) and
+//! the clients (`clients`).
 //!
 //! | invariant | checked in | violated by |
 //! |---|---|---|
-//! | the clients of both nodes see one disk: no acknowledged write is lost, and no read returns stale data | `users` | `AnswerLate` |
+//! | the clients of both nodes see one disk: no acknowledged write is lost, and no read returns stale data | `clients` | `AnswerLate` |
 //! | there is never a split brain | `node`, when the nodes refuse each other | `KeepPrimary` |
-//! | both disks are identical in the end | `checks` | `LoseCopy` |
-//! | both nodes are primary again after the faults have ended | `checks` | `LoseWord` |
+//! | both disks are identical in the end | `final_checks` | `LoseCopy` |
+//! | both nodes are primary again after the faults have ended | `final_checks` | `LoseWord` |
 
 mod clients;
 mod connection;

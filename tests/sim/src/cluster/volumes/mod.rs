@@ -1,11 +1,11 @@
 //! Simulates nodes that take turns changing one volume group, and that activate each of its volumes on one node at a time.
 //!
 //! ```text
-//!   clients: commands, activations, others (`commands`, `activation`, `others`)
-//!     │ lock, unlock                │ ask(Suspend), ask(Reload)         │ metadata texts, data
-//!     ▼                             ▼                                   ▼
-//!   ha_dlm::Dlm ─ frames, `line`   clvm_cluster::Everywhere ─ `engine`   the shared disks, `disks`
-//!     ▲ News                        ▲ News                              ▲ rejects fenced nodes
+//!   clients: commands, activations, others (`commands`, `activation`, `lock_clients`)
+//!     │ lock, unlock                      │ ask(Suspend), ask(Reload)              │ metadata texts, data
+//!     ▼                                   ▼                                        ▼
+//!   ha_dlm::Dlm ─ frames, `connection`   clvm_cluster::Broadcaster ─ `engine`    the shared disks, `disks`
+//!     ▲ GroupEvent                        ▲ GroupEvent                             ▲ rejects fenced nodes
 //!   ha_node::Node, with one group for each of the two state machines
 //! ```
 //!
@@ -15,15 +15,15 @@
 //!
 //! | invariant | checked in | violated by |
 //! |---|---|---|
-//! | no two nodes with valid leases hold incompatible locks | `locks` | `HideLock` |
-//! | the locks of a failed node are released once it is fenced, and no earlier | `locks` | `FreeEarly` |
-//! | a reader of a value block gets the last value written, or is told that it may be invalid | `locks` | `LoseValue` |
-//! | each lock request completes exactly once | `locks` | `AnswerTwice` |
-//! | no client waits forever, and no lock, request or task is left in the end | `checks` | `LoseUnlock` |
+//! | no two nodes with valid leases hold incompatible locks | `lock_model` | `HideLock` |
+//! | the locks of a failed node are released once it is fenced, and no earlier | `lock_model` | `FreeEarly` |
+//! | a reader of a value block gets the last value written, or is told that it may be invalid | `lock_model` | `LoseValue` |
+//! | each lock request completes exactly once | `lock_model` | `AnswerTwice` |
+//! | no client waits forever, and no lock, request or task is left in the end | `final_checks` | `LoseUnlock` |
 //! | the volume group's seqno increases with each text | `disks` | `KeepGroup` |
 //! | the disks always hold the complete old or the complete new volume group | `disks` | `CommitAtOnce` |
-//! | no node writes metadata without the volume group's lock | `storage` | `WriteUnlocked` |
-//! | no write lands on an extent that the on-disk metadata does not assign to its volume | `storage` | `SkipSuspend` |
+//! | no node writes metadata without the volume group's lock | `write_path` | `WriteUnlocked` |
+//! | no write lands on an extent that the on-disk metadata does not assign to its volume | `write_path` | `SkipSuspend` |
 //! | a volume is exclusively active on at most one node | `activation` | `ActivateBusy` |
 //! | after a successful change, all nodes have the new tables | `commands` | `SkipReload` |
 
