@@ -29,7 +29,7 @@ pub struct AssembledGroup {
 }
 
 /// Where a text was found.
-#[derive(Clone, TextCopy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AreaRef {
     /// The index of the device among those that were scanned.
     pub device: usize,
@@ -162,7 +162,7 @@ fn gather(devices: &[Option<FoundPv>]) -> (Vec<CandidateText>, Vec<ParsedGroup>,
         for (area, found) in found.iter().flat_map(|found| &found.areas).enumerate() {
             let at = AreaRef { device, area };
             let mut damage = |damage: &AreaCorruption| {
-                damaged.push(AreaFinding { at, what: AreaFault::Damaged(damage.clone()) })
+                damaged.push(AreaFinding { at, what: AreaFault::Damaged(damage.clone()) });
             };
             match &found.header {
                 Ok(header) if header.is_ignored => continue,

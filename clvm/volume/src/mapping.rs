@@ -151,7 +151,7 @@ pub fn pvs(group: &VolumeGroup, name: &str) -> Vec<Uuid> {
         seen.push(&lv.name);
         for segment in &lv.segments {
             crate::extent_map::for_each_pv(segment, |pv, _, _| {
-                pvs.extend(group.pvs.get(pv).map(|pv| pv.uuid))
+                pvs.extend(group.pvs.get(pv).map(|pv| pv.uuid));
             });
             segment.for_each_below(|below| rest.push(below));
         }

@@ -21,7 +21,7 @@ impl ParsedArgs {
         for item in parsed.items {
             match item {
                 ParsedOption::Option(letter, value) => {
-                    given.options.push((letter, value.unwrap_or_default()))
+                    given.options.push((letter, value.unwrap_or_default()));
                 }
                 ParsedOption::Bad(message) => {
                     t.complain(&format!("{message}\n"));

@@ -302,7 +302,7 @@ impl CorruptedImage {
         let index = self.group_of(at);
         let (part, place) = index.place(self.specimen.system.geometry, at).expect("a block of its group");
         self.edit(part, |block| {
-            resource_group::set_state(resource_group::bitmap_mut(block, part == index.addr), place, state)
+            resource_group::set_state(resource_group::bitmap_mut(block, part == index.addr), place, state);
         });
     }
 

@@ -260,8 +260,12 @@ pub fn remove(block: &mut [u8], format: u32, at: usize) {
         }
         .write(&mut block[at..]),
         None => {
-            Attribute { record_len: gone.record_len, flags: gone.flags & EAFLAG_LAST, ..Attribute::default() }
-                .write(&mut block[at..])
+            Attribute {
+                record_len: gone.record_len,
+                flags: gone.flags & EAFLAG_LAST,
+                ..Attribute::default()
+            }
+            .write(&mut block[at..]);
         }
     }
 }

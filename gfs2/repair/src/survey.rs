@@ -139,10 +139,10 @@ impl RepairRun<'_> {
         match known.kind {
             _ if name.is_salvaged && !is_same => {}
             InodeType::Directory if is_new => {
-                (known.parent, known.sure) = (claim.parent, claim.is_sure.into())
+                (known.parent, known.sure) = (claim.parent, claim.is_sure.into());
             }
             InodeType::Directory => {
-                survey.rivals.extend((survey.rivals.len() < DUPLICATE_LINKS_MAX).then_some(claim))
+                survey.rivals.extend((survey.rivals.len() < DUPLICATE_LINKS_MAX).then_some(claim));
             }
             _ => known.sure = known.sure.saturating_add(claim.is_sure.into()),
         }

@@ -149,7 +149,7 @@ mod tests {
         let mut refused = Vec::new();
         while refused.is_empty() {
             sockets.receive(|path, from, what| {
-                refused.extend((what == SocketInput::Refusal).then_some((path, from)))
+                refused.extend((what == SocketInput::Refusal).then_some((path, from)));
             });
         }
         assert_eq!(refused, [(0, there)]);

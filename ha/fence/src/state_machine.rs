@@ -362,7 +362,7 @@ impl Fence {
         let asks = matches!(word, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
         match &word {
             FenceBroadcast::Unfenced { life, config_version } => {
-                self.unfencing.report(from, *life, *config_version)
+                self.unfencing.report(from, *life, *config_version);
             }
             FenceBroadcast::Done { life: None, record, .. }
                 if record.proof == FenceProof::Acknowledged && !shared.screened =>

@@ -143,7 +143,7 @@ pub(crate) fn plain(from: NodeId, to: NodeId, said: &HandshakePacket) -> Vec<u8>
     match said {
         HandshakePacket::Knock => {}
         HandshakePacket::Call { nonce: number } | HandshakePacket::Outdated { latest: number } => {
-            b.extend(number.to_le_bytes())
+            b.extend(number.to_le_bytes());
         }
         HandshakePacket::Ready { nonce, token, association } => {
             [nonce, token, association].into_iter().for_each(|n| b.extend(n.to_le_bytes()));

@@ -130,7 +130,7 @@ impl Sessions {
         match event {
             LockEvent::Done(done) => open.end(token, Ok(done)),
             LockEvent::Blocks { lock, mode, .. } => {
-                open.heard.push(LockSessionEvent::Blocks { lock, token, mode })
+                open.heard.push(LockSessionEvent::Blocks { lock, token, mode });
             }
             _ => {}
         }

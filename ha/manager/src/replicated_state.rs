@@ -423,7 +423,7 @@ impl ReplicatedState {
                 self.pin(service, *stays);
             }
             AdminChange::Freeze { service, is_frozen: true } => {
-                drop(self.kept.frozen.insert(service.clone()))
+                self.kept.frozen.insert(service.clone());
             }
             AdminChange::Freeze { service, is_frozen: false } => {
                 self.kept.frozen.remove(service);

@@ -217,7 +217,7 @@ impl Manager {
             GroupEvent::Ended { .. }
                 if matches!(self.way, ShutdownState::Stays | ShutdownState::Leaves(_)) =>
             {
-                self.way = ShutdownState::Ends
+                self.way = ShutdownState::Ends;
             }
             GroupEvent::Ended { .. } => {}
         }

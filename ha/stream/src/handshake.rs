@@ -344,7 +344,7 @@ pub(crate) fn fuzz_words(
     assert!(matches!(meeting.received(called, entropy, head), HandshakeStep::More));
     match meeting.received(called, entropy, body) {
         HandshakeStep::Send(_) => {
-            assert!(HandshakePayload::decode(words).is_some_and(|words| called.check(&words).is_ok()))
+            assert!(HandshakePayload::decode(words).is_some_and(|words| called.check(&words).is_ok()));
         }
         HandshakeStep::Failed(fault, _) => assert!(!fault.to_string().is_empty()),
         step => panic!("{step:?}"),

@@ -77,7 +77,7 @@ impl HandshakePayload {
             bytes = rest;
             match tag {
                 TAG_INCARNATION => {
-                    life = Some(std::str::from_utf8(value).ok()?.parse::<NodeIncarnation>().ok()?)
+                    life = Some(std::str::from_utf8(value).ok()?.parse::<NodeIncarnation>().ok()?);
                 }
                 TAG_NAME => name = readable(value, NAME_BYTES_MAX),
                 TAG_CIPHERS => ciphers = value.iter().filter_map(|code| Cipher::from_code(*code)).collect(),

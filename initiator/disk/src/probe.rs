@@ -202,7 +202,7 @@ impl LunProbe {
             }
             CommandOutcome::Answered { status: Status::ReservationConflict, .. } => self.skip(),
             CommandOutcome::Answered { status, .. } => {
-                self.pause(cx, BUSY_RETRY_DELAY, &format!("it answers {status:?}"))
+                self.pause(cx, BUSY_RETRY_DELAY, &format!("it answers {status:?}"));
             }
         }
     }
@@ -236,7 +236,7 @@ impl LunProbe {
             }
             SenseKey::NotReady => match (sense.asc, self.step) {
                 (0x040a..=0x040c, ProbeStep::Ready | ProbeStep::Capacity16 | ProbeStep::Capacity10) => {
-                    self.skip()
+                    self.skip();
                 }
                 (_, ProbeStep::Ready | ProbeStep::Capacity16 | ProbeStep::Capacity10) => {
                     self.pause(cx, BUSY_RETRY_DELAY, &format!("it is not ready: {sense}"));
@@ -269,7 +269,7 @@ impl LunProbe {
                 Some(i) if i.qualifier == 0 && i.device_type != 0x1f => self.inquiry = i,
                 Some(_) => self.failure = Some(ProbeFailure::Absent),
                 None => {
-                    self.failure = Some(ProbeFailure::Refused("INQUIRY: an answer without content".into()))
+                    self.failure = Some(ProbeFailure::Refused("INQUIRY: an answer without content".into()));
                 }
             },
             ProbeStep::Pages => self.pages = vpd::supported_pages(b),

@@ -243,8 +243,8 @@ static FIELDS_AFTER_IFACE: &[RecordField<NodeRecord>] = fields! { NodeRecord;
     "node.conn[0].iscsi.DataDigest" => conn.data_digest, Open;
     "node.conn[0].iscsi.IFMarker" => conn.ifmarker, Open;
     "node.conn[0].iscsi.OFMarker" => conn.ofmarker, Open;
-    "node.plinth.attach" => plinth.attach, PlinthSettings;
-    "node.plinth.shared" => plinth.shared, PlinthSettings;
+    "node.plinth.attach" => plinth.attach, Own;
+    "node.plinth.shared" => plinth.shared, Own;
 };
 
 impl NodeRecord {

@@ -76,7 +76,7 @@ impl Session {
             }
             // The data is too large for the 32-bit ExpectedDataTransferLength. No caller requests that much.
             Err(command) => {
-                self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs())
+                self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs());
             }
         }
     }

@@ -97,7 +97,7 @@ impl Session {
         let Some(c) = self.conns.iter().find(|c| c.id == id) else { return };
         match (c.phase, c.ping) {
             (ConnectionPhase::Opening | ConnectionPhase::Login, _) => {
-                self.login_failed(cx, id, LoginFailure::TimedOut)
+                self.login_failed(cx, id, LoginFailure::TimedOut);
             }
             (ConnectionPhase::Full, Some(_)) => {
                 let why = format!("no answer to a ping for {:?}", self.config.timeouts.ping);

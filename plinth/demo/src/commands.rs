@@ -90,7 +90,7 @@ pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
                 break;
             }
             _ => {
-                ensure!(Instant::now() < until, "the demo has not ended within {} s", STOP_TIMEOUT.as_secs())
+                ensure!(Instant::now() < until, "the demo has not ended within {} s", STOP_TIMEOUT.as_secs());
             }
         }
         std::thread::sleep(Duration::from_millis(50));

@@ -69,7 +69,7 @@ fn run(arguments: &Arguments, words: &[OsString]) -> Result<i32> {
         (Some(DemoCommand::On { node, command }), _) => match commands::on(&folder, node, command)? {},
         (Some(DemoCommand::Kill { node }), _) => commands::switch(&folder, MachineAction::Kill, node, json)?,
         (Some(DemoCommand::Start { node }), _) => {
-            commands::switch(&folder, MachineAction::Start, node, json)?
+            commands::switch(&folder, MachineAction::Start, node, json)?;
         }
         (Some(DemoCommand::Cut { node }), _) => commands::switch(&folder, MachineAction::Cut, node, json)?,
         (Some(DemoCommand::Heal { node }), _) => commands::switch(&folder, MachineAction::Heal, node, json)?,

@@ -680,7 +680,7 @@ impl SharedVolumesDriver {
                 }
                 // The requesting node has already done its own part.
                 BroadcastAction::Do(Some(asker), _) if asker.node == *me => {
-                    acts.extend(machine.done(asker, Ok(())))
+                    acts.extend(machine.done(asker, Ok(())));
                 }
                 BroadcastAction::Do(asker, task) => acts.extend(self.hand_on(asker, task)),
                 BroadcastAction::Answered(number, troubles) => {

@@ -52,7 +52,7 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
         match quorum.quorate {
             true => say(EventKind::View, HealthLevel::Ok, format!("there is quorum for {names}")),
             false => {
-                say(EventKind::View, HealthLevel::Bad, format!("quorum is lost for {names}: {}", quorum.why))
+                say(EventKind::View, HealthLevel::Bad, format!("quorum is lost for {names}: {}", quorum.why));
             }
         }
     }

@@ -49,7 +49,7 @@ fn change(
     let _alone = loop {
         match service::lock::take(&root.join(LOCK)) {
             Err(LockError::Taken { .. }) if began.elapsed() < LOCK_TIMEOUT => {
-                std::thread::sleep(tool::POLL_INTERVAL)
+                std::thread::sleep(tool::POLL_INTERVAL);
             }
             taken => break taken.map_err(|e| e.to_string())?,
         }

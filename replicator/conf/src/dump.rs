@@ -216,7 +216,7 @@ impl ConfigPrinter {
         match &volume.meta_disk {
             MetaDisk::Internal => self.aligned("meta-disk", format_args!("internal")),
             MetaDisk::Whole(disk) => {
-                self.line(format_args!("{:NAME_WIDTH_MIN$} {};", "meta-disk", quoted(disk)))
+                self.line(format_args!("{:NAME_WIDTH_MIN$} {};", "meta-disk", quoted(disk)));
             }
             MetaDisk::Indexed(disk, index) => {
                 self.line(format_args!("{:NAME_WIDTH_MIN$} {} [{index}];", "meta-disk", quoted(disk)));

@@ -385,7 +385,7 @@ impl ReplicationEngine {
             HandshakeAction::Close(conn) => self.finish(conn),
             HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => self.line_up(key, &connected),
             HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
-                self.no_line(key, reason.to_string(), next)
+                self.no_line(key, reason.to_string(), next);
             }
         }
     }

@@ -176,7 +176,7 @@ impl ReplicationEngine {
                     engine.machine(key, replicator_peer::ReplicatedResource::peer_is_inconsistent);
                 }
                 FencePeerResult::PeerIsOutdated => {
-                    engine.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless)
+                    engine.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
                 }
                 FencePeerResult::Unknown => tracing::warn!(
                     "drbd {name}: the peer is unreachable and may have newer data. If it will not come back, \

@@ -275,7 +275,7 @@ impl ReplicationEngine {
                 self.ask_disk((key, volume), DiskIoPurpose::Metadata(io.id), DiskRoute::Metadata, request);
             }
             EngineAction::Superblock { volume, number, superblock } => {
-                self.save(key, volume, number, &superblock)
+                self.save(key, volume, number, &superblock);
             }
             EngineAction::Data { volume, packet, payload } => {
                 self.count(key, volume, |done| done.sent_bytes += bytes(&payload));

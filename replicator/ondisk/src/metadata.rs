@@ -218,7 +218,7 @@ impl AttachedMetadata {
             match self.log.next_step() {
                 None => return,
                 Some(TransactionStep::Write { number, block }) => {
-                    self.transactions.push_back((number, block))
+                    self.transactions.push_back((number, block));
                 }
                 Some(TransactionStep::Prepare { leaving, joining }) => {
                     let save = |extent| {

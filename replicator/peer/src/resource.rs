@@ -550,7 +550,7 @@ impl ReplicatedResource {
         match line.sent.acked(ack) {
             Ok(()) => self.each(cx, ReplicatedVolume::peer_is_durable),
             Err(error) => {
-                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(error.to_string())))
+                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(error.to_string())));
             }
         }
     }

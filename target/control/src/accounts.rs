@@ -109,7 +109,7 @@ impl ControlState {
                 return Ok(self.same_secret(request.tid));
             }
             Op::Unbind => {
-                self.bind_account(request.tid, user()?, request.outgoing, AccountBindings::unbind)?
+                self.bind_account(request.tid, user()?, request.outgoing, AccountBindings::unbind)?;
             }
             _ => return Err(TgtError::Unsupported.into()),
         }

@@ -60,7 +60,7 @@ impl ControlState {
                 PortalOption::NopInterval(n) => self.conf.system.nop_interval = n,
                 PortalOption::NopCount(n) => self.conf.system.nop_count = n,
                 PortalOption::Portal { host, port, tag } => {
-                    self.open_portal(Some(&host), port, tag, backend)?
+                    self.open_portal(Some(&host), port, tag, backend)?;
                 }
             }
         }

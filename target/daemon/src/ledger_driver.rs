@@ -443,7 +443,7 @@ impl LedgerDriver {
             DriverInput::Trouble(trouble) => self.trouble = trouble,
             DriverInput::FenceTrouble(trouble) => self.fence_trouble = trouble,
             DriverInput::TargetStarted => {
-                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.of_target()))
+                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.of_target()));
             }
             // The requester may have timed out.
             DriverInput::Report(tell) => {

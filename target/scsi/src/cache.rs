@@ -120,7 +120,7 @@ impl CommandJob for PrefetchJob {
         match input {
             TaskInput::Start if self.immediate => return Ok(TaskStep::Reply(self.reply(call))),
             TaskInput::Io { result, .. } => {
-                result.map_err(|e| Sense::from_io(&e, false, call.unit().shift))?
+                result.map_err(|e| Sense::from_io(&e, false, call.unit().shift))?;
             }
             _ => {}
         }

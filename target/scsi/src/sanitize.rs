@@ -181,7 +181,7 @@ fn exit_failure_mode(unit: &LogicalUnit) -> Result<HandlerOutcome, CommandError>
     let mut activity = disk.activity_lock();
     match *activity {
         SanitizeState::Failed { kind: SanitizeKind::Sanitize, may_exit: true } => {
-            *activity = SanitizeState::Idle
+            *activity = SanitizeState::Idle;
         }
         SanitizeState::Idle => return Ok(HandlerOutcome::Good),
         SanitizeState::Failed { kind: SanitizeKind::Sanitize, .. } => {

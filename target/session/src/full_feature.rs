@@ -101,7 +101,7 @@ impl SessionMachine {
                 self.protocol_error(cx, id, RejectReason::ProtocolError, "too much data before its CmdSN");
             }
             CmdSnVerdict::Hold => {
-                self.consume(cx, session, sn, immediate, OutOfOrderItem::Pdu(id, request, data))
+                self.consume(cx, session, sn, immediate, OutOfOrderItem::Pdu(id, request, data));
             }
         }
     }

@@ -7,7 +7,7 @@ mod rig;
 
 use initiator_engine::api::{ConnectParams, SessionLimits};
 use reactor::BlockingDevice;
-use rig::Rig;
+use rig::EngineFixture;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for_state;
 
@@ -17,7 +17,7 @@ fn count(what: &str) -> usize {
 
 #[test]
 fn closed_sessions_leak_no_descriptors_or_threads() {
-    let rig = Rig::new(1);
+    let rig = EngineFixture::new(1);
     let limits = SessionLimits { initial_login_retry_max: 1, ..SessionLimits::default() };
     let good = ConnectParams { limits, ..rig.connect(0) };
     let missing = ConnectParams { target: Some("iqn.2001-04.com.example:missing".into()), ..good.clone() };

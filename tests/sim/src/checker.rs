@@ -319,7 +319,7 @@ impl CommandChecker {
             CommandKind::Change(change) => self.end_change(initiator, change, outcome, conflict)?,
             CommandKind::ReadKeys => match (outcome, end) {
                 (Outcome::Good, CommandEnd::Status { data, .. }) => {
-                    self.keys_read = Some((initiator, keys(data)?))
+                    self.keys_read = Some((initiator, keys(data)?));
                 }
                 _ => self.busy = false,
             },

@@ -57,9 +57,9 @@ impl SimCluster {
             }
             let there = &mut self.disks[disk].borrow_mut()[at..at + half];
             if let StoreRequest::Read(..) = ask {
-                part.copy_from_slice(there)
+                part.copy_from_slice(there);
             } else {
-                there.copy_from_slice(part)
+                there.copy_from_slice(part);
             }
         }
         buf

@@ -128,12 +128,12 @@ impl NbdClient {
             // A server that implements FUA with a flush may have reported other writes' failures on this write, and will not
             // report them again.
             (CommandKind::Change { fua, .. }, Err(e)) if fua || owner == CommandOrigin::Replay => {
-                self.lose(e)
+                self.lose(e);
             }
             (CommandKind::Change { .. }, Err(_)) => {}
             (CommandKind::Change { .. }, Ok(())) if owner == CommandOrigin::Replay => {}
             (CommandKind::Change { content, fua }, Ok(())) => {
-                self.made(now, DataChange { start, end, content }, fua)
+                self.made(now, DataChange { start, end, content }, fua);
             }
         }
         match owner {

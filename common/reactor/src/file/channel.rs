@@ -69,7 +69,7 @@ impl Channel for FileChannel {
                 start(&ring, Box::new(FileOp { request, done: 0, vectors, bounce, file }));
             }
             IoPath::Here if matches!(request.op, Op::Write { .. }) => {
-                ring.queue(job(&ring, shared, request, 0))
+                ring.queue(job(&ring, shared, request, 0));
             }
             IoPath::Here => {
                 let done = job(&ring, shared, request, 0).run();

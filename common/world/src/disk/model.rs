@@ -206,20 +206,20 @@ impl DiskModel {
             let at = fault.range.start.max(offset);
             match fault.effect {
                 FaultEffect::Fail(kind) if fault.on == FaultScope::WriteBack => {
-                    plan = PlannedOutcome::FailBack(IoError::new(kind))
+                    plan = PlannedOutcome::FailBack(IoError::new(kind));
                 }
                 FaultEffect::Fail(kind) if fault.on == FaultScope::Flushes && op != Op::Flush => {
                     plan = PlannedOutcome::FailForce(IoError::at(kind, at));
                 }
                 FaultEffect::Fail(kind) if op == Op::Flush => {
-                    plan = PlannedOutcome::Fail(IoError::new(kind), 0)
+                    plan = PlannedOutcome::Fail(IoError::new(kind), 0);
                 }
                 FaultEffect::Fail(kind) => plan = PlannedOutcome::Fail(IoError::at(kind, at), at),
                 FaultEffect::Stall => stalled = Some(id),
                 FaultEffect::Delay(d) => extra += d,
                 FaultEffect::Lose => plan = PlannedOutcome::Lose,
                 FaultEffect::Corrupt => {
-                    plan = PlannedOutcome::Corrupt(at, fault.range.end.min(offset.saturating_add(len)))
+                    plan = PlannedOutcome::Corrupt(at, fault.range.end.min(offset.saturating_add(len)));
                 }
             }
         }

@@ -220,7 +220,7 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
         let (node, result) = (b.node(), Rc::new(RefCell::new(None)));
         let place = Rc::clone(&result);
         let write = async move {
-            _ = place.replace(Some(node.write(file, 0, bufs(&[9]), WriteOptions::default()).await))
+            _ = place.replace(Some(node.write(file, 0, bufs(&[9]), WriteOptions::default()).await));
         };
         let task = b.node().spawn(write);
         world.pass(SECOND);

@@ -133,7 +133,7 @@ fn replay(plan: SimParameters) {
 #[test]
 fn simulation_is_deterministic_per_seed() {
     each_seed(4, |seed| {
-        replay(SimParameters { crashes: 2, cuts: 2, flaps: 2, cancels: true, ..SimParameters::new(seed) })
+        replay(SimParameters { crashes: 2, cuts: 2, flaps: 2, cancels: true, ..SimParameters::new(seed) });
     });
 }
 

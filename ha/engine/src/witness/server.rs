@@ -308,7 +308,7 @@ impl ServerLoop {
                 match std::thread::Builder::new().name("witness-job".into()).spawn(body) {
                     Ok(_) => self.working += 1,
                     Err(e) => {
-                        self.answer(now, number, &WitnessReply::Failed(format!("no thread for it: {e}")))
+                        self.answer(now, number, &WitnessReply::Failed(format!("no thread for it: {e}")));
                     }
                 }
             }

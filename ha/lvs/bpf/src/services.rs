@@ -383,7 +383,7 @@ impl ServiceIndex {
         }
         prepare(slot);
         let ((way, port), store) = (conversions::way(server.forward), |field, value: u32| {
-            maps.servers.store(slot, field, value.into())
+            maps.servers.store(slot, field, value.into());
         });
         store(SERVER.way(), u32::from(way) | u32::from(port) << 8);
         store(

@@ -104,7 +104,7 @@ pub fn chains(socket: &Socket, purpose: BaseChainKind) -> io::Result<Vec<String>
             match effect {
                 ExpressionEffect::Matches => found.push(chain),
                 ExpressionEffect::Leads(other) => {
-                    callers.entry([family, table, other]).or_default().push(chain)
+                    callers.entry([family, table, other]).or_default().push(chain);
                 }
             }
         }

@@ -135,7 +135,7 @@ impl Router {
             *self.counters.released.entry(word.to_owned()).or_default() += 1;
             match state {
                 VrrpState::Backup => {
-                    self.reminders = Some((now + YIELD_REMINDER_INTERVAL, YIELD_REMINDERS_MAX))
+                    self.reminders = Some((now + YIELD_REMINDER_INTERVAL, YIELD_REMINDERS_MAX));
                 }
                 _ => self.send(0, out),
             }
@@ -148,7 +148,7 @@ impl Router {
                 self.announcing.begin(&self.instance.announcements, now);
             }
             VrrpState::Backup if before != VrrpState::Master && self.instance.priority == OWNER_PRIORITY => {
-                self.down_at = now
+                self.down_at = now;
             }
             VrrpState::Backup if before == VrrpState::Init && self.instance.starts_as_master => {
                 self.down_at = now + self.master_interval + self.master_interval / 256;

@@ -99,7 +99,7 @@ impl World {
             match (call.operation, code) {
                 (Operation::Stop, OcfCode::Ok)
                 | (Operation::Start, OcfCode::NotInstalled | OcfCode::NotConfigured) => {
-                    drop(all.remove(&name))
+                    all.remove(&name);
                 }
                 (Operation::Demote, OcfCode::Ok) => real.role = Role::Started,
                 (_, OcfCode::Ok) => real.is_broken = false,

@@ -262,7 +262,7 @@ impl World {
             ManagerAction::Keep(kept) => machine.kept = kept,
             ManagerAction::Announce if lie != Some(Mutation::NothingIsAnnounced) => daemon.announced = now,
             ManagerAction::Fence(victim) if lie != Some(Mutation::NobodyFences) => {
-                self.expel(victim.0 as usize - 1)
+                self.expel(victim.0 as usize - 1);
             }
             ManagerAction::Tell(event) => self.note(node, event),
             ManagerAction::Part => self.part(node),

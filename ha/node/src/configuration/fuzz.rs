@@ -49,7 +49,7 @@ impl CorrectNode {
     fn work(&mut self, now: Mono, ConfigurationJob { number, work }: ConfigurationJob) {
         match work {
             ConfJobKind::Prepare { record, .. } => {
-                self.file.record = record.unwrap_or(self.file.record.clone())
+                self.file.record = record.unwrap_or(self.file.record.clone());
             }
             ConfJobKind::Install { text, record } => self.file = StoredConf { text, record },
             ConfJobKind::Keep(record) => self.file.record = record,
@@ -109,7 +109,7 @@ impl World {
                     match output {
                         ConfOutput::Broadcast(bytes) => self.order.push_back((h.id, bytes)),
                         ConfOutput::Send { to, bytes } if to != FAULTY_NODE => {
-                            self.links.push_back((h.id, to, bytes))
+                            self.links.push_back((h.id, to, bytes));
                         }
                         ConfOutput::Consider(_) => h.machine.considered(None),
                         ConfOutput::Job(job) => h.work(self.now, job),

@@ -322,7 +322,7 @@ impl Configuration {
         self.has.clear();
         match self.wish.as_ref().map(|w| &w.stage) {
             Some(RequestStage::Valid(_)) => {
-                self.close("this node lost the others before all had written it".into())
+                self.close("this node lost the others before all had written it".into());
             }
             Some(RequestStage::Offered(_) | RequestStage::Withdrawn) => {
                 let why = "this node lost the others before it heard whether all agreed; `cman_tool version` shows it once \

@@ -93,7 +93,7 @@ impl World {
                 let (node, file) = self.nodes.get_mut(&id).unwrap();
                 match job.work {
                     ConfJobKind::Prepare { record, .. } => {
-                        file.record = record.unwrap_or(file.record.clone())
+                        file.record = record.unwrap_or(file.record.clone());
                     }
                     ConfJobKind::Install { text, record } => *file = StoredConf { text, record },
                     ConfJobKind::Keep(record) => file.record = record,

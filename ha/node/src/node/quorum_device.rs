@@ -127,7 +127,7 @@ mod tests {
                 match output {
                     NodeOutput::Persist { number, .. } => node.persisted(cx, number),
                     NodeOutput::Remember { number, .. } => {
-                        device_writes.push_back((cx.now + latency, number))
+                        device_writes.push_back((cx.now + latency, number));
                     }
                     _ => {}
                 }

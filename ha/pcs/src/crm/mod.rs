@@ -215,7 +215,7 @@ impl CrmShell<'_, '_> {
                 Ok(_) => return Ok(()),
                 Err(Error::Said(all)) if typed => {
                     all.iter().for_each(|one| {
-                        self.session.t.complain(&format!("{}{one}\n", MESSAGE_PREFIXES.error))
+                        self.session.t.complain(&format!("{}{one}\n", MESSAGE_PREFIXES.error));
                     });
                 }
                 Err(error) => return Err(error),

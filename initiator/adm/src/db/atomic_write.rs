@@ -196,7 +196,7 @@ mod tests {
         many.link("/nowhere".into(), dir.join("link"));
         drop(std::mem::replace(&mut many, StagedFiles::new(root.path())));
         (0..40).for_each(|n| {
-            std::fs::write(root.path().join(format!("{TEMP_FILE_PREFIX}-{n}")), "killed").unwrap()
+            std::fs::write(root.path().join(format!("{TEMP_FILE_PREFIX}-{n}")), "killed").unwrap();
         });
         (0..20).for_each(|n| many.put(&dir.join(n.to_string()), "text").unwrap());
         many.link("/nowhere".into(), dir.join("link"));

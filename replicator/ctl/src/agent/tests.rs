@@ -48,7 +48,7 @@ impl MockNode {
                 r.volumes[0].state = state("Secondary/Secondary Connected UpToDate/UpToDate");
             }
             ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. } if self.refuses > 0 => {
-                code = self.refuses
+                code = self.refuses;
             }
             ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. } => {
                 self.resource.as_mut().unwrap().volumes[0].state.role = Role::Primary;

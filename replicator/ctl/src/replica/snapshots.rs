@@ -36,7 +36,7 @@ pub(super) fn run(
     match command {
         Some(SnapshotCommand::Attach { id }) => attach(*id, json, t)?,
         Some(SnapshotCommand::Drop { id }) => {
-            t.ask(DROP_SNAPSHOT, &DropSnapshotRequest { id: *id }, LONG_REQUEST_TIMEOUT)?
+            let () = t.ask(DROP_SNAPSHOT, &DropSnapshotRequest { id: *id }, LONG_REQUEST_TIMEOUT)?;
         }
         None if json => t.json(&all(t)?)?,
         None => t.print(&table(&all(t)?)),

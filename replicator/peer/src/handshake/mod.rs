@@ -205,7 +205,7 @@ impl Handshake {
         debug_assert!(bytes.len() <= self.room(conn), "{} bytes of {conn:?}", bytes.len());
         match &mut self.stage {
             HandshakeStage::Meeting(meeting) => {
-                meeting.received(now, entropy, conn, bytes, &mut self.actions)
+                meeting.received(now, entropy, conn, bytes, &mut self.actions);
             }
             HandshakeStage::Talking { pair, talk, until, broken } if pair.data == conn => {
                 let step = talk.received(&self.config, entropy, bytes);
@@ -270,7 +270,7 @@ impl Handshake {
         let pair = *pair;
         match step {
             Ok(NegotiationStep::Done(..)) if *broken => {
-                self.fail(entropy, HandshakeFailure::Closed("PROTOCOL"))
+                self.fail(entropy, HandshakeFailure::Closed("PROTOCOL"));
             }
             Ok(NegotiationStep::More) => {}
             Ok(NegotiationStep::Send(packets)) => {

@@ -56,7 +56,7 @@ impl ReplicatedVolume {
                 self.want(env, StateChange { disk: Some(DiskState::Outdated), ..StateChange::default() });
             }
             AdminAction::PauseSync(paused) => {
-                self.set(env, ReplicaState { paused_by_user: paused, ..self.state })
+                self.set(env, ReplicaState { paused_by_user: paused, ..self.state });
             }
             AdminAction::SuspendIo(suspended) => {
                 if !suspended && self.state.suspended_fencing {

@@ -185,7 +185,7 @@ impl ReplicatedVolume {
         let Some(mut incoming) = incoming else { return };
         match incoming.take(packet, &bytes) {
             Ok(runs) => {
-                self.bitmaps.marks.extend(runs.map(|blocks| QueuedBitChange { blocks, differ: true }))
+                self.bitmaps.marks.extend(runs.map(|blocks| QueuedBitChange { blocks, differ: true }));
             }
             Err(error) => return self.break_off(env, error.to_string()),
         }
@@ -219,7 +219,7 @@ impl ReplicatedVolume {
             match connection {
                 Conn::WFBitMapS => return self.begins_source(env) || moved,
                 Conn::WFBitMapT => {
-                    self.change(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state })
+                    self.change(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state });
                 }
                 _ => return moved,
             }
@@ -266,7 +266,7 @@ impl ReplicatedVolume {
         self.works.try_remove(key);
         match result {
             Ok(()) if self.bitmaps.durable == SourceFlushState::Asked(key) => {
-                self.bitmaps.durable = SourceFlushState::Yes
+                self.bitmaps.durable = SourceFlushState::Yes;
             }
             Ok(()) => {}
             Err(_) => self.fail_disk(env),

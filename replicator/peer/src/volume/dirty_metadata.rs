@@ -97,7 +97,7 @@ impl ReplicatedVolume {
             FullSyncMark::Yes => return false,
             FullSyncMark::Not => disk.marked = FullSyncMark::Said,
             FullSyncMark::Said if is_set => {
-                disk.marked = FullSyncMark::Pages(disk.metadata.bitmap().write_sets())
+                disk.marked = FullSyncMark::Pages(disk.metadata.bitmap().write_sets());
             }
             FullSyncMark::Said => return false,
             FullSyncMark::Pages(pages) => {

@@ -23,10 +23,10 @@ impl ReplicatedVolume {
                     pending.peer += u64::from(write.waits_for_peer());
                 }
                 VolumeOperation::Whole(_) | VolumeOperation::Read(_) | VolumeOperation::Flush(_) => {
-                    pending.users += 1
+                    pending.users += 1;
                 }
                 VolumeOperation::PeerWrite(_) | VolumeOperation::PeerRead(_) | VolumeOperation::Serve(_) => {
-                    pending.for_peer += 1
+                    pending.for_peer += 1;
                 }
                 VolumeOperation::Fetch(_) => pending.peer += 1,
                 _ => {}

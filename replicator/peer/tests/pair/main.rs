@@ -42,8 +42,8 @@ mod sim_node;
 mod simulation;
 mod single_node;
 
-use ::simulation::seeds::caught;
-use ::simulation::{each_seed, each_seed_and};
+use ::world::seeds::caught;
+use ::world::{each_seed, each_seed_and};
 
 use simulation::{SimPlan, equal_at_once, run, split};
 

@@ -284,7 +284,7 @@ fn reserve_6_is_released_by_reset_session_loss_or_fencing() {
                 world.settle();
                 assert_eq!(*verdict.lock().unwrap(), Some(ClusterVerdict::Agreed));
                 [one, other].into_iter().for_each(|who| {
-                    assert_eq!(world.ask(who, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2903))
+                    assert_eq!(world.ask(who, cdb::six(0)), CommandResult::Sense(ATTENTION, 0x2903));
                 });
             }
             1 => world.lun(A).unwrap().end_session(0),

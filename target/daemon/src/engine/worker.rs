@@ -178,7 +178,7 @@ impl Worker {
             TargetAction::Transmit(conn) => self.transmit.push(conn),
             TargetAction::Resume(conn) => self.rearm.push(conn),
             TargetAction::Execute { task, session, lun, command } => {
-                self.execute(task, session, lun, command)
+                self.execute(task, session, lun, command);
             }
             TargetAction::AbortTask { task } => self.abort_task(task),
             TargetAction::Manage { tmf, session, lun, function } => self.manage(tmf, session, lun, function),
@@ -199,7 +199,7 @@ impl Worker {
             WorkerMessage::Busy { busy, from } => self.load.heard(busy, from),
             WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
             WorkerMessage::Persisted { key, serial, result } => {
-                self.wake(key, serial, scsi::TaskInput::Persisted(result))
+                self.wake(key, serial, scsi::TaskInput::Persisted(result));
             }
             WorkerMessage::Abort(order) => self.abort_part(&order),
             WorkerMessage::AbortDone { job } => self.job_part_done(job),

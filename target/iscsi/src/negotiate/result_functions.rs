@@ -116,7 +116,7 @@ impl Negotiator {
             NegotiatedValue::Number(n) => self.session.set(key, n),
             NegotiatedValue::Reporting(reporting) => self.session.task_reporting = reporting,
             NegotiatedValue::Digest(digest) if key == Key::HeaderDigest => {
-                self.connection.header_digest = digest
+                self.connection.header_digest = digest;
             }
             NegotiatedValue::Digest(digest) => self.connection.data_digest = digest,
         }

@@ -153,7 +153,7 @@ fn run(input: &[u8]) {
     for step in 0..STEPS_MAX {
         match disk.poll_action() {
             Some(DiskAction::Issue { token, command, .. }) => {
-                disk.completed(&mut cx, token, answers.to(command))
+                disk.completed(&mut cx, token, answers.to(command));
             }
             Some(DiskAction::Finish { request, result }) => request.complete(result),
             Some(DiskAction::Reset { token, .. }) => {

@@ -164,7 +164,7 @@ impl ClusterSim {
                 self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: after });
             }
             DeviceCondition::Late => {
-                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: limit })
+                self.push(after, ClusterEvent::Effect { by, incarnation, run: run.clone(), answer: limit });
             }
             DeviceCondition::Fails => self.push(after, answer(Err("no route to host".to_owned()))),
             DeviceCondition::Hangs => {}

@@ -523,7 +523,7 @@ impl ClusterSim {
                 }
             }
             ClusterEvent::Configured { node, incarnation } if is_current(&node, incarnation) => {
-                self.configured(node)
+                self.configured(node);
             }
             ClusterEvent::Leave { node, incarnation } if is_current(&node, incarnation) => {
                 self.machine(node).uses = None;
@@ -539,7 +539,7 @@ impl ClusterSim {
             | ClusterEvent::Configured { .. }
             | ClusterEvent::Refused { .. } => {}
             ClusterEvent::Effect { by, incarnation, run, answer } => {
-                self.affect(by, incarnation, &run, answer)
+                self.affect(by, incarnation, &run, answer);
             }
             ClusterEvent::Write(life) => self.written(life),
             ClusterEvent::Reached(life) => self.reached(&life),

@@ -242,7 +242,8 @@ impl RequestChecker {
         match &mut memory.loss {
             Some(loss) => (loss.since, loss.told) = (next, u64::MAX),
             None => {
-                memory.loss = Some(PossibleLoss { oracle: memory.known.clone(), since: next, told: u64::MAX })
+                memory.loss =
+                    Some(PossibleLoss { oracle: memory.known.clone(), since: next, told: u64::MAX });
             }
         }
         memory.tells = u64::MAX;

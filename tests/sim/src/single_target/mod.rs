@@ -314,7 +314,7 @@ impl TargetSim {
             (UnitAttentionPhase::Again, Verdict::Ready) => *greeting = UnitAttentionPhase::Done,
             (UnitAttentionPhase::First, Verdict::Unknown)
             | (UnitAttentionPhase::Again, Verdict::Attention(_) | Verdict::Unknown) => {
-                *greeting = UnitAttentionPhase::No
+                *greeting = UnitAttentionPhase::No;
             }
             _ => {}
         }

@@ -78,7 +78,7 @@ impl ClaimEvents {
     fn record(&mut self, heard: &LockSessionEvent) {
         match heard {
             LockSessionEvent::Lost | LockSessionEvent::Done(Completion { status: LockStatus::Lost, .. }) => {
-                self.is_lost = true
+                self.is_lost = true;
             }
             LockSessionEvent::Done(done) => self.done = Some(Ok(*done)),
             LockSessionEvent::Refused { why, .. } => self.done = Some(Err(*why)),

@@ -300,7 +300,7 @@ impl World {
                     self.run_device(id, run, &device, verb, node, epoch, limit);
                 }
                 FenceOutput::Fenced { node, incarnation, epoch } => {
-                    self.is_fenced(id, node, incarnation, epoch)
+                    self.is_fenced(id, node, incarnation, epoch);
                 }
                 FenceOutput::Released => {
                     self.gave_up_all(id);

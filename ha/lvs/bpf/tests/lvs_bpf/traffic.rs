@@ -249,7 +249,7 @@ fn large_packets_go_through_tunnels_at_tc_needs_root() {
         std::thread::scope(|scope| {
             scope.spawn(unwrap(&site.server, tunnel, outer, &is_over));
             let talking = || {
-                talk(&site.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port), 500_000)
+                talk(&site.connect(&mut plane, [inner, outer], ForwardMethod::Tunnel(tunnel), port), 500_000);
             };
             let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(talking));
             is_over.store(true, Ordering::Relaxed);

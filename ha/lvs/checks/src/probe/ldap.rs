@@ -37,7 +37,7 @@ pub(super) async fn ask(stream: &mut ProbeStream, login: &Login, base: &str, exp
     for _ in 0..MESSAGES_MAX {
         match receive(stream).await? {
             (SEARCH_RESULT_ENTRY, entry) if names.is_empty() => {
-                names.push(next(&mut ReplyReader(&entry))?.1.to_vec())
+                names.push(next(&mut ReplyReader(&entry))?.1.to_vec());
             }
             (SEARCH_RESULT_REFERENCE, _) => {}
             (SEARCH_RESULT_DONE, result) => {

@@ -68,7 +68,7 @@ fn http_check_validates_responses_and_follows_redirects() {
     );
     let text = |pattern: &str, is_unwanted| {
         page(|http| {
-            http.text = Some(BodyMatch { pattern: pattern.into(), is_unwanted, ..BodyMatch::default() })
+            http.text = Some(BodyMatch { pattern: pattern.into(), is_unwanted, ..BodyMatch::default() });
         })
     };
     let digest = |text: &str| page(|http| http.digest = Some(Md5::digest(text).into()));

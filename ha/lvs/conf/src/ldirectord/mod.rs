@@ -162,7 +162,7 @@ impl LdirectordFile {
                 return Err(value.place.error(format!("{word}: a value is missing")));
             }
             SettingAction::Set(set) => {
-                set(into, value).map_err(|why| value.place.error(format!("{word}: {why}")))?
+                set(into, value).map_err(|why| value.place.error(format!("{word}: {why}")))?;
             }
             SettingAction::Skip(why) => self.notices.no_effect(place, word, why),
             SettingAction::Refuse(way) => return Err(place.error(format!("{word} is not supported: {way}"))),

@@ -68,7 +68,7 @@ impl Lan {
             for (to, other) in others {
                 match &action {
                     VrrpAction::Send(packet) if !self.deaf.contains(&(at, to)) => {
-                        other.hear(packet, self.now)
+                        other.hear(packet, self.now);
                     }
                     VrrpAction::Announce(_) => {
                         other.claimed("eth0", AddressClaim { ip: VIP, mac: [at as u8; 6] }, self.now);

@@ -56,7 +56,7 @@ fn hostile_peer_cannot_leak_connections() {
             while let Some(action) = machine.poll_action() {
                 match action {
                     HandshakeAction::Connect if random.one_in(3) => {
-                        machine.handle_connect_failed(now, random)
+                        machine.handle_connect_failed(now, random);
                     }
                     HandshakeAction::Connect => {
                         next += 1;

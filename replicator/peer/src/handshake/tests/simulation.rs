@@ -305,7 +305,7 @@ impl HandshakeSimulation {
                     match next {
                         AfterFailure::TryAgain(pause) => drop(self.time.after(pause, SimEvent::Start(node))),
                         AfterFailure::StandAlone => {
-                            self.nodes[node].state = SimNodeState::Alone(reason.to_string())
+                            self.nodes[node].state = SimNodeState::Alone(reason.to_string());
                         }
                     }
                 }

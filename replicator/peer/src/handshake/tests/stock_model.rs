@@ -152,7 +152,7 @@ impl StockNodeModel {
                 self.drop_ended();
                 match self.data.zip(self.meta) {
                     Some((data, (meta, meta_accepted))) => {
-                        self.talk(now, SocketPair { data, meta, meta_accepted })
+                        self.talk(now, SocketPair { data, meta, meta_accepted });
                     }
                     None if connect => self.connect(),
                     None => self.accept(now, entropy),

@@ -153,7 +153,7 @@ impl OpenFile {
             }
             FileOp::Zero => space(FallocateFlags::ZERO_RANGE).map(|()| put(model, at, room))?,
             FileOp::Allocate => {
-                space(FallocateFlags::empty()).map(|()| model.resize(size.max(at + len), 0))?
+                space(FallocateFlags::empty()).map(|()| model.resize(size.max(at + len), 0))?;
             }
             FileOp::Reserve => space(FallocateFlags::KEEP_SIZE)?,
             FileOp::Reopen => self.file = open(&self.path)?,

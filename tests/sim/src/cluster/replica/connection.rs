@@ -156,7 +156,7 @@ impl ReplicaSim {
                 self.nodes[to].call(now, |r, cx| r.received(cx, 0, &packet, payload));
             }
             Some(SocketKind::Meta(MetaPacket::Ping)) => {
-                self.send(cluster, to, SocketKind::Meta(MetaPacket::PingAck))
+                self.send(cluster, to, SocketKind::Meta(MetaPacket::PingAck));
             }
             Some(SocketKind::Meta(packet)) => self.nodes[to].call(now, |r, cx| r.answered(cx, 0, &packet)),
             None => {}

@@ -207,7 +207,7 @@ impl ReplicaSim {
     fn put(&mut self, cluster: &mut ClusterSim, node: usize, output: EngineAction) {
         match output {
             EngineAction::Data { packet, payload, .. } => {
-                self.send(cluster, node, SocketKind::Data(packet, payload))
+                self.send(cluster, node, SocketKind::Data(packet, payload));
             }
             EngineAction::Meta { packet, .. } => self.send(cluster, node, SocketKind::Meta(packet)),
             EngineAction::Finish { request, result, .. } => {

@@ -89,7 +89,7 @@ impl VolumeSim {
                 self.end_activation(cluster, node, &mut activation);
             }
             (ActivationStep::LocksVolume, ClientEvent::Granted(..)) => {
-                self.activate(cluster, (node, who), &mut activation)
+                self.activate(cluster, (node, who), &mut activation);
             }
             (ActivationStep::LocksVolume, ClientEvent::Refused) => {
                 if cluster.mutation == Some(Mutation::ActivateBusy) {

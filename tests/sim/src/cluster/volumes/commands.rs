@@ -123,7 +123,7 @@ impl VolumeSim {
                         let wish = (Mode::Ex, Flags::NOQUEUE);
                         match self.lock(cluster, (node, ClientId::Command), &gone, wish) {
                             Some(lock) => {
-                                (command.step, _) = (CommandStep::LocksVolume, command.locks.push(lock))
+                                (command.step, _) = (CommandStep::LocksVolume, command.locks.push(lock));
                             }
                             None => self.end_command(cluster, node, &mut command),
                         }

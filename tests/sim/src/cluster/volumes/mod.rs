@@ -248,7 +248,7 @@ impl VolumeSim {
             VolumeEvent::Write(write) => self.comes_to_storage(cluster, write),
             VolumeEvent::Land(write) => self.land(cluster, write),
             VolumeEvent::Written { node, number, is_good, .. } => {
-                self.written(cluster, node, number, is_good)
+                self.written(cluster, node, number, is_good);
             }
         }
         self.settle(cluster);
@@ -313,7 +313,7 @@ impl ClusterSim {
             match news {
                 GroupEvent::Active { .. } => machine.threads.acts = true,
                 GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
-                    machine.threads.acts = false
+                    machine.threads.acts = false;
                 }
                 _ => {}
             }

@@ -88,7 +88,7 @@ impl FileSystem for DiskFile {
                 None => reply.error(libc::EIO),
             },
             Operation::Statfs => {
-                reply.space(&StatfsOut { bsize: 4096, frsize: 4096, ..StatfsOut::default() })
+                reply.space(&StatfsOut { bsize: 4096, frsize: 4096, ..StatfsOut::default() });
             }
             Operation::Flush { .. } | Operation::Release { .. } => reply.done(),
             _ => reply.error(libc::ENOSYS),
