@@ -12,7 +12,7 @@ Makes a link for each of plinth's tools in DIR, which is made if it is missing. 
 itself as well, and none that would hide a tool of an installed Pacemaker.";
 
 /// Pacemaker's tools, which must not be shadowed: Pacemaker may run Plinth's agents, and they must be able to reach it.
-const PACEMAKERS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
+const PACEMAKER_TOOLS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
 
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
@@ -90,7 +90,7 @@ fn leads_to_lvm2(path: &Path, program: &Path) -> bool {
 /// Finds Pacemaker's own tool of this name in `path`. It is a regular file, whereas Plinth's tools are links.
 fn pacemakers(name: &str, path: &OsStr) -> Option<PathBuf> {
     let mut all =
-        std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKERS.contains(&name));
+        std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKER_TOOLS.contains(&name));
     all.find(|file| file.symlink_metadata().is_ok_and(|meta| meta.is_file()))
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_of_the_path_is_known_by_any_name() {
+    fn path_directory_is_recognized_through_symlinks() {
         let dir = tempfile::tempdir().unwrap();
         let (bin, other) = (dir.path().join("bin"), dir.path().join("sbin"));
         std::fs::create_dir(&bin).unwrap();
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tools_of_pacemaker_are_known() {
+    fn stock_pacemaker_tools_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         ["crm_mon", "tgtadm"].iter().for_each(|name| std::fs::write(dir.path().join(name), "").unwrap());
         symlink(dir.path().join("tgtadm"), dir.path().join("pcs")).unwrap();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tools_of_lvm2_are_known() {
+    fn stock_lvm2_tools_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let (lvm, pvs, own) = (dir.path().join("lvm"), dir.path().join("pvs"), dir.path().join("plinth"));
         std::fs::write(&lvm, "").unwrap();

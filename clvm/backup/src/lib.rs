@@ -1,9 +1,9 @@
 //! `plinth backup` and `plinth restore`, and the node daemon's side of both.
 //!
 //! ```text
-//!   backup:  freeze ◀─ the command ◀─ a socket of their own ─ serve ◀─ clvm_engine::copy::Backup: a snapshot on all nodes
-//!                          └─▶ image, checksum, description
-//!   restore: image ─ checked ─▶ the command ─ socket ─▶ serve ─▶ clvm_engine::copy::Restore: the volume, for nobody else
+//!   backup:  freeze ◀─ command ◀─ data socket ─ serve ◀─ clvm_engine::backup_restore::BackupCoordinator: a snapshot on all nodes
+//!                         └─▶ image, checksum, description
+//!   restore: image ─ verified ─▶ command ─ socket ─▶ serve ─▶ clvm_engine::backup_restore::RestoreCoordinator: exclusive use of the volume
 //! ```
 //!
 //! The daemon makes and undoes all changes to volumes, and a helper process freezes and thaws the file system. Both see their
@@ -12,19 +12,19 @@
 
 pub mod api;
 mod backup;
+mod data_socket;
 mod description;
 pub mod freeze;
 mod image;
-mod names;
+mod output_paths;
 mod restore;
 pub mod serve;
 mod source;
 mod sys;
-mod talk;
 
-pub use backup::{Backup, Made};
+pub use backup::{BackupArgs, BackupSummary};
 #[cfg(feature = "fuzzing")]
 pub use description::fuzz;
-pub use description::{Description, hex};
-pub use names::Names;
-pub use restore::{Restore, Restored};
+pub use description::{ImageDescription, hex};
+pub use output_paths::OutputPaths;
+pub use restore::{RestoreArgs, RestoreSummary};

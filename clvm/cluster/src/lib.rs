@@ -2,10 +2,10 @@
 //! of them.
 //!
 //! ```text
-//!   who changes a group           all nodes, itself included
-//!   ask(Suspend) ───────────────▶ requests for the volumes whose tables change wait ─▶ done
-//!   writes the group's next text
-//!   ask(Reload) ────────────────▶ the tables are those of the disks, requests go on ─▶ done
+//!   node that changes a VG        all nodes, including the requester
+//!   ask(Suspend) ───────────────▶ suspend I/O to the volumes whose tables change ─▶ done
+//!   writes the VG's new metadata
+//!   ask(Reload) ────────────────▶ load the tables from disk, resume I/O ──────────▶ done
 //! ```
 //!
 //! All messages go through a cluster process group ([`ha_node::group`]), so all nodes receive them in the same order. Invariants:
@@ -18,13 +18,13 @@
 //! This crate does not prevent two nodes from changing a VG concurrently, or a node from activating a volume during a change. The
 //! VG lock does both.
 
-mod everywhere;
-mod task;
+mod broadcast;
+mod message;
 #[cfg(test)]
 mod tests;
 
-pub use everywhere::{Act, Asker, Everywhere, QUESTIONS_MAX, Refused};
-pub use task::{Step, Task, VERSION};
+pub use broadcast::{BroadcastAction, BroadcastError, BroadcastId, Broadcaster, PENDING_REQUESTS_MAX};
+pub use message::{BackupStep, VERSION, VolumeTask};
 
 /// The name of the process group that all nodes with volumes join.
-pub const GROUP: &str = "volumes";
+pub const PROCESS_GROUP: &str = "volumes";

@@ -1,41 +1,41 @@
 //! The node daemon's volume engine. It creates devices for active logical volumes, and changes their VGs while they are in use.
 //!
 //! ```text
-//!   ACTIVATE, COMMIT ─▶ Volumes ─▶ Group: the text that counts, PVs that are open, LVs in use
-//!                          │           │ specs: what each LV is made of
-//!                          │           ▼
-//!                          │        Next: tables, images, stores ─▶ suspend, write the text, exchange, resume
+//!   ACTIVATE, COMMIT ─▶ VolumeEngine ─▶ ActiveGroup: current metadata, open PVs, LVs in use
+//!                          │              │ specs: what each LV consists of
+//!                          │              ▼
+//!                          │            GroupBuilder: tables, images, stores ─▶ suspend, write the metadata, swap, resume
 //!                          ▼
-//!                       Keepers: one thread that copies    Clerk: ends moves, brings what comes late
+//!                       ResyncThread: one resync thread    MaintenanceWorker: completes moves, handles PVs that appear late
 //! ```
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;
-mod clerk;
+mod autoextend;
+pub mod backup_restore;
+mod boot_activation;
+mod clustered;
 mod commit;
-pub mod copy;
 mod devices;
-pub mod digits;
-mod exchange;
+mod error;
 mod group;
-mod growth;
-mod keepers;
-mod kept;
-mod lost;
-mod made;
-mod next;
-mod pools;
+pub mod hex_encoding;
+mod maintenance;
+mod ownership_loss;
+mod persisted;
 mod probes;
-mod refused;
-mod rights;
+mod reservations;
+mod resync_thread;
+mod runtime_objects;
 mod spec;
-mod start;
-mod together;
+mod table_builder;
+mod table_swap;
+mod thin_pools;
 mod volumes;
 
-pub use clerk::Clerk;
-pub use kept::{FILE, forget_saved};
-pub use refused::Refused;
-pub use start::Start;
-pub use together::{Others, can_be_shared, is_clustered, is_recast, moved};
-pub use volumes::{Around, Stacked, Volumes};
+pub use boot_activation::BootActivation;
+pub use clustered::{PeerNodes, can_be_shared, is_clustered, is_recast, moved};
+pub use error::VolumeError;
+pub use maintenance::MaintenanceWorker;
+pub use persisted::{STATE_FILE, forget_saved};
+pub use volumes::{ReplicatedDevice, VolumeEngine, VolumeHost};

@@ -21,42 +21,46 @@ use state::Stored;
 use crate::attacher::DIR;
 
 /// The directory of the links.
-const DISK: &str = "/dev/disk";
+const DISK_LINKS_DIR: &str = "/dev/disk";
 /// The file that records the created links, next to the attachment records.
-const FILE: &str = "links";
+const LINKS_FILE: &str = "links";
 /// The maximum size of a kernel uevent.
 const EVENT_BYTES_MAX: usize = 8192;
 
 /// The state that is persisted for the next daemon.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Table {
+struct LinkTable {
     /// The names below /dev/disk of each block device.
     names: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
     /// The created links and their targets.
     made: BTreeMap<PathBuf, PathBuf>,
 }
 
-impl Stored for Table {
+impl Stored for LinkTable {
     const VERSION: u32 = 1;
 }
 
 #[derive(Debug)]
-struct Shared {
+struct DiskLinksShared {
     file: PathBuf,
     /// `disk` is /dev/disk and `sys` is /sys/class/block, except in tests.
     disk: PathBuf,
     sys: PathBuf,
-    table: Mutex<Table>,
+    table: Mutex<LinkTable>,
 }
 
 /// A handle that manages the links of all attached disks.
 #[derive(Clone, Debug)]
-pub struct Links(Arc<Shared>);
+pub struct DiskLinks(Arc<DiskLinksShared>);
 
-impl Links {
-    /// Loads the links that an earlier daemon recorded below `root`. They remain until [`Links::keep_only`] removes them.
-    pub fn start(root: &Root) -> io::Result<Links> {
-        let links = Links::at(&root.join(DIR).join(FILE), Path::new(DISK), Path::new("/sys/class/block"));
+impl DiskLinks {
+    /// Loads the links that an earlier daemon recorded below `root`. They remain until [`DiskLinks::keep_only`] removes them.
+    pub fn start(root: &Root) -> io::Result<DiskLinks> {
+        let links = DiskLinks::at(
+            &root.join(DIR).join(LINKS_FILE),
+            Path::new(DISK_LINKS_DIR),
+            Path::new("/sys/class/block"),
+        );
         let follower = links.clone();
         // Partitions can appear and disappear while their disk is attached.
         let socket = socket_with(
@@ -81,16 +85,21 @@ impl Links {
         Ok(links)
     }
 
-    fn at(file: &Path, disk: &Path, sys: &Path) -> Links {
+    fn at(file: &Path, disk: &Path, sys: &Path) -> DiskLinks {
         let left = state::read(file).unwrap_or_else(|e| {
             tracing::error!("what an earlier daemon left below {} is not known: {e}", disk.display());
             None
         });
         let table = Mutex::new(left.unwrap_or_default());
-        Links(Arc::new(Shared { file: file.to_owned(), disk: disk.to_owned(), sys: sys.to_owned(), table }))
+        DiskLinks(Arc::new(DiskLinksShared {
+            file: file.to_owned(),
+            disk: disk.to_owned(),
+            sys: sys.to_owned(),
+            table,
+        }))
     }
 
-    fn table(&self) -> MutexGuard<'_, Table> {
+    fn table(&self) -> MutexGuard<'_, LinkTable> {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -139,7 +148,7 @@ impl Links {
     }
 
     /// Creates missing links and removes obsolete ones.
-    fn bring_about(&self, table: &mut Table) {
+    fn bring_about(&self, table: &mut LinkTable) {
         let mut wanted = BTreeMap::new();
         for (device, names) in &table.names {
             let parts = self.partitions(device);
@@ -283,9 +292,9 @@ mod tests {
     struct Rig(tempfile::TempDir);
 
     impl Rig {
-        fn start(&self) -> Links {
+        fn start(&self) -> DiskLinks {
             let at = |name: &str| self.0.path().join(name);
-            Links::at(&at("links"), &at("dev/disk"), &at("sys"))
+            DiskLinks::at(&at("links"), &at("dev/disk"), &at("sys"))
         }
 
         fn there(&self) -> Vec<String> {
@@ -310,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_has_its_names_until_it_is_detached_and_a_dead_daemon_leaves_none() {
+    fn links_last_until_detach_and_stale_links_are_removed() {
         let rig = Rig(tempfile::tempdir().unwrap());
         let links = rig.start();
         let device = Path::new("/dev/loop3");
@@ -338,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_logical_volume_has_the_names_of_lvm2() {
+    fn logical_volume_links_match_lvm2() {
         let rig = Rig(tempfile::tempdir().unwrap());
         let (links, device) = (rig.start(), Path::new("/dev/loop3"));
         links.set(device, ["/dev/my-vg/home", "/dev/drbd0", "/dev/drbd/by-res/r0", "/dev/../etc"]);
@@ -350,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn names_follow_the_disk_where_the_table_was_lost() {
+    fn links_are_recovered_after_link_table_is_lost() {
         let rig = Rig(tempfile::tempdir().unwrap());
         rig.start().set(Path::new("/dev/loop3"), [PATH]);
         fs::remove_file(rig.0.path().join("links")).unwrap();
@@ -377,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_others_stay_whatever_a_target_calls_itself() {
+    fn target_names_cannot_overwrite_foreign_links() {
         let rig = Rig(tempfile::tempdir().unwrap());
         let by_id = rig.0.path().join("dev/disk/by-id");
         fs::create_dir_all(&by_id).unwrap();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use crate::{
     BlockDevice, Channel, ChannelContext, CompletionQueue, Extent, ExtentState, Features, Geometry, IoError,
-    Op, PAGE_BYTES, Request, ResizeWatcher, Watchers, check,
+    Op, PAGE_BYTES, Request, ResizeWatcher, ResizeWatchers, check,
 };
 
 /// A device's content, stored by page. A missing page is a hole.
@@ -77,32 +77,32 @@ impl SparseBytes {
 }
 
 #[derive(Debug)]
-struct State {
+struct MemoryState {
     geometry: Geometry,
     bytes: SparseBytes,
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
-    watchers: Watchers,
+struct MemoryShared {
+    state: Mutex<MemoryState>,
+    watchers: ResizeWatchers,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl MemoryShared {
+    fn lock(&self) -> MutexGuard<'_, MemoryState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A sparse block device in memory. Clones share the same content.
 #[derive(Clone, Debug)]
-pub struct MemoryDevice(Arc<Shared>);
+pub struct MemoryDevice(Arc<MemoryShared>);
 
 impl MemoryDevice {
     /// Creates a zeroed device. Memory is allocated on write.
     pub fn new(size_bytes: u64, block_bytes: u32) -> Self {
-        MemoryDevice(Arc::new(Shared {
-            state: Mutex::new(State {
+        MemoryDevice(Arc::new(MemoryShared {
+            state: Mutex::new(MemoryState {
                 geometry: Geometry {
                     size_bytes,
                     logical_block_bytes: block_bytes,
@@ -112,7 +112,7 @@ impl MemoryDevice {
                 },
                 bytes: SparseBytes::default(),
             }),
-            watchers: Watchers::default(),
+            watchers: ResizeWatchers::default(),
         }))
     }
 
@@ -154,7 +154,7 @@ impl BlockDevice for MemoryDevice {
 }
 
 struct MemoryChannel {
-    shared: Arc<Shared>,
+    shared: Arc<MemoryShared>,
     features: Features,
     completions: CompletionQueue,
 }
@@ -198,11 +198,11 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
-    use crate::{Buf, Complete, IoErrorKind};
+    use crate::{Buf, CompletionHandler, IoErrorKind};
 
     #[derive(Default)]
     struct Sink(RefCell<Vec<(u64, Request)>>);
-    impl Complete for Sink {
+    impl CompletionHandler for Sink {
         fn complete(&self, token: u64, request: Request) {
             self.0.borrow_mut().push((token, request));
         }
@@ -212,7 +212,7 @@ mod tests {
         let context = ChannelContext::hostless();
         let channel = device.open(&context).unwrap();
         let sink = Rc::new(Sink::default());
-        request.push_frame(Rc::clone(&sink) as Rc<dyn Complete>, 7);
+        request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 7);
         channel.submit(request);
         assert!(sink.0.borrow().is_empty(), "completed inside submit");
         assert_eq!(context.completions.run(), 1);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn discards_become_holes_and_the_map_says_so() {
+    fn discarded_ranges_are_mapped_as_holes() {
         let d = MemoryDevice::new(1 << 20, 512);
         let _ = run(&d, Request::write(0, bufs(&[1; 4096 * 4]), false));
         let _ = run(&d, Request::new(Op::Discard, 4096, 8192));
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_lies_outside_or_across_blocks() {
+    fn out_of_range_and_misaligned_requests_are_rejected() {
         let d = MemoryDevice::new(8192, 512);
         let kind = |r: Request| run(&d, r).result.map_err(|e| e.kind);
         assert_eq!(kind(Request::new(Op::Discard, 8192, 512)), Err(IoErrorKind::OutOfRange));
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     #[cfg(debug_assertions)]
     #[should_panic(expected = "dropped without completion")]
-    fn a_dropped_request_is_noticed() {
+    fn dropping_uncompleted_request_panics() {
         let mut r = Request::flush();
         r.push_frame(Rc::new(Sink::default()), 0);
         drop(r);

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{Attributes, Fields, Message, Protocol, Socket};
+use crate::{Attributes, Message, Protocol, ReceivedAttributes, Socket};
 
 /// The controller's own family.
 const CONTROLLER: u16 = 16;
@@ -47,7 +47,7 @@ impl Family {
     }
 
     /// Returns the attributes of a reply.
-    pub fn fields(answer: &Message) -> Fields<'_> {
+    pub fn fields(answer: &Message) -> ReceivedAttributes<'_> {
         answer.attributes(HEADER_BYTES)
     }
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn families_have_numbers() {
+    fn family_name_resolves_to_id() {
         let controller = Family::open("nlctrl", 2).unwrap();
         assert_eq!(controller.id, CONTROLLER);
         let all = controller.dump(GET_FAMILY, &Attributes::new()).unwrap();

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!            ┌────────────────────────────── one thread ───────────────────────────────┐
-//!  sockets ──┤ Ring::turn: submit what was queued, spin or sleep, take completions      │
-//!  files   ──┤   ├─ sockets, mailboxes ──▶ Ring::next_event  ──▶ the engine             │
-//!  timers  ──┤   └─ files ──▶ block::CompletionQueue ──▶ frames of the requests         │
-//!  mail    ──┤                                                                          │
-//!            └───────────────────────────────────────────────────────────────────────────┘
+//!  sockets ──┤ Ring::turn: submit queued operations, spin or sleep, reap completions   │
+//!  files   ──┤   ├─ sockets, mailboxes ──▶ Ring::next_event  ──▶ the engine            │
+//!  timers  ──┤   └─ files ──▶ block::CompletionQueue ──▶ the requests' frames          │
+//!  messages ─┤                                                                         │
+//!            └─────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! Invariants:
@@ -25,24 +25,24 @@ pub mod clock;
 mod entropy;
 pub mod file;
 mod handle;
-mod home;
-mod huge;
-mod loan;
+mod huge_pages;
 mod mailbox;
 pub mod net;
+mod reactor_thread;
+pub mod realtime;
 mod relay;
 mod ring;
 mod send;
-mod served;
+mod served_device;
 mod slot;
-pub mod urgent;
+mod zero_copy;
 
-pub use blocking::Blocking;
+pub use blocking::BlockingDevice;
 pub use entropy::SystemEntropy;
-pub use file::{FileDevice, FileError, FileOptions, TAKEOVER_WAIT};
+pub use file::{FileDevice, FileError, FileOptions, TAKEOVER_TIMEOUT};
 pub use handle::Handle;
-pub use home::{AskError, Home, HomeContext, Resident, ResidentRef};
-pub use mailbox::{Mailbox, MailboxFull, Post};
+pub use mailbox::{Mailbox, MailboxFull, MailboxSender};
+pub use reactor_thread::{Handler, HandlerRef, ReactorCallError, ReactorContext, ReactorThread};
 pub use relay::relay;
 pub use ring::{Event, Ring, SPIN_NS_MAX};
-pub use served::{Inbox, Port, ServedDevice};
+pub use served_device::{DeviceInbox, LocalChannel, ServedDevice};

@@ -1,36 +1,36 @@
 //! The GFS2 mounts of this host. Connects gfs2/node to a thread, FUSE, a device and the lock manager.
 //!
 //! ```text
-//!   kernel ─ /dev/fuse ─▶ ┌─ a Home for each mount: fuse::Server ─▶ calls ─▶ gfs2_node::Node ─▶ block::Channel ─┐
-//!      ▲                  └──────────────── locks ◀─▶ ha_locks::Session ──── jobs: a thread each ───────────────┘
-//!      └─ pages are forgotten by a process of its own, which can wait for this one
+//!   kernel ─ /dev/fuse ─▶ ┌─ one ReactorThread per mount: fuse::FuseServer ─▶ dispatch ─▶ gfs2_node::Node ─▶ block::Channel ─┐
+//!      ▲                  └──────────── dlm_locks ◀─▶ ha_locks::Session ──── jobs: one thread each ──────────────────────────┘
+//!      └─ a helper process, which may block on this one, invalidates cached pages
 //! ```
 //!
 //! mount.gfs2 creates the kernel mount in its own namespace, and hands the FUSE connection to the daemon. The file system is
 //! closed when the kernel ends that connection.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod admin;
 pub mod api;
 mod attributes;
-mod calls;
-mod content;
+mod caller;
 mod convert;
+mod dentries;
 mod device;
-mod files;
-pub mod forgetter;
+mod dispatch;
+mod dlm_locks;
 pub mod handover;
 mod host;
 mod in_flight;
-mod inspect;
-mod locks;
-mod mounted;
+pub mod invalidator;
+mod lifecycle;
 mod mounts;
-mod orders;
-mod places;
-mod process;
+mod open_files;
 mod read_buffer;
+mod read_write;
 mod resize;
+mod syscall_inspect;
 mod writeback;
 
 pub use device::lent_file;
-pub use mounts::{Mounts, Surroundings};
+pub use mounts::{MountHost, MountManager};

@@ -1,8 +1,8 @@
 //! The first steps in opening a file system: finding its system files, and replaying the journals of crashed mounts.
 //!
 //! ```text
-//!   Disk ─▶ System::find: superblock, master directory, groups ─▶ Journal::open ─▶ Journal::head ─▶ replay ─▶ clean
-//!   changes of a node ─▶ Transaction::encode ─▶ its journal
+//!   Disk ─▶ SystemFiles::find: superblock, master directory, resource groups ─▶ JournalLocation::open ─▶ head ─▶ replay ─▶ clean
+//!   a node's changes ─▶ Transaction::encode ─▶ its journal
 //! ```
 //!
 //! A journal is a ring of transactions. Each ends with a header that records the tail, where a replay starts. The newest valid
@@ -10,13 +10,13 @@
 //! Replay is idempotent.
 
 mod encode;
-mod files;
+mod file_reader;
 mod head;
 mod replay;
-mod system;
+mod system_files;
 
 pub use encode::{Transaction, needed};
-pub use files::{Files, SYSTEM_BYTES_MAX, Trouble};
-pub use head::{Journal, write_clean};
-pub use replay::{Replayed, bring_in, replay};
-pub use system::{Node, System};
+pub use file_reader::{FileReader, FsReadError, SYSTEM_BYTES_MAX};
+pub use head::{JournalLocation, write_clean};
+pub use replay::{ReplayStats, bring_in, replay};
+pub use system_files::{PerNodeFiles, SystemFiles};

@@ -24,7 +24,7 @@ use Mode::*;
 
 /// What happens to the value block when a lock changes its mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ValueUse {
+pub enum ValueBlockEffect {
     /// The holder receives the resource's value.
     Read,
     /// The holder's value is written to the resource.
@@ -68,13 +68,13 @@ impl Mode {
     }
 
     /// The effect on the value block of a change from `held` to `wanted`. `held` is `None` for a new lock.
-    pub const fn value_use(held: Option<Mode>, wanted: Mode) -> ValueUse {
+    pub const fn value_use(held: Option<Mode>, wanted: Mode) -> ValueBlockEffect {
         match held {
-            Some(Ex) => ValueUse::Write,
-            Some(Pw) if !matches!(wanted, Ex) => ValueUse::Write,
-            Some(Pr) if matches!(wanted, Cw) => ValueUse::Read,
-            Some(held) if (wanted as u8) < held as u8 => ValueUse::Nothing,
-            _ => ValueUse::Read,
+            Some(Ex) => ValueBlockEffect::Write,
+            Some(Pw) if !matches!(wanted, Ex) => ValueBlockEffect::Write,
+            Some(Pr) if matches!(wanted, Cw) => ValueBlockEffect::Read,
+            Some(held) if (wanted as u8) < held as u8 => ValueBlockEffect::Nothing,
+            _ => ValueBlockEffect::Read,
         }
     }
 
@@ -111,7 +111,7 @@ macro_rules! flags {
 }
 
 flags! {
-    /// If the lock cannot be granted immediately, refuse it with [`crate::Status::Again`].
+    /// If the lock cannot be granted immediately, refuse it with [`crate::LockStatus::Again`].
     NOQUEUE = 0x1;
     /// Read or write the value block.
     VALBLK = 0x8;
@@ -119,7 +119,7 @@ flags! {
     QUECVT = 0x10;
     /// Invalidate the value block when releasing PW or EX.
     IVVALBLK = 0x20;
-    /// Resolve a conversion deadlock by dropping this lock's old mode, instead of failing with [`crate::Status::Deadlock`].
+    /// Resolve a conversion deadlock by dropping this lock's old mode, instead of failing with [`crate::LockStatus::Deadlock`].
     CONVDEADLK = 0x40;
     /// The lock outlives its process, as an orphan.
     PERSISTENT = 0x80;
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_go_together_as_vms_has_them() {
+    fn mode_compatibility_matches_vms() {
         let table = [
             (Nl, &[Nl, Cr, Cw, Pr, Pw, Ex][..]),
             (Cr, &[Nl, Cr, Cw, Pr, Pw]),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn only_between_pr_and_cw_nobody_gives_up() {
+    fn conversion_between_pr_and_cw_is_not_a_down_conversion() {
         for from in Mode::ALL {
             for to in Mode::ALL {
                 let expected = to <= from && (from, to) != (Pr, Cw);
@@ -211,12 +211,12 @@ mod tests {
     }
 
     #[test]
-    fn the_value_block_goes_as_the_table_of_vms_says() {
+    fn value_block_rules_match_vms() {
         let row = |held: Option<Mode>| {
             let letter = |wanted| match Mode::value_use(held, wanted) {
-                ValueUse::Read => 'r',
-                ValueUse::Write => 'w',
-                ValueUse::Nothing => '-',
+                ValueBlockEffect::Read => 'r',
+                ValueBlockEffect::Write => 'w',
+                ValueBlockEffect::Nothing => '-',
             };
             Mode::ALL.map(letter).iter().collect::<String>()
         };

@@ -3,12 +3,12 @@
 //! devices.
 //!
 //! ```text
-//!              hello                  let in by its devices
-//!   (fresh) ─────────▶ member ──────────────────────────────▶ usable ──said that it leaves──▶ (nothing to fear)
-//!                        │                                       │
-//!                        │ lost                                  │ lost, or back in another life, or fence_node
-//!                        ▼                                       ▼
-//!                 (nothing to fear)                            victim ──a method, a person, or its return──▶ Fenced
+//!            Hello             unfenced by its devices
+//!   (new) ─────────▶ member ─────────────────────────────▶ usable ──announces that it is leaving──▶ (no fencing needed)
+//!                      │                                     │
+//!                      │ fails                               │ fails, rejoins as a new incarnation, or fence_node
+//!                      ▼                                     ▼
+//!             (no fencing needed)                          victim ──a method, an operator, or its return──▶ Fenced
 //! ```
 //!
 //! All members keep the same state, which changes only through broadcasts ([`state`]). They therefore agree on who fences whom,
@@ -16,7 +16,7 @@
 //! member to report a lost node, which is the lowest member, fences it.
 //!
 //! Invariants:
-//! * [`Output::Fenced`] follows a device's success, an operator's confirmation, or the node's own return without state. It is
+//! * [`FenceOutput::Fenced`] follows a device's success, an operator's confirmation, or the node's own return without state. It is
 //!   emitted on every member, in the same order, once per incarnation. A timeout is a failure.
 //! * A device is told to turn something off only in a quorate view, and only by the member that all have agreed on.
 //! * A success applies to the incarnation that was the victim when the method began, not to a later one.
@@ -26,9 +26,9 @@
 //! * In a fence race, nothing waits for a broadcast that was sent to the lost node ([`race`]).
 
 mod api;
-mod carry;
 mod drill;
-mod fence;
+mod execute;
+mod explain;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod job;
@@ -36,11 +36,11 @@ mod offline;
 mod plan;
 mod race;
 mod state;
+mod state_machine;
 mod unfence;
-mod words;
 
 pub use api::*;
-pub use fence::Fence;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use plan::STANDSTILL;
+pub use plan::STALL_THRESHOLD;
+pub use state_machine::Fence;

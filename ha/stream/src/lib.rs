@@ -2,10 +2,10 @@
 //! crate is sans-IO: it consumes and produces bytes.
 //!
 //! ```text
-//!   caller                                         the node that is called
-//!     │ ── Call: version, Noise (who calls) ────────▶ │   the key is right, and so is the node: it may be a replay
-//!     │ ◀──────────── Answer: Noise (who answers) ─── │
-//!     │ ── records ─────────────────────────────────▶ │   the first one proves that the caller is there now
+//!   initiator                                       responder
+//!     │ ── Call: version, Noise (identity) ─────────▶ │   the key and the node are correct, but this may be a replay
+//!     │ ◀─────────────── Answer: Noise (identity) ─── │
+//!     │ ── records ─────────────────────────────────▶ │   the first record proves that the initiator is live
 //!     │ ◀────────────────────────────────── records ─ │
 //! ```
 //!
@@ -20,25 +20,25 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `card` | the identity that each end presents |
-//! | `meeting` | the handshake |
+//! | `identity` | the identity that each end presents |
+//! | `handshake` | the handshake |
 //! | `keys` | ciphers, sequence numbers and rekeying |
 //! | `records` | conversion between bytes and records |
 
-mod card;
-mod fault;
+mod error;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
+mod handshake;
+mod identity;
 mod keys;
-mod meeting;
 mod records;
 #[cfg(test)]
 mod tests;
 
-pub use card::Card;
-pub use fault::Fault;
+pub use error::SecureStreamError;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
+pub use handshake::{EstablishedStream, HandshakeParams, HandshakeStep, StreamHandshake, is_sealed};
+pub use identity::NodeIdentity;
 pub use keys::Cipher;
-pub use meeting::{Meeting, Met, Step, Terms, is_sealed};
-pub use records::{LooseOpener, LooseSealer, Opener, RECORD_BYTES_MAX, Sealer};
+pub use records::{Opener, RECORD_BYTES_MAX, Sealer, SendableOpener, SendableSealer};

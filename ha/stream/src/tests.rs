@@ -5,13 +5,16 @@ use ha_link::ClusterKey;
 use proptest::prelude::*;
 
 use crate::fuzz::{drain, feed, pair, terms, wire};
-use crate::{Cipher, Fault, Meeting, Met, RECORD_BYTES_MAX, Step, Terms};
+use crate::{
+    Cipher, EstablishedStream, HandshakeParams, HandshakeStep, RECORD_BYTES_MAX, SecureStreamError,
+    StreamHandshake,
+};
 
 fn random() -> SeededRandom {
     SeededRandom::new(5)
 }
 
-fn both() -> [Terms; 2] {
+fn both() -> [HandshakeParams; 2] {
     [terms(1), terms(2)]
 }
 
@@ -41,7 +44,7 @@ proptest! {
     /// Data arrives intact however the stream is split and whatever the reader's buffer size, across key changes and in both
     /// directions.
     #[test]
-    fn what_goes_in_comes_out(
+    fn data_round_trips_for_any_split_and_buffer_size(
         sends in prop::collection::vec(prop::collection::vec(0_usize..40_000, 1..5), 1..5),
         pieces in (1_usize..200, 1_usize..70_000),
         aes in any::<bool>(),
@@ -61,7 +64,7 @@ proptest! {
             prop_assert_eq!(batch.total, stream.len());
             if n == 1 {
                 // Simulate moving both ends to other threads.
-                ends = ends.map(|end| Met {
+                ends = ends.map(|end| EstablishedStream {
                     sealer: end.sealer.loosen().settle(),
                     opener: end.opener.loosen().settle(),
                     ..end
@@ -74,7 +77,7 @@ proptest! {
 
     /// A changed, repeated or missing byte ends the stream, and no data from the affected record is returned.
     #[test]
-    fn what_was_changed_is_refused(at in 0_usize..3000, kind in 0_u8..3) {
+    fn tampered_stream_is_rejected(at in 0_usize..3000, kind in 0_u8..3) {
         let [mut one, mut other] = pair(&both(), &mut random(), 99).unwrap();
         let data = bytes(1000, 1);
         let mut records: Vec<Vec<u8>> = Vec::new();
@@ -92,37 +95,41 @@ proptest! {
         }
         // Pad the stream, because a corrupted length makes the reader wait for more data.
         let padded = [stream, vec![0; RECORD_BYTES_MAX * 2]].concat();
-        prop_assert_eq!(drain(&mut other.opener, &padded, 1 << 20), Err(Fault::Changed));
+        prop_assert_eq!(drain(&mut other.opener, &padded, 1 << 20), Err(SecureStreamError::Changed));
     }
 }
 
 /// Runs a failing handshake after `change` has altered the terms, of which the first are the caller's. Returns the caller's and
 /// the listener's errors.
-fn fault(change: impl FnOnce(&mut [Terms; 2])) -> (String, String) {
+fn fault(change: impl FnOnce(&mut [HandshakeParams; 2])) -> (String, String) {
     let (mut terms, mut random) = (both(), random());
     change(&mut terms);
-    let mut listening = Meeting::listen();
-    let (mut calling, call) = Meeting::call(&terms[0], &mut random).unwrap();
+    let mut listening = StreamHandshake::listen();
+    let (mut calling, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     match feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000) {
-        Step::Failed(there, last) => match feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000) {
-            Step::Failed(here, _) => (here.to_string(), there.to_string()),
-            step => panic!("{step:?}"),
-        },
-        Step::Send(answer) => match feed(&mut calling, &terms[0], &mut random, &mut &answer[..], 1000) {
-            Step::Failed(here, last) => {
-                match feed(&mut listening, &terms[1], &mut random, &mut &last[..], 1000) {
-                    Step::Failed(there, _) => (here.to_string(), there.to_string()),
-                    step => panic!("{step:?}"),
-                }
+        HandshakeStep::Failed(there, last) => {
+            match feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000) {
+                HandshakeStep::Failed(here, _) => (here.to_string(), there.to_string()),
+                step => panic!("{step:?}"),
             }
-            step => panic!("{step:?}"),
-        },
+        }
+        HandshakeStep::Send(answer) => {
+            match feed(&mut calling, &terms[0], &mut random, &mut &answer[..], 1000) {
+                HandshakeStep::Failed(here, last) => {
+                    match feed(&mut listening, &terms[1], &mut random, &mut &last[..], 1000) {
+                        HandshakeStep::Failed(there, _) => (here.to_string(), there.to_string()),
+                        step => panic!("{step:?}"),
+                    }
+                }
+                step => panic!("{step:?}"),
+            }
+        }
         step => panic!("{step:?}"),
     }
 }
 
 #[test]
-fn both_ends_say_why_they_do_not_meet() {
+fn both_ends_report_why_the_handshake_failed() {
     let (here, there) = fault(|terms| terms[0].key = ClusterKey([9; 32]));
     assert!(here.starts_with("node2 has another cluster key"), "{here}");
     assert!(there.starts_with("node1 has another cluster key"), "{there}");
@@ -144,39 +151,41 @@ fn both_ends_say_why_they_do_not_meet() {
 }
 
 #[test]
-fn who_was_recorded_is_not_taken_for_there() {
+fn replayed_handshake_is_rejected() {
     let (terms, mut random) = (both(), random());
-    let (_, call) = Meeting::call(&terms[0], &mut random).unwrap();
-    let mut listening = Meeting::listen();
+    let (_, call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
+    let mut listening = StreamHandshake::listen();
     let step = feed(&mut listening, &terms[1], &mut random, &mut &call[..], 1000);
-    assert!(matches!(step, Step::Send(_)), "the key is right: {step:?}");
+    assert!(matches!(step, HandshakeStep::Send(_)), "the key is right: {step:?}");
     let step = feed(&mut listening, &terms[1], &mut random, &mut &[0; 40][..], 1000);
-    assert!(matches!(step, Step::Failed(Fault::Changed, _)), "{step:?}");
+    assert!(matches!(step, HandshakeStep::Failed(SecureStreamError::Changed, _)), "{step:?}");
 }
 
 #[test]
-fn a_plain_drbd_is_known_by_its_first_packet() {
+fn unencrypted_drbd_peer_is_detected_by_its_first_packet() {
     let hello = [0x83, 0x74, 0x02, 0x67, 0xff, 0xf2, 0, 0];
-    let Step::Failed(fault, last) = Meeting::listen().received(&terms(1), &mut random(), &hello) else {
+    let HandshakeStep::Failed(fault, last) =
+        StreamHandshake::listen().received(&terms(1), &mut random(), &hello)
+    else {
         panic!()
     };
-    assert!(matches!(fault, Fault::Plain(_)) && crate::is_sealed(&last), "{fault}");
+    assert!(matches!(fault, SecureStreamError::Plain(_)) && crate::is_sealed(&last), "{fault}");
     assert!(!crate::is_sealed(&hello));
 }
 
 #[test]
-fn a_later_version_is_told_which_one_is_spoken_here() {
+fn version_mismatch_reports_the_supported_version() {
     let (mut random, terms) = (random(), both());
-    let (mut calling, mut call) = Meeting::call(&terms[0], &mut random).unwrap();
+    let (mut calling, mut call) = StreamHandshake::call(&terms[0], &mut random).unwrap();
     call[4] = 9;
-    let step = feed(&mut Meeting::listen(), &terms[1], &mut random, &mut &call[..], 1000);
-    let Step::Failed(Fault::Version(_, 9), last) = step else { panic!("{step:?}") };
+    let step = feed(&mut StreamHandshake::listen(), &terms[1], &mut random, &mut &call[..], 1000);
+    let HandshakeStep::Failed(SecureStreamError::Version(_, 9), last) = step else { panic!("{step:?}") };
     let step = feed(&mut calling, &terms[0], &mut random, &mut &last[..], 1000);
-    assert!(matches!(step, Step::Failed(Fault::Version(_, 1), _)), "{step:?}");
+    assert!(matches!(step, HandshakeStep::Failed(SecureStreamError::Version(_, 1), _)), "{step:?}");
 }
 
 #[test]
-fn nothing_is_received_over_what_waits_to_be_read() {
+fn receive_buffer_is_not_reused_until_pending_data_is_read() {
     let [mut one, mut other] = pair(&both(), &mut random(), 99).unwrap();
     let mut batch = batch(&[bytes(100, 1), bytes(100, 2)]);
     one.sealer.seal(&mut batch).unwrap();

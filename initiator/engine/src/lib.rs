@@ -1,35 +1,35 @@
 //! The initiator engine: runs iSCSI sessions on a reactor, and registers their LUNs as block devices.
 //!
 //! An [`Initiator`] is a handle that any thread may use. The sessions, their sockets and the disks run on one reactor
-//! ([`reactor::Home`]), on which a request goes from its submitter to the socket without a thread switch.
+//! ([`reactor::ReactorThread`]), on which a request goes from its submitter to the socket without a thread switch.
 //!
 //! | module | content |
 //! |---|---|
 //! | [`api`] | requests and replies, as plain data |
-//! | `engine` | the event loop, and the table of commands in flight |
+//! | `event_loop` | the event loop, and the table of commands in flight |
 //! | `sockets` | name lookups, sockets, sending and receiving |
 //! | `sessions` | logins, connection losses, logouts, scans, and their waiters |
 //! | `disks` | the grouping of LUNs into disks, with their names and paths |
-//! | `lives` | the end of a cluster node's incarnation |
-//! | `marks` | markers for the sessions that a killed process left behind |
-//! | `raw` | individual SCSI commands for managing LUNs |
+//! | `incarnation` | the end of a cluster node's incarnation |
+//! | `login_markers` | markers for the sessions that a killed process left behind |
+//! | `raw_commands` | individual SCSI commands for managing LUNs |
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod api;
 pub mod bench;
+mod change_feed;
 mod config;
 mod disks;
-mod engine;
-mod initiator;
-mod lives;
-mod marks;
-mod raw;
+mod event_loop;
+mod handle;
+mod incarnation;
+mod login_markers;
+mod raw_commands;
 mod resolve;
+mod session_status;
 mod sessions;
 mod sockets;
-mod views;
-mod watch;
 
-pub use initiator::{Change, Initiator};
-pub use raw::{Answered, Raw};
+pub use handle::{DiskChange, Initiator};
+pub use raw_commands::{RawCommand, RawResponse};

@@ -7,7 +7,7 @@ use super::hex;
 
 const BLOCK: usize = 64;
 /// The initial hash value (FIPS 180-4, 5.3.3).
-const BEGIN: [u32; 8] =
+const INITIAL_HASH: [u32; 8] =
     [0x6a09_e667, 0xbb67_ae85, 0x3c6e_f372, 0xa54f_f53a, 0x510e_527f, 0x9b05_688c, 0x1f83_d9ab, 0x5be0_cd19];
 
 /// The hash state for the data so far.
@@ -21,7 +21,7 @@ pub struct Sha256 {
 
 impl Default for Sha256 {
     fn default() -> Self {
-        Sha256 { words: BEGIN, len: 0, rest: [0; BLOCK] }
+        Sha256 { words: INITIAL_HASH, len: 0, rest: [0; BLOCK] }
     }
 }
 
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_the_same_in_one_piece_in_several_and_after_a_pause() {
+    fn digest_is_unchanged_by_chunking_and_state_restore() {
         let data: Vec<u8> = (0..300u32).map(|i| (i * i / 7) as u8).collect();
         for len in 0..data.len() {
             let wanted = hex(&sha2::Sha256::digest(&data[..len]));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_put_down_there_is_refused() {
+    fn invalid_saved_state_is_rejected() {
         let mut hash = Sha256::default();
         hash.update(&[7; 70]);
         let kept = hash.put_down();

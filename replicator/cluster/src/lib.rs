@@ -1,24 +1,24 @@
 //! Replication between two nodes of one cluster. If the nodes lose contact, the cluster decides which one continues.
 //!
 //! ```text
-//!   cluster's group ─ News ─▶ Referee ─ Word ─▶ Guard ─ Step ─▶ the device's machine, its connection, its users
-//!                               ▲                                                  │
-//!                               └────────────── "the peer is lost" ────────────────┘
+//!   cluster group ─ GroupEvent ─▶ ReplicaArbiter ─ ClusterVerdict ─▶ ResourceGuard ─ GuardStep ─▶ the device's state machine,
+//!                                    ▲                                                            connection and users
+//!                                    └────────────── "the peer is unreachable" ────────────────────────┘
 //! ```
 //!
-//! Each node has one [`Referee`], and both reach the same decision. Each resource has one [`Guard`].
+//! Each node has one [`ReplicaArbiter`], and both reach the same decision. Each resource has one [`ResourceGuard`].
 
+mod arbiter;
 mod guard;
-mod referee;
 mod rules;
 
-pub use guard::{Guard, Step, waits_for_word};
-pub use referee::Referee;
-pub use rules::Act;
+pub use arbiter::ReplicaArbiter;
+pub use guard::{GuardStep, ResourceGuard, waits_for_word};
+pub use rules::ArbiterAction;
 
 /// The cluster's verdict for a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Word {
+pub enum ClusterVerdict {
     /// The peer is a member, so the nodes may connect.
     Together,
     /// The nodes must not connect, because the peer is not a member or it is still undecided which node continues.
@@ -27,6 +27,6 @@ pub enum Word {
     Harmless,
     /// This node must demote, because others may continue without it. Carries the reason.
     GiveUp(String),
-    /// This node must demote because it lacks quorum. No other node has continued without it, unless [`Word::GiveUp`] follows.
+    /// This node must demote because it lacks quorum. No other node has continued without it, unless [`ClusterVerdict::GiveUp`] follows.
     Withdraw(String),
 }

@@ -4,9 +4,9 @@
 //! blank   = white space | "#" up to the end of the line
 //! word    = letters, digits, ".", "_", "/", "-"
 //! quoted  = '"' anything on one line, with \" and \\ '"'
-//! inet6   = "[" an address, with a zone behind "%" "]"
+//! inet6   = "[" an address, with a zone after "%" "]"
 //! mark    = one of { } ; : [ ]
-//! skipped = "{" anything, with its own braces in pairs "}"
+//! skipped = "{" anything with balanced braces "}"
 //! ```
 
 use std::borrow::Cow;
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn words_and_marks() {
+    fn tokenizer_splits_words_strings_and_punctuation() {
         use Token::{Bare, Inet6, Mark, Open, Quoted, Word};
         let quoted = |text: &'static str| Quoted(Cow::Borrowed(text));
         assert_eq!(
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_skipped() {
+    fn skip_blocks_are_consumed_up_to_the_matching_brace() {
         for (text, rest) in
             [("{ a { b } \"}\" # }\n } x", " x"), (" resource r1 {}y", "y"), ("\"{\" { ' }z", "z")]
         {

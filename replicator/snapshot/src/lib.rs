@@ -1,9 +1,9 @@
 //! Copy-on-write snapshots, which preserve a point-in-time image of a disk while it is written to.
 //!
 //! ```text
-//!   replicator ─▶ Keeper ─ a write ─▶ the old content is in the store, and the map says so, both on the medium ─▶ disk
-//!                    └──── a read ──────────────────────────────────────────────────────────────────────────────▶ disk
-//!   whoever looks at it ─▶ Kept ─▶ what was copied: from the store; all else: from the disk
+//!   replicator ─▶ CowChannel ─ write ─▶ the old data and its map entry are on the store's stable storage ─▶ disk
+//!                    └──── read ──────────────────────────────────────────────────────────────────────────▶ disk
+//!   snapshot reader ─▶ SnapshotDevice ─▶ copied chunks: from the store; all others: from the disk
 //! ```
 //!
 //! Each [`Snapshot`] has its own store, normally a sparse file. It holds a header, a map with two bits per chunk of the disk, and
@@ -19,18 +19,18 @@
 //! 3. Only the newest snapshot of a disk copies. An older one finds later changes in the newer ones, which must therefore outlive
 //!    it.
 
-mod batch;
+mod chunk_map;
+mod copy_batch;
+mod copy_on_write;
 mod header;
-mod keeper;
-mod map;
 mod reader;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-mod thread;
+mod weak_context;
 
-pub use header::{About, HEADER_BYTES, Header, Layout, Unusable};
-pub use keeper::{Happened, Keeper};
-pub use map::{MAP_PAGE_BYTES, Map};
-pub use reader::Kept;
-pub use snapshot::{Figures, Snapshot};
+pub use chunk_map::{ChunkMap, MAP_PAGE_BYTES};
+pub use copy_on_write::{CowChannel, SnapshotEvent};
+pub use header::{HEADER_BYTES, SnapshotOrigin, StoreHeader, StoreHeaderError, StoreLayout};
+pub use reader::SnapshotDevice;
+pub use snapshot::{Snapshot, SnapshotStatistics};

@@ -2,12 +2,12 @@
 //! serve concurrently. Sans-IO, built on the group [`GROUP`] of [`ha_node::group`].
 //!
 //! ```text
-//!   scsi::LogicalUnit ── Wish ──▶ Machine ── message ──▶ one order ──▶ Ledger, the same on every keeper ──▶ its file
-//!          ▲                                                              │ a round: every server has done its part,
-//!          └──────────────── install, hold, abort; Verdict ◀──────────────┘ and every keeper has stored it
+//!   scsi::LogicalUnit ── ClusterRequest ──▶ LedgerMachine ── message ──▶ total order ──▶ Ledger, identical on every ledger holder ──▶ its file
+//!          ▲                                                                               │ one round: every server has applied it,
+//!          └──────────────── install, hold, abort; ClusterVerdict ◀────────────────────────┘ and every ledger holder has persisted it
 //! ```
 //!
-//! The *ledger* is the replicated state. A *ledger holder* ("keeper" in the diagram) is a member that has it. A *server* of a LUN
+//! The *ledger* is the replicated state. A *ledger holder* ("keeper" in the code) is a member that has it. A *server* of a LUN
 //! is a ledger holder that exports the LUN.
 //!
 //! Invariants (tests/world checks them, and breaks each on purpose):
@@ -26,20 +26,20 @@ mod fences;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod ledger;
-mod machine;
+mod local_luns;
 mod report;
 mod resume;
-mod server;
+mod state_machine;
 mod wire;
 
 pub use fences::{FenceChange, FenceEntry, FenceTable};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use ledger::{Refusal, UNITS_MAX};
-pub use machine::{Event, Machine, Output, Post, Told};
-pub use report::{NodeReport, Report, UnitReport};
-pub use server::{Opening, Seat};
-pub use wire::{File, Kept, NAME_BYTES_MAX, is_name};
+pub use ledger::{LedgerError, UNITS_MAX};
+pub use local_luns::{LocalLunId, OpenLunRequest};
+pub use report::{LedgerReport, NodeReport, UnitReport};
+pub use state_machine::{EventSender, LedgerAction, LedgerEvent, LedgerMachine, ResultCallback};
+pub use wire::{LedgerFile, NAME_BYTES_MAX, PersistedLedger, is_name};
 
 /// The name of the cluster group that carries this crate's messages.
 pub const GROUP: &str = "units";

@@ -5,11 +5,11 @@ use std::fs;
 
 use base::Entropy;
 use base::random::SeededRandom;
-use fuzz::{TARGETS, Target, seeds};
+use fuzz::{FuzzTarget, TARGETS, seeds};
 
 const MUTATIONS: u64 = 500;
 
-fn inputs(target: &Target) -> Vec<Vec<u8>> {
+fn inputs(target: &FuzzTarget) -> Vec<Vec<u8>> {
     let dir = seeds(target.name);
     let mut files: Vec<_> = fs::read_dir(&dir)
         .unwrap_or_else(|e| panic!("{}: {e}", dir.display()))
@@ -38,7 +38,7 @@ fn mutate(input: &mut Vec<u8>, other: &[u8], random: &mut SeededRandom) {
 }
 
 #[test]
-fn seeds_and_their_neighbours() {
+fn seeds_and_their_mutations_do_not_panic() {
     for target in TARGETS {
         let inputs = inputs(target);
         assert!(inputs.len() >= 3, "{} has {} seeds", target.name, inputs.len());

@@ -10,9 +10,9 @@ use std::sync::{Arc, Weak};
 use base::Entropy;
 use base::random::SeededRandom;
 
-use super::{FencedReads, Gate, GateState, Gated};
+use super::{FencedReads, Gate, GateState, GatedDevice};
 use crate::{
-    BlockDevice, Buf, Channel, ChannelContext, Complete, Features, Geometry, IoError, IoErrorKind,
+    BlockDevice, Buf, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, IoErrorKind,
     MemoryDevice, Op, Request, ResizeWatcher,
 };
 
@@ -20,14 +20,14 @@ const BLOCK: u64 = 512;
 
 /// Requests that the slow device has received but not yet executed.
 #[derive(Default)]
-struct Held(RefCell<Vec<(Rc<dyn Channel>, Request)>>);
+struct HeldRequests(RefCell<Vec<(Rc<dyn Channel>, Request)>>);
 
 #[derive(Debug)]
 struct SlowDevice(MemoryDevice);
 
 struct SlowChannel {
     memory: Rc<dyn Channel>,
-    held: Rc<Held>,
+    held: Rc<HeldRequests>,
 }
 
 impl BlockDevice for SlowDevice {
@@ -40,7 +40,7 @@ impl BlockDevice for SlowDevice {
     }
 
     fn open(&self, context: &ChannelContext) -> Result<Rc<dyn Channel>, IoError> {
-        let held = context.host::<Held>().ok_or(IoErrorKind::Unsupported)?;
+        let held = context.host::<HeldRequests>().ok_or(IoErrorKind::Unsupported)?;
         Ok(Rc::new(SlowChannel { memory: self.0.open(context)?, held }))
     }
 
@@ -55,9 +55,9 @@ impl Channel for SlowChannel {
 
 /// The results of completed requests, by token.
 #[derive(Default)]
-struct Ended(RefCell<BTreeMap<u64, Result<(), IoErrorKind>>>);
+struct CompletedRequests(RefCell<BTreeMap<u64, Result<(), IoErrorKind>>>);
 
-impl Complete for Ended {
+impl CompletionHandler for CompletedRequests {
     fn complete(&self, token: u64, request: Request) {
         let before = self.0.borrow_mut().insert(token, request.result.map_err(|e| e.kind));
         assert_eq!(before, None, "request {token} ended twice");
@@ -66,19 +66,20 @@ impl Complete for Ended {
 
 struct Rig {
     context: ChannelContext,
-    held: Rc<Held>,
-    ended: Rc<Ended>,
+    held: Rc<HeldRequests>,
+    ended: Rc<CompletedRequests>,
     gate: Arc<Gate>,
-    device: Gated,
+    device: GatedDevice,
 }
 
 impl Rig {
     fn new(reads: FencedReads) -> Rig {
-        let held: Rc<Held> = Rc::default();
+        let held: Rc<HeldRequests> = Rc::default();
         let host: Rc<dyn Any> = Rc::clone(&held) as _;
         let context = ChannelContext { host: Some(host), ..ChannelContext::hostless() };
         let gate = Arc::new(Gate::new(reads));
-        let device = Gated::new(Arc::new(SlowDevice(MemoryDevice::new(64 * BLOCK, 512))), Arc::clone(&gate));
+        let device =
+            GatedDevice::new(Arc::new(SlowDevice(MemoryDevice::new(64 * BLOCK, 512))), Arc::clone(&gate));
         Rig { context, held, ended: Rc::default(), gate, device }
     }
 
@@ -87,7 +88,7 @@ impl Rig {
     }
 
     fn submit(&self, channel: &Rc<dyn Channel>, token: u64, mut request: Request) {
-        request.push_frame(Rc::clone(&self.ended) as Rc<dyn Complete>, token);
+        request.push_frame(Rc::clone(&self.ended) as Rc<dyn CompletionHandler>, token);
         channel.submit(request);
     }
 
@@ -117,7 +118,7 @@ fn write(at: u64, byte: u8) -> Request {
 }
 
 #[test]
-fn epoch_never_goes_back_and_a_fence_ends_in_a_later_one() {
+fn epoch_is_monotonic_and_unfencing_requires_later_epoch() {
     let g = Gate::default();
     assert!(g.is_open());
     assert!(g.set(GateState::Fenced { epoch: 5 }));
@@ -130,7 +131,7 @@ fn epoch_never_goes_back_and_a_fence_ends_in_a_later_one() {
 }
 
 #[test]
-fn a_frozen_gate_keeps_requests_in_order() {
+fn frozen_gate_keeps_requests_in_order() {
     let rig = Rig::new(FencedReads::Refused);
     let channel = rig.channel();
     assert!(rig.gate.set(GateState::Frozen { epoch: 1 }));
@@ -153,7 +154,7 @@ fn a_frozen_gate_keeps_requests_in_order() {
 }
 
 #[test]
-fn a_fence_is_settled_when_what_passed_before_has_ended() {
+fn fence_settles_after_in_flight_requests_complete() {
     let rig = Rig::new(FencedReads::Refused);
     let (channel, idle) = (rig.channel(), rig.channel());
     rig.submit(&channel, 1, write(0, 1));
@@ -183,7 +184,7 @@ fn a_fence_is_settled_when_what_passed_before_has_ended() {
 }
 
 #[test]
-fn a_fence_waits_for_requests_and_not_for_a_thread_that_rests() {
+fn fence_waits_for_requests_but_not_for_idle_thread() {
     let rig = Rig::new(FencedReads::Refused);
     let channel = rig.channel();
     rig.context.calls.rest();
@@ -208,7 +209,7 @@ fn a_fence_waits_for_requests_and_not_for_a_thread_that_rests() {
 }
 
 #[test]
-fn reads_pass_a_fence_where_the_policy_says_so() {
+fn reads_pass_fence_if_policy_allows() {
     let rig = Rig::new(FencedReads::Served);
     let channel = rig.channel();
     assert!(rig.gate.set(GateState::Fenced { epoch: 1 }));
@@ -219,7 +220,7 @@ fn reads_pass_a_fence_where_the_policy_says_so() {
 }
 
 #[test]
-fn a_channel_that_goes_holds_up_a_fence_as_long_as_its_requests() {
+fn dropped_channel_delays_fence_until_its_requests_complete() {
     let rig = Rig::new(FencedReads::Refused);
     let channel = rig.channel();
     rig.submit(&channel, 1, write(0, 1));
@@ -358,7 +359,7 @@ impl Model {
 }
 
 #[test]
-fn no_write_of_a_lost_life_reaches_the_medium_and_a_broken_gate_is_noticed() {
+fn fenced_writes_never_reach_disk_and_mutations_are_detected() {
     let holds = |mutation| (0..200).all(|seed| Model::new(seed, mutation).run());
     assert!(holds(Mutation::None));
     for broken in [Mutation::Bypass, Mutation::Hasty, Mutation::Revived] {

@@ -3,8 +3,8 @@
 
 use plinth_ha_conf as ha_conf;
 
-use ha_conf::agent::Metadata;
-use ha_conf::{FenceDaemon, Known, Problem, Reading, Timers, check_agents, read};
+use ha_conf::fence_agent::FenceAgentMetadata;
+use ha_conf::{AgentProbe, Diagnostic, FenceDaemon, ParsedConf, Timers, check_agents, read};
 
 /// Builds a complete file with two nodes and the extra XML in `inside`.
 fn pair(inside: &str) -> String {
@@ -23,16 +23,16 @@ fn pair(inside: &str) -> String {
     )
 }
 
-fn told(problems: &[Problem]) -> Vec<String> {
+fn told(problems: &[Diagnostic]) -> Vec<String> {
     problems.iter().map(|p| format!("{}: {}", p.line, p.message)).collect()
 }
 
-fn accepted(text: &str) -> Reading {
+fn accepted(text: &str) -> ParsedConf {
     read(text).unwrap_or_else(|problems| panic!("{text}\n{:#?}", told(&problems)))
 }
 
 #[test]
-fn what_pcs_writes_for_two_rings() {
+fn pcs_redundant_ring_config_is_accepted() {
     let text = r#"<cluster config_version="14" name="cname">
   <fence_daemon/>
   <clusternodes>
@@ -78,7 +78,7 @@ fn what_pcs_writes_for_two_rings() {
 
 /// RHCS searched all sections with the same name for each setting.
 #[test]
-fn sections_in_parts() {
+fn repeated_sections_are_merged() {
     let inside = "<totem token=\"45000\"/><totem consensus=\"4800\"/>\n<fence_daemon post_fail_delay=\"0\" post_join_delay=\"3\"/> \
                   <fence_daemon clean_start=\"1\"/>\n<cman port=\"6809\"/><cman two_node=\"1\" expected_votes=\"1\"/>";
     let conf = accepted(&pair(inside)).conf;
@@ -91,7 +91,7 @@ fn sections_in_parts() {
 }
 
 #[test]
-fn sections_without_effect_may_hold_anything() {
+fn ignored_sections_accept_any_content() {
     let inside = r#"<logging to_stderr="yes"><logger ident="CPG" debug="on" tags="enter|leave"/>of RHEL 5</logging>
 <dlm plock_ownership="1" plock_rate_limit="0" new_setting="1"><lockspace name="x"><master name="web1"/></lockspace></dlm>
 <gfs_controld plock_rate_limit="0" enable_plock="1"/><group groupd_compat="0"/><clvmd interface="cman"/>
@@ -108,7 +108,7 @@ fn sections_without_effect_may_hold_anything() {
 
 /// The quorum disk configuration from Red Hat's guides, and qdiskd's defaults for the remaining settings.
 #[test]
-fn quorum_disks() {
+fn red_hat_quorum_disk_config_is_accepted() {
     let reading = accepted(&pair(
         "<cman expected_votes=\"3\" quorum_dev_poll=\"21000\"/><totem token=\"21000\"/>\n\
          <quorumd device=\"\" interval=\"1\" label=\"myQDisk\" min_score=\"1\" master_wins=\"1\" tko=\"10\" votes=\"1\">\n\
@@ -140,7 +140,7 @@ fn quorum_disks() {
 }
 
 #[test]
-fn devices_that_never_fence_are_told() {
+fn devices_that_never_fence_produce_warnings() {
     let warnings = |from: &str, to: &str| told(&accepted(&pair("").replace(from, to)).warnings);
     assert_eq!(warnings("", ""), [""; 0]);
     let by_hand = "4: no device fences web1, web2: when such a node is lost, the cluster waits until a person says that it is off \
@@ -201,7 +201,7 @@ fn devices_that_never_fence_are_told() {
     // For other agents, the metadata shows whether they need unfencing.
     let says = |actions: &str| {
         let text = format!("<resource-agent name=\"x\"><actions>{actions}</actions></resource-agent>");
-        let said = check_agents(&pair(""), |_| Known::Told(Metadata::parse(&text).unwrap()));
+        let said = check_agents(&pair(""), |_| AgentProbe::Told(FenceAgentMetadata::parse(&text).unwrap()));
         told(&said).into_iter().filter(|line| line.contains("unfence")).collect::<Vec<_>>()
     };
     let (off, on, reboot) = ("<action name=\"off\"/>", "<action name=\"on\"/>", "<action name=\"reboot\"/>");
@@ -227,11 +227,11 @@ const ILO: &str = r#"<?xml version="1.0" ?>
 </resource-agent>"#;
 
 #[test]
-fn agents_are_asked_what_they_know() {
+fn parameters_are_checked_against_agent_metadata() {
     let text = pair("")
         .replace("ipaddr=\"apc\" login=", "ssl-secure=\"1\" hostname=\"ilo2\" timeout=\"90\" verbos=")
         .replace(" port=\"2\"", "");
-    let said = check_agents(&text, |_| Known::Told(Metadata::parse(ILO).unwrap()));
+    let said = check_agents(&text, |_| AgentProbe::Told(FenceAgentMetadata::parse(ILO).unwrap()));
     assert_eq!(
         told(&said),
         [
@@ -243,12 +243,13 @@ fn agents_are_asked_what_they_know() {
             "5: fence_apc does not know \"passwd\"",
         ]
     );
-    assert_eq!(check_agents(&text, |_| Known::Silent), []);
+    assert_eq!(check_agents(&text, |_| AgentProbe::Silent), []);
     let said =
-        check_agents(&text, |parameters| Known::Missing(format!("there is no {}", parameters["agent"])));
+        check_agents(&text, |parameters| AgentProbe::Missing(format!("there is no {}", parameters["agent"])));
     assert_eq!(told(&said), ["5: this device never fences: there is no fence_apc"]);
     let storage = pair("").replace("fence_apc", "fence_plinth").replace("ipaddr=", "host=");
-    let said =
-        check_agents(&storage, |p| Metadata::of_built_in(&p["agent"]).map_or(Known::Silent, Known::Told));
+    let said = check_agents(&storage, |p| {
+        FenceAgentMetadata::of_built_in(&p["agent"]).map_or(AgentProbe::Silent, AgentProbe::Told)
+    });
     assert!(told(&said).contains(&"4: fence_plinth needs ipaddr for web1".to_owned()), "{said:?}");
 }

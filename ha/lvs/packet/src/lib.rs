@@ -1,8 +1,8 @@
 //! Parses packets and rewrites them for forwarding.
 //!
 //! ```text
-//!   packet ─▶ fragments are put together ─▶ Flows ─▶ NAT, client's address ─▶ TTL, MTU ─▶ cut ─▶ tunnel ─▶ Output
-//!                   └─ an ICMP error: the connection of what it quotes ─┘        └─ an ICMP error for the sender
+//!   packet ─▶ reassemble fragments ─▶ Flows ─▶ NAT, client's address ─▶ TTL, MTU ─▶ fragment ─▶ tunnel ─▶ OutputPackets
+//!               └─ ICMP error: the quoted packet's connection ─┘          └─ ICMP error to the sender
 //! ```
 //!
 //! As with ip_vs, the director counts as one hop for every forwarding method, and a datagram leaves in fragments no larger than
@@ -20,12 +20,14 @@ mod nat;
 mod parse;
 mod tunnel;
 
-pub use api::{Arrival, Counts, Cx, Exit, Output, Way, Ways};
+pub use api::{
+    ForwarderContext, ForwarderCounters, OutputPackets, PacketEgress, PacketOrigin, RouteInfo, RouteLookup,
+};
 pub use forwarder::Forwarder;
-pub use fragments::{FRAGMENT_BYTES_MAX, FRAGMENT_WAIT};
+pub use fragments::{FRAGMENT_BYTES_MAX, REASSEMBLY_TIMEOUT};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz;
-pub use icmp::ERRORS_MAX;
+pub use icmp::ERROR_BURST_MAX;
 pub use nat::CLIENT_OPTION;
 pub use parse::{Fragment, Headers, Ip, number};
 pub use tunnel::tunnel_bytes;

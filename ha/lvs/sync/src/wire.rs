@@ -2,13 +2,15 @@
 //!
 //! ```text
 //! all     "PL" 0 0, version: u8, sync id: u8, kind: u8, keyed: u8, sender: u64, receiver: u64, token: u64, echo: u64, BODY, SEAL
-//! status  (kind 1) counter: u64, entries: u64, next: u64, held: u128, flags: u8 (1 whole, 2 hears you, 4 leaves, 8 has old news for you)
-//! data    (kind 2) number: u64, age: u32, flags: u8 (1 the table is whole with this), RECORD..
-//! RECORD  flags: u8 (1 template, 2 adopted, 4 UDP, 8 IPv6, 16 the server has IPv6, 32 its service has port 0, 64 or a mark),
-//!         state: u8 (as ip_vs counts; 11 UDP), way: u8 (0 NAT, 1 route, 2 full NAT, 3 IPIP, 4 GRE, 5 with checksum, 6 GUE,
-//!         7 with checksum, 8 with a remote one), [GUE's port: u16], [mark: u32], milliseconds left: u32,
-//!         client, virtual address, server, [full NAT's source]: each 4 or 16 bytes and a port
-//! SEAL    of all before it. Keyed: 16 bytes of HMAC-SHA-256 under HMAC-SHA-256(key, "plinth lvs sync"). Else CRC-32C.
+//! status  (kind 1) counter: u64, entries: u64, next: u64, held: u128, flags: u8 (1 the table is complete,
+//!         2 the sender hears the receiver, 4 the sender is leaving, 8 the sender has a backlog for the receiver)
+//! data    (kind 2) number: u64, age: u32, flags: u8 (1 this datagram completes the table), RECORD..
+//! RECORD  flags: u8 (1 template, 2 adopted, 4 UDP, 8 IPv6, 16 IPv6 server, 32 service with port 0, 64 service with a mark),
+//!         state: u8 (numbered as in ip_vs; 11 UDP), forwarding method: u8 (0 NAT, 1 route, 2 full NAT, 3 IPIP, 4 GRE,
+//!         5 GRE with checksum, 6 GUE, 7 GUE with checksum, 8 GUE with remote checksum), [GUE port: u16], [mark: u32],
+//!         milliseconds left: u32, client, virtual address, server, [full NAT source]: each 4 or 16 bytes and a port
+//! SEAL    covers all preceding bytes. With a key: 16 bytes of HMAC-SHA-256 under HMAC-SHA-256(key, "plinth lvs sync").
+//!         Without a key: CRC-32C.
 //! ```
 //!
 //! ip_vs expects a datagram's length in the third and fourth bytes, so it drops these datagrams, and none of its own starts like
@@ -27,7 +29,7 @@ use lvs_model::Connection;
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 
-use crate::bytes::Reader;
+use crate::codec::DatagramReader;
 use crate::record;
 
 const MAGIC: [u8; 4] = *b"PL\0\0";
@@ -36,11 +38,11 @@ const STATUS: u8 = 1;
 const DATA: u8 = 2;
 const TAG_BYTES: usize = 16;
 /// The overhead of a data datagram, in addition to its records.
-pub(crate) const DATA_BYTES: usize = 40 + 13 + TAG_BYTES;
+pub(crate) const DATA_OVERHEAD_BYTES: usize = 40 + 13 + TAG_BYTES;
 
 /// The sender and receiver of a datagram, and their tokens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ends {
+pub(crate) struct DatagramEndpoints {
     pub sender: u64,
     pub receiver: u64,
     pub token: u64,
@@ -65,14 +67,14 @@ pub(crate) struct Data {
     pub connections: Vec<Connection>,
 }
 
-pub(crate) enum Body {
+pub(crate) enum DatagramBody {
     Status(Status),
     Data(Data),
 }
 
 /// Why a datagram is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum DatagramError {
     /// The datagram does not belong to this protocol.
     Foreign,
     OtherId(u8),
@@ -84,7 +86,7 @@ pub(crate) enum Refusal {
 }
 
 /// Encodes, authenticates and decodes the datagrams of one sync ID.
-pub struct Wire {
+pub struct SyncCodec {
     id: u8,
     mac: Option<Hmac<Sha256>>,
 }
@@ -93,10 +95,10 @@ fn hmac(key: &[u8]) -> Hmac<Sha256> {
     Hmac::new_from_slice(key).unwrap_or_else(|_| unreachable!("HMAC takes a key of any length"))
 }
 
-impl Wire {
+impl SyncCodec {
     /// The key also has other uses, so a separate sync key is derived from it.
-    pub fn new(id: u8, key: Option<&[u8]>) -> Wire {
-        Wire {
+    pub fn new(id: u8, key: Option<&[u8]>) -> SyncCodec {
+        SyncCodec {
             id,
             mac: key.map(|key| hmac(&hmac(key).chain_update(b"plinth lvs sync").finalize().into_bytes())),
         }
@@ -119,8 +121,8 @@ impl Wire {
         bytes
     }
 
-    fn head(&self, kind: u8, ends: Ends, more: usize) -> Vec<u8> {
-        let mut out = Vec::with_capacity(DATA_BYTES + more);
+    fn head(&self, kind: u8, ends: DatagramEndpoints, more: usize) -> Vec<u8> {
+        let mut out = Vec::with_capacity(DATA_OVERHEAD_BYTES + more);
         out.extend(MAGIC.into_iter().chain([VERSION, self.id, kind, self.is_keyed().into()]));
         out.extend(
             [ends.sender, ends.receiver, ends.token, ends.echo].into_iter().flat_map(u64::to_be_bytes),
@@ -128,7 +130,7 @@ impl Wire {
         out
     }
 
-    pub(crate) fn status(&self, ends: Ends, s: &Status) -> Vec<u8> {
+    pub(crate) fn status(&self, ends: DatagramEndpoints, s: &Status) -> Vec<u8> {
         let mut out = self.head(STATUS, ends, 32);
         out.extend([s.counter, s.entries, s.next].into_iter().flat_map(u64::to_be_bytes));
         out.extend(s.held.to_be_bytes());
@@ -143,7 +145,7 @@ impl Wire {
 
     pub(crate) fn data(
         &self,
-        ends: Ends,
+        ends: DatagramEndpoints,
         number: u64,
         age_ms: u32,
         completes: bool,
@@ -158,40 +160,47 @@ impl Wire {
     }
 
     /// Verifies and decodes a datagram. Returns `None` if it is addressed to a director other than `own`, or was sent by `own`.
-    pub(crate) fn open(&self, bytes: &[u8], own: u64) -> Result<Option<(Ends, Body)>, Refusal> {
-        let mut r = Reader(bytes.strip_prefix(&MAGIC).ok_or(Refusal::Foreign)?);
-        let [version, id, kind, keyed] = r.array().ok_or(Refusal::Malformed)?;
+    pub(crate) fn open(
+        &self,
+        bytes: &[u8],
+        own: u64,
+    ) -> Result<Option<(DatagramEndpoints, DatagramBody)>, DatagramError> {
+        let mut r = DatagramReader(bytes.strip_prefix(&MAGIC).ok_or(DatagramError::Foreign)?);
+        let [version, id, kind, keyed] = r.array().ok_or(DatagramError::Malformed)?;
         match (keyed != 0, self.is_keyed()) {
-            _ if version != VERSION => return Err(Refusal::Version(version)),
-            _ if id != self.id => return Err(Refusal::OtherId(id)),
-            (false, true) => return Err(Refusal::Unkeyed),
-            (true, false) => return Err(Refusal::Keyed),
+            _ if version != VERSION => return Err(DatagramError::Version(version)),
+            _ if id != self.id => return Err(DatagramError::OtherId(id)),
+            (false, true) => return Err(DatagramError::Unkeyed),
+            (true, false) => return Err(DatagramError::Keyed),
             _ => {}
         }
-        let mut ends =
-            || Some(Ends { sender: r.u64()?, receiver: r.u64()?, token: r.u64()?, echo: r.u64()? });
-        let ends = ends().ok_or(Refusal::Malformed)?;
+        let mut ends = || {
+            Some(DatagramEndpoints { sender: r.u64()?, receiver: r.u64()?, token: r.u64()?, echo: r.u64()? })
+        };
+        let ends = ends().ok_or(DatagramError::Malformed)?;
         if ends.sender == own || ![0, own].contains(&ends.receiver) {
             return Ok(None);
         }
         let tag_bytes = if self.is_keyed() { TAG_BYTES } else { 4 };
-        let (body, tag) = r.0.split_at(r.0.len().checked_sub(tag_bytes).ok_or(Refusal::Malformed)?);
+        let (body, tag) = r.0.split_at(r.0.len().checked_sub(tag_bytes).ok_or(DatagramError::Malformed)?);
         if !bool::from(self.tag(&bytes[..bytes.len() - tag_bytes]).ct_eq(tag)) {
-            return Err(if self.is_keyed() { Refusal::OtherKey } else { Refusal::Malformed });
+            return Err(if self.is_keyed() { DatagramError::OtherKey } else { DatagramError::Malformed });
         }
-        let body = body_of(kind, &mut Reader(body)).filter(|_| ends.sender != 0).ok_or(Refusal::Malformed)?;
+        let body = body_of(kind, &mut DatagramReader(body))
+            .filter(|_| ends.sender != 0)
+            .ok_or(DatagramError::Malformed)?;
         Ok(Some((ends, body)))
     }
 }
 
-fn body_of(kind: u8, r: &mut Reader<'_>) -> Option<Body> {
+fn body_of(kind: u8, r: &mut DatagramReader<'_>) -> Option<DatagramBody> {
     match kind {
         STATUS => {
             let (counter, entries, next) = (r.u64()?, r.u64()?, r.u64()?);
             let (held, flags) = (u128::from_be_bytes(r.array()?), r.u8()?);
             let [is_whole, hears_you, leaves, lags] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
             let status = Status { counter, entries, next, held, is_whole, hears_you, leaves, lags };
-            r.0.is_empty().then_some(Body::Status(status))
+            r.0.is_empty().then_some(DatagramBody::Status(status))
         }
         DATA => {
             let (number, age_ms, completes) = (r.u64()?, r.u32()?, r.u8()? & 1 != 0);
@@ -199,7 +208,7 @@ fn body_of(kind: u8, r: &mut Reader<'_>) -> Option<Body> {
             for c in connections.iter_mut().filter(|c| c.expires_ms > 0) {
                 c.expires_ms = c.expires_ms.saturating_sub(age_ms).max(1);
             }
-            Some(Body::Data(Data { number, completes, connections }))
+            Some(DatagramBody::Data(Data { number, completes, connections }))
         }
         _ => None,
     }

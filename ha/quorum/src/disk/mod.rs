@@ -2,9 +2,9 @@
 //! sans-IO.
 //!
 //! ```text
-//!  Initializing ──score──▶ Running ──lowest candidate──▶ Running, bids ──others agree──▶ Master
-//!        ▲                    ▲                                │                            │
-//!        └───────score────────┴────────another one claims──────┴──────lets go, lease over───┘
+//!  Initializing ──score──▶ Running ──lowest candidate──▶ Running, bidding ──others agree──▶ Master
+//!        ▲                    ▲                                │                               │
+//!        └───────score────────┴────────another node claims─────┴─────release, lease expiry─────┘
 //! ```
 //!
 //! Only the master's partition has the disk's votes. There is never more than one master, even with delayed, torn or lost I/O and
@@ -26,15 +26,15 @@
 //!   been told or have lost their links to it.
 //!
 //! The disk is a voter, and like every voter it persists what it has taken part in: the last epoch and the set of voters
-//! ([`ha_conf::memory`]). All nodes carry forward the newest record that they see, and each new master starts from it.
+//! ([`ha_conf::qdisk_record`]). All nodes carry forward the newest record that they see, and each new master starts from it.
 
 mod api;
 mod election;
 mod heuristics;
-mod machine;
 mod peer;
+mod state_machine;
 
 pub use api::*;
-pub use ha_conf::memory::MEMORY_BYTES_MAX;
+pub use ha_conf::qdisk_record::RECORD_PAYLOAD_MAX;
 pub use heuristics::Heuristics;
-pub use machine::Disk;
+pub use state_machine::Qdisk;

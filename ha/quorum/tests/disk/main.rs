@@ -6,12 +6,12 @@ mod world;
 use std::time::Duration;
 
 use self::world::World;
-use ::world::{Dice, each_seed};
+use ::world::{RandomExt, each_seed};
 use base::{Entropy, Incarnation, Mono, NodeId};
-use ha_conf::qdisk::{Layout, State, Status};
-use plinth_ha_quorum::disk::{Disk, Side};
+use ha_conf::qdisk::{Layout, SlotState, StatusBlock};
+use plinth_ha_quorum::disk::{LocalPartition, Qdisk};
 
-const LONG: Duration = Duration::from_secs(30);
+const LONG_WAIT: Duration = Duration::from_secs(30);
 
 fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
@@ -27,7 +27,7 @@ fn started(nodes: u32, seed: u64) -> World {
 }
 
 #[test]
-fn the_lowest_is_master_and_another_one_follows_it() {
+fn lowest_node_becomes_master_and_is_replaced_on_failure() {
     let mut w = started(3, 1);
     assert!(w.said(1, "Assuming master role") && w.said(2, "Node 1 is the master"), "{:#?}", w.logs());
     let status = w.all[&2].disk.as_ref().unwrap().status(w.cx(2));
@@ -51,14 +51,14 @@ fn the_lowest_is_master_and_another_one_follows_it() {
     assert_eq!(w.holders(), [2]);
     assert!(w.said(2, "Node 1 is UP"));
     // A master that shuts down announces it, so the others do not wait for its lease to expire.
-    w.call(2, Disk::shut_down);
+    w.call(2, Qdisk::shut_down);
     let took = w.master(1);
     assert!(took < 5000, "{took} ms");
     assert!(w.all[&2].ended && w.said(3, "Node 2 shutdown"), "{:#?}", w.logs());
 }
 
 #[test]
-fn a_master_that_is_proven_dead_is_followed_at_once() {
+fn fenced_master_is_replaced_without_waiting_for_its_lease() {
     let mut w = started(3, 2);
     w.stop(1);
     for id in [2, 3] {
@@ -70,7 +70,7 @@ fn a_master_that_is_proven_dead_is_followed_at_once() {
 
 /// A node that is fenced by storage may keep running and keep writing to the quorum disk.
 #[test]
-fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
+fn fenced_master_that_still_writes_is_replaced_only_after_release() {
     let mut w = started(3, 8);
     for id in [2, 3] {
         w.call(id, |d, cx| d.fenced(cx, NodeId(1), Some(Incarnation(1))));
@@ -78,7 +78,7 @@ fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
     w.run(seconds(20));
     assert_eq!(w.holders(), [1]);
     // Node 1 learns that it was fenced, and has no use for the votes until it rejoins.
-    w.call(1, |d, cx| d.side(cx, Side::default()));
+    w.call(1, |d, cx| d.side(cx, LocalPartition::default()));
     w.master(2);
     w.run(seconds(20));
     assert_eq!(w.holders(), [2]);
@@ -86,33 +86,33 @@ fn a_fenced_master_that_writes_on_is_followed_once_it_let_go() {
 
 /// Nodes may have been started with different timeouts.
 #[test]
-fn who_follows_waits_for_as_long_as_the_side_of_the_last_master_goes_on() {
+fn new_master_waits_for_the_previous_masters_handover_time() {
     let mut w = started(3, 9);
-    let side = Side { handover: seconds(9), ..w.all[&1].side.clone() };
+    let side = LocalPartition { handover: seconds(9), ..w.all[&1].side.clone() };
     w.call(1, |d, cx| d.side(cx, side));
     w.run(seconds(3));
-    w.call(1, Disk::shut_down);
+    w.call(1, Qdisk::shut_down);
     let took = w.master(2);
     assert!((9000..12_000).contains(&took), "{took} ms");
-    w.call(2, Disk::shut_down);
+    w.call(2, Qdisk::shut_down);
     let took = w.master(3);
     assert!(took < 5000, "{took} ms: the times of an earlier one do not count any more");
 }
 
 #[test]
-fn who_cannot_write_lets_go_and_says_why() {
+fn master_that_cannot_write_steps_down_and_logs_why() {
     let mut w = started(2, 3);
     w.at(1).cut = true;
     w.master(2);
     let why = &w.all[&1].let_go;
     assert!(why.len() == 1 && why[0].contains("no write to the quorum disk succeeded for 4.5s"), "{why:?}");
     w.at(1).cut = false;
-    w.run(LONG);
+    w.run(LONG_WAIT);
     assert_eq!(w.holders(), [2]);
 }
 
 #[test]
-fn a_low_score_and_a_side_that_has_no_use_for_it_let_go() {
+fn master_steps_down_on_low_score_or_if_it_cannot_use_the_votes() {
     let mut w = started(4, 4);
     w.call(1, |d, cx| d.scored(cx, 0));
     assert_eq!(w.holders(), [0; 0]);
@@ -122,18 +122,18 @@ fn a_low_score_and_a_side_that_has_no_use_for_it_let_go() {
     w.run(seconds(5));
     // Node 2 is alone, while nodes 1, 3 and 4 would be quorate with the disk.
     w.call(1, |d, cx| d.scored(cx, 1));
-    w.call(2, |d, cx| d.side(cx, Side::default()));
+    w.call(2, |d, cx| d.side(cx, LocalPartition::default()));
     w.master(1);
     // If no partition can use the disk's votes, the master stays the same.
     for id in [1, 3, 4] {
-        w.call(id, |d, cx| d.side(cx, Side::default()));
+        w.call(id, |d, cx| d.side(cx, LocalPartition::default()));
     }
-    w.run(LONG);
+    w.run(LONG_WAIT);
     assert_eq!(w.holders(), [1]);
 }
 
 #[test]
-fn a_paused_master_finds_its_lease_over_before_it_does_anything() {
+fn paused_master_detects_lease_expiry_before_acting() {
     let mut w = started(2, 5);
     w.at(1).paused = w.now() + seconds(60);
     w.master(2);
@@ -142,7 +142,7 @@ fn a_paused_master_finds_its_lease_over_before_it_does_anything() {
 }
 
 #[test]
-fn old_foreign_and_torn_slots_are_no_signs_of_life() {
+fn stale_foreign_and_torn_slots_are_not_heartbeats() {
     let mut w = started(2, 6);
     let layout = Layout::new(512).unwrap();
     let at = layout.slot(NodeId(1)).unwrap() as usize;
@@ -157,8 +157,8 @@ fn old_foreign_and_torn_slots_are_no_signs_of_life() {
             0 => w.bytes[at..at + 4096].copy_from_slice(&old),
             1 => w.bytes[at + 40] ^= 0xff,
             _ => {
-                let other = Status::unused(NodeId(2), 9_000_000 + turn);
-                let other = Status { state: State::Master, writes: turn, ..other };
+                let other = StatusBlock::unused(NodeId(2), 9_000_000 + turn);
+                let other = StatusBlock { state: SlotState::Master, writes: turn, ..other };
                 w.bytes[at..at + 512].copy_from_slice(&other.encode(layout));
             }
         }
@@ -170,7 +170,7 @@ fn old_foreign_and_torn_slots_are_no_signs_of_life() {
 /// Under any faults of the disk, the nodes and their clocks, there is at most one holder, and it knows the state that earlier
 /// holders persisted. After the faults end, a master is elected again.
 #[test]
-fn never_two_holders() {
+fn quorum_disk_never_has_two_holders() {
     let mut masters = 0;
     each_seed(40, |seed| {
         let mut w = World::new(4, seed);
@@ -190,7 +190,7 @@ fn never_two_holders() {
                 4 => w.at(id).cut = true,
                 5..8 => w.all.values_mut().for_each(|m| m.cut = false),
                 8 => {
-                    let side = Side { enough: w.random.below(4) > 0, ..w.all[&id].side.clone() };
+                    let side = LocalPartition { enough: w.random.below(4) > 0, ..w.all[&id].side.clone() };
                     w.call(id, |d, cx| d.side(cx, side));
                 }
                 _ => {}
@@ -209,7 +209,7 @@ fn never_two_holders() {
             (w.at(id).paused, w.at(id).cut) = (Mono::ZERO, false);
             w.start(id);
         }
-        w.run(LONG);
+        w.run(LONG_WAIT);
         assert_eq!(w.holders().len(), 1, "{:#?}", w.logs());
     });
     assert!(masters > 1000, "there was a master {masters} times only");

@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::params::{DigestKind, TaskReporting};
-use crate::text::{Repeats, TextLimits};
+use crate::text::{DuplicateKeyPolicy, TextLimits};
 use proptest::prelude::*;
 
 fn text(pairs: &str) -> Text {
     let bytes: String = pairs.split_whitespace().map(|pair| format!("{pair}\0")).collect();
-    Text::parse(bytes.into_bytes(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap()
+    Text::parse(bytes.into_bytes(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap()
 }
 
 fn written(out: &TextWriter) -> String {
@@ -16,7 +16,7 @@ fn written(out: &TextWriter) -> String {
 }
 
 fn target() -> Negotiator {
-    Negotiator::leading(Role::Target, Settings::default())
+    Negotiator::leading(Role::Target, NegotiationSettings::default())
 }
 
 /// Returns the reply of `negotiator` to `pairs` in the operational stage.
@@ -26,14 +26,14 @@ fn answer(negotiator: &mut Negotiator, pairs: &str) -> Result<String, Negotiatio
     Ok(written(&out))
 }
 
-fn with(settings: &[(&str, &str)]) -> Settings {
-    let mut s = Settings::default();
+fn with(settings: &[(&str, &str)]) -> NegotiationSettings {
+    let mut s = NegotiationSettings::default();
     settings.iter().for_each(|(key, value)| s.set(key, value).unwrap());
     s
 }
 
 #[test]
-fn answers_by_the_rule_of_each_key() {
+fn each_key_is_answered_by_its_negotiation_rule() {
     let settings = with(&[
         ("MaxConnections", "4"),
         ("InitialR2T", "No"),
@@ -110,7 +110,7 @@ fn answers_by_the_rule_of_each_key() {
 }
 
 #[test]
-fn each_key_once() {
+fn key_cannot_be_negotiated_twice() {
     for (key, again) in [
         ("MaxConnections=1", "MaxConnections=1"),
         ("HeaderDigest=None", "HeaderDigest=None"),
@@ -138,7 +138,7 @@ fn each_key_once() {
 }
 
 #[test]
-fn declarations() {
+fn declarative_keys_are_recorded_and_validated() {
     let mut n = target();
     let pairs = "InitiatorName=IQN.2001-04.com.example:Host InitiatorAlias=x SessionType=Normal \
                  TargetName=iqn.2001-04.com.example:Disk MaxRecvDataSegmentLength=0x10000";
@@ -173,7 +173,7 @@ fn declarations() {
 }
 
 #[test]
-fn stages() {
+fn keys_are_accepted_only_in_their_login_stage() {
     let receive = |stage, pairs: &str| {
         let mut out = TextWriter::new();
         let text = text(pairs);
@@ -199,8 +199,8 @@ fn stages() {
 }
 
 #[test]
-fn a_life_is_declared_in_any_stage_of_a_login() {
-    assert_eq!(Key::parse(base::LIFE_KEY), Some(Key::Life));
+fn incarnation_can_be_declared_in_any_login_stage() {
+    assert_eq!(Key::parse(base::INCARNATION_KEY), Some(Key::Life));
     let life = text("X-dev.plinth.life=mycluster/4/12/17");
     for stage in [LoginStage::Security, LoginStage::Operational] {
         let (mut n, mut out) = (target(), TextWriter::new());
@@ -210,7 +210,7 @@ fn a_life_is_declared_in_any_stage_of_a_login() {
         assert!(n.receive(&text("X-dev.plinth.life=mycluster/4/12/18"), stage, &mut out).is_err());
     }
     assert!(target().receive(&life, LoginStage::FullFeature, &mut TextWriter::new()).is_err());
-    let mut initiator = Negotiator::leading(Role::Initiator, Settings::default());
+    let mut initiator = Negotiator::leading(Role::Initiator, NegotiationSettings::default());
     for said in ["X-dev.plinth.life=NotUnderstood", "X-dev.plinth.life=Fenced"] {
         let mut out = TextWriter::new();
         initiator.receive(&text(said), LoginStage::Security, &mut out).unwrap();
@@ -219,7 +219,7 @@ fn a_life_is_declared_in_any_stage_of_a_login() {
 }
 
 #[test]
-fn lengths_are_declared_again_in_full_feature_phase() {
+fn segment_length_can_be_redeclared_in_full_feature_phase() {
     let mut n = target();
     answer(&mut n, "MaxRecvDataSegmentLength=4096").unwrap();
     let mut out = TextWriter::new();
@@ -232,7 +232,7 @@ fn lengths_are_declared_again_in_full_feature_phase() {
 }
 
 #[test]
-fn discovery_makes_much_irrelevant_wherever_the_type_stands() {
+fn discovery_makes_session_keys_irrelevant_in_any_key_order() {
     let mut n = target();
     let out = answer(
         &mut n,
@@ -246,7 +246,7 @@ fn discovery_makes_much_irrelevant_wherever_the_type_stands() {
 }
 
 #[test]
-fn burst_lengths() {
+fn first_burst_length_never_exceeds_max_burst_length() {
     // Both keys in one request, in either order.
     let mut n = target();
     assert_eq!(
@@ -288,7 +288,7 @@ fn burst_lengths() {
 }
 
 #[test]
-fn a_target_proposes_what_it_needs_and_nothing_else() {
+fn target_proposes_only_required_keys() {
     let mut out = TextWriter::new();
     target().offer(&mut out);
     assert_eq!(written(&out), "MaxRecvDataSegmentLength=262144");
@@ -327,10 +327,10 @@ fn a_target_proposes_what_it_needs_and_nothing_else() {
 }
 
 #[test]
-fn another_connection_takes_the_session_as_it_is() {
+fn additional_connection_cannot_change_session_parameters() {
     let session =
         SessionParams { max_connections: 3, max_burst_len: 1024, first_burst_len: 512, ..Default::default() };
-    let mut n = Negotiator::joining(Role::Target, Settings::default(), session.clone());
+    let mut n = Negotiator::joining(Role::Target, NegotiationSettings::default(), session.clone());
     assert_eq!(
         answer(&mut n, "MaxConnections=8 HeaderDigest=CRC32C MaxBurstLength=65536").unwrap(),
         "MaxConnections=Reject HeaderDigest=CRC32C MaxBurstLength=Reject"
@@ -343,8 +343,8 @@ fn another_connection_takes_the_session_as_it_is() {
 
 /// Runs an initiator against a target until both are settled.
 fn negotiate(
-    initiator: Settings,
-    target: Settings,
+    initiator: NegotiationSettings,
+    target: NegotiationSettings,
     kind: SessionType,
 ) -> Result<(Negotiator, Negotiator), NegotiationError> {
     let mut i = Negotiator::leading(Role::Initiator, initiator);
@@ -357,7 +357,7 @@ fn negotiate(
     for _ in 0..4 {
         let mut to_initiator = TextWriter::new();
         let parse = |w: &TextWriter| {
-            Text::parse(w.as_bytes().to_vec(), TextLimits::NEGOTIATION, Repeats::Refused).unwrap()
+            Text::parse(w.as_bytes().to_vec(), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused).unwrap()
         };
         t.receive(&parse(&to_target), LoginStage::Operational, &mut to_initiator)?;
         t.offer(&mut to_initiator);
@@ -371,7 +371,7 @@ fn negotiate(
 }
 
 #[test]
-fn both_roles_agree() {
+fn initiator_and_target_agree_on_parameters() {
     let (i, t) = negotiate(
         with(&[("HeaderDigest", "CRC32C,None"), ("InitialR2T", "No"), ("MaxBurstLength", "16776192")]),
         with(&[("InitialR2T", "Yes"), ("MaxBurstLength", "1048576")]),
@@ -386,7 +386,7 @@ fn both_roles_agree() {
 }
 
 #[test]
-fn an_initiator_lives_with_an_old_target() {
+fn initiator_tolerates_target_without_newer_keys() {
     let mut i = Negotiator::leading(
         Role::Initiator,
         with(&[("TaskReporting", "FastAbort,RFC3720"), ("iSCSIProtocolLevel", "2")]),
@@ -402,7 +402,7 @@ fn an_initiator_lives_with_an_old_target() {
 
 /// The kernel's target (LIO) omits the replies that RFC 7143 6.2.2 makes optional.
 #[test]
-fn what_a_proposal_decides_alone_needs_no_answer() {
+fn boolean_key_decided_by_proposal_needs_no_reply() {
     let settings = with(&[("ImmediateData", "No"), ("InitialR2T", "Yes")]);
     let mut n = Negotiator::leading(Role::Initiator, settings);
     n.offer(&mut TextWriter::new());
@@ -420,7 +420,7 @@ fn what_a_proposal_decides_alone_needs_no_answer() {
     assert!(answer(&mut n, "InitialR2T=No").is_err());
 }
 
-fn any_settings() -> impl Strategy<Value = Settings> {
+fn any_settings() -> impl Strategy<Value = NegotiationSettings> {
     let digests = || {
         prop_oneof![
             Just(vec![DigestKind::None]),
@@ -431,7 +431,7 @@ fn any_settings() -> impl Strategy<Value = Settings> {
     let numbers =
         (1u16..20, any::<bool>(), any::<bool>(), 512u32..100_000, 512u32..100_000, 0u16..30, 0u16..30);
     let more = (1u16..9, any::<bool>(), any::<bool>(), 0u8..3, 0u8..3, 512u32..500_000);
-    (numbers, more, digests(), digests()).prop_map(|(a, b, header_digest, data_digest)| Settings {
+    (numbers, more, digests(), digests()).prop_map(|(a, b, header_digest, data_digest)| NegotiationSettings {
         session: SessionParams {
             max_connections: a.0,
             initial_r2t: a.1,
@@ -457,7 +457,7 @@ fn any_settings() -> impl Strategy<Value = Settings> {
 proptest! {
     /// With any settings, both sides either agree on the same values or find no common digest.
     #[test]
-    fn any_two_agree(a in any_settings(), b in any_settings(), discovery in any::<bool>()) {
+    fn any_two_settings_agree_or_have_no_common_digest(a in any_settings(), b in any_settings(), discovery in any::<bool>()) {
         let kind = if discovery { SessionType::Discovery } else { SessionType::Normal };
         match negotiate(a.clone(), b.clone(), kind) {
             Ok((i, t)) => {
@@ -493,13 +493,13 @@ proptest! {
             bytes.extend_from_slice(format!("{name}={value}\0").as_bytes());
         }
         let role = if initiator { Role::Initiator } else { Role::Target };
-        let mut n = Negotiator::leading(role, Settings::default());
+        let mut n = Negotiator::leading(role, NegotiationSettings::default());
         let mut out = TextWriter::new();
         if initiator {
             n.offer(&mut out);
         }
         let stage = [LoginStage::Security, LoginStage::Operational, LoginStage::FullFeature][usize::from(stage)];
-        if let Ok(text) = Text::parse(bytes, TextLimits::NEGOTIATION, Repeats::Refused)
+        if let Ok(text) = Text::parse(bytes, TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused)
             && n.receive(&text, stage, &mut out).is_ok()
         {
             // A target still has to propose a smaller FirstBurstLength where the default is too large.

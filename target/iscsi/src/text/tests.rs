@@ -6,11 +6,11 @@ use proptest::prelude::*;
 const LIMITS: TextLimits = TextLimits { bytes: 20_000, keys: 8 };
 
 fn parse(bytes: &[u8]) -> Result<Text, TextError> {
-    Text::parse(bytes.to_vec(), LIMITS, Repeats::Refused)
+    Text::parse(bytes.to_vec(), LIMITS, DuplicateKeyPolicy::Refused)
 }
 
 #[test]
-fn reads_pairs() {
+fn key_value_pairs_are_parsed() {
     let text = parse(b"InitiatorName=iqn.a=b\0InitiatorAlias=\0X-com.example.key=1,2\0").unwrap();
     let pairs: Vec<_> = text.iter().collect();
     assert_eq!(pairs, [("InitiatorName", "iqn.a=b"), ("InitiatorAlias", ""), ("X-com.example.key", "1,2")]);
@@ -23,7 +23,7 @@ fn reads_pairs() {
 }
 
 #[test]
-fn refuses_malformed() {
+fn malformed_text_is_rejected() {
     use TextError as E;
     let long_key = format!("{}=1\0", "K".repeat(64));
     type Check = fn(&E) -> bool;
@@ -58,27 +58,27 @@ fn refuses_malformed() {
 fn target_records_may_repeat() {
     let bytes = b"TargetName=a\0TargetAddress=x\0TargetAddress=y\0TargetName=b\0";
     assert_eq!(parse(bytes), Err(TextError::Repeated("TargetAddress".into())));
-    let text = Text::parse(bytes.to_vec(), LIMITS, Repeats::TargetRecords).unwrap();
+    let text = Text::parse(bytes.to_vec(), LIMITS, DuplicateKeyPolicy::TargetRecords).unwrap();
     assert_eq!(text.len(), 4);
-    assert!(Text::parse(b"A=1\0A=1\0".to_vec(), LIMITS, Repeats::TargetRecords).is_err());
+    assert!(Text::parse(b"A=1\0A=1\0".to_vec(), LIMITS, DuplicateKeyPolicy::TargetRecords).is_err());
 }
 
 #[test]
 fn accumulates_up_to_the_limit() {
-    let mut acc = Accumulator::new(TextLimits { bytes: 8, keys: 8 });
-    assert_eq!(acc.push(b"AB", true, Repeats::Refused), Ok(None));
+    let mut acc = TextAccumulator::new(TextLimits { bytes: 8, keys: 8 });
+    assert_eq!(acc.push(b"AB", true, DuplicateKeyPolicy::Refused), Ok(None));
     assert!(!acc.is_empty());
-    assert_eq!(acc.push(b"", true, Repeats::Refused), Ok(None));
-    let text = acc.push(b"C=123\0", false, Repeats::Refused).unwrap().unwrap();
+    assert_eq!(acc.push(b"", true, DuplicateKeyPolicy::Refused), Ok(None));
+    let text = acc.push(b"C=123\0", false, DuplicateKeyPolicy::Refused).unwrap().unwrap();
     assert_eq!(text.get("ABC"), Some("123"));
     assert!(acc.is_empty());
-    assert_eq!(acc.push(b"12345678", true, Repeats::Refused), Ok(None));
-    assert_eq!(acc.push(b"9", true, Repeats::Refused), Err(TextError::TooLong(8)));
+    assert_eq!(acc.push(b"12345678", true, DuplicateKeyPolicy::Refused), Ok(None));
+    assert_eq!(acc.push(b"9", true, DuplicateKeyPolicy::Refused), Err(TextError::TooLong(8)));
     assert!(acc.is_empty(), "nothing is held after an error");
 }
 
 #[test]
-fn a_zero_byte_does_not_smuggle_a_key() {
+fn nul_byte_in_value_cannot_inject_a_key() {
     let mut writer = TextWriter::new();
     writer.pair("TargetAlias", "a\0MaxConnections=8");
     writer.pair("HeaderDigest", "None");
@@ -86,18 +86,18 @@ fn a_zero_byte_does_not_smuggle_a_key() {
 }
 
 #[test]
-fn goes_out_in_segments() {
+fn long_text_is_sent_in_segments() {
     let mut writer = TextWriter::new();
     writer.pair("TargetName", "iqn.2001-04.com.example");
     let whole = writer.as_bytes().to_vec();
     let mut out = writer.finish();
-    let mut acc = Accumulator::new(LIMITS);
+    let mut acc = TextAccumulator::new(LIMITS);
     let mut segments = 0;
     loop {
         let (segment, continues) = out.next_segment(10);
         assert!(segment.len() <= 10);
         segments += 1;
-        if let Some(text) = acc.push(segment, continues, Repeats::Refused).unwrap() {
+        if let Some(text) = acc.push(segment, continues, DuplicateKeyPolicy::Refused).unwrap() {
             assert_eq!(text.get("TargetName"), Some("iqn.2001-04.com.example"));
             break;
         }
@@ -114,7 +114,7 @@ proptest! {
     }
 
     #[test]
-    fn nearly_text_never_panics(text in "([A-Za-z]{0,3}=?[^\0]{0,4}\0?){0,12}") {
+    fn text_like_input_round_trips_or_is_rejected(text in "([A-Za-z]{0,3}=?[^\0]{0,4}\0?){0,12}") {
         if let Ok(parsed) = parse(text.as_bytes()) {
             let mut writer = TextWriter::new();
             parsed.iter().for_each(|(k, v)| writer.pair(k, v));
@@ -124,16 +124,16 @@ proptest! {
     }
 
     #[test]
-    fn any_split_gives_the_same(text in "([A-C][a-z]{0,3}=[^\0]{0,9}\0){0,6}", cuts in proptest::collection::vec(0usize..80, 0..6)) {
+    fn parse_result_is_independent_of_segmentation(text in "([A-C][a-z]{0,3}=[^\0]{0,9}\0){0,6}", cuts in proptest::collection::vec(0usize..80, 0..6)) {
         let bytes = text.as_bytes();
         let mut cuts: Vec<usize> = cuts.into_iter().map(|c| c.min(bytes.len())).collect();
         cuts.sort_unstable();
-        let mut acc = Accumulator::new(LIMITS);
+        let mut acc = TextAccumulator::new(LIMITS);
         let mut start = 0;
         for cut in cuts {
-            prop_assert_eq!(acc.push(&bytes[start..cut], true, Repeats::Refused), Ok(None));
+            prop_assert_eq!(acc.push(&bytes[start..cut], true, DuplicateKeyPolicy::Refused), Ok(None));
             start = cut;
         }
-        prop_assert_eq!(acc.push(&bytes[start..], false, Repeats::Refused).map(|t| t.unwrap()), parse(bytes));
+        prop_assert_eq!(acc.push(&bytes[start..], false, DuplicateKeyPolicy::Refused).map(|t| t.unwrap()), parse(bytes));
     }
 }

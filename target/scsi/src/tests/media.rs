@@ -21,7 +21,7 @@ fn caw(lba: u64, n: u8) -> Vec<u8> {
 }
 
 #[test]
-fn compare_and_write() {
+fn compare_and_write_writes_only_on_match() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 4, 2, 1);
@@ -42,7 +42,7 @@ fn compare_and_write() {
 }
 
 #[test]
-fn or_write_and_write_atomic() {
+fn orwrite_merges_data_and_write_atomic_checks_limits() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 4, 0x0f);
@@ -63,40 +63,40 @@ fn or_write_and_write_atomic() {
 
 /// Interleaves the steps of several tasks manually.
 #[test]
-fn an_atomic_write_excludes_writes_and_reads_notice_it() {
+fn atomic_write_excludes_writes_and_retries_concurrent_reads() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 2, 1);
     // COMPARE AND WRITE waits for a range that a write holds.
     let mut write = rig.task(&mut at, &cdb16(0x8a, 0, 1, 1), &[5; 512], 0);
-    let Step::Io { op: write_op, .. } = rig.step(&mut write, Input::Start) else { panic!() };
+    let TaskStep::Io { op: write_op, .. } = rig.step(&mut write, TaskInput::Start) else { panic!() };
     let data = [vec![1; 512], vec![5; 512], vec![8; 1024]].concat();
     let mut swap = rig.task(&mut at, &caw(0, 2), &data, 0);
-    assert!(matches!(rig.step(&mut swap, Input::Start), Step::Wait));
+    assert!(matches!(rig.step(&mut swap, TaskInput::Start), TaskStep::Wait));
     // A read that started earlier continues meanwhile.
     let mut read = rig.task(&mut at, &cdb16(0x88, 0, 0, 2), b"", 1024);
-    let Step::Io { op: read_op, .. } = rig.step(&mut read, Input::Start) else { panic!() };
+    let TaskStep::Io { op: read_op, .. } = rig.step(&mut read, TaskInput::Start) else { panic!() };
     let input = rig.io(write_op);
-    assert!(matches!(rig.step(&mut write, input), Step::Done(_)));
+    assert!(matches!(rig.step(&mut write, input), TaskStep::Done(_)));
     assert_eq!(rig.wakes.load(Ordering::SeqCst), 1);
-    let Step::Io { op, .. } = rig.step(&mut swap, Input::Woken) else { panic!() };
+    let TaskStep::Io { op, .. } = rig.step(&mut swap, TaskInput::Woken) else { panic!() };
     let input = rig.io(op);
-    let Step::Io { op: swap_op, .. } = rig.step(&mut swap, input) else { panic!("did not match") };
+    let TaskStep::Io { op: swap_op, .. } = rig.step(&mut swap, input) else { panic!("did not match") };
     // The read finishes while the atomic write is in flight, so it must wait and read again.
     let stale = rig.io(read_op);
-    assert!(matches!(rig.step(&mut read, stale), Step::Wait));
+    assert!(matches!(rig.step(&mut read, stale), TaskStep::Wait));
     // A write that arrives now must wait too.
     let mut late = rig.task(&mut at, &cdb16(0x8a, 0, 0, 1), &[6; 512], 0);
-    assert!(matches!(rig.step(&mut late, Input::Start), Step::Wait));
+    assert!(matches!(rig.step(&mut late, TaskInput::Start), TaskStep::Wait));
     let input = rig.io(swap_op);
-    assert!(matches!(rig.step(&mut swap, input), Step::Done(Reply { status: Status::Good, .. })));
+    assert!(matches!(rig.step(&mut swap, input), TaskStep::Done(ScsiReply { status: Status::Good, .. })));
     assert_eq!(rig.wakes.load(Ordering::SeqCst), 3);
-    let Step::Io { op, .. } = rig.step(&mut read, Input::Woken) else { panic!() };
+    let TaskStep::Io { op, .. } = rig.step(&mut read, TaskInput::Woken) else { panic!() };
     let input = rig.io(op);
-    let Step::Done(reply) = rig.step(&mut read, input) else { panic!() };
-    assert_eq!(Answer::from(reply).good(), vec![8; 1024]);
+    let TaskStep::Done(reply) = rig.step(&mut read, input) else { panic!() };
+    assert_eq!(TestReply::from(reply).good(), vec![8; 1024]);
     // Aborting a task releases the range that it holds.
-    let Step::Io { .. } = rig.step(&mut late, Input::Woken) else { panic!() };
+    let TaskStep::Io { .. } = rig.step(&mut late, TaskInput::Woken) else { panic!() };
     drop(late);
     rig.run(&mut at, &caw(0, 1), &[vec![8; 512], vec![9; 512]].concat(), 0).good();
     // Later reads are not repeated.
@@ -106,7 +106,7 @@ fn an_atomic_write_excludes_writes_and_reads_notice_it() {
 }
 
 #[test]
-fn verify_compares() {
+fn verify_detects_miscompares_and_read_errors() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     fill(&rig, &mut at, 0, 3000, 3);
@@ -127,7 +127,7 @@ fn verify_compares() {
 }
 
 #[test]
-fn write_and_verify_is_on_the_medium() {
+fn write_and_verify_writes_with_fua() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     for byte1 in [0, 2] {
@@ -155,7 +155,7 @@ fn unmap_list(ranges: &[(u64, u32)]) -> Vec<u8> {
     v
 }
 
-fn run_unmap(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> Answer {
+fn run_unmap(rig: &Rig, at: &mut ItNexusLun, list: &[u8]) -> TestReply {
     rig.run(at, &cdb10(0x42, 0, 0, list.len() as u16), list, 0)
 }
 
@@ -199,7 +199,7 @@ fn unmap_zeroes_ranges_of_different_lengths_if_the_device_cannot() {
 }
 
 #[test]
-fn unmap_refuses() {
+fn unmap_rejects_invalid_requests() {
     let rig = thin();
     let mut at = rig.attach(1);
     run_unmap(&rig, &mut at, &unmap_list(&[(BLOCKS, 1)])).sense_is(5, 0x2100);
@@ -217,7 +217,7 @@ fn unmap_refuses() {
 }
 
 #[test]
-fn write_same_patterns_zeroes_and_limits() {
+fn write_same_writes_patterns_and_zeroes_within_limits() {
     let rig = thin();
     let mut at = rig.attach(1);
     let pattern: Vec<u8> = (0..512).map(|n| n as u8).collect();
@@ -254,7 +254,7 @@ fn write_same_patterns_zeroes_and_limits() {
 }
 
 #[test]
-fn caches() {
+fn synchronize_cache_flushes_and_pre_fetch_checks_range() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     rig.run(&mut at, &cdb10(0x35, 0, 0, 0), b"", 0).good();
@@ -279,7 +279,7 @@ fn caches() {
 }
 
 #[test]
-fn removable_media() {
+fn eject_requires_removable_medium_and_no_removal_prevention() {
     let rig = Rig::new(LuConfig { removable: true, ..LuConfig::default() });
     let mut at = rig.attach(1);
     let mut other = rig.attach(2);
@@ -318,7 +318,7 @@ fn removable_media() {
 }
 
 #[test]
-fn what_is_reported_is_what_there_is() {
+fn reported_opcodes_and_task_management_functions_match_support() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     let ask = |at: &mut ItNexusLun, option: u8, op: u8, sa: u16| {
@@ -347,7 +347,7 @@ fn what_is_reported_is_what_there_is() {
 }
 
 #[test]
-fn diagnostics_and_logs() {
+fn send_diagnostic_runs_self_test_and_log_sense_returns_pages() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     rig.run(&mut at, &[0x1d, 4, 0, 0, 0, 0], b"", 0).good();
@@ -378,14 +378,16 @@ fn sanitize_overwrites_everything() {
     let list = [vec![0x83, 0, 0, 3], b"abc".to_vec()].concat();
     let cdb = overwrite(&list, 0);
     let mut task = rig.task(&mut at, &cdb, &list, 0);
-    assert!(matches!(rig.step(&mut task, Input::Start), Step::Persist));
+    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
     assert!(String::from_utf8(rig.unit.durable_state()).unwrap().contains("Sanitize"));
-    let Step::Io { op, .. } = rig.step(&mut task, Input::Persisted(Ok(()))) else { panic!() };
+    let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Persisted(Ok(()))) else { panic!() };
     assert!(task.outlives_abort());
     let input = rig.io(op);
     // The task pauses, so that it does not monopolize the disk.
-    assert!(matches!(rig.step(&mut task, input), Step::Pause(at) if at == Mono::from_nanos(1 + 25_000_000)));
-    let Step::Io { op, .. } = rig.step(&mut task, Input::Woken) else { panic!() };
+    assert!(
+        matches!(rig.step(&mut task, input), TaskStep::Pause(at) if at == Mono::from_nanos(1 + 25_000_000))
+    );
+    let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Woken) else { panic!() };
     // Meanwhile, other commands fail with sense data that includes the progress. INQUIRY still works.
     for cdb in [&[0; 6][..], &cdb10(0x28, 0, 0, 1), &[0x1b, 0, 0, 0, 0, 0], &cdb10(0x35, 0, 0, 0)] {
         rig.run(&mut other, cdb, b"", 512).sense_is(2, 0x041b);
@@ -400,13 +402,13 @@ fn sanitize_overwrites_everything() {
     let mut input = rig.io(op);
     loop {
         input = match rig.step(&mut task, input) {
-            Step::Io { op, .. } => rig.io(op),
-            Step::Pause(at) => {
+            TaskStep::Io { op, .. } => rig.io(op),
+            TaskStep::Pause(at) => {
                 assert!(at > Mono::from_nanos(1));
-                Input::Woken
+                TaskInput::Woken
             }
-            Step::Persist => Input::Persisted(Ok(())),
-            Step::Done(reply) => break drop(Answer::from(reply).good()),
+            TaskStep::Persist => TaskInput::Persisted(Ok(())),
+            TaskStep::Done(reply) => break drop(TestReply::from(reply).good()),
             step => panic!("{step:?}"),
         };
     }
@@ -419,14 +421,14 @@ fn sanitize_overwrites_everything() {
 }
 
 #[test]
-fn work_on_the_whole_disk_is_told_by_every_path_to_it() {
+fn sanitize_state_is_reported_on_every_path_to_the_disk() {
     let (rig, other) = (Rig::plain(), Rig::plain());
     other.unit.share_reservations(&rig.unit);
     let (mut at, mut by_other) = (rig.attach(1), other.attach(2));
     let list = [1, 0, 0, 1, 9];
     let mut task = rig.task(&mut at, &overwrite(&list, 0), &list, 0);
     assert!(!other.unit.is_being_sanitized());
-    assert!(matches!(rig.step(&mut task, Input::Start), Step::Persist));
+    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
     assert!(other.unit.is_being_sanitized());
     other.run(&mut by_other, &[0; 6], b"", 0).sense_is(2, 0x041b);
     other.run(&mut by_other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).sense_is(2, 0x041b);
@@ -439,7 +441,7 @@ fn work_on_the_whole_disk_is_told_by_every_path_to_it() {
 }
 
 #[test]
-fn sanitize_checks_its_list_and_its_failure_stays() {
+fn sanitize_validates_parameters_and_failure_state_is_sticky() {
     let rig = Rig::plain();
     let mut at = rig.attach(1);
     for list in [&[1, 0, 0, 1][..], &[0, 0, 0, 1, 9], &[1, 0, 0, 0, 9], &[1, 0, 0, 2, 9], &[0x21, 0, 0, 1, 9]]

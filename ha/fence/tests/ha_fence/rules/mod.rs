@@ -2,24 +2,24 @@
 
 mod cluster;
 mod operator;
-mod supplies;
-mod two;
+mod power_switches;
+mod two_node;
 
 use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, NodeId};
 use ha_conf::Method;
-use plinth_ha_fence::{Check, Output, Proof, Refusal, Slower, Verb};
+use plinth_ha_fence::{DeviceAction, DrillCheck, FenceOutput, FenceProof, FenceRefusal, SlowStartReason};
 
-use cluster::{Cluster, NEW, ON, conf, device};
+use cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
 #[test]
-fn a_lost_member_is_fenced_once_by_the_lowest() {
+fn failed_member_is_fenced_once_by_lowest_node() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
-    assert_eq!((run.by, run.device.as_str(), run.verb, run.node), (1, "ipmi", Verb::Off, 3));
+    assert_eq!((run.by, run.device.as_str(), run.verb, run.node), (1, "ipmi", DeviceAction::Off, 3));
     let text = format!("{:?}", run.parameters);
     assert_eq!(text, r#"{"agent": "fence_ipmilan", "login": "root", "nodename": "web3"}"#);
     assert!(c.fenced().is_empty() && !c.at(2).is_settled());
@@ -28,7 +28,7 @@ fn a_lost_member_is_fenced_once_by_the_lowest() {
     c.held = true;
     c.answer(&run, Ok(()));
     let on = c.run();
-    assert_eq!(on.verb, Verb::On);
+    assert_eq!(on.verb, DeviceAction::On);
     c.pass(100);
     assert!(c.runs.is_empty() && c.fenced().is_empty());
     c.held = false;
@@ -44,15 +44,15 @@ fn a_lost_member_is_fenced_once_by_the_lowest() {
     assert!(logs.contains(&words[2]));
     assert!(c.logs.contains(&(2, "fencing \"web3\" deferred to \"web1\"".into())));
     let history = c.at(2).history();
-    assert_eq!((history.len(), history[0].success, history[0].proof), (1, true, Proof::Devices));
+    assert_eq!((history.len(), history[0].success, history[0].proof), (1, true, FenceProof::Devices));
 }
 
 #[test]
-fn a_lost_member_that_may_not_know_it_is_given_time_to_stop() {
+fn fencing_waits_for_victims_lease_to_expire() {
     let mut c = Cluster::whole(conf(3, &[&["san"]]));
     let until = c.cx().now + Duration::from_secs(2);
     c.at(1).acts(NodeId(3), until);
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(1);
     assert!(c.runs.is_empty());
     c.pass(1);
@@ -60,11 +60,11 @@ fn a_lost_member_that_may_not_know_it_is_given_time_to_stop() {
 }
 
 #[test]
-fn methods_come_in_order_and_a_timeout_is_a_failure() {
+fn methods_run_in_order_and_timeout_counts_as_failure() {
     let mut c = Cluster::whole(conf(3, &[&["san"], &["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let first = c.run();
-    assert_eq!((first.device.as_str(), first.verb), ("san", Verb::Off));
+    assert_eq!((first.device.as_str(), first.verb), ("san", DeviceAction::Off));
     c.pass(9);
     assert!(c.runs.is_empty());
     c.pass(1);
@@ -88,9 +88,9 @@ fn methods_come_in_order_and_a_timeout_is_a_failure() {
 }
 
 #[test]
-fn it_is_tried_for_ever_with_pauses() {
+fn fencing_is_retried_indefinitely_with_backoff() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let mut waited = Vec::new();
     for _ in 0..9 {
         let run = c.run();
@@ -107,11 +107,11 @@ fn it_is_tried_for_ever_with_pauses() {
 }
 
 #[test]
-fn without_a_method_a_person_says_it() {
+fn node_without_method_requires_manual_acknowledgement() {
     let mut c = Cluster::whole(conf(3, &[]));
     let cx = c.cx();
-    assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(Refusal::NoVictim("web3".into())));
-    c.view(true, &[(1, ON), (2, ON)]);
+    assert_eq!(c.at(1).acknowledge(cx, NodeId(3)), Err(FenceRefusal::NoVictim("web3".into())));
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(1000);
     assert!(c.fenced().is_empty() && c.runs.is_empty());
     assert!(c.state(2).contains("fence_ack_manual web3"), "{}", c.state(2));
@@ -123,9 +123,9 @@ fn without_a_method_a_person_says_it() {
 }
 
 #[test]
-fn another_configuration_is_tried_at_once() {
+fn new_configuration_is_tried_immediately() {
     let mut c = Cluster::whole(conf(3, &[]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let (cx, better) = (c.cx(), conf(3, &[&["ipmi"]]));
     c.nodes.values_mut().for_each(|n| n.configure(cx, &better));
     c.settle();
@@ -133,14 +133,14 @@ fn another_configuration_is_tried_at_once() {
 }
 
 #[test]
-fn who_leaves_cleanly_is_left_alone() {
+fn node_that_leaves_cleanly_is_not_fenced() {
     let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
     let cx = c.cx();
     c.at(4).leave(cx);
     c.settle();
-    assert_eq!(c.said, [(4, Output::Released)]);
-    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
-    c.view_after(true, &[(1, ON), (2, ON)], &[3]);
+    assert_eq!(c.said, [(4, FenceOutput::Released)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
+    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING)], &[3]);
     c.pass(100);
     assert!(c.runs.is_empty() && c.at(1).is_settled());
     let cx = c.cx();
@@ -148,91 +148,91 @@ fn who_leaves_cleanly_is_left_alone() {
 }
 
 #[test]
-fn another_goes_on_where_one_dies() {
+fn next_node_takes_over_when_fencing_node_fails() {
     let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     assert_eq!((c.run().by, c.epoch), (1, 2));
-    c.view(true, &[(2, ON), (3, ON), (4, ON)]);
+    c.view(true, &[(2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     let mut runs: Vec<_> = c.runs.iter().map(|r| (r.by, r.node)).collect();
     runs.sort_unstable();
     assert_eq!(runs, [(2, 1), (2, 5)]);
 }
 
 #[test]
-fn a_change_of_views_does_not_fence_twice() {
+fn view_change_does_not_fence_twice() {
     let mut c = Cluster::whole(conf(5, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, CONTINUING)]);
     let run = c.run();
-    c.view_after(true, &[(1, ON), (2, ON), (3, ON)], &[4]);
+    c.view_after(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)], &[4]);
     assert!(c.runs.is_empty());
     c.answer(&run, Ok(()));
     assert_eq!(c.fenced(), [(1, 5), (2, 5), (3, 5)]);
 }
 
 #[test]
-fn nothing_is_begun_without_quorum_and_what_ran_is_unknown() {
+fn fencing_needs_quorum_and_repeats_runs_with_unknown_result() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
-    c.view(false, &[(1, ON)]);
+    c.view(false, &[(1, CONTINUING)]);
     c.pass(100);
-    assert_eq!(c.run().verb, Verb::On, "what may be off is not left so");
+    assert_eq!(c.run().verb, DeviceAction::On, "what may be off is not left so");
     assert!(c.state(1).contains("waits for quorum"));
     // The device reports success before quorum returns. All members learn of it once quorum is back.
     c.held = true;
     c.answer(&run, Ok(()));
     assert!(c.fenced().is_empty());
     c.start(2);
-    c.view(true, &[(1, ON), (2, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, FRESH)]);
     assert!(c.runs.iter().all(|r| r.node != 3), "{:?}", c.runs);
     c.held = false;
     c.settle();
     assert!(c.fenced().contains(&(1, 3)));
 
     let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.run();
-    c.view(false, &[(1, ON), (2, ON)]);
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert!(c.runs.is_empty(), "the first time may still hit: {:?}", c.runs);
     c.pass(60);
     assert_eq!(c.run().node, 3, "what is unknown is done again");
 }
 
 #[test]
-fn where_others_bring_the_quorum_back_the_rest_may_come_too() {
+fn fencing_waits_for_more_nodes_after_quorum_returns() {
     let mut conf = conf(5, &[&["ipmi"]]);
     conf.fence_daemon.post_join_delay = 6;
     let mut c = Cluster::whole(conf);
     // The cluster splits into partitions of two, two and one. Three nodes then reconnect, and more follow shortly after.
-    c.view(false, &[(1, ON), (2, ON)]);
+    c.view(false, &[(1, CONTINUING), (2, CONTINUING)]);
     c.start(3);
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     c.pass(5);
     assert!(c.runs.is_empty() && c.state(1).contains("post_join_delay"), "{}", c.state(1));
     c.start(4);
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty(), "{:?}", c.runs);
     assert!(c.at(1).is_usable(NodeId(4)));
     // The wait is bounded, and does not apply to a node that rejoined and then fails.
     c.pass(2);
     assert_eq!(c.run().node, 5);
-    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     assert!(c.runs.iter().any(|r| r.node == 4), "{:?}", c.runs);
 }
 
 #[test]
-fn who_comes_back_in_time_is_spared() {
+fn node_returning_within_post_fail_delay_is_not_fenced() {
     let mut conf = conf(3, &[&["ipmi"]]);
     conf.fence_daemon.post_fail_delay = 20;
     let mut c = Cluster::whole(conf);
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(19);
     assert!(c.runs.is_empty() && c.state(1).contains("post_fail_delay"));
     c.start(3);
     // The node is in the view, but has not yet announced its incarnation.
     c.held = true;
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     c.pass(5);
     assert!(c.runs.is_empty());
     c.held = false;
@@ -244,19 +244,19 @@ fn who_comes_back_in_time_is_spared() {
 }
 
 #[test]
-fn the_storage_refuses_the_old_life_only() {
+fn storage_fences_only_old_incarnation() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi"], &["san"]]));
     c.start(3);
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     let run = c.run();
-    assert_eq!((run.device.as_str(), run.verb, run.epoch), ("san", Verb::Off, c.epoch - 1));
+    assert_eq!((run.device.as_str(), run.verb, run.epoch), ("san", DeviceAction::Off, c.epoch - 1));
     assert!(!c.at(1).is_usable(NodeId(3)), "not before the old one is harmless");
     c.answer(&run, Ok(()));
     assert!(c.at(1).is_usable(NodeId(3)) && c.at(3).is_usable(NodeId(3)));
 }
 
 #[test]
-fn nodes_that_never_came_are_fenced_after_post_join_delay() {
+fn nodes_that_never_joined_are_fenced_after_post_join_delay() {
     let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
     c.pass(5);
     assert!(c.runs.is_empty() && !c.at(1).is_settled());
@@ -274,13 +274,13 @@ fn nodes_that_never_came_are_fenced_after_post_join_delay() {
 }
 
 #[test]
-fn nodes_that_may_only_be_slower_are_waited_for_longer() {
+fn slow_starting_nodes_get_longer_join_delay() {
     let start = |why| {
         let mut c = Cluster::new(conf(4, &[&["ipmi"]]), &[1, 2, 3]);
         c.at(1).expect(NodeId(4), why);
         c
     };
-    for (why, seconds) in [(Slower::Stopped, 60), (Slower::Boots, 20)] {
+    for (why, seconds) in [(SlowStartReason::Stopped, 60), (SlowStartReason::Boots, 20)] {
         let mut c = start(why);
         c.pass(6);
         c.pass(seconds - 1);
@@ -289,17 +289,17 @@ fn nodes_that_may_only_be_slower_are_waited_for_longer() {
         c.pass(1);
         assert_eq!(c.run().node, 4);
     }
-    let mut c = start(Slower::Stopped);
+    let mut c = start(SlowStartReason::Stopped);
     c.pass(30);
     c.start(4);
-    c.view(true, &[(1, ON), (2, ON), (3, ON), (4, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)]);
     assert!(c.runs.is_empty() && c.at(1).is_settled(), "it came");
 }
 
 #[test]
-fn delays_are_waited_for_here() {
+fn device_delay_is_applied_by_daemon_not_agent() {
     let mut c = Cluster::whole(conf(3, &[&["ipmi delay=15"]]));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     c.pass(14);
     assert!(c.runs.is_empty() && c.state(1).contains("before ipmi is asked (delay)"));
     c.pass(1);
@@ -307,13 +307,13 @@ fn delays_are_waited_for_here() {
 }
 
 #[test]
-fn what_cannot_work_is_said_and_the_next_is_tried() {
+fn invalid_method_is_reported_and_next_is_tried() {
     let wrong: &[&[&str]] =
         &[&["scsi action=reboot"], &["ipmi action=on"], &["none"], &["nothing"], &["ipmi action=melt"]];
     let mut c = Cluster::whole(conf(3, &[wrong, &[&["scsi"]]].concat()));
-    c.view(true, &[(1, ON), (2, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     let run = c.run();
-    assert_eq!((run.device.as_str(), run.verb), ("scsi", Verb::Off));
+    assert_eq!((run.device.as_str(), run.verb), ("scsi", DeviceAction::Off));
     let why: Vec<String> = c.at(1).history().into_iter().filter_map(|r| r.why).collect();
     assert_eq!(
         why,
@@ -330,7 +330,7 @@ fn what_cannot_work_is_said_and_the_next_is_tried() {
 }
 
 #[test]
-fn a_node_is_let_in_before_it_is_used() {
+fn node_is_unfenced_before_it_is_usable() {
     let mut conf = conf(2, &[&["scsi"]]);
     for node in &mut conf.nodes {
         node.unfence = vec![device("scsi")];
@@ -338,7 +338,7 @@ fn a_node_is_let_in_before_it_is_used() {
     let mut c = Cluster::new(conf, &[1, 2]);
     assert_eq!(c.runs.len(), 2);
     let (one, two) = (c.runs.remove(0), c.runs.remove(0));
-    assert_eq!((one.by, one.node, one.verb, two.by), (1, 1, Verb::On, 2));
+    assert_eq!((one.by, one.node, one.verb, two.by), (1, 1, DeviceAction::On, 2));
     c.answer(&one, Ok(()));
     assert!(c.at(2).is_usable(NodeId(1)) && !c.at(2).is_usable(NodeId(2)));
     c.answer(&two, Err("no such key"));
@@ -350,7 +350,7 @@ fn a_node_is_let_in_before_it_is_used() {
 }
 
 #[test]
-fn a_node_is_fenced_by_hand() {
+fn member_can_be_fenced_on_request() {
     let mut c = Cluster::whole(conf(3, &[&["san"]]));
     let cx = c.cx();
     c.at(3).request(cx, NodeId(2)).unwrap();
@@ -359,51 +359,51 @@ fn a_node_is_fenced_by_hand() {
     assert_eq!((run.by, run.node), (1, 2));
     assert!(!c.at(1).is_usable(NodeId(2)));
     c.answer(&run, Ok(()));
-    assert!(c.said.contains(&(2, Output::Evicted)));
+    assert!(c.said.contains(&(2, FenceOutput::Evicted)));
     assert_eq!(c.fenced().len(), 3);
     // The node discards its state and rejoins.
-    c.view(true, &[(1, ON), (2, NEW), (3, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, FRESH), (3, CONTINUING)]);
     assert!(c.runs.is_empty() && c.at(1).is_usable(NodeId(2)));
-    c.view(true, &[(1, ON)]);
+    c.view(true, &[(1, CONTINUING)]);
     c.runs.clear();
     let refused = c.at(1).request(cx, NodeId(1));
-    assert_eq!(refused, Err(Refusal::NobodyLeft("web1".into())));
+    assert_eq!(refused, Err(FenceRefusal::NobodyLeft("web1".into())));
 }
 
 #[test]
-fn a_newcomer_learns_it_all() {
+fn joining_node_receives_fence_history_and_victims() {
     let mut c = Cluster::whole(conf(4, &[&["ipmi"]]));
-    c.view(true, &[(1, ON), (2, ON), (3, ON)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, CONTINUING)]);
     let run = c.run();
     c.answer(&run, Err("no"));
     c.start(3);
-    c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+    c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
     let (cx, history) = (c.cx(), c.at(1).history());
     assert_eq!(c.at(3).history(), history);
     assert_eq!(c.at(3).victims(cx).len(), 1);
     c.runs.clear();
-    c.view(true, &[(3, ON)]);
+    c.view(true, &[(3, CONTINUING)]);
     assert!(c.runs.iter().any(|r| (r.by, r.node) == (3, 4)), "and goes on with it");
 }
 
 #[test]
-fn a_drill_asks_everything_and_hurts_nobody() {
+fn drill_checks_every_device_without_fencing() {
     let mut conf = conf(3, &[&["apc1 port=1", "apc2 port=1"], &["ipmi"]]);
     conf.nodes[1].methods = vec![Method { name: "m0".into(), devices: vec![device("none")] }];
     conf.nodes[2].methods = Vec::new();
     let mut c = Cluster::whole(conf);
     let cx = c.cx();
     c.at(2).drill(cx).unwrap();
-    assert_eq!(c.at(2).drill(cx), Err(Refusal::Drilling));
+    assert_eq!(c.at(2).drill(cx), Err(FenceRefusal::Drilling));
     c.settle();
     let runs = std::mem::take(&mut c.runs);
     assert_eq!(runs.len(), 3);
-    assert!(runs.iter().all(|r| r.verb == Verb::Status && r.by == 2));
+    assert!(runs.iter().all(|r| r.verb == DeviceAction::Status && r.by == 2));
     c.answer(&runs[0], Ok(()));
     c.answer(&runs[1], Err("login refused"));
     c.pass(20);
-    let Some((2, Output::Drilled(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
-    let found = |c: &Check| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
+    let Some((2, FenceOutput::Drilled(checks))) = c.said.pop() else { panic!("{:?}", c.said) };
+    let found = |c: &DrillCheck| (c.node.0, c.device.clone(), c.problem.clone().unwrap_or_default());
     let found: Vec<_> = checks.iter().map(found).collect();
     let expected = [
         (1, "apc1", ""),
@@ -418,15 +418,15 @@ fn a_drill_asks_everything_and_hurts_nobody() {
 
 /// No message from a member causes a panic or unbounded growth.
 #[test]
-fn messages_are_hostile() {
+fn corrupt_messages_cause_no_panic_or_unbounded_growth() {
     let mut random = SeededRandom::new(7);
     let mut seen: Vec<Vec<u8>> = Vec::new();
     for round in 0..300 {
         let mut c = Cluster::whole(conf(3, &[&["ipmi"]]));
         c.held = true;
-        c.view(true, &[(1, ON), (2, ON)]);
+        c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
         c.start(3);
-        c.view(true, &[(1, ON), (2, ON), (3, NEW)]);
+        c.view(true, &[(1, CONTINUING), (2, CONTINUING), (3, FRESH)]);
         seen.extend(c.words.iter().map(|w| w.1.clone()).filter(|_| round == 0));
         for _ in 0..50 {
             let mut bytes = seen[random.below(seen.len() as u64) as usize].clone();

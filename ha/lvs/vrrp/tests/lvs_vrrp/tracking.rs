@@ -1,7 +1,9 @@
-use lvs_model::vrrp::State::{Backup, Fault, Init, Master};
-use lvs_model::vrrp::{Group, Instance, Notify, Setup, Track, Tracked, TrackedFile, TrackedScript};
-use lvs_model::wanted::Script;
-use plinth_lvs_vrrp::Reading;
+use lvs_model::desired::Script;
+use lvs_model::vrrp::VrrpState::{Backup, Fault, Init, Master};
+use lvs_model::vrrp::{
+    Instance, NotifyScripts, SyncGroup, Track, Tracked, TrackedFile, TrackedScript, VrrpConfig,
+};
+use plinth_lvs_vrrp::TrackerReading;
 
 use crate::lan::{Lan, alone, instance};
 
@@ -9,9 +11,9 @@ fn script(word: &str) -> Script {
     Script { words: vec![word.into()], ..Script::default() }
 }
 
-fn tracking(mut instance: Instance, weight: i32, how: TrackedScript) -> Setup {
+fn tracking(mut instance: Instance, weight: i32, how: TrackedScript) -> VrrpConfig {
     instance.tracks.push(Track { what: Tracked::Script("api".into()), weight, is_reversed: false });
-    Setup { scripts: [("api".into(), how)].into(), ..alone(instance) }
+    VrrpConfig { scripts: [("api".into(), how)].into(), ..alone(instance) }
 }
 
 fn plain() -> TrackedScript {
@@ -21,12 +23,12 @@ fn plain() -> TrackedScript {
 /// Reports a result of the first router's script, and advances time.
 fn ran(lan: &mut Lan, is_well: bool, ms: u64) {
     let ended = if is_well { Ok(()) } else { Err("status 1".into()) };
-    lan.routers[0].read(&Tracked::Script("api".into()), Reading::Ran(ended), lan.now);
+    lan.routers[0].read(&Tracked::Script("api".into()), TrackerReading::Ran(ended), lan.now);
     lan.pass(ms);
 }
 
 #[test]
-fn a_script_decides_by_its_first_run_and_then_by_fall_and_rise() {
+fn track_script_uses_first_result_then_fall_and_rise() {
     let mut lan = Lan::of([tracking(instance(150), 0, TrackedScript { fall: 2, rise: 3, ..plain() })]);
     lan.pass(10_000);
     assert_eq!(lan.why(0), "it waits for the first verdict of the script api");
@@ -39,7 +41,7 @@ fn a_script_decides_by_its_first_run_and_then_by_fall_and_rise() {
 }
 
 #[test]
-fn a_weight_moves_the_addresses_unless_nopreempt_and_a_fault_always() {
+fn weight_causes_failover_unless_nopreempt_and_fault_always_does() {
     for (weight, preempts, states, why) in [
         (-60, true, [Backup, Master], "the script api fails (status 1): -60"),
         (-60, false, [Master, Backup], "with nopreempt no lower priority moves"),
@@ -56,7 +58,7 @@ fn a_weight_moves_the_addresses_unless_nopreempt_and_a_fault_always() {
 }
 
 #[test]
-fn a_script_that_fails_every_third_time_moves_the_addresses_once() {
+fn flapping_script_causes_only_one_failover() {
     for (weight, interval_ms) in [(0, 1000), (0, 3000), (0, 60_000), (-60, 5000)] {
         let first = tracking(instance(150), weight, TrackedScript { interval_ms, ..plain() });
         let mut lan = Lan::of([first, alone(instance(100))]);
@@ -71,7 +73,7 @@ fn a_script_that_fails_every_third_time_moves_the_addresses_once() {
 }
 
 #[test]
-fn the_pause_never_leaves_the_addresses_nowhere() {
+fn flap_damping_never_leaves_addresses_without_a_master() {
     let mut lan = Lan::of([tracking(instance(150), 0, plain())]);
     (0..21).for_each(|run| ran(&mut lan, run % 2 == 0, 1000));
     lan.pass(2500);
@@ -79,7 +81,7 @@ fn the_pause_never_leaves_the_addresses_nowhere() {
 }
 
 #[test]
-fn a_files_number_is_multiplied_by_the_weight() {
+fn track_file_value_is_multiplied_by_the_weight() {
     for (weight, is_reversed, number, priority) in [
         (1, false, -30, Some(70)),
         (2, true, 10, Some(80)),
@@ -93,8 +95,9 @@ fn a_files_number_is_multiplied_by_the_weight() {
         let what = Tracked::File("f".into());
         let one =
             Instance { tracks: vec![Track { what: what.clone(), weight, is_reversed }], ..instance(100) };
-        let mut lan = Lan::of([Setup { files: [("f".into(), TrackedFile::default())].into(), ..alone(one) }]);
-        lan.routers[0].read(&what, Reading::Number(number), lan.now);
+        let mut lan =
+            Lan::of([VrrpConfig { files: [("f".into(), TrackedFile::default())].into(), ..alone(one) }]);
+        lan.routers[0].read(&what, TrackerReading::Number(number), lan.now);
         lan.pass(10);
         let view = lan.view(0);
         assert_eq!((view.state != Fault).then_some(view.effective_priority), priority, "{weight} {number}");
@@ -102,9 +105,13 @@ fn a_files_number_is_multiplied_by_the_weight() {
 }
 
 #[test]
-fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
-    let group = |mut setup: Setup| {
-        let notify = Notify { master: Some(script("up")), any: Some(script("any")), ..Notify::default() };
+fn sync_group_fails_over_together_and_runs_notify_scripts() {
+    let group = |mut setup: VrrpConfig| {
+        let notify = NotifyScripts {
+            master: Some(script("up")),
+            any: Some(script("any")),
+            ..NotifyScripts::default()
+        };
         let priority = setup.instances[0].priority;
         setup.instances.push(Instance {
             name: "W".into(),
@@ -113,7 +120,10 @@ fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
             ..instance(priority)
         });
         let members = vec!["V".into(), "W".into()];
-        Setup { groups: vec![Group { name: "G".into(), members, notify, ..Group::default() }], ..setup }
+        VrrpConfig {
+            groups: vec![SyncGroup { name: "G".into(), members, notify, ..SyncGroup::default() }],
+            ..setup
+        }
     };
     let mut lan = Lan::of([group(tracking(instance(150), 0, plain())), group(alone(instance(100)))]);
     ran(&mut lan, true, 10_000);
@@ -121,7 +131,7 @@ fn a_sync_group_moves_as_one_and_its_scripts_hear_of_it() {
     ran(&mut lan, false, 700);
     assert_eq!(lan.states(), [Fault, Fault, Master, Master]);
     assert_eq!(lan.routers[0].views(lan.now)[1].why, ["V: the script api fails (status 1)"]);
-    lan.routers[0].set(&Setup::default(), lan.now);
+    lan.routers[0].set(&VrrpConfig::default(), lan.now);
     lan.pass(10);
     let told = |state| [format!("any INSTANCE W {state} 150"), format!("any GROUP G {state} 0")];
     let master = told("MASTER").map(|any| ["up".to_owned(), any]).concat();

@@ -1,0 +1,107 @@
+//! Real-time scheduling and memory locking for threads whose delay would make other nodes declare this node dead.
+
+use std::ffi::c_void;
+use std::{fs, hint, io};
+
+use rustix::mm::{MlockAllFlags, mlock, mlockall};
+use rustix::process::{Resource, Rlimit, getrlimit, setpriority_process, setrlimit};
+
+/// The real-time priority: above all ordinary threads, but below the kernel's interrupt threads, which have 50.
+const PRIORITY: i32 = 10;
+/// The nice value of the highest ordinary priority.
+const NICE: i32 = -20;
+/// How much of a thread's stack is faulted in ahead of time.
+const STACK_BYTES: usize = 256 << 10;
+
+/// Gives the calling thread real-time priority. Threads and programs that it starts get ordinary priority. If that is refused,
+/// returns the error and falls back to the highest ordinary priority, if permitted.
+pub fn hurry() -> io::Result<()> {
+    touch_stack();
+    let Err(refused) = schedule(libc::SCHED_RR, PRIORITY) else { return Ok(()) };
+    schedule(libc::SCHED_OTHER, 0)?;
+    // The returned error already reports the failure that matters.
+    let _ = setpriority_process(None, NICE);
+    Err(refused)
+}
+
+fn schedule(policy: i32, priority: i32) -> io::Result<()> {
+    let wanted = libc::sched_param { sched_priority: priority };
+    // SAFETY: 0 selects the calling thread, and the parameter is valid until the call returns.
+    let result =
+        unsafe { libc::sched_setscheduler(0, policy | libc::SCHED_RESET_ON_FORK, &raw const wanted) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[inline(never)]
+#[allow(clippy::large_stack_arrays)]
+fn touch_stack() {
+    hint::black_box(&mut [0u8; STACK_BYTES]);
+}
+
+/// Locks the process's current and future resident pages, and all of its code, in memory. Otherwise a real-time thread could
+/// block on a page fault.
+pub fn lock_memory() -> io::Result<()> {
+    let unlimited = Rlimit { current: None, maximum: None };
+    // The result is checked below.
+    let _ = setrlimit(Resource::Memlock, unlimited);
+    if let Some(limit) = getrlimit(Resource::Memlock).current {
+        // With a limit, later allocations would fail.
+        let why =
+            format!("this process may lock {} KiB at most (LimitMEMLOCK=infinity lifts that)", limit >> 10);
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+    }
+    mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)?;
+    for (start, bytes) in program(&fs::read_to_string("/proc/self/maps")?) {
+        // SAFETY: locking does not modify memory, and a range that is no longer mapped only causes an error.
+        unsafe { mlock(start as *mut c_void, bytes) }?;
+    }
+    Ok(())
+}
+
+/// Returns the start and length of each read-only file mapping, which hold the code and constants.
+fn program(maps: &str) -> Vec<(usize, usize)> {
+    let range = |line: &str| {
+        let mut words = line.split_ascii_whitespace();
+        let (range, rights, file) = (words.next()?, words.next()?, words.nth(3)?);
+        let (start, end) = range.split_once('-')?;
+        let (start, end) = (usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?);
+        let fixed = rights.starts_with('r') && !rights.contains('w') && file.starts_with('/');
+        fixed.then(|| (start, end.saturating_sub(start)))
+    };
+    maps.lines().filter_map(range).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn policy() -> i32 {
+        // SAFETY: the call only takes and returns integers.
+        unsafe { libc::sched_getscheduler(0) }
+    }
+
+    #[test]
+    fn realtime_priority_is_not_inherited_by_new_threads() {
+        let body = || match hurry() {
+            Ok(()) => {
+                assert_eq!(policy() & !libc::SCHED_RESET_ON_FORK, libc::SCHED_RR);
+                assert_eq!(std::thread::spawn(policy).join().unwrap(), libc::SCHED_OTHER);
+            }
+            Err(e) => assert_eq!(e.kind(), io::ErrorKind::PermissionDenied),
+        };
+        std::thread::spawn(body).join().unwrap();
+    }
+
+    #[test]
+    fn program_ranges_are_read_only_file_mappings() {
+        let maps = "55d0c000-55d0e000 r--p 00000000 08:01 131 /usr/sbin/plinth\n\
+                    55d0e000-55d10000 r-xp 00002000 08:01 131 /usr/sbin/plinth\n\
+                    55d10000-55d11000 rw-p 00004000 08:01 131 /usr/sbin/plinth\n\
+                    7ffc0000-7ffc2000 r-xp 00000000 00:00 0 [vdso]\n\
+                    7f000000-7f001000 r--p 00000000 00:00 0\n";
+        assert_eq!(program(maps), [(0x55d0_c000, 0x2000), (0x55d0_e000, 0x2000)]);
+        let own = fs::read_to_string("/proc/self/maps").unwrap();
+        let here = program as *const () as usize;
+        assert!(program(&own).iter().any(|(start, bytes)| (*start..start + bytes).contains(&here)));
+    }
+}

@@ -1,0 +1,81 @@
+//! Copies between buffer lists with different boundaries.
+
+use block::{Bufs, Pool};
+use replicator_wire::{Algorithm, Digest};
+
+/// Copies `len` bytes from `from`, starting at `offset`.
+pub(crate) fn copy(pool: &Pool, from: &Bufs, offset: u64, len: u64) -> Bufs {
+    let mut out = pool.get(len as usize);
+    let mut at = 0;
+    let mut skip = offset as usize;
+    for buf in from {
+        let part = buf.get(skip.min(buf.len())..).unwrap_or_default();
+        skip = skip.saturating_sub(buf.len());
+        let part = &part[..part.len().min(out.len() - at)];
+        out[at..at + part.len()].copy_from_slice(part);
+        at += part.len();
+    }
+    debug_assert_eq!(at as u64, len, "the buffers are shorter than that");
+    Bufs::from_iter([out])
+}
+
+/// Copies `from` into `to` at `offset`.
+pub(crate) fn put(to: &mut Bufs, offset: u64, from: &Bufs) {
+    let mut skip = offset as usize;
+    let mut source = from.iter().flat_map(|buf| buf.iter().copied());
+    for buf in to {
+        let len = buf.len();
+        if skip >= len {
+            skip -= len;
+            continue;
+        }
+        for (place, byte) in buf[skip..].iter_mut().zip(&mut source) {
+            *place = byte;
+        }
+        skip = 0;
+    }
+}
+
+/// Whether all bytes are zeros.
+pub(crate) fn is_zero(bufs: &Bufs) -> bool {
+    bufs.iter().all(|buf| is_zeroes(buf))
+}
+
+pub(crate) fn is_zeroes(bytes: &[u8]) -> bool {
+    // Fold whole chunks to avoid a branch per byte.
+    bytes.chunks(256).all(|piece| piece.iter().fold(0, |all, byte| all | byte) == 0)
+}
+
+/// The digest of all buffers together.
+pub(crate) fn digest(algorithm: Algorithm, bufs: &Bufs) -> Digest {
+    let mut hasher = algorithm.hasher();
+    bufs.iter().for_each(|buf| hasher.update(buf));
+    hasher.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use block::Buf;
+
+    use super::*;
+
+    fn bufs(parts: &[&[u8]]) -> Bufs {
+        parts.iter().map(|part| Buf::copy_of(part)).collect()
+    }
+
+    #[test]
+    fn copy_crosses_buffer_boundaries() {
+        let pool = Pool::default();
+        let from = bufs(&[b"abc", b"defg", b"h"]);
+        for offset in 0..8u64 {
+            for len in 1..=8 - offset {
+                let copied = copy(&pool, &from, offset, len);
+                assert_eq!(&copied[0][..], &b"abcdefgh"[offset as usize..(offset + len) as usize]);
+            }
+        }
+        let mut to = bufs(&[b"...", b"...", b"..."]);
+        put(&mut to, 2, &bufs(&[b"12", b"345"]));
+        assert_eq!(to.iter().flat_map(|b| b.to_vec()).collect::<Vec<_>>(), b"..12345..");
+        assert!(!is_zero(&to) && is_zero(&bufs(&[&[0, 0], &[]])));
+    }
+}
