@@ -13,6 +13,9 @@ use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, Parameters, SCSI_AGENT, agent_
 use ha_node::{DeviceAction, FenceRun};
 use service::program::{Program, ProgramOutput};
 
+use crate::scsi_keys::{ScsiInitiator, VictimKeys};
+use crate::scsi_program::KernelDisks;
+
 /// The number of bytes of a failed agent's output that are reported.
 const REPORTED_BYTES_MAX: usize = 1000;
 /// An agent that prints more than this is killed, because its output is held in memory.
@@ -41,18 +44,13 @@ pub(super) fn program(agent: &str) -> Result<PathBuf, String> {
     })
 }
 
-/// Returns the node's key as RHCS's fence_scsi would compute it, because that program cannot ask cman here. The key is in
-/// lowercase without leading zeros, because the program compares it as text with the keys that the disks list.
-fn reservation_key(run: &FenceRun, cluster_id: u16) -> Result<String, String> {
-    let Some(given) = run.parameters.get("key") else {
-        let id = u16::try_from(run.node.0);
-        let id = id.map_err(|_| format!("node {}: an id above 65535 needs a `key` of its own", run.node))?;
-        return Ok(format!("{:x}", u32::from(cluster_id) << 16 | u32::from(id)));
-    };
-    let digits = given.trim().trim_start_matches("0x");
-    let key = u64::from_str_radix(digits, 16).ok().filter(|&key| key != 0);
-    key.map(|key| format!("{key:x}"))
-        .ok_or_else(|| format!("key {given:?}: 1 to 16 hexadecimal digits are right, and not 0"))
+/// Checks that a device's agent is installed, and that the disks of `fence_scsi` are reserved. Does not run the agent.
+pub(super) fn check_external(run: &FenceRun) -> Result<(), String> {
+    program(run.parameters.get("agent").map_or("", String::as_str))?;
+    if agent_name(&run.parameters) == SCSI_AGENT {
+        KernelDisks::new(run).and_then(|disks| disks.check_reserved()).map_err(|e| e.to_string())?;
+    }
+    Ok(())
 }
 
 /// Whether to skip an `on` action because the fenced node must unfence itself when it returns. This applies if the node is only
@@ -91,15 +89,34 @@ fn only_cuts_off(run: &FenceRun, name: &str, unfences: bool) -> Result<(), Strin
     Ok(())
 }
 
-/// Runs a device's agent to completion. `name` is the victim's name, `unfences` says whether the victim also unfences with this
-/// device, and `cluster_id` is cman's cluster ID.
-pub(super) fn run(run: &FenceRun, name: &str, unfences: bool, cluster_id: u16) -> Result<(), String> {
+/// Runs a device's agent to completion. `name` is the victim's name, and `unfences` says whether the victim also unfences with
+/// this device.
+pub(super) fn run(run: &FenceRun, name: &str, unfences: bool) -> Result<(), String> {
     if stays_off(run, unfences)? {
         tracing::info!("{}: {name} stays cut off until it is back", run.device);
         return Ok(());
     }
     only_cuts_off(run, name, unfences)?;
     let path = program(run.parameters.get("agent").map_or("", String::as_str))?;
+    if agent_name(&run.parameters) != SCSI_AGENT {
+        return invoke(&path, run, name, None, run.limit);
+    }
+    // The program cannot ask cman for the key here.
+    let keys = VictimKeys::new(run, ScsiInitiator::Kernel).map_err(|e| e.to_string())?;
+    let with_key = |key, limit| invoke(&path, run, name, Some(key), limit);
+    if run.verb == DeviceAction::On {
+        return with_key(keys.primary, run.limit);
+    }
+    let disks = KernelDisks::new(run).map_err(|e| e.to_string())?;
+    if run.verb == DeviceAction::Status {
+        disks.check_reserved().map_err(|e| e.to_string())?;
+        return with_key(keys.primary, disks.time_left());
+    }
+    disks.fence(&keys, with_key).map_err(|e| e.to_string())
+}
+
+/// Runs an agent once and interprets its exit code. `key` is the reservation key for `fence_scsi`.
+fn invoke(path: &Path, run: &FenceRun, name: &str, key: Option<u64>, limit: Duration) -> Result<(), String> {
     let action = match run.verb {
         DeviceAction::Off => FenceAction::Off,
         DeviceAction::On => FenceAction::On,
@@ -107,12 +124,11 @@ pub(super) fn run(run: &FenceRun, name: &str, unfences: bool, cluster_id: u16) -
         DeviceAction::Status => FenceAction::Status,
     };
     let mut parameters = run.parameters.clone();
-    if agent_name(&parameters) == SCSI_AGENT {
-        parameters.insert("key".into(), reservation_key(run, cluster_id)?);
-    }
+    // The program compares the key as text with those that the disks list: lowercase, without leading zeros.
+    parameters.extend(key.map(|key| ("key".to_owned(), format!("{key:x}"))));
     parameters.remove("agent");
     let text = input(&parameters, action, name).map_err(|e| e.to_string())?;
-    let ended = execute(&path, &[], &text, run.limit)?;
+    let ended = execute(path, &[], &text, limit)?;
     let code = ended.status.code();
     match outcome(action, code) {
         FenceOutcome::Done => Ok(()),
@@ -222,12 +238,12 @@ pub(super) fn look_over(text: &str) {
 
 #[cfg(test)]
 mod tests {
-    use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
+    use base::{NodeId, NodeIncarnation};
 
     use super::*;
+    use crate::scsi_keys::tests::{PROGRAMS, request};
 
-    /// A directory of test agents. All cases are in one test, because a newly written program may be busy while another thread
-    /// forks.
+    /// A directory of test agents.
     struct Agents(world::TestDir);
 
     impl Agents {
@@ -245,6 +261,7 @@ mod tests {
 
     #[test]
     fn agent_result_requires_exit_code_before_timeout() {
+        let _programs = PROGRAMS.lock();
         let folder = Agents(world::TestDir::new());
         let long = Duration::from_secs(60);
         assert_eq!(folder.script("cat; exit 3", long), Ok((Some(3), "port=7; action=off".into())));
@@ -275,7 +292,7 @@ mod tests {
         let refused = |text: &str, by: u32, unfences: bool| {
             let path = folder.0.program("fence_port", text).display().to_string();
             let order = order(3, by, Parameters::from([("agent".to_owned(), path)]));
-            run(&order, "web3", unfences, 1).is_err()
+            run(&order, "web3", unfences).is_err()
         };
         assert!(!refused(&port(off), 1, false), "it is not asked to turn on what others fenced");
         assert!(refused(&port(off), 3, true), "the node lets itself in");
@@ -286,7 +303,7 @@ mod tests {
             let text = port(actions).replace("exit 7", "exit 0");
             let path = folder.0.program("fence_port", &text).display().to_string();
             let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
-            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", false, 1)
+            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", false)
         };
         let why = turned_off(off, true).unwrap_err();
         assert_eq!(
@@ -311,7 +328,7 @@ mod tests {
             .to_string();
         let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
         slow.limit = Duration::from_millis(100);
-        let why = run(&slow, "web3", false, 1).unwrap_err();
+        let why = run(&slow, "web3", false).unwrap_err();
         assert!(why.contains("no end within"), "it may have to stay off: {why}");
         assert_eq!(folder.known("echo no metadata"), AgentProbe::Silent);
         let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);
@@ -322,39 +339,15 @@ mod tests {
 
     /// Builds a request for node `by` to turn on `node`.
     fn order(node: u32, by: u32, parameters: Parameters) -> FenceRun {
-        let by = NodeIncarnation {
-            cluster: "mycluster".into(),
-            node: NodeId(by),
-            incarnation: Incarnation(1),
-            epoch: Epoch(1),
-        };
+        let run = request(&[]);
+        let by = NodeIncarnation { node: NodeId(by), ..run.by.clone() };
         FenceRun {
-            id: 1,
-            device: "lun".into(),
             parameters,
             verb: DeviceAction::On,
             node: NodeId(node),
-            epoch: Epoch(1),
-            incarnation: None,
-            power: false,
             limit: METADATA_TIMEOUT,
-            other_keys: Vec::new(),
             by,
+            ..run
         }
-    }
-
-    #[test]
-    fn reservation_key_matches_rhcs() {
-        let run = |node, key: Option<&str>| {
-            order(node, 1, key.map(|key| ("key".to_owned(), key.to_owned())).into_iter().collect())
-        };
-        // cman's cluster ID for "mycluster" is 56756, or 0xddb4.
-        assert_eq!(reservation_key(&run(3, None), 56756), Ok("ddb40003".into()));
-        assert_eq!(reservation_key(&run(3, None), 0xbc), Ok("bc0003".into()), "as disks show it");
-        assert_eq!(reservation_key(&run(3, Some("0x00AB1")), 1), Ok("ab1".into()));
-        assert!(
-            reservation_key(&run(3, Some("0")), 1).is_err()
-                && reservation_key(&run(70_000, None), 1).is_err()
-        );
     }
 }

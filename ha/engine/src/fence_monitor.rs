@@ -74,6 +74,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
         power: false,
         by: by.clone(),
         limit: CHECK_TIMEOUT,
+        cluster_id: conf.cluster_id(),
         other_keys: Vec::new(),
     };
     (devices.into_iter().map(request).collect(), problems)
@@ -82,7 +83,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
 fn check(run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
     let why = match agent(run, "") {
         Some(result) => result.err()?.to_string(),
-        None => fence_agents::program(run.parameters.get("agent")?).err()?,
+        None => fence_agents::check_external(run).err()?,
     };
     let (device, why) = (&run.device, ha_conf::fence_agent::plain(&why));
     Some(format!("the fence device {device} cannot fence: {why}; repair it, then run `plinth fence --drill`"))

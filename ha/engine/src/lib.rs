@@ -29,6 +29,8 @@ mod qdisk_io;
 mod quorum_device;
 mod rejoin;
 mod resolver;
+mod scsi_keys;
+mod scsi_program;
 mod setup;
 mod sockets;
 mod start;
@@ -52,6 +54,7 @@ pub use liveness::NodeProblem;
 pub use node_addresses::AddressProblem;
 pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, block_devices};
 pub use resolver::find as addresses_of;
+pub use scsi_keys::{ScsiInitiator, ScsiKeyError, VictimKeys};
 pub use setup::{
     CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, configured, is_configured, read_key, warn_of_readers,
 };
@@ -86,6 +89,12 @@ pub enum FenceAgentError {
     /// No connection to the storage server could be established.
     #[error("{0}")]
     Unreachable(String),
+}
+
+impl From<ScsiKeyError> for FenceAgentError {
+    fn from(error: ScsiKeyError) -> Self {
+        FenceAgentError::Failed(error.to_string())
+    }
 }
 
 impl From<String> for FenceAgentError {

@@ -52,6 +52,7 @@ pub(super) fn tell(node: &Node, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
             power: false,
             by: by.clone(),
             limit: SERVER_TIMEOUT,
+            cluster_id: node.conf().cluster_id(),
             other_keys: Vec::new(),
         };
         let (agent, told) = (Arc::clone(agent), Arc::clone(told));

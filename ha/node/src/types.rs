@@ -108,11 +108,19 @@ pub struct FenceRun {
     pub by: NodeIncarnation,
     /// The timeout, after which the request counts as failed.
     pub limit: Duration,
+    /// For `fence_scsi`: cman's cluster ID, from which the default keys for kernel disks are derived.
+    pub cluster_id: u16,
     /// For `fence_scsi`: the keys of the other nodes. `None` stands for a node's default key.
     pub other_keys: Vec<(NodeId, Option<String>)>,
 }
 
 impl FenceRun {
+    /// Returns the disks that the `devices` parameter of `fence_scsi` lists.
+    pub fn devices(&self) -> Vec<&str> {
+        let names = self.parameters.get("devices").map_or("", String::as_str);
+        names.split([',', ' ']).filter(|name| !name.is_empty()).collect()
+    }
+
     /// Returns the latest incarnation to fence, in the form that storage uses.
     pub fn last(&self) -> NodeIncarnation {
         NodeIncarnation {

@@ -104,6 +104,7 @@ impl World {
             power: false,
             by: life(by, 3),
             limit: TEST_TIMEOUT,
+            cluster_id: 1,
             other_keys: Vec::new(),
         }
     }

@@ -269,6 +269,7 @@ impl Node {
                     power,
                     by,
                     limit,
+                    cluster_id: self.conf.cluster_id(),
                     other_keys,
                 };
                 self.tally.asked(&run);

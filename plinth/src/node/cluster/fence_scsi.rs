@@ -15,15 +15,13 @@ use std::os::unix::fs::FileTypeExt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use base::NodeId;
-use ha_engine::FenceAgentError;
+use ha_engine::{FenceAgentError, ScsiInitiator, VictimKeys};
 use ha_node::{DeviceAction, FenceRun};
 use initiator_engine::api::{DiskView, PathView};
 use initiator_engine::{Initiator, RawCommand, RawResponse};
 use initiator_scsi::cdb::{self, Cdb, REGISTRANTS_ONLY, ReserveAction};
 use initiator_scsi::parameter_data::{self, Reservation};
 use initiator_scsi::{SenseKey, Status};
-use md5::{Digest, Md5};
 
 /// The timeout for one SCSI command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,48 +76,29 @@ impl From<LunError> for FenceAgentError {
     }
 }
 
-/// The key for a node that has none configured.
-fn default_key(cluster: &str, node: NodeId) -> Result<u64, String> {
-    let hash = Md5::digest(cluster.as_bytes());
-    let id = u16::try_from(node.0)
-        .map_err(|_| format!("node {node}: an id above 65535 needs a `key` of its own for fence_scsi"))?;
-    Ok(u64::from(hash[0]) << 24 | u64::from(hash[1]) << 16 | u64::from(id))
-}
-
-fn parse_key(text: &str) -> Result<u64, String> {
-    let digits = text.trim().trim_start_matches("0x");
-    let key = u64::from_str_radix(digits, 16).ok().filter(|&key| key != 0);
-    key.ok_or_else(|| format!("key {text:?}: 1 to 16 hexadecimal digits are right, and not 0"))
-}
-
-fn key_of(cluster: &str, node: NodeId, given: Option<&String>) -> Result<u64, String> {
-    given.map_or_else(|| default_key(cluster, node), |text| parse_key(text))
-}
-
 impl ScsiFenceAgent<'_> {
     /// Performs the action that `run` requests.
     pub fn run(&self, run: &FenceRun) -> Result<(), FenceAgentError> {
-        let key = key_of(&run.by.cluster, run.node, run.parameters.get("key"))?;
+        let keys = VictimKeys::new(run, ScsiInitiator::Plinth)?;
         if run.verb == DeviceAction::On {
             if run.node != run.by.node {
                 let why =
                     "only the node itself can register with its disks: its <unfence> is to name the device";
                 return Err(why.to_owned().into());
             }
-            return self.register_all(run, key);
+            return self.register_all(run, keys.primary);
         }
         let own = self.registered.lock().0;
-        let own = own.map_or_else(|| default_key(&run.by.cluster, run.by.node), Ok)?;
+        let own = own.map_or_else(|| ScsiInitiator::Plinth.key(run, run.by.node, None), Ok)?;
         let (disks, missing) = self.find(run)?;
         if let Some(name) = missing.first() {
             return Err(format!("{name}: this node has no such disk").into());
         }
         match run.verb {
-            DeviceAction::Off if own == key => return Err("a node does not fence itself".to_owned().into()),
-            DeviceAction::Off => self.each(run, &disks, |unit| {
-                unit.check_victim_key(run, own, key)?;
-                unit.preempt(own, key)
-            })?,
+            DeviceAction::Off if keys.all.contains(&own) => {
+                return Err("a node does not fence itself".to_owned().into());
+            }
+            DeviceAction::Off => self.each(run, &disks, |unit| unit.preempt(own, &keys))?,
             DeviceAction::Status => self.each(run, &disks, |unit| unit.check(own))?,
             DeviceAction::Reboot | DeviceAction::On => {
                 return Err("fence_scsi knows on, off and status".to_owned().into());
@@ -128,15 +107,10 @@ impl ScsiFenceAgent<'_> {
         Ok(())
     }
 
-    fn named(run: &FenceRun) -> Vec<&str> {
-        let names = run.parameters.get("devices").map_or("", String::as_str);
-        names.split([',', ' ']).filter(|name| !name.is_empty()).collect()
-    }
-
     /// Returns the selected disks, and the names of those that are missing.
     fn find(&self, run: &FenceRun) -> Result<(Vec<DiskView>, Vec<String>), String> {
         let all = self.initiator.disks().map_err(|e| e.to_string())?;
-        let names = Self::named(run);
+        let names = run.devices();
         if names.is_empty() {
             return if all.is_empty() {
                 Err("this node has logged in to no disk".into())
@@ -159,7 +133,7 @@ impl ScsiFenceAgent<'_> {
     /// Registers with every disk, after waiting for sessions that are still logging in.
     fn register_all(&self, run: &FenceRun, key: u64) -> Result<(), FenceAgentError> {
         let end = Instant::now() + run.limit / 2;
-        let named = !Self::named(run).is_empty();
+        let named = !run.devices().is_empty();
         let disks = loop {
             let late = Instant::now() >= end;
             match self.find(run) {
@@ -231,7 +205,7 @@ impl ScsiFenceAgent<'_> {
                 }
             }
             match result {
-                Err(LunError::Unsupported(_)) if Self::named(run).is_empty() => {}
+                Err(LunError::Unsupported(_)) if run.devices().is_empty() => {}
                 done => {
                     done?;
                     any = true;
@@ -255,7 +229,7 @@ impl ScsiFenceAgent<'_> {
 /// Whether `devices` names only kernel disks, which Debian's agent of the same name handles.
 pub fn is_for_the_kernel(run: &FenceRun, is_ours: impl Fn(&str) -> bool) -> bool {
     let is_block = |name: &str| std::fs::metadata(name).is_ok_and(|m| m.file_type().is_block_device());
-    let names = ScsiFenceAgent::named(run);
+    let names = run.devices();
     !names.is_empty() && names.iter().all(|name| !is_ours(name) && is_block(name))
 }
 
@@ -385,28 +359,8 @@ impl LunPath<'_> {
         }
     }
 
-    /// A node that this cluster has not seen may still be running with the key of an earlier cluster.conf. So if its key is
-    /// absent, every registered key has to belong to another node.
-    fn check_victim_key(&self, run: &FenceRun, own: u64, victim: u64) -> Result<(), LunError> {
-        if run.incarnation.is_some() {
-            return Ok(());
-        }
-        let others =
-            run.other_keys.iter().filter_map(|(node, key)| key_of(&run.by.cluster, *node, key.as_ref()).ok());
-        let known: BTreeSet<u64> = others.chain([own]).collect();
-        let registered = self.keys()?;
-        match registered.iter().find(|key| !known.contains(key)) {
-            Some(unknown) if !registered.contains(&victim) => Err(LunError::Unit(format!(
-                "{}: the node's key {victim:#x} is not registered, but {unknown:#x} is, and belongs to no node in cluster.conf; \
-                 the node may still be writing with it, so turn the node off and run `fence_ack_manual`",
-                self.name
-            ))),
-            _ => Ok(()),
-        }
-    }
-
-    /// Removes the key `victim` and aborts its outstanding commands.
-    fn preempt(&self, own: u64, victim: u64) -> Result<(), LunError> {
+    /// Removes the victim's keys and aborts its outstanding commands.
+    fn preempt(&self, own: u64, victim: &VictimKeys) -> Result<(), LunError> {
         // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
         // registrations.
         if self.was_registered && self.keys()?.is_empty() {
@@ -418,11 +372,13 @@ impl LunPath<'_> {
         }
         self.is_registered(own)?;
         self.hold(own)?;
-        if self.keys()?.contains(&victim) {
-            self.reserve(ReserveAction::PreemptAndAbort, own, victim, false)?;
+        let mut registered = self.keys()?;
+        registered.retain(|&key| key != own);
+        for key in victim.among(&registered).map_err(|e| LunError::Unit(format!("{}: {e}", self.name)))? {
+            self.reserve(ReserveAction::PreemptAndAbort, own, key, false)?;
         }
-        if self.keys()?.contains(&victim) {
-            return Err(LunError::Unit(format!("{}: key {victim:#x} is still registered", self.name)));
+        if let Some(key) = self.keys()?.into_iter().find(|key| victim.all.contains(key)) {
+            return Err(LunError::Unit(format!("{}: key {key:#x} is still registered", self.name)));
         }
         self.is_registered(own)?;
         self.is_reserved()

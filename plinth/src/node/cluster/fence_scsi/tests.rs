@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use base::{Epoch, Incarnation, NodeIncarnation};
+use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use block::{IoErrorKind, Registry};
 use initiator_engine::api::ConnectParams;
 use reactor::{BlockingDevice, ReactorThread};
@@ -14,17 +14,6 @@ use crate::node::daemon::{Daemon, DaemonOptions};
 use crate::node::target::TARGETS_CONF;
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
-
-#[test]
-fn reservation_keys_match_rhcs() {
-    // printf mycluster | md5sum
-    assert_eq!(default_key("mycluster", NodeId(12)), Ok(0x6c9d_000c));
-    assert!(default_key("mycluster", NodeId(70000)).unwrap_err().contains("`key`"));
-    assert_eq!((parse_key("0xAB1"), parse_key("ab1")), (Ok(0xab1), Ok(0xab1)));
-    for bad in ["", "0", "xyz", "12345678901234567"] {
-        assert!(parse_key(bad).is_err(), "{bad}");
-    }
-}
 
 /// A cluster node with its own iSCSI session.
 struct Host {
@@ -65,8 +54,20 @@ impl Host {
         let (id, device, power) = (1, "lun".into(), false);
         let other_keys =
             (1..=3).map(NodeId).filter(|other| *other != node).map(|other| (other, None)).collect();
-        let run =
-            FenceRun { id, device, parameters, verb, node, epoch, incarnation, power, by, limit, other_keys };
+        let run = FenceRun {
+            id,
+            device,
+            parameters,
+            verb,
+            node,
+            epoch,
+            incarnation,
+            power,
+            by,
+            limit,
+            cluster_id: 0xddb4,
+            other_keys,
+        };
         let agent = ScsiFenceAgent {
             initiator: &self.initiator,
             registered: &self.registered,
@@ -145,6 +146,11 @@ fn fenced_node_cannot_write_while_others_can() {
     assert!(three.write().is_ok());
     let error = words(one.run(DeviceAction::Off, 3, &[("key", "a3")]));
     assert!(error.contains("0x6c9d0003") && error.contains("fence_ack_manual"), "{error}");
+    // Node 3 has registered the default key for kernel disks.
+    three.run(DeviceAction::On, 3, &[("key", "ddb40003")]).unwrap();
+    assert!(three.write().is_ok());
+    one.run(DeviceAction::Off, 3, &[]).unwrap();
+    assert_eq!(three.write(), Err(IoErrorKind::ReservationConflict));
 
     let device = one.initiator.disks().unwrap().remove(0).device;
     two.run(DeviceAction::Off, 1, &[("devices", &device)]).unwrap();
