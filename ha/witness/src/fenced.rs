@@ -34,8 +34,10 @@ impl FencedIncarnations {
     pub fn closed(&mut self, last: &NodeIncarnation, done: bool) {
         let at = self.closing.iter().position(|l| l == last);
         at.map(|at| self.closing.swap_remove(at));
-        if done {
-            self.closed.insert((last.cluster.clone(), last.node), last.clone());
+        let node = (last.cluster.clone(), last.node);
+        // A delayed request must not replace the record of a later fence.
+        if done && !self.closed.get(&node).is_some_and(|known| last.is_within(known)) {
+            self.closed.insert(node, last.clone());
         }
     }
 }
@@ -57,5 +59,8 @@ mod tests {
         fenced.closed(&last, true);
         assert_eq!(fenced.refusal(&last).as_deref(), Some("it was fenced"));
         assert_eq!((fenced.refusal(&later), fenced.refusal(&new)), (None, None));
+        fenced.closed(&later, true);
+        fenced.closed(&last, true);
+        assert!(fenced.refusal(&later).is_some(), "the delayed earlier fence has no effect");
     }
 }
