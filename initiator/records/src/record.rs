@@ -40,7 +40,7 @@ pub enum SetError {
     Value {
         /// The key.
         key: String,
-        /// The value.
+        /// The value, which is masked if it is a password.
         value: String,
         /// A description of the valid values.
         why: ValueError,
@@ -152,9 +152,9 @@ pub trait Record: Default {
         match self.value_mut(key).filter(|_| has) {
             None => Err(SetError::Unknown(key.to_owned())),
             Some((KeyAttribute::Fixed, _)) => Err(SetError::Fixed(key.to_owned())),
-            Some((_, place)) => place.set(value).map_err(|why| SetError::Value {
+            Some((attribute, place)) => place.set(value).map_err(|why| SetError::Value {
                 key: key.to_owned(),
-                value: value.to_owned(),
+                value: if attribute == KeyAttribute::Secret { "********" } else { value }.to_owned(),
                 why,
             }),
         }

@@ -100,6 +100,8 @@ fn record_changes_are_validated_and_passwords_are_masked() {
     assert!(matches!(node.change("node.nothing", "x"), Err(SetError::Unknown(_))));
     assert!(matches!(node.change("iface.ipv6_router", "x"), Err(SetError::Unknown(_))));
     assert!(matches!(node.change("node.startup", "x"), Err(SetError::Value { .. })));
+    let too_long = node.change("node.session.auth.password", &"secret".repeat(1000)).unwrap_err();
+    assert!(!too_long.to_string().contains("secretsecret"), "{too_long}");
     node.change("node.session.auth.password", "secretsecret").unwrap();
     let (hidden, plain) = (node.show(ShowOptions::default()), node.show(ShowOptions { secrets: true }));
     assert!(
