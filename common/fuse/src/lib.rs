@@ -20,4 +20,4 @@ pub mod wire;
 
 pub use connection::{Connection, Reply};
 pub use mount::{DetachedMount, MountError, abort, mount, mount_as, open};
-pub use server::{FileSystem, FuseServer};
+pub use server::{FileSystem, FuseServer, IN_FLIGHT_MAX};

@@ -26,7 +26,7 @@ use crate::wire::{
 };
 
 /// The maximum number of requests in flight per file system. A loop device has a queue depth of 128.
-const IN_FLIGHT_MAX: u32 = 256;
+pub const IN_FLIGHT_MAX: u32 = 256;
 /// The maximum number of requests read from one connection before the other connections are served.
 const REQUEST_BATCH_MAX: u32 = 64;
 /// The largest connection number. It shares a token with the connection's slot index.

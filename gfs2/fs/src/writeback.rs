@@ -23,8 +23,8 @@ const PIN_TIME_MAX: Duration = Duration::from_secs(10);
 const ASYNC_PIN_TIME_MAX: Duration = Duration::from_secs(1);
 /// A READ or WRITE that takes this long can have kept the kernel from sending asynchronous reads, whose buffers were pinned already.
 const STALL_MIN: Duration = Duration::from_millis(500);
-/// That only happens if the kernel's queue of 256 requests is full. The mount may not have read all of them yet.
-const QUEUE_FULL: usize = 128;
+/// That only happens if the kernel's queue is full. The mount may not have read all of its requests yet.
+const QUEUE_FULL: usize = fuse::IN_FLIGHT_MAX as usize / 2;
 /// How long writebacks and evictions are remembered for reads that waited behind a stall.
 const HISTORY_RETENTION: Duration = Duration::from_secs(600);
 /// Threads whose last read is remembered.
