@@ -29,7 +29,7 @@ struct Arguments {
 enum Command {
     /// who serves each, its reservations, and what it waits for
     List,
-    /// go on with the latest that the nodes here have stored, though one that is missing may have later reservations
+    /// continue without a missing node; discards the reservations and fences that only it has stored, so a fenced initiator may get access again
     Accept,
     /// drop all that is remembered of a unit that no node serves
     Forget {

@@ -95,7 +95,7 @@ pub struct Args {
     /// Only tests of iscsi-test-cu whose name contains one of these, such as `Unmap` or `Write10.Simple`
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub cu_test: Vec<String>,
-    /// Print the tests that did not pass whole, in the form of the baseline in known.rs
+    /// Print the tests that did not pass whole, in the form of the baseline in known_results.rs
     #[arg(long)]
     pub baseline: bool,
 }
