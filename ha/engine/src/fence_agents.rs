@@ -14,7 +14,7 @@ use ha_node::{DeviceAction, FenceRun};
 use service::program::{Program, ProgramOutput};
 
 use crate::scsi_keys::{ScsiInitiator, VictimKeys};
-use crate::scsi_program::KernelDisks;
+use crate::scsi_program::{self, KernelDisks};
 
 /// The number of bytes of a failed agent's output that are reported.
 const REPORTED_BYTES_MAX: usize = 1000;
@@ -123,9 +123,7 @@ fn invoke(path: &Path, run: &FenceRun, name: &str, key: Option<u64>, limit: Dura
         DeviceAction::Reboot => FenceAction::Reboot,
         DeviceAction::Status => FenceAction::Status,
     };
-    let mut parameters = run.parameters.clone();
-    // The program compares the key as text with those that the disks list: lowercase, without leading zeros.
-    parameters.extend(key.map(|key| ("key".to_owned(), format!("{key:x}"))));
+    let mut parameters = key.map_or_else(|| run.parameters.clone(), |key| scsi_program::parameters(run, key));
     parameters.remove("agent");
     let text = input(&parameters, action, name).map_err(|e| e.to_string())?;
     let ended = execute(path, &[], &text, limit)?;

@@ -55,6 +55,7 @@ pub use node_addresses::AddressProblem;
 pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, block_devices};
 pub use resolver::find as addresses_of;
 pub use scsi_keys::{ScsiInitiator, ScsiKeyError, VictimKeys};
+pub use scsi_program::is_aptpl_off;
 pub use setup::{
     CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, configured, is_configured, read_key, warn_of_readers,
 };

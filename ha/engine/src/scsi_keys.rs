@@ -1,9 +1,9 @@
 //! Decides which keys `fence_scsi` removes. Removing a key that is not registered succeeds, so the wrong key would leave the victim
 //! writing.
 //!
-//! A node has two default keys, one for each initiator. The fencing node cannot know which of them the victim has registered: the
-//! same device name can mean a kernel disk on one node and a Plinth disk on another, and cluster.conf can change it while the
-//! victim runs. A fence therefore removes both.
+//! The fencing node cannot know every key that the victim has. There is one default key for each initiator, and the same device name
+//! can mean a kernel disk on one node and a Plinth disk on another. A path can also keep a key from an earlier configuration. A fence
+//! therefore removes every key that does not belong to another node.
 
 use std::collections::BTreeSet;
 
@@ -31,19 +31,19 @@ pub enum ScsiKeyError {
     Invalid(String),
     /// A disk has a key that the victim may be using.
     #[error(
-        "the node's key {victim:#x} is not registered, but {unknown:#x} is, and belongs to no node in cluster.conf; the node may \
-         still be writing with it, so turn the node off and run `fence_ack_manual`"
+        "key {0:#x} belongs to no node in cluster.conf, so the node may still be running with another configuration; turn it off and \
+         run `fence_ack_manual`"
     )]
-    Unexplained {
-        /// The victim's key according to cluster.conf.
-        victim: u64,
-        /// The key that belongs to no node.
-        unknown: u64,
-    },
+    Unexplained(u64),
 }
 
 impl ScsiInitiator {
-    const ALL: [ScsiInitiator; 2] = [ScsiInitiator::Plinth, ScsiInitiator::Kernel];
+    fn other(self) -> ScsiInitiator {
+        match self {
+            ScsiInitiator::Plinth => ScsiInitiator::Kernel,
+            ScsiInitiator::Kernel => ScsiInitiator::Plinth,
+        }
+    }
 
     /// The key that `node` registers through this initiator. `given` is its `key` parameter.
     pub fn key(self, run: &FenceRun, node: NodeId, given: Option<&String>) -> Result<u64, ScsiKeyError> {
@@ -68,40 +68,44 @@ impl ScsiInitiator {
 pub struct VictimKeys {
     /// The node's key for the initiator that carries out the request.
     pub primary: u64,
-    /// Every key that the node may have registered under this cluster.conf.
-    pub all: BTreeSet<u64>,
-    /// Every key that the other nodes may have registered.
-    others: BTreeSet<u64>,
-    /// Whether the node has been a member, and so is known to use this cluster.conf's keys.
+    /// The node's key for the other initiator.
+    alternate: u64,
+    /// The same two keys of each other node.
+    others: Vec<(u64, u64)>,
+    /// Whether the node has been a member of this cluster.
     was_member: bool,
+    /// The default key of Pacemaker's first node. Pacemaker counts from 0, so its other keys look like those of other nodes.
+    pacemaker_key: u64,
 }
 
 impl VictimKeys {
     /// Derives the keys for a request that `initiator` carries out.
     pub fn new(run: &FenceRun, initiator: ScsiInitiator) -> Result<VictimKeys, ScsiKeyError> {
-        let given = run.parameters.get("key");
-        let primary = initiator.key(run, run.node, given)?;
-        let possible = |node, given: Option<&String>| {
-            ScsiInitiator::ALL.map(|initiator| initiator.key(run, node, given).ok()).into_iter().flatten()
+        let both = |node, given: Option<&String>| -> Result<(u64, u64), ScsiKeyError> {
+            Ok((initiator.key(run, node, given)?, initiator.other().key(run, node, given)?))
         };
-        let others: BTreeSet<u64> =
-            run.other_keys.iter().flat_map(|(node, key)| possible(*node, key.as_ref())).collect();
-        let all = possible(run.node, given).filter(|key| *key == primary || !others.contains(key)).collect();
-        Ok(VictimKeys { primary, all, others, was_member: run.incarnation.is_some() })
+        let (primary, alternate) = both(run.node, run.parameters.get("key"))?;
+        // A node with an invalid key has not registered.
+        let others = run.other_keys.iter().filter_map(|(node, key)| both(*node, key.as_ref()).ok()).collect();
+        let pacemaker_key = ScsiInitiator::Plinth.key(run, NodeId(0), None)?;
+        Ok(VictimKeys { primary, alternate, others, was_member: run.incarnation.is_some(), pacemaker_key })
     }
 
-    /// Returns the node's keys among those that are `registered` with a disk.
+    /// Returns the keys to remove from a disk that has the keys `registered`. The node is fenced once this set is empty.
     ///
     /// # Errors
-    /// A node that this cluster has not seen may still be running with the key of an earlier cluster.conf. So if its keys are
-    /// absent, every registered key has to belong to another node.
-    pub fn among(&self, registered: &[u64]) -> Result<Vec<u64>, ScsiKeyError> {
-        let present: Vec<u64> = self.all.iter().copied().filter(|key| registered.contains(key)).collect();
-        match registered.iter().find(|key| !self.others.contains(key)) {
-            Some(&unknown) if present.is_empty() && !self.was_member => {
-                Err(ScsiKeyError::Unexplained { victim: self.primary, unknown })
-            }
-            _ => Ok(present),
+    /// The node has not been a member, and the disk was evidently last used with another configuration. The node may still be
+    /// running with that configuration, in which its key can be the one that another node has now.
+    pub fn to_remove(&self, registered: &[u64]) -> Result<BTreeSet<u64>, ScsiKeyError> {
+        let has = |key: u64| registered.contains(&key);
+        let in_use = |&(primary, alternate): &(u64, u64)| if has(primary) { primary } else { alternate };
+        let kept: BTreeSet<u64> = self.others.iter().map(in_use).collect();
+        let remove: BTreeSet<u64> =
+            registered.iter().copied().filter(|key| *key == self.primary || !kept.contains(key)).collect();
+        let is_doubtful = !self.was_member && (!has(self.primary) || remove.contains(&self.pacemaker_key));
+        match remove.iter().find(|key| ![self.primary, self.alternate].contains(key)) {
+            Some(&unknown) if is_doubtful => Err(ScsiKeyError::Unexplained(unknown)),
+            _ => Ok(remove),
         }
     }
 }
@@ -155,25 +159,42 @@ pub(crate) mod tests {
         }
     }
 
-    #[test]
-    fn both_default_keys_are_removed_unless_another_node_has_one() {
-        let registered = [0xddb4_0001, 0x6c9d_0003, 0xddb4_0003];
-        for initiator in ScsiInitiator::ALL {
-            let keys = VictimKeys::new(&request(&[]), initiator).unwrap();
-            assert_eq!(keys.among(&registered), Ok(vec![0x6c9d_0003, 0xddb4_0003]));
-        }
-        let run = FenceRun { other_keys: vec![(NodeId(2), Some("6c9d0003".into()))], ..request(&[]) };
-        let keys = VictimKeys::new(&run, ScsiInitiator::Kernel).unwrap();
-        assert_eq!(keys.among(&registered), Ok(vec![0xddb4_0003]));
+    fn to_remove(
+        run: &FenceRun,
+        initiator: ScsiInitiator,
+        registered: &[u64],
+    ) -> Result<Vec<u64>, ScsiKeyError> {
+        Ok(VictimKeys::new(run, initiator)?.to_remove(registered)?.into_iter().collect())
     }
 
     #[test]
-    fn unknown_key_fails_only_the_fence_of_an_unseen_and_unregistered_node() {
-        let keys = VictimKeys::new(&request(&[("key", "a3")]), ScsiInitiator::Kernel).unwrap();
-        assert_eq!(keys.among(&[0x6c9d_0001, 0xddb4_0001, 0xb2]), Ok(vec![]));
-        assert_eq!(keys.among(&[0x77, 0xa3]), Ok(vec![0xa3]));
-        assert_eq!(keys.among(&[0xb2, 0x77]), Err(ScsiKeyError::Unexplained { victim: 0xa3, unknown: 0x77 }));
-        let member = FenceRun { incarnation: Some(Incarnation(1)), ..request(&[]) };
-        assert_eq!(VictimKeys::new(&member, ScsiInitiator::Kernel).unwrap().among(&[0x77]), Ok(vec![]));
+    fn fence_of_a_member_leaves_only_the_keys_of_other_nodes() {
+        let run = FenceRun { incarnation: Some(Incarnation(1)), ..request(&[]) };
+        for initiator in [ScsiInitiator::Plinth, ScsiInitiator::Kernel] {
+            let registered = [0xddb4_0001, 0xb2, 0xa3, 0x6c9d_0003, 0xddb4_0003];
+            assert_eq!(to_remove(&run, initiator, &registered), Ok(vec![0xa3, 0x6c9d_0003, 0xddb4_0003]));
+            assert_eq!(to_remove(&run, initiator, &[0x6c9d_0001, 0xb2]), Ok(vec![]));
+        }
+        // Node 1 uses only one of its default keys.
+        assert_eq!(
+            to_remove(&run, ScsiInitiator::Kernel, &[0xddb4_0001, 0x6c9d_0001]),
+            Ok(vec![0x6c9d_0001])
+        );
+    }
+
+    #[test]
+    fn fence_of_an_unseen_node_fails_if_it_may_run_with_another_configuration() {
+        let run = request(&[]);
+        let kernel = |registered: &[u64]| to_remove(&run, ScsiInitiator::Kernel, registered);
+        assert_eq!(kernel(&[0xddb4_0001, 0xb2]), Ok(vec![]));
+        assert_eq!(kernel(&[0xddb4_0001, 0x6c9d_0003]), Ok(vec![0x6c9d_0003]));
+        assert_eq!(kernel(&[0x77, 0xddb4_0003]), Ok(vec![0x77, 0xddb4_0003]));
+        assert_eq!(kernel(&[0x77, 0x6c9d_0003]), Err(ScsiKeyError::Unexplained(0x77)));
+        // Pacemaker's keys.
+        assert_eq!(kernel(&[0xddb4_0001, 0x6c9d_0001]), Err(ScsiKeyError::Unexplained(0x6c9d_0001)));
+        assert_eq!(
+            to_remove(&run, ScsiInitiator::Plinth, &[0x6c9d_0000, 0x6c9d_0001, 0x6c9d_0003]),
+            Err(ScsiKeyError::Unexplained(0x6c9d_0000))
+        );
     }
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use ha_conf::Parameters;
 use ha_conf::fence_agent::plain;
 use ha_node::FenceRun;
 use service::program::{Program, ProgramError};
@@ -71,16 +72,20 @@ impl<'a> KernelDisks<'a> {
         keys: &VictimKeys,
         remove: impl Fn(u64, Duration) -> Result<(), String>,
     ) -> Result<(), KernelDiskError> {
+        let to_remove = |device: &str| {
+            let found = keys.to_remove(&self.keys(device)?);
+            found.map_err(|source| KernelDiskError::Key { device: device.into(), source })
+        };
         let mut present = BTreeSet::new();
-        for &device in &self.devices {
-            let found = keys.among(&self.keys(device)?);
-            present.extend(found.map_err(|source| KernelDiskError::Key { device: device.into(), source })?);
+        for device in &self.devices {
+            present.extend(to_remove(device)?);
         }
         for key in present {
+            tracing::info!("fence_scsi: removing key {key:#x}");
             remove(key, self.time_left()).map_err(KernelDiskError::Agent)?;
         }
         for &device in &self.devices {
-            if let Some(key) = self.keys(device)?.into_iter().find(|key| keys.all.contains(key)) {
+            if let Some(&key) = to_remove(device)?.first() {
                 return Err(KernelDiskError::StillRegistered { device: device.into(), key });
             }
         }
@@ -132,6 +137,24 @@ impl<'a> KernelDisks<'a> {
     }
 }
 
+/// Returns the program's parameters for `key`.
+pub(crate) fn parameters(run: &FenceRun, key: u64) -> Parameters {
+    let mut parameters = run.parameters.clone();
+    // The program compares the key as text with those that the disks list: lowercase, without leading zeros.
+    parameters.insert("key".into(), format!("{key:x}"));
+    // It splits `devices` only at commas, and takes any value of `aptpl` as true.
+    parameters.entry("devices".into()).and_modify(|devices| *devices = run.devices().join(","));
+    if is_aptpl_off(run) {
+        parameters.remove("aptpl");
+    }
+    parameters
+}
+
+/// Whether the `aptpl` parameter of `fence_scsi` is set to false.
+pub fn is_aptpl_off(run: &FenceRun) -> bool {
+    run.parameters.get("aptpl").is_some_and(|value| matches!(value.as_str(), "0" | "no" | "off" | "false"))
+}
+
 fn unreadable(device: &str, output: &str) -> KernelDiskError {
     KernelDiskError::Unreadable { device: device.into(), output: plain(output) }
 }
@@ -169,6 +192,16 @@ elif [ -f "$disk.type" ]; then
 else
     echo "  PR generation=0x4, there is NO reservation held"
 fi"#;
+
+    #[test]
+    fn parameters_have_the_form_that_the_program_understands() {
+        let run = request(&[("devices", "/dev/sdb, /dev/sdc"), ("aptpl", "0"), ("key", "0x0A3")]);
+        assert_eq!(
+            parameters(&run, 0xa3),
+            request(&[("devices", "/dev/sdb,/dev/sdc"), ("key", "a3")]).parameters
+        );
+        assert_eq!(parameters(&request(&[("aptpl", "1")]), 1)["aptpl"], "1");
+    }
 
     #[test]
     fn key_lists_are_parsed_only_if_complete() {
@@ -222,7 +255,7 @@ fi"#;
         // The victim's key was edited while the cluster was down.
         assert!(matches!(
             fence("ddb40003\n", "a3\n", true),
-            Err(KernelDiskError::Key { source: ScsiKeyError::Unexplained { unknown: 0xa3, .. }, .. })
+            Err(KernelDiskError::Key { source: ScsiKeyError::Unexplained(0xa3), .. })
         ));
         assert!(matches!(
             fence("", "ddb40003\n", false),

@@ -15,7 +15,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use ha_engine::{FenceAgentError, ScsiInitiator, VictimKeys};
+use ha_engine::{FenceAgentError, ScsiInitiator, VictimKeys, is_aptpl_off};
 use ha_node::{DeviceAction, FenceRun};
 use initiator_engine::api::{DiskView, PathView};
 use initiator_engine::{Initiator, RawCommand, RawResponse};
@@ -95,7 +95,7 @@ impl ScsiFenceAgent<'_> {
             return Err(format!("{name}: this node has no such disk").into());
         }
         match run.verb {
-            DeviceAction::Off if keys.all.contains(&own) => {
+            DeviceAction::Off if keys.primary == own => {
                 return Err("a node does not fence itself".to_owned().into());
             }
             DeviceAction::Off => self.each(run, &disks, |unit| unit.preempt(own, &keys))?,
@@ -147,8 +147,7 @@ impl ScsiFenceAgent<'_> {
                 _ => std::thread::sleep(RETRY_DELAY),
             }
         };
-        let aptpl =
-            run.parameters.get("aptpl").is_none_or(|v| !matches!(v.as_str(), "0" | "no" | "off" | "false"));
+        let aptpl = !is_aptpl_off(run);
         let mut registered = Vec::new();
         for disk in disks {
             match self.register(&disk, key, aptpl) {
@@ -372,12 +371,15 @@ impl LunPath<'_> {
         }
         self.is_registered(own)?;
         self.hold(own)?;
-        let mut registered = self.keys()?;
-        registered.retain(|&key| key != own);
-        for key in victim.among(&registered).map_err(|e| LunError::Unit(format!("{}: {e}", self.name)))? {
+        let to_remove = || {
+            let others: Vec<u64> = self.keys()?.into_iter().filter(|&key| key != own).collect();
+            victim.to_remove(&others).map_err(|e| LunError::Unit(format!("{}: {e}", self.name)))
+        };
+        for key in to_remove()? {
+            tracing::info!("fence_scsi: {}: removing key {key:#x}", self.name);
             self.reserve(ReserveAction::PreemptAndAbort, own, key, false)?;
         }
-        if let Some(key) = self.keys()?.into_iter().find(|key| victim.all.contains(key)) {
+        if let Some(key) = to_remove()?.first() {
             return Err(LunError::Unit(format!("{}: key {key:#x} is still registered", self.name)));
         }
         self.is_registered(own)?;
