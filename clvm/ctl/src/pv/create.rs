@@ -1,5 +1,7 @@
 //! `pvcreate` and `pvremove`, and the creation of PVs by `vgcreate` and `vgextend`.
 
+use std::ops::Range;
+
 use clvm_metadata::Uuid;
 use clvm_metadata::label::{Label, PvLayout};
 use clvm_store::signatures::{self, Signature};
@@ -17,6 +19,8 @@ pub struct PvCreateOptions {
     bytes: Option<u64>,
     /// The UUID to use instead of a random one.
     uuid: Option<Uuid>,
+    /// The bytes that the PV's extents occupy according to `--restorefile`.
+    restored_extents: Option<Range<u64>>,
 }
 
 impl PvCreateOptions {
@@ -47,6 +51,7 @@ impl PvCreateOptions {
             }
             Some(text) => Some(text.parse().map_err(|e| session.usage(format!("Invalid UUID {text}: {e}")))?),
         };
+        let mut restored_extents = None;
         if let Some((file, uuid)) = given.value("restorefile").zip(uuid) {
             let (group, _) = backup::read(file.as_ref())
                 .map_err(|e| CommandError::failed(format!("Unable to read volume group from {file}: {e}")))?;
@@ -62,9 +67,14 @@ impl PvCreateOptions {
                     known.pe_start
                 ))
             })?;
-            plan = PvLayout { alignment: 512, alignment_offset: 0, metadata_bytes, ..plan };
+            // Without a metadata area, only the offset keeps the extents in place.
+            let alignment_offset = if plan.copies == 0 { metadata_bytes } else { 0 };
+            plan = PvLayout { alignment: 512, alignment_offset, metadata_bytes, ..plan };
+            let start = known.pe_start * 512;
+            let length = (u64::from(known.pe_count) * u64::from(group.extent_size)).saturating_mul(512);
+            restored_extents = Some(start..start.saturating_add(length));
         }
-        Ok(PvCreateOptions { plan, bytes: bytes("setphysicalvolumesize", 'm'), uuid })
+        Ok(PvCreateOptions { plan, bytes: bytes("setphysicalvolumesize", 'm'), uuid, restored_extents })
     }
 }
 
@@ -257,6 +267,17 @@ pub fn plan(
         }
         let label = Label::plan(uuid, bytes, &wish.plan)
             .map_err(|e| CommandError::failed(format!("{name}: {e}.")))?;
+        let data = label.data_area();
+        if let Some(Range { start, end }) = wish.restored_extents
+            && (data.offset != start || data.end() < end)
+        {
+            return Err(CommandError::failed(format!(
+                "Cannot use {name}: the restore file has extents in bytes {start} to {end}, but the new PV would have its data in bytes \
+                 {} to {}. Check the device's size, --pvmetadatacopies and --bootloaderareasize.",
+                data.offset,
+                data.end()
+            )));
+        }
         planned.push(PlannedPv { at, label, wipe: found });
     }
     Ok(planned)

@@ -384,3 +384,31 @@ fn force_does_not_wipe_a_partition_table() {
         .unwrap();
     machine.refuses("pvcreate -f %0", "Aborted wiping of gpt");
 }
+
+#[test]
+fn pvcreate_rejects_restore_file_whose_pe_start_overlaps_the_label() {
+    let machine = TestHost::with(1, &[]);
+    let uuid = machine.report("pvs -o pv_uuid %0");
+    let file = machine.folder.path("backup").to_string_lossy().into_owned();
+    machine.succeeds(&format!("vgcfgbackup -f {file} vg"));
+    let text = std::fs::read_to_string(&file).unwrap();
+    assert!(text.contains("pe_start = 2048"), "{text}");
+    std::fs::write(&file, text.replace("pe_start = 2048", "pe_start = 7")).unwrap();
+    machine.refuses(&format!("pvcreate -ff -y --uuid {uuid} --restorefile {file} %0"), "Invalid pe_start 7");
+}
+
+#[test]
+fn pvcreate_keeps_the_extents_of_a_restore_file_free_of_metadata() {
+    let machine = TestHost::new(1);
+    machine.succeeds("vgcreate -s 1m vg %0");
+    let uuid = machine.report("pvs -o pv_uuid %0");
+    let file = machine.folder.path("backup").to_string_lossy().into_owned();
+    machine.succeeds(&format!("vgcfgbackup -f {file} vg"));
+    let restore = format!("pvcreate -ff -y --uuid {uuid} --restorefile {file}");
+    for options in ["--pvmetadatacopies 2", "--bootloaderareasize 1m"] {
+        machine.refuses(&format!("{restore} {options} %0"), "the restore file has extents");
+    }
+    for options in ["-t --pvmetadatacopies 0", "--pvmetadatacopies 1"] {
+        machine.succeeds(&format!("{restore} {options} %0"));
+    }
+}
