@@ -60,7 +60,7 @@ pub(super) fn convert(
             }
             imported.push(name);
         }
-        globals(&mut conf, &read.conf, plan);
+        globals(&mut conf, &read.conf, &imported, plan)?;
     }
     if let Some(input) = shown {
         imported.extend(from_daemon(input, &mut conf, plan)?);
@@ -141,8 +141,26 @@ fn from_dump(name: &str, target: &mut TargetSection, machine: &HostInfo, plan: &
     }
 }
 
-fn globals(conf: &mut TargetsConfModel, read: &TargetsConf, plan: &mut ImportPlan) {
+/// Merges the accounts, options and portals. `imported` names the targets that the import replaces.
+fn globals(
+    conf: &mut TargetsConfModel,
+    read: &TargetsConf,
+    imported: &[String],
+    plan: &mut ImportPlan,
+) -> Result<(), String> {
     let new = TargetsConfModel::of(read);
+    // A user has one password for all targets.
+    for (name, target) in conf.targets.iter().filter(|(name, _)| !imported.contains(name)) {
+        let changes = |user: &&String| {
+            let passwords = conf.accounts.get(*user).zip(new.accounts.get(*user));
+            passwords.is_some_and(|(old, new)| old != new && new != NO_PASSWORD)
+        };
+        if let Some(user) = target.users.all().find(changes) {
+            return Err(format!(
+                "the import would change the password of {user}, who is also a user of {name}: rename the user, or use the same password"
+            ));
+        }
+    }
     for login in logins(read).filter(|login| new.accounts.get(&login.user) != Some(&login.password)) {
         plan.changed(format!(
             "{}: {} has the password of an earlier line, as with tgt",
@@ -154,9 +172,13 @@ fn globals(conf: &mut TargetsConfModel, read: &TargetsConf, plan: &mut ImportPla
     let portals: Vec<String> =
         new.portals.into_iter().filter(|portal| !conf.portals.contains(portal)).collect();
     conf.portals.extend(portals);
-    if new.discovery != ChapUsers::default() {
-        conf.discovery = new.discovery;
+    if !new.discovery.incoming.is_empty() {
+        conf.discovery.incoming = new.discovery.incoming;
     }
+    if new.discovery.outgoing.is_some() {
+        conf.discovery.outgoing = new.discovery.outgoing;
+    }
+    Ok(())
 }
 
 /// Removes the users whose password is unknown. Returns true if there were incoming users and none remain.

@@ -110,6 +110,21 @@ fn discovery_is_not_opened_if_its_password_is_unknown() {
 }
 
 #[test]
+fn import_keeps_the_authentication_of_existing_targets_and_of_discovery() {
+    let target = |name: &str, password: &str| {
+        format!("<target iqn.2003-01.org.example:{name}>\n incominguser carol {password}\n</target>\n")
+    };
+    let m = TestHost::new();
+    m.put(TGT, format!("incomingdiscoveryuser dave SECRET-of-dave\n{}", target("old", "SECRET-of-carol")));
+    has(&m.import(&[&target("new", "SECRET-of-another")], 1), &["would change the password of carol"]);
+    m.import(
+        &[&format!("outgoingdiscoveryuser x SECRET-of-xavier\n{}", target("new", "SECRET-of-carol"))],
+        0,
+    );
+    has(&m.text(TGT), &["incomingdiscoveryuser dave", "outgoingdiscoveryuser x", "example:new"]);
+}
+
+#[test]
 fn live_tgt_state_is_merged_with_passwords_from_targets_conf() {
     let m = TestHost::new();
     m.put(TGT, sample("targets.conf"));
