@@ -236,7 +236,9 @@ impl ReplicationEngine {
                     engine.unfence_peer(key, minor);
                 });
             };
-            let _ = std::thread::Builder::new().name("unfence-peer".into()).spawn(again);
+            if let Err(e) = std::thread::Builder::new().name("unfence-peer".into()).spawn(again) {
+                tracing::error!("block drbd{minor}: cannot schedule the retry of unfence-peer: {e}");
+            }
         });
     }
 
