@@ -1,6 +1,6 @@
 //! The keys of `fence_scsi`. Removing a key that is not registered succeeds, so a fence with the wrong key would leave its victim writing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
 
@@ -34,14 +34,21 @@ impl ClusterConf {
         (!keys.is_empty()).then_some(ReservationKeys(keys))
     }
 
-    /// The keys that the nodes other than `victim` register. `None` stands for a node's default key.
+    /// The keys that the nodes other than `victim` may have registered. `None` stands for a node's default key.
     pub fn other_reservation_keys(&self, victim: NodeId) -> Vec<(NodeId, Option<String>)> {
         let keys_of = |node: &ClusterNode| {
+            // A node stays registered if its devices are removed from cluster.conf.
+            let devices = node.unfence.iter().chain(node.methods.iter().flat_map(|method| &method.devices));
+            let given = |key| match key {
+                ReservationKey::Default { .. } => None,
+                ReservationKey::Given(digits) => Some(digits),
+            };
+            let mut keys: BTreeSet<_> = devices.filter_map(|device| self.key(device)).map(given).collect();
+            if keys.is_empty() {
+                keys.insert(None);
+            }
             let id = node.id;
-            self.keys(node.unfence.iter()).into_values().map(move |key| match key {
-                ReservationKey::Default { .. } => (id, None),
-                ReservationKey::Given(digits) => (id, Some(digits)),
-            })
+            keys.into_iter().map(move |key| (id, key))
         };
         self.nodes.iter().filter(|node| node.id != victim).flat_map(keys_of).collect()
     }

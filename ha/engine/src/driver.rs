@@ -396,6 +396,7 @@ impl Driver {
         let conf = self.node.conf();
         let name = conf.node(run.node).map_or_else(|| run.node.to_string(), |n| n.name.clone());
         let unfences = conf.node(run.node).is_some_and(|n| n.unfence.iter().any(|d| d.name == run.device));
+        let is_joining = !self.node.is_usable(self.node.me());
         let (id, by, inbox) = (run.id, run.by.clone(), Arc::clone(&self.inbox));
         let uses_iscsi = Arc::clone(&self.uses_iscsi);
         let tell = move |result: Result<(), FenceAgentError>| {
@@ -417,7 +418,8 @@ impl Driver {
         let thread = std::thread::Builder::new().name("fence-agent".into());
         let built_in = Arc::clone(&self.agent);
         let body = move || {
-            let program = || fence_agents::run(&run, &name, unfences).map_err(FenceAgentError::Failed);
+            let program =
+                || fence_agents::run(&run, &name, unfences, is_joining).map_err(FenceAgentError::Failed);
             tell(built_in(&run, &name).unwrap_or_else(program));
         };
         if let Err(e) = thread.spawn(body) {

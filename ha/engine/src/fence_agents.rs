@@ -14,7 +14,7 @@ use ha_node::{DeviceAction, FenceRun};
 use service::program::{Program, ProgramOutput};
 
 use crate::scsi_keys::{ScsiInitiator, VictimKeys};
-use crate::scsi_program::{self, KernelDisks};
+use crate::scsi_program::{self, KernelDiskError, KernelDisks};
 
 /// The number of bytes of a failed agent's output that are reported.
 const REPORTED_BYTES_MAX: usize = 1000;
@@ -90,8 +90,8 @@ fn only_cuts_off(run: &FenceRun, name: &str, unfences: bool) -> Result<(), Strin
 }
 
 /// Runs a device's agent to completion. `name` is the victim's name, and `unfences` says whether the victim also unfences with
-/// this device.
-pub(super) fn run(run: &FenceRun, name: &str, unfences: bool) -> Result<(), String> {
+/// this device. `is_joining` says that this node is not usable yet.
+pub(super) fn run(run: &FenceRun, name: &str, unfences: bool, is_joining: bool) -> Result<(), String> {
     if stays_off(run, unfences)? {
         tracing::info!("{}: {name} stays cut off until it is back", run.device);
         return Ok(());
@@ -101,18 +101,24 @@ pub(super) fn run(run: &FenceRun, name: &str, unfences: bool) -> Result<(), Stri
     if agent_name(&run.parameters) != SCSI_AGENT {
         return invoke(&path, run, name, None, run.limit);
     }
-    // The program cannot ask cman for the key here.
-    let keys = VictimKeys::new(run, ScsiInitiator::Kernel).map_err(|e| e.to_string())?;
-    let with_key = |key, limit| invoke(&path, run, name, Some(key), limit);
-    if run.verb == DeviceAction::On {
-        return with_key(keys.primary, run.limit);
+    run_scsi(&path, run, name, is_joining).map_err(|e| e.to_string())
+}
+
+/// Runs the `fence_scsi` program and verifies its work. The program cannot ask cman for keys here, so it is given them.
+fn run_scsi(path: &Path, run: &FenceRun, name: &str, is_joining: bool) -> Result<(), KernelDiskError> {
+    let keys = VictimKeys::new(run, ScsiInitiator::Kernel)?;
+    let disks = KernelDisks::new(run)?;
+    let for_node =
+        || invoke(path, run, name, Some(keys.primary), disks.time_left()).map_err(KernelDiskError::Agent);
+    let off = FenceRun { verb: DeviceAction::Off, ..run.clone() };
+    let remove = |key, limit| invoke(path, &off, name, Some(key), limit);
+    match run.verb {
+        // A member may still be writing through Plinth's initiator.
+        DeviceAction::On if !is_joining || run.node != run.by.node => for_node(),
+        DeviceAction::On => for_node().and_then(|()| disks.remove_leftover(&keys, remove)),
+        DeviceAction::Status => disks.check_reserved().and_then(|()| for_node()),
+        DeviceAction::Off | DeviceAction::Reboot => disks.fence(&keys, remove),
     }
-    let disks = KernelDisks::new(run).map_err(|e| e.to_string())?;
-    if run.verb == DeviceAction::Status {
-        disks.check_reserved().map_err(|e| e.to_string())?;
-        return with_key(keys.primary, disks.time_left());
-    }
-    disks.fence(&keys, with_key).map_err(|e| e.to_string())
 }
 
 /// Runs an agent once and interprets its exit code. `key` is the reservation key for `fence_scsi`.
@@ -290,7 +296,7 @@ mod tests {
         let refused = |text: &str, by: u32, unfences: bool| {
             let path = folder.0.program("fence_port", text).display().to_string();
             let order = order(3, by, Parameters::from([("agent".to_owned(), path)]));
-            run(&order, "web3", unfences).is_err()
+            run(&order, "web3", unfences, false).is_err()
         };
         assert!(!refused(&port(off), 1, false), "it is not asked to turn on what others fenced");
         assert!(refused(&port(off), 3, true), "the node lets itself in");
@@ -301,7 +307,7 @@ mod tests {
             let text = port(actions).replace("exit 7", "exit 0");
             let path = folder.0.program("fence_port", &text).display().to_string();
             let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
-            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", false)
+            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", false, false)
         };
         let why = turned_off(off, true).unwrap_err();
         assert_eq!(
@@ -326,7 +332,7 @@ mod tests {
             .to_string();
         let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
         slow.limit = Duration::from_millis(100);
-        let why = run(&slow, "web3", false).unwrap_err();
+        let why = run(&slow, "web3", false, false).unwrap_err();
         assert!(why.contains("no end within"), "it may have to stay off: {why}");
         assert_eq!(folder.known("echo no metadata"), AgentProbe::Silent);
         let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);

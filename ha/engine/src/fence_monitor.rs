@@ -75,6 +75,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
         by: by.clone(),
         limit: CHECK_TIMEOUT,
         cluster_id: conf.cluster_id(),
+        has_seen_all: false,
         other_keys: Vec::new(),
     };
     (devices.into_iter().map(request).collect(), problems)

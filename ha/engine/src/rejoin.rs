@@ -53,6 +53,7 @@ pub(super) fn tell(node: &Node, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
             by: by.clone(),
             limit: SERVER_TIMEOUT,
             cluster_id: node.conf().cluster_id(),
+            has_seen_all: false,
             other_keys: Vec::new(),
         };
         let (agent, told) = (Arc::clone(agent), Arc::clone(told));

@@ -70,25 +70,42 @@ pub struct VictimKeys {
     pub primary: u64,
     /// The node's key for the other initiator.
     alternate: u64,
-    /// The same two keys of each other node.
-    others: Vec<(u64, u64)>,
+    /// The keys that stay registered.
+    kept: BTreeSet<u64>,
     /// Whether the node has been a member of this cluster.
     was_member: bool,
-    /// The default key of Pacemaker's first node. Pacemaker counts from 0, so its other keys look like those of other nodes.
+    /// The default key of Pacemaker's first node. Pacemaker counts from 0, so its other keys are those that other nodes have for
+    /// Plinth's initiator.
     pacemaker_key: u64,
 }
 
 impl VictimKeys {
     /// Derives the keys for a request that `initiator` carries out.
     pub fn new(run: &FenceRun, initiator: ScsiInitiator) -> Result<VictimKeys, ScsiKeyError> {
-        let both = |node, given: Option<&String>| -> Result<(u64, u64), ScsiKeyError> {
-            Ok((initiator.key(run, node, given)?, initiator.other().key(run, node, given)?))
+        let both = |node, given: Option<&String>| -> Result<[u64; 2], ScsiKeyError> {
+            Ok([initiator.key(run, node, given)?, initiator.other().key(run, node, given)?])
         };
-        let (primary, alternate) = both(run.node, run.parameters.get("key"))?;
+        let [primary, alternate] = both(run.node, run.parameters.get("key"))?;
         // A node with an invalid key has not registered.
-        let others = run.other_keys.iter().filter_map(|(node, key)| both(*node, key.as_ref()).ok()).collect();
+        let mut kept: BTreeSet<u64> = run
+            .other_keys
+            .iter()
+            .filter_map(|(node, key)| both(*node, key.as_ref()).ok())
+            .flatten()
+            .collect();
+        let was_member = run.incarnation.is_some();
         let pacemaker_key = ScsiInitiator::Plinth.key(run, NodeId(0), None)?;
-        Ok(VictimKeys { primary, alternate, others, was_member: run.incarnation.is_some(), pacemaker_key })
+        // This key is the only sign that an unseen node may share its key with a member. On kernel disks, see `Self::leftover`.
+        if was_member && !run.has_seen_all && initiator == ScsiInitiator::Plinth {
+            kept.insert(pacemaker_key);
+        }
+        Ok(VictimKeys { primary, alternate, kept, was_member, pacemaker_key })
+    }
+
+    /// The node's key for the other initiator, unless another node has it. A node that joins with kernel disks removes it, because
+    /// every later fence would keep it, and it can be the key that Pacemaker gave to another node.
+    pub(crate) fn leftover(&self) -> Option<u64> {
+        Some(self.alternate).filter(|key| *key != self.primary && !self.kept.contains(key))
     }
 
     /// Returns the keys to remove from a disk that has the keys `registered`. The node is fenced once this set is empty.
@@ -97,14 +114,14 @@ impl VictimKeys {
     /// The node has not been a member, and the disk was evidently last used with another configuration. The node may still be
     /// running with that configuration, in which its key can be the one that another node has now.
     pub fn to_remove(&self, registered: &[u64]) -> Result<BTreeSet<u64>, ScsiKeyError> {
-        let has = |key: u64| registered.contains(&key);
-        let in_use = |&(primary, alternate): &(u64, u64)| if has(primary) { primary } else { alternate };
-        let kept: BTreeSet<u64> = self.others.iter().map(in_use).collect();
-        let remove: BTreeSet<u64> =
-            registered.iter().copied().filter(|key| *key == self.primary || !kept.contains(key)).collect();
-        let is_doubtful = !self.was_member && (!has(self.primary) || remove.contains(&self.pacemaker_key));
+        let remove: BTreeSet<u64> = registered
+            .iter()
+            .copied()
+            .filter(|key| *key == self.primary || !self.kept.contains(key))
+            .collect();
+        let is_foreign = !remove.contains(&self.primary) || remove.contains(&self.pacemaker_key);
         match remove.iter().find(|key| ![self.primary, self.alternate].contains(key)) {
-            Some(&unknown) if is_doubtful => Err(ScsiKeyError::Unexplained(unknown)),
+            Some(&unknown) if is_foreign && !self.was_member => Err(ScsiKeyError::Unexplained(unknown)),
             _ => Ok(remove),
         }
     }
@@ -135,6 +152,7 @@ pub(crate) mod tests {
             power: false,
             limit: Duration::from_secs(60),
             cluster_id: 0xddb4,
+            has_seen_all: true,
             other_keys: vec![(NodeId(1), None), (NodeId(2), Some("b2".into()))],
             by: NodeIncarnation {
                 cluster: "mycluster".into(),
@@ -175,11 +193,12 @@ pub(crate) mod tests {
             assert_eq!(to_remove(&run, initiator, &registered), Ok(vec![0xa3, 0x6c9d_0003, 0xddb4_0003]));
             assert_eq!(to_remove(&run, initiator, &[0x6c9d_0001, 0xb2]), Ok(vec![]));
         }
-        // Node 1 uses only one of its default keys.
-        assert_eq!(
-            to_remove(&run, ScsiInitiator::Kernel, &[0xddb4_0001, 0x6c9d_0001]),
-            Ok(vec![0x6c9d_0001])
-        );
+        // Node 1 may be using either of its default keys.
+        assert_eq!(to_remove(&run, ScsiInitiator::Kernel, &[0xddb4_0001, 0x6c9d_0001]), Ok(vec![]));
+        // Pacemaker's first key stays while the fence of an unseen node may depend on it.
+        assert_eq!(to_remove(&run, ScsiInitiator::Plinth, &[0x6c9d_0000]), Ok(vec![0x6c9d_0000]));
+        let run = FenceRun { has_seen_all: false, ..run };
+        assert_eq!(to_remove(&run, ScsiInitiator::Plinth, &[0x6c9d_0000]), Ok(vec![]));
     }
 
     #[test]
@@ -191,7 +210,6 @@ pub(crate) mod tests {
         assert_eq!(kernel(&[0x77, 0xddb4_0003]), Ok(vec![0x77, 0xddb4_0003]));
         assert_eq!(kernel(&[0x77, 0x6c9d_0003]), Err(ScsiKeyError::Unexplained(0x77)));
         // Pacemaker's keys.
-        assert_eq!(kernel(&[0xddb4_0001, 0x6c9d_0001]), Err(ScsiKeyError::Unexplained(0x6c9d_0001)));
         assert_eq!(
             to_remove(&run, ScsiInitiator::Plinth, &[0x6c9d_0000, 0x6c9d_0001, 0x6c9d_0003]),
             Err(ScsiKeyError::Unexplained(0x6c9d_0000))

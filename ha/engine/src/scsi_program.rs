@@ -30,6 +30,8 @@ pub(crate) enum KernelDiskError {
     NoReader,
     #[error(transparent)]
     Reader(#[from] ProgramError),
+    #[error(transparent)]
+    Parameter(#[from] ScsiKeyError),
     #[error("{device}: cannot read the persistent reservations: {output}")]
     Unreadable { device: String, output: String },
     #[error("{device}: {source}")]
@@ -90,6 +92,22 @@ impl<'a> KernelDisks<'a> {
             }
         }
         self.check_reserved()
+    }
+
+    /// Removes [`VictimKeys::leftover`] of this node, if a disk has it.
+    pub fn remove_leftover(
+        &self,
+        own: &VictimKeys,
+        remove: impl Fn(u64, Duration) -> Result<(), String>,
+    ) -> Result<(), KernelDiskError> {
+        let Some(key) = own.leftover() else { return Ok(()) };
+        for device in &self.devices {
+            if self.keys(device)?.contains(&key) {
+                tracing::info!("fence_scsi: removing key {key:#x}");
+                return remove(key, self.time_left()).map_err(KernelDiskError::Agent);
+            }
+        }
+        Ok(())
     }
 
     /// Checks that only registrants can write to the disks.
@@ -261,6 +279,23 @@ fi"#;
             fence("", "ddb40003\n", false),
             Err(KernelDiskError::StillRegistered { key: 0xddb4_0003, .. })
         ));
+
+        let leftovers = |keys: &str| {
+            dir.put("b", keys);
+            let asked = RefCell::new(Vec::new());
+            let remove = |key: u64, _| {
+                asked.borrow_mut().push(key);
+                Ok(())
+            };
+            let own = VictimKeys::new(&run, ScsiInitiator::Kernel).unwrap();
+            KernelDisks::with_reader(&run, sg_persist.clone())
+                .unwrap()
+                .remove_leftover(&own, remove)
+                .unwrap();
+            asked.take()
+        };
+        assert_eq!(leftovers("ddb40003\n6c9d0003\n6c9d0001\n"), [0x6c9d_0003]);
+        assert_eq!(leftovers("ddb40003\n6c9d0001\n"), [0_u64; 0]);
 
         let check = |run: &FenceRun| KernelDisks::with_reader(run, sg_persist.clone())?.check_reserved();
         assert!(matches!(check(&request(&[("devices", "/none")])), Err(KernelDiskError::Unreadable { .. })));

@@ -199,6 +199,14 @@ mod tests {
     }
 
     #[test]
+    fn other_keys_include_those_of_methods() {
+        let keys = |fenced, registered| conf(fenced, registered).other_reservation_keys(NodeId(2));
+        assert_eq!(keys("", ""), [(NodeId(1), None)]);
+        assert_eq!(keys("key='a3'", ""), [(NodeId(1), None), (NodeId(1), Some("a3".into()))]);
+        assert_eq!(conf("", "").other_reservation_keys(NodeId(1)), []);
+    }
+
+    #[test]
     fn method_fails_if_its_key_is_not_the_registered_one() {
         let fails = |fenced, registered| {
             plan::fencing(&conf(fenced, registered), NodeId(1), false)[0].fault.is_some()

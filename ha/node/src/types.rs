@@ -110,6 +110,8 @@ pub struct FenceRun {
     pub limit: Duration,
     /// For `fence_scsi`: cman's cluster ID, from which the default keys for kernel disks are derived.
     pub cluster_id: u16,
+    /// For `fence_scsi`: whether every node in cluster.conf has been a member since the cluster started.
+    pub has_seen_all: bool,
     /// For `fence_scsi`: the keys of the other nodes. `None` stands for a node's default key.
     pub other_keys: Vec<(NodeId, Option<String>)>,
 }

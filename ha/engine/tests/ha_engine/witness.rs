@@ -105,6 +105,7 @@ impl World {
             by: life(by, 3),
             limit: TEST_TIMEOUT,
             cluster_id: 1,
+            has_seen_all: false,
             other_keys: Vec::new(),
         }
     }

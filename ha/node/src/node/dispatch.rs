@@ -270,6 +270,7 @@ impl Node {
                     by,
                     limit,
                     cluster_id: self.conf.cluster_id(),
+                    has_seen_all: self.conf.nodes.iter().all(|node| self.has_seen(node.id)),
                     other_keys,
                 };
                 self.tally.asked(&run);

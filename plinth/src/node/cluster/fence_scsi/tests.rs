@@ -66,6 +66,7 @@ impl Host {
             by,
             limit,
             cluster_id: 0xddb4,
+            has_seen_all: true,
             other_keys,
         };
         let agent = ScsiFenceAgent {
