@@ -67,6 +67,7 @@ impl PvCreateOptions {
                     known.pe_start
                 ))
             })?;
+            let metadata_bytes = metadata_bytes.saturating_sub(plan.bootloader_bytes);
             // Without a metadata area, only the offset keeps the extents in place.
             let alignment_offset = if plan.copies == 0 { metadata_bytes } else { 0 };
             plan = PvLayout { alignment: 512, alignment_offset, metadata_bytes, ..plan };

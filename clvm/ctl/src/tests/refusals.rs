@@ -405,10 +405,10 @@ fn pvcreate_keeps_the_extents_of_a_restore_file_free_of_metadata() {
     let file = machine.folder.path("backup").to_string_lossy().into_owned();
     machine.succeeds(&format!("vgcfgbackup -f {file} vg"));
     let restore = format!("pvcreate -ff -y --uuid {uuid} --restorefile {file}");
-    for options in ["--pvmetadatacopies 2", "--bootloaderareasize 1m"] {
+    for options in ["--pvmetadatacopies 2", "--setphysicalvolumesize 32m"] {
         machine.refuses(&format!("{restore} {options} %0"), "the restore file has extents");
     }
-    for options in ["-t --pvmetadatacopies 0", "--pvmetadatacopies 1"] {
+    for options in ["-t --pvmetadatacopies 0", "-t --bootloaderareasize 512k", "--pvmetadatacopies 1"] {
         machine.succeeds(&format!("{restore} {options} %0"));
     }
 }
