@@ -150,12 +150,15 @@ fn globals(
 ) -> Result<(), String> {
     let new = TargetsConfModel::of(read);
     // A user has one password for all targets.
-    for (name, target) in conf.targets.iter().filter(|(name, _)| !imported.contains(name)) {
+    let kept = conf.targets.iter().filter(|(name, _)| !imported.contains(name));
+    let discovery = ("discovery", &conf.discovery);
+    let discovery = new.discovery.incoming.is_empty().then_some(discovery);
+    for (name, users) in kept.map(|(name, target)| (name.as_str(), &target.users)).chain(discovery) {
         let changes = |user: &&String| {
             let passwords = conf.accounts.get(*user).zip(new.accounts.get(*user));
             passwords.is_some_and(|(old, new)| old != new && new != NO_PASSWORD)
         };
-        if let Some(user) = target.users.all().find(changes) {
+        if let Some(user) = users.all().find(changes) {
             return Err(format!(
                 "the import would change the password of {user}, who is also a user of {name}: rename the user, or use the same password"
             ));

@@ -117,6 +117,8 @@ fn import_keeps_the_authentication_of_existing_targets_and_of_discovery() {
     let m = TestHost::new();
     m.put(TGT, format!("incomingdiscoveryuser dave SECRET-of-dave\n{}", target("old", "SECRET-of-carol")));
     has(&m.import(&[&target("new", "SECRET-of-another")], 1), &["would change the password of carol"]);
+    let as_dave = target("new", "SECRET-of-another").replace("carol", "dave");
+    has(&m.import(&[&as_dave], 1), &["password of dave, who is also a user of discovery"]);
     m.import(
         &[&format!("outgoingdiscoveryuser x SECRET-of-xavier\n{}", target("new", "SECRET-of-carol"))],
         0,
