@@ -107,17 +107,20 @@ pub(super) fn run(run: &FenceRun, name: &str, unfences: bool, is_joining: bool) 
 /// Runs the `fence_scsi` program and verifies its work. The program cannot ask cman for keys here, so it is given them.
 fn run_scsi(path: &Path, run: &FenceRun, name: &str, is_joining: bool) -> Result<(), KernelDiskError> {
     let keys = VictimKeys::new(run, ScsiInitiator::Kernel)?;
-    let disks = KernelDisks::new(run)?;
-    let for_node =
-        || invoke(path, run, name, Some(keys.primary), disks.time_left()).map_err(KernelDiskError::Agent);
+    let disks = KernelDisks::new(run);
+    let for_node = |limit| invoke(path, run, name, Some(keys.primary), limit).map_err(KernelDiskError::Agent);
     let off = FenceRun { verb: DeviceAction::Off, ..run.clone() };
     let remove = |key, limit| invoke(path, &off, name, Some(key), limit);
     match run.verb {
         // A member may still be writing through Plinth's initiator.
-        DeviceAction::On if !is_joining || run.node != run.by.node => for_node(),
-        DeviceAction::On => for_node().and_then(|()| disks.remove_leftover(&keys, remove)),
-        DeviceAction::Status => disks.check_reserved().and_then(|()| for_node()),
-        DeviceAction::Off | DeviceAction::Reboot => disks.fence(&keys, remove),
+        DeviceAction::On if !is_joining || run.node != run.by.node => for_node(run.limit),
+        DeviceAction::On => for_node(run.limit).and_then(|()| disks?.remove_leftover(&keys, remove)),
+        DeviceAction::Status => {
+            let disks = disks?;
+            disks.check_reserved()?;
+            for_node(disks.time_left())
+        }
+        DeviceAction::Off | DeviceAction::Reboot => disks?.fence(&keys, remove),
     }
 }
 
