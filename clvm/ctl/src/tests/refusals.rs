@@ -412,3 +412,11 @@ fn pvcreate_keeps_the_extents_of_a_restore_file_free_of_metadata() {
         machine.succeeds(&format!("{restore} {options} %0"));
     }
 }
+
+#[test]
+fn shared_activation_is_not_reported_as_exclusive() {
+    let machine = TestHost::with(1, &["lvcreate -an -l1 -n one vg", "lvcreate -an -l1 -n all vg"]);
+    let shared = ActiveVolume { is_shared: true, ..machine.active("vg", "all") };
+    let _server = machine.daemon(vec![machine.active("vg", "one"), shared]);
+    assert_eq!(machine.report("lvs -o lv_name,lv_active_exclusively vg"), "all one active exclusively");
+}

@@ -58,6 +58,16 @@ fn is_active(row: &ReportRow<'_>) -> Option<bool> {
     is_asked.then(|| row.world.states.is_active(group, lv))
 }
 
+/// Whether the LV is active here in a mode that excludes other nodes.
+fn is_exclusive(row: &ReportRow<'_>) -> Option<bool> {
+    is_active(row).map(|is_active| is_active && !active(row).is_some_and(|active| active.is_shared))
+}
+
+/// Whether the LV is active on another node. The daemon reports only its own volumes, so that is often unknown in a shared VG.
+fn is_active_remotely(row: &ReportRow<'_>) -> Option<bool> {
+    (is_exclusive(row)? || !row.group()?.is_shared()).then_some(false)
+}
+
 /// Returns a yes/no value that is known only for an active LV.
 fn of_active(row: &ReportRow<'_>, word: &'static str, is_so: impl Fn(&ActiveVolume) -> bool) -> FieldValue {
     Is(active(row).map(is_so), word)
@@ -181,8 +191,8 @@ super::fields! { Lv;
         Some(false) => "",
     }.to_owned());
     "lv_active_locally" "ActLocal" 10 '>' "on this machine" |r| Is(is_active(r), "active locally");
-    "lv_active_remotely" "ActRemote" 10 '>' "on another one" |r| Is(is_active(r).map(|_| false), "active remotely");
-    "lv_active_exclusively" "ActExcl" 10 '>' "on one alone" |r| Is(is_active(r), "active exclusively");
+    "lv_active_remotely" "ActRemote" 10 '>' "on another one" |r| Is(is_active_remotely(r), "active remotely");
+    "lv_active_exclusively" "ActExcl" 10 '>' "on one alone" |r| Is(is_exclusive(r), "active exclusively");
     "lv_major" "Maj" 0 '>' "the device number that it always has, the first part" |r| Number(r.lv().and_then(|lv| lv.major).unwrap_or(-1).into());
     "lv_minor" "Min" 0 '>' "the second part" |r| Number(r.lv().and_then(|lv| lv.minor).unwrap_or(-1).into());
     "lv_read_ahead" "Rahead" 0 '>' "what is read in advance" read_ahead;
