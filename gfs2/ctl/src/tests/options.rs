@@ -19,7 +19,7 @@ const TOOLS: &[(&str, &str)] = &[
 #[test]
 fn every_accepted_option_is_read() {
     for (source, ignored) in TOOLS {
-        let grammars: Vec<&str> = ["Grammar::short(\"", "without_json(\""]
+        let grammars: Vec<&str> = ["OptionSpec::short(\"", "without_json(\""]
             .iter()
             .flat_map(|start| source.split(start).skip(1))
             .filter_map(|rest| rest.split('"').next())
@@ -33,7 +33,7 @@ fn every_accepted_option_is_read() {
                 "{title}: -{letter}"
             );
         }
-        assert_eq!(source.contains("Grammar::short("), source.contains("has(JSON)"), "{title}: --json");
+        assert_eq!(source.contains("OptionSpec::short("), source.contains("has(JSON)"), "{title}: --json");
     }
 }
 

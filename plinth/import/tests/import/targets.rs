@@ -123,7 +123,7 @@ fn import_keeps_the_authentication_of_existing_targets_and_of_discovery() {
         &[&format!("outgoingdiscoveryuser x SECRET-of-xavier\n{}", target("new", "SECRET-of-carol"))],
         0,
     );
-    has(&m.text(TGT), &["incomingdiscoveryuser dave", "outgoingdiscoveryuser x", "example:new"]);
+    has(&m.text(TGT), &["incomingdiscoveryuser \"dave", "outgoingdiscoveryuser \"x", "example:new"]);
 }
 
 #[test]
