@@ -568,7 +568,7 @@ fn oracle_prunes_superseded_versions() {
         o.write_done(w, true);
     }
     assert_eq!(o.after_crash(0).len(), 1);
-    assert_eq!(format!("{o:?}").matches("Write {").count(), 4, "one version for each block");
+    assert_eq!(format!("{o:?}").matches("WriteRecord {").count(), 4, "one version for each block");
 }
 
 #[test]
