@@ -12,6 +12,9 @@ use control::{CallError, ControlClient, Failure};
 use replicator_engine::PersistedConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use state::StateError;
+
+use crate::session::{CommandError, CommandResult};
 
 /// The timeout for status queries, so that reports do not wait for a hung daemon.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -116,15 +119,32 @@ impl DaemonState {
 
 /// Returns the devices that underlie other devices, according to the running daemon or else to the last daemon's saved state. The
 /// next daemon restores the replicated devices, and a write that bypassed them would make them differ from their peers.
-pub fn below(daemon: &DaemonState, registered: &[api::CandidateDevice], root: &Root) -> UnderlyingDevices {
+///
+/// # Errors
+/// No daemon is running, and the saved state is corrupt or cannot be read.
+pub fn below(
+    daemon: &DaemonState,
+    registered: &[api::CandidateDevice],
+    root: &Root,
+) -> CommandResult<UnderlyingDevices> {
     if daemon.runs() {
-        return UnderlyingDevices::new(
+        return Ok(UnderlyingDevices::new(
             registered.iter().filter(|d| d.is_below).map(|d| d.name.clone()).collect(),
-        );
+        ));
     }
-    // A user who cannot read this state cannot read a disk either.
-    let kept = PersistedConfig::load(root).ok().flatten().unwrap_or_default();
-    UnderlyingDevices::new(kept.minors().flat_map(|minor| kept.below(minor)).collect())
+    let saved = match PersistedConfig::load(root) {
+        Ok(saved) => saved.unwrap_or_default(),
+        // A user who may not read this state cannot read a disk either.
+        Err(StateError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+            PersistedConfig::default()
+        }
+        Err(e) => {
+            return Err(CommandError::failed(format!(
+                "Cannot determine which disks back replicated devices: {e}. Start the node daemon and run `drbdadm up all`."
+            )));
+        }
+    };
+    Ok(UnderlyingDevices::new(saved.minors().flat_map(|minor| saved.below(minor)).collect()))
 }
 
 /// A device of the daemon's registry, read and written through its control socket.

@@ -174,7 +174,7 @@ impl CommandSession<'_, '_> {
                     .push(Arc::new(DaemonDevice { device: device.clone(), root: self.t.root.clone() }));
             }
         }
-        let below = daemon::below(daemon, registered, &self.t.root);
+        let below = daemon::below(daemon, registered, &self.t.root)?;
         for PvCandidate { path, names, identity } in discovery::places(&self.conf, &only, &below)? {
             let presents = self.attached.presents(identity);
             let is_read = matches!(presents, Some(AttachedAs::Whole(name)) if through_daemon.contains(name));

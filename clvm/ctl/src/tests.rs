@@ -135,6 +135,19 @@ fn backing_disk_of_replicated_device_is_not_a_pv() {
 }
 
 #[test]
+fn corrupt_replicator_state_does_not_expose_backing_disks() {
+    let machine = TestHost::new(1);
+    machine.does("vgcreate vg %0");
+    let root = machine.folder.root();
+    PersistedConfig::default().save(root).unwrap();
+    std::fs::write(root.join(PersistedConfig::FILE), "{").unwrap();
+    let (code, _, err) = machine.says("lvcreate -an -l1 -n bad vg", "");
+    assert_eq!((code, err.contains("which disks back replicated devices")), (5, true), "{err}");
+    std::fs::remove_file(root.join(PersistedConfig::FILE)).unwrap();
+    assert_eq!(machine.does("vgs --noheadings -o vg_name,vg_seqno"), "  vg   1\n");
+}
+
+#[test]
 fn foreign_groups_are_skipped_and_refused_if_named() {
     let machine = TestHost::new(2);
     let id =
