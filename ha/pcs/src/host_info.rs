@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use base::Root;
+use control::CallError;
 use ha_agents::OcfMetadata;
 use ha_conf::AgentProbe;
+use ha_ctl::conf_file::is_absent;
 use ha_manager::api::{ManagerStatus, op};
 use ha_node::api::ClusterStatus;
 use serde_json::json;
@@ -19,7 +21,7 @@ pub trait HostInfo {
     /// Returns a fence agent's metadata.
     fn fence_agent(&self, name: &str) -> AgentProbe;
     /// Returns the status of the services, or `None` if no running cluster uses the configuration being changed.
-    fn status(&self) -> Option<ManagerStatus>;
+    fn status(&self) -> Result<Option<ManagerStatus>, CallError>;
     /// The name of this node in that cluster.
     fn own_node(&self) -> Option<String>;
     /// Reads a file that the command line names.
@@ -70,10 +72,14 @@ impl HostInfo for LocalHost {
         }
     }
 
-    fn status(&self) -> Option<ManagerStatus> {
-        self.is_live
-            .then(|| tool::ask(&self.root, op::STATUS, &json!({}), tool::SHORT_REQUEST_TIMEOUT).ok())
-            .flatten()
+    fn status(&self) -> Result<Option<ManagerStatus>, CallError> {
+        if !self.is_live {
+            return Ok(None);
+        }
+        match tool::ask::<ManagerStatus>(&self.root, op::STATUS, &json!({}), tool::SHORT_REQUEST_TIMEOUT) {
+            Err(e) if is_absent(&e) => Ok(None),
+            other => other.map(Some),
+        }
     }
 
     fn own_node(&self) -> Option<String> {
@@ -114,8 +120,8 @@ impl HostInfo for MockHost<'_> {
         AgentProbe::Silent
     }
 
-    fn status(&self) -> Option<ManagerStatus> {
-        None
+    fn status(&self) -> Result<Option<ManagerStatus>, CallError> {
+        Ok(None)
     }
 
     fn own_node(&self) -> Option<String> {
@@ -147,8 +153,8 @@ impl HostInfo for FenceAgentsOnly<'_> {
         self.0(name)
     }
 
-    fn status(&self) -> Option<ManagerStatus> {
-        None
+    fn status(&self) -> Result<Option<ManagerStatus>, CallError> {
+        Ok(None)
     }
 
     fn own_node(&self) -> Option<String> {

@@ -52,7 +52,7 @@ impl CommandAttempt<'_> {
         if let Some(node) = order.node {
             return self.node(node);
         }
-        let status = self.around.status().unwrap_or_default();
+        let status = self.around.status()?.unwrap_or_default();
         let rm = ha_conf::rm::read(&self.conf.text()?).map(|reading| reading.rm).unwrap_or_default();
         let all = crate::live_cluster::instances(&rm, &status, order.id);
         let meant = all

@@ -75,7 +75,10 @@ fn tell_retargeted(work: &mut CommandAttempt, old: &str, new: &str) {
 
 /// Refuses to change running resources from under the cluster.
 fn check_stopped(work: &CommandAttempt, ids: &[String], what: &str) -> Result {
-    let status = work.around.status().filter(|_| !work.force).unwrap_or_default();
+    if work.force || ids.is_empty() {
+        return Ok(());
+    }
+    let status = work.around.status()?.unwrap_or_default();
     match ids.iter().find(|id| status.instances.iter().any(|instance| instance.resource == **id)) {
         Some(id) => refuse(format!("resource {id} is running, can't {what} it")),
         None => Ok(()),

@@ -18,6 +18,8 @@ struct MockDaemonState {
     host: Option<&'static str>,
     failures: Vec<FailureStatus>,
     unsettled: bool,
+    /// Whether requests for the status of the services fail.
+    status_fails: bool,
     /// Each accepted configuration and each service request.
     history: Vec<String>,
 }
@@ -83,6 +85,9 @@ impl ControlHandler for MockDaemon {
             })),
             "services.configuration" => Ok(json!(played.text)),
             "cluster.configure" => played.configure(body["text"].as_str().unwrap()),
+            "services.status" if played.status_fails => {
+                Err(Failure::new(Failure::BUSY, "status unavailable"))
+            }
             "services.status" | "services.wait" => Ok(played.status()),
             "services.preview" => Ok(json!([["stop a on n1"], ["start a on n2"]])),
             "services.wish" => {
@@ -143,6 +148,17 @@ fn running_resource_is_stopped_before_deletion() {
             && !history[2].contains("primitive"),
         "{history:?}"
     );
+}
+
+#[test]
+fn failed_status_request_does_not_count_as_stopped() {
+    let (node, daemon, _server) = cluster(MockDaemonState { host: Some("n1"), ..MockDaemonState::default() });
+    node.ok("pcs resource create a lsb:x");
+    daemon.0.lock().unwrap().status_fails = true;
+    for line in ["crm configure delete a", "crm configure rename a b", "pcs resource ban a"] {
+        node.refuses(line, "status unavailable");
+    }
+    assert_eq!(daemon.0.lock().unwrap().history.len(), 1);
 }
 
 #[test]
