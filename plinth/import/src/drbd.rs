@@ -34,9 +34,9 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     }
     let ParsedConfig { configuration, warnings } = match settle(&given, machine, plan) {
         Ok(reading) => reading,
-        Err(problems) => return problems.iter().for_each(|problem| plan.error(without_secret(problem))),
+        Err(problems) => return problems.iter().for_each(|problem| plan.error(problem)),
     };
-    warnings.iter().for_each(|warning| plan.changed(without_secret(&warning.to_string())));
+    warnings.iter().for_each(|warning| plan.changed(warning.to_string()));
     if configuration.resources.is_empty() {
         return plan.carried(format!("{} has no resource", given.join(", ")));
     }
@@ -61,18 +61,6 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
         }
     }
     plan.at_last("with plinthd running, `drbdadm up all` with Plinth's drbdadm, and `systemctl enable plinth-drbd` unless a cluster brings the resources up");
-}
-
-/// Hides the shared secret, because the parser's error messages quote a rejected value.
-fn without_secret(problem: &str) -> String {
-    match problem.split_once(": ") {
-        Some((place, rest)) if rest.contains("shared-secret") && rest.contains('\'') => {
-            format!(
-                "{place}: this is no shared-secret: a text of at most 64 bytes, in double quotes, is right"
-            )
-        }
-        _ => problem.into(),
-    }
 }
 
 /// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything in

@@ -3,10 +3,14 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::grammar::is_word;
+
 /// Maximum number of problems reported.
 pub const PROBLEMS_MAX: usize = 100;
 /// Maximum number of characters of an invalid value that are shown.
 const SHOWN_CHARS_MAX: usize = 40;
+/// The option whose value must never appear in a diagnostic.
+pub(crate) const SECRET_KEYWORD: &str = "shared-secret";
 
 /// A line of a file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -59,7 +63,7 @@ impl DiagnosticSink {
         }
     }
 
-    /// Returns a hint such as `; is it votes?` if a known keyword is similar. Skips the search once the problem limit is reached.
+    /// Returns a hint such as `; did you mean votes?` if a known keyword is similar. Skips the search once the problem limit is reached.
     pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         let near = if self.problems.len() < PROBLEMS_MAX { base::nearest(name, known) } else { None };
         near.map_or(String::new(), |near| format!("; is it {near}?"))
@@ -79,10 +83,14 @@ fn push(list: &mut Vec<ConfigDiagnostic>, place: &SourceLocation, message: Strin
 }
 
 /// A value in quotes, shortened, on one line.
+///
+/// Text after `shared-secret` is cut off, because a string without a closing quote can include the statements that follow it.
 pub(crate) fn shown(value: &str) -> String {
-    let mut letters = value.chars();
+    let secret = value.split_once(SECRET_KEYWORD).map(|(_, after)| after).filter(|after| !is_word(after));
+    let public = secret.and_then(|secret| value.strip_suffix(secret)).unwrap_or(value);
+    let mut letters = public.chars();
     let mut head: String = letters.by_ref().take(SHOWN_CHARS_MAX).collect();
-    if letters.next().is_some() {
+    if letters.next().is_some() || public.len() < value.len() {
         head.push_str("...");
     }
     format!("'{}'", base::text::shown(&head))

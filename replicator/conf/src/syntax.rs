@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::diagnostics::{DiagnosticSink, SourceLocation, shown};
+use crate::diagnostics::{DiagnosticSink, SECRET_KEYWORD, SourceLocation, shown};
 use crate::grammar::{self, Token};
 
 /// Maximum nesting depth of blocks.
@@ -14,6 +14,8 @@ pub(crate) struct StatementWord {
     pub text: String,
     pub kind: WordKind,
     pub line: u32,
+    /// Whether the word follows `shared-secret` in its statement. Diagnostics must not quote such a word.
+    pub is_secret: bool,
 }
 
 /// The lexical form of a word.
@@ -29,6 +31,11 @@ impl StatementWord {
     /// Whether the word is the given punctuation mark.
     pub fn is_mark(&self, mark: &str) -> bool {
         self.kind == WordKind::Mark && self.text == mark
+    }
+
+    /// Returns the word in quotes for a diagnostic, or a description if it may be part of the shared secret.
+    pub fn shown(&self) -> String {
+        if self.is_secret { "the shared secret".into() } else { shown(&self.text) }
     }
 }
 
@@ -130,21 +137,32 @@ impl StatementParser<'_> {
             Token::Mark('}') => self.end_block(),
             Token::Mark(mark) => self.word(mark.encode_utf8(&mut [0; 4]), WordKind::Mark),
             Token::Open(text) => {
-                self.problem(format!("{} has no quote at its end; a text stands on one line", shown(text)));
-                self.word(text, WordKind::Quoted);
+                self.malformed_word(text, "has no quote at its end; a text stands on one line");
             }
-            Token::Bare(text) => {
-                self.problem(format!(
-                    "{} has to be in double quotes: it is more than letters, digits, . _ / and -",
-                    shown(text)
-                ));
-                self.word(text, WordKind::Quoted);
-            }
+            Token::Bare(text) => self.malformed_word(
+                text,
+                "has to be in double quotes: it is more than letters, digits, . _ / and -",
+            ),
         }
     }
 
+    fn next_word(&self, text: &str, kind: WordKind) -> StatementWord {
+        // After a misplaced quote, the keyword can be inside the previous word.
+        let is_secret =
+            self.words.last().is_some_and(|last| last.is_secret || last.text.contains(SECRET_KEYWORD));
+        StatementWord { text: text.to_owned(), kind, line: self.line, is_secret }
+    }
+
     fn word(&mut self, text: &str, kind: WordKind) {
-        self.words.push(StatementWord { text: text.to_owned(), kind, line: self.line });
+        let word = self.next_word(text, kind);
+        self.words.push(word);
+    }
+
+    /// Reports a malformed word, and continues as if it had been quoted correctly.
+    fn malformed_word(&mut self, text: &str, reason: &str) {
+        let word = self.next_word(text, WordKind::Quoted);
+        self.problem(format!("{} {reason}", word.shown()));
+        self.words.push(word);
     }
 
     fn inside(&mut self) -> &mut Vec<Statement> {
@@ -173,7 +191,7 @@ impl StatementParser<'_> {
 
     fn end_block(&mut self) {
         if let Some(last) = self.words.last().cloned() {
-            self.problem_at(last.line, format!("a ; is missing after {}", shown(&last.text)));
+            self.problem_at(last.line, format!("a ; is missing after {}", last.shown()));
             self.end();
         }
         let Some(OpenBlock { words, inside }) = self.open.pop() else {
@@ -193,7 +211,7 @@ impl StatementParser<'_> {
         if let Some(last) = self.words.last().cloned() {
             self.problem_at(
                 last.line,
-                format!("the file ends after {}; a ; or a block was to come", shown(&last.text)),
+                format!("the file ends after {}; a ; or a block was to come", last.shown()),
             );
         }
         if let Some(frame) = self.open.last() {

@@ -116,6 +116,42 @@ fn misplaced_keywords_are_reported() {
 }
 
 #[test]
+fn diagnostics_never_quote_the_shared_secret() {
+    for (text, expected) in [
+        ("net { shared-secret SECRET+a==; } }", "the shared secret has to be in double quotes:"),
+        ("net { shared-secret [SECRET]; } }", "the shared secret has to be in double quotes"),
+        ("net { shared-secret \"SECRET;\n} }", "the shared secret has no quote at its end"),
+        ("net { shared-secret \"SECRET\" } }", "a ; is missing after the shared secret"),
+        ("net { shared-secret \"SECRET\"\n timeout 3; } }", "a ; is missing after the shared secret"),
+        ("net { shared-secret SECRET-a SECRET-b; } }", "if it contains spaces, put it in double quotes"),
+        ("net { shared-secret SECRET { } } }", "a ; was to come after the shared secret"),
+        ("net { shared-secret SECRET", "the file ends after the shared secret"),
+        ("net { shared-secret=SECRET; } }", "'shared-secret...' has to be in double quotes"),
+        ("net { timeout 3\n shared-secret SECRET+a; } }", "a ; is missing after '3', before 'shared-secret'"),
+        (
+            "net { verify-alg \"md5; shared-secret SECRET;\n} }",
+            "'\"md5; shared-secret...' has no quote at its end",
+        ),
+        (
+            "net { verify-alg \"md5; shared-secret \"SECRET\";\n} }",
+            "the shared secret has no quote at its end",
+        ),
+        (
+            "startup { become-primary-on a\n shared-secret SECRET; } }",
+            "a ; is missing after 'shared-secret', before",
+        ),
+    ] {
+        let found = problems(&format!("resource r {{ {text}")).join("\n");
+        assert!(found.contains(expected) && !found.contains("SECRET"), "{text}: {found}");
+    }
+    // The next statement is quoted as usual.
+    assert_eq!(
+        problems("common { net { shared-secret SECRET; timeout 3 4; } }"),
+        ["/f:1: a ; is missing after '3', before '4'"]
+    );
+}
+
+#[test]
 fn resources_cannot_share_minors_disks_or_addresses() {
     let two = |a: &str, b: &str| format!("resource r {{ {a} }}\nresource s {{ {b} }}");
     let host = |minor: u32, disk: &str, meta: &str, address: &str| {

@@ -49,11 +49,10 @@ impl<'s> WordCursor<'s> {
                 self.next();
                 Ok(&word.text)
             }
-            Some(word) => Err(self.wrong(format!(
-                "{} is followed by {}; {what} was to come",
-                self.name,
-                shown(&word.text)
-            ))),
+            Some(word) if word.is_secret => Err(self.wrong("the shared secret has to be in double quotes")),
+            Some(word) => {
+                Err(self.wrong(format!("{} is followed by {}; {what} was to come", self.name, word.shown())))
+            }
             None => Err(self.wrong(format!("{} says nothing; {what} was to come", self.name))),
         }
     }
@@ -92,12 +91,14 @@ impl<'s> WordCursor<'s> {
     /// Checks that no words remain.
     pub fn end(&self) -> StatementResult<()> {
         let Some(more) = self.peek() else { return Ok(()) };
-        let last = self.last.map_or("", |word| &word.text);
-        let line = self.last.map_or(more.line, |word| word.line);
-        Err(StatementError {
-            line,
-            message: format!("a ; is missing after {}, before {}", shown(last), shown(&more.text)),
-        })
+        let last = self.last.unwrap_or(more);
+        let message = if last.is_secret {
+            "a ; is missing after the shared secret; if it contains spaces, put it in double quotes"
+                .to_owned()
+        } else {
+            format!("a ; is missing after {}, before {}", last.shown(), more.shown())
+        };
+        Err(StatementError { line: last.line, message })
     }
 
     /// `[FAMILY] ADDRESS:PORT`

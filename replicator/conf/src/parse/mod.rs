@@ -14,7 +14,7 @@ use self::resource::ResourceDraft;
 use crate::diagnostics::{ConfigDiagnostic, DiagnosticSink, SourceLocation, shown};
 use crate::model::{Configuration, GlobalSection, OptionSections};
 use crate::options::later;
-use crate::syntax::{self, Statement};
+use crate::syntax::{self, Statement, StatementWord};
 use crate::{stacked, validate};
 
 /// Maximum size of one file.
@@ -296,9 +296,9 @@ fn no_block(statement: &Statement) -> StatementResult<()> {
     if statement.block.is_none() {
         return Ok(());
     }
-    let last = statement.words.last().map_or("", |word| &word.text);
+    let last = statement.words.last().map(StatementWord::shown).unwrap_or_default();
     Err(StatementError {
         line: statement.line(),
-        message: format!("a ; was to come after {}, and no block", shown(last)),
+        message: format!("a ; was to come after {last}, and no block"),
     })
 }

@@ -137,9 +137,11 @@ fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> St
     no_block(statement)?;
     let mut words = WordCursor::new(statement);
     let mut names = vec![words.text("the name of a node, or both,")?.to_owned()];
-    while words.peek().is_some() {
+    // Validation quotes unknown node names, so a shared secret after a missing `;` must not become one.
+    while words.peek().is_some_and(|word| !word.is_secret) {
         names.push(words.text("the name of a node")?.to_owned());
     }
+    words.end()?;
     sections.become_primary_on = names;
     Ok(())
 }
