@@ -238,6 +238,11 @@ impl FenceAgentMetadata {
         self.has("off") && !self.has("reboot")
     }
 
+    /// Whether the agent controls power. Fabric agents must not have a `reboot` action.
+    pub fn can_reboot(&self) -> bool {
+        self.has("reboot")
+    }
+
     /// Whether the agent does fabric fencing: it cuts a node off and must later unfence it. An agent without `on` does neither.
     /// For example, fence_kdump only detects that a node has crashed.
     pub fn is_fabric(&self) -> bool {

@@ -186,6 +186,35 @@ pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe)
     found.finish(text).map_or_else(|problems| problems, |(_, warnings)| warnings)
 }
 
+/// Returns a note for each fence device that will leave a fenced node off, because neither its agent nor `text` says whether it controls
+/// power. Calls `know` only for devices whose kind is not declared.
+pub fn unknown_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe) -> Vec<Diagnostic> {
+    let (Ok(reading), Ok(document)) = (read(text), open(text)) else { return Vec::new() };
+    let (conf, mut found) = (reading.conf, Diagnostics::default());
+    for xml in named(document.root_element(), "fencedevices").flat_map(|s| named(s, "fencedevice")) {
+        let name = xml.attribute("name").unwrap_or_default();
+        let nodes = conf.nodes.iter().filter(|node| conf.declared_kind(node, name).is_none());
+        let entries = nodes.flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+        let mut requests =
+            entries.filter(|entry| entry.name == name).filter_map(|entry| conf.request(entry).ok());
+        let Some(request) = requests.find(|request| request.action.is_none()) else { continue };
+        let agent = agent_name(&request.parameters);
+        let is_unknown = |probe| match probe {
+            AgentProbe::Told(metadata) => !metadata.can_reboot() && !metadata.cuts_off(),
+            AgentProbe::Silent => true,
+            AgentProbe::Missing(_) => false,
+        };
+        if !cuts_off(agent) && agent != MANUAL_AGENT && is_unknown(know(&request.parameters)) {
+            let message = format!(
+                "{agent} has no metadata that lists its actions, so a node that it fences is not turned on again; set action=\"reboot\" if it controls \
+                 power, or add an <unfence> entry to each node if it does not"
+            );
+            found.note(place(xml, "agent"), message);
+        }
+    }
+    found.finish(text).map_or_else(|problems| problems, |(notes, _)| notes)
+}
+
 /// Warns about attributes of an element that its agent does not accept.
 fn strangers(found: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMetadata) {
     // The fence agent library accepts both `-` and `_`.

@@ -82,6 +82,15 @@ pub struct FenceDeviceRequest {
     pub more: Duration,
 }
 
+/// How a device fences a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FenceKind {
+    /// It powers the node off, so it may be turned on again.
+    Power,
+    /// It cuts the node off. The node may still be running, so only the node itself may turn the device on again.
+    Fabric,
+}
+
 /// Returns the agent's name without any directory.
 pub fn agent_name(parameters: &Parameters) -> &str {
     let agent = parameters.get("agent").map_or("", String::as_str);
@@ -123,6 +132,20 @@ impl ClusterConf {
         self.cman.two_node
             && self.nodes.iter().all(|node| node.unfence.is_empty() && !node.methods.is_empty())
             && devices.all(|device| self.assumed_switch(device).is_some())
+    }
+
+    /// Returns what cluster.conf says about how the device called `device` fences `node`. An `unfence` entry declares fabric fencing,
+    /// and the action `reboot` or `on` in a method declares power fencing.
+    pub fn declared_kind(&self, node: &ClusterNode, device: &str) -> Option<FenceKind> {
+        if node.unfence.iter().any(|entry| entry.name == device) {
+            return Some(FenceKind::Fabric);
+        }
+        let entries = node.methods.iter().flat_map(|method| &method.devices);
+        let mut actions =
+            entries.filter(|entry| entry.name == device).filter_map(|entry| self.request(entry).ok()?.action);
+        actions
+            .any(|action| matches!(action, FenceAction::On | FenceAction::Reboot))
+            .then_some(FenceKind::Power)
     }
 
     /// Returns the agents that power off `node`, if each of its methods has one. The result is based on their names, so their

@@ -34,14 +34,14 @@ pub use edit::{
     fence_users, options, set_votes,
 };
 pub use encoding::text;
-pub use fence_devices::{AgentProbe, check_agents};
+pub use fence_devices::{AgentProbe, check_agents, unknown_agents};
 pub use fence_request::{
-    AGENT_DIRS, FenceDeviceRequest, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, cuts_off,
+    AGENT_DIRS, FenceDeviceRequest, FenceKind, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, cuts_off,
 };
 pub use list::{ConfUpdate, UpdateError, list_fences, list_nodes, update};
 pub use model::*;
 pub use parse::{ParsedConf, parse, read};
-pub use reservations::ReservationKeys;
+pub use reservations::{ReservationKeys, reserved_disks};
 pub use server_address::server;
 pub use validate::NAME_BYTES_MAX;
 pub use write::write;

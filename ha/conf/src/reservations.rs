@@ -5,7 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::NodeId;
 
 use crate::fence_request::{FenceDeviceRequest, SCSI_AGENT, agent_name};
-use crate::{ClusterConf, ClusterNode, MethodDevice};
+use crate::{ClusterConf, ClusterNode, MethodDevice, Parameters};
+
+/// Returns the disks that the `devices` parameter of `fence_scsi` lists. An empty list stands for all of a node's disks.
+pub fn reserved_disks(parameters: &Parameters) -> Vec<&str> {
+    let names = parameters.get("devices").map_or("", String::as_str);
+    names.split([',', ' ']).filter(|name| !name.is_empty()).collect()
+}
 
 /// The keys that one node registers, by device name.
 #[derive(Debug)]
@@ -32,6 +38,15 @@ impl ClusterConf {
     pub fn reservation_keys(&self, node: NodeId) -> Option<ReservationKeys> {
         let keys = self.keys(self.node(node)?.unfence.iter());
         (!keys.is_empty()).then_some(ReservationKeys(keys))
+    }
+
+    /// Whether the `unfence` devices of `node` register with all of `disks`, a list from [`reserved_disks`].
+    pub fn registers_with(&self, node: &ClusterNode, disks: &[&str]) -> bool {
+        let devices = node.unfence.iter().filter_map(|device| self.parameters(device).ok());
+        let devices: Vec<Parameters> = devices.filter(|all| agent_name(all) == SCSI_AGENT).collect();
+        let lists: Vec<Vec<&str>> = devices.iter().map(reserved_disks).collect();
+        let is_listed = |disk| lists.iter().any(|list| list.contains(disk));
+        lists.iter().any(Vec::is_empty) || !disks.is_empty() && disks.iter().all(is_listed)
     }
 
     /// The keys that the nodes other than `victim` may have registered. `None` stands for a node's default key.

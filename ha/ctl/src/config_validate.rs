@@ -26,8 +26,11 @@ pub struct ValidatedConfig {
 
 /// Parses `text` and checks it against this host's fence agents. If it is invalid, returns all of its problems.
 pub fn examine(text: &str) -> Result<ValidatedConfig, Vec<Diagnostic>> {
-    let ha_conf::ParsedConf { conf, notes, mut warnings } = ha_conf::read(text)?;
-    warnings.extend(check_agents(text));
+    let ha_conf::ParsedConf { conf, mut notes, mut warnings } = ha_conf::read(text)?;
+    let agents = check_agents(text);
+    notes.extend(agents.notes);
+    notes.sort();
+    warnings.extend(agents.warnings);
     warnings.sort();
     Ok(ValidatedConfig { conf, notes, warnings })
 }

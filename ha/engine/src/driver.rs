@@ -23,6 +23,7 @@ use super::group::GroupMemberships;
 use super::liveness::{HEARTBEAT_INTERVAL, Liveness};
 use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::quorum_device::{self, QuorumDevice};
+use super::scsi_program::ClaimedDisks;
 use super::setup::{Setup, SetupError};
 use super::sockets::{SocketInput, Sockets};
 use super::store::StoreWriter;
@@ -112,6 +113,7 @@ pub(super) struct Driver {
     inbox: Arc<Inbox>,
     watcher: EventWatcher,
     agent: BuiltInFencer,
+    claimed_disks: Arc<ClaimedDisks>,
     uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
     /// The incarnation that is being announced to the storage servers.
     back: rejoin::AnnouncedEpoch,
@@ -171,6 +173,7 @@ impl Driver {
             report,
             drills,
             askers,
+            claimed_disks: Arc::default(),
             groups: GroupMemberships::default(),
             leavers,
             fence_monitor: FenceMonitor::default(),
@@ -395,8 +398,8 @@ impl Driver {
     fn fence(&mut self, run: FenceRun) {
         let conf = self.node.conf();
         let name = conf.node(run.node).map_or_else(|| run.node.to_string(), |n| n.name.clone());
-        let unfences = conf.node(run.node).is_some_and(|n| n.unfence.iter().any(|d| d.name == run.device));
-        let is_joining = !self.node.is_usable(self.node.me());
+        let declared = conf.node(run.node).and_then(|node| conf.declared_kind(node, &run.device));
+        let claimed = Arc::clone(&self.claimed_disks);
         let (id, by, inbox) = (run.id, run.by.clone(), Arc::clone(&self.inbox));
         let uses_iscsi = Arc::clone(&self.uses_iscsi);
         let tell = move |result: Result<(), FenceAgentError>| {
@@ -419,7 +422,7 @@ impl Driver {
         let built_in = Arc::clone(&self.agent);
         let body = move || {
             let program =
-                || fence_agents::run(&run, &name, unfences, is_joining).map_err(FenceAgentError::Failed);
+                || fence_agents::run(&run, &name, declared, &claimed).map_err(FenceAgentError::Failed);
             tell(built_in(&run, &name).unwrap_or_else(program));
         };
         if let Err(e) = thread.spawn(body) {

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata, FenceOutcome, input, outcome, plain};
-use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, Parameters, SCSI_AGENT, agent_name};
+use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, FenceKind, Parameters, SCSI_AGENT, agent_name};
 use ha_node::{DeviceAction, FenceRun};
 use service::program::{Program, ProgramOutput};
 
 use crate::scsi_keys::{ScsiInitiator, VictimKeys};
-use crate::scsi_program::{self, KernelDiskError, KernelDisks};
+use crate::scsi_program::{self, ClaimedDisks, KernelDiskError, KernelDisks};
 
 /// The number of bytes of a failed agent's output that are reported.
 const REPORTED_BYTES_MAX: usize = 1000;
@@ -44,40 +44,50 @@ pub(super) fn program(agent: &str) -> Result<PathBuf, String> {
     })
 }
 
-/// Checks that a device's agent is installed, and that the disks of `fence_scsi` are reserved. Does not run the agent.
+/// Checks that a device's agent is installed, and that `fence_scsi` could fence from its disks. Does not run the agent.
 pub(super) fn check_external(run: &FenceRun) -> Result<(), String> {
     program(run.parameters.get("agent").map_or("", String::as_str))?;
     if agent_name(&run.parameters) == SCSI_AGENT {
-        KernelDisks::new(run).and_then(|disks| disks.check_reserved()).map_err(|e| e.to_string())?;
+        KernelDisks::new(run).and_then(|disks| disks.check_ready()).map_err(|e| e.to_string())?;
     }
     Ok(())
 }
 
-/// Whether to skip an `on` action because the fenced node must unfence itself when it returns. This applies if the node is only
-/// cut off from storage and may still be running. For an agent without metadata, `unfences` decides: it says whether the node
-/// unfences with the same device.
+/// Returns why an `on` action for another node must be skipped. Unless the agent is known to control power, the node may still be running,
+/// and turning its access back on would let it write. `declared` is what cluster.conf says about the device.
 ///
-/// If the metadata query does not finish, this fails, because wrongly turning access back on would let a failed node write.
-fn stays_off(run: &FenceRun, unfences: bool) -> Result<bool, String> {
+/// # Errors
+/// The agent is missing, or the metadata query did not finish.
+fn stays_off(run: &FenceRun, name: &str, declared: Option<FenceKind>) -> Result<Option<String>, String> {
     if run.verb != DeviceAction::On || run.node == run.by.node {
-        return Ok(false);
+        return Ok(None);
     }
-    Ok(match ask(&run.parameters, run.limit)? {
-        AgentProbe::Told(agent) => agent.cuts_off(),
-        AgentProbe::Silent => unfences,
-        AgentProbe::Missing(_) => false,
+    let kind = match ask(&run.parameters, run.limit)? {
+        AgentProbe::Missing(why) => return Err(why),
+        AgentProbe::Told(agent) if agent.cuts_off() => Some(FenceKind::Fabric),
+        AgentProbe::Told(agent) if agent.can_reboot() => declared.or(Some(FenceKind::Power)),
+        AgentProbe::Told(_) | AgentProbe::Silent => declared,
+    };
+    Ok(match kind {
+        Some(FenceKind::Power) => None,
+        Some(FenceKind::Fabric) => Some(format!("{name} stays cut off until it is back")),
+        None => Some(format!(
+            "{name} stays off, because {} does not say whether it controls power; turn the node on by hand, and set action=\"reboot\" in \
+             cluster.conf if the device is a power switch",
+            agent_name(&run.parameters)
+        )),
     })
 }
 
 /// Fails if the victim must be powered off but this agent only cuts it off. The victim might still be running services that its
-/// peer in a two-node cluster would start.
-fn only_cuts_off(run: &FenceRun, name: &str, unfences: bool) -> Result<(), String> {
+/// peer in a two-node cluster would start. An agent without metadata is trusted unless cluster.conf declares it a fabric agent.
+fn only_cuts_off(run: &FenceRun, name: &str, declared: Option<FenceKind>) -> Result<(), String> {
     if !run.power || !matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
         return Ok(());
     }
     let cuts_off = match ask(&run.parameters, run.limit)? {
         AgentProbe::Told(agent) => agent.is_fabric(),
-        AgentProbe::Silent => unfences,
+        AgentProbe::Silent => declared == Some(FenceKind::Fabric),
         AgentProbe::Missing(why) => return Err(why),
     };
     if cuts_off {
@@ -89,35 +99,46 @@ fn only_cuts_off(run: &FenceRun, name: &str, unfences: bool) -> Result<(), Strin
     Ok(())
 }
 
-/// Runs a device's agent to completion. `name` is the victim's name, and `unfences` says whether the victim also unfences with
-/// this device. `is_joining` says that this node is not usable yet.
-pub(super) fn run(run: &FenceRun, name: &str, unfences: bool, is_joining: bool) -> Result<(), String> {
-    if stays_off(run, unfences)? {
-        tracing::info!("{}: {name} stays cut off until it is back", run.device);
+/// Runs a device's agent to completion. `name` is the victim's name, and `declared` is what cluster.conf says about the device.
+pub(super) fn run(
+    run: &FenceRun,
+    name: &str,
+    declared: Option<FenceKind>,
+    claimed: &ClaimedDisks,
+) -> Result<(), String> {
+    if let Some(why) = stays_off(run, name, declared)? {
+        tracing::info!("{}: {why}", run.device);
         return Ok(());
     }
-    only_cuts_off(run, name, unfences)?;
+    only_cuts_off(run, name, declared)?;
     let path = program(run.parameters.get("agent").map_or("", String::as_str))?;
     if agent_name(&run.parameters) != SCSI_AGENT {
         return invoke(&path, run, name, None, run.limit);
     }
-    run_scsi(&path, run, name, is_joining).map_err(|e| e.to_string())
+    run_scsi(&path, run, name, KernelDisks::new(run), claimed).map_err(|e| e.to_string())
 }
 
 /// Runs the `fence_scsi` program and verifies its work. The program cannot ask cman for keys here, so it is given them.
-fn run_scsi(path: &Path, run: &FenceRun, name: &str, is_joining: bool) -> Result<(), KernelDiskError> {
+pub(crate) fn run_scsi(
+    path: &Path,
+    run: &FenceRun,
+    name: &str,
+    disks: Result<KernelDisks<'_>, KernelDiskError>,
+    claimed: &ClaimedDisks,
+) -> Result<(), KernelDiskError> {
     let keys = VictimKeys::new(run, ScsiInitiator::Kernel)?;
-    let disks = KernelDisks::new(run);
     let for_node = |limit| invoke(path, run, name, Some(keys.primary), limit).map_err(KernelDiskError::Agent);
     let off = FenceRun { verb: DeviceAction::Off, ..run.clone() };
     let remove = |key, limit| invoke(path, &off, name, Some(key), limit);
     match run.verb {
-        // A member may still be writing through Plinth's initiator.
-        DeviceAction::On if !is_joining || run.node != run.by.node => for_node(run.limit),
-        DeviceAction::On => for_node(run.limit).and_then(|()| disks?.remove_leftover(&keys, remove)),
+        DeviceAction::On if run.node != run.by.node => for_node(run.limit),
+        DeviceAction::On => match disks {
+            Ok(disks) => disks.unfence(&keys, claimed, for_node),
+            Err(error) => for_node(run.limit).and(Err(error)),
+        },
         DeviceAction::Status => {
             let disks = disks?;
-            disks.check_reserved()?;
+            disks.check_ready()?;
             for_node(disks.time_left())
         }
         DeviceAction::Off | DeviceAction::Reboot => disks?.fence(&keys, remove),
@@ -218,15 +239,26 @@ pub fn check_power_switch(agent: &str) -> Result<(), String> {
     }
 }
 
-/// Reports the fence devices in a cluster.conf that can never work, according to the agents on this node.
-pub fn check_agents(text: &str) -> Vec<Diagnostic> {
+/// What the agents on this node say about the fence devices in a cluster.conf.
+#[derive(Debug)]
+pub struct AgentFindings {
+    /// The devices that leave a fenced node off.
+    pub notes: Vec<Diagnostic>,
+    /// The devices that can never work.
+    pub warnings: Vec<Diagnostic>,
+}
+
+/// Checks the fence devices in a cluster.conf against the agents on this node.
+pub fn check_agents(text: &str) -> AgentFindings {
     let end = Instant::now() + TOTAL_METADATA_TIMEOUT;
     let mut known: BTreeMap<String, AgentProbe> = BTreeMap::new();
-    ha_conf::check_agents(text, |parameters| {
+    let mut probe = |parameters: &Parameters| {
         let agent = parameters.get("agent").cloned().unwrap_or_default();
         let ask = |_: &String| know(parameters, end.saturating_duration_since(Instant::now()));
         known.entry(agent).or_insert_with_key(ask).clone()
-    })
+    };
+    let warnings = ha_conf::check_agents(text, &mut probe);
+    AgentFindings { notes: ha_conf::unknown_agents(text, probe), warnings }
 }
 
 /// Logs the fence devices in a cluster.conf that can never work. The agents are queried on a separate thread.
@@ -234,8 +266,12 @@ pub(super) fn look_over(text: &str) {
     let text = text.to_owned();
     let body = move || {
         let warnings = ha_conf::read(&text).map(|r| r.warnings).unwrap_or_default();
-        for warning in warnings.into_iter().chain(check_agents(&text)) {
+        let agents = check_agents(&text);
+        for warning in warnings.into_iter().chain(agents.warnings) {
             tracing::warn!("{}: {warning}", super::CONF_PATH);
+        }
+        for note in agents.notes {
+            tracing::info!("{}: {note}", super::CONF_PATH);
         }
     };
     if let Err(e) = std::thread::Builder::new().name("cluster-check".into()).spawn(body) {
@@ -296,21 +332,25 @@ mod tests {
             )
         };
         let (off, reboot) = ("<action name='off'/><action name='on'/>", "<action name='reboot'/>");
-        let refused = |text: &str, by: u32, unfences: bool| {
+        let turns_on = |text: &str, by: u32, declared| {
             let path = folder.0.program("fence_port", text).display().to_string();
             let order = order(3, by, Parameters::from([("agent".to_owned(), path)]));
-            run(&order, "web3", unfences, false).is_err()
+            // The agent fails whenever it is run.
+            run(&order, "web3", declared, &ClaimedDisks::default()).is_err()
         };
-        assert!(!refused(&port(off), 1, false), "it is not asked to turn on what others fenced");
-        assert!(refused(&port(off), 3, true), "the node lets itself in");
-        assert!(refused(&port(&format!("{off}{reboot}")), 1, true), "power comes back");
-        assert!(!refused("exit 7", 1, true) && refused("exit 7", 1, false));
+        let (power, fabric) = (Some(FenceKind::Power), Some(FenceKind::Fabric));
+        let by_declaration = |text: &str| [None, power, fabric].map(|declared| turns_on(text, 1, declared));
+        assert_eq!(by_declaration(&port(off)), [false, false, false]);
+        assert_eq!(by_declaration(&port(&format!("{off}{reboot}"))), [true, true, false]);
+        assert_eq!(by_declaration("exit 7"), [false, true, false], "an agent without metadata");
+        assert_eq!(by_declaration(&port("")), [false, true, false], "metadata without actions");
+        assert!(turns_on(&port(off), 3, fabric), "a node unfences itself");
         // In a two-node cluster, a node that starts alone must know that its peer is powered off.
         let turned_off = |actions: &str, power: bool| {
             let text = port(actions).replace("exit 7", "exit 0");
             let path = folder.0.program("fence_port", &text).display().to_string();
             let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
-            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", false, false)
+            run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", None, &ClaimedDisks::default())
         };
         let why = turned_off(off, true).unwrap_err();
         assert_eq!(
@@ -335,7 +375,7 @@ mod tests {
             .to_string();
         let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
         slow.limit = Duration::from_millis(100);
-        let why = run(&slow, "web3", false, false).unwrap_err();
+        let why = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err();
         assert!(why.contains("no end within"), "it may have to stay off: {why}");
         assert_eq!(folder.known("echo no metadata"), AgentProbe::Silent);
         let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);

@@ -76,7 +76,8 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
         limit: CHECK_TIMEOUT,
         cluster_id: conf.cluster_id(),
         has_seen_all: false,
-        other_keys: Vec::new(),
+        other_keys: conf.other_reservation_keys(node),
+        registrations: ha_node::Registrations::default(),
     };
     (devices.into_iter().map(request).collect(), problems)
 }

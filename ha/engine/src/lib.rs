@@ -46,7 +46,7 @@ use std::time::{Duration, Instant};
 use base::{NodeIncarnation, Root};
 use block::Registry;
 
-pub use fence_agents::{check_agents, check_power_switch, describe_agent};
+pub use fence_agents::{AgentFindings, check_agents, check_power_switch, describe_agent};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_questions, fuzz_state};
 pub use group::Group;
@@ -54,7 +54,7 @@ pub use liveness::NodeProblem;
 pub use node_addresses::AddressProblem;
 pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, block_devices};
 pub use resolver::find as addresses_of;
-pub use scsi_keys::{ScsiInitiator, ScsiKeyError, VictimKeys};
+pub use scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
 pub use scsi_program::is_aptpl_off;
 pub use setup::{
     CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, configured, is_configured, read_key, warn_of_readers,

@@ -55,6 +55,7 @@ pub(super) fn tell(node: &Node, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
             cluster_id: node.conf().cluster_id(),
             has_seen_all: false,
             other_keys: Vec::new(),
+            registrations: ha_node::Registrations::default(),
         };
         let (agent, told) = (Arc::clone(agent), Arc::clone(told));
         let thread = std::thread::Builder::new().name("fence-back".into());

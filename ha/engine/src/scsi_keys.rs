@@ -4,12 +4,20 @@
 //! The fencing node cannot know every key that the victim has. There is one default key for each initiator, and the same device name
 //! can mean a kernel disk on one node and a Plinth disk on another. A path can also keep a key from an earlier configuration. A fence
 //! therefore removes every key that does not belong to another node.
+//!
+//! The victim must not have another node's key either. A node that registers therefore claims its keys: it removes their earlier
+//! registrations. A startup fence keeps only keys that have been claimed (see [`ha_node::Registrations`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use base::NodeId;
 use ha_node::FenceRun;
 use md5::{Digest, Md5};
+
+/// When `fence_scsi` is added to a running cluster, the time for all members to register before one of them reserves a disk or claims a key.
+/// Either would fail the writes of a member that has not registered yet.
+pub const REGISTRATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// The initiator through which a node reaches a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +43,17 @@ pub enum ScsiKeyError {
          run `fence_ack_manual`"
     )]
     Unexplained(u64),
+    /// A disk has a member's key, but that member has not registered with it.
+    #[error(
+        "key {key:#x} belongs to node {owner}, which has not registered with this disk, so the missing node may be using it; check the \
+         <unfence> devices of node {owner}, or turn the missing node off and run `fence_ack_manual`"
+    )]
+    Unclaimed {
+        /// The registered key.
+        key: u64,
+        /// The node that cluster.conf gives the key to.
+        owner: NodeId,
+    },
 }
 
 impl ScsiInitiator {
@@ -63,6 +82,10 @@ impl ScsiInitiator {
     }
 }
 
+fn temporary(key: u64) -> u64 {
+    (!key).max(1)
+}
+
 /// The keys of the node that a request is about.
 #[derive(Debug)]
 pub struct VictimKeys {
@@ -70,8 +93,12 @@ pub struct VictimKeys {
     pub primary: u64,
     /// The node's key for the other initiator.
     alternate: u64,
-    /// The keys that stay registered.
+    /// The keys of the other nodes.
     kept: BTreeSet<u64>,
+    /// Those of them that a startup fence removes anyway, because their owners are absent too.
+    absent: BTreeSet<u64>,
+    /// Those of them that a startup fence can neither remove nor keep, with their owners.
+    unclaimed: BTreeMap<u64, NodeId>,
     /// Whether the node has been a member of this cluster.
     was_member: bool,
     /// The default key of Pacemaker's first node. Pacemaker counts from 0, so its other keys are those that other nodes have for
@@ -87,40 +114,63 @@ impl VictimKeys {
         };
         let [primary, alternate] = both(run.node, run.parameters.get("key"))?;
         // A node with an invalid key has not registered.
-        let mut kept: BTreeSet<u64> = run
-            .other_keys
-            .iter()
-            .filter_map(|(node, key)| both(*node, key.as_ref()).ok())
-            .flatten()
-            .collect();
+        let others =
+            run.other_keys.iter().filter_map(|(node, key)| Some((*node, both(*node, key.as_ref()).ok()?)));
+        let others: Vec<(u64, NodeId)> =
+            others.flat_map(|(node, keys)| keys.map(|key| (key, node))).collect();
+        let state = &run.registrations;
+        let mut kept: BTreeSet<u64> = others.iter().map(|(key, _)| *key).collect();
+        let has_member =
+            |key: &u64| others.iter().any(|(of, node)| of == key && !state.absent.contains(node));
+        let absent = kept.iter().copied().filter(|key| !has_member(key)).collect();
+        let unclaimed =
+            others.iter().copied().filter(|(_, node)| state.unregistered.contains(node)).collect();
         let was_member = run.incarnation.is_some();
         let pacemaker_key = ScsiInitiator::Plinth.key(run, NodeId(0), None)?;
-        // This key is the only sign that an unseen node may share its key with a member. On kernel disks, see `Self::leftover`.
+        // This key is the only sign that an unseen node may share its key with a member. On kernel disks, see `Self::claimed`.
         if was_member && !run.has_seen_all && initiator == ScsiInitiator::Plinth {
             kept.insert(pacemaker_key);
         }
-        Ok(VictimKeys { primary, alternate, kept, was_member, pacemaker_key })
+        Ok(VictimKeys { primary, alternate, kept, absent, unclaimed, was_member, pacemaker_key })
     }
 
-    /// The node's key for the other initiator, unless another node has it. A node that joins with kernel disks removes it, because
-    /// every later fence would keep it, and it can be the key that Pacemaker gave to another node.
-    pub(crate) fn leftover(&self) -> Option<u64> {
-        Some(self.alternate).filter(|key| *key != self.primary && !self.kept.contains(key))
+    /// Returns the keys that the node claims on a disk that had the keys `registered` before it registered. They are its keys for both
+    /// initiators, because a fence of another node keeps both.
+    pub fn claimed(&self, registered: &[u64]) -> Vec<u64> {
+        let mut keys = vec![self.alternate, self.primary];
+        keys.dedup();
+        keys.retain(|key| registered.contains(key) && !self.kept.contains(key));
+        keys
+    }
+
+    /// Returns the key that the node's own paths have while it claims its keys. They stay registered that way, and so keep the
+    /// reservation in place.
+    pub fn temporary(&self) -> u64 {
+        temporary(self.primary)
     }
 
     /// Returns the keys to remove from a disk that has the keys `registered`. The node is fenced once this set is empty.
     ///
     /// # Errors
     /// The node has not been a member, and the disk was evidently last used with another configuration. The node may still be
-    /// running with that configuration, in which its key can be the one that another node has now.
+    /// running with that configuration, in which its key can be the one that another node has now. It also fails until the members have
+    /// claimed their keys.
     pub fn to_remove(&self, registered: &[u64]) -> Result<BTreeSet<u64>, ScsiKeyError> {
+        if let Some((&key, &owner)) = self.unclaimed.iter().find(|(key, _)| registered.contains(key)) {
+            return Err(ScsiKeyError::Unclaimed { key, owner });
+        }
         let remove: BTreeSet<u64> = registered
             .iter()
             .copied()
-            .filter(|key| *key == self.primary || !self.kept.contains(key))
+            .filter(|key| *key == self.primary || !self.kept.contains(key) || self.absent.contains(key))
             .collect();
         let is_foreign = !remove.contains(&self.primary) || remove.contains(&self.pacemaker_key);
-        match remove.iter().find(|key| ![self.primary, self.alternate].contains(key)) {
+        // An interrupted claim leaves a temporary key.
+        let is_temporary = |key: u64| self.kept.iter().chain([&self.primary]).any(|&of| temporary(of) == key);
+        let is_known = |key: u64| {
+            [self.primary, self.alternate].contains(&key) || self.absent.contains(&key) || is_temporary(key)
+        };
+        match remove.iter().find(|&&key| !is_known(key)) {
             Some(&unknown) if is_foreign && !self.was_member => Err(ScsiKeyError::Unexplained(unknown)),
             _ => Ok(remove),
         }
@@ -129,10 +179,8 @@ impl VictimKeys {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::time::Duration;
-
     use base::{Epoch, Incarnation, NodeIncarnation};
-    use ha_node::DeviceAction;
+    use ha_node::{DeviceAction, Registrations};
 
     use super::*;
 
@@ -154,6 +202,7 @@ pub(crate) mod tests {
             cluster_id: 0xddb4,
             has_seen_all: true,
             other_keys: vec![(NodeId(1), None), (NodeId(2), Some("b2".into()))],
+            registrations: Registrations { is_joining: true, ..Registrations::default() },
             by: NodeIncarnation {
                 cluster: "mycluster".into(),
                 node: NodeId(1),
@@ -202,6 +251,30 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn startup_fence_keeps_only_claimed_keys() {
+        let mut run = request(&[]);
+        run.registrations.unregistered = vec![NodeId(2)];
+        let kernel = |run: &FenceRun, registered: &[u64]| to_remove(run, ScsiInitiator::Kernel, registered);
+        assert_eq!(kernel(&run, &[0xddb4_0001, 0xddb4_0003]), Ok(vec![0xddb4_0003]));
+        assert_eq!(
+            kernel(&run, &[0xb2, 0xddb4_0003]),
+            Err(ScsiKeyError::Unclaimed { key: 0xb2, owner: NodeId(2) })
+        );
+        run.registrations = Registrations { absent: vec![NodeId(2)], ..Registrations::default() };
+        assert_eq!(kernel(&run, &[0xddb4_0001, 0xb2]), Ok(vec![0xb2]));
+    }
+
+    #[test]
+    fn node_claims_its_own_registered_keys() {
+        let claimed = |parameters: &[(&str, &str)], registered: &[u64]| {
+            VictimKeys::new(&request(parameters), ScsiInitiator::Kernel).unwrap().claimed(registered)
+        };
+        assert_eq!(claimed(&[], &[0xddb4_0003, 0x6c9d_0003, 0xb2]), [0x6c9d_0003, 0xddb4_0003]);
+        assert_eq!(claimed(&[("key", "a3")], &[0xa3, 0xa3, 0xddb4_0003]), [0xa3]);
+        assert_eq!(claimed(&[("key", "b2")], &[0xb2]), [0_u64; 0], "node 2 is using it");
+    }
+
+    #[test]
     fn fence_of_an_unseen_node_fails_if_it_may_run_with_another_configuration() {
         let run = request(&[]);
         let kernel = |registered: &[u64]| to_remove(&run, ScsiInitiator::Kernel, registered);
@@ -209,6 +282,7 @@ pub(crate) mod tests {
         assert_eq!(kernel(&[0xddb4_0001, 0x6c9d_0003]), Ok(vec![0x6c9d_0003]));
         assert_eq!(kernel(&[0x77, 0xddb4_0003]), Ok(vec![0x77, 0xddb4_0003]));
         assert_eq!(kernel(&[0x77, 0x6c9d_0003]), Err(ScsiKeyError::Unexplained(0x77)));
+        assert_eq!(kernel(&[!0xb2, !0xddb4_0003]), Ok(vec![!0xddb4_0003, !0xb2]), "temporary keys");
         // Pacemaker's keys.
         assert_eq!(
             to_remove(&run, ScsiInitiator::Plinth, &[0x6c9d_0000, 0x6c9d_0001, 0x6c9d_0003]),

@@ -3,16 +3,18 @@
 //! That program reports success whenever the key that it is given is absent, even if the victim has another key or the disk has
 //! no reservation. So the disks are read before and after it runs, with `sg_persist`, which the program also uses.
 
-use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use base::lock;
 use ha_conf::Parameters;
 use ha_conf::fence_agent::plain;
 use ha_node::FenceRun;
 use service::program::{Program, ProgramError};
 
-use crate::scsi_keys::{ScsiKeyError, VictimKeys};
+use crate::scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
 
 /// The exit code of sg3_utils for a unit attention, which the failed command has cleared.
 const UNIT_ATTENTION: i32 = 6;
@@ -20,6 +22,8 @@ const UNIT_ATTENTION: i32 = 6;
 const ATTEMPTS_MAX: usize = 20;
 /// The output limit, which is far above that of a full list of keys.
 const OUTPUT_BYTES_MAX: usize = 1 << 16;
+/// The directory in which the kernel describes block devices.
+const SYS_BLOCK: &str = "/sys/class/block";
 
 /// Why a fence of kernel disks is not proven.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +38,8 @@ pub(crate) enum KernelDiskError {
     Parameter(#[from] ScsiKeyError),
     #[error("{device}: cannot read the persistent reservations: {output}")]
     Unreadable { device: String, output: String },
+    #[error("{device}: sg_persist {action} failed: {output}")]
+    Unchanged { device: String, action: &'static str, output: String },
     #[error("{device}: {source}")]
     Key { device: String, source: ScsiKeyError },
     #[error("{device}: key {key:#x} is still registered")]
@@ -42,12 +48,21 @@ pub(crate) enum KernelDiskError {
         "{0}: the disk has no reservation for registrants, so any node can write; restart plinthd on this node to reserve it"
     )]
     NotReserved(String),
+    #[error(
+        "{0}: this node's key is not registered on every path; once all paths work, restart plinthd on this node"
+    )]
+    NotRegistered(String),
     #[error("{0}")]
     Agent(String),
 }
 
+/// The disks on which this node has claimed its keys since it joined.
+#[derive(Default)]
+pub(crate) struct ClaimedDisks(Mutex<BTreeSet<String>>);
+
 /// The disks of one request.
 pub(crate) struct KernelDisks<'a> {
+    run: &'a FenceRun,
     sg_persist: PathBuf,
     devices: Vec<&'a str>,
     deadline: Instant,
@@ -65,7 +80,7 @@ impl<'a> KernelDisks<'a> {
         if devices.is_empty() {
             return Err(KernelDiskError::NoDevices);
         }
-        Ok(KernelDisks { sg_persist, devices, deadline: Instant::now() + run.limit })
+        Ok(KernelDisks { run, sg_persist, devices, deadline: Instant::now() + run.limit })
     }
 
     /// Fences a node. `remove` runs the program for one key, with a timeout.
@@ -94,24 +109,107 @@ impl<'a> KernelDisks<'a> {
         self.check_reserved()
     }
 
-    /// Removes [`VictimKeys::leftover`] of this node, if a disk has it.
-    pub fn remove_leftover(
+    /// Registers this node and claims its keys (see [`VictimKeys::claimed`]). `register` runs the program, with a timeout.
+    pub fn unfence(
         &self,
         own: &VictimKeys,
-        remove: impl Fn(u64, Duration) -> Result<(), String>,
+        claimed: &ClaimedDisks,
+        register: impl Fn(Duration) -> Result<(), KernelDiskError>,
     ) -> Result<(), KernelDiskError> {
-        let Some(key) = own.leftover() else { return Ok(()) };
-        for device in &self.devices {
-            if self.keys(device)?.contains(&key) {
-                tracing::info!("fence_scsi: removing key {key:#x}");
-                return remove(key, self.time_left()).map_err(KernelDiskError::Agent);
+        let is_joining = self.run.registrations.is_joining;
+        let is_new = |device: &&str| is_joining || !lock(&claimed.0).contains(*device);
+        let earlier = self.devices.iter().copied().filter(is_new);
+        let earlier: Result<BTreeMap<_, _>, KernelDiskError> =
+            earlier.map(|device| Ok((device, own.claimed(&self.keys(device)?)))).collect();
+        // Run the program even if a disk is unreadable, because its error describes the cause better.
+        register(self.time_left())?;
+        let earlier = earlier?;
+        // The program registers no path while this node's key holds the reservation, even through another registrant.
+        let mut paths = BTreeSet::new();
+        let mut claims = Vec::new();
+        for &device in &self.devices {
+            let registered = self.register(device, own.primary)?;
+            let keys = earlier.get(device).filter(|keys| !keys.is_empty());
+            claims.extend(registered.first().cloned().zip(keys.cloned()));
+            paths.extend(registered);
+        }
+        if !claims.is_empty() {
+            if !is_joining {
+                std::thread::sleep(REGISTRATION_WINDOW);
+            }
+            self.claim(&paths, own, &claims)?;
+        }
+        lock(&claimed.0).extend(earlier.into_keys().map(String::from));
+        Ok(())
+    }
+
+    /// Removes the registrations of some keys, except those of `paths`. Each of `claims` is a path to a disk, and the keys to remove from it.
+    /// All disks are handled together, because two of them can be paths to one LUN. Every command fails if this node has been fenced.
+    fn claim(
+        &self,
+        paths: &BTreeSet<String>,
+        own: &VictimKeys,
+        claims: &[(String, Vec<u64>)],
+    ) -> Result<(), KernelDiskError> {
+        let (primary, temporary) = (own.primary, own.temporary());
+        paths.iter().try_for_each(|path| self.change(path, "--register", primary, temporary))?;
+        for (path, keys) in claims {
+            let registered = self.keys(path)?;
+            for &key in keys.iter().filter(|key| registered.contains(key)) {
+                tracing::info!("fence_scsi: {path}: removing the earlier registrations of key {key:#x}");
+                self.change(path, "--preempt-abort", temporary, key)?;
+            }
+        }
+        paths.iter().try_for_each(|path| self.change(path, "--register", temporary, primary))
+    }
+
+    /// Registers the working paths of `device`, and returns them.
+    fn register(&self, device: &str, key: u64) -> Result<Vec<String>, KernelDiskError> {
+        let (mut registered, mut failure) = (Vec::new(), None);
+        for path in paths(Path::new(SYS_BLOCK), device) {
+            match self.change(&path, "--register-ignore", 0, key) {
+                Ok(()) => registered.push(path),
+                Err(error) => {
+                    tracing::warn!("fence_scsi: {error}");
+                    failure = Some(error);
+                }
+            }
+        }
+        failure.filter(|_| registered.is_empty()).map_or(Ok(registered), Err)
+    }
+
+    /// Sends a PERSISTENT RESERVE OUT command through `path`, whose key is `own`.
+    fn change(&self, path: &str, action: &'static str, own: u64, key: u64) -> Result<(), KernelDiskError> {
+        let (own, key) = (format!("--param-rk={own:x}"), format!("--param-sark={key:x}"));
+        let mut arguments = vec!["--out", action, &own, &key];
+        if action == "--preempt-abort" {
+            arguments.push("--prout-type=5");
+        } else if self.run.parameters.contains_key("aptpl") && !is_aptpl_off(self.run) {
+            arguments.push("--param-aptpl");
+        }
+        let result = self.sg_persist(&arguments, path)?;
+        result.map(drop).map_err(|output| KernelDiskError::Unchanged { device: path.into(), action, output })
+    }
+
+    /// Checks that this node could fence another one: the disks are reserved, and each path of this node is a registrant.
+    pub fn check_ready(&self) -> Result<(), KernelDiskError> {
+        self.check_reserved()?;
+        let (run, me) = (self.run, self.run.by.node);
+        // A drill also has a request about this node itself.
+        let given = run.other_keys.iter().filter(|(node, _)| *node == me).map(|(_, key)| key.as_ref());
+        let given = given.chain((run.node == me).then(|| run.parameters.get("key")));
+        let own: Vec<u64> = given.filter_map(|key| ScsiInitiator::Kernel.key(run, me, key).ok()).collect();
+        for &device in &self.devices {
+            let registered = self.keys(device)?.iter().filter(|key| own.contains(key)).count();
+            if registered < paths(Path::new(SYS_BLOCK), device).len() {
+                return Err(KernelDiskError::NotRegistered(device.into()));
             }
         }
         Ok(())
     }
 
     /// Checks that only registrants can write to the disks.
-    pub fn check_reserved(&self) -> Result<(), KernelDiskError> {
+    fn check_reserved(&self) -> Result<(), KernelDiskError> {
         for &device in &self.devices {
             // The types are "registrants only" and "all registrants".
             let output = self.read("--read-reservation", device)?;
@@ -132,7 +230,14 @@ impl<'a> KernelDisks<'a> {
     }
 
     fn read(&self, action: &str, device: &str) -> Result<String, KernelDiskError> {
-        let arguments = ["--no-inquiry", "--in", "--readonly", action, &format!("--device={device}")];
+        self.sg_persist(&["--in", "--readonly", action], device)?
+            .map_err(|output| unreadable(device, &output))
+    }
+
+    /// Sends one command to `device`. The inner result has the output, and says whether the command succeeded.
+    fn sg_persist(&self, arguments: &[&str], device: &str) -> Result<Result<String, String>, ProgramError> {
+        let device = format!("--device={device}");
+        let arguments = [&["--no-inquiry"], arguments, &[device.as_str()]].concat();
         let mut output = String::new();
         for _ in 0..ATTEMPTS_MAX {
             let program = Program {
@@ -146,13 +251,24 @@ impl<'a> KernelDisks<'a> {
             let ended = program.run()?;
             output = ended.first(OUTPUT_BYTES_MAX);
             match ended.status.code() {
-                Some(0) => return Ok(output),
+                Some(0) => return Ok(Ok(output)),
                 Some(UNIT_ATTENTION) => {}
                 _ => break,
             }
         }
-        Err(unreadable(device, &output))
+        Ok(Err(plain(&output)))
     }
+}
+
+/// Returns the paths of a multipath device, each of which is a separate registrant. Any other device is its own only path.
+fn paths(sys_block: &Path, device: &str) -> Vec<String> {
+    let resolved = std::fs::canonicalize(device).unwrap_or_else(|_| device.into());
+    let slaves = sys_block.join(resolved.file_name().unwrap_or_default()).join("slaves");
+    let slaves = std::fs::read_dir(slaves).into_iter().flatten().flatten();
+    let mut found: Vec<String> =
+        slaves.flat_map(|slave| paths(sys_block, &format!("/dev/{}", slave.file_name().display()))).collect();
+    found.sort();
+    if found.is_empty() { vec![resolved.display().to_string()] } else { found }
 }
 
 /// Returns the program's parameters for `key`.
@@ -196,7 +312,6 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
-    use crate::scsi_keys::ScsiInitiator;
     use crate::scsi_keys::tests::{PROGRAMS, request};
 
     /// Answers like `sg_persist`. A disk is a file of keys, and is reserved if `DISK.type` exists.
@@ -280,25 +395,59 @@ fi"#;
             Err(KernelDiskError::StillRegistered { key: 0xddb4_0003, .. })
         ));
 
-        let leftovers = |keys: &str| {
-            dir.put("b", keys);
-            let asked = RefCell::new(Vec::new());
-            let remove = |key: u64, _| {
-                asked.borrow_mut().push(key);
-                Ok(())
-            };
-            let own = VictimKeys::new(&run, ScsiInitiator::Kernel).unwrap();
-            KernelDisks::with_reader(&run, sg_persist.clone())
-                .unwrap()
-                .remove_leftover(&own, remove)
-                .unwrap();
-            asked.take()
-        };
-        assert_eq!(leftovers("ddb40003\n6c9d0003\n6c9d0001\n"), [0x6c9d_0003]);
-        assert_eq!(leftovers("ddb40003\n6c9d0001\n"), [0_u64; 0]);
-
-        let check = |run: &FenceRun| KernelDisks::with_reader(run, sg_persist.clone())?.check_reserved();
+        let check = |run: &FenceRun| KernelDisks::with_reader(run, sg_persist.clone())?.check_ready();
+        dir.put("b", "b2\n");
+        assert!(matches!(check(&run), Err(KernelDiskError::NotRegistered(_))));
+        dir.put("b", "ddb40001\n");
+        check(&run).unwrap();
         assert!(matches!(check(&request(&[("devices", "/none")])), Err(KernelDiskError::Unreadable { .. })));
         assert!(matches!(check(&request(&[])), Err(KernelDiskError::NoDevices)));
+    }
+
+    /// A disk with registrations by path: `DISK.PATH` holds a path's key, and this node's path is `own`. Acts as both programs.
+    const REGISTRANTS: &str = r#"for word; do case $word in
+    --device=*) disk=${word#*=};; --param-rk=*) own=${word#*=};; --param-sark=*) key=${word#*=};;
+    --read-keys|--register|--register-ignore|--preempt-abort) action=$word;;
+esac; done
+case $action in
+--read-keys) echo "PR generation=0x1, $(cat "$disk".* | wc -l) registered reservation keys follow:"; sed 's/^/0x/' "$disk".*;;
+--register-ignore) echo "$key" >"$disk.own";;
+--register) grep -qx "$own" "$disk.own" && echo "$key" >"$disk.own" || exit 24;;
+--preempt-abort) grep -qx "$own" "$disk.own" && lost=$(grep -lx "$key" "$disk".*) && rm $lost || exit 24;;
+*) eval "$(grep -E '^(key|devices)=')"; echo "$key" >"$devices.own";;
+esac"#;
+
+    #[test]
+    fn unfencing_removes_other_registrants_of_the_nodes_keys() {
+        let _programs = PROGRAMS.lock();
+        let dir = world::TestDir::new();
+        let (program, claimed) = (dir.program("program", REGISTRANTS), ClaimedDisks::default());
+        let mut run = request(&[("devices", &dir.path("disk").display().to_string())]);
+        (run.verb, run.by.node) = (ha_node::DeviceAction::On, run.node);
+        let registrants = [("member", "ddb40001\n"), ("swapped", "ddb40003\n"), ("pacemaker", "6c9d0003\n")];
+        let mut survivors = |is_joining, claimed: &ClaimedDisks| {
+            for (path, key) in registrants {
+                dir.put(&format!("disk.{path}"), key);
+            }
+            run.registrations.is_joining = is_joining;
+            let disks = KernelDisks::with_reader(&run, program.clone());
+            crate::fence_agents::run_scsi(&program, &run, "web3", disks, claimed).unwrap();
+            assert_eq!(std::fs::read_to_string(dir.path("disk.own")).unwrap(), "ddb40003\n");
+            registrants.map(|(path, _)| dir.path(&format!("disk.{path}")).exists())
+        };
+        assert_eq!(survivors(true, &claimed), [true, false, false]);
+        assert_eq!(survivors(false, &claimed), [true; 3], "a disk in use is not claimed twice");
+        assert_eq!(survivors(true, &claimed), [true, false, false], "a node claims whenever it joins");
+        assert_eq!(survivors(false, &ClaimedDisks::default()), [true, false, false], "the disk is new");
+    }
+
+    #[test]
+    fn multipath_device_has_the_paths_of_its_slaves() {
+        let dir = world::TestDir::new();
+        for slave in ["dm-901/slaves/dm-900", "dm-900/slaves/sdzy", "dm-900/slaves/sdzx"] {
+            std::fs::create_dir_all(dir.path(slave)).unwrap();
+        }
+        assert_eq!(paths(&dir.path(""), "/dev/dm-901"), ["/dev/sdzx", "/dev/sdzy"]);
+        assert_eq!(paths(&dir.path(""), "/dev/sdzx"), ["/dev/sdzx"]);
     }
 }

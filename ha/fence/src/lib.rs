@@ -44,3 +44,4 @@ pub use api::*;
 pub use fuzz::fuzz;
 pub use plan::STALL_THRESHOLD;
 pub use state_machine::Fence;
+pub use unfence::Registrations;

@@ -19,6 +19,22 @@ use crate::plan::{self, MethodPlan};
 use crate::state::{FenceBroadcast, FenceMember, MemberIncarnation};
 use crate::{Cx, Fence};
 
+/// Which nodes have registered their `fence_scsi` keys.
+///
+/// A node that is absent at startup may be running with an earlier configuration, in which it has a key that now belongs to another
+/// node. That key is safe to keep only after its owner has registered, which removes all earlier registrations of the key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Registrations {
+    /// Whether this node has not been unfenced yet, so that it has no I/O in flight.
+    pub is_joining: bool,
+    /// Whether startup fencing has not finished yet.
+    pub is_starting: bool,
+    /// In a startup fence: the other nodes that are not members.
+    pub absent: Vec<NodeId>,
+    /// In a startup fence: the members that have not registered with the disks.
+    pub unregistered: Vec<NodeId>,
+}
+
 /// Tracks changes to members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its
 /// change.
 #[derive(Debug, Default)]
@@ -31,6 +47,8 @@ pub(crate) struct Unfencing {
     earlier_keys: BTreeMap<NodeId, ReservationKeys>,
     /// Whether this node's configuration may differ from the cluster's.
     is_conf_in_doubt: bool,
+    /// The startup fences that were under way when this incarnation joined, each with its number of failed attempts at that time.
+    earlier_fences: Option<(MemberIncarnation, BTreeMap<NodeId, u32>)>,
     /// The `config_version` of this node's current attempt.
     attempt: u64,
     /// Why this node's last attempt failed.
@@ -63,6 +81,27 @@ impl Fence {
             let keys = keys.as_ref().or(self.unfencing.earlier_keys.get(&node));
             keys.is_some_and(|keys| keys.differ_in(next, node))
         })
+    }
+
+    /// Returns the state of the registrations with `disks`, for a request about `target`.
+    pub fn registrations(&self, target: NodeId, disks: &[&str]) -> Registrations {
+        let own = self.shared.as_ref().and_then(|shared| shared.members.get(&self.me));
+        let (is_joining, is_starting) = (!own.is_some_and(|member| member.usable), !self.is_begun());
+        let mut state = Registrations { is_joining, is_starting, ..Registrations::default() };
+        let Some(shared) = self.shared.as_ref().filter(|shared| !shared.seen.contains(&target)) else {
+            return state;
+        };
+        for node in self.conf.nodes.iter().filter(|node| node.id != target) {
+            let Some(member) = shared.members.get(&node.id) else {
+                state.absent.push(node.id);
+                continue;
+            };
+            let is_unfenced = member.usable && !self.unfencing.is_pending(node.id, member.life);
+            if !is_unfenced || !self.conf.registers_with(node, disks) {
+                state.unregistered.push(node.id);
+            }
+        }
+        state
     }
 
     /// Sets whether this node's configuration is known to be the cluster's. Returns whether that has changed.
@@ -134,7 +173,9 @@ impl Fence {
         let way = plan::unfencing(&self.conf, self.me);
         if way.steps.is_empty() && way.fault.is_none() {
             self.report_unfenced(life);
-        } else if !(self.unfencing.is_conf_in_doubt && uses_reservations(&way)) {
+        } else if !(uses_reservations(&way)
+            && (self.awaits_startup_fence(life) || self.unfencing.is_conf_in_doubt))
+        {
             let job = FenceJob::new(
                 Some(life),
                 false,
@@ -144,6 +185,20 @@ impl Fence {
             );
             self.jobs.insert(self.me, FenceJob { unfences: true, ..job });
         }
+    }
+
+    /// Whether an attempt at a startup fence may still be running that began while this node was absent. It would remove this node's key.
+    fn awaits_startup_fence(&mut self, life: MemberIncarnation) -> bool {
+        let victims = self.shared.iter().flat_map(|shared| &shared.victims);
+        let fences: BTreeMap<NodeId, u32> = victims
+            .filter(|(_, victim)| victim.life.is_none())
+            .filter(|(node, _)| plan::fencing(&self.conf, **node, false).iter().any(uses_reservations))
+            .map(|(&node, victim)| (node, victim.failed))
+            .collect();
+        let earlier = &mut self.unfencing.earlier_fences;
+        earlier.take_if(|(of, _)| *of != life);
+        let (_, earlier) = earlier.get_or_insert_with(|| (life, fences.clone()));
+        earlier.iter().any(|(node, failed)| fences.get(node) == Some(failed))
     }
 
     /// Tells the members that this node's devices have succeeded.

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub use base::cluster::{Member, MemberStanding, View};
 use base::{Entropy, Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
 use ha_conf::{ClusterConf, Parameters};
-pub use ha_fence::{DeviceAction, DrillCheck};
+pub use ha_fence::{DeviceAction, DrillCheck, Registrations};
 pub use ha_link::{ClusterKey, Datagram};
 pub use ha_membership::PersistedMembership;
 
@@ -114,13 +114,14 @@ pub struct FenceRun {
     pub has_seen_all: bool,
     /// For `fence_scsi`: the keys of the other nodes. `None` stands for a node's default key.
     pub other_keys: Vec<(NodeId, Option<String>)>,
+    /// For `fence_scsi`: which of those keys have been registered by their owners.
+    pub registrations: Registrations,
 }
 
 impl FenceRun {
     /// Returns the disks that the `devices` parameter of `fence_scsi` lists.
     pub fn devices(&self) -> Vec<&str> {
-        let names = self.parameters.get("devices").map_or("", String::as_str);
-        names.split([',', ' ']).filter(|name| !name.is_empty()).collect()
+        ha_conf::reserved_disks(&self.parameters)
     }
 
     /// Returns the latest incarnation to fence, in the form that storage uses.

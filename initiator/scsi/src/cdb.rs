@@ -166,6 +166,8 @@ pub fn read_reservation(allocation: u16) -> Cdb {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ReserveAction {
+    /// REGISTER: changes the key of a registered path, and fails on any other.
+    Register = 0x00,
     /// RESERVE.
     Reserve = 0x01,
     /// PREEMPT AND ABORT: removes all registrations with the given key, and aborts their commands.
@@ -183,7 +185,7 @@ pub const RESERVE_LIST_BYTES: usize = 24;
 pub fn persistent_reserve_out(action: ReserveAction) -> Cdb {
     let mut c = of(0x5f);
     c[1] = action as u8;
-    if action != ReserveAction::RegisterAndIgnore {
+    if !matches!(action, ReserveAction::Register | ReserveAction::RegisterAndIgnore) {
         c[2] = REGISTRANTS_ONLY;
     }
     put(&mut c, 5, &(RESERVE_LIST_BYTES as u32).to_be_bytes());

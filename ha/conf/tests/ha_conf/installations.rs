@@ -4,7 +4,7 @@
 use plinth_ha_conf as ha_conf;
 
 use ha_conf::fence_agent::FenceAgentMetadata;
-use ha_conf::{AgentProbe, Diagnostic, FenceDaemon, ParsedConf, Timers, check_agents, read};
+use ha_conf::{AgentProbe, Diagnostic, FenceDaemon, ParsedConf, Timers, check_agents, read, unknown_agents};
 
 /// Builds a complete file with two nodes and the extra XML in `inside`.
 fn pair(inside: &str) -> String {
@@ -252,4 +252,28 @@ fn parameters_are_checked_against_agent_metadata() {
         FenceAgentMetadata::of_built_in(&p["agent"]).map_or(AgentProbe::Silent, AgentProbe::Told)
     });
     assert!(told(&said).contains(&"4: fence_plinth needs ipaddr for web1".to_owned()), "{said:?}");
+}
+
+#[test]
+fn agent_of_unknown_kind_is_noted_until_its_kind_is_declared() {
+    let notes = |text: &str| unknown_agents(text, |_| AgentProbe::Silent);
+    let text = pair("");
+    let [note] = &notes(&text)[..] else { panic!("expected one note for the device") };
+    assert!(note.line == 5 && note.message.contains("action=\"reboot\""), "{note}");
+    for (actions, expected) in [("", 1), ("<action name='off'/>", 0), ("<action name='reboot'/>", 0)] {
+        let xml = format!("<resource-agent name='fence_apc'><actions>{actions}</actions></resource-agent>");
+        let probe = AgentProbe::Told(FenceAgentMetadata::parse(&xml).unwrap());
+        assert_eq!(unknown_agents(&text, |_| probe.clone()).len(), expected, "{actions}");
+    }
+    for (old, new) in [
+        ("login=", "action=\"reboot\" login="),
+        ("port=", "action=\"off\" port="),
+        ("</method>", "<device name=\"apc\" action=\"on\"/></method>"),
+        ("</fence>", "</fence><unfence><device name=\"apc\"/></unfence>"),
+        ("fence_apc", "fence_brocade"),
+    ] {
+        let declared = text.replace(old, new);
+        assert!(read(&declared).is_ok() && notes(&declared).is_empty(), "{new}");
+    }
+    assert_eq!(notes(&text.replace("port=\"1\"", "port=\"1\" action=\"reboot\"")).len(), 1, "web2 stays off");
 }

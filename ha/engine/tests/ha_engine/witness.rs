@@ -107,6 +107,7 @@ impl World {
             cluster_id: 1,
             has_seen_all: false,
             other_keys: Vec::new(),
+            registrations: ha_node::Registrations::default(),
         }
     }
 

@@ -258,6 +258,7 @@ impl Node {
                     self.arbiter.asked(node);
                 }
                 let (by, other_keys) = (self.life(), self.conf.other_reservation_keys(node));
+                let registrations = self.fence.registrations(node, &ha_conf::reserved_disks(&parameters));
                 let run = FenceRun {
                     id,
                     device,
@@ -272,6 +273,7 @@ impl Node {
                     cluster_id: self.conf.cluster_id(),
                     has_seen_all: self.conf.nodes.iter().all(|node| self.has_seen(node.id)),
                     other_keys,
+                    registrations,
                 };
                 self.tally.asked(&run);
                 self.outputs.push_back(NodeOutput::Run(run));

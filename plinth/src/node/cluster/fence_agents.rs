@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base::Root;
 use ha_engine::witness::fence_plinth;
@@ -11,14 +10,10 @@ use ha_engine::{BuiltInFencer, FenceAgentError, read_key};
 use ha_node::{DeviceAction, FenceRun};
 
 use super::fence_scsi::{self, RegisteredKey, ScsiFenceAgent};
-use super::{MembershipStatus, seat};
 use crate::node::attachments;
 use crate::node::context::{NodeContext, names_of};
 use crate::node::initiator;
 use crate::node::membership::Membership;
-
-/// When `fence_scsi` is added to a running cluster, the time for all members to register before the first one reserves a disk.
-const REGISTRATION_WINDOW: Duration = Duration::from_secs(2);
 
 /// Returns the dispatcher for the built-in agents. Each call runs on its own thread, and may take as long as the request's
 /// timeout.
@@ -60,10 +55,8 @@ fn reservations(
         Ok(initiator) => initiator,
         Err(why) => return Some(Err(why.into())),
     };
-    let coming = || running.is_coming_up();
-    let is_in_use = run.verb == DeviceAction::On && seat(context) == MembershipStatus::In;
-    let reserve_delay = if is_in_use { REGISTRATION_WINDOW } else { Duration::ZERO };
-    Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, coming: &coming, reserve_delay }.run(run))
+    let (coming, is_incomplete) = (&|| running.is_coming_up(), &|| running.has_pending_logins());
+    Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, coming, is_incomplete }.run(run))
 }
 
 fn storage(root: &Root, run: &FenceRun) -> Result<(), FenceAgentError> {

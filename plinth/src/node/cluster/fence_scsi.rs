@@ -15,7 +15,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use ha_engine::{FenceAgentError, ScsiInitiator, VictimKeys, is_aptpl_off};
+use ha_engine::{FenceAgentError, REGISTRATION_WINDOW, ScsiInitiator, VictimKeys, is_aptpl_off};
 use ha_node::{DeviceAction, FenceRun};
 use initiator_engine::api::{DiskView, PathView};
 use initiator_engine::{Initiator, RawCommand, RawResponse};
@@ -34,6 +34,10 @@ const KEYS_BYTES: u16 = 4096;
 /// The reservation types that let only registrants write: held by one registrant (5) or by all (7).
 const RESERVATION_TYPES: [u8; 2] = [REGISTRANTS_ONLY, 7];
 
+/// Why a node without `devices` does not register before startup fencing has finished.
+const INCOMPLETE: &str = "an automatic session has not logged in, so this node may be missing a disk; restore the session, list the disks in \
+                          `devices`, or turn the missing nodes off and run `fence_ack_manual`";
+
 /// The key that this node registered, and the disks with which it registered.
 #[derive(Debug, Default)]
 pub struct RegisteredKey(Mutex<(Option<u64>, BTreeSet<String>)>);
@@ -48,8 +52,8 @@ pub struct ScsiFenceAgent<'a> {
     pub name_of: &'a dyn Fn(&str) -> String,
     /// Whether some of this node's sessions are still logging in.
     pub coming: &'a dyn Fn() -> bool,
-    /// How long `on` waits between registering and reserving. A reservation fails the writes of members that have not registered yet.
-    pub reserve_delay: Duration,
+    /// Whether some of this node's automatic sessions are missing, even after their first attempt.
+    pub is_incomplete: &'a dyn Fn() -> bool,
 }
 
 /// Why an operation on a LUN failed.
@@ -86,9 +90,9 @@ impl ScsiFenceAgent<'_> {
                     "only the node itself can register with its disks: its <unfence> is to name the device";
                 return Err(why.to_owned().into());
             }
-            return self.register_all(run, keys.primary);
+            return self.register_all(run, &keys);
         }
-        let own = self.registered.lock().0;
+        let (own, deadline) = (self.registered.lock().0, Instant::now() + run.limit);
         let own = own.map_or_else(|| ScsiInitiator::Plinth.key(run, run.by.node, None), Ok)?;
         let (disks, missing) = self.find(run)?;
         if let Some(name) = missing.first() {
@@ -98,7 +102,11 @@ impl ScsiFenceAgent<'_> {
             DeviceAction::Off if keys.primary == own => {
                 return Err("a node does not fence itself".to_owned().into());
             }
-            DeviceAction::Off => self.each(run, &disks, |unit| unit.preempt(own, &keys))?,
+            DeviceAction::Off => match self.each(run, &disks, |unit| unit.preempt(own, &keys, deadline)) {
+                // It was an earlier incarnation that was fenced.
+                Err(LunError::Refused(why)) if run.registrations.is_joining => return Err(why.into()),
+                result => result?,
+            },
             DeviceAction::Status => self.each(run, &disks, |unit| unit.check(own))?,
             DeviceAction::Reboot | DeviceAction::On => {
                 return Err("fence_scsi knows on, off and status".to_owned().into());
@@ -130,14 +138,20 @@ impl ScsiFenceAgent<'_> {
         Ok((found, missing))
     }
 
-    /// Registers with every disk, after waiting for sessions that are still logging in.
-    fn register_all(&self, run: &FenceRun, key: u64) -> Result<(), FenceAgentError> {
+    /// Registers with every disk and claims this node's keys, after waiting for sessions that are still logging in.
+    fn register_all(&self, run: &FenceRun, own: &VictimKeys) -> Result<(), FenceAgentError> {
         let end = Instant::now() + run.limit / 2;
         let named = !run.devices().is_empty();
         let disks = loop {
             let late = Instant::now() >= end;
+            // Query the sessions before the disks, so that the disks of a login that ends in between are not missed.
+            let (is_coming, is_incomplete) = ((self.coming)(), (self.is_incomplete)());
             match self.find(run) {
-                Ok((disks, missing)) if missing.is_empty() && (named || late || !(self.coming)()) => {
+                Ok((disks, missing)) if missing.is_empty() && (late || !is_coming) => {
+                    // A startup fence relies on this node having claimed its key on every disk.
+                    if !named && is_incomplete && run.registrations.is_starting {
+                        return Err(INCOMPLETE.to_owned().into());
+                    }
                     break disks;
                 }
                 Ok((_, missing)) if late => {
@@ -147,30 +161,41 @@ impl ScsiFenceAgent<'_> {
                 _ => std::thread::sleep(RETRY_DELAY),
             }
         };
-        let aptpl = !is_aptpl_off(run);
+        let (key, aptpl, is_joining) = (own.primary, !is_aptpl_off(run), run.registrations.is_joining);
+        if is_joining {
+            self.registered.lock().1.retain(|name| disks.iter().all(|disk| disk.device != *name));
+        }
         let mut registered = Vec::new();
         for disk in disks {
-            match self.register(&disk, key, aptpl) {
-                Ok(()) => registered.push(disk),
+            let is_claimed = self.registered.lock().1.contains(&disk.device);
+            let earlier =
+                if is_claimed { Ok(Vec::new()) } else { self.on_any_path(&disk, |unit| unit.keys()) };
+            match earlier.and_then(|keys| Ok((keys, self.register(&disk, key, aptpl)?))) {
+                Ok((keys, paths)) => registered.push((disk, own.claimed(&keys), paths)),
                 Err(LunError::Unsupported(why)) if !named => tracing::info!("fence_scsi: {why}"),
                 Err(error) => return Err(error.into()),
             }
         }
         self.registered.lock().0 = Some(key);
-        if !registered.is_empty() {
-            std::thread::sleep(self.reserve_delay);
-            self.each(run, &registered, |unit| unit.hold(key))?;
+        if !is_joining && !registered.is_empty() {
+            std::thread::sleep(REGISTRATION_WINDOW);
+        }
+        for (disk, earlier, paths) in &registered {
+            claim(paths, own, earlier, aptpl)?;
+            // From now on, a missing key means that this node has been fenced.
+            self.registered.lock().1.insert(disk.device.clone());
+            self.on_any_path(disk, |unit| unit.hold(key))?;
         }
         Ok(())
     }
 
-    /// Registers through all working paths.
-    fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<(), LunError> {
+    /// Registers through all working paths, and returns them.
+    fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<Vec<LunPath<'_>>, LunError> {
         let mut last = LunError::Path(format!("{}: no path works", disk.device));
-        let mut done = false;
-        for path in &disk.paths {
-            match self.unit(disk, path).register(key, aptpl) {
-                Ok(()) => done = true,
+        let mut registered = Vec::new();
+        for unit in disk.paths.iter().map(|path| self.unit(disk, path)) {
+            match unit.register(key, aptpl) {
+                Ok(()) => registered.push(unit),
                 Err(LunError::Path(why)) => {
                     tracing::warn!(
                         "fence_scsi: {why}: this path cannot write when it is back, until the node is unfenced again"
@@ -180,11 +205,7 @@ impl ScsiFenceAgent<'_> {
                 Err(error) => return Err(error),
             }
         }
-        if !done {
-            return Err(last);
-        }
-        self.registered.lock().1.insert(disk.device.clone());
-        Ok(())
+        if registered.is_empty() { Err(last) } else { Ok(registered) }
     }
 
     /// Runs `act` on each disk, through the first path that responds.
@@ -196,14 +217,7 @@ impl ScsiFenceAgent<'_> {
     ) -> Result<(), LunError> {
         let mut any = false;
         for disk in disks {
-            let mut result = Err(LunError::Path(format!("{}: no path works", disk.device)));
-            for path in &disk.paths {
-                result = act(&self.unit(disk, path));
-                if !matches!(result, Err(LunError::Path(_))) {
-                    break;
-                }
-            }
-            match result {
+            match self.on_any_path(disk, &act) {
                 Err(LunError::Unsupported(_)) if run.devices().is_empty() => {}
                 done => {
                     done?;
@@ -218,11 +232,42 @@ impl ScsiFenceAgent<'_> {
         }
     }
 
+    /// Runs `act` through the first path of `disk` that responds.
+    fn on_any_path<T>(
+        &self,
+        disk: &DiskView,
+        act: impl Fn(&LunPath<'_>) -> Result<T, LunError>,
+    ) -> Result<T, LunError> {
+        let mut result = Err(LunError::Path(format!("{}: no path works", disk.device)));
+        for path in &disk.paths {
+            result = act(&self.unit(disk, path));
+            if !matches!(result, Err(LunError::Path(_))) {
+                break;
+            }
+        }
+        result
+    }
+
     fn unit<'b>(&'b self, disk: &DiskView, path: &PathView) -> LunPath<'b> {
         let was_registered = self.registered.lock().1.contains(&disk.device);
         let name = format!("{} by {}", disk.device, path.portal);
-        LunPath { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered }
+        let paths = disk.paths.iter().filter(|path| path.is_usable()).count();
+        LunPath { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered, paths }
     }
+}
+
+/// Removes the registrations of `keys` (see [`VictimKeys::claimed`]), except those of `paths`. Every command fails if this node has been
+/// fenced in the meantime.
+fn claim(paths: &[LunPath<'_>], own: &VictimKeys, keys: &[u64], aptpl: bool) -> Result<(), LunError> {
+    let Some(first) = paths.first().filter(|_| !keys.is_empty()) else { return Ok(()) };
+    let (primary, temporary) = (own.primary, own.temporary());
+    paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, primary, temporary, aptpl))?;
+    let registered = first.keys()?;
+    for &key in keys.iter().filter(|key| registered.contains(key)) {
+        tracing::info!("fence_scsi: {}: removing the earlier registrations of key {key:#x}", first.name);
+        first.reserve(ReserveAction::PreemptAndAbort, temporary, key, false)?;
+    }
+    paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, temporary, primary, aptpl))
 }
 
 /// Whether `devices` names only kernel disks, which Debian's agent of the same name handles.
@@ -245,6 +290,8 @@ struct LunPath<'a> {
     sid: u32,
     lun: u32,
     was_registered: bool,
+    /// The number of working paths to the disk.
+    paths: usize,
 }
 
 impl LunPath<'_> {
@@ -266,6 +313,10 @@ impl LunPath<'_> {
                 (Status::Busy | Status::TaskSetFull, _) => std::thread::sleep(RETRY_DELAY),
                 (Status::CheckCondition, _) => {
                     return Err(LunError::Unit(format!("{}: {}", self.name, answer.sense)));
+                }
+                // Another path may be registered.
+                (Status::ReservationConflict, _) => {
+                    return Err(LunError::Path(format!("{}: reservation conflict", self.name)));
                 }
                 (status, _) => return Err(LunError::Unit(format!("{}: {status:?}", self.name))),
             }
@@ -345,6 +396,13 @@ impl LunPath<'_> {
             }
             error => error,
         })?;
+        let registered = self.keys()?.iter().filter(|&&key| key == own).count();
+        if registered < self.paths {
+            return Err(LunError::Unit(format!(
+                "{}: only {registered} of {} paths are registered; restart plinthd on this node to register the others",
+                self.name, self.paths
+            )));
+        }
         self.is_reserved()
     }
 
@@ -359,7 +417,7 @@ impl LunPath<'_> {
     }
 
     /// Removes the victim's keys and aborts its outstanding commands.
-    fn preempt(&self, own: u64, victim: &VictimKeys) -> Result<(), LunError> {
+    fn preempt(&self, own: u64, victim: &VictimKeys, deadline: Instant) -> Result<(), LunError> {
         // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
         // registrations.
         if self.was_registered && self.keys()?.is_empty() {
@@ -371,11 +429,17 @@ impl LunPath<'_> {
         }
         self.is_registered(own)?;
         self.hold(own)?;
-        let to_remove = || {
-            let others: Vec<u64> = self.keys()?.into_iter().filter(|&key| key != own).collect();
-            victim.to_remove(&others).map_err(|e| LunError::Unit(format!("{}: {e}", self.name)))
+        let to_remove = || -> Result<BTreeSet<u64>, LunError> {
+            let keys = victim.to_remove(&self.keys()?);
+            let mut keys = keys.map_err(|e| LunError::Unit(format!("{}: {e}", self.name)))?;
+            keys.remove(&own);
+            Ok(keys)
         };
         for key in to_remove()? {
+            // After the timeout, the cluster lets absent nodes register again.
+            if Instant::now() >= deadline {
+                return Err(LunError::Unit(format!("{}: timed out", self.name)));
+            }
             tracing::info!("fence_scsi: {}: removing key {key:#x}", self.name);
             self.reserve(ReserveAction::PreemptAndAbort, own, key, false)?;
         }

@@ -120,6 +120,11 @@ impl AutoLogin {
         self.list().waiting.iter().any(|w| w.attempts == 0)
     }
 
+    /// Whether any login has not succeeded yet.
+    pub fn is_pending(&self) -> bool {
+        !self.list().waiting.is_empty()
+    }
+
     /// The sessions that are still missing, with the reason.
     pub fn missing(&self) -> Vec<String> {
         let list = self.list();

@@ -62,6 +62,11 @@ impl RunningInitiator {
         self.startup().is_some_and(AutoLogin::is_new)
     }
 
+    /// Whether any automatic session has not logged in yet.
+    pub fn has_pending_logins(&self) -> bool {
+        self.startup().is_some_and(AutoLogin::is_pending)
+    }
+
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
     pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), String> {
         if let Some(startup) = self.startup() {

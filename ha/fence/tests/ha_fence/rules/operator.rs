@@ -2,7 +2,7 @@
 
 use base::NodeId;
 use ha_conf::{ClusterConf, Quorumd};
-use plinth_ha_fence::{DeviceAction, FenceProof, FenceRefusal};
+use plinth_ha_fence::{DeviceAction, FenceProof, FenceRefusal, Registrations};
 
 use super::cluster::{CONTINUING, Cluster, FRESH, conf, device};
 
@@ -69,6 +69,57 @@ fn members_register_when_reservations_are_added() {
     c.pass(100);
     c.view(true, &[(1, CONTINUING), (2, CONTINUING)]);
     assert_eq!(c.run().verb, DeviceAction::Off);
+}
+
+#[test]
+fn startup_fence_trusts_only_the_keys_of_registered_members() {
+    let mut conf = conf(6, &[&["scsi"]]);
+    conf.nodes.iter_mut().for_each(|node| node.unfence = vec![device("scsi")]);
+    conf.nodes[2].unfence = vec![device("scsi devices=a,b")];
+    conf.nodes[3].unfence.clear();
+    let mut c = Cluster::new(conf, &[1, 2, 3, 4]);
+    assert!(c.at(1).registrations(NodeId(1), &[]).is_joining);
+    for run in std::mem::take(&mut c.runs).iter().filter(|run| run.by != 2) {
+        c.answer(run, Ok(()));
+    }
+    let expected = |unregistered: &[u32]| Registrations {
+        is_joining: false,
+        is_starting: true,
+        absent: vec![NodeId(5)],
+        unregistered: unregistered.iter().copied().map(NodeId).collect(),
+    };
+    assert_eq!(c.at(1).registrations(NodeId(6), &["b"]), expected(&[2, 4]));
+    assert_eq!(c.at(1).registrations(NodeId(6), &["b", "c"]), expected(&[2, 3, 4]));
+    assert_eq!(c.at(1).registrations(NodeId(6), &[]), expected(&[2, 3, 4]));
+    let of_member = c.at(1).registrations(NodeId(3), &[]);
+    assert!(of_member.absent.is_empty() && of_member.unregistered.is_empty(), "a member has a known key");
+}
+
+#[test]
+fn joining_node_registers_only_after_a_running_startup_fence() {
+    for (result, five_joins) in [(Ok(()), false), (Err("timeout"), false), (Ok(()), true)] {
+        let mut conf = conf(5, &[&["scsi"]]);
+        conf.nodes.iter_mut().for_each(|node| node.unfence = vec![device("scsi")]);
+        let mut c = Cluster::new(conf, &[1, 2, 3]);
+        for run in std::mem::take(&mut c.runs) {
+            c.answer(&run, Ok(()));
+        }
+        c.pass(6);
+        let (four, five) = (c.runs.remove(0), c.run());
+        assert_eq!((four.node, five.node), (4, 5));
+        c.answer(&four, Ok(()));
+        c.start(4);
+        let mut members = vec![(1, CONTINUING), (2, CONTINUING), (3, CONTINUING), (4, FRESH)];
+        if five_joins {
+            c.start(5);
+            members.push((5, FRESH));
+        }
+        c.view(true, &members);
+        c.pass(1);
+        assert!(c.runs.is_empty(), "the fence of node 5 may remove node 4's key: {:?}", c.runs);
+        c.answer(&five, result);
+        assert!(c.runs.iter().any(|run| (run.by, run.verb) == (4, DeviceAction::On)), "{:?}", c.runs);
+    }
 }
 
 /// Builds a configuration in which node 3 is fenced and unfenced by `scsi`, a device name with its parameters.

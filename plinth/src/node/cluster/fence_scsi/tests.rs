@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use block::{IoErrorKind, Registry};
+use ha_node::Registrations;
 use initiator_engine::api::ConnectParams;
 use reactor::{BlockingDevice, ReactorThread};
 
@@ -22,6 +23,8 @@ struct Host {
     registry: Arc<Registry>,
     initiator: Initiator,
     registered: RegisteredKey,
+    registrations: Registrations,
+    connect: ConnectParams,
 }
 
 impl Host {
@@ -36,8 +39,17 @@ impl Host {
         };
         // Two paths, each of which registers separately.
         initiator.login(&connect).unwrap();
-        initiator.login(&ConnectParams { qualifier: 1, ..connect }).unwrap();
-        Host { id: NodeId(id), home, registry, initiator, registered: RegisteredKey::default() }
+        initiator.login(&ConnectParams { qualifier: 1, ..connect.clone() }).unwrap();
+        let registrations = Registrations { is_joining: true, ..Registrations::default() };
+        Host {
+            id: NodeId(id),
+            home,
+            registry,
+            initiator,
+            registered: RegisteredKey::default(),
+            registrations,
+            connect,
+        }
     }
 
     fn run(&self, verb: DeviceAction, node: u32, parameters: &[(&str, &str)]) -> Result<(), FenceAgentError> {
@@ -68,13 +80,14 @@ impl Host {
             cluster_id: 0xddb4,
             has_seen_all: true,
             other_keys,
+            registrations: self.registrations.clone(),
         };
         let agent = ScsiFenceAgent {
             initiator: &self.initiator,
             registered: &self.registered,
             name_of: &|name| name.to_owned(),
             coming: &|| false,
-            reserve_delay: Duration::ZERO,
+            is_incomplete: &|| true,
         };
         agent.run(&run)
     }
@@ -100,9 +113,8 @@ fn words(result: Result<(), FenceAgentError>) -> String {
     result.unwrap_err().to_string()
 }
 
-#[test]
-fn fenced_node_cannot_write_while_others_can() {
-    let folder = world::TestDir::new();
+/// Starts a target with one LUN, and three hosts that are logged in to it.
+fn start(folder: &world::TestDir) -> (Daemon, [Host; 3]) {
     let image = folder.path("lun");
     std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();
     let conf = format!("<target {IQN}>\n backing-store {}\n</target>\n", image.display());
@@ -119,9 +131,56 @@ fn fenced_node_cannot_write_while_others_can() {
         ..DaemonOptions::default()
     };
     let target = Daemon::start(setup, None).unwrap();
+    (target, [1, 2, 3].map(|id| Host::new(id, port)))
+}
 
-    let hosts = [1, 2, 3].map(|id| Host::new(id, port));
-    let [one, two, three] = &hosts;
+#[test]
+fn startup_fence_stops_a_node_that_has_a_members_key() {
+    let folder = world::TestDir::new();
+    let (target, mut hosts) = start(&folder);
+    let [one, two, three] = &mut hosts;
+    one.registrations.is_starting = true;
+    assert_eq!(words(one.run(DeviceAction::On, 1, &[])), INCOMPLETE);
+    one.registrations.is_starting = false;
+    // Node 3 runs with a configuration in which it has node 2's key. In the first round it also holds the reservation.
+    for is_joining in [true, false] {
+        three.run(DeviceAction::On, 3, &[("key", "6c9d0002")]).unwrap();
+        one.run(DeviceAction::On, 1, &[]).unwrap();
+        one.registrations.unregistered = vec![NodeId(2)];
+        let error = words(one.run(DeviceAction::Off, 3, &[]));
+        assert!(error.contains("0x6c9d0002") && error.contains("fence_ack_manual"), "{error}");
+        assert_eq!(three.write(), Ok(()));
+
+        (two.registered, two.registrations.is_joining) = (RegisteredKey::default(), is_joining);
+        two.run(DeviceAction::On, 2, &[]).unwrap();
+        one.registrations.unregistered.clear();
+        one.run(DeviceAction::Off, 3, &[]).unwrap();
+        assert_eq!(three.write(), Err(IoErrorKind::ReservationConflict));
+        assert_eq!((one.write(), two.write()), (Ok(()), Ok(())));
+        two.run(DeviceAction::Status, 3, &[]).unwrap();
+    }
+    // A path that logs in later is not registered.
+    two.initiator.login(&ConnectParams { qualifier: 2, ..two.connect.clone() }).unwrap();
+    let error = words(two.run(DeviceAction::Status, 3, &[]));
+    assert!(error.contains("only 2 of 3 paths"), "{error}");
+    // A fence skips an unregistered path.
+    let path = one.initiator.disks().unwrap().remove(0).paths.remove(0);
+    let (out, limit) = (cdb::reserve_list(0, 0, false).to_vec(), COMMAND_TIMEOUT);
+    let cdb = cdb::persistent_reserve_out(ReserveAction::RegisterAndIgnore);
+    let unregistered = one.initiator.command(path.sid, path.lun, RawCommand { cdb, out, room: 0, limit });
+    assert_eq!(unregistered.unwrap().status, Status::Good);
+    one.registrations.is_joining = false;
+    one.run(DeviceAction::Off, 2, &[]).unwrap();
+    assert_eq!(two.write(), Err(IoErrorKind::ReservationConflict));
+    drop(hosts);
+    target.stop(Duration::from_secs(30)).unwrap();
+}
+
+#[test]
+fn fenced_node_cannot_write_while_others_can() {
+    let folder = world::TestDir::new();
+    let (target, mut hosts) = start(&folder);
+    let [one, ..] = &hosts;
     assert!(
         words(one.run(DeviceAction::Off, 3, &[])).contains("<unfence>"),
         "who is not registered cannot fence"
@@ -131,6 +190,8 @@ fn fenced_node_cannot_write_while_others_can() {
         host.run(DeviceAction::Status, 3, &[]).unwrap();
     }
     assert!(hosts.iter().all(|h| h.write().is_ok()));
+    let [one, two, three] = &mut hosts;
+    three.registrations.is_joining = false;
 
     one.run(DeviceAction::Off, 3, &[]).unwrap();
     assert_eq!(three.write(), Err(IoErrorKind::ReservationConflict));
@@ -143,6 +204,11 @@ fn fenced_node_cannot_write_while_others_can() {
         "a status request must not evict the node"
     );
     assert!(one.write().is_ok());
+    three.registrations.is_joining = true;
+    assert!(
+        matches!(three.run(DeviceAction::Off, 1, &[]), Err(FenceAgentError::Failed(_))),
+        "it has rejoined"
+    );
     three.run(DeviceAction::On, 3, &[("aptpl", "0")]).unwrap();
     assert!(three.write().is_ok());
     let error = words(one.run(DeviceAction::Off, 3, &[("key", "a3")]));
