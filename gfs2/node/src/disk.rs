@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use block::{Buf, CompletionHandler, Op, Request};
+use block::{Buf, CompletionHandler, IoErrorKind, Op, Request};
 use gfs2_core::{BlockWrite, Glock, IntMap};
 use gfs2_ondisk::Disk;
 
@@ -71,6 +71,10 @@ impl Node {
         let mut done = Vec::with_capacity(numbers.len());
         for number in numbers {
             done.extend(self.end_of(number).await);
+        }
+        // A fenced channel refuses all later requests too, even after the device has become usable again.
+        if done.iter().any(|request| request.result.is_err_and(|e| e.kind == IoErrorKind::Fenced)) {
+            self.withdraw("this node was fenced from the device");
         }
         done.iter().try_for_each(|request| request.result)?;
         self.alive().map(|()| done)

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::NodeId;
-use block::{BlockDevice, Buf, Request};
+use block::{BlockDevice, Buf, IoErrorKind, Request};
 use gfs2_core::namespace::NewInode;
 use gfs2_ondisk::{Dinode, DinodeFlags, Owner};
 use world::disk::{Fault, FaultEffect, FaultScope};
@@ -126,6 +126,22 @@ fn first_mount_after_power_cut_replays_all_journals() {
     assert!(first.node().status().counts.replays == 3);
     world.on(&first, async |life| SimUser::new(life, DEFAULT_WORKLOAD).work(200).await);
     conclude(&world);
+}
+
+#[test]
+fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
+    for (kind, withdraws) in [(IoErrorKind::Medium, false), (IoErrorKind::Fenced, true)] {
+        let (world, a, b) = pair(9);
+        world.on(&b, async |life| fill(life, "file", 3).await).0.unwrap();
+        world.unmount(&b);
+        world.pass(SECOND);
+        a.is_hurt.set(true);
+        a.error_kind.set(kind);
+        a.errors.set(1);
+        let lookup = async |life: &SimMount| life.node().lookup(life.node().root(), b"file").await.is_ok();
+        assert!(!world.on(&a, lookup));
+        assert_eq!(a.node().withdrawn().is_some(), withdraws, "{kind:?}");
+    }
 }
 
 #[test]

@@ -39,6 +39,8 @@ pub struct SimMount {
     pub has_lease: Cell<bool>,
     /// The number of upcoming disk requests that will fail.
     pub errors: Cell<u32>,
+    /// How those requests fail.
+    pub error_kind: Cell<IoErrorKind>,
     pub users: Cell<u32>,
     /// When this mount will have received all events sent so far. `wishes_at` is the same for its requests to the lock manager.
     pub news_at: Cell<Mono>,
@@ -68,6 +70,7 @@ impl SimMount {
             is_closing: Cell::default(),
             is_hurt: Cell::default(),
             errors: Cell::default(),
+            error_kind: Cell::new(IoErrorKind::Medium),
             users: Cell::default(),
             news_at: Cell::default(),
             wishes_at: Cell::default(),
@@ -163,7 +166,7 @@ impl Channel for SimMount {
         }
         self.errors.set(self.errors.get() - 1);
         self.world().note(self.who, format_args!("{:?} fails", request.op));
-        self.context.completions.push(request, Err(IoError::new(IoErrorKind::Medium)));
+        self.context.completions.push(request, Err(IoError::new(self.error_kind.get())));
     }
 }
 
