@@ -49,6 +49,13 @@ impl ClusterConf {
         lists.iter().any(Vec::is_empty) || !disks.is_empty() && disks.iter().all(is_listed)
     }
 
+    /// Whether any method uses `fence_scsi`.
+    pub fn fences_by_reservations(&self) -> bool {
+        let used = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
+        let mut used = used.filter_map(|device| self.parameters(device).ok());
+        used.any(|all| agent_name(&all) == SCSI_AGENT)
+    }
+
     /// The keys that the nodes other than `victim` may have registered. `None` stands for a node's default key.
     pub fn other_reservation_keys(&self, victim: NodeId) -> Vec<(NodeId, Option<String>)> {
         let keys_of = |node: &ClusterNode| {

@@ -27,7 +27,7 @@ use super::scsi_program::ClaimedDisks;
 use super::setup::{Setup, SetupError};
 use super::sockets::{SocketInput, Sockets};
 use super::store::StoreWriter;
-use super::{BuiltInFencer, DaemonServices, EventWatcher, FenceAgentError, fence_agents, rejoin};
+use super::{BuiltInFencer, DaemonServices, DiskIds, EventWatcher, FenceAgentError, fence_agents, rejoin};
 
 /// The retry interval for host names that do not resolve.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -115,6 +115,7 @@ pub(super) struct Driver {
     agent: BuiltInFencer,
     claimed_disks: Arc<ClaimedDisks>,
     uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
+    disk_ids: DiskIds,
     /// The incarnation that is being announced to the storage servers.
     back: rejoin::AnnouncedEpoch,
     around: quorum_device::QuorumDeviceContext,
@@ -153,7 +154,8 @@ impl Driver {
         };
         let files = files.start(configured).map_err(SetupError::Thread)?;
         let NodeConfig { me, incarnation, key, .. } = &config;
-        let DaemonServices { watcher, agent, registry, attached_as, node_problem, uses_iscsi } = around;
+        let DaemonServices { watcher, agent, registry, attached_as, node_problem, uses_iscsi, disk_ids } =
+            around;
         let liveness = Arc::new(Liveness::new(Timing::of(&config.conf).timers.deadtime, node_problem));
         let around = quorum_device::QuorumDeviceContext {
             root,
@@ -184,6 +186,7 @@ impl Driver {
             watcher,
             agent,
             uses_iscsi,
+            disk_ids,
             back: rejoin::AnnouncedEpoch::default(),
             around,
             device: None,
@@ -241,7 +244,12 @@ impl Driver {
             SocketInput::Datagram(bytes) => node.handle_datagram(cx, path, from, bytes),
             SocketInput::Refusal => node.unheard(cx, path, from),
         });
-        for work in self.inbox.take() {
+        let inbox = self.inbox.take();
+        // Report the disks before the result of registering with them.
+        if let Some(disks) = (self.disk_ids)() {
+            self.node.set_disks(cx, disks);
+        }
+        for work in inbox {
             work(self, cx);
         }
         if self.node.next_deadline() <= cx.now {

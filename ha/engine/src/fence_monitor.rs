@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::{Mono, NodeId};
 use ha_conf::Parameters;
-use ha_node::{Cx, DeviceAction, FenceRun, Node};
+use ha_node::{Cx, DeviceAction, FenceRun, Node, Registrations};
 
 use super::driver::{Driver, Inbox};
 use super::{BuiltInFencer, fence_agents};
@@ -63,6 +63,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
             }
         }
     }
+    let registrations = Registrations { other_disks: node.other_disks(), ..Registrations::default() };
     let request = |(device, (node, parameters)): (&str, _)| FenceRun {
         id: 0,
         device: device.to_owned(),
@@ -77,7 +78,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
         cluster_id: conf.cluster_id(),
         has_seen_all: false,
         other_keys: conf.other_reservation_keys(node),
-        registrations: ha_node::Registrations::default(),
+        registrations: registrations.clone(),
     };
     (devices.into_iter().map(request).collect(), problems)
 }

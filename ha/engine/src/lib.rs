@@ -38,6 +38,7 @@ mod store;
 mod versioned_file;
 pub mod witness;
 
+use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::thread::JoinHandle;
@@ -77,6 +78,10 @@ pub type EventWatcher = Box<dyn FnMut(&mut Node, &mut Cx<'_>, &NodeEvent) + Send
 /// Runs a fence agent that is built into the daemon, given the request and the victim's name. It runs on its own thread and may
 /// take up to [`FenceRun::limit`]. If it returns `None`, the agent is not built in, and an external program is used.
 pub type BuiltInFencer = Arc<dyn Fn(&FenceRun, &str) -> Option<Result<(), FenceAgentError>> + Send + Sync>;
+
+/// Returns the IDs of the disks that this node has logged in to, in the same allocation until they change. It runs on the cluster thread
+/// and must not block.
+pub type DiskIds = Box<dyn Fn() -> Option<Arc<BTreeSet<u64>>> + Send>;
 
 /// Why a fence agent failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -118,6 +123,8 @@ pub struct DaemonServices {
     pub node_problem: NodeProblem,
     /// Whether this node has iSCSI sessions, or is about to log in. May block.
     pub uses_iscsi: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// The disks that `fence_scsi` must cover if it has no `devices`.
+    pub disk_ids: DiskIds,
 }
 
 impl Default for DaemonServices {
@@ -130,6 +137,7 @@ impl Default for DaemonServices {
             attached_as: Arc::new(|_| None),
             node_problem: Arc::new(|| None),
             uses_iscsi: Arc::new(|| true),
+            disk_ids: Box::new(|| None),
         }
     }
 }

@@ -223,6 +223,7 @@ mod tests {
             FenceBroadcast::Usable(life(1)),
             FenceBroadcast::Leave(life(1)),
             FenceBroadcast::Off { node, method: "power".into() },
+            FenceBroadcast::Disks { node, disks: [1, u64::MAX].into() },
         ]
     }
 

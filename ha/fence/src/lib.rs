@@ -26,6 +26,7 @@
 //! * In a fence race, nothing waits for a broadcast that was sent to the lost node ([`race`]).
 
 mod api;
+mod disks;
 mod drill;
 mod execute;
 mod explain;

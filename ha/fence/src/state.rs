@@ -110,6 +110,8 @@ pub(crate) enum FenceBroadcast {
     /// The sender has run the `unfence` devices of this configuration. It does not change [`AgreedFenceState`], because earlier releases log
     /// and ignore it.
     Unfenced { life: MemberIncarnation, config_version: u64 },
+    /// The disks that `node` has logged in to. Like `Unfenced`, it does not change [`AgreedFenceState`].
+    Disks { node: NodeId, disks: BTreeSet<u64> },
 }
 
 impl FenceBroadcast {
@@ -235,7 +237,9 @@ impl AgreedFenceState {
                 let events = missing.into_iter().flat_map(lose).collect();
                 self.carry(view, from, events)
             }
-            FenceBroadcast::Unseen(_) | FenceBroadcast::Unfenced { .. } => Vec::new(),
+            FenceBroadcast::Unseen(_) | FenceBroadcast::Unfenced { .. } | FenceBroadcast::Disks { .. } => {
+                Vec::new()
+            }
             FenceBroadcast::Begin { node, life } => self.begin(view, from, node, life),
             FenceBroadcast::Failed { life, record } => {
                 let Some(victim) = self.victims.get_mut(&record.node).filter(|v| v.life == life) else {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use base::{Epoch, Incarnation, Mono, NodeId};
 use ha_conf::ClusterConf;
 
+use crate::disks::DiskReports;
 use crate::drill::Drill;
 use crate::job::{AbandonedRequest, FenceJob, PowerOffRequest};
 use crate::offline::OfflineFencing;
@@ -99,6 +100,7 @@ pub struct Fence {
     /// Nodes that an operator confirmed to be off while the starting cluster still waited for them.
     pub(crate) confirmed_off: BTreeMap<NodeId, FenceRecord>,
     pub(crate) unfencing: Unfencing,
+    pub(crate) disks: DiskReports,
     pub(crate) offline: OfflineFencing,
     pub(crate) drill: Option<Drill>,
     pub(crate) last_id: u64,
@@ -137,6 +139,7 @@ impl Fence {
             off: BTreeSet::new(),
             confirmed_off: BTreeMap::new(),
             unfencing: Unfencing::default(),
+            disks: DiskReports::default(),
             offline: OfflineFencing::default(),
             drill: None,
             last_id: 0,
@@ -288,6 +291,7 @@ impl Fence {
         }
         self.flight.clear();
         self.confirmed_off.clear();
+        self.disks.known.clear();
         self.learned.clear();
         self.awaited = None;
         self.clean.clear();
@@ -357,6 +361,12 @@ impl Fence {
 
     /// Applies a message to the shared state, and sends that state to joining nodes.
     fn apply(&mut self, cx: Cx, view: &View, from: NodeId, word: FenceBroadcast) {
+        match &word {
+            FenceBroadcast::Disks { node, disks } => self.record_disks(from, *node, disks),
+            // Report again for the joining node.
+            FenceBroadcast::Hello { .. } => drop(self.disks.known.remove(&self.me)),
+            _ => {}
+        }
         let Some(shared) = &mut self.shared else { return };
         self.woken.extend(shared.asleep.keys().map(|&id| (id, cx.now)));
         let asks = matches!(word, FenceBroadcast::Hello { epoch, .. } if epoch == view.id.epoch);
@@ -375,6 +385,8 @@ impl Fence {
         let known = shared.members.get(&from).is_some_and(|k| k.synced);
         if asks && !known && shared.able(view).first() == Some(&self.me) {
             let shared = Box::new(shared.clone());
+            self.report_disks();
+            self.repeat_disks();
             self.say(FenceBroadcast::State { epoch: view.id.epoch, to: from, shared });
         }
         for event in events {
@@ -564,6 +576,7 @@ impl Fence {
         self.advance_offline(cx);
         self.greet();
         if self.flows() {
+            self.report_disks();
             self.lead(cx);
             self.reconcile(cx);
         }

@@ -8,7 +8,7 @@
 //! uses that agent only with the cluster's configuration, and a configuration cannot change the key of a node that may be
 //! running.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use base::{Mono, NodeId};
@@ -33,6 +33,10 @@ pub struct Registrations {
     pub absent: Vec<NodeId>,
     /// In a startup fence: the members that have not registered with the disks.
     pub unregistered: Vec<NodeId>,
+    /// In a startup fence: whether a member has not been unfenced yet, so that it may still log in to more disks.
+    pub awaits_member: bool,
+    /// The IDs of the disks that the other nodes have logged in to (see [`Fence::other_disks`]).
+    pub other_disks: BTreeMap<NodeId, BTreeSet<u64>>,
 }
 
 /// Tracks changes to members' `unfence` devices. Nodes apply a configuration at different times, so a report can precede its
@@ -87,7 +91,12 @@ impl Fence {
     pub fn registrations(&self, target: NodeId, disks: &[&str]) -> Registrations {
         let own = self.shared.as_ref().and_then(|shared| shared.members.get(&self.me));
         let (is_joining, is_starting) = (!own.is_some_and(|member| member.usable), !self.is_begun());
-        let mut state = Registrations { is_joining, is_starting, ..Registrations::default() };
+        let mut state = Registrations {
+            is_joining,
+            is_starting,
+            other_disks: self.other_disks(),
+            ..Registrations::default()
+        };
         let Some(shared) = self.shared.as_ref().filter(|shared| !shared.seen.contains(&target)) else {
             return state;
         };
@@ -97,6 +106,7 @@ impl Fence {
                 continue;
             };
             let is_unfenced = member.usable && !self.unfencing.is_pending(node.id, member.life);
+            state.awaits_member |= !is_unfenced;
             if !is_unfenced || !self.conf.registers_with(node, disks) {
                 state.unregistered.push(node.id);
             }

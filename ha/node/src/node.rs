@@ -8,6 +8,7 @@ mod quorum_device;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Incarnation, Mono, NodeId, ViewId};
@@ -243,6 +244,15 @@ impl Node {
         self.look(cx);
         self.fence.device_done(fence_cx(cx), id, result);
         self.go_on(cx);
+    }
+
+    /// Sets the IDs of the disks that this node has logged in to.
+    pub fn set_disks(&mut self, cx: &mut Cx<'_>, disks: Arc<BTreeSet<u64>>) {
+        if self.fence.set_disks(disks) {
+            self.look(cx);
+            self.fence.tick(fence_cx(cx));
+            self.go_on(cx);
+        }
     }
 
     /// Reports that an [`NodeOutput::Run`] could not reach its storage server, and that this node uses no iSCSI disk.

@@ -126,6 +126,13 @@ pub fn wanted(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecor
     Ok(wanted)
 }
 
+/// Returns the targets that have a node record below `root`.
+pub fn recorded_targets(root: &Root) -> Result<Vec<String>, AdmError> {
+    let db = Database::new(root);
+    let _lock = db.lock()?;
+    Ok(crate::db::distinct(db.nodes(None)?.good).iter().map(|node| node.name.to_string()).collect())
+}
+
 /// Returns the lines of `iscsid.conf` below `root` that have no effect, each prefixed with the file's path. If the file cannot be
 /// loaded, the code that needs it reports the error.
 pub fn unknown_settings(root: &Root) -> Vec<String> {

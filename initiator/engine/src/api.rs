@@ -232,6 +232,9 @@ pub struct SessionView {
     pub stats: Vec<(String, u64)>,
     /// The reason why the session is not logged in, if it is not.
     pub why: Option<String>,
+    /// Whether every LUN has answered the latest scan. Valid only within the daemon that has the session.
+    #[serde(skip)]
+    pub is_scanned: bool,
 }
 
 impl SessionView {
@@ -274,6 +277,9 @@ impl PathView {
 pub struct DiskView {
     /// The disk's name in the registry.
     pub device: String,
+    /// Identifies the disk on every node that reaches it. Valid only within the daemon that has the session.
+    #[serde(skip)]
+    pub id: u64,
     /// The disk's other names in the registry.
     pub aliases: Vec<String>,
     /// The designator, in the format of scsi_id.

@@ -1,6 +1,6 @@
 //! Delivers disk changes in order to a watcher that may block.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -12,6 +12,8 @@ use crate::DiskChange;
 pub(crate) struct ChangeFeed {
     queue: Mutex<ChangeQueue>,
     more: Condvar,
+    /// The IDs of the current disks.
+    pub disk_ids: Mutex<Arc<BTreeSet<u64>>>,
 }
 
 #[derive(Debug, Default)]

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use base::{Epoch, NodeIncarnation};
+use base::{Epoch, NodeIncarnation, lock};
 use block::BlockDevice;
 use initiator_disk::{
     Disk, DiskAction, DiskConfig, DiskContext, PathAccessState, PathId, PathView, ResetOutcome, ScanResult,
@@ -14,6 +14,7 @@ use initiator_disk::{
 };
 use iscsi::pdu::{TmfFunction, TmfResponse};
 use reactor::{LocalChannel, ServedDevice};
+use sha2::{Digest, Sha256};
 
 use crate::DiskChange;
 use crate::api::{ConnectParams, DiskView, PathView as PathState, UnitView};
@@ -66,6 +67,11 @@ impl DiskIdentity {
     }
 }
 
+/// Derives [`DiskView::id`] from a LUN's identity. Cluster members compare the results, so the function must not change.
+fn disk_id(unit: &str) -> u64 {
+    Sha256::digest(unit).iter().take(8).fold(0, |id, &byte| id << 8 | u64::from(byte))
+}
+
 /// A LUN that may still execute writes of a disk that has been removed.
 pub(crate) struct StaleUnit {
     unit: String,
@@ -90,6 +96,8 @@ pub(crate) struct DiskEntry {
     pub called: bool,
     /// Whether the incarnation that the disk belonged to was fenced or has ended.
     pub fenced: bool,
+    /// See [`DiskView::id`].
+    id: u64,
     /// The LUN's identity, independent of the incarnation.
     unit: String,
     /// The target at which the disk was first found.
@@ -225,7 +233,7 @@ impl InitiatorEngine {
             self.inherited.remove(target);
         }
         if let Some(entry) = self.sessions.get_mut(session as usize) {
-            entry.units = units;
+            (entry.units, entry.is_scanned) = (units, scanned.failed.is_empty());
         }
     }
 
@@ -333,13 +341,18 @@ impl InitiatorEngine {
             info.geometry.size_bytes
         );
         let unit = identity.as_ref().map_or_else(|| alias.to_owned(), DiskIdentity::unit);
+        // A LUN without a designator is recognized by its address, whichever portal a node uses.
+        let address = format!("{}\n{}", connect.target.as_deref().unwrap_or_default(), info.lun);
+        let id = disk_id(if identity.is_some() { &unit } else { &address });
         if let Some(identity) = identity {
             self.identities.insert(identity, vacant);
         }
+        Arc::make_mut(&mut lock(&self.feed.disk_ids)).insert(id);
         self.disks.insert(DiskEntry {
             machine: Disk::new(info.clone(), config),
             called: false,
             fenced: false,
+            id,
             unit,
             target: connect.target.clone().unwrap_or_default(),
             device,
@@ -418,6 +431,9 @@ impl InitiatorEngine {
         if entry.machine.has_stale_writes() {
             self.stale_units.truncate(STALE_UNITS_MAX - 1);
             self.stale_units.push_front(StaleUnit { unit: entry.unit.clone(), target });
+        }
+        if self.disks.iter().all(|(_, other)| other.id != entry.id) {
+            Arc::make_mut(&mut lock(&self.feed.disk_ids)).remove(&entry.id);
         }
         self.identities.retain(|_, known| *known != disk);
         // Ignore the response to any reset that this disk requested.
@@ -499,6 +515,7 @@ impl InitiatorEngine {
         aliases.retain(|a| a != entry.device.name());
         DiskView {
             device: entry.device.name().to_owned(),
+            id: entry.id,
             aliases,
             wwid: info.designator.clone(),
             vendor: info.vendor.clone(),

@@ -61,6 +61,7 @@ pub enum DiskChange {
 pub struct Initiator {
     engine: HandlerRef<InitiatorEngine>,
     marks: LoginMarkers,
+    feed: Arc<ChangeFeed>,
 }
 
 fn failed(kind: InitiatorErrorKind, message: impl Into<String>) -> InitiatorError {
@@ -97,7 +98,7 @@ impl Initiator {
         if engine.is_err() {
             feed.close();
         }
-        Ok(Initiator { engine: engine?, marks: LoginMarkers::default() })
+        Ok(Initiator { engine: engine?, marks: LoginMarkers::default(), feed })
     }
 
     /// Persists which targets have sessions, below `root`. If an earlier process was killed, its targets may still execute its
@@ -288,6 +289,11 @@ impl Initiator {
     /// Returns the status of every disk and its paths.
     pub fn disks(&self) -> Result<Vec<DiskView>, InitiatorError> {
         self.ask(|engine| engine.disk_views())
+    }
+
+    /// The [IDs](DiskView::id) of all disks. Does not block, and returns the same allocation until they change.
+    pub fn disk_ids(&self) -> Arc<std::collections::BTreeSet<u64>> {
+        Arc::clone(&base::lock(&self.feed.disk_ids))
     }
 
     /// Logs out of all sessions, waiting at most `limit`, and stops the engine.

@@ -19,6 +19,7 @@ impl InitiatorEngine {
     fn session_view(&self, key: u32, entry: &SessionEntry) -> SessionView {
         let info = entry.machine.info();
         SessionView {
+            is_scanned: entry.is_scanned,
             sid: entry.sid,
             connect: without_secrets(&entry.connect),
             life: entry.life.as_ref().map(ToString::to_string),

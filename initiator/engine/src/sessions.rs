@@ -59,6 +59,8 @@ pub(crate) struct SessionEntry {
     /// The number of commands that timed out and were aborted.
     pub timed_out: u64,
     pub units: Vec<SessionLun>,
+    /// Whether every LUN has answered the latest scan.
+    pub is_scanned: bool,
     pub scan: Option<Box<ActiveScan>>,
     /// If set, another scan must follow, and these callers wait for it.
     pub scan_again: Option<Vec<ReplySender<()>>>,
@@ -111,6 +113,7 @@ impl InitiatorEngine {
             reached: false,
             timed_out: 0,
             units: Vec::new(),
+            is_scanned: false,
             scan: None,
             scan_again: None,
             refused: None,

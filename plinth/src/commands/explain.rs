@@ -160,6 +160,7 @@ mod tests {
         DiskView {
             device: "/dev/disk/by-id/scsi-3600".into(),
             aliases: Vec::new(),
+            id: 0,
             wwid: "3600".into(),
             vendor: "IET".into(),
             product: "VIRTUAL-DISK".into(),

@@ -1,6 +1,6 @@
 //! Read-only queries about the node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use base::{Incarnation, NodeId, NodeIncarnation};
@@ -128,6 +128,11 @@ impl Node {
     /// Whether `node` has been a member since the cluster started.
     pub fn has_seen(&self, node: NodeId) -> bool {
         self.fence.has_seen(node)
+    }
+
+    /// The disks that the other nodes have reported.
+    pub fn other_disks(&self) -> BTreeMap<NodeId, BTreeSet<u64>> {
+        self.fence.other_disks()
     }
 
     /// Explains why a node was fenced, is being fenced, or was not fenced, as a list of sentences.

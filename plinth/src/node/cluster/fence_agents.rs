@@ -55,7 +55,7 @@ fn reservations(
         Ok(initiator) => initiator,
         Err(why) => return Some(Err(why.into())),
     };
-    let (coming, is_incomplete) = (&|| running.is_coming_up(), &|| running.has_pending_logins());
+    let (coming, is_incomplete) = (&|| running.is_coming_up(), &|| running.may_lack_disks(&context.root));
     Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, coming, is_incomplete }.run(run))
 }
 

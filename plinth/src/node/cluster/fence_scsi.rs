@@ -6,7 +6,7 @@
 //!
 //! | parameter | meaning |
 //! |---|---|
-//! | `devices` | comma-separated disk names; default: all disks that this node has logged in to |
+//! | `devices` | comma-separated disk names; default: all disks that this node has logged in to, which must include those of the others |
 //! | `key` | the node's key in hex; default: four digits of the MD5 of the cluster name, followed by the node ID |
 //! | `aptpl` | `0`: registrations are lost if the target loses power |
 
@@ -35,7 +35,8 @@ const KEYS_BYTES: u16 = 4096;
 const RESERVATION_TYPES: [u8; 2] = [REGISTRANTS_ONLY, 7];
 
 /// Why a node without `devices` does not register before startup fencing has finished.
-const INCOMPLETE: &str = "an automatic session has not logged in, so this node may be missing a disk; restore the session, list the disks in \
+const INCOMPLETE: &str = "a target in `iscsiadm -m node` has no session or a LUN that did not respond, so this node may be missing a disk; log in \
+                          or rescan, list the disks in \
                           `devices`, or turn the missing nodes off and run `fence_ack_manual`";
 
 /// The key that this node registered, and the disks with which it registered.
@@ -52,7 +53,7 @@ pub struct ScsiFenceAgent<'a> {
     pub name_of: &'a dyn Fn(&str) -> String,
     /// Whether some of this node's sessions are still logging in.
     pub coming: &'a dyn Fn() -> bool,
-    /// Whether some of this node's automatic sessions are missing, even after their first attempt.
+    /// Whether this node knows of a target to which it has no session, even after the first attempt.
     pub is_incomplete: &'a dyn Fn() -> bool,
 }
 
@@ -145,11 +146,12 @@ impl ScsiFenceAgent<'_> {
         let disks = loop {
             let late = Instant::now() >= end;
             // Query the sessions before the disks, so that the disks of a login that ends in between are not missed.
-            let (is_coming, is_incomplete) = ((self.coming)(), (self.is_incomplete)());
+            let needs_all = !named && run.registrations.is_starting && !run.has_seen_all;
+            let (is_coming, is_incomplete) = ((self.coming)(), needs_all && (self.is_incomplete)());
             match self.find(run) {
                 Ok((disks, missing)) if missing.is_empty() && (late || !is_coming) => {
                     // A startup fence relies on this node having claimed its key on every disk.
-                    if !named && is_incomplete && run.registrations.is_starting {
+                    if is_incomplete {
                         return Err(INCOMPLETE.to_owned().into());
                     }
                     break disks;
@@ -208,28 +210,29 @@ impl ScsiFenceAgent<'_> {
         if registered.is_empty() { Err(last) } else { Ok(registered) }
     }
 
-    /// Runs `act` on each disk, through the first path that responds.
+    /// Runs `act` on each disk, through the first path that responds. Without `devices`, that must cover the disks of all other nodes.
     fn each(
         &self,
         run: &FenceRun,
         disks: &[DiskView],
         act: impl Fn(&LunPath<'_>) -> Result<(), LunError>,
     ) -> Result<(), LunError> {
-        let mut any = false;
+        // Check before the first command too, or this node could preempt the one that is able to fence.
+        check_coverage(run, &disks.iter().map(|disk| disk.id).collect())?;
+        let mut covered = BTreeSet::new();
         for disk in disks {
             match self.on_any_path(disk, &act) {
                 Err(LunError::Unsupported(_)) if run.devices().is_empty() => {}
                 done => {
                     done?;
-                    any = true;
+                    covered.insert(disk.id);
                 }
             }
         }
-        if any {
-            Ok(())
-        } else {
-            Err(LunError::Unit("no disk of this node knows persistent reservations".into()))
+        if covered.is_empty() {
+            return Err(LunError::Unit("no disk of this node knows persistent reservations".into()));
         }
+        check_coverage(run, &covered)
     }
 
     /// Runs `act` through the first path of `disk` that responds.
@@ -253,6 +256,26 @@ impl ScsiFenceAgent<'_> {
         let name = format!("{} by {}", disk.device, path.portal);
         let paths = disk.paths.iter().filter(|path| path.is_usable()).count();
         LunPath { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered, paths }
+    }
+}
+
+/// Without `devices`, checks that the disks with the IDs `covered` include those of all other nodes. The victim may have logged in to
+/// any of them since its last report.
+fn check_coverage(run: &FenceRun, covered: &BTreeSet<u64>) -> Result<(), LunError> {
+    if !run.devices().is_empty() {
+        return Ok(());
+    }
+    if run.verb == DeviceAction::Off && run.registrations.awaits_member {
+        return Err(LunError::Unit(
+            "a member has not registered with its disks yet; `plinth status` on that node says why".into(),
+        ));
+    }
+    match run.registrations.other_disks.iter().find(|(_, ids)| !ids.is_subset(covered)) {
+        Some((node, _)) => Err(LunError::Unit(format!(
+            "node {node} has a disk that this node lacks, or that has no persistent reservations; compare `plinth devices` on both \
+             nodes, and list the shared disks in `devices`"
+        ))),
+        None => Ok(()),
     }
 }
 

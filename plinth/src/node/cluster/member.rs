@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::{NodeId, lock};
 use control::Failure;
-use ha_engine::{AttachedAs, DaemonServices, Engine, EventWatcher, Group, NodeUnavailable};
+use ha_engine::{AttachedAs, DaemonServices, DiskIds, Engine, EventWatcher, Group, NodeUnavailable};
 use ha_node::api::{
     ClusterQuery, ConfigureReply, ConfigureRequest, ExpectedVotesRequest, LeaveRequest, NOT_JOINED,
     NodeRequest, NodeStanding, NodeVotesRequest,
@@ -93,6 +93,11 @@ fn uses_iscsi(context: &Arc<NodeContext>) -> Arc<dyn Fn() -> bool + Send + Sync>
     })
 }
 
+fn disk_ids(context: &NodeContext) -> DiskIds {
+    let running = context.state::<initiator::RunningInitiator>();
+    Box::new(move || running.engine().ok().map(initiator_engine::Initiator::disk_ids))
+}
+
 /// Takes its argument by value, so that it can be passed to `map_err`.
 #[allow(clippy::needless_pass_by_value)]
 fn refused(why: impl ToString) -> Failure {
@@ -133,6 +138,7 @@ impl ClusterMember {
                 attached_as: attached_as(context),
                 node_problem: Arc::new(|| health::verdict().node_problem().map(ToString::to_string)),
                 uses_iscsi: uses_iscsi(context),
+                disk_ids: disk_ids(context),
             };
             let engine = Engine::start(&context.root, around).map_err(|e| e.to_string())?;
             // Set the incarnation before any session logs in, because the first sessions may lead to the quorum disk.

@@ -62,9 +62,15 @@ impl RunningInitiator {
         self.startup().is_some_and(AutoLogin::is_new)
     }
 
-    /// Whether any automatic session has not logged in yet.
-    pub fn has_pending_logins(&self) -> bool {
-        self.startup().is_some_and(AutoLogin::is_pending)
+    /// Whether an automatic session has not logged in yet, or a target with a node record has no session. If in doubt, returns true.
+    pub fn may_lack_disks(&self, root: &Root) -> bool {
+        let (Ok(targets), (sessions, _)) = (initiator_adm::startup::recorded_targets(root), self.views())
+        else {
+            return true;
+        };
+        let scanned = || sessions.iter().filter(|s| s.is_logged_in() && s.is_scanned);
+        let has_session = |target: &String| scanned().any(|s| s.connect.target.as_ref() == Some(target));
+        self.startup().is_some_and(AutoLogin::is_pending) || !targets.iter().all(has_session)
     }
 
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.

@@ -87,12 +87,40 @@ fn startup_fence_trusts_only_the_keys_of_registered_members() {
         is_starting: true,
         absent: vec![NodeId(5)],
         unregistered: unregistered.iter().copied().map(NodeId).collect(),
+        awaits_member: true,
+        other_disks: [2, 3, 4].map(|id| (NodeId(id), [].into())).into(),
     };
     assert_eq!(c.at(1).registrations(NodeId(6), &["b"]), expected(&[2, 4]));
     assert_eq!(c.at(1).registrations(NodeId(6), &["b", "c"]), expected(&[2, 3, 4]));
     assert_eq!(c.at(1).registrations(NodeId(6), &[]), expected(&[2, 3, 4]));
     let of_member = c.at(1).registrations(NodeId(3), &[]);
     assert!(of_member.absent.is_empty() && of_member.unregistered.is_empty(), "a member has a known key");
+}
+
+#[test]
+fn fencing_node_knows_the_disks_of_members_and_of_a_node_lost_before_it_joined() {
+    let mut c = Cluster::whole(conf(4, &[&["scsi"]]));
+    let mut log_in = |id: u32, disks: &[u64]| {
+        assert!(c.at(id).set_disks(std::sync::Arc::new(disks.iter().copied().collect())));
+        c.pass(1);
+    };
+    log_in(2, &[7]);
+    log_in(3, &[7, 9]);
+    log_in(4, &[7, 8]);
+    log_in(3, &[7]);
+    let known = |c: &mut Cluster| -> Vec<(u32, Vec<u64>)> {
+        let others = c.at(1).registrations(NodeId(4), &[]).other_disks;
+        others.into_iter().map(|(node, disks)| (node.0, disks.into_iter().collect())).collect()
+    };
+    let all = [(2, vec![7]), (3, vec![7]), (4, vec![7, 8])];
+    assert_eq!(known(&mut c), all);
+    c.start(1);
+    c.view(true, &[(1, FRESH), (2, CONTINUING), (3, CONTINUING)]);
+    assert_eq!(known(&mut c), all);
+    let cx = c.cx();
+    c.at(2).acknowledge(cx, NodeId(4)).unwrap();
+    c.settle();
+    assert_eq!(known(&mut c), all[..2], "a fenced node uses no disk");
 }
 
 #[test]

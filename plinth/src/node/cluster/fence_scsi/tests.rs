@@ -78,7 +78,7 @@ impl Host {
             by,
             limit,
             cluster_id: 0xddb4,
-            has_seen_all: true,
+            has_seen_all: !self.registrations.is_starting,
             other_keys,
             registrations: self.registrations.clone(),
         };
@@ -232,6 +232,35 @@ fn fenced_node_cannot_write_while_others_can() {
         let said = words(result);
         assert!(said.contains(word), "{said}");
     }
+    drop(hosts);
+    target.stop(Duration::from_secs(30)).unwrap();
+}
+
+#[test]
+fn fence_without_devices_fails_unless_it_covers_the_disks_of_all_nodes() {
+    let folder = world::TestDir::new();
+    let (target, mut hosts) = start(&folder);
+    hosts.iter().for_each(|host| host.run(DeviceAction::On, host.id.0, &[]).unwrap());
+    let [one, two, three] = &mut hosts;
+    let shared = (*three.initiator.disk_ids()).clone();
+    one.registrations.other_disks = [two.id, three.id].map(|node| (node, shared.clone())).into();
+    one.run(DeviceAction::Status, 3, &[]).unwrap();
+    let device = one.initiator.disks().unwrap().remove(0).device;
+    // The victim may have logged in to another member's disk since its last report.
+    for node in [three.id, two.id] {
+        one.registrations.other_disks = [(node, shared.iter().copied().chain([7]).collect())].into();
+        for verb in [DeviceAction::Status, DeviceAction::Off] {
+            let error = words(one.run(verb, 3, &[]));
+            assert!(error.starts_with(&format!("node {node} has a disk")), "{error}");
+        }
+    }
+    assert_eq!(three.write(), Ok(()), "the victim may be the only node that can fence");
+    one.run(DeviceAction::Off, 3, &[("devices", &device)]).unwrap();
+    one.registrations = Registrations { awaits_member: true, ..Registrations::default() };
+    assert!(words(one.run(DeviceAction::Off, 3, &[])).contains("has not registered"));
+    let sessions = two.initiator.sessions().unwrap();
+    sessions.iter().for_each(|session| two.initiator.logout(session.sid).unwrap());
+    testkit::wait::wait_for("the disk to go", || two.initiator.disk_ids().is_empty());
     drop(hosts);
     target.stop(Duration::from_secs(30)).unwrap();
 }

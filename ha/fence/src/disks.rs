@@ -1,0 +1,68 @@
+//! Tracks the disks that each node has logged in to. Without `devices`, `fence_scsi` acts on the fencing node's disks, which fences the
+//! victim only if they include its own.
+//!
+//! The reports are not part of the agreed state, whose format earlier releases share. The member that sends that state to a joining
+//! node repeats them first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use base::NodeId;
+
+use crate::Fence;
+use crate::state::FenceBroadcast;
+
+/// The maximum number of disks in a report, which must fit into a broadcast. A cluster with more needs `devices`.
+const DISKS_MAX: usize = 8192;
+
+/// The disks of this node, and the latest report about each node.
+#[derive(Debug, Default)]
+pub(crate) struct DiskReports {
+    own: Arc<BTreeSet<u64>>,
+    pub known: BTreeMap<NodeId, BTreeSet<u64>>,
+}
+
+impl Fence {
+    /// Sets the IDs of this node's disks. Returns true unless they are the same allocation as before; [`Fence::tick`] then reports them.
+    pub fn set_disks(&mut self, disks: Arc<BTreeSet<u64>>) -> bool {
+        let before = std::mem::replace(&mut self.disks.own, disks);
+        !Arc::ptr_eq(&before, &self.disks.own)
+    }
+
+    /// The reported disks of the other members, and of the nodes that are not fenced yet.
+    pub fn other_disks(&self) -> BTreeMap<NodeId, BTreeSet<u64>> {
+        let Some(shared) = &self.shared else { return BTreeMap::new() };
+        let may_write = |node| shared.members.contains_key(node) || shared.victims.contains_key(node);
+        let others = self.disks.known.iter().filter(|(node, _)| **node != self.me && may_write(*node));
+        others.map(|(&node, disks)| (node, disks.clone())).collect()
+    }
+
+    /// Broadcasts this node's disks, if they have changed. It does so even with `devices`, which can be removed while a fence is pending.
+    pub(crate) fn report_disks(&mut self) {
+        if self.is_in_race() || !self.conf.fences_by_reservations() {
+            return;
+        }
+        let mut disks: BTreeSet<u64> = self.disks.own.iter().copied().take(DISKS_MAX).collect();
+        if self.disks.own.len() > DISKS_MAX {
+            // No disk has this ID, so the fence fails.
+            disks.insert(0);
+        }
+        if self.disks.known.get(&self.me) != Some(&disks) {
+            self.say(FenceBroadcast::Disks { node: self.me, disks });
+        }
+    }
+
+    /// Repeats the reports about other nodes, for a node that is joining.
+    pub(crate) fn repeat_disks(&mut self) {
+        for (node, disks) in self.other_disks() {
+            self.say(FenceBroadcast::Disks { node, disks });
+        }
+    }
+
+    /// Records a report about `node`. A repeated one may be outdated, so it never replaces another.
+    pub(crate) fn record_disks(&mut self, from: NodeId, node: NodeId, disks: &BTreeSet<u64>) {
+        if self.conf.node(node).is_some() && (from == node || !self.disks.known.contains_key(&node)) {
+            self.disks.known.insert(node, disks.clone());
+        }
+    }
+}
