@@ -1,11 +1,15 @@
 //! The health probe of an attached device.
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::text::shown;
-use block::{BlockDevice, Channel, ChannelContext, Features, Geometry, IoError, ResizeWatcher};
+use block::{
+    BlockDevice, Channel, ChannelContext, CompletionHandler, Features, Geometry, IoError, IoErrorKind, Op,
+    Request, ResizeWatcher,
+};
 use health::{FailureScope, Probe, ProbeSubject, ProbedChannel};
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -15,6 +19,35 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 struct ProbedDevice {
     device: Arc<dyn BlockDevice>,
     name: String,
+}
+
+/// Reports a channel whose writes are refused as fenced. Such a channel stays fenced after its storage has returned.
+struct FenceReport {
+    probe: Probe,
+    failure: String,
+    is_fenced: Cell<bool>,
+}
+
+impl CompletionHandler for FenceReport {
+    fn complete(&self, _: u64, request: Request) {
+        let result = request.result;
+        let is_fenced = result.is_err_and(|error| error.kind == IoErrorKind::Fenced);
+        if self.is_fenced.replace(is_fenced) != is_fenced {
+            self.probe.set_failure(is_fenced.then(|| self.failure.clone()));
+        }
+        request.complete(result);
+    }
+}
+
+struct FenceReportingChannel(ProbedChannel, Rc<FenceReport>);
+
+impl Channel for FenceReportingChannel {
+    fn submit(&self, mut request: Request) {
+        if matches!(request.op, Op::Write { .. }) {
+            request.push_frame(Rc::clone(&self.1) as Rc<dyn CompletionHandler>, 0);
+        }
+        self.0.submit(request);
+    }
 }
 
 /// Quotes `name` for use in a command that the operator may paste into a shell.
@@ -40,7 +73,17 @@ impl BlockDevice for ProbedDevice {
                 shell_word(&name)
             ),
         };
-        Ok(Rc::new(ProbedChannel(self.device.open(context)?, Probe::new(subject))))
+        let word = shell_word(&name);
+        let report = FenceReport {
+            probe: Probe::new(ProbeSubject { scope: FailureScope::Report, ..subject.clone() }),
+            failure: format!(
+                "it is fenced and refuses writes; once its storage works, unmount it and run `plinth detach --force {word}` and \
+                 `plinth attach {word}`"
+            ),
+            is_fenced: Cell::new(false),
+        };
+        let channel = ProbedChannel(self.device.open(context)?, Probe::new(subject));
+        Ok(Rc::new(FenceReportingChannel(channel, Rc::new(report))))
     }
 
     fn geometry(&self) -> Geometry {
@@ -74,5 +117,29 @@ fn kernel_request_is_reported_pending_until_it_completes() -> Result<(), IoError
     assert_eq!(is_waiting(), Some(true));
     context.completions.run();
     assert_eq!(is_waiting(), Some(false));
+    Ok(())
+}
+
+#[test]
+fn fenced_channel_is_reported_until_it_is_closed() -> Result<(), IoError> {
+    let gate = Arc::new(block::Gate::new(block::FencedReads::Served));
+    let device = block::GatedDevice::new(Arc::new(block::MemoryDevice::new(1 << 20, 512)), Arc::clone(&gate));
+    let context = ChannelContext::hostless();
+    let channel = watch(&(Arc::new(device) as Arc<dyn BlockDevice>), "gated").open(&context)?;
+    let is_reported =
+        || health::verdict().problems().any(|problem| problem.to_string().contains("`plinth attach gated`"));
+    let write = || {
+        channel.submit(Request::write(0, block::Bufs::from_buf([block::Buf::zeroed(512)]), false));
+        context.completions.run();
+    };
+    write();
+    assert!(!is_reported());
+    assert!(gate.set(block::GateState::Fenced { epoch: 1 }));
+    assert!(gate.set(block::GateState::Open { epoch: 2 }));
+    write();
+    assert!(is_reported());
+    drop(channel);
+    context.completions.run();
+    assert!(!is_reported());
     Ok(())
 }

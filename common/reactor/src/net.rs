@@ -104,6 +104,20 @@ fn unacknowledged(socket: BorrowedFd<'_>) -> i32 {
     if result == 0 { bytes } else { 0 }
 }
 
+/// Returns the time since the peer's last segment arrived, whether or not it has been read. `None` unless the connection is established.
+pub fn silence(socket: impl AsFd) -> Option<Duration> {
+    const ESTABLISHED: u8 = 1;
+    // SAFETY: `tcp_info` consists of integers.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let (fd, mut len) = (socket.as_fd().as_raw_fd(), size_of::<libc::tcp_info>() as libc::socklen_t);
+    // SAFETY: the kernel writes at most `len` bytes through a valid pointer.
+    let result = unsafe {
+        libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut len)
+    };
+    let ms = info.tcpi_last_data_recv.min(info.tcpi_last_ack_recv);
+    (result == 0 && info.tcpi_state == ESTABLISHED).then_some(Duration::from_millis(ms.into()))
+}
+
 /// Makes the kernel drop the connection if sent data stays unacknowledged for `limit` (TCP_USER_TIMEOUT).
 pub fn give_up_after(socket: impl AsFd, limit: Duration) -> io::Result<()> {
     let ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);

@@ -118,6 +118,18 @@ pub enum IoOp {
     },
 }
 
+impl IoOp {
+    /// The bytes that the operation changes, if any.
+    pub fn changes(&self) -> Option<std::ops::Range<u64>> {
+        let (offset, len) = match self {
+            IoOp::Write { offset, bufs, .. } => (*offset, crate::read_write::total(bufs)),
+            IoOp::Discard { offset, len } | IoOp::WriteZeroes { offset, len, .. } => (*offset, *len),
+            IoOp::Read { .. } | IoOp::Flush | IoOp::Map { .. } => return None,
+        };
+        (len > 0).then_some(offset..offset + len)
+    }
+}
+
 /// Whose tasks to abort.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AbortScope {

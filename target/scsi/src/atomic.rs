@@ -9,7 +9,7 @@ use crate::inquiry::atomic_unit;
 use crate::limits::ATOMIC_BLOCKS_MAX;
 use crate::logical_unit::AtomicWriteGuard;
 use crate::opcodes::{CommandEntry, MediumAccess, WRITES};
-use crate::range_lock::ByteRange;
+use crate::range_lock::{ByteRange, RangeAccess};
 use crate::read_write::{LbaRange, asks_fua, no_protection, take_exactly, total, transfer_span};
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
@@ -199,7 +199,11 @@ impl AtomicJob {
             return TaskStep::Pause(then);
         }
         self.lock = ClusterRangeLock::ask(call.unit(), call.cx, self.range);
-        if self.lock.is_none() && call.hold(self.range, true) { self.begin(call) } else { TaskStep::Wait }
+        if self.lock.is_none() && call.hold(self.range, RangeAccess::Exclusive) {
+            self.begin(call)
+        } else {
+            TaskStep::Wait
+        }
     }
 
     fn woken(&mut self, call: &mut CommandContext<'_>) -> TaskStep {

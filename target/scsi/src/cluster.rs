@@ -16,7 +16,7 @@ use block::IoErrorKind;
 use serde::{Deserialize, Serialize};
 
 use crate::logical_unit::AtomicWriteGuard;
-use crate::range_lock::{ByteRange, RangeLockTicket};
+use crate::range_lock::{ByteRange, RangeAccess, RangeLockTicket};
 use crate::sanitize::{InterruptedSanitize, SanitizeState};
 use crate::sense::Asc;
 use crate::{LogicalUnit, LuConfig, NexusId, StepContext, TaskInput, TaskStep, Waker};
@@ -207,7 +207,7 @@ pub(crate) fn again(cx: &StepContext<'_>) -> TaskStep {
 
 /// A task's cluster-wide exclusive lock on a byte range of a shared LUN, granted or pending.
 #[derive(Debug)]
-pub(crate) struct ClusterRangeLock {
+pub struct ClusterRangeLock {
     unit: Arc<LogicalUnit>,
     number: u64,
     pub(crate) asked: PendingVerdict,
@@ -224,6 +224,23 @@ impl ClusterRangeLock {
         let number = tie.locks.fetch_add(1, Ordering::Relaxed);
         let asked = tie.ask(cx, |answer| ClusterRequest::Lock(number, range.start..range.end, answer));
         Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked })
+    }
+
+    /// Makes all nodes delay later reads and writes of `bytes`. Returns `None` if the LUN is not shared with other nodes.
+    pub fn barrier(unit: &Arc<LogicalUnit>, bytes: std::ops::Range<u64>) -> Option<Self> {
+        let tie = unit.tie.get().filter(|tie| tie.is_shared)?;
+        let (number, asked) = (tie.locks.fetch_add(1, Ordering::Relaxed), PendingVerdict::default());
+        let told = Arc::clone(&asked.0);
+        let answer = Box::new(move |verdict| {
+            told.get_or_init(|| verdict);
+        });
+        tie.cluster.ask(ClusterRequest::Lock(number, bytes, answer));
+        Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked })
+    }
+
+    /// Whether the cluster has refused the lock, which can be requested again.
+    pub fn is_refused(&self) -> bool {
+        self.asked.verdict().is_some_and(|verdict| verdict != ClusterVerdict::Agreed)
     }
 }
 
@@ -261,6 +278,17 @@ impl LogicalUnit {
     /// Whether the LUN's commands are currently executed.
     pub fn is_served(&self) -> bool {
         self.tie.get().is_none_or(|tie| tie.cluster.serves())
+    }
+
+    /// Whether the cluster persists the LUN's state.
+    pub fn is_clustered(&self) -> bool {
+        self.tie.get().is_some()
+    }
+
+    /// Whether other nodes serve the LUN at the same time.
+    #[inline]
+    pub fn is_shared(&self) -> bool {
+        self.tie.get().is_some_and(|tie| tie.is_shared)
     }
 
     /// Submits a request to the LUN's cluster. Returns false if the LUN is not clustered.
@@ -342,8 +370,11 @@ impl LogicalUnit {
         waker: &dyn Fn() -> Waker,
     ) -> (RangeGuard, bool) {
         let _atomic = self.atomic_write();
-        let (ticket, is_held) =
-            self.ranges.acquire(ByteRange { start: bytes.start, end: bytes.end }, true, waker);
+        let (ticket, is_held) = self.ranges.acquire(
+            ByteRange { start: bytes.start, end: bytes.end },
+            RangeAccess::Exclusive,
+            waker,
+        );
         (RangeGuard { unit: Arc::clone(self), ticket, _atomic }, is_held)
     }
 }

@@ -66,19 +66,30 @@ impl ItNexusLun {
     ) -> Option<FastRead> {
         let range = self.plain(false, cdb, len)?;
         let (unit, host) = (&*self.attached.unit, self.attached.host);
+        if self.attached.delays_read(range) {
+            return None;
+        }
         let seen = unit.atomic_ended();
         let found = device.read_now(range.start, len, lend && unit.lending().is_open_to(host))?;
         let may_go = !matches!(found, FastRead::Lent(_)) || unit.lending().lend(host, now);
         (may_go && unit.atomic_begun() == seen).then_some(found)
     }
 
-    /// Tries a WRITE of `data` on the fast path. Returns whether it completed.
-    pub fn write_at_once(&self, device: &dyn Channel, cdb: &[u8; 16], data: &[u8]) -> bool {
+    /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless the nexus [is alone](ItNexusLun::is_alone), the
+    /// write needs `is_alive` to confirm its initiator once the range is locked.
+    pub fn write_at_once(
+        &self,
+        device: &dyn Channel,
+        cdb: &[u8; 16],
+        data: &[u8],
+        is_alive: impl FnOnce() -> bool,
+    ) -> bool {
         let unit = &*self.attached.unit;
         let range = u32::try_from(data.len()).ok().and_then(|len| self.plain(true, cdb, len));
         let Some(range) = range.filter(|_| !asks_fua(cdb)) else { return false };
-        let Some(ticket) = unit.ranges.share_now(range) else { return false };
-        let is_written = !unit.write_through() && device.write_now(range.start, data);
+        let Some(ticket) = unit.ranges.try_write(range, self.attached.nexus.id) else { return false };
+        let is_written =
+            !unit.write_through() && (self.is_alone() || is_alive()) && device.write_now(range.start, data);
         unit.ranges.release(ticket);
         is_written
     }

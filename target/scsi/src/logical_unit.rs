@@ -14,6 +14,7 @@ use crate::alua::Alua;
 use crate::cluster::ClusterLink;
 use crate::copy::CopyResults;
 use crate::flush_errors::{FlushErrorCount, FlushErrorsByPort, ReportedFlushErrors};
+use crate::nexus::NexusCount;
 use crate::page_loans::LoanState;
 use crate::range_lock::RangeLock;
 use crate::reservation::shared_disk::SharedDiskState;
@@ -48,6 +49,7 @@ struct AtomicWriteCounters {
     begun: AtomicU64,
     ended: AtomicU64,
     lending: LoanState,
+    nexuses: NexusCount,
 }
 
 /// A LUN's state for one nexus.
@@ -255,6 +257,12 @@ impl LogicalUnit {
     #[inline]
     pub(crate) fn lending(&self) -> &LoanState {
         &self.atomics.lending
+    }
+
+    /// The nexuses of all LUNs on this disk.
+    #[inline]
+    pub(crate) fn nexus_count(&self) -> &NexusCount {
+        &self.atomics.nexuses
     }
 
     /// The number of atomic writes that have begun.

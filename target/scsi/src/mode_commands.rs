@@ -6,7 +6,7 @@ use crate::limits::PARAMETER_BYTES_MAX;
 use crate::logical_unit::LogicalUnitState;
 use crate::mode_pages::{self, ModePageError, PageControl, PageId};
 use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, UNIT, UNIT_ANY_TIME};
-use crate::range_lock::ByteRange;
+use crate::range_lock::{ByteRange, RangeAccess};
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
 use crate::{IoOp, LogicalUnit, LuKind, TaskInput, TaskStep};
@@ -249,7 +249,7 @@ impl CommandJob for ModeSelectJob {
         let turns_off = self.change.write_cache == Some(false) && !call.unit().write_through();
         match (&self.stage, input) {
             (ModeSelectStage::Hold, TaskInput::Start) if turns_off => {
-                if !call.hold(ByteRange { start: 0, end: u64::MAX }, true) {
+                if !call.hold(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
                     return Ok(TaskStep::Wait);
                 }
                 self.flush()

@@ -5,7 +5,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::flush_errors::ReportedFlushErrors;
 use crate::page_loans::InitiatorHostId;
+use crate::range_lock::ByteRange;
 use crate::{LogicalUnit, Nexus};
+
+/// Counts the nexuses of a disk: in the low half those that exist, and in the high half all that have attached.
+#[derive(Debug, Default)]
+pub(crate) struct NexusCount(AtomicU64);
+
+impl NexusCount {
+    const ONE: u64 = 1 << 32 | 1;
+}
 
 /// A nexus attached to a LUN, shared by the nexus's tasks.
 #[derive(Debug)]
@@ -17,13 +26,35 @@ pub(crate) struct AttachedNexus {
     /// The flush failures that were reported to the nexus.
     pub(crate) told: Arc<ReportedFlushErrors>,
     pub(crate) host: InitiatorHostId,
+    /// The disk's [`NexusCount`] after this nexus attached, if there was no other.
+    alone: Option<u64>,
+}
+
+impl Drop for AttachedNexus {
+    fn drop(&mut self) {
+        self.unit.nexus_count().0.fetch_sub(1, Ordering::SeqCst);
+    }
 }
 
 impl AttachedNexus {
     pub(crate) fn new(unit: Arc<LogicalUnit>, nexus: Nexus, told: Arc<ReportedFlushErrors>) -> Self {
         let clear = [AtomicU64::new(0), AtomicU64::new(0)];
         let host = InitiatorHostId::of(&nexus.initiator.name);
-        AttachedNexus { unit, nexus, clear, told, host }
+        let count =
+            unit.nexus_count().0.fetch_add(NexusCount::ONE, Ordering::SeqCst).wrapping_add(NexusCount::ONE);
+        let alone = (count as u32 == 1).then_some(count);
+        AttachedNexus { unit, nexus, clear, told, host, alone }
+    }
+
+    #[inline]
+    fn is_alone(&self) -> bool {
+        self.alone.is_some_and(|count| count == self.unit.nexus_count().0.load(Ordering::SeqCst))
+    }
+
+    /// Whether a read of `range` has to wait for a write by another nexus.
+    #[inline]
+    pub(crate) fn delays_read(&self, range: ByteRange) -> bool {
+        !self.is_alone() && self.unit.ranges.delays_read(range, self.nexus.id)
     }
 
     /// Whether a command of this class passed every check at `epoch`.
@@ -48,6 +79,12 @@ impl ItNexusLun {
     /// The logical unit.
     pub fn unit(&self) -> &Arc<LogicalUnit> {
         &self.attached.unit
+    }
+
+    /// Whether no other nexus has had access to the disk since this one attached. Nobody can then have taken over from its initiator.
+    #[inline]
+    pub fn is_alone(&self) -> bool {
+        self.attached.is_alone() && !self.unit().is_shared()
     }
 
     /// The nexus.

@@ -11,7 +11,7 @@ use crate::limits::{
     WRITE_SAME_BLOCKS_MAX,
 };
 use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, READS, WRITES};
-use crate::range_lock::ByteRange;
+use crate::range_lock::{ByteRange, RangeAccess};
 use crate::read_write::{LbaRange, no_protection, take_exactly};
 use crate::sense::{Asc, CommandError, Sense};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
@@ -91,19 +91,15 @@ fn unmap(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
             return Err(Sense::out_of_range(span.lba).into());
         }
     }
-    let Some(hull) = hull(&ranges) else { return Ok(HandlerOutcome::Good) };
+    if ranges.is_empty() {
+        return Ok(HandlerOutcome::Good);
+    }
     let fill = if call.unit().features.discard_zeroes {
         FillContent::Zeroes { unmap: true }
     } else {
         FillContent::Nothing
     };
-    Ok(HandlerOutcome::Job(Box::new(FillJob { hull, ranges, fill, stage: FillStage::Work })))
-}
-
-fn hull(ranges: &[ByteRange]) -> Option<ByteRange> {
-    let start = ranges.iter().map(|r| r.start).min()?;
-    let end = ranges.iter().map(|r| r.end).max()?;
-    Some(ByteRange { start, end })
+    Ok(HandlerOutcome::Job(Box::new(FillJob { ranges, is_locked: false, fill, stage: FillStage::Work })))
 }
 
 /// SBC-3 5.44, 5.45.
@@ -143,8 +139,8 @@ fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
         FillContent::Pattern(block)
     };
     Ok(HandlerOutcome::Job(Box::new(FillJob {
-        hull: range,
         ranges: vec![range],
+        is_locked: false,
         fill,
         stage: FillStage::Work,
     })))
@@ -170,9 +166,10 @@ enum FillContent {
 
 /// Fills ranges with the same content.
 struct FillJob {
-    hull: ByteRange,
     /// The remaining ranges, processed from last to first.
     ranges: Vec<ByteRange>,
+    /// Whether the last range has been requested from the range lock. Locking all of them at once would delay other nexuses' I/O in between.
+    is_locked: bool,
     fill: FillContent,
     stage: FillStage,
 }
@@ -181,7 +178,6 @@ impl CommandJob for FillJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
         match input {
-            TaskInput::Start if !call.hold(self.hull, false) => Ok(TaskStep::Wait),
             TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
             TaskInput::Io { result: Err(e), .. } => {
                 match self.fill {
@@ -221,11 +217,18 @@ impl FillJob {
             r.start = done.end;
             if r.start >= r.end {
                 self.ranges.pop();
+                self.is_locked = false;
             }
         }
     }
 
-    fn next(&mut self, call: &CommandContext<'_>, mut bufs: Bufs) -> TaskStep {
+    fn next(&mut self, call: &mut CommandContext<'_>, mut bufs: Bufs) -> TaskStep {
+        if let Some(&range) = self.ranges.last()
+            && !std::mem::replace(&mut self.is_locked, true)
+            && !call.hold(range, RangeAccess::Write(call.nexus_id()))
+        {
+            return TaskStep::Wait;
+        }
         let Some(piece) = self.piece() else {
             if call.unit().write_through() {
                 self.stage = FillStage::Flush;

@@ -1,18 +1,22 @@
 //! A lock on the block ranges that are being changed, which makes atomic commands atomic (SBC-3 4.23, 5.2, 5.20).
 //!
-//! A write locks its range shared. COMPARE AND WRITE, ORWRITE and WRITE ATOMIC lock theirs exclusively. Conflicting requests wait
-//! in order of arrival. A request conflicts with earlier ones whether they are granted or waiting, so nobody starves.
+//! COMPARE AND WRITE, ORWRITE and WRITE ATOMIC lock their ranges exclusively. A plain write excludes only the later reads and writes of
+//! other nexuses: its initiator may have been fenced while the disk stalls, and the write must not land after those of its successor.
+//!
+//! Conflicting requests wait in order of arrival. A request conflicts with earlier ones whether they are granted or waiting, so
+//! nobody starves.
 //!
 //! ```text
 //!   acquire ──▶ Held ──────────────▶ release
 //!          └──▶ Waiting ──▶ granted ──▶ (waker called) ──▶ release
 //! ```
 //!
-//! While there are no exclusive holders and no waiters, a shared acquire or release touches only its own slot.
+//! While nothing is exclusive, nobody waits and all writes belong to the requester, an acquire or release touches only its own slot.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::Waker;
+use crate::{NexusId, Waker};
 
 /// A byte range. `end` is exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +31,24 @@ impl ByteRange {
     }
 }
 
+/// What a request does with its range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RangeAccess {
+    Read(NexusId),
+    Write(NexusId),
+    Exclusive,
+}
+
+impl RangeAccess {
+    fn waits_for(self, earlier: RangeAccess) -> bool {
+        match (earlier, self) {
+            (RangeAccess::Exclusive, _) | (_, RangeAccess::Exclusive) => true,
+            (RangeAccess::Write(writer), RangeAccess::Read(own) | RangeAccess::Write(own)) => writer != own,
+            (RangeAccess::Read(_), _) => false,
+        }
+    }
+}
+
 /// A granted or pending lock. Release it with [`RangeLock::release`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RangeLockTicket {
@@ -36,7 +58,7 @@ pub(crate) struct RangeLockTicket {
 
 struct RangeLockEntry {
     range: ByteRange,
-    exclusive: bool,
+    access: RangeAccess,
     /// The arrival sequence number.
     order: u64,
     /// Set while the entry is waiting.
@@ -50,20 +72,33 @@ struct RangeLockTable {
     orders: u64,
     /// The number of exclusive entries, granted or waiting.
     exclusives: usize,
+    /// The number of write entries.
+    writes: usize,
+    /// The nexus of all write entries. `None` from when a second nexus writes until no write is left.
+    writer: Option<NexusId>,
     waiting: usize,
 }
 
 impl RangeLockTable {
-    fn blocked(&self, range: ByteRange, exclusive: bool, order: u64) -> bool {
-        self.slots
-            .iter()
-            .flatten()
-            .any(|e| e.order < order && (e.exclusive || exclusive) && e.range.overlaps(range))
+    fn blocked(&self, range: ByteRange, access: RangeAccess, order: u64) -> bool {
+        let is_uncontested = match access {
+            RangeAccess::Read(own) | RangeAccess::Write(own) => {
+                self.exclusives == 0 && (self.writes == 0 || self.writer == Some(own))
+            }
+            RangeAccess::Exclusive => false,
+        };
+        let mut entries = self.slots.iter().flatten();
+        !is_uncontested
+            && entries.any(|e| e.range.overlaps(range) && e.order < order && access.waits_for(e.access))
     }
 
     fn insert(&mut self, entry: RangeLockEntry) -> RangeLockTicket {
         let order = entry.order;
-        self.exclusives += usize::from(entry.exclusive);
+        self.exclusives += usize::from(entry.access == RangeAccess::Exclusive);
+        if let RangeAccess::Write(own) = entry.access {
+            self.writer = (self.writes == 0 || self.writer == Some(own)).then_some(own);
+            self.writes += 1;
+        }
         self.waiting += usize::from(entry.waker.is_some());
         let slot = match self.free.pop() {
             Some(slot) => {
@@ -78,14 +113,13 @@ impl RangeLockTable {
         RangeLockTicket { slot, order }
     }
 
-    fn grant(&mut self) -> Vec<Waker> {
-        let runnable: Vec<usize> = (0..self.slots.len())
-            .filter(|&i| {
-                self.slots[i]
-                    .as_ref()
-                    .is_some_and(|e| e.waker.is_some() && !self.blocked(e.range, e.exclusive, e.order))
-            })
-            .collect();
+    /// Grants the requests that waited only for the range `released`.
+    fn grant(&mut self, released: ByteRange) -> Vec<Waker> {
+        let is_runnable = |e: &RangeLockEntry| {
+            e.waker.is_some() && e.range.overlaps(released) && !self.blocked(e.range, e.access, e.order)
+        };
+        let runnable: Vec<usize> =
+            (0..self.slots.len()).filter(|&i| self.slots[i].as_ref().is_some_and(is_runnable)).collect();
         self.waiting -= runnable.len();
         runnable.into_iter().filter_map(|i| self.slots[i].as_mut().and_then(|e| e.waker.take())).collect()
     }
@@ -93,7 +127,11 @@ impl RangeLockTable {
 
 /// A fair reader-writer lock over byte ranges.
 #[derive(Default)]
-pub(crate) struct RangeLock(Mutex<RangeLockTable>);
+pub(crate) struct RangeLock {
+    table: Mutex<RangeLockTable>,
+    /// A copy of the table's count, so that reads need no mutex while nothing is being written.
+    writes: AtomicUsize,
+}
 
 impl std::fmt::Debug for RangeLock {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -104,7 +142,7 @@ impl std::fmt::Debug for RangeLock {
 
 impl RangeLock {
     fn lock(&self) -> MutexGuard<'_, RangeLockTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Acquires `range`, or queues for it. If the request is queued, the flag is false, and `waker` is called once when it is
@@ -112,25 +150,34 @@ impl RangeLock {
     pub(crate) fn acquire(
         &self,
         range: ByteRange,
-        exclusive: bool,
+        access: RangeAccess,
         waker: &dyn Fn() -> Waker,
     ) -> (RangeLockTicket, bool) {
         let mut t = self.lock();
         t.orders += 1;
         let order = t.orders;
-        let alone = t.exclusives == 0 && !exclusive;
-        let blocked = !alone && t.blocked(range, exclusive, order);
-        let ticket = t.insert(RangeLockEntry { range, exclusive, order, waker: blocked.then(waker) });
+        let blocked = t.blocked(range, access, order);
+        let ticket = t.insert(RangeLockEntry { range, access, order, waker: blocked.then(waker) });
+        self.writes.store(t.writes, Ordering::Release);
         (ticket, !blocked)
     }
 
-    /// Acquires `range` shared, if that needs no waiting.
-    pub(crate) fn share_now(&self, range: ByteRange) -> Option<RangeLockTicket> {
+    /// Acquires `range` for a write by `nexus`, if that needs no waiting.
+    pub(crate) fn try_write(&self, range: ByteRange, nexus: NexusId) -> Option<RangeLockTicket> {
         let mut t = self.lock();
         t.orders += 1;
-        let order = t.orders;
-        let blocked = t.exclusives > 0 && t.blocked(range, false, order);
-        (!blocked).then(|| t.insert(RangeLockEntry { range, exclusive: false, order, waker: None }))
+        let (order, access) = (t.orders, RangeAccess::Write(nexus));
+        let ticket = (!t.blocked(range, access, order))
+            .then(|| t.insert(RangeLockEntry { range, access, order, waker: None }));
+        self.writes.store(t.writes, Ordering::Release);
+        ticket
+    }
+
+    /// Whether a read by `nexus` has to acquire `range`, because another nexus may be writing to it.
+    #[inline]
+    pub(crate) fn delays_read(&self, range: ByteRange, nexus: NexusId) -> bool {
+        self.writes.load(Ordering::Acquire) > 0
+            && self.lock().blocked(range, RangeAccess::Read(nexus), u64::MAX)
     }
 
     /// Releases a lock, or cancels a queued request. Releasing a ticket again has no effect.
@@ -143,9 +190,11 @@ impl RangeLock {
             }
             let Some(entry) = t.slots[ticket.slot].take() else { return };
             t.free.push(ticket.slot);
-            t.exclusives -= usize::from(entry.exclusive);
+            t.exclusives -= usize::from(entry.access == RangeAccess::Exclusive);
+            t.writes -= usize::from(matches!(entry.access, RangeAccess::Write(_)));
+            self.writes.store(t.writes, Ordering::Release);
             t.waiting -= usize::from(entry.waker.is_some());
-            if t.waiting == 0 { Vec::new() } else { t.grant() }
+            if t.waiting == 0 { Vec::new() } else { t.grant(entry.range) }
         };
         for wake in wakers {
             wake();
@@ -171,9 +220,11 @@ impl RangeLock {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use super::RangeAccess::Exclusive;
     use super::*;
+
+    const WRITE: RangeAccess = RangeAccess::Write(NexusId(1));
 
     fn waker(n: &Arc<AtomicUsize>) -> impl Fn() -> Waker {
         let n = Arc::clone(n);
@@ -194,12 +245,12 @@ mod tests {
         let woken = Arc::new(AtomicUsize::new(0));
         let w = waker(&woken);
         let lock = RangeLock::default();
-        let (a, held_a) = lock.acquire(range(0, 10), false, &w);
-        let (b, held_b) = lock.acquire(range(5, 15), false, &w);
+        let (a, held_a) = lock.acquire(range(0, 10), WRITE, &w);
+        let (b, held_b) = lock.acquire(range(5, 15), WRITE, &w);
         assert!(held_a && held_b);
-        let (x, held_x) = lock.acquire(range(8, 9), true, &w);
+        let (x, held_x) = lock.acquire(range(8, 9), Exclusive, &w);
         assert!(!held_x);
-        let (far, held_far) = lock.acquire(range(100, 101), true, &w);
+        let (far, held_far) = lock.acquire(range(100, 101), Exclusive, &w);
         assert!(held_far, "does not overlap");
         lock.release(a);
         assert_eq!((woken.load(Ordering::SeqCst), lock.granted(x)), (0, false));
@@ -208,7 +259,7 @@ mod tests {
         lock.release(x);
         lock.release(x);
         lock.release(far);
-        assert!(lock.acquire(range(0, 1000), true, &w).1);
+        assert!(lock.acquire(range(0, 1000), Exclusive, &w).1);
     }
 
     #[test]
@@ -216,9 +267,9 @@ mod tests {
         let woken = Arc::new(AtomicUsize::new(0));
         let w = waker(&woken);
         let lock = RangeLock::default();
-        let (a, _) = lock.acquire(range(0, 10), false, &w);
-        let (x, _) = lock.acquire(range(0, 10), true, &w);
-        let (b, held) = lock.acquire(range(0, 10), false, &w);
+        let (a, _) = lock.acquire(range(0, 10), WRITE, &w);
+        let (x, _) = lock.acquire(range(0, 10), Exclusive, &w);
+        let (b, held) = lock.acquire(range(0, 10), WRITE, &w);
         assert!(!held, "must not overtake the exclusive one that waits");
         lock.release(x);
         assert!(lock.granted(b), "the one before it left");

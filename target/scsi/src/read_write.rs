@@ -6,7 +6,7 @@ use block::Bufs;
 
 use crate::cdb::{be16, be24, be32, be64, flag, u8_at};
 use crate::opcodes::{CommandEntry, MediumAccess, READS, WRITES};
-use crate::range_lock::ByteRange;
+use crate::range_lock::{ByteRange, RangeAccess};
 use crate::sense::{Asc, CommandError, Sense};
 use crate::task::{CommandContext, HandlerOutcome};
 use crate::{DataIn, IoOp, LogicalUnit, ScsiReply, Status, TaskInput, TaskStep};
@@ -247,7 +247,7 @@ impl ReadWriteTransfer {
                     result.map_err(|e| Sense::from_io(&e, false, call.unit().shift))?;
                     if !*locked && call.unit().atomic_begun() != *seen {
                         *locked = true;
-                        if !call.hold(self.range, false) {
+                        if !call.hold(self.range, RangeAccess::Read(call.nexus_id())) {
                             return Ok(TaskStep::Wait);
                         }
                         return Ok(read_step(self.range));
@@ -256,6 +256,11 @@ impl ReadWriteTransfer {
                     cut(&mut bufs, u64::from(call.command.expected_in).min(*total));
                     Ok(TaskStep::Done(data(bufs, *total)))
                 }
+                TaskInput::Start if call.at.delays_read(self.range) => {
+                    *locked = true;
+                    let is_held = call.hold(self.range, RangeAccess::Read(call.nexus_id()));
+                    Ok(if is_held { read_step(self.range) } else { TaskStep::Wait })
+                }
                 TaskInput::Woken if *locked && !call.holds() => Ok(TaskStep::Wait),
                 _ => {
                     *seen = call.unit().atomic_ended();
@@ -263,7 +268,9 @@ impl ReadWriteTransfer {
                 }
             },
             TransferKind::Write { bufs, fua } => match input {
-                TaskInput::Start if !call.hold(self.range, false) => Ok(TaskStep::Wait),
+                TaskInput::Start if !call.hold(self.range, RangeAccess::Write(call.nexus_id())) => {
+                    Ok(TaskStep::Wait)
+                }
                 TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
                 TaskInput::Io { result, .. } => {
                     result.map_err(|e| Sense::from_io(&e, true, call.unit().shift))?;

@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::cdb::{be16, be32, flag, u8_at};
 use crate::limits::SANITIZE_BYTES_PER_SECOND_MAX;
 use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, WRITES};
-use crate::range_lock::ByteRange;
+use crate::range_lock::{ByteRange, RangeAccess};
 use crate::reservation::shared_disk::SharedDiskState;
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
@@ -452,7 +452,7 @@ impl CommandJob for SanitizeJob {
 
 impl SanitizeJob {
     fn hold(&mut self, call: &mut CommandContext<'_>) -> TaskStep {
-        if call.hold(ByteRange { start: 0, end: u64::MAX }, true) {
+        if call.hold(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
             self.next(call, Bufs::new())
         } else {
             TaskStep::Wait

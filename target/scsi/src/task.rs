@@ -16,10 +16,10 @@ use crate::cluster::ClusterWait;
 use crate::flush_errors::DurableOperation;
 use crate::nexus::{AttachedNexus, ItNexusLun};
 use crate::opcodes::{self, CommandEntry};
-use crate::range_lock::{ByteRange, RangeLockTicket};
+use crate::range_lock::{ByteRange, RangeAccess, RangeLockTicket};
 use crate::read_write::ReadWriteTransfer;
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
-use crate::{Command, DataIn, LogicalUnit, ScsiReply, Status, StepContext, TaskInput, TaskStep};
+use crate::{Command, DataIn, LogicalUnit, NexusId, ScsiReply, Status, StepContext, TaskInput, TaskStep};
 
 /// Executes a command, or returns the job that does.
 pub(crate) type CommandHandler = fn(&mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>;
@@ -42,6 +42,10 @@ impl CommandContext<'_> {
         &self.at.unit
     }
 
+    pub(crate) fn nexus_id(&self) -> NexusId {
+        self.at.nexus.id
+    }
+
     pub(crate) fn cdb(&self) -> &[u8] {
         &self.command.cdb
     }
@@ -62,9 +66,9 @@ impl CommandContext<'_> {
 
     /// Requests a lock on the byte `range`. Returns true if it is granted immediately. Otherwise the caller must return
     /// [`TaskStep::Wait`].
-    pub(crate) fn hold(&mut self, range: ByteRange, exclusive: bool) -> bool {
+    pub(crate) fn hold(&mut self, range: ByteRange, access: RangeAccess) -> bool {
         self.let_go();
-        let (ticket, held) = self.at.unit.ranges.acquire(range, exclusive, self.cx.waker);
+        let (ticket, held) = self.at.unit.ranges.acquire(range, access, self.cx.waker);
         *self.held = Some(ticket);
         held
     }
@@ -253,6 +257,11 @@ impl Task {
         if let (Some(forcing), Err(_)) = (self.forcing.take(), &result) {
             forcing.failed_unheard(&self.at);
         }
+    }
+
+    /// Reports that the task's operation will fail without having reached the device, so that no other nexus has lost data.
+    pub fn not_submitted(&mut self) {
+        self.forcing = None;
     }
 
     /// Whether the task must keep running after its command is aborted, its session ends or its LUN is reset (SBC-3 4.11: a

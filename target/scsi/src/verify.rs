@@ -5,7 +5,7 @@ use block::Bufs;
 use crate::atomic::first_difference;
 use crate::cdb::u8_at;
 use crate::opcodes::{CommandEntry, MediumAccess, READS, WRITES};
-use crate::range_lock::ByteRange;
+use crate::range_lock::{ByteRange, RangeAccess};
 use crate::read_write::{LbaRange, no_protection, take_blocks, take_exactly, total, transfer_span};
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
@@ -92,7 +92,7 @@ fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
         return Ok(HandlerOutcome::Good);
     }
     let range = span.bytes(call.unit());
-    let lock = !matches!(against, CompareMode::Nothing);
+    let lock = (!matches!(against, CompareMode::Nothing)).then_some(RangeAccess::Read(call.nexus_id()));
     Ok(HandlerOutcome::Job(Box::new(VerifyJob {
         range,
         at: range.start,
@@ -114,7 +114,7 @@ fn write_and_verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Com
         return Ok(HandlerOutcome::Good);
     }
     range.end = range.start + total(&data);
-    let (against, lock) = (CompareMode::Nothing, true);
+    let (against, lock) = (CompareMode::Nothing, Some(RangeAccess::Write(call.nexus_id())));
     let write = WriteState::Due { data, compare: check == 1 };
     Ok(HandlerOutcome::Job(Box::new(VerifyJob { range, at: range.start, against, write, lock })))
 }
@@ -140,14 +140,16 @@ struct VerifyJob {
     at: u64,
     against: CompareMode,
     write: WriteState,
-    lock: bool,
+    lock: Option<RangeAccess>,
 }
 
 impl CommandJob for VerifyJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let shift = call.unit().shift;
         match input {
-            TaskInput::Start if self.lock && !call.hold(self.range, false) => Ok(TaskStep::Wait),
+            TaskInput::Start if self.lock.is_some_and(|access| !call.hold(self.range, access)) => {
+                Ok(TaskStep::Wait)
+            }
             TaskInput::Woken if !call.holds() => Ok(TaskStep::Wait),
             TaskInput::Io { result, bufs, .. } => {
                 if let WriteState::UnderWay { compare } = self.write {

@@ -326,6 +326,12 @@ impl SessionMachine {
         }
         conn.pings += 1;
         conn.last_ping = cx.now;
+        self.send_ping(id);
+    }
+
+    /// Sends a NOP-In ping on a connection. The caller decides what a missing answer means.
+    pub fn send_ping(&mut self, id: ConnId) {
+        let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Full) else { return };
         let ttt = conn.next_ping_tag();
         let pdu = NopIn { lun: 0, itt: Tag::RESERVED, ttt, sn: Conn::no_numbers(), data_len: 0 };
         self.tell(id, &ResponsePdu::NopIn(pdu), Payload::None);

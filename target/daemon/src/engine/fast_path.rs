@@ -87,7 +87,9 @@ impl FastPathUnits for FastPathContext<'_> {
 
     fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool {
         let reached = self.reach(session, lun);
-        let done = reached.filter(|(place, channel)| place.itl.borrow().write_at_once(*channel, cdb, data));
+        let done = reached.filter(|(place, channel)| {
+            place.itl.borrow().write_at_once(*channel, cdb, data, || place.party.liveness.is_confirmed())
+        });
         done.map(|(place, _)| self.count(place, IoDirection::Write, data.len() as u64)).is_some()
     }
 }

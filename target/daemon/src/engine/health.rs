@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use base::Mono;
+use block::{IoError, IoErrorKind};
 use health::{FailureScope, Probe, ProbeSubject};
 use target_control::backend::LunHandle;
 
@@ -31,6 +32,26 @@ fn probe(unit: &BackedUnit) -> Probe {
 pub(super) struct Stalls {
     checked: Mono,
     probes: HashMap<LunHandle, Probe>,
+    /// The LUNs whose channel on this worker is fenced. Such a channel stays fenced after its storage has returned.
+    pub fenced: HashMap<LunHandle, Probe>,
+}
+
+impl Stalls {
+    /// Records the result of a write to `unit`. The cluster itself recovers service targets and clustered LUNs.
+    #[inline]
+    pub fn note_write(&mut self, unit: &BackedUnit, result: Result<(), IoError>) {
+        if result.is_err_and(|error| error.kind == IoErrorKind::Fenced)
+            && !unit.served
+            && !unit.lu.is_clustered()
+        {
+            self.fenced.entry(unit.handle).or_insert_with(|| probe(unit)).set_failure(Some(format!(
+                "it is fenced and refuses writes; once its storage works, export it again (`tgt-admin --update {} --force` if it is in targets.conf)",
+                unit.target
+            )));
+        } else if !self.fenced.is_empty() {
+            self.fenced.remove(&unit.handle);
+        }
+    }
 }
 
 impl Worker {

@@ -22,6 +22,7 @@ use scsi::{ItNexusLun, Nexus};
 use target_session::{ConnId, MigrationReadiness, PeerInfo, SessionHandover, SessionId};
 
 use super::counters::IoCounters;
+use super::late_writes::Liveness;
 use super::message::WorkerMessage;
 use super::shared::BackedUnit;
 use super::tasks::{SessionLun, SessionOwner, WorkerSession};
@@ -155,7 +156,11 @@ impl Worker {
             nexus.initiator.name,
             self.index
         );
-        let party = Rc::new(SessionOwner { initiator: Arc::clone(&nexus.initiator), life });
+        let party = Rc::new(SessionOwner {
+            initiator: Arc::clone(&nexus.initiator),
+            life,
+            liveness: Liveness::default(),
+        });
         let place = |MigratingLun { lun, unit, itl, counters }| {
             Rc::new(SessionLun { lun, unit, party: Rc::clone(&party), itl, counters })
         };

@@ -15,6 +15,7 @@ use scsi::{AbortScope, InitiatorPort, Nexus, NexusId, ResetKind, TargetPort};
 use target_session::{CloseMode, SessionId, SessionInfo, TmfFunction, TmfId, TmfResponse};
 
 use super::convert;
+use super::late_writes::Liveness;
 use super::message::{AbortRequest, ReplySender, WorkerMessage};
 use super::shared::BackedUnit;
 use super::tasks::{SessionLun, SessionOwner, WorkerSession};
@@ -80,8 +81,11 @@ impl Worker {
             initiator: Arc::new(InitiatorPort { name: key.initiator.to_string(), isid: key.isid }),
             target: Arc::new(TargetPort { name: key.target.clone(), portal_group: key.portal_group }),
         };
-        let party =
-            Rc::new(SessionOwner { initiator: Arc::clone(&nexus.initiator), life: info.life.clone() });
+        let party = Rc::new(SessionOwner {
+            initiator: Arc::clone(&nexus.initiator),
+            life: info.life.clone(),
+            liveness: Liveness::default(),
+        });
         let (snapshot, services) = (self.shared.snapshot(), &self.shared.config.services);
         let served = snapshot
             .target_by_name(&key.target)
@@ -363,6 +367,7 @@ impl Worker {
                 return true;
             }
             self.channels.remove(unit);
+            self.stalls.fenced.remove(unit);
             let _ = answer.send(());
             false
         });
@@ -372,6 +377,7 @@ impl Worker {
     /// Handles a change of the LUN's backing store. Existing tasks were meant for the previous one.
     pub fn reopen_unit(&mut self, unit: LunHandle) {
         self.channels.remove(&unit);
+        self.stalls.fenced.remove(&unit);
         self.tasks.iter_mut().filter(|(_, t)| t.is_on(unit)).for_each(|(_, t)| t.medium_is_gone());
         self.end_copies(unit);
     }

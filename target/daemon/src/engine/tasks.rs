@@ -15,8 +15,10 @@ use scsi::{
 use target_session::{SessionId, TaskId};
 
 use super::counters::{IoCounters, IoDirection};
+use super::late_writes::{DeferredWrite, Liveness};
 use super::message::WorkerMessage;
 use super::shared::BackedUnit;
+use super::shared_writes::SharedWrite;
 use super::worker::{Worker, with_machine};
 use target_control::backend::{LunHandle, Snapshot, TargetSnapshot, Tid};
 
@@ -27,6 +29,7 @@ const BUFFER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct SessionOwner {
     pub initiator: Arc<scsi::InitiatorPort>,
     pub life: Option<base::NodeIncarnation>,
+    pub liveness: Liveness,
 }
 
 /// A LUN as one session sees it.
@@ -102,20 +105,22 @@ pub(super) struct RunningTask {
     pub session: SessionId,
     pub place: Rc<SessionLun>,
     task: Task,
-    serial: u64,
+    pub serial: u64,
     began: Mono,
     /// When the task's outstanding request was submitted to the device.
     submitted: Option<Mono>,
     way: IoDirection,
     bytes: u64,
     /// The initiator gets no reply. The session state machine is notified once nothing is running.
-    aborted: bool,
+    pub aborted: bool,
     /// A request is in the kernel, or state is being written, so the task cannot be dropped yet.
     busy: bool,
     /// The backing store of one of the task's LUNs has changed since the task arrived, so its I/O must not be submitted.
     outdated: bool,
     /// The other LUN that a copy is currently reading or writing.
     elsewhere: Option<Arc<BackedUnit>>,
+    /// Set while the task's request in flight writes to a LUN that other nodes serve too.
+    pub shared_write: Option<SharedWrite>,
     cdb: [u8; 16],
 }
 
@@ -214,6 +219,7 @@ impl Worker {
             busy: false,
             outdated: false,
             elsewhere: None,
+            shared_write: None,
             cdb,
         });
         let index = id.index();
@@ -277,7 +283,10 @@ impl Worker {
         {
             return;
         }
-        let mut input = input;
+        self.step(key, input);
+    }
+
+    fn step(&mut self, key: usize, mut input: TaskInput) {
         loop {
             let Some(running) = self.tasks.get_mut(key) else { return };
             let serial = running.serial;
@@ -292,7 +301,7 @@ impl Worker {
             };
             let cx = StepContext { now: self.now, pool: self.ring.pool(), waker: &waker };
             match running.task.step(&cx, input) {
-                TaskStep::Io { on, op } => return self.submit(key, on.as_ref(), op),
+                TaskStep::Io { on, op } => return self.submit(key, on, op),
                 TaskStep::Abort(victims) => return self.abort_for(key, &victims),
                 TaskStep::Persist => return self.persist(key, serial),
                 TaskStep::Wait => return,
@@ -323,14 +332,25 @@ impl Worker {
         self.check_unit_closings();
     }
 
-    fn submit(&mut self, key: usize, on: Option<&Arc<LogicalUnit>>, op: IoOp) {
+    /// Submits a task's operation to the device of `on`, or else of the task's own LUN.
+    pub fn submit(&mut self, key: usize, on: Option<Arc<LogicalUnit>>, op: IoOp) {
+        let Some(running) = self.tasks.get(key) else { return };
+        // A sanitize operation excludes all other I/O, and continues without its initiator.
+        let changes = op.changes().filter(|_| running.id.is_some() && !running.task.outlives_abort());
+        if changes.is_some()
+            && (on.is_some() || !running.place.itl.borrow().is_alone())
+            && !self.may_write(running.session, &running.place.party)
+        {
+            let write = DeferredWrite { key, serial: running.serial, on, op };
+            return self.late_writes.defer(self.now, running.session, write);
+        }
         let Some(running) = self.tasks.get_mut(key) else { return };
         if running.outdated {
             return self.drive(key, failed(IoErrorKind::Gone));
         }
         running.elsewhere = match on {
             None => None,
-            Some(lu) => match self.shared.units().into_iter().find(|u| Arc::ptr_eq(&u.lu, lu)) {
+            Some(lu) => match self.shared.units().into_iter().find(|u| Arc::ptr_eq(&u.lu, &lu)) {
                 Some(unit) if unit.lu.is_served() => Some(unit),
                 _ => return self.drive(key, failed(IoErrorKind::Gone)),
             },
@@ -344,6 +364,17 @@ impl Worker {
                 None => return self.drive(key, failed(IoErrorKind::Gone)),
             },
         };
+        let shared = changes.filter(|_| running.works_on().lu.is_shared());
+        match shared
+            .map(|bytes| self.late_writes.shared.add(self.now, &running.works_on().lu, bytes))
+            .transpose()
+        {
+            Ok(write) => running.shared_write = write,
+            Err(error) => {
+                tracing::error!("cannot start the thread that monitors writes to shared LUNs: {error}");
+                return self.discard_operation(key);
+            }
+        }
         running.busy = true;
         running.submitted = Some(self.now);
         let mut request = request(op, self.ring.pool());
@@ -354,10 +385,26 @@ impl Worker {
         submits.set(None);
     }
 
+    /// Fails a task's operation without submitting it, with a status that the initiator retries.
+    pub fn discard_operation(&mut self, key: usize) {
+        let Some(running) = self.tasks.get_mut(key) else { return };
+        running.task.not_submitted();
+        // A service target withholds its errors only if this node may have lost it.
+        if self.shared.config.services.may_act() {
+            self.step(key, failed(IoErrorKind::Frozen));
+        } else {
+            self.drive(key, failed(IoErrorKind::Frozen));
+        }
+    }
+
     pub fn request_done(&mut self, key: usize, request: Request) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = false;
         running.submitted = None;
+        running.shared_write = None;
+        if matches!(request.op, Op::Write { .. }) {
+            self.stalls.note_write(running.works_on(), request.result);
+        }
         if running.aborted {
             running.task.ended_aborted(request.result);
             return self.finish_aborted(key);

@@ -16,6 +16,7 @@ use super::balance::LoadTracker;
 use super::connections::{ConnectionSocket, conn_of};
 use super::directory::SharedDirectory;
 use super::health::Stalls;
+use super::late_writes::LateWrites;
 use super::message::WorkerMessage;
 use super::session_migration::PendingMigration;
 use super::shared::EngineShared;
@@ -78,6 +79,7 @@ pub(super) struct Worker {
     pub finished: Rc<FinishedRequests>,
     pub jobs: PendingJobs,
     pub stalls: Stalls,
+    pub late_writes: LateWrites,
     pub load: LoadTracker,
     /// The time of the last check whether a session should move.
     pub balanced: Mono,
@@ -141,6 +143,7 @@ impl Worker {
             starved: std::collections::VecDeque::new(),
             relieved: Mono::ZERO,
             stalls: Stalls::default(),
+            late_writes: LateWrites::default(),
             serial: 0,
             finished: Rc::default(),
             jobs: PendingJobs::default(),
@@ -315,6 +318,7 @@ impl Handler for Worker {
             self.relieve_starved();
             self.accept_due();
             self.check_stalls();
+            self.check_late_writes();
             return true;
         }
         self.arm_and_send()
@@ -331,5 +335,6 @@ impl Handler for Worker {
             .min(departure)
             .min(self.relief_at())
             .min(self.stalls_due())
+            .min(self.late_writes.deadline())
     }
 }

@@ -135,6 +135,10 @@ impl Client {
     fn receive(&mut self) -> io::Result<(ResponsePdu, Vec<u8>)> {
         let mut bhs: Bhs = [0; BHS_LEN];
         self.stream.read_exact(&mut bhs)?;
+        // Skip pings, which TCP has already acknowledged.
+        while matches!(ResponsePdu::parse(&bhs), Ok(ResponsePdu::NopIn(_))) {
+            self.stream.read_exact(&mut bhs)?;
+        }
         let len = u32::from_be_bytes([0, bhs[5], bhs[6], bhs[7]]);
         let mut data = vec![0; len as usize + padding(len)];
         self.stream.read_exact(&mut data)?;

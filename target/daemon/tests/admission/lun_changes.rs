@@ -45,7 +45,7 @@ fn reset_waits_for_writes_received_through_another_target() {
     while !second.is_reset(Duration::from_millis(20)).unwrap() {
         assert!(Instant::now() < until, "the reset is never answered");
         // Ignore the result, because this read gets a unit attention or finds its session closed.
-        let _ = log_in_to(&rig, TARGET, &format!("{WEB1}.poke")).read(0);
+        let _ = log_in_to(&rig, TARGET, &format!("{WEB1}.poke")).read(100);
     }
     rig.daemon.stop();
 }
@@ -155,5 +155,25 @@ fn backing_store_is_flushed_before_lun_releases_it() {
     write();
     rig.ask(1, (Mode::Device, Op::Delete), 1, "");
     assert_eq!(disk.unflushed_blocks(), 0, "deleted");
+    rig.daemon.stop();
+}
+
+#[test]
+fn lun_with_a_fenced_backing_store_is_reported_until_it_is_deleted() {
+    const NAME: &str = "iqn.2001-04.com.example:fenced";
+    let dir = tempfile::tempdir().unwrap();
+    let gate = Arc::new(block::Gate::new(block::FencedReads::Served));
+    let disk = block::GatedDevice::new(Arc::new(MemoryDevice::new(MIB, BLOCK)), Arc::clone(&gate));
+    let rig = start(dir.path(), vec![("gated", Arc::new(disk))]);
+    rig.target(1, NAME, "gated");
+    let is_reported = || health::verdict().problems().any(|problem| problem.to_string().contains(NAME));
+    let mut client = log_in_to(&rig, NAME, WEB1);
+    let mut write = || client.write(0, 512, &[1; 512]).and_then(|()| client.ended()).unwrap();
+    assert!(write() == 0 && !is_reported());
+    assert!(gate.set(block::GateState::Fenced { epoch: 1 }));
+    assert!(gate.set(block::GateState::Open { epoch: 2 }));
+    assert!(write() != 0 && is_reported());
+    rig.ask(1, (Mode::Device, Op::Delete), 1, "");
+    wait_for("the report to end", || !is_reported());
     rig.daemon.stop();
 }

@@ -3,6 +3,7 @@
 
 mod client;
 mod initiator_access;
+mod late_writes;
 mod lun_changes;
 mod service_targets;
 mod session_migration;
@@ -269,7 +270,7 @@ fn fence_reports_hung_backing_store_and_is_not_confirmed() {
     let others = (6..10).map(|n| {
         let name = format!("{WEB1}.{n}");
         let mut client = Client::login(rig.at, &name, Some(&node(&format!("{n}/1/1")))).unwrap().unwrap();
-        assert_eq!(client.read(0).unwrap(), 0);
+        assert_eq!(client.read(100).unwrap(), 0);
         client
     });
     let _others: Vec<Client> = others.collect();

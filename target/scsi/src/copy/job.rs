@@ -18,8 +18,9 @@ use block::{Buf, Bufs, IoErrorKind};
 use super::parameter_list::{CopyParameterList, SegmentDescriptor, SegmentLength, THIS_UNIT};
 use super::results::CopyRecordId;
 use super::{SEGMENT_BYTES_MAX, is_disk};
+use crate::logical_unit::AtomicWriteGuard;
 use crate::nexus::AttachedNexus;
-use crate::range_lock::{ByteRange, RangeLockTicket};
+use crate::range_lock::{ByteRange, RangeAccess, RangeLockTicket};
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::task::{CommandContext, CommandJob};
 use crate::{IoOp, LogicalUnit, TaskInput, TaskStep};
@@ -41,6 +42,8 @@ fn aborted(asc: Asc) -> Sense {
 struct CopyRangeGuard {
     unit: Arc<LogicalUnit>,
     ticket: RangeLockTicket,
+    /// Makes reads wait for an exclusive lock.
+    _atomic: Option<AtomicWriteGuard>,
 }
 
 impl Drop for CopyRangeGuard {
@@ -217,7 +220,7 @@ impl CopyJob {
                 let range = whole_blocks(&plan.source, plan.from + self.piece.0, self.piece.1);
                 let unit = Arc::clone(&plan.source);
                 self.plan = Some(plan);
-                return if self.hold(call, unit, range, false) {
+                return if self.hold(call, unit, range, RangeAccess::Read(call.nexus_id())) {
                     self.read(call)
                 } else {
                     self.wait(CopyPhase::Source)
@@ -238,10 +241,11 @@ impl CopyJob {
         call: &CommandContext<'_>,
         unit: Arc<LogicalUnit>,
         range: ByteRange,
-        exclusive: bool,
+        access: RangeAccess,
     ) -> bool {
-        let (ticket, held) = unit.ranges.acquire(range, exclusive, call.cx.waker);
-        self.hold = Some(CopyRangeGuard { unit, ticket });
+        let (ticket, held) = unit.ranges.acquire(range, access, call.cx.waker);
+        let _atomic = (access == RangeAccess::Exclusive).then(|| unit.atomic_write());
+        self.hold = Some(CopyRangeGuard { unit, ticket, _atomic });
         held
     }
 
@@ -296,7 +300,8 @@ impl CopyJob {
     fn hold_destination(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
         let (range, partly) = self.target()?;
         let unit = Arc::clone(&self.current()?.destination);
-        if self.hold(call, unit, range, partly) {
+        let access = if partly { RangeAccess::Exclusive } else { RangeAccess::Write(call.nexus_id()) };
+        if self.hold(call, unit, range, access) {
             self.write(call, bufs)
         } else {
             self.wait(CopyPhase::Destination(bufs))

@@ -289,8 +289,10 @@ fn copy_waits_for_atomic_command_on_its_range() {
     let waker = || -> Waker { Box::new(|| {}) };
     let range = |start: u64, end: u64| crate::range_lock::ByteRange { start, end };
     let l = list(1, 0, &[cscd(1, 512)], &[blocks(0, 0, 1, 0, 9)]);
-    let (source, _) = rig.unit.ranges.acquire(range(0, 512), true, &waker);
-    let (destination, _) = rig.unit.ranges.acquire(range(9 * 512, 10 * 512), true, &waker);
+    let (source, _) =
+        rig.unit.ranges.acquire(range(0, 512), crate::range_lock::RangeAccess::Exclusive, &waker);
+    let (destination, _) =
+        rig.unit.ranges.acquire(range(9 * 512, 10 * 512), crate::range_lock::RangeAccess::Exclusive, &waker);
     let mut task = rig.task(&mut at, &cdb(l.len()), &l, 0);
     assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Wait));
     assert!(matches!(rig.step(&mut task, TaskInput::Woken), TaskStep::Wait), "woken for nothing");
@@ -298,7 +300,8 @@ fn copy_waits_for_atomic_command_on_its_range() {
     let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Woken) else { panic!("must read") };
     let read = rig.io(op);
     assert!(matches!(rig.step(&mut task, read), TaskStep::Wait));
-    let (free, held) = rig.unit.ranges.acquire(range(0, 512), true, &waker);
+    let (free, held) =
+        rig.unit.ranges.acquire(range(0, 512), crate::range_lock::RangeAccess::Exclusive, &waker);
     assert!(held, "the source was let go");
     rig.unit.ranges.release(free);
     rig.unit.ranges.release(destination);

@@ -47,7 +47,7 @@ fn read(at: &ItNexusLun, device: &ImmediateChannel<'_>, lend: bool) -> Option<Fa
 }
 
 fn writes(at: &ItNexusLun) -> bool {
-    at.write_at_once(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512])
+    at.write_at_once(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || true)
 }
 
 fn task_reads(rig: &Rig, at: &mut ItNexusLun) -> TestReply {
@@ -82,7 +82,7 @@ fn fast_path_takes_exactly_the_plain_reads_and_writes() {
         }
         let (device, data) = (quick(), [5; 1024]);
         let is_done = match write {
-            true => at.write_at_once(&device, &wide(cdb.clone()), &data),
+            true => at.write_at_once(&device, &wide(cdb.clone()), &data, || true),
             false => at.read_at_once(Mono::ZERO, &device, &wide(cdb.clone()), 1024, false).is_some(),
         };
         rig.take_log();
@@ -165,4 +165,25 @@ fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
     assert!(matches!(read(&at, &quick(), true), Some(FastRead::Zeroes)));
     let cx = StepContext { now, pool: &Pool::default(), waker: &|| Box::new(|| {}) };
     assert!(matches!(atomic.step(&cx, TaskInput::Woken), TaskStep::Io { .. }));
+}
+
+#[test]
+fn fast_path_does_not_overtake_another_nexus_or_write_for_a_silent_one() {
+    let rig = Rig::plain();
+    let silent =
+        |at: &ItNexusLun| at.write_at_once(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || false);
+    let mut one = rig.attach(1);
+    task_writes(&rig, &mut one);
+    assert!(silent(&one), "nobody can have taken over");
+    let mut two = rig.attach(2);
+    for at in [&mut one, &mut two] {
+        task_writes(&rig, at);
+        task_reads(&rig, at).good();
+    }
+    assert!(!silent(&one) && writes(&one));
+    let mut stalled = rig.task(&mut one, &cdb10(0x2a, 0, 8, 1), &[1; 512], 0);
+    assert!(matches!(rig.step(&mut stalled, TaskInput::Start), TaskStep::Io { .. }));
+    assert!(!writes(&two) && read(&two, &quick(), false).is_none());
+    drop(stalled);
+    assert!(writes(&two) && read(&two, &quick(), false).is_some());
 }

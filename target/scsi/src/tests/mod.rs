@@ -20,6 +20,7 @@ mod fast_path;
 mod flush_errors;
 mod media;
 mod reservations;
+mod write_order;
 
 /// The LUNs of the test target.
 pub(crate) struct TestInventory(pub(crate) Vec<u64>, pub(crate) Vec<Arc<LogicalUnit>>);

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use interop::node::Node;
-use interop::star_network::{Host, STORAGE};
+use interop::star_network::{Host, STORAGE, between};
 use interop::target::{sparse_file, tail};
 use testkit::wait::until;
 
@@ -25,6 +25,7 @@ const RESERVE: u8 = 1;
 const CLEAR: u8 = 3;
 const PREEMPT_AND_ABORT: u8 = 5;
 const REGISTER: u8 = 6;
+const FUA: u8 = 0x08;
 /// A block that [`Writers`] do not use.
 const LBA: u32 = 64;
 /// The number of successful COMPARE AND WRITE commands through each node.
@@ -351,6 +352,70 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
     dual_primary::same(dir, &written)
 }
 
+/// Sends `count` writes through node 1, and then cuts that node off from the initiator, as a power switch would.
+fn write_and_die(cluster: &TestCluster<'_>, count: u32) -> Result<RawInitiator> {
+    let mut dead = login(cluster, 1, 3)?;
+    for _ in 0..count {
+        dead.start(LUN, &rw(0x2a, LBA, 1, FUA), &[0xde; 512], 0)?;
+    }
+    let ready = dead.start(LUN, &[0; 6], &[], 0)?;
+    while dead.receive()?.get(16) != ready {}
+    cluster.star.lose(&between(&[INITIATOR], &[Host(1)]))?;
+    Ok(dead)
+}
+
+/// A write that stalls on one node is ordered before the survivor's I/O through the other.
+fn stalled_write_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
+    let mut survivor = login(cluster, 2, 4)?;
+    drbdadm(cluster.member(1), "suspend-io r0")?;
+    let _dead = write_and_die(cluster, 1)?;
+    survivor.stream().set_read_timeout(Some(Duration::from_secs(3)))?;
+    until(WAIT_TIMEOUT, "a read waits for the stalled write", || Ok(survivor.read(LUN, LBA, 1).err()))?;
+    survivor.stream().set_read_timeout(Some(WAIT_TIMEOUT))?;
+    survivor.read(LUN, LBA + 1, 1).context("reading another block")?;
+    let write = survivor.start(LUN, &rw(0x2a, LBA, 1, 0), &[0x5a; 512], 0)?;
+    drbdadm(cluster.member(1), "resume-io r0")?;
+    let mut pending = vec![write - 2, write];
+    while !pending.is_empty() {
+        let tag = survivor.receive()?.get(16);
+        pending.retain(|&other| other != tag);
+    }
+    cluster.star.lose(&[])?;
+    for id in NODES {
+        ensure!(
+            login(cluster, id, 5)?.read(LUN, LBA, 1)? == [0x5a; 512],
+            "web{id} has the dead initiator's write"
+        );
+    }
+    Ok(())
+}
+
+/// Writes that wait for a rate limit are discarded.
+fn queued_writes_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
+    let (member, mut survivor) = (cluster.member(1), login(cluster, 2, 4)?);
+    // A session that shares the dead initiator's node, and stays connected.
+    let mut neighbor = cluster.star.inside(Host(2), || RawInitiator::login(portal(1), 6, IQN))?;
+    neighbor.settle(LUN)?;
+    let limit = |iops| {
+        tgtadm(
+            member,
+            &format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params iops_limit={iops}"),
+        )
+    };
+    limit(1)?;
+    let _dead = write_and_die(cluster, 20)?;
+    // The time that a failover takes.
+    std::thread::sleep(Duration::from_secs(2));
+    survivor.write(LUN, LBA, &[0xa5; 512])?.good()?;
+    let discards = || tail(member.node.log(), 1000).matches("delayed writes discarded").count();
+    let before = discards();
+    until(WAIT_TIMEOUT, "another write is discarded", || Ok((discards() > before).then_some(())))?;
+    ensure!(survivor.read(LUN, LBA, 1)? == [0xa5; 512], "the dead initiator overwrote the survivor's block");
+    neighbor.sync(LUN)?.good().context("a discarded write counts as lost data")?;
+    limit(0)?;
+    cluster.star.lose(&[])
+}
+
 /// Both primaries of a replicated device serve one LUN.
 pub fn shared(world: &ClusterEnv) -> Result<()> {
     let dir = world.scratch.at().join("shared");
@@ -379,5 +444,7 @@ pub fn shared(world: &ClusterEnv) -> Result<()> {
         tgtadm(member, &new_lun("/dev/drbd0 --bsopts shared=r0"))?;
     }
     across(&mut login(&cluster, 1, 1)?, &mut login(&cluster, 2, 2)?)?;
+    stalled_write_of_a_dead_initiator(&cluster)?;
+    queued_writes_of_a_dead_initiator(&cluster)?;
     kills(world, &mut cluster, &dir)
 }

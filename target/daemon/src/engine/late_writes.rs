@@ -1,0 +1,198 @@
+//! Keeps the writes of a fenced initiator from landing after the I/O of the node that takes over.
+//!
+//! Power fencing does not cancel what the target has received. Three rules order such writes, provided that a takeover begins later
+//! than about a second after the initiator's last packet:
+//!
+//! - A write holds its range lock, which delays overlapping commands from other sessions.
+//! - A write can be late for that lock: behind a rate limit, an ORDERED command, an earlier step of its own, or a stalled worker. With
+//!   the lock held, it is therefore submitted only if its initiator has sent something within [`SILENCE_MAX`].
+//! - The range lock is local to a node. If other nodes serve the LUN too, the write of a silent initiator that is still in flight
+//!   takes the cluster-wide lock.
+//!
+//! Silence is measured by the kernel, because data can wait in a socket. A NOP-In prompts an idle initiator; its TCP acknowledgment
+//! is enough.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Mono;
+use reactor::{clock, net};
+use scsi::{IoOp, LogicalUnit};
+use target_session::{ConnId, IdMap, SessionId};
+
+use super::shared_writes::{CHECK_INTERVAL, SharedWrite, SharedWrites};
+use super::tasks::SessionOwner;
+use super::worker::Worker;
+
+/// After this long without a packet, an initiator may have been fenced.
+const SILENCE_MAX: Duration = Duration::from_millis(500);
+/// The silence after which an initiator with pending writes is pinged, and the interval between pings.
+const PING_INTERVAL: Duration = Duration::from_millis(200);
+/// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. They hold their
+/// range locks, so this must be well below the lease of a quorum disk.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time after which TCP gives up on a pinged connection. It sends no keepalives while a ping is unacknowledged.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which deferred writes are retried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// What is known about whether a session's initiator is running.
+#[derive(Default)]
+pub(super) struct Liveness {
+    heard: Cell<Mono>,
+    /// The time of the latest ping, and of the first one after `heard`.
+    pinged: Cell<Mono>,
+    first_pinged: Cell<Mono>,
+}
+
+impl Liveness {
+    /// Whether the initiator is known to have been running just now. Reads the clock, because the worker itself may have stalled.
+    pub fn is_confirmed(&self) -> bool {
+        self.silence() < SILENCE_MAX
+    }
+
+    fn silence(&self) -> Duration {
+        clock::now().since(self.heard.get())
+    }
+
+    /// The time of the first unanswered ping. The margin allows for the kernel's coarse clock.
+    fn unanswered(&self) -> Option<Mono> {
+        Some(self.first_pinged.get()).filter(|at| at.since(self.heard.get()) >= PING_INTERVAL / 2)
+    }
+}
+
+/// A write that waits for a sign of its initiator.
+pub(super) struct DeferredWrite {
+    pub key: usize,
+    pub serial: u64,
+    pub on: Option<Arc<LogicalUnit>>,
+    pub op: IoOp,
+}
+
+/// One worker's writes that could be late.
+#[derive(Default)]
+pub(super) struct LateWrites {
+    deferred: IdMap<SessionId, Vec<DeferredWrite>>,
+    retry_at: Option<Mono>,
+    pub shared: SharedWrites,
+}
+
+impl LateWrites {
+    pub fn deadline(&self) -> Mono {
+        self.retry_at.into_iter().chain(self.shared.check_at).min().unwrap_or(Mono::NEVER)
+    }
+
+    pub fn defer(&mut self, now: Mono, session: SessionId, write: DeferredWrite) {
+        self.deferred.entry(session).or_default().push(write);
+        self.retry_at.get_or_insert(now);
+    }
+}
+
+impl Worker {
+    /// Whether a write by `session` can be submitted now. It does not overtake the session's deferred writes.
+    pub fn may_write(&self, session: SessionId, owner: &SessionOwner) -> bool {
+        !self.late_writes.deferred.contains_key(&session)
+            && (owner.liveness.is_confirmed() || self.silence(session, owner) < SILENCE_MAX)
+    }
+
+    fn connections(&self, session: SessionId) -> impl Iterator<Item = ConnId> {
+        self.machine.session(session).into_iter().flat_map(|info| &info.connections).map(|conn| conn.id)
+    }
+
+    /// Asks the kernel for the time since the session's last packet.
+    fn silence(&self, session: SessionId, owner: &SessionOwner) -> Duration {
+        let (now, heard) = (clock::now().as_nanos(), &owner.liveness.heard);
+        let silences = self.connections(session).filter_map(|id| net::silence(&*self.conn(id)?.handle));
+        if let Some(silence) = silences.min() {
+            heard.set(Mono::from_nanos(now.saturating_sub(silence.as_nanos() as u64)));
+        }
+        owner.liveness.silence()
+    }
+
+    /// Returns whether the initiator is alive, and pings it if it has been idle.
+    fn probe(&mut self, session: SessionId) -> bool {
+        let Some(owner) = self.sessions.get(&session).map(|state| &state.party) else { return false };
+        let silence = self.silence(session, owner);
+        if silence.min(self.now.since(owner.liveness.pinged.get())) >= PING_INTERVAL {
+            owner.liveness.first_pinged.set(owner.liveness.unanswered().unwrap_or_else(clock::now));
+            owner.liveness.pinged.set(self.now);
+            for conn in self.connections(session).collect::<Vec<_>>() {
+                if let Some(Err(error)) =
+                    self.conn(conn).map(|conn| net::give_up_after(&*conn.handle, CONNECTION_TIMEOUT))
+                {
+                    tracing::warn!("cannot set the timeout of connection {conn}: {error}");
+                }
+                self.machine.send_ping(conn);
+            }
+        }
+        silence < SILENCE_MAX
+    }
+
+    /// Handles the expired timers of [`LateWrites`].
+    pub fn check_late_writes(&mut self) {
+        let now = self.now;
+        if self.late_writes.retry_at.take_if(|at| *at <= now).is_some() {
+            for (session, writes) in std::mem::take(&mut self.late_writes.deferred) {
+                self.retry(session, writes);
+            }
+            self.late_writes.retry_at =
+                (!self.late_writes.deferred.is_empty()).then_some(now + RETRY_INTERVAL);
+        }
+        if self.late_writes.shared.check_at.take_if(|at| *at <= now).is_some() {
+            self.check_shared_writes();
+        }
+    }
+
+    fn retry(&mut self, session: SessionId, mut writes: Vec<DeferredWrite>) {
+        writes.retain(|write| self.tasks.get(write.key).is_some_and(|task| task.serial == write.serial));
+        if writes.is_empty() {
+            return;
+        }
+        if !self.probe(session) {
+            let Some(owner) = self.sessions.get(&session).map(|state| &state.party) else {
+                return self.discard(writes);
+            };
+            if owner.liveness.unanswered().is_some_and(|at| self.now.since(at) >= ANSWER_TIMEOUT) {
+                let (initiator, count) = (&owner.initiator.name, writes.len());
+                tracing::warn!("{initiator} does not respond; delayed writes discarded: {count}");
+                return self.discard(writes);
+            }
+            self.late_writes.deferred.insert(session, writes);
+            return;
+        }
+        let mut unserved = Vec::new();
+        for write in writes {
+            // The node's lease may have expired in the meantime.
+            match self.tasks.get(write.key).map(|task| task.place.unit.lu.is_served()) {
+                Some(true) => self.submit(write.key, write.on, write.op),
+                Some(false) => unserved.push(write),
+                None => {}
+            }
+        }
+        unserved.into_iter().for_each(|write| self.late_writes.defer(self.now, session, write));
+    }
+
+    fn discard(&mut self, writes: Vec<DeferredWrite>) {
+        writes.into_iter().for_each(|write| self.discard_operation(write.key));
+    }
+
+    /// Sets barriers for the writes in flight on shared LUNs whose initiators are silent or no longer wait for them.
+    fn check_shared_writes(&mut self) {
+        let (mut is_alive, mut suspects) = (IdMap::default(), Vec::new());
+        for (key, task) in &self.tasks {
+            let Some(write) = &task.shared_write else { continue };
+            self.late_writes.shared.schedule_check(self.now);
+            if task.submitted().is_some_and(|at| self.now.since(at) >= CHECK_INTERVAL)
+                && write.needs_barrier()
+            {
+                suspects.push((key, task.session, task.aborted));
+            }
+        }
+        for (key, session, is_aborted) in suspects {
+            if is_aborted || !*is_alive.entry(session).or_insert_with(|| self.probe(session)) {
+                self.tasks[key].shared_write.iter().for_each(SharedWrite::set_barrier);
+            }
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Tests that a write in flight is ordered before the later commands of other nexuses.
+
+use super::*;
+
+/// An UNMAP parameter list for blocks 8 and 100.
+fn unmap_list() -> Vec<u8> {
+    let descriptor = |lba: u64| [&lba.to_be_bytes()[..], &[0, 0, 0, 1, 0, 0, 0, 0]].concat();
+    [vec![0, 38, 0, 32, 0, 0, 0, 0], descriptor(100), descriptor(8)].concat()
+}
+
+/// WRITE, WRITE AND VERIFY, WRITE SAME and UNMAP, each of which changes block 8 first.
+fn writes() -> [(Vec<u8>, Vec<u8>); 4] {
+    let block = |opcode| (cdb10(opcode, 0, 8, 1), vec![1; 512]);
+    [block(0x2a), block(0x2e), block(0x41), (cdb10(0x42, 0, 0, 40), unmap_list())]
+}
+
+fn complete(rig: &Rig, task: &mut Task, mut step: TaskStep) -> Vec<u8> {
+    loop {
+        step = match step {
+            TaskStep::Io { op, .. } => rig.step(task, rig.io(op)),
+            TaskStep::Done(reply) => return TestReply::from(reply).good(),
+            other => panic!("{task:?}: {other:?}"),
+        };
+    }
+}
+
+#[test]
+fn stalled_write_delays_only_overlapping_commands_of_other_nexuses() {
+    let read = (cdb10(0x28, 0, 8, 1), Vec::new());
+    for (first_cdb, first_data) in writes() {
+        for (cdb, data) in writes().into_iter().chain([read.clone()]) {
+            let rig = Rig::new(LuConfig { thin: true, ..LuConfig::default() });
+            let (mut fenced, mut survivor) = (rig.attach(1), rig.attach(2));
+            let mut first = rig.task(&mut fenced, &first_cdb, &first_data, 0);
+            let stalled = rig.step(&mut first, TaskInput::Start);
+            rig.run(&mut fenced, &cdb, &data, 512).good();
+            rig.run(&mut survivor, &cdb10(0x2a, 0, 9, 1), &[2; 512], 0).good();
+
+            let mut second = rig.task(&mut survivor, &cdb, &data, 512);
+            assert!(
+                matches!(rig.step(&mut second, TaskInput::Start), TaskStep::Wait),
+                "{first:?}, {second:?}"
+            );
+            complete(&rig, &mut first, stalled);
+            assert_eq!(rig.wakes.load(Ordering::SeqCst), 1);
+            let step = rig.step(&mut second, TaskInput::Woken);
+            let found = complete(&rig, &mut second, step);
+            assert!(found.is_empty() || found == rig.peek(8 * 512, 512));
+            assert!(rig.unit.ranges.is_free());
+        }
+    }
+}
+
+#[test]
+fn nexus_is_alone_until_another_one_reaches_its_disk() {
+    let rig = Rig::plain();
+    let first = rig.attach(1);
+    assert!(first.is_alone());
+    let beside =
+        LogicalUnit::beside(&rig.unit, LuConfig::default(), rig.device.geometry(), rig.device.features());
+    let second = beside.attach(&nexus(2));
+    assert!(!first.is_alone() && !second.is_alone());
+    drop(second);
+    assert!(!first.is_alone(), "the other nexus may have written");
+    drop(first);
+    assert!(rig.attach(3).is_alone());
+}
