@@ -76,6 +76,8 @@ struct RangeLockTable {
     writes: usize,
     /// The nexus of all write entries. `None` from when a second nexus writes until no write is left.
     writer: Option<NexusId>,
+    /// Set only by tests that imitate other targets.
+    is_unordered: bool,
     waiting: usize,
 }
 
@@ -83,7 +85,7 @@ impl RangeLockTable {
     fn blocked(&self, range: ByteRange, access: RangeAccess, order: u64) -> bool {
         let is_uncontested = match access {
             RangeAccess::Read(own) | RangeAccess::Write(own) => {
-                self.exclusives == 0 && (self.writes == 0 || self.writer == Some(own))
+                self.exclusives == 0 && (self.writes == 0 || self.writer == Some(own) || self.is_unordered)
             }
             RangeAccess::Exclusive => false,
         };
@@ -137,6 +139,13 @@ impl std::fmt::Debug for RangeLock {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let t = self.lock();
         write!(f, "RangeLock({} entries, {} waiting)", t.slots.len() - t.free.len(), t.waiting)
+    }
+}
+
+impl crate::LogicalUnit {
+    /// Lets commands overtake the writes of other nexuses, as other targets do. For testing initiators and fences.
+    pub fn disable_write_order(&self) {
+        self.ranges.lock().is_unordered = true;
     }
 }
 

@@ -81,6 +81,7 @@ impl MockTarget {
         let device = FaultDevice::new(device);
         let context = ChannelContext::hostless();
         let unit = LogicalUnit::new(config, device.geometry(), device.features());
+        unit.disable_write_order();
         MockTarget {
             unit,
             channel: device.open(&context).unwrap(),

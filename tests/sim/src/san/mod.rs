@@ -351,6 +351,7 @@ fn node(scenario: &Scenario, n: usize, seed: u64, random: &mut SeededRandom) -> 
         nop_interval: random.below(6) as u32,
         block_bytes: BLOCK as u32,
         first_unit: n * scenario.units,
+        orders_writes: false,
         mutation: None,
     };
     let disks = (0..scenario.units).map(disk).collect();

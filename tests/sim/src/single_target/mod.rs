@@ -89,8 +89,14 @@ impl TargetSim {
             NegotiationSettings { max_recv_len: 512 << random.below(8), ..NegotiationSettings::default() };
         params.session.max_outstanding_r2t = 1 + random.below(4) as u16;
         let nop_interval = random.below(6) as u32;
-        let config =
-            TargetConfig { params, nop_interval, block_bytes: BLOCK as u32, first_unit: 0, mutation };
+        let config = TargetConfig {
+            params,
+            nop_interval,
+            block_bytes: BLOCK as u32,
+            first_unit: 0,
+            orders_writes: !scenario.fences,
+            mutation,
+        };
         let node = TargetNode::start(Mono::ZERO, config, disks, seed)?;
         let mut world = TargetSim {
             scenario: *scenario,

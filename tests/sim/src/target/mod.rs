@@ -66,6 +66,8 @@ pub struct TargetConfig {
     pub block_bytes: u32,
     /// The number used in the first LUN's name. LUN names are unique across the simulation.
     pub first_unit: usize,
+    /// Whether writes from different sessions are ordered. That would hide the faults of a fence, or of an initiator.
+    pub orders_writes: bool,
     /// The deliberate bug, if any.
     pub mutation: Option<Mutation>,
 }
@@ -186,6 +188,9 @@ impl Target {
                 ..LuConfig::default()
             };
             let lu = LogicalUnit::new(lu_config, disk.geometry(), disk.features());
+            if !config.orders_writes {
+                lu.disable_write_order();
+            }
             if let Some(state) = durable.get(i).filter(|s| !s.is_empty())
                 && let Err(e) = lu.restore(state)
             {
