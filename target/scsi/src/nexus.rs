@@ -81,7 +81,7 @@ impl ItNexusLun {
         &self.attached.unit
     }
 
-    /// Whether no other nexus has had access to the disk since this one attached. Nobody can then have taken over from its initiator.
+    /// Whether no other nexus has had access to the disk since this one attached, so that no takeover can have happened.
     #[inline]
     pub fn is_alone(&self) -> bool {
         self.attached.is_alone() && !self.unit().is_shared()

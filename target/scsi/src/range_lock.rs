@@ -4,14 +4,14 @@
 //! other nexuses: its initiator may have been fenced while the disk stalls, and the write must not land after those of its successor.
 //!
 //! Conflicting requests wait in order of arrival. A request conflicts with earlier ones whether they are granted or waiting, so
-//! nobody starves.
+//! no request starves.
 //!
 //! ```text
 //!   acquire ──▶ Held ──────────────▶ release
 //!          └──▶ Waiting ──▶ granted ──▶ (waker called) ──▶ release
 //! ```
 //!
-//! While nothing is exclusive, nobody waits and all writes belong to the requester, an acquire or release touches only its own slot.
+//! With no exclusive holders, no waiters and no writes by other nexuses, an acquire or release touches only its own slot.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -174,7 +174,7 @@ fn fast_path_does_not_overtake_another_nexus_or_write_for_a_silent_one() {
         |at: &ItNexusLun| at.write_at_once(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || false);
     let mut one = rig.attach(1);
     task_writes(&rig, &mut one);
-    assert!(silent(&one), "nobody can have taken over");
+    assert!(silent(&one), "the only nexus needs no liveness check");
     let mut two = rig.attach(2);
     for at in [&mut one, &mut two] {
         task_writes(&rig, at);
