@@ -77,6 +77,7 @@ fn text(report: &LedgerReport) -> String {
             format!("{} waits until node {node} has stored its last change; `plinth status` there says why it has not\n", unit.name)
         }));
         notes.extend(unit.waits.iter().map(|why| format!("{} is not served here: {why}\n", unit.name)));
+        notes.extend(unit.delay().map(|delay| delay + "\n"));
     }
     notes.extend(report.trouble.iter().map(|trouble| format!("{trouble}\n")));
     match &report.unknown {

@@ -143,6 +143,7 @@ impl Subsystem for LunStateStore {
             Some(format!("the cluster's unit {} is not served here: {}", unit.name, unit.waits.as_ref()?))
         };
         problems.missing.extend(report.units.iter().filter_map(waits).chain(report.trouble));
+        problems.missing.extend(report.units.iter().filter_map(target_cluster::UnitReport::delay));
     }
 
     /// Does nothing. The store runs until the cluster subsystem stops and notifies it.

@@ -21,6 +21,10 @@ impl LunCluster for StubCluster {
         true
     }
 
+    fn now(&self) -> base::Mono {
+        base::Mono::ZERO
+    }
+
     fn ask(&self, _: ClusterRequest) {}
 }
 

@@ -51,7 +51,7 @@ pub struct ServingNode {
     pub is_lost: bool,
 }
 
-/// A lock on the byte range of an atomic write.
+/// A lock on a byte range, for an atomic write or as a barrier. See [`scsi::shared_writes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerLock {
     pub by: NodeId,
@@ -60,6 +60,13 @@ pub struct LedgerLock {
     pub round: u64,
     pub start: u64,
     pub end: u64,
+}
+
+impl LedgerLock {
+    /// Whether this is a poll for barriers, which locks nothing.
+    pub fn is_poll(&self) -> bool {
+        (self.start..self.end) == scsi::shared_writes::POLL_RANGE
+    }
 }
 
 /// A change that is not yet known to be in effect on all nodes.

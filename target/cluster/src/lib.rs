@@ -21,6 +21,7 @@
 //!    node, whose file would then be later. A missing file is treated as listing all nodes of the cluster.
 //! 4. All servers queue the locks of atomic writes in the group's total order, so they cannot deadlock.
 //! 5. A node that was fenced at one member's target is refused by every later server of a LUN. See the module `fences`.
+//! 6. A command on a shared LUN does not overtake a fenced initiator's write on another node. See [`scsi::shared_writes`].
 
 mod fences;
 #[cfg(feature = "fuzzing")]

@@ -9,6 +9,7 @@ use scsi::cluster::{
     ChangeCause, ClusterRequest, ClusterVerdict, LegacyHolder, NodePath, RangeGuard, ReservationProposal,
     VerdictCallback,
 };
+use scsi::shared_writes::POLL_RANGE;
 use scsi::{AbortScope, LogicalUnit, NexusId, ResetKind, Waker};
 
 use crate::ledger::{Ledger, LedgerError, LedgerLock, LedgerUnit};
@@ -48,7 +49,7 @@ pub(crate) enum LocalLunState {
 pub(crate) struct LocalLun {
     pub name: String,
     pub is_shared: bool,
-    unit: Arc<LogicalUnit>,
+    pub unit: Arc<LogicalUnit>,
     is_served: Arc<AtomicBool>,
     told: Option<ResultCallback>,
     pub stage: LocalLunState,
@@ -327,6 +328,9 @@ impl LocalLuns {
                 local.stage = LocalLunState::Wanted;
                 local.tell(applied.map(drop));
             }
+            if !is_own && matches!(op, UnitOperation::Lock { .. }) {
+                local.unit.lock_was_refused();
+            }
             return;
         };
         if opens {
@@ -334,7 +338,7 @@ impl LocalLuns {
             let place = unit.place(self.me).filter(|_| local.is_shared).unwrap_or(0);
             local.unit.adopt(unit.record.settings, place as u16);
             local.install(self.me, unit, None);
-            for lock in &unit.locks {
+            for lock in unit.locks.iter().filter(|lock| !lock.is_poll()) {
                 local.hold(seat, lock, &self.post);
             }
             if unit.servers.values().any(|server| server.is_lost) {
@@ -356,6 +360,13 @@ impl LocalLuns {
             UnitOperation::Clear if !is_own => {
                 local.unit.tasks_cleared_elsewhere();
                 Some(AbortScope::All)
+            }
+            UnitOperation::Lock { start, end, .. } if (*start..*end) == POLL_RANGE => {
+                if !is_own {
+                    local.unit.set_barriers();
+                }
+                // The answer goes through the event queue, so that it follows the requests for barriers.
+                return (self.post)(LedgerEvent::Done(seat, round));
             }
             UnitOperation::Lock { .. }
                 if !unit.locks.last().is_some_and(|lock| local.hold(seat, lock, &self.post)) =>

@@ -1,6 +1,7 @@
 //! A node's status report on the cluster's LUNs.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use base::NodeId;
 use serde::{Deserialize, Serialize};
@@ -8,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::LedgerMachine;
 use crate::ledger::{Ledger, LedgerUnit};
 use crate::local_luns::{LocalLun, LocalLunState};
+
+/// A poll that is unanswered for this long is reported.
+const POLL_OVERDUE: Duration = Duration::from_secs(5);
 
 /// The status of all clustered LUNs, as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +48,23 @@ pub struct UnitReport {
     pub unstored: Vec<u32>,
     /// Why this node does not serve the LUN although it is configured here.
     pub waits: Option<String>,
+    /// The nodes whose overdue answer delays this node's reads and writes of a shared LUN.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unresponsive: Vec<u32>,
+}
+
+impl UnitReport {
+    /// Describes the delay that [`UnitReport::unresponsive`] causes, and how to end it.
+    pub fn delay(&self) -> Option<String> {
+        let ids: Vec<NodeId> = self.unresponsive.iter().copied().map(NodeId).collect();
+        (!ids.is_empty()).then(|| {
+            format!(
+                "reads and writes of {} wait for an answer from {}; if none comes, run `fence_node` with its name",
+                self.name,
+                nodes(&ids)
+            )
+        })
+    }
 }
 
 /// A node that serves a LUN.
@@ -79,6 +100,7 @@ fn unit_report(name: &str, unit: &LedgerUnit) -> UnitReport {
         reservation: registry.reservation(),
         unstored: Vec::new(),
         waits: None,
+        unresponsive: Vec::new(),
     }
 }
 
@@ -97,7 +119,15 @@ impl LedgerMachine {
                 local.and_then(|local| ledger.map(|l| self.why_waits(l, local)).or_else(|| unknown.clone()));
             let behind = ledger.zip(known).map(|(ledger, unit)| ledger.behind(unit)).unwrap_or_default();
             let unstored = behind.iter().map(|id| id.0).collect();
-            UnitReport { unstored, waits, ..unit_report(name, known.unwrap_or(&LedgerUnit::default())) }
+            let is_overdue = locals().any(|l| l.name == *name && l.unit.poll_delay() >= Some(POLL_OVERDUE));
+            let unresponsive =
+                known.filter(|_| is_overdue).map(|unit| self.unresponsive(unit)).unwrap_or_default();
+            UnitReport {
+                unstored,
+                waits,
+                unresponsive,
+                ..unit_report(name, known.unwrap_or(&LedgerUnit::default()))
+            }
         };
         LedgerReport {
             units: names.into_iter().map(unit).collect(),
@@ -107,6 +137,16 @@ impl LedgerMachine {
             unknown,
             trouble: None,
         }
+    }
+
+    /// The servers that have not answered this node's poll.
+    fn unresponsive(&self, unit: &LedgerUnit) -> Vec<u32> {
+        let polls = unit.locks.iter().filter(|lock| lock.by == self.me && lock.is_poll());
+        polls
+            .filter_map(|lock| unit.rounds.get(&lock.round))
+            .flat_map(|round| &round.waits)
+            .map(|id| id.0)
+            .collect()
     }
 
     fn why_unknown(&self) -> String {

@@ -328,6 +328,10 @@ impl scsi::cluster::LunCluster for LedgerLink {
         self.is_served.load(Ordering::Acquire) && self.keeper.may_act()
     }
 
+    fn now(&self) -> Mono {
+        reactor::clock::now()
+    }
+
     fn ask(&self, wish: ClusterRequest) {
         put(&self.keeper.inbox, DriverInput::Event(LedgerEvent::Wish(self.seat, wish)));
     }

@@ -153,6 +153,9 @@ pub enum TaskStep {
     Abort(AbortScope),
     /// Persist the LUN's state ([`LogicalUnit::durable_state`]); resume with [`TaskInput::Persisted`].
     Persist,
+    /// The command is about to start an operation that continues without its initiator. Resume with [`TaskInput::Woken`] once the
+    /// initiator is known to be running, or else with a failed [`TaskInput::Io`].
+    Confirm,
     /// Wait for the waker that the task took; resume with [`TaskInput::Woken`].
     Wait,
     /// Sleep until this time; resume with [`TaskInput::Woken`].

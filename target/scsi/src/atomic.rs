@@ -198,7 +198,10 @@ impl AtomicJob {
         if let Some(then) = call.unit().lending().end(call.cx.now) {
             return TaskStep::Pause(then);
         }
-        self.lock = ClusterRangeLock::ask(call.unit(), call.cx, self.range);
+        if call.unit().is_shared() {
+            self.lock =
+                ClusterRangeLock::ask(call.unit(), self.range.start..self.range.end, (call.cx.waker)());
+        }
         if self.lock.is_none() && call.hold(self.range, RangeAccess::Exclusive) {
             self.begin(call)
         } else {

@@ -9,9 +9,10 @@
 //! While [`LunCluster::serves`] returns false, no task of the LUN advances, so nothing is changed and no reply is sent.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use base::Mono;
 use block::IoErrorKind;
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,7 @@ use crate::logical_unit::AtomicWriteGuard;
 use crate::range_lock::{ByteRange, RangeAccess, RangeLockTicket};
 use crate::sanitize::{InterruptedSanitize, SanitizeState};
 use crate::sense::Asc;
+use crate::shared_writes::{PollState, WriteTable};
 use crate::{LogicalUnit, LuConfig, NexusId, StepContext, TaskInput, TaskStep, Waker};
 
 pub use crate::reservation::clustered::{
@@ -28,10 +30,12 @@ pub use crate::reservation::clustered::{
 /// The interval at which a task polls whether its LUN is served again, and the delay before it retries a request.
 pub(crate) const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The cluster, as one of its LUNs sees it. Both methods can be called from any thread, and never block.
+/// The cluster, as one of its LUNs sees it. All methods can be called from any thread, and never block.
 pub trait LunCluster: Send + Sync + std::fmt::Debug {
     /// Whether this node has the LUN's state and currently holds a valid lease.
     fn serves(&self) -> bool;
+    /// The current time. Unlike [`StepContext::now`], it includes any time for which the calling thread has just been paused.
+    fn now(&self) -> Mono;
     /// Submits a request. Its [`VerdictCallback`] is called once.
     fn ask(&self, wish: ClusterRequest);
 }
@@ -99,22 +103,29 @@ pub(crate) struct ClusterLink {
     pub(crate) is_shared: bool,
     is_usable: AtomicBool,
     locks: AtomicU64,
+    pub(crate) writes: Mutex<WriteTable>,
+    pub(crate) polls: Mutex<PollState>,
 }
 
 impl ClusterLink {
-    /// Submits a request for a task, which the verdict wakes.
+    /// Submits a request, whose verdict calls `wake`.
     pub(crate) fn ask(
         &self,
-        cx: &StepContext<'_>,
+        wake: Waker,
         wish: impl FnOnce(VerdictCallback) -> ClusterRequest,
     ) -> PendingVerdict {
-        let (asked, wake) = (PendingVerdict::default(), (cx.waker)());
+        let asked = PendingVerdict::default();
         let told = Arc::clone(&asked.0);
         self.cluster.ask(wish(Box::new(move |verdict| {
             told.get_or_init(|| verdict);
             wake();
         })));
         asked
+    }
+
+    /// Returns an unused number for [`ClusterRequest::Lock`].
+    pub(crate) fn next_lock(&self) -> u64 {
+        self.locks.fetch_add(1, Ordering::Relaxed)
     }
 
     fn set_usable(&self, is_usable: bool) {
@@ -191,7 +202,7 @@ impl ClusterWait {
         tie: &ClusterLink,
         cx: &StepContext<'_>,
     ) -> TaskStep {
-        ClusterWait::Kept(Some(tie.ask(cx, ClusterRequest::Keep))).stay(tether, TaskStep::Wait)
+        ClusterWait::Kept(Some(tie.ask((cx.waker)(), ClusterRequest::Keep))).stay(tether, TaskStep::Wait)
     }
 
     fn stay(self, tether: &mut Option<Box<ClusterWait>>, step: TaskStep) -> TaskStep {
@@ -205,41 +216,25 @@ pub(crate) fn again(cx: &StepContext<'_>) -> TaskStep {
     TaskStep::Pause(cx.now + CLUSTER_POLL_INTERVAL)
 }
 
-/// A task's cluster-wide exclusive lock on a byte range of a shared LUN, granted or pending.
+/// A cluster-wide exclusive lock on a byte range of a shared LUN, granted or pending.
 #[derive(Debug)]
-pub struct ClusterRangeLock {
+pub(crate) struct ClusterRangeLock {
     unit: Arc<LogicalUnit>,
     number: u64,
     pub(crate) asked: PendingVerdict,
 }
 
 impl ClusterRangeLock {
-    /// Requests the lock. Returns `None` if the LUN is not shared with other nodes.
-    pub(crate) fn ask(
-        unit: &Arc<LogicalUnit>,
-        cx: &StepContext<'_>,
-        range: ByteRange,
-    ) -> Option<ClusterRangeLock> {
-        let tie = unit.tie.get().filter(|tie| tie.is_shared)?;
-        let number = tie.locks.fetch_add(1, Ordering::Relaxed);
-        let asked = tie.ask(cx, |answer| ClusterRequest::Lock(number, range.start..range.end, answer));
-        Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked })
-    }
-
-    /// Makes all nodes delay later reads and writes of `bytes`. Returns `None` if the LUN is not shared with other nodes.
-    pub fn barrier(unit: &Arc<LogicalUnit>, bytes: std::ops::Range<u64>) -> Option<Self> {
-        let tie = unit.tie.get().filter(|tie| tie.is_shared)?;
-        let (number, asked) = (tie.locks.fetch_add(1, Ordering::Relaxed), PendingVerdict::default());
-        let told = Arc::clone(&asked.0);
-        let answer = Box::new(move |verdict| {
-            told.get_or_init(|| verdict);
-        });
-        tie.cluster.ask(ClusterRequest::Lock(number, bytes, answer));
+    /// Requests the lock, whose verdict calls `wake`. Returns `None` if the LUN is not shared with other nodes.
+    pub(crate) fn ask(unit: &Arc<LogicalUnit>, bytes: std::ops::Range<u64>, wake: Waker) -> Option<Self> {
+        let tie = unit.shared_link()?;
+        let number = tie.next_lock();
+        let asked = tie.ask(wake, |answer| ClusterRequest::Lock(number, bytes, answer));
         Some(ClusterRangeLock { unit: Arc::clone(unit), number, asked })
     }
 
     /// Whether the cluster has refused the lock, which can be requested again.
-    pub fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         self.asked.verdict().is_some_and(|verdict| verdict != ClusterVerdict::Agreed)
     }
 }
@@ -267,7 +262,15 @@ impl Drop for RangeGuard {
 impl LogicalUnit {
     /// Connects a new LUN to the cluster. `is_shared` means that other nodes serve it at the same time.
     pub fn tie(&self, cluster: Box<dyn LunCluster>, is_shared: bool) {
-        self.tie.get_or_init(|| ClusterLink { cluster, is_shared, is_usable: true.into(), locks: 0.into() });
+        let (locks, writes, polls) = Default::default();
+        self.tie.get_or_init(|| ClusterLink {
+            cluster,
+            is_shared,
+            is_usable: true.into(),
+            locks,
+            writes,
+            polls,
+        });
         let state = &mut *self.lock();
         for config in [&mut state.config, &mut state.defaults] {
             (config.is_tied, config.at_once, config.place) = (true, is_shared, 0);
@@ -288,7 +291,12 @@ impl LogicalUnit {
     /// Whether other nodes serve the LUN at the same time.
     #[inline]
     pub fn is_shared(&self) -> bool {
-        self.tie.get().is_some_and(|tie| tie.is_shared)
+        self.shared_link().is_some()
+    }
+
+    #[inline]
+    pub(crate) fn shared_link(&self) -> Option<&ClusterLink> {
+        self.tie.get().filter(|tie| tie.is_shared)
     }
 
     /// Submits a request to the LUN's cluster. Returns false if the LUN is not clustered.

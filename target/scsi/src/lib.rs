@@ -41,6 +41,7 @@ mod removable;
 mod report_supported;
 mod sanitize;
 mod sense;
+pub mod shared_writes;
 mod task;
 mod unit_attention;
 mod verify;

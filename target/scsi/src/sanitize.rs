@@ -99,6 +99,8 @@ pub(crate) enum SanitizeKind {
 pub(crate) enum SanitizeState {
     #[default]
     Idle,
+    /// Waiting for a sign of the initiator. If none comes, the state is again what it was `before`.
+    Starting { kind: SanitizeKind, before: Option<InterruptedSanitize> },
     /// In progress. `fraction` is the progress in 65536ths.
     Running { kind: SanitizeKind, fraction: u16, may_exit: bool },
     /// The operation failed. Some data may remain, so reads are refused until the operation is repeated.
@@ -124,6 +126,7 @@ impl SanitizeState {
     pub(crate) fn interrupted(self) -> Option<InterruptedSanitize> {
         match self {
             SanitizeState::Idle => None,
+            SanitizeState::Starting { before, .. } => before,
             SanitizeState::Running { kind, may_exit, .. } | SanitizeState::Failed { kind, may_exit } => {
                 Some(InterruptedSanitize { kind, may_exit })
             }
@@ -134,6 +137,9 @@ impl SanitizeState {
     pub(crate) fn refusal(self) -> Result<(), Sense> {
         match self {
             SanitizeState::Idle => Ok(()),
+            SanitizeState::Starting { kind, .. } => {
+                SanitizeState::Running { kind, fraction: 0, may_exit: false }.refusal()
+            }
             SanitizeState::Running { kind, fraction, .. } => {
                 let asc = match kind {
                     SanitizeKind::Sanitize => Asc::NOT_READY_SANITIZE,
@@ -155,7 +161,7 @@ impl LogicalUnit {
     /// Whether a sanitize or format operation is running on the disk, started through any path.
     pub fn is_being_sanitized(&self) -> bool {
         let disk = Arc::clone(&self.lock().reservations);
-        matches!(disk.activity(), SanitizeState::Running { .. })
+        matches!(disk.activity(), SanitizeState::Starting { .. } | SanitizeState::Running { .. })
     }
 }
 
@@ -282,13 +288,15 @@ fn begin(
         SanitizeState::Failed { kind: failed, .. } if failed == kind => {}
         other => other.refusal()?,
     }
-    *activity = SanitizeState::Running { kind, fraction: 0, may_exit };
+    // Refuse other commands before the initiator is confirmed, so that no takeover fits between the check and the start.
+    let abandoned = Some(*activity);
+    *activity = SanitizeState::Starting { kind, before: activity.interrupted() };
     drop(activity);
     disk.moved();
     let size = unit.blocks() << unit.shift;
     let total = passes.len() as u64;
     let work = SanitizeJob {
-        guard: SanitizeGuard { unit: Arc::clone(unit), disk, kind, may_exit, ended: false },
+        guard: SanitizeGuard { unit: Arc::clone(unit), disk, kind, may_exit, abandoned },
         passes,
         total,
         size,
@@ -297,7 +305,7 @@ fn begin(
         block: Vec::new(),
         immediate,
         due: Mono::ZERO,
-        stage: SanitizeStage::Note,
+        stage: SanitizeStage::Confirm,
     };
     Ok(HandlerOutcome::Job(Box::new(work)))
 }
@@ -315,6 +323,8 @@ enum SanitizePass {
 }
 
 enum SanitizeStage {
+    /// Waiting for a sign of the initiator, which may have been fenced while the command was queued.
+    Confirm,
     /// Persisting the start of the operation.
     Note,
     /// Waiting for the range lock.
@@ -328,14 +338,15 @@ enum SanitizeStage {
     Clear,
 }
 
-/// Marks the LUN as failed if the operation is abandoned before it ends.
+/// Sets the LUN's state if the operation is abandoned before it ends.
 struct SanitizeGuard {
     unit: Arc<LogicalUnit>,
     /// The LUN's disk state when the operation began. The LUN's identity may have changed since.
     disk: Arc<SharedDiskState>,
     kind: SanitizeKind,
     may_exit: bool,
-    ended: bool,
+    /// The state to set then.
+    abandoned: Option<SanitizeState>,
 }
 
 impl SanitizeGuard {
@@ -357,8 +368,8 @@ impl SanitizeGuard {
 
 impl Drop for SanitizeGuard {
     fn drop(&mut self) {
-        if !self.ended {
-            self.set(SanitizeState::Failed { kind: self.kind, may_exit: self.may_exit });
+        if let Some(state) = self.abandoned {
+            self.set(state);
         }
     }
 }
@@ -389,12 +400,22 @@ impl CommandJob for SanitizeJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let failed = Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE);
         match (&self.stage, input) {
+            (SanitizeStage::Confirm, TaskInput::Start) => Ok(TaskStep::Confirm),
+            (SanitizeStage::Confirm, TaskInput::Io { result: Err(e), .. }) => {
+                Err(Sense::from_io(&e, true, call.unit().shift).into())
+            }
+            (SanitizeStage::Confirm, _) => {
+                let (kind, may_exit) = (self.guard.kind, self.guard.may_exit);
+                self.guard.abandoned = Some(SanitizeState::Failed { kind, may_exit });
+                self.guard.set(SanitizeState::Running { kind, fraction: 0, may_exit });
+                self.stage = SanitizeStage::Note;
+                Ok(TaskStep::Persist)
+            }
             (SanitizeStage::Note, TaskInput::Persisted(Ok(()))) => {
                 self.stage = SanitizeStage::Hold;
                 if self.immediate { Ok(TaskStep::Reply(call.good())) } else { Ok(self.hold(call)) }
             }
             (SanitizeStage::Note, TaskInput::Persisted(Err(_))) => Err(failed.into()),
-            (SanitizeStage::Note, _) => Ok(TaskStep::Persist),
             (SanitizeStage::Hold, TaskInput::Replied) => Ok(self.hold(call)),
             (SanitizeStage::Hold, _) if !call.holds() => Ok(TaskStep::Wait),
             (SanitizeStage::Hold, _) => Ok(self.next(call, Bufs::new())),
@@ -446,7 +467,7 @@ impl CommandJob for SanitizeJob {
     }
 
     fn outlives_abort(&self) -> bool {
-        true
+        !matches!(self.stage, SanitizeStage::Confirm)
     }
 }
 
@@ -544,7 +565,7 @@ impl SanitizeJob {
     }
 
     fn end(&mut self) -> TaskStep {
-        self.guard.ended = true;
+        self.guard.abandoned = None;
         self.guard.set(SanitizeState::Idle);
         self.stage = SanitizeStage::Clear;
         TaskStep::Persist

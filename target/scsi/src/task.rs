@@ -10,12 +10,13 @@
 
 use std::sync::Arc;
 
+use base::Mono;
 use block::IoError;
 
 use crate::cluster::ClusterWait;
 use crate::flush_errors::DurableOperation;
 use crate::nexus::{AttachedNexus, ItNexusLun};
-use crate::opcodes::{self, CommandEntry};
+use crate::opcodes::{self, CommandEntry, MediumAccess};
 use crate::range_lock::{ByteRange, RangeAccess, RangeLockTicket};
 use crate::read_write::ReadWriteTransfer;
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
@@ -112,6 +113,17 @@ pub(crate) enum InventoryResults {
     Copy(Box<Result<Option<crate::copy::CopyParameterList>, Sense>>),
 }
 
+impl InventoryResults {
+    /// The LUNs that a copy names.
+    fn units(&self) -> impl Iterator<Item = &Arc<LogicalUnit>> {
+        let list = match self {
+            InventoryResults::Copy(list) => list.as_ref().as_ref().ok().and_then(Option::as_ref),
+            _ => None,
+        };
+        list.into_iter().flat_map(crate::copy::CopyParameterList::units)
+    }
+}
+
 /// The result of a handler.
 pub(crate) enum HandlerOutcome {
     /// GOOD without data.
@@ -181,6 +193,8 @@ pub struct Task {
     /// What the running operation forces to stable storage.
     forcing: Option<DurableOperation>,
     tether: Option<Box<ClusterWait>>,
+    /// When the task first reached a shared LUN.
+    arrived: Option<Mono>,
     transfer_len: Option<u64>,
 }
 
@@ -216,6 +230,7 @@ impl Task {
             replied: false,
             forcing: None,
             tether: None,
+            arrived: None,
             transfer_len: None,
         }
     }
@@ -233,6 +248,12 @@ impl Task {
                 Err(instead) => return instead,
             },
         };
+        if matches!(self.stage, TaskStage::Start)
+            && (self.at.unit.is_shared() || matches!(self.prepared, InventoryResults::Copy(_)))
+            && let Some(step) = self.await_polls(cx)
+        {
+            return step;
+        }
         let mut call = CommandContext {
             at: &self.at,
             command: &mut self.command,
@@ -249,6 +270,15 @@ impl Task {
         }
         self.forcing = DurableOperation::of(&self.at, &step);
         step
+    }
+
+    /// Delays a command that reads or writes shared LUNs. See [`crate::shared_writes`].
+    fn await_polls(&mut self, cx: &StepContext<'_>) -> Option<TaskStep> {
+        let uses_medium = opcodes::find(&self.command.cdb).is_some_and(|entry| {
+            entry.needs.medium && matches!(entry.access, MediumAccess::Read | MediumAccess::Write)
+        });
+        let own = uses_medium.then_some(&self.at.unit);
+        own.into_iter().chain(self.prepared.units()).find_map(|unit| unit.await_poll(cx, &mut self.arrived))
     }
 
     /// Reports the result of the operation of an aborted task, which is not stepped any more. A failed flush still affects the
@@ -279,6 +309,7 @@ impl Task {
     /// Whether the task also reads or writes this other LUN, as a copy does.
     pub fn names(&self, unit: &LogicalUnit) -> bool {
         matches!(&self.stage, TaskStage::Job(job) if job.names(unit))
+            || self.prepared.units().any(|named| std::ptr::eq(&**named, unit))
     }
 
     fn settle(&mut self, result: Result<TaskStep, CommandError>) -> TaskStep {

@@ -199,8 +199,21 @@ impl RawInitiator {
 
     /// Sends a command and returns its task tag. Up to 8 KiB of `out` are sent as immediate data.
     pub fn start(&mut self, lun: u8, cdb: &[u8], out: &[u8], read_bytes: u32) -> Result<u32> {
+        self.start_with_attribute(1, lun, cdb, out, read_bytes)
+    }
+
+    /// Like [`RawInitiator::start`], with a task attribute: 1 is SIMPLE, and 2 is ORDERED.
+    pub fn start_with_attribute(
+        &mut self,
+        attribute: u8,
+        lun: u8,
+        cdb: &[u8],
+        out: &[u8],
+        read_bytes: u32,
+    ) -> Result<u32> {
         self.tag = self.tag.wrapping_add(1);
-        let flags = 0x81 | if out.is_empty() { 0 } else { 0x20 } | if read_bytes > 0 { 0x40 } else { 0 };
+        let flags =
+            0x80 | attribute | if out.is_empty() { 0 } else { 0x20 } | if read_bytes > 0 { 0x40 } else { 0 };
         let expected = if out.is_empty() { read_bytes } else { u32::try_from(out.len())? };
         let mut pdu = Pdu::new(COMMAND, flags)
             .set(16, self.tag)

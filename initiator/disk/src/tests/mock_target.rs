@@ -218,7 +218,7 @@ impl MockTarget {
                 TaskStep::Abort(_) => TaskInput::Aborted,
                 TaskStep::Persist => TaskInput::Persisted(Ok(())),
                 TaskStep::Wait => return,
-                TaskStep::Pause(_) => TaskInput::Woken,
+                TaskStep::Pause(_) | TaskStep::Confirm => TaskInput::Woken,
                 TaskStep::Reply(_) | TaskStep::Finished => {
                     unreachable!("no command of a disk goes on in the background")
                 }

@@ -1,7 +1,10 @@
 //! Tests individual scenarios.
 
+use std::time::Duration;
+
 use scsi::Status;
 use scsi::cluster::ClusterVerdict;
+use scsi::shared_writes::{POLL_VALIDITY, SILENCE_MAX};
 use target_cluster::{LedgerError, LedgerEvent};
 
 use crate::cdb::{self, Cmd};
@@ -335,4 +338,61 @@ fn both_nodes_report_both_port_groups_and_their_states() {
     let offline = scsi::LuChange { online: Some(false), ..Default::default() };
     world.lun(A).unwrap().unit.update(&offline).unwrap();
     assert_eq!(changed(&mut world), [(1, 3), (0x8001, 0)]);
+}
+
+/// Two nodes that serve one LUN, with a write to block 0 in flight on A. B has polled A as late as possible without getting a barrier.
+fn write_in_flight() -> (Simulation, scsi::shared_writes::SharedWrite) {
+    let mut world = Simulation::of(2);
+    assert_eq!([A, B].map(|node| world.serve(node, "disk", true)), [Some(Ok(())); 2]);
+    let heard = world.elapse(Duration::ZERO);
+    let write = world.lun(A).unwrap().unit.track_write(0..512, heard).unwrap();
+    world.elapse(SILENCE_MAX - Duration::from_nanos(1));
+    world.data((B, 2), cdb::read());
+    (world, write)
+}
+
+#[test]
+fn write_on_a_paused_node_is_not_overtaken() {
+    let (mut world, stalled) = write_in_flight();
+    world.nodes[A].is_paused = true;
+    world.elapse(POLL_VALIDITY);
+    let (cdb, data) = cdb::write(0, 7);
+    let write = world.command((B, 2), &cdb, &data).unwrap();
+    assert_eq!(world.said(write), CommandResult::Nothing);
+    assert_eq!(world.ask((B, 2), cdb::six(0)), GOOD, "TEST UNIT READY does not wait");
+    world.elapse(Duration::from_secs(5));
+    assert_eq!(world.daemon(B).machine.report().units[0].unresponsive, [1]);
+
+    world.nodes[A].is_paused = false;
+    assert_eq!(world.said(write), CommandResult::Nothing);
+    assert_eq!(world.ask((B, 2), cdb::write(1, 8)), GOOD, "other blocks do not wait");
+    assert_eq!(world.daemon(B).machine.report().units[0].delay(), None);
+    drop(stalled);
+    assert_eq!((world.said(write), world.first_block()), (GOOD, 7));
+}
+
+#[test]
+fn write_on_a_failed_node_is_not_overtaken_before_that_node_is_fenced() {
+    let (mut world, _stalled) = write_in_flight();
+    world.nodes[A].is_paused = true;
+    world.lose(A);
+    world.elapse(POLL_VALIDITY);
+    world.settle();
+    world.ask((B, 2), cdb::six(0));
+    let (cdb, data) = cdb::write(0, 7);
+    let write = world.command((B, 2), &cdb, &data).unwrap();
+    assert_eq!(world.said(write), CommandResult::Nothing);
+    world.fence(A);
+    assert_eq!((world.said(write), world.first_block()), (GOOD, 7));
+}
+
+#[test]
+fn aborted_write_gets_a_barrier_without_a_poll() {
+    let (mut world, stalled) = write_in_flight();
+    stalled.set_barrier();
+    world.settle();
+    let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
+    assert_eq!(world.said(read), CommandResult::Nothing);
+    drop(stalled);
+    assert!(matches!(world.said(read), CommandResult::Good(_)));
 }

@@ -2,8 +2,9 @@
 //! queues. Any set of nodes counts as quorate, so nothing here relies on majorities.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use base::random::SeededRandom;
 use base::{Entropy, Epoch, Incarnation, Mono, NodeId, NodeIncarnation};
@@ -40,6 +41,7 @@ struct SimulatedLink {
     events: EventQueue,
     is_served: Arc<AtomicBool>,
     may_act: Arc<AtomicBool>,
+    clock: Arc<AtomicU64>,
     mutation: Option<Mutation>,
 }
 
@@ -53,6 +55,10 @@ impl cluster::LunCluster for SimulatedLink {
     fn serves(&self) -> bool {
         self.is_served.load(Ordering::Relaxed)
             && (self.may_act.load(Ordering::Relaxed) || self.mutation == Some(Mutation::ActsWithoutLease))
+    }
+
+    fn now(&self) -> Mono {
+        Mono::from_nanos(self.clock.load(Ordering::Relaxed))
     }
 
     fn ask(&self, wish: ClusterRequest) {
@@ -128,6 +134,8 @@ pub struct SimulatedNode {
     pub fences: Option<FenceTable>,
     /// The node's file writes never complete.
     pub is_stuck: bool,
+    /// No thread of the daemon runs, but it stays a member.
+    pub is_paused: bool,
 }
 
 /// An event that an initiator or the disk observes.
@@ -160,6 +168,8 @@ pub struct Simulation {
     slowness: u64,
     /// A counter for message positions, seats, nexus IDs and command IDs.
     count: u64,
+    /// The time in nanoseconds.
+    clock: Arc<AtomicU64>,
     pool: Pool,
 }
 
@@ -190,6 +200,7 @@ impl Simulation {
             disk: vec![0; 8 * BLOCK],
             slowness: [2, 4, 8, 30][seed as usize / 2 % 4],
             count: 0,
+            clock: Arc::default(),
             pool,
         }
     }
@@ -197,6 +208,11 @@ impl Simulation {
     fn next(&mut self) -> u64 {
         self.count += 1;
         self.count
+    }
+
+    /// Advances the clock, and returns the new time.
+    pub fn elapse(&self, time: Duration) -> Mono {
+        Mono::from_nanos(self.clock.fetch_add(time.as_nanos() as u64, Ordering::Relaxed)) + time
     }
 
     pub fn daemon(&mut self, node: usize) -> &mut SimulatedDaemon {
@@ -351,8 +367,16 @@ impl Simulation {
         let (is_served, told, sessions, tasks, after) =
             <(Arc<AtomicBool>, Arc<Mutex<_>>, _, _, _)>::default();
         let (events, may_act) = (Arc::clone(&daemon.events), Arc::clone(&daemon.may_act));
+        let clock = Arc::clone(&self.clock);
         unit.tie(
-            Box::new(SimulatedLink { seat, events, is_served: Arc::clone(&is_served), may_act, mutation }),
+            Box::new(SimulatedLink {
+                seat,
+                events,
+                is_served: Arc::clone(&is_served),
+                may_act,
+                clock,
+                mutation,
+            }),
             is_shared,
         );
         unit.set_port_groups(&[1]);
@@ -400,6 +424,9 @@ impl Simulation {
 
     /// Runs one event of the given kind on a node. Returns false if there was none.
     fn turn(&mut self, node: usize, kind: u64) -> bool {
+        if self.nodes[node].is_paused {
+            return false;
+        }
         let (is_member, is_stuck) = (self.members.contains(&node), self.nodes[node].is_stuck);
         let Some(daemon) = &mut self.nodes[node].daemon else { return false };
         let event = match kind {
@@ -604,6 +631,7 @@ impl Simulation {
 
     /// Attempts one random event, which may do nothing.
     pub fn stir(&mut self) {
+        self.elapse(Duration::from_micros(200));
         let (node, kind) = (self.random.below(self.nodes.len() as u64) as usize, self.random.below(7));
         if kind != 3 || self.random.one_in(self.slowness) {
             self.turn(node, kind);

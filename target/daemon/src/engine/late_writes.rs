@@ -6,8 +6,7 @@
 //! - A write holds its range lock, which delays overlapping commands from other sessions.
 //! - A write can be late for that lock: behind a rate limit, an ORDERED command, an earlier step of its own, or a stalled worker. With
 //!   the lock held, it is therefore submitted only if its initiator has sent something within [`SILENCE_MAX`].
-//! - The range lock is local to a node. If other nodes serve the LUN too, the write of a silent initiator that is still in flight
-//!   takes the cluster-wide lock.
+//! - The range lock is local to a node. If other nodes serve the LUN too, [`scsi::shared_writes`] extends it to them.
 //!
 //! Silence is measured by the kernel, because data can wait in a socket. A NOP-In prompts an idle initiator; its TCP acknowledgment
 //! is enough.
@@ -18,15 +17,13 @@ use std::time::Duration;
 
 use base::Mono;
 use reactor::{clock, net};
+use scsi::shared_writes::SILENCE_MAX;
 use scsi::{IoOp, LogicalUnit};
 use target_session::{ConnId, IdMap, SessionId};
 
-use super::shared_writes::{CHECK_INTERVAL, SharedWrite, SharedWrites};
 use super::tasks::SessionOwner;
 use super::worker::Worker;
 
-/// After this long without a packet, an initiator may have been fenced.
-const SILENCE_MAX: Duration = Duration::from_millis(500);
 /// The silence after which an initiator with pending writes is pinged, and the interval between pings.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. They hold their
@@ -52,6 +49,11 @@ impl Liveness {
         self.silence() < SILENCE_MAX
     }
 
+    /// When the initiator was last known to be running.
+    pub fn heard(&self) -> Mono {
+        self.heard.get()
+    }
+
     fn silence(&self) -> Duration {
         clock::now().since(self.heard.get())
     }
@@ -67,7 +69,8 @@ pub(super) struct DeferredWrite {
     pub key: usize,
     pub serial: u64,
     pub on: Option<Arc<LogicalUnit>>,
-    pub op: IoOp,
+    /// `None` for [`scsi::TaskStep::Confirm`].
+    pub op: Option<IoOp>,
 }
 
 /// One worker's writes that could be late.
@@ -75,12 +78,11 @@ pub(super) struct DeferredWrite {
 pub(super) struct LateWrites {
     deferred: IdMap<SessionId, Vec<DeferredWrite>>,
     retry_at: Option<Mono>,
-    pub shared: SharedWrites,
 }
 
 impl LateWrites {
     pub fn deadline(&self) -> Mono {
-        self.retry_at.into_iter().chain(self.shared.check_at).min().unwrap_or(Mono::NEVER)
+        self.retry_at.unwrap_or(Mono::NEVER)
     }
 
     pub fn defer(&mut self, now: Mono, session: SessionId, write: DeferredWrite) {
@@ -129,7 +131,7 @@ impl Worker {
         silence < SILENCE_MAX
     }
 
-    /// Handles the expired timers of [`LateWrites`].
+    /// Retries the deferred writes, if that is due.
     pub fn check_late_writes(&mut self) {
         let now = self.now;
         if self.late_writes.retry_at.take_if(|at| *at <= now).is_some() {
@@ -138,9 +140,6 @@ impl Worker {
             }
             self.late_writes.retry_at =
                 (!self.late_writes.deferred.is_empty()).then_some(now + RETRY_INTERVAL);
-        }
-        if self.late_writes.shared.check_at.take_if(|at| *at <= now).is_some() {
-            self.check_shared_writes();
         }
     }
 
@@ -165,7 +164,10 @@ impl Worker {
         for write in writes {
             // The node's lease may have expired in the meantime.
             match self.tasks.get(write.key).map(|task| task.place.unit.lu.is_served()) {
-                Some(true) => self.submit(write.key, write.on, write.op),
+                Some(true) => match write.op {
+                    Some(op) => self.submit(write.key, write.on, op),
+                    None => self.confirm(write.key),
+                },
                 Some(false) => unserved.push(write),
                 None => {}
             }
@@ -175,24 +177,5 @@ impl Worker {
 
     fn discard(&mut self, writes: Vec<DeferredWrite>) {
         writes.into_iter().for_each(|write| self.discard_operation(write.key));
-    }
-
-    /// Sets barriers for the writes in flight on shared LUNs whose initiators are silent or no longer wait for them.
-    fn check_shared_writes(&mut self) {
-        let (mut is_alive, mut suspects) = (IdMap::default(), Vec::new());
-        for (key, task) in &self.tasks {
-            let Some(write) = &task.shared_write else { continue };
-            self.late_writes.shared.schedule_check(self.now);
-            if task.submitted().is_some_and(|at| self.now.since(at) >= CHECK_INTERVAL)
-                && write.needs_barrier()
-            {
-                suspects.push((key, task.session, task.aborted));
-            }
-        }
-        for (key, session, is_aborted) in suspects {
-            if is_aborted || !*is_alive.entry(session).or_insert_with(|| self.probe(session)) {
-                self.tasks[key].shared_write.iter().for_each(SharedWrite::set_barrier);
-            }
-        }
     }
 }

@@ -36,7 +36,6 @@ mod publish;
 mod service_targets;
 mod session_migration;
 mod shared;
-mod shared_writes;
 mod state_writer;
 mod task_management;
 mod tasks;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base::Mono;
 use block::{Bufs, Channel, ChannelContext, CompletionHandler, IoErrorKind, Op, Pool, Request};
+use scsi::shared_writes::SharedWrite;
 use scsi::{
     AbortScope, DataIn, IoOp, ItNexusLun, LogicalUnit, LunInventory, Nexus, ScsiReply, StepContext, Task,
     TaskInput, TaskStep,
@@ -18,7 +19,6 @@ use super::counters::{IoCounters, IoDirection};
 use super::late_writes::{DeferredWrite, Liveness};
 use super::message::WorkerMessage;
 use super::shared::BackedUnit;
-use super::shared_writes::SharedWrite;
 use super::worker::{Worker, with_machine};
 use target_control::backend::{LunHandle, Snapshot, TargetSnapshot, Tid};
 
@@ -120,7 +120,7 @@ pub(super) struct RunningTask {
     /// The other LUN that a copy is currently reading or writing.
     elsewhere: Option<Arc<BackedUnit>>,
     /// Set while the task's request in flight writes to a LUN that other nodes serve too.
-    pub shared_write: Option<SharedWrite>,
+    shared_write: Option<SharedWrite>,
     cdb: [u8; 16],
 }
 
@@ -304,6 +304,7 @@ impl Worker {
                 TaskStep::Io { on, op } => return self.submit(key, on, op),
                 TaskStep::Abort(victims) => return self.abort_for(key, &victims),
                 TaskStep::Persist => return self.persist(key, serial),
+                TaskStep::Confirm => return self.confirm(key),
                 TaskStep::Wait => return,
                 TaskStep::Pause(at) => return self.throttled.push(ThrottledTask { at, key, serial }),
                 TaskStep::Reply(reply) => {
@@ -332,17 +333,36 @@ impl Worker {
         self.check_unit_closings();
     }
 
+    /// Resumes a task once its initiator is known to be running.
+    pub fn confirm(&mut self, key: usize) {
+        let Some(running) = self.tasks.get(key) else { return };
+        if running.outdated {
+            self.drive(key, failed(IoErrorKind::Gone));
+        } else if running.place.itl.borrow().is_alone()
+            || self.may_write(running.session, &running.place.party)
+        {
+            self.drive(key, TaskInput::Woken);
+        } else {
+            let write = DeferredWrite { key, serial: running.serial, on: None, op: None };
+            self.late_writes.defer(self.now, running.session, write);
+        }
+    }
+
     /// Submits a task's operation to the device of `on`, or else of the task's own LUN.
     pub fn submit(&mut self, key: usize, on: Option<Arc<LogicalUnit>>, op: IoOp) {
         let Some(running) = self.tasks.get(key) else { return };
-        // A sanitize operation excludes all other I/O, and continues without its initiator.
-        let changes = op.changes().filter(|_| running.id.is_some() && !running.task.outlives_abort());
-        if changes.is_some()
+        let mut shared_write = None;
+        // A sanitize operation was confirmed when it started, and continues without its initiator.
+        if let Some(bytes) = op.changes().filter(|_| !running.task.outlives_abort())
             && (on.is_some() || !running.place.itl.borrow().is_alone())
-            && !self.may_write(running.session, &running.place.party)
         {
-            let write = DeferredWrite { key, serial: running.serial, on, op };
-            return self.late_writes.defer(self.now, running.session, write);
+            let (owner, unit) = (&running.place.party, on.as_ref().unwrap_or(&running.place.unit.lu));
+            let may_write = self.may_write(running.session, owner);
+            shared_write = may_write.then(|| unit.track_write(bytes, owner.liveness.heard())).flatten();
+            if !may_write || (shared_write.is_some() && !owner.liveness.is_confirmed()) {
+                let write = DeferredWrite { key, serial: running.serial, on, op: Some(op) };
+                return self.late_writes.defer(self.now, running.session, write);
+            }
         }
         let Some(running) = self.tasks.get_mut(key) else { return };
         if running.outdated {
@@ -364,17 +384,7 @@ impl Worker {
                 None => return self.drive(key, failed(IoErrorKind::Gone)),
             },
         };
-        let shared = changes.filter(|_| running.works_on().lu.is_shared());
-        match shared
-            .map(|bytes| self.late_writes.shared.add(self.now, &running.works_on().lu, bytes))
-            .transpose()
-        {
-            Ok(write) => running.shared_write = write,
-            Err(error) => {
-                tracing::error!("cannot start the thread that monitors writes to shared LUNs: {error}");
-                return self.discard_operation(key);
-            }
-        }
+        running.shared_write = shared_write;
         running.busy = true;
         running.submitted = Some(self.now);
         let mut request = request(op, self.ring.pool());
@@ -523,6 +533,8 @@ impl Worker {
         for &key in keys {
             let Some(running) = self.tasks.get_mut(key) else { continue };
             running.aborted = true;
+            // The initiator may repeat the write through another node at once.
+            running.shared_write.iter().for_each(SharedWrite::set_barrier);
             if !running.busy {
                 self.finish_aborted(key);
             } else if let Some(channel) = self.channels.get(&running.works_on().handle) {

@@ -149,7 +149,7 @@ impl CommandJob for CopyJob {
     }
 
     fn names(&self, unit: &LogicalUnit) -> bool {
-        self.list.cscds.iter().filter_map(|c| c.unit.as_ref()).any(|named| std::ptr::eq(&**named, unit))
+        self.list.units().any(|named| std::ptr::eq(&**named, unit))
     }
 }
 

@@ -101,6 +101,11 @@ fn at(asc: Asc, byte: usize) -> Sense {
 }
 
 impl CopyParameterList {
+    /// The LUNs that the list names.
+    pub(crate) fn units(&self) -> impl Iterator<Item = &Arc<LogicalUnit>> {
+        self.cscds.iter().filter_map(|cscd| cscd.unit.as_ref())
+    }
+
     /// Parses a list. Each segment is checked against its LUNs only when it is executed.
     pub(crate) fn parse(bytes: &[u8]) -> Result<CopyParameterList, Sense> {
         let length_error = Sense::illegal(Asc::PARAMETER_LIST_LENGTH);

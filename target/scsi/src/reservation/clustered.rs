@@ -294,7 +294,7 @@ impl ProposalJob {
         let (base, by, reserves) = (tied.number, call.at.nexus.id, next.legacy.is_some());
         drop(now);
         let proposal = ReservationProposal { base, by, cause, registry, reserves };
-        self.asked = Some(tie.ask(call.cx, |answer| ClusterRequest::Reserve(proposal, answer)));
+        self.asked = Some(tie.ask((call.cx.waker)(), |answer| ClusterRequest::Reserve(proposal, answer)));
         Ok(TaskStep::Wait)
     }
 }

@@ -128,9 +128,10 @@ impl LogicalUnit {
         now.set_ports(groups);
         present.iter().for_each(|nexus| now.attach(nexus));
         drop(now);
-        // A new identity does not repair the data, so carry over a failed operation. A running one sets the state itself.
+        // A new identity does not repair the data, so carry over a failed operation. A running one sets the state itself, and a
+        // starting one does so only later.
         let activity = old.activity();
-        if matches!(activity, SanitizeState::Failed { .. }) {
+        if matches!(activity, SanitizeState::Failed { .. } | SanitizeState::Starting { .. }) {
             *new.activity_lock() = activity;
         }
         drop(state);

@@ -123,7 +123,7 @@ proptest! {
                 TaskStep::Persist => TaskInput::Persisted(Ok(())),
                 TaskStep::Abort(_) => TaskInput::Aborted,
                 TaskStep::Reply(_) => TaskInput::Replied,
-                TaskStep::Pause(_) => TaskInput::Woken,
+                TaskStep::Pause(_) | TaskStep::Confirm => TaskInput::Woken,
                 TaskStep::Wait | TaskStep::Done(_) | TaskStep::Finished => break,
             };
         }

@@ -378,7 +378,8 @@ fn sanitize_overwrites_everything() {
     let list = [vec![0x83, 0, 0, 3], b"abc".to_vec()].concat();
     let cdb = overwrite(&list, 0);
     let mut task = rig.task(&mut at, &cdb, &list, 0);
-    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
+    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Confirm));
+    assert!(matches!(rig.step(&mut task, TaskInput::Woken), TaskStep::Persist));
     assert!(String::from_utf8(rig.unit.durable_state()).unwrap().contains("Sanitize"));
     let TaskStep::Io { op, .. } = rig.step(&mut task, TaskInput::Persisted(Ok(()))) else { panic!() };
     assert!(task.outlives_abort());
@@ -428,7 +429,8 @@ fn sanitize_state_is_reported_on_every_path_to_the_disk() {
     let list = [1, 0, 0, 1, 9];
     let mut task = rig.task(&mut at, &overwrite(&list, 0), &list, 0);
     assert!(!other.unit.is_being_sanitized());
-    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Persist));
+    assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Confirm));
+    assert!(matches!(rig.step(&mut task, TaskInput::Woken), TaskStep::Persist));
     assert!(other.unit.is_being_sanitized());
     other.run(&mut by_other, &[0; 6], b"", 0).sense_is(2, 0x041b);
     other.run(&mut by_other, &cdb10(0x2a, 0, 0, 1), &[0; 512], 512).sense_is(2, 0x041b);

@@ -235,7 +235,7 @@ impl Rig {
                     TaskInput::Persisted(Ok(()))
                 }
                 TaskStep::Wait => panic!("{task:?} waits for nobody"),
-                TaskStep::Pause(_) => TaskInput::Woken,
+                TaskStep::Pause(_) | TaskStep::Confirm => TaskInput::Woken,
                 TaskStep::Reply(r) => {
                     reply = Some(r);
                     TaskInput::Replied

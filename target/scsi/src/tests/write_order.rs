@@ -65,3 +65,79 @@ fn nexus_is_alone_until_another_one_reaches_its_disk() {
     drop(first);
     assert!(rig.attach(3).is_alone());
 }
+
+#[test]
+fn sanitize_and_format_of_an_unconfirmed_initiator_change_nothing() {
+    let sanitize = (vec![0x48, 0x81, 0, 0, 0, 0, 0, 0, 5, 0], vec![1, 0, 0, 1, 9]);
+    for (cdb, list) in [sanitize, (vec![0x04, 0, 0, 0, 0, 0], Vec::new())] {
+        for is_aborted in [false, true] {
+            let rig = Rig::plain();
+            let (mut fenced, mut survivor) = (rig.attach(1), rig.attach(2));
+            rig.run(&mut survivor, &cdb10(0x2a, 0, 8, 1), &[2; 512], 0).good();
+            let stored = rig.unit.durable_state();
+            let mut task = rig.task(&mut fenced, &cdb, &list, 0);
+            assert!(matches!(rig.step(&mut task, TaskInput::Start), TaskStep::Confirm));
+            assert!(!task.outlives_abort());
+            assert_eq!(rig.unit.durable_state(), stored);
+            assert_eq!(rig.run(&mut survivor, &cdb10(0x2a, 0, 8, 1), &[3; 512], 0).fixed().0, 2);
+            if !is_aborted {
+                let result = Err(block::IoErrorKind::Frozen.into());
+                let step =
+                    rig.step(&mut task, TaskInput::Io { result, bufs: Bufs::new(), extents: Vec::new() });
+                assert!(matches!(step, TaskStep::Done(reply) if reply.status != Status::Good));
+            }
+            drop(task);
+            assert_eq!(rig.run(&mut survivor, &cdb10(0x28, 0, 8, 1), b"", 512).good(), [2; 512]);
+        }
+    }
+}
+
+/// A cluster with a stopped clock, which keeps the callbacks of lock requests.
+#[derive(Clone, Default)]
+struct LockRequests(Arc<std::sync::Mutex<Vec<cluster::VerdictCallback>>>);
+
+impl std::fmt::Debug for LockRequests {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("LockRequests")
+    }
+}
+
+impl cluster::LunCluster for LockRequests {
+    fn serves(&self) -> bool {
+        true
+    }
+
+    fn now(&self) -> Mono {
+        Mono::ZERO
+    }
+
+    fn ask(&self, request: cluster::ClusterRequest) {
+        if let cluster::ClusterRequest::Lock(_, _, answer) = request {
+            self.0.lock().unwrap().push(answer);
+        }
+    }
+}
+
+#[test]
+fn poll_is_repeated_if_it_or_a_barrier_was_refused() {
+    use cluster::ClusterVerdict::{Again, Agreed};
+
+    let (rig, requests) = (Rig::plain(), LockRequests::default());
+    let mut at = rig.attach(1);
+    rig.unit.tie(Box::new(requests.clone()), true);
+    let mut task = rig.task(&mut at, &cdb10(0x28, 0, 8, 1), b"", 512);
+    let mut step = rig.step(&mut task, TaskInput::Start);
+    for (verdict, lacks_barrier) in [(Again, false), (Agreed, true), (Agreed, false)] {
+        assert!(matches!(step, TaskStep::Wait), "{step:?}");
+        if lacks_barrier {
+            rig.unit.lock_was_refused();
+        }
+        let answer = requests.0.lock().unwrap().pop().unwrap();
+        answer(verdict);
+        step = rig.step(&mut task, TaskInput::Woken);
+    }
+    assert_eq!(rig.wakes.load(Ordering::SeqCst), 3);
+    complete(&rig, &mut task, step);
+    rig.run(&mut at, &cdb10(0x28, 0, 8, 1), b"", 512).good();
+    assert!(requests.0.lock().unwrap().is_empty(), "a valid poll was repeated");
+}

@@ -26,6 +26,7 @@ const CLEAR: u8 = 3;
 const PREEMPT_AND_ABORT: u8 = 5;
 const REGISTER: u8 = 6;
 const FUA: u8 = 0x08;
+const ORDERED: u8 = 2;
 /// A block that [`Writers`] do not use.
 const LBA: u32 = 64;
 /// The number of successful COMPARE AND WRITE commands through each node.
@@ -133,6 +134,7 @@ pub fn travel(world: &ClusterEnv) -> Result<()> {
     export(cluster.member(1))?;
     let second = cluster.member(2).run(&format!("tgtadm --lld iscsi -d {lun}"))?;
     ensure!(!second.ok() && second.text().contains("node 1 serves it"), "a second node: {}", second.text());
+    queued_format_of_a_dead_initiator(&cluster)?;
 
     let (mut one, mut two) = (login(&cluster, 1, 1)?, login(&cluster, 1, 2)?);
     let identity = [page(&mut one, 0x80)?, page(&mut one, 0x83)?];
@@ -352,25 +354,55 @@ fn kills(world: &ClusterEnv, cluster: &mut TestCluster<'_>, dir: &Path) -> Resul
     dual_primary::same(dir, &written)
 }
 
-/// Sends `count` writes through node 1, and then cuts that node off from the initiator, as a power switch would.
-fn write_and_die(cluster: &TestCluster<'_>, count: u32) -> Result<RawInitiator> {
-    let mut dead = login(cluster, 1, 3)?;
-    for _ in 0..count {
-        dead.start(LUN, &rw(0x2a, LBA, 1, FUA), &[0xde; 512], 0)?;
+/// Cuts node 1 off from the initiator, as a power switch would.
+fn cut_off_initiator(cluster: &TestCluster<'_>) -> Result<()> {
+    cluster.star.lose(&between(&[INITIATOR], &[Host(1)]))
+}
+
+/// Logs in to node 1 from a host that [`cut_off_initiator`] does not affect.
+fn login_neighbor(cluster: &TestCluster<'_>) -> Result<RawInitiator> {
+    let mut neighbor = cluster.star.inside(Host(2), || RawInitiator::login(portal(1), 6, IQN))?;
+    neighbor.settle(LUN)?;
+    Ok(neighbor)
+}
+
+fn limit_iops(member: &Member, iops: u32) -> Result<()> {
+    tgtadm(member, &format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params iops_limit={iops}"))
+}
+
+fn await_discarded_write(member: &Member) -> Result<()> {
+    let discards = || tail(member.node.log(), 1000).matches("delayed writes discarded").count();
+    let before = discards();
+    until(WAIT_TIMEOUT, "another write is discarded", || Ok((discards() > before).then_some(())))
+}
+
+/// A FORMAT UNIT that waits behind rate-limited reads is discarded.
+fn queued_format_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
+    let (member, mut dead) = (cluster.member(1), login(cluster, 1, 3)?);
+    let mut survivor = login_neighbor(cluster)?;
+    survivor.write(LUN, LBA + 1, &[0xa5; 512])?.good()?;
+    limit_iops(member, 1)?;
+    for _ in 0..10 {
+        dead.start(LUN, &rw(0x28, LBA, 1, 0), &[], 512)?;
     }
-    let ready = dead.start(LUN, &[0; 6], &[], 0)?;
-    while dead.receive()?.get(16) != ready {}
-    cluster.star.lose(&between(&[INITIATOR], &[Host(1)]))?;
-    Ok(dead)
+    dead.start_with_attribute(ORDERED, LUN, &[0x04, 0, 0, 0, 0, 0], &[], 0)?;
+    cut_off_initiator(cluster)?;
+    await_discarded_write(member)?;
+    limit_iops(member, 0)?;
+    until(WAIT_TIMEOUT, "the LUN is ready", || Ok((six(&mut survivor, 0)?.status == 0).then_some(())))?;
+    ensure!(survivor.read(LUN, LBA + 1, 1)? == [0xa5; 512], "the dead initiator erased the LUN");
+    drop(dead);
+    cluster.star.lose(&[])
 }
 
 /// A write that stalls on one node is ordered before the survivor's I/O through the other.
 fn stalled_write_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
-    let mut survivor = login(cluster, 2, 4)?;
+    let (mut dead, mut survivor) = (login(cluster, 1, 3)?, login(cluster, 2, 4)?);
     drbdadm(cluster.member(1), "suspend-io r0")?;
-    let _dead = write_and_die(cluster, 1)?;
+    dead.start(LUN, &rw(0x2a, LBA, 1, FUA), &[0xde; 512], 0)?;
     survivor.stream().set_read_timeout(Some(Duration::from_secs(3)))?;
     until(WAIT_TIMEOUT, "a read waits for the stalled write", || Ok(survivor.read(LUN, LBA, 1).err()))?;
+    cut_off_initiator(cluster)?;
     survivor.stream().set_read_timeout(Some(WAIT_TIMEOUT))?;
     survivor.read(LUN, LBA + 1, 1).context("reading another block")?;
     let write = survivor.start(LUN, &rw(0x2a, LBA, 1, 0), &[0x5a; 512], 0)?;
@@ -393,26 +425,21 @@ fn stalled_write_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
 /// Writes that wait for a rate limit are discarded.
 fn queued_writes_of_a_dead_initiator(cluster: &TestCluster<'_>) -> Result<()> {
     let (member, mut survivor) = (cluster.member(1), login(cluster, 2, 4)?);
-    // A session that shares the dead initiator's node, and stays connected.
-    let mut neighbor = cluster.star.inside(Host(2), || RawInitiator::login(portal(1), 6, IQN))?;
-    neighbor.settle(LUN)?;
-    let limit = |iops| {
-        tgtadm(
-            member,
-            &format!("--mode logicalunit --op update --tid 1 --lun {LUN} --params iops_limit={iops}"),
-        )
-    };
-    limit(1)?;
-    let _dead = write_and_die(cluster, 20)?;
+    let (mut dead, mut neighbor) = (login(cluster, 1, 3)?, login_neighbor(cluster)?);
+    limit_iops(member, 1)?;
+    for _ in 0..20 {
+        dead.start(LUN, &rw(0x2a, LBA, 1, FUA), &[0xde; 512], 0)?;
+    }
+    let ready = dead.start(LUN, &[0; 6], &[], 0)?;
+    while dead.receive()?.get(16) != ready {}
+    cut_off_initiator(cluster)?;
     // The time that a failover takes.
     std::thread::sleep(Duration::from_secs(2));
     survivor.write(LUN, LBA, &[0xa5; 512])?.good()?;
-    let discards = || tail(member.node.log(), 1000).matches("delayed writes discarded").count();
-    let before = discards();
-    until(WAIT_TIMEOUT, "another write is discarded", || Ok((discards() > before).then_some(())))?;
+    await_discarded_write(member)?;
     ensure!(survivor.read(LUN, LBA, 1)? == [0xa5; 512], "the dead initiator overwrote the survivor's block");
     neighbor.sync(LUN)?.good().context("a discarded write counts as lost data")?;
-    limit(0)?;
+    limit_iops(member, 0)?;
     cluster.star.lose(&[])
 }
 

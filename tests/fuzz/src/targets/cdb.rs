@@ -221,6 +221,7 @@ impl Executor {
                 self.durable();
                 TaskInput::Persisted(Ok(()))
             }
+            TaskStep::Confirm => TaskInput::Woken,
             TaskStep::Wait => return false,
             TaskStep::Pause(at) => {
                 self.now = self.now.max(at);

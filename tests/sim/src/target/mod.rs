@@ -541,6 +541,7 @@ impl Target {
                     let unit = r.unit;
                     return self.persisting.push(PendingStateWrite { at, key, unit, bytes });
                 }
+                TaskStep::Confirm => return self.drive(key, TaskInput::Woken),
                 TaskStep::Wait => return,
                 TaskStep::Pause(at) => return self.pauses.push((at, key)),
                 TaskStep::Reply(reply) => {

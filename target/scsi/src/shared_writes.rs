@@ -1,0 +1,158 @@
+//! Orders a fenced initiator's write in flight on one node before the I/O of its successor on another node of a shared LUN.
+//!
+//! A node starts a command only after a *poll* that began at most [`POLL_VALIDITY`] before the command arrived. Every other server
+//! answers a poll by requesting a *barrier*, which is a cluster-wide range lock, for each of its writes whose initiator was last
+//! confirmed more than [`SILENCE_MAX`] ago. The group delivers the barriers before the answer.
+//!
+//! A write without a barrier therefore has an initiator that was running less than the sum of both times before the command arrived. No
+//! node has to be punctual for that: a paused or failed server delays the poll, and with it the command.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{Mono, lock};
+use slab::Slab;
+
+use crate::cluster::{ClusterRangeLock, ClusterRequest, ClusterVerdict, again};
+use crate::{LogicalUnit, StepContext, TaskStep, Waker};
+
+/// After this long without a packet, an initiator may have been fenced.
+pub const SILENCE_MAX: Duration = Duration::from_millis(500);
+/// How long after its start a poll lets commands begin. A busy LUN polls again after half of that time.
+pub const POLL_VALIDITY: Duration = Duration::from_millis(500);
+/// A poll is sent as a lock on this range, which no disk has, because released nodes answer locks and ignore unknown messages.
+pub const POLL_RANGE: Range<u64> = u64::MAX - 1..u64::MAX;
+/// Maximum number of tasks that a poll wakes. Further tasks retry on a timer.
+const WAITERS_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(crate) struct WriteInFlight {
+    bytes: Range<u64>,
+    /// When the initiator was last known to be running.
+    heard: Mono,
+    barrier: Option<ClusterRangeLock>,
+}
+
+impl WriteInFlight {
+    fn set_barrier(&mut self, unit: &Arc<LogicalUnit>) {
+        if self.barrier.as_ref().is_none_or(ClusterRangeLock::is_refused) {
+            self.barrier = ClusterRangeLock::ask(unit, self.bytes.clone(), Box::new(|| ()));
+        }
+    }
+}
+
+/// This node's writes in flight.
+pub(crate) type WriteTable = Slab<WriteInFlight>;
+
+/// A write in flight on a shared LUN. Dropping it removes its barrier.
+#[derive(Debug)]
+pub struct SharedWrite(Arc<LogicalUnit>, usize);
+
+impl SharedWrite {
+    /// Makes all nodes delay later I/O to the write's range, without waiting for a poll.
+    pub fn set_barrier(&self) {
+        let Some(link) = self.0.shared_link() else { return };
+        lock(&link.writes).get_mut(self.1).into_iter().for_each(|write| write.set_barrier(&self.0));
+    }
+}
+
+impl Drop for SharedWrite {
+    fn drop(&mut self) {
+        self.0.shared_link().into_iter().for_each(|link| drop(lock(&link.writes).try_remove(self.1)));
+    }
+}
+
+/// This node's polls of the other servers.
+#[derive(Default)]
+pub(crate) struct PollState {
+    /// The start of the latest successful poll, and of the pending one.
+    answered: Option<Mono>,
+    pending: Option<Mono>,
+    /// Set if the pending poll may lack a barrier.
+    is_void: bool,
+    waiters: Vec<Waker>,
+}
+
+impl std::fmt::Debug for PollState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "PollState(answered {:?}, pending {:?})", self.answered, self.pending)
+    }
+}
+
+impl LogicalUnit {
+    /// Records a write that is about to be submitted. Returns `None` if the LUN is not shared.
+    ///
+    /// The caller must check *afterwards* that `heard` is less than [`SILENCE_MAX`] ago, because a poll may have been answered just before.
+    pub fn track_write(self: &Arc<Self>, bytes: Range<u64>, heard: Mono) -> Option<SharedWrite> {
+        let key = lock(&self.shared_link()?.writes).insert(WriteInFlight { bytes, heard, barrier: None });
+        Some(SharedWrite(Arc::clone(self), key))
+    }
+
+    /// Requests the barriers that must precede the answer to another node's poll.
+    pub fn set_barriers(self: &Arc<Self>) {
+        let Some(link) = self.shared_link() else { return };
+        let now = link.cluster.now();
+        for (_, write) in lock(&link.writes).iter_mut() {
+            if now.since(write.heard) >= SILENCE_MAX {
+                write.set_barrier(self);
+            }
+        }
+    }
+
+    /// Reports that the cluster has refused another node's lock, which may have been a barrier.
+    pub fn lock_was_refused(&self) {
+        self.shared_link().into_iter().for_each(|link| lock(&link.polls).is_void = true);
+    }
+
+    /// How long the pending poll has been unanswered.
+    pub fn poll_delay(&self) -> Option<Duration> {
+        let link = self.shared_link()?;
+        lock(&link.polls).pending.map(|began| link.cluster.now().since(began))
+    }
+
+    /// Returns the step with which a command must wait for a poll, if it must. `arrived` is set by the first call.
+    pub(crate) fn await_poll(
+        self: &Arc<Self>,
+        cx: &StepContext<'_>,
+        arrived: &mut Option<Mono>,
+    ) -> Option<TaskStep> {
+        let link = self.shared_link()?;
+        if !link.cluster.serves() {
+            return Some(again(cx));
+        }
+        let now = link.cluster.now();
+        let arrived = *arrived.get_or_insert(now);
+        let mut polls = lock(&link.polls);
+        let age = polls.answered.map_or(Duration::MAX, |began| arrived.since(began));
+        let step = if age < POLL_VALIDITY {
+            None
+        } else if polls.waiters.len() < WAITERS_MAX {
+            polls.waiters.push((cx.waker)());
+            Some(TaskStep::Wait)
+        } else {
+            Some(again(cx))
+        };
+        if age >= POLL_VALIDITY / 2 && polls.pending.is_none() {
+            (polls.pending, polls.is_void) = (Some(now), false);
+            drop(polls);
+            let (unit, number) = (Arc::clone(self), link.next_lock());
+            let answer = Box::new(move |verdict| unit.end_poll(number, verdict));
+            link.cluster.ask(ClusterRequest::Lock(number, POLL_RANGE, answer));
+        }
+        step
+    }
+
+    fn end_poll(&self, number: u64, verdict: ClusterVerdict) {
+        let Some(link) = self.shared_link() else { return };
+        link.cluster.ask(ClusterRequest::Unlock(number));
+        let mut polls = lock(&link.polls);
+        let began = polls.pending.take();
+        if verdict == ClusterVerdict::Agreed && !polls.is_void {
+            polls.answered = began;
+        }
+        let waiters = std::mem::take(&mut polls.waiters);
+        drop(polls);
+        waiters.into_iter().for_each(|wake| wake());
+    }
+}
