@@ -289,14 +289,20 @@ fn begin(
         other => other.refusal()?,
     }
     // Refuse other commands before the initiator is confirmed, so that no takeover fits between the check and the start.
-    let abandoned = Some(*activity);
     *activity = SanitizeState::Starting { kind, before: activity.interrupted() };
     drop(activity);
     disk.moved();
     let size = unit.blocks() << unit.shift;
     let total = passes.len() as u64;
     let work = SanitizeJob {
-        guard: SanitizeGuard { unit: Arc::clone(unit), disk, kind, may_exit, abandoned },
+        guard: SanitizeGuard {
+            unit: Arc::clone(unit),
+            disk,
+            kind,
+            may_exit,
+            is_started: false,
+            ended: false,
+        },
         passes,
         total,
         size,
@@ -338,15 +344,15 @@ enum SanitizeStage {
     Clear,
 }
 
-/// Sets the LUN's state if the operation is abandoned before it ends.
+/// Marks the LUN as failed if the operation is abandoned before it ends, or restores its state if the operation has not started.
 struct SanitizeGuard {
     unit: Arc<LogicalUnit>,
     /// The LUN's disk state when the operation began. The LUN's identity may have changed since.
     disk: Arc<SharedDiskState>,
     kind: SanitizeKind,
     may_exit: bool,
-    /// The state to set then.
-    abandoned: Option<SanitizeState>,
+    is_started: bool,
+    ended: bool,
 }
 
 impl SanitizeGuard {
@@ -368,8 +374,18 @@ impl SanitizeGuard {
 
 impl Drop for SanitizeGuard {
     fn drop(&mut self) {
-        if let Some(state) = self.abandoned {
-            self.set(state);
+        if !self.is_started {
+            let now = Arc::clone(&self.unit.lock().reservations);
+            for disk in [&self.disk, &now] {
+                let mut activity = disk.activity_lock();
+                if let SanitizeState::Starting { before, .. } = *activity {
+                    *activity = before.map_or(SanitizeState::Idle, SanitizeState::from);
+                }
+                drop(activity);
+                disk.moved();
+            }
+        } else if !self.ended {
+            self.set(SanitizeState::Failed { kind: self.kind, may_exit: self.may_exit });
         }
     }
 }
@@ -406,7 +422,7 @@ impl CommandJob for SanitizeJob {
             }
             (SanitizeStage::Confirm, _) => {
                 let (kind, may_exit) = (self.guard.kind, self.guard.may_exit);
-                self.guard.abandoned = Some(SanitizeState::Failed { kind, may_exit });
+                self.guard.is_started = true;
                 self.guard.set(SanitizeState::Running { kind, fraction: 0, may_exit });
                 self.stage = SanitizeStage::Note;
                 Ok(TaskStep::Persist)
@@ -565,7 +581,7 @@ impl SanitizeJob {
     }
 
     fn end(&mut self) -> TaskStep {
-        self.guard.abandoned = None;
+        self.guard.ended = true;
         self.guard.set(SanitizeState::Idle);
         self.stage = SanitizeStage::Clear;
         TaskStep::Persist

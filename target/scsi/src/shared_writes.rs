@@ -8,7 +8,7 @@
 //! node has to be punctual for that: a paused or failed server delays the poll, and with it the command.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use base::{Mono, lock};
@@ -19,31 +19,57 @@ use crate::{LogicalUnit, StepContext, TaskStep, Waker};
 
 /// After this long without a packet, an initiator may have been fenced.
 pub const SILENCE_MAX: Duration = Duration::from_millis(500);
-/// How long after its start a poll lets commands begin. A busy LUN polls again after half of that time.
-pub const POLL_VALIDITY: Duration = Duration::from_millis(500);
+/// How long after its start a poll lets commands begin. A busy LUN polls again after half of that time. The sum with [`SILENCE_MAX`]
+/// stays below one second, because the kernel measures silence with a coarse clock.
+pub const POLL_VALIDITY: Duration = Duration::from_millis(450);
 /// A poll is sent as a lock on this range, which no disk has, because released nodes answer locks and ignore unknown messages.
 pub const POLL_RANGE: Range<u64> = u64::MAX - 1..u64::MAX;
 /// Maximum number of tasks that a poll wakes. Further tasks retry on a timer.
 const WAITERS_MAX: usize = 256;
+/// Maximum number of a node's writes with a barrier of their own. Further ones share a barrier on the whole LUN, because the cluster
+/// keeps a limited number of locks.
+pub const BARRIERS_MAX: usize = 200;
 
 #[derive(Debug)]
-pub(crate) struct WriteInFlight {
+struct WriteInFlight {
     bytes: Range<u64>,
     /// When the initiator was last known to be running.
     heard: Mono,
-    barrier: Option<ClusterRangeLock>,
-}
-
-impl WriteInFlight {
-    fn set_barrier(&mut self, unit: &Arc<LogicalUnit>) {
-        if self.barrier.as_ref().is_none_or(ClusterRangeLock::is_refused) {
-            self.barrier = ClusterRangeLock::ask(unit, self.bytes.clone(), Box::new(|| ()));
-        }
-    }
+    barrier: Option<Arc<ClusterRangeLock>>,
 }
 
 /// This node's writes in flight.
-pub(crate) type WriteTable = Slab<WriteInFlight>;
+#[derive(Debug, Default)]
+pub(crate) struct WriteTable {
+    writes: Slab<WriteInFlight>,
+    /// The number of writes with a barrier.
+    barriers: usize,
+    whole_lun: Weak<ClusterRangeLock>,
+}
+
+impl WriteTable {
+    fn set_barrier(&mut self, unit: &Arc<LogicalUnit>, key: usize) {
+        let Some(write) = self.writes.get_mut(key) else { return };
+        match &write.barrier {
+            Some(barrier) if !barrier.is_refused() => return,
+            Some(_) => {}
+            None => self.barriers += 1,
+        }
+        let ask = |bytes| ClusterRangeLock::ask(unit, bytes, Box::new(|| ())).map(Arc::new);
+        if self.barriers <= BARRIERS_MAX {
+            write.barrier = ask(write.bytes.clone());
+        } else {
+            let shared = self.whole_lun.upgrade().filter(|barrier| !barrier.is_refused());
+            write.barrier = shared.or_else(|| ask(0..POLL_RANGE.start));
+            self.whole_lun = write.barrier.as_ref().map_or_else(Weak::new, Arc::downgrade);
+        }
+    }
+
+    fn remove(&mut self, key: usize) {
+        self.barriers -=
+            usize::from(self.writes.try_remove(key).is_some_and(|write| write.barrier.is_some()));
+    }
+}
 
 /// A write in flight on a shared LUN. Dropping it removes its barrier.
 #[derive(Debug)]
@@ -53,13 +79,13 @@ impl SharedWrite {
     /// Makes all nodes delay later I/O to the write's range, without waiting for a poll.
     pub fn set_barrier(&self) {
         let Some(link) = self.0.shared_link() else { return };
-        lock(&link.writes).get_mut(self.1).into_iter().for_each(|write| write.set_barrier(&self.0));
+        lock(&link.writes).set_barrier(&self.0, self.1);
     }
 }
 
 impl Drop for SharedWrite {
     fn drop(&mut self) {
-        self.0.shared_link().into_iter().for_each(|link| drop(lock(&link.writes).try_remove(self.1)));
+        self.0.shared_link().into_iter().for_each(|link| lock(&link.writes).remove(self.1));
     }
 }
 
@@ -85,7 +111,8 @@ impl LogicalUnit {
     ///
     /// The caller must check *afterwards* that `heard` is less than [`SILENCE_MAX`] ago, because a poll may have been answered just before.
     pub fn track_write(self: &Arc<Self>, bytes: Range<u64>, heard: Mono) -> Option<SharedWrite> {
-        let key = lock(&self.shared_link()?.writes).insert(WriteInFlight { bytes, heard, barrier: None });
+        let key =
+            lock(&self.shared_link()?.writes).writes.insert(WriteInFlight { bytes, heard, barrier: None });
         Some(SharedWrite(Arc::clone(self), key))
     }
 
@@ -93,10 +120,10 @@ impl LogicalUnit {
     pub fn set_barriers(self: &Arc<Self>) {
         let Some(link) = self.shared_link() else { return };
         let now = link.cluster.now();
-        for (_, write) in lock(&link.writes).iter_mut() {
-            if now.since(write.heard) >= SILENCE_MAX {
-                write.set_barrier(self);
-            }
+        let mut table = lock(&link.writes);
+        let old = table.writes.iter().filter(|(_, write)| now.since(write.heard) >= SILENCE_MAX);
+        for key in old.map(|(key, _)| key).collect::<Vec<_>>() {
+            table.set_barrier(self, key);
         }
     }
 
@@ -118,9 +145,6 @@ impl LogicalUnit {
         arrived: &mut Option<Mono>,
     ) -> Option<TaskStep> {
         let link = self.shared_link()?;
-        if !link.cluster.serves() {
-            return Some(again(cx));
-        }
         let now = link.cluster.now();
         let arrived = *arrived.get_or_insert(now);
         let mut polls = lock(&link.polls);

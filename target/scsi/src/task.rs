@@ -274,6 +274,12 @@ impl Task {
 
     /// Delays a command that reads or writes shared LUNs. See [`crate::shared_writes`].
     fn await_polls(&mut self, cx: &StepContext<'_>) -> Option<TaskStep> {
+        let is_gone = |unit: &Arc<LogicalUnit>| {
+            !Arc::ptr_eq(unit, &self.at.unit) && unit.is_shared() && !unit.is_served()
+        };
+        if self.prepared.units().any(is_gone) {
+            self.prepared = InventoryResults::Copy(Box::new(Err(crate::copy::not_reachable())));
+        }
         let uses_medium = opcodes::find(&self.command.cdb).is_some_and(|entry| {
             entry.needs.medium && matches!(entry.access, MediumAccess::Read | MediumAccess::Write)
         });

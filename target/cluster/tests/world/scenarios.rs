@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use scsi::Status;
 use scsi::cluster::ClusterVerdict;
-use scsi::shared_writes::{POLL_VALIDITY, SILENCE_MAX};
+use scsi::shared_writes::{BARRIERS_MAX, POLL_VALIDITY, SILENCE_MAX};
 use target_cluster::{LedgerError, LedgerEvent};
 
 use crate::cdb::{self, Cmd};
@@ -394,5 +394,20 @@ fn aborted_write_gets_a_barrier_without_a_poll() {
     let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
     assert_eq!(world.said(read), CommandResult::Nothing);
     drop(stalled);
+    assert!(matches!(world.said(read), CommandResult::Good(_)));
+}
+
+#[test]
+fn more_stalled_writes_than_the_ledger_has_locks_do_not_prevent_preemption() {
+    let (mut world, first) = write_in_flight();
+    drop(first);
+    let (unit, heard) = (world.lun(A).unwrap().unit.clone(), world.elapse(Duration::ZERO));
+    let mut stalled: Vec<_> = (1..5000).map(|_| unit.track_write(1024..1536, heard)).collect();
+    stalled.push(unit.track_write(0..512, heard));
+    world.elapse(SILENCE_MAX);
+    let read = world.command((B, 2), &cdb::read().0, &[]).unwrap();
+    assert_eq!(world.said(read), CommandResult::Nothing);
+    assert_eq!(world.ask((B, 2), cdb::out(cdb::REGISTER, 0, 1)), GOOD);
+    stalled.truncate(BARRIERS_MAX);
     assert!(matches!(world.said(read), CommandResult::Good(_)));
 }

@@ -24,7 +24,7 @@ use target_session::{ConnId, IdMap, SessionId};
 use super::tasks::SessionOwner;
 use super::worker::Worker;
 
-/// The silence after which an initiator with pending writes is pinged, and the interval between pings.
+/// The silence after which the kernel is asked again and an initiator with pending writes is pinged, and the interval between pings.
 const PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Once a ping has been unanswered for this long, deferred writes fail with a status that a running initiator retries. They hold their
 /// range locks, so this must be well below the lease of a quorum disk.
@@ -95,7 +95,7 @@ impl Worker {
     /// Whether a write by `session` can be submitted now. It does not overtake the session's deferred writes.
     pub fn may_write(&self, session: SessionId, owner: &SessionOwner) -> bool {
         !self.late_writes.deferred.contains_key(&session)
-            && (owner.liveness.is_confirmed() || self.silence(session, owner) < SILENCE_MAX)
+            && (owner.liveness.silence() < PING_INTERVAL || self.silence(session, owner) < SILENCE_MAX)
     }
 
     fn connections(&self, session: SessionId) -> impl Iterator<Item = ConnId> {

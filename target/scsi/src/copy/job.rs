@@ -34,6 +34,11 @@ const COPY_TARGET_NOT_REACHABLE: Asc = Asc(0x0d02);
 const INCORRECT_COPY_TARGET_TYPE: Asc = Asc(0x0d03);
 const UNEXPECTED_INEXACT_SEGMENT: Asc = Asc(0x260a);
 
+/// The error for a LUN that a copy cannot use.
+pub(crate) fn not_reachable() -> Sense {
+    aborted(COPY_TARGET_NOT_REACHABLE)
+}
+
 fn aborted(asc: Asc) -> Sense {
     Sense::new(SenseKey::CopyAborted, asc)
 }
@@ -378,7 +383,7 @@ impl CopyJob {
         if cscd.device_type != 0 {
             return Err(aborted(INCORRECT_COPY_TARGET_TYPE));
         }
-        let unit = cscd.unit.as_ref().filter(|u| is_disk(u)).ok_or(aborted(COPY_TARGET_NOT_REACHABLE))?;
+        let unit = cscd.unit.as_ref().filter(|u| is_disk(u)).ok_or_else(not_reachable)?;
         if cscd.block_bytes != 1 << unit.shift {
             return Err(aborted(Asc::INVALID_FIELD_IN_PARAMETER_LIST));
         }
@@ -390,9 +395,7 @@ impl CopyJob {
 fn completed(input: TaskInput) -> Result<Bufs, Sense> {
     match input {
         TaskInput::Io { result: Ok(()), bufs, .. } => Ok(bufs),
-        TaskInput::Io { result: Err(error), .. } if error.kind == IoErrorKind::Gone => {
-            Err(aborted(COPY_TARGET_NOT_REACHABLE))
-        }
+        TaskInput::Io { result: Err(error), .. } if error.kind == IoErrorKind::Gone => Err(not_reachable()),
         TaskInput::Io { result: Err(error), .. } => {
             let sense = Sense::from_io(&error, false, 0);
             let medium = sense.asc == Asc::UNRECOVERED_READ_ERROR;

@@ -19,6 +19,7 @@ use crate::sense::CommandError;
 use crate::task::{CommandContext, HandlerOutcome, InventoryResults, LunInventory};
 use crate::{Command, LogicalUnit};
 
+pub(crate) use job::not_reachable;
 pub(crate) use parameter_list::CopyParameterList;
 pub(crate) use results::CopyResults;
 

@@ -131,8 +131,10 @@ impl LogicalUnit {
         // A new identity does not repair the data, so carry over a failed operation. A running one sets the state itself, and a
         // starting one does so only later.
         let activity = old.activity();
-        if matches!(activity, SanitizeState::Failed { .. } | SanitizeState::Starting { .. }) {
-            *new.activity_lock() = activity;
+        match (activity, &mut *new.activity_lock()) {
+            (SanitizeState::Failed { .. }, state)
+            | (SanitizeState::Starting { .. }, state @ SanitizeState::Idle) => *state = activity,
+            _ => {}
         }
         drop(state);
         old.leave(self);
