@@ -121,6 +121,9 @@ pub struct MountStatus {
     pub why: Option<String>,
     /// What blocks new glock grants, if anything.
     pub waits_for: Option<String>,
+    /// The first corruption that did not withdraw the mount.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub corruption: Option<String>,
     /// The values in the superblock.
     pub superblock: SuperblockInfo,
     /// The ID of this node's journal.

@@ -490,6 +490,7 @@ fn view(node: &Node, calls: &Dispatcher) -> api::MountStatus {
         state: state.into(),
         why: status.withdrawn.clone(),
         waits_for: status.waits_for.clone(),
+        corruption: own.corruption.clone(),
         superblock: api::SuperblockInfo {
             lockproto: text(&system.superblock.lock_protocol),
             locktable: text(&system.superblock.lock_table),

@@ -172,6 +172,7 @@ impl Node {
                 node.withdraw(&why);
             });
         } else {
+            self.counts.borrow_mut().corruption.get_or_insert_with(|| fault.to_string());
             self.log(LogLevel::Error, format!("fatal: invalid metadata block: {fault}; run fsck.gfs2"));
         }
         fault.into()

@@ -26,6 +26,8 @@ pub struct NodeStatistics {
     pub replays: u64,
     /// How long operations waited for glocks.
     pub waits: Histogram,
+    /// The first corruption that did not withdraw the mount.
+    pub corruption: Option<String>,
 }
 
 /// The status of a glock on this node.

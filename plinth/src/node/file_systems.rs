@@ -142,6 +142,9 @@ impl Subsystem for FileSystems {
             problems
                 .missing
                 .extend(mount.waits_for.map(|what| format!("the GFS2 at {path} waits for {what}")));
+            problems.missing.extend(mount.corruption.map(|fault| {
+                format!("the GFS2 at {path} is corrupt: {fault}; unmount it on all nodes and run `fsck.gfs2`")
+            }));
         }
     }
 

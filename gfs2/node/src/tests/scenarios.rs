@@ -145,6 +145,23 @@ fn failed_read_withdraws_the_mount_only_if_the_device_is_fenced() {
 }
 
 #[test]
+fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
+    let (world, a, b) = pair(9);
+    let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
+    world.unmount(&b);
+    let channel = world.device.open(&block::ChannelContext::hostless()).unwrap();
+    let zeroes = std::iter::once(Buf::copy_of(&[0; BLOCK])).collect();
+    channel.submit(Request::write(file.block() * BLOCK as u64, zeroes, true));
+    world.pass(SECOND);
+    assert_eq!(a.node().status().counts.corruption, None);
+    a.is_hurt.set(true);
+    assert!(world.on(&a, async move |life| life.node().look(|view| view.inode(file.block())).await).is_err());
+    let status = a.node().status();
+    assert_eq!(status.withdrawn, None);
+    assert!(status.counts.corruption.unwrap().contains(&file.block().to_string()));
+}
+
+#[test]
 fn corrupt_block_count_withdraws_only_one_mount() {
     let (world, a, b) = pair(9);
     let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
