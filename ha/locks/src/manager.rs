@@ -221,22 +221,29 @@ impl LockManager {
         self.join(lockspace)?;
         let (pid, mine) = (*pid, wanted.clone());
         let tries = if *patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
-        let done =
-            self.end_of((lockspace, name), Duration::from_millis(*patience_ms), move |driver, now| {
-                if let Err(e) = driver.watch(pid) {
-                    return Err(LockManagerError::Failed(format!("process {pid} cannot be watched: {e}")));
-                }
-                let token = driver.number();
-                let flags = Flags::VALBLK.with(tries);
-                let request = LockRequest { name: mine.name.as_bytes(), mode: mine.mode, flags, pid, token };
-                let space = driver.dlm.lockspace(&mine.lockspace).ok_or(LockRefusal::NoMember)?;
-                Ok((token, space.lock(now, &request)?))
+        let token = self.ask(|driver, _| driver.number())?;
+        let done = self.end_of((lockspace, name), Duration::from_millis(*patience_ms), move |driver, now| {
+            if let Err(e) = driver.watch(pid) {
+                return Err(LockManagerError::Failed(format!("process {pid} cannot be watched: {e}")));
+            }
+            let flags = Flags::VALBLK.with(tries);
+            let request = LockRequest { name: mine.name.as_bytes(), mode: mine.mode, flags, pid, token };
+            let space = driver.dlm.lockspace(&mine.lockspace).ok_or(LockRefusal::NoMember)?;
+            Ok((token, space.lock(now, &request)?))
+        });
+        if let Err(LockManagerError::Failed(_)) = done {
+            // The request may still be granted, and the caller would never release it.
+            let space = lockspace.clone();
+            self.ask(move |driver, now| {
+                let is_lost = |process, request| (process, request) == (pid, token);
+                driver.dlm.lockspace(&space).map(|space| space.abandon(now, is_lost))
             })?;
-        held(name, &done)
+        }
+        held(name, &done?)
     }
 
     /// Converts a lock that a process of this node holds. If others block the conversion, the lock keeps its mode. `name` is the
-    /// resource's name.
+    /// resource's name. After [`LockManagerError::Failed`], the lock may have either mode, now or later.
     pub fn convert(
         &self,
         (lockspace, lock): (&str, u64),

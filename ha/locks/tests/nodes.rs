@@ -209,3 +209,34 @@ fn all_nodes_report_locks_blocked_by_failed_node() {
         assert!(diary.iter().any(|line| line.starts_with(part)), "{diary:#?}");
     }
 }
+
+#[test]
+fn lock_granted_after_its_timeout_is_released() {
+    let nodes = Nodes::start(2).unwrap();
+    let (one, two) = (nodes.node(1), nodes.node(2));
+    let take = |locks: &LockManager, name: &str| {
+        let (lockspace, name, pid) = ("clvmd".to_owned(), name.to_owned(), std::process::id());
+        locks.lock(&TakeLockRequest { lockspace, name, mode: Mode::Ex, patience_ms: 0, pid })
+    };
+    // Node 2 masters the resources that only it has used.
+    let names: Vec<String> = (0..64).map(|n| format!("volume{n}")).collect();
+    take(one, "first").unwrap();
+    for name in &names {
+        let lock = take(two, name).unwrap().lock;
+        two.unlock(&HeldLockRef { lockspace: "clvmd".into(), lock, value: None }).unwrap();
+    }
+    // Block the lock manager of node 2 in a session's callback.
+    let ((enter, entered), (stall, resumed)) = (channel(), channel::<()>());
+    let hear = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
+        if all.iter().any(|event| matches!(event, LockSessionEvent::Done(_))) {
+            enter.send(()).unwrap();
+            resumed.recv().unwrap_err();
+        }
+    };
+    let session = two.open("fs", 0, hear).unwrap();
+    session.submit(vec![exclusive(1, 1)]).unwrap();
+    entered.recv_timeout(TEST_TIMEOUT).unwrap();
+    let unanswered = names.iter().find(|name| take(one, name).is_err()).unwrap();
+    drop(stall);
+    wait_for_value("the lock is free", || take(two, unanswered).ok());
+}

@@ -231,18 +231,16 @@ impl VolumeClusterLink {
     /// Converts a lock to another mode. If other holders prevent that, the lock keeps its mode. Returns false if the lock was
     /// lost.
     fn convert(&self, name: &LockName, lock: u64, (old, new): (Mode, Mode)) -> Result<bool, VolumeError> {
-        let convert = |manager: &LockManager, mode: Mode, patience: Duration| match manager.convert(
-            (&name.0, lock),
-            &name.1,
-            mode,
-            patience,
-        ) {
-            Err(LockManagerError::Refused(LockRefusal::Unknown) | LockManagerError::Lost(_)) => Ok(false),
-            converted => converted.map(|()| true),
+        let convert = |manager: &LockManager, mode: Mode, patience: Duration| {
+            is_held_after(manager.convert((&name.0, lock), &name.1, mode, patience), mode)
         };
         let is_there = self.obtain(name, (Some(lock), Duration::ZERO), |manager, patience| {
             convert(manager, new, patience)
         })?;
+        if new == Mode::Cr {
+            // A down-conversion needs no lease, and cannot be undone once another node has the lock.
+            return Ok(is_there);
+        }
         self.check().inspect_err(|_| {
             let back = self.manager().map(|manager| convert(&manager, old, Duration::ZERO));
             if !matches!(back, Ok(Ok(_))) {
@@ -259,6 +257,16 @@ impl VolumeClusterLink {
         {
             tracing::warn!("a lock of the volumes is not given up: {e}");
         }
+    }
+}
+
+/// Interprets the result of a conversion to `mode`. Returns false if the lock was lost.
+fn is_held_after(result: Result<(), LockManagerError>, mode: Mode) -> Result<bool, LockManagerError> {
+    match result {
+        Err(LockManagerError::Refused(LockRefusal::Unknown) | LockManagerError::Lost(_)) => Ok(false),
+        // A down-conversion takes effect even if its reply times out, so the lock must no longer count as exclusive.
+        Err(LockManagerError::Failed(_)) if mode == Mode::Cr => Ok(true),
+        result => result.map(|()| true),
     }
 }
 
@@ -340,6 +348,9 @@ impl PeerNodes for ClusterPeers {
         let converted = known.map_or(Ok(None), |known| {
             let modes = (mode(known.is_exclusive), mode(is_exclusive));
             let is_there = self.0.convert(&name, known.lock.1, modes)?;
+            if !is_there {
+                lock(&self.0.claims).remove(&key);
+            }
             Ok(is_there.then_some(known.lock))
         });
         let taken = converted.and_then(|lock| match lock {
@@ -750,5 +761,17 @@ impl SharedVolumesDriver {
                 let _ = tell.try_send(Err(why));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unanswered_conversion_never_leaves_a_lock_recorded_as_exclusive() {
+        let timeout = || Err(LockManagerError::Failed("no answer".into()));
+        assert_eq!(is_held_after(timeout(), Mode::Cr), Ok(true));
+        assert!(is_held_after(timeout(), Mode::Ex).is_err());
     }
 }
