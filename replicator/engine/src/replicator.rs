@@ -404,10 +404,19 @@ impl Replicator {
         }
     }
 
-    /// Whether a resource is waiting for a cluster verdict and has the data to continue.
+    /// Whether a resource is waiting for a cluster verdict and has the data to continue. There is no timeout, because either
+    /// guess is harmful.
     pub fn waits_for_word(&self, resource: &str) -> bool {
-        let name = resource.to_owned();
-        self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.waits_for_word(&name)).unwrap_or_default()
+        loop {
+            let name = resource.to_owned();
+            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.waits_for_word(&name)) {
+                Ok(waits) => return waits,
+                Err(ReactorCallError::Gone) => return false,
+                Err(ReactorCallError::TimedOut) => {
+                    tracing::error!("drbd {resource}: the replicator does not respond; retrying")
+                }
+            }
+        }
     }
 
     /// Retries a failing request until `until`, because the previous process may still hold a disk or port.

@@ -466,7 +466,11 @@ impl Subsystem for Replicas {
             (running.replicator.clone(), running.problems.clone())
         };
         problems.lost.extend(lost.iter().map(|p| format!("a replicated device is not there: {p}")));
-        let all = replicator.and_then(|r| r.view()).unwrap_or_default();
+        let Some(all) = replicator.map_or(Some(Vec::new()), |r| r.view()) else {
+            let problem =
+                "the replicator does not respond; if this persists, run `systemctl restart plinthd`";
+            return problems.missing.push(problem.into());
+        };
         let lines: Vec<String> = all.iter().map(line).collect();
         if !lines.is_empty() {
             status.more.insert("Replicas".to_owned(), lines);

@@ -118,6 +118,8 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
         node.replicator.heed("r0", &ClusterVerdict::Apart);
     }
     courts.iter().for_each(|court| court.waits_for(&ReplicaEvent::Apart { resource: "r0".into() }));
+    // An engine that stalls for longer than a call's timeout still gives the right answer.
+    assert!(a.home.run(|_| std::thread::sleep(Duration::from_secs(6))));
     assert!(a.replicator.waits_for_word("r0"));
     let apart = AtomicBool::new(true);
     std::thread::scope(|scope| {
