@@ -126,11 +126,13 @@ pub fn wanted(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecor
     Ok(wanted)
 }
 
-/// Returns the targets that have a node record below `root`.
+/// Returns the targets that have a node record below `root`, readable or not.
 pub fn recorded_targets(root: &Root) -> Result<Vec<String>, AdmError> {
     let db = Database::new(root);
     let _lock = db.lock()?;
-    Ok(crate::db::distinct(db.nodes(None)?.good).iter().map(|node| node.name.to_string()).collect())
+    let records = db.nodes(None)?;
+    let (good, broken) = (crate::db::distinct(records.good), records.broken.into_iter());
+    Ok(good.iter().map(|node| node.name.to_string()).chain(broken.map(|record| record.target)).collect())
 }
 
 /// Returns the lines of `iscsid.conf` below `root` that have no effect, each prefixed with the file's path. If the file cannot be
