@@ -88,6 +88,7 @@ pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
     let one = |mount: &gfs2_fs::api::MountStatus| {
         let why =
             mount.why.clone().or_else(|| mount.waits_for.as_ref().map(|what| format!("it waits for {what}")));
+        let why = why.or_else(|| mount.corruption.as_ref().map(|fault| format!("it is corrupt: {fault}")));
         let level = match (&why, mount.state.as_str()) {
             (Some(_), _) => HealthLevel::Bad,
             (None, "mounted") => HealthLevel::Ok,
