@@ -239,6 +239,10 @@ impl VolumeEngine {
             }
         }
         check_not_mapped(&text, &new, &there)?;
+        // Weaken a lock only after the activation has succeeded, because another node could prevent restoring it.
+        let was_active = |uuid: &Uuid| known.as_ref().is_some_and(|group| group.wanted.contains_key(uuid));
+        let (weakened, new): (Vec<Uuid>, Vec<Uuid>) =
+            new.iter().partition(|uuid| !exclusive && was_active(uuid));
         let rights = self.claim(&text, &new, exclusive)?;
         let pool_of = |name: &String| Some(mapping::volume(&text, name).ok()?.table);
         let tables: Vec<_> = wish.volumes.iter().filter_map(pool_of).flatten().collect();
@@ -253,6 +257,7 @@ impl VolumeEngine {
         }
         turned?;
         self.note_started(&text);
+        self.claim(&text, &weakened, false)?;
         self.check_told(&wish.group, &tables)
     }
 

@@ -422,6 +422,24 @@ fn refused_exclusive_activation_keeps_all_existing_locks() {
 }
 
 #[test]
+fn exclusive_lock_is_weakened_only_after_the_volume_is_recorded_as_shared() {
+    let mut pair = NodePair::new();
+    pair.change(0, linear("one", 4)).unwrap();
+    let (_, engine, peer) = &pair.nodes[0];
+    let activate = |share| {
+        let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
+        engine
+            .activate(&ActivateRequest { group, volumes, devices, share, ..ActivateRequest::default() })
+            .unwrap();
+    };
+    activate(ClusterActivation::Exclusive);
+    let observer = Arc::clone(engine);
+    *peer.meanwhile.lock().unwrap() = Some(Box::new(move || assert!(observer.list()[0].is_shared)));
+    activate(ClusterActivation::Local);
+    assert_eq!(peer.rights.lock().unwrap().values().collect::<Vec<_>>(), [&false]);
+}
+
+#[test]
 fn late_reload_does_not_resume_next_change() {
     let mut pair = NodePair::new();
     pair.change(0, linear("one", 4)).unwrap();
