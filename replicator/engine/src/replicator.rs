@@ -413,7 +413,7 @@ impl Replicator {
                 Ok(waits) => return waits,
                 Err(ReactorCallError::Gone) => return false,
                 Err(ReactorCallError::TimedOut) => {
-                    tracing::error!("drbd {resource}: the replicator does not respond; retrying")
+                    tracing::error!("drbd {resource}: the replicator does not respond; retrying");
                 }
             }
         }

@@ -180,16 +180,30 @@ impl ReplicaAgent<'_> {
     /// If the peer is a cluster node, makes the cluster decide which replica continues, and returns true.
     fn guard(&self) -> Result<bool, AgentOutcome> {
         let name = self.replica.name();
-        let Some(kept) = replicas::replicator(self.context).map(|r| r.kept()) else { return Ok(false) };
+        let Some(replicator) = replicas::replicator(self.context) else { return Ok(false) };
+        // A request that timed out takes effect without being recorded, so the record alone could hide a peer or a disk.
+        let (running, kept) = loop {
+            let (running, kept) = (self.look()?, replicator.kept());
+            if kept.connection(name).is_some() || running.as_ref().is_none_or(|r| r.connection.is_none()) {
+                break (running, kept);
+            }
+            self.pause(
+                POLL_INTERVAL,
+                "the command that connected it did not complete; run `drbdadm down` for it",
+            )?;
+        };
         let Some(connection) = kept.connection(name) else { return Ok(false) };
         if !replicas::is_of_cluster(self.context, name, connection.peer) {
             return Ok(false);
         }
-        let lacks = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
-            disk.2.fencing != Fencing::ResourceAndStonith
+        let volumes = kept.volumes(name);
+        let lacks_fencing = |volume: &&VolumeStatus| {
+            let recorded = volumes.iter().find(|v| v.minor == volume.minor).and_then(|v| v.disk.as_ref());
+            let is_attached = !matches!(volume.state.disk, DiskState::Diskless | DiskState::Failed);
+            recorded.map_or(is_attached, |disk| disk.2.fencing != Fencing::ResourceAndStonith)
         };
-        let volumes = kept.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks));
-        for volume in volumes.filter(|_| !connection.options.allow_two_primaries) {
+        let unfenced = running.iter().flat_map(|r| &r.volumes).filter(lacks_fencing);
+        for volume in unfenced.filter(|_| !connection.options.allow_two_primaries) {
             tracing::info!(
                 "drbd {name}: it is a service, and so has `fencing resource-and-stonith`: the cluster says who goes on"
             );
