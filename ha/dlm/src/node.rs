@@ -45,12 +45,14 @@ pub enum LockspaceJoinError {
 pub struct Dlm {
     me: NodeId,
     all: BTreeMap<u32, (String, Lockspace)>,
+    /// Keeps new lock IDs distinct from those of removed lockspaces, which their users may still present.
+    first_generation: u32,
 }
 
 impl Dlm {
     /// Creates a lock manager without any lockspace.
     pub fn new(me: NodeId) -> Dlm {
-        Dlm { me, all: BTreeMap::new() }
+        Dlm { me, all: BTreeMap::new(), first_generation: 0 }
     }
 
     /// Adds a lockspace. It is usable after [`LockEvent::Joined`], which follows from the events of its group. For `tail`, see
@@ -66,14 +68,17 @@ impl Dlm {
         if self.all.len() >= LOCKSPACES_MAX {
             return Err(LockspaceJoinError::TooMany);
         }
-        let machine = Lockspace::new(LockspaceConfig { me: self.me, id, tail });
+        let mut machine = Lockspace::new(LockspaceConfig { me: self.me, id, tail });
+        machine.core.first_generation = self.first_generation;
         self.all.insert(id, (name.to_owned(), machine));
         Ok(())
     }
 
     /// Removes a lockspace, because this node is leaving its group or never joined it.
     pub fn part(&mut self, name: &str) {
-        self.all.remove(&lockspace_id(name));
+        if let Some((_, machine)) = self.all.remove(&lockspace_id(name)) {
+            self.first_generation = self.first_generation.max(machine.core.unused_generation());
+        }
     }
 
     /// The lockspace with this name, for making lock requests.
@@ -155,6 +160,36 @@ mod tests {
     #[test]
     fn lockspace_id_matches_dlm_tool() {
         assert_eq!(lockspace_id("lvm_global"), 0x12aa_bd2d);
+    }
+
+    #[test]
+    fn lock_ids_of_a_lost_lockspace_are_not_reused() {
+        let (mut dlm, node) = (Dlm::new(NodeId(1)), NodeId(1));
+        let life =
+            NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) };
+        let request = LockRequest { name: b"r", mode: Mode::Ex, flags: Flags::NOQUEUE, pid: 1, token: 1 };
+        let mut lost = Vec::new();
+        for place in 1..4 {
+            dlm.join("a", 0).unwrap();
+            let members = GroupMembers {
+                place,
+                all: vec![node],
+                joined: vec![life.clone()],
+                ..GroupMembers::default()
+            };
+            dlm.handle_news(NOW, &group_name("a"), &GroupEvent::Members(members));
+            dlm.handle_news(
+                NOW,
+                &group_name("a"),
+                &GroupEvent::Active { life: life.clone(), epoch: Epoch(1) },
+            );
+            dlm.handle_lease(NOW, Mono::NEVER);
+            let space = dlm.lockspace("a").unwrap();
+            let Ok(LockReply::Done(done)) = space.lock(NOW, &request) else { panic!("not granted") };
+            assert!(space.has(done.lock) && !lost.iter().any(|&lock| space.has(lock)));
+            lost.push(done.lock);
+            dlm.part("a");
+        }
     }
 
     #[test]

@@ -318,6 +318,20 @@ impl LockManager {
         Ok(())
     }
 
+    /// Releases a lock that [`LockManager::unlock`] refuses because a conversion is pending.
+    pub fn abandon(&self, held: &HeldLockRef) -> Result<(), LockManagerError> {
+        let (name, lock) = (held.lockspace.clone(), LockId(held.lock));
+        self.ask(move |driver, now| {
+            driver.dlm.lockspace(&name).into_iter().for_each(|space| space.give_up(now, lock));
+        })
+    }
+
+    /// Whether this node still has a lock, with or without quorum.
+    pub fn has(&self, held: &HeldLockRef) -> Result<bool, LockManagerError> {
+        let (name, lock) = (held.lockspace.clone(), LockId(held.lock));
+        self.ask(move |driver, _| driver.dlm.lockspace(&name).is_some_and(|space| space.has(lock)))
+    }
+
     /// Waits until this node loses quorum, or loses the lockspace with all of its locks. Returns whether that happened. If many
     /// callers are waiting, returns the current state immediately.
     pub fn wait_for_loss(&self, gives: &HeldLockRef, limit: Duration) -> Result<bool, LockManagerError> {

@@ -218,13 +218,11 @@ fn lock_granted_after_its_timeout_is_released() {
         let (lockspace, name, pid) = ("clvmd".to_owned(), name.to_owned(), std::process::id());
         locks.lock(&TakeLockRequest { lockspace, name, mode: Mode::Ex, patience_ms: 0, pid })
     };
-    // Node 2 masters the resources that only it has used.
-    let names: Vec<String> = (0..64).map(|n| format!("volume{n}")).collect();
-    take(one, "first").unwrap();
-    for name in &names {
-        let lock = take(two, name).unwrap().lock;
-        two.unlock(&HeldLockRef { lockspace: "clvmd".into(), lock, value: None }).unwrap();
+    for locks in [one, two] {
+        locks.join("clvmd").unwrap();
     }
+    let is_remote = |name: &String| one.why("clvmd", name).unwrap().master == 2;
+    let name = wait_for_value("node 2 is a master", || (0..64).map(|n| format!("volume{n}")).find(is_remote));
     // Block the lock manager of node 2 in a session's callback.
     let ((enter, entered), (stall, resumed)) = (channel(), channel::<()>());
     let hear = move |all: &[LockSessionEvent], _: &mut Vec<LockSessionRequest>| {
@@ -236,7 +234,7 @@ fn lock_granted_after_its_timeout_is_released() {
     let session = two.open("fs", 0, hear).unwrap();
     session.submit(vec![exclusive(1, 1)]).unwrap();
     entered.recv_timeout(TEST_TIMEOUT).unwrap();
-    let unanswered = names.iter().find(|name| take(one, name).is_err()).unwrap();
+    assert!(matches!(take(one, &name), Err(LockManagerError::Failed(_))));
     drop(stall);
-    wait_for_value("the lock is free", || take(two, unanswered).ok());
+    wait_for_value("the lock is free", || take(two, &name).ok());
 }

@@ -92,11 +92,10 @@ pub fn take(context: &Arc<NodeContext>, name: &str, patience: Duration) -> Resul
     join(context, &manager, &rights)?;
     let known = lock(&rights.locks).get(name).copied();
     if let Some(known) = known {
-        if matches!(manager.wait_for_loss(&gives(known), Duration::ZERO), Ok(false)) {
+        // Keep the lock unless it is certainly gone, because its volume may be active.
+        if manager.has(&gives(known)).map_err(|e| format!("not to be had: {e}"))? {
             return Ok(());
         }
-        // Release the old lock, because it would block this node's own new request.
-        let _ = manager.unlock(&gives(known));
         lock(&rights.locks).remove(name);
     }
     let (lockspace, name, pid) = (LOCKSPACE.to_owned(), name.to_owned(), std::process::id());

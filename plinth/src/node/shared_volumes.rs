@@ -252,9 +252,11 @@ impl VolumeClusterLink {
 
     fn unlock(&self, (lockspace, lock): (String, u64)) {
         let gives = HeldLockRef { lockspace, lock, value: None };
-        if let Err(e) =
-            self.manager().and_then(|m| m.unlock(&gives).map_err(|e| VolumeError::new(e.to_string())))
-        {
+        let unlock = |manager: &LockManager| match manager.unlock(&gives) {
+            Err(LockManagerError::Refused(LockRefusal::Busy)) => manager.abandon(&gives),
+            result => result,
+        };
+        if let Err(e) = self.manager().and_then(|m| unlock(&m).map_err(|e| VolumeError::new(e.to_string()))) {
             tracing::warn!("a lock of the volumes is not given up: {e}");
         }
     }

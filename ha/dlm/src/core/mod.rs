@@ -196,6 +196,8 @@ pub(crate) struct RequestDone {
 pub(crate) struct LockTable {
     pub locks: Vec<Lock>,
     free_lock: u32,
+    /// The generation of a new lock slot.
+    pub first_generation: u32,
     pub lock_count: usize,
     /// How many of the locks belong to this node.
     pub own_count: usize,
@@ -229,6 +231,7 @@ impl LockTable {
         LockTable {
             locks: Vec::new(),
             free_lock: NONE,
+            first_generation: 0,
             lock_count: 0,
             own_count: 0,
             waiting_count: 0,
@@ -401,7 +404,7 @@ impl LockTable {
             resource: r,
             next: NONE,
             previous: NONE,
-            generation: 0,
+            generation: self.first_generation,
             id,
             token: 0,
             since: Mono::ZERO,
@@ -445,6 +448,13 @@ impl LockTable {
         let lock = self.locks.get(l as usize)?;
         let lives = lock.who == LOCAL_HOLDER && lock.id == id && lock.resource != NONE;
         lives.then_some(l)
+    }
+
+    /// A generation that no lock ID of this table has.
+    pub fn unused_generation(&self) -> u32 {
+        let first = self.first_generation;
+        let used = self.locks.iter().map(|lock| lock.generation.wrapping_sub(first).wrapping_add(1));
+        first.wrapping_add(used.max().unwrap_or(0))
     }
 
     /// Frees the slot of a lock, which must be in no queue.

@@ -241,8 +241,8 @@ impl Lockspace {
         }
     }
 
-    /// Releases a lock of an exited process, and invalidates a value that the process may have been writing.
-    fn give_up(&mut self, now: Mono, id: LockId) {
+    /// Releases a lock whose owner is gone as soon as possible, and invalidates a value that the owner may have been writing.
+    pub fn give_up(&mut self, now: Mono, id: LockId) {
         let Some(l) = self.core.own(id.0) else { return };
         let writes = self.core.lock(l).flags.has(Flags::VALBLK);
         let flags = if writes { Flags::FORCEUNLOCK | Flags::IVVALBLK } else { Flags::FORCEUNLOCK };

@@ -83,7 +83,7 @@ pub struct Lockspace {
     me: NodeId,
     id: u32,
     tail: u8,
-    core: LockTable,
+    pub(crate) core: LockTable,
     standing: JoinState,
     /// Counts the group events, identically on all members.
     epoch: u64,
