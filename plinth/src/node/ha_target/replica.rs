@@ -180,30 +180,16 @@ impl ReplicaAgent<'_> {
     /// If the peer is a cluster node, makes the cluster decide which replica continues, and returns true.
     fn guard(&self) -> Result<bool, AgentOutcome> {
         let name = self.replica.name();
-        let Some(replicator) = replicas::replicator(self.context) else { return Ok(false) };
-        // A request that timed out takes effect without being recorded, so the record alone could hide a peer or a disk.
-        let (running, kept) = loop {
-            let (running, kept) = (self.look()?, replicator.kept());
-            if kept.connection(name).is_some() || running.as_ref().is_none_or(|r| r.connection.is_none()) {
-                break (running, kept);
-            }
-            self.pause(
-                POLL_INTERVAL,
-                "the command that connected it did not complete; run `drbdadm down` for it",
-            )?;
-        };
+        let Some(kept) = replicas::replicator(self.context).map(|r| r.kept()) else { return Ok(false) };
         let Some(connection) = kept.connection(name) else { return Ok(false) };
         if !replicas::is_of_cluster(self.context, name, connection.peer) {
             return Ok(false);
         }
-        let volumes = kept.volumes(name);
-        let lacks_fencing = |volume: &&VolumeStatus| {
-            let recorded = volumes.iter().find(|v| v.minor == volume.minor).and_then(|v| v.disk.as_ref());
-            let is_attached = !matches!(volume.state.disk, DiskState::Diskless | DiskState::Failed);
-            recorded.map_or(is_attached, |disk| disk.2.fencing != Fencing::ResourceAndStonith)
+        let lacks = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
+            disk.2.fencing != Fencing::ResourceAndStonith
         };
-        let unfenced = running.iter().flat_map(|r| &r.volumes).filter(lacks_fencing);
-        for volume in unfenced.filter(|_| !connection.options.allow_two_primaries) {
+        let volumes = kept.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks));
+        for volume in volumes.filter(|_| !connection.options.allow_two_primaries) {
             tracing::info!(
                 "drbd {name}: it is a service, and so has `fencing resource-and-stonith`: the cluster says who goes on"
             );
@@ -212,6 +198,25 @@ impl ReplicaAgent<'_> {
             self.ask(&ReplicatorRequest::DiskOptions { minor: volume.minor, changes }).map_err(error)?;
         }
         Ok(true)
+    }
+
+    /// Refuses a secondary with a peer or a disk that [`Self::guard`] does not see, because it would be promoted without fencing. A
+    /// dry run, or a request that failed or timed out, can take effect without being recorded.
+    fn check_recorded(&self) -> Result<(), AgentOutcome> {
+        let Some(running) = self.look()?.filter(|r| r.role() != Role::Primary) else { return Ok(()) };
+        let name = self.replica.name();
+        let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
+        let volumes = kept.volumes(name);
+        let is_recorded = |volume: &VolumeStatus| {
+            volume.state.disk != DiskState::UpToDate
+                || volumes.iter().any(|v| v.minor == volume.minor && v.disk.is_some())
+        };
+        if (running.connection.is_none() || kept.connection(name).is_some()) && all(&running, is_recorded) {
+            return Ok(());
+        }
+        Err(error(format!(
+            "{name} was set up by a dry run or by a command that failed; run `drbdadm down {name}`"
+        )))
     }
 
     /// Activates and attaches the backing disks that are logical volumes, because neither state survives a daemon restart. If
@@ -280,6 +285,7 @@ impl ReplicaAgent<'_> {
 
     fn promote(&self) -> Result<OcfCode, AgentOutcome> {
         let name = self.replica.name();
+        self.check_recorded()?;
         let guarded = self.guard()?;
         let mut claimed: Option<Instant> = None;
         loop {
