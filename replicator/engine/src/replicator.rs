@@ -1,5 +1,6 @@
 //! A handle to the engine that any thread can use.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,6 +63,8 @@ pub struct Replicator {
     paths: Arc<OpenPaths>,
     pub(crate) peers_grew: PeerGrowthReceiver,
     pub(crate) growing: resize::ResizingPrimaries,
+    /// See [`Replicator::require_fencing`].
+    pub(crate) fenced_resources: Mutex<BTreeSet<String>>,
 }
 
 impl fmt::Debug for Replicator {
@@ -117,6 +120,7 @@ impl Replicator {
             paths: OpenPaths::start()?,
             peers_grew,
             growing: resize::ResizingPrimaries::default(),
+            fenced_resources: Mutex::default(),
         })
     }
 
@@ -135,6 +139,7 @@ impl Replicator {
 
     /// Executes a request on behalf of `by`, which identifies the owner of an I/O suspension.
     pub fn call_by(&self, request: &ReplicatorRequest, by: &CallingProcess) -> ReplicatorReply {
+        let request = &*self.with_required_fencing(request);
         let answer = match request {
             &ReplicatorRequest::Device { minor, action: DeviceAction::SuspendIo } => {
                 let by = by.clone();
@@ -167,6 +172,11 @@ impl Replicator {
         };
         if answer.code == 0 {
             self.kept_mut().note(request);
+            if let ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } =
+                request
+            {
+                base::lock(&self.fenced_resources).remove(resource);
+            }
         }
         // A rollback may follow immediately.
         if matches!(

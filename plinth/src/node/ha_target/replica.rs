@@ -185,11 +185,15 @@ impl ReplicaAgent<'_> {
         if !replicas::is_of_cluster(self.context, name, connection.peer) {
             return Ok(false);
         }
+        if let Some(replicator) = replicas::replicator(self.context) {
+            replicator.require_fencing(name);
+        }
         let lacks = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
             disk.2.fencing != Fencing::ResourceAndStonith
         };
         let volumes = kept.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks));
-        for volume in volumes.filter(|_| !connection.options.allow_two_primaries) {
+        // Also with two primaries, because `allow-two-primaries` can be turned off at any time.
+        for volume in volumes {
             tracing::info!(
                 "drbd {name}: it is a service, and so has `fencing resource-and-stonith`: the cluster says who goes on"
             );
