@@ -34,7 +34,22 @@ const GROUP_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
 const EVICTED: &str = "this node was evicted from its cluster, and is not back yet";
 
-type LocksState = Mutex<Option<Arc<ha_locks::LockManager>>>;
+#[derive(Default)]
+enum ManagerState {
+    #[default]
+    NotStarted,
+    Running(Arc<ha_locks::LockManager>),
+    /// The daemon is stopping. A second manager would reuse the lock IDs that the first one's users still hold.
+    Stopped,
+}
+
+type LocksState = Mutex<ManagerState>;
+
+impl ManagerState {
+    fn running(&self) -> Option<Arc<ha_locks::LockManager>> {
+        if let ManagerState::Running(locks) = self { Some(Arc::clone(locks)) } else { None }
+    }
+}
 
 /// The lock manager's interface to the cluster.
 struct LocksClusterLink {
@@ -164,14 +179,18 @@ pub fn manager(context: &Arc<NodeContext>) -> Result<Arc<ha_locks::LockManager>,
     }
     let state = context.state::<LocksState>();
     let mut state = lock(&state);
-    if let Some(locks) = &*state {
-        return Ok(Arc::clone(locks));
+    match &*state {
+        ManagerState::NotStarted => {}
+        ManagerState::Running(locks) => return Ok(Arc::clone(locks)),
+        ManagerState::Stopped => return Err(Failure::new(NOT_JOINED, "the daemon is stopping")),
     }
     let (membership, ended) = (context.state::<Membership>(), Arc::default());
     let link =
         LocksClusterLink { context: Arc::downgrade(context), root: context.root.clone(), membership, ended };
     let locks = ha_locks::LockManager::start(Arc::new(link)).map_err(|why| Failure::new("lock", why))?;
-    Ok(Arc::clone(state.insert(Arc::new(locks))))
+    let locks = Arc::new(locks);
+    *state = ManagerState::Running(Arc::clone(&locks));
+    Ok(locks)
 }
 
 impl Subsystem for Locks {
@@ -184,7 +203,7 @@ impl Subsystem for Locks {
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
-        lock(&context.state::<LocksState>()).is_some()
+        lock(&context.state::<LocksState>()).running().is_some()
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -266,7 +285,7 @@ impl Subsystem for Locks {
     }
 
     fn status(&self, context: &NodeContext, _: &mut DaemonStatus, problems: &mut Problems) {
-        let locks = lock(&context.state::<LocksState>()).clone();
+        let locks = lock(&context.state::<LocksState>()).running();
         let unreached = locks.map(|locks| locks.unreached()).unwrap_or_default();
         problems.missing.extend(
             unreached
@@ -278,7 +297,8 @@ impl Subsystem for Locks {
     }
 
     fn stop(&self, context: &NodeContext, _: Duration) {
-        let Some(locks) = lock(&context.state::<LocksState>()).take() else { return };
+        let state = std::mem::replace(&mut *lock(&context.state::<LocksState>()), ManagerState::Stopped);
+        let ManagerState::Running(locks) = state else { return };
         for space in locks.lockspaces().unwrap_or_default() {
             if let Err(why) = locks.leave(&space.name) {
                 tracing::warn!("{why}: these processes lose them");

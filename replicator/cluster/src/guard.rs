@@ -32,6 +32,8 @@ pub enum GuardStep {
 pub struct ResourceGuard {
     /// The peer is a node of this node's cluster.
     pub has_peer: bool,
+    /// The resource is a cluster service, so the cluster may promote either node automatically.
+    pub is_service: bool,
     /// Whether the last connection allowed two primaries. Used while disconnected.
     pub two_primaries: bool,
     may_connect: bool,

@@ -18,7 +18,7 @@ pub mod handler {
 }
 
 pub use agent::in_process;
-pub use drbdadm::{main_file, own_hosts, read_files};
+pub use drbdadm::{main_file, own_hosts, peer_address, read_files};
 pub use drbdmeta::{contents, superblock_at};
 pub use replica::explain_resource;
 

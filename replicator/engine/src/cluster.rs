@@ -15,7 +15,7 @@ use base::{Mono, NodeId, NodeIncarnation};
 use block::{BlockDevice, IoError, IoErrorKind, Request, SharedDiskInfo};
 use ha_stream::HandshakeParams;
 pub use replicator_cluster::ClusterVerdict;
-use replicator_cluster::GuardStep;
+use replicator_cluster::{GuardStep, ResourceGuard};
 use replicator_conf::HostAddress;
 use replicator_conf::options::Fencing;
 use replicator_wire::{ReplicaState, Role};
@@ -31,6 +31,10 @@ const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub trait ClusterInterface: Send + Sync {
     /// Whether the other end of a resource's connection is a node of this node's cluster. May read files.
     fn has_peer(&self, resource: &str, peer: &HostAddress) -> bool;
+    /// Whether the cluster's configuration makes a resource a service. May read files.
+    fn is_service(&self, _resource: &str) -> bool {
+        false
+    }
     /// How a resource connects from `local` to `peer`. On an error, no connection is made. Called before each attempt; may read
     /// files.
     fn manner(
@@ -65,6 +69,17 @@ impl EncryptionMode {
     pub fn is_of_cluster(&self) -> bool {
         !matches!(self, EncryptionMode::Plain)
     }
+}
+
+/// Whether the cluster decides which replica of a service continues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceFencing {
+    /// It does not.
+    Off,
+    /// It does.
+    On,
+    /// It does from now on, and the nodes are reconnecting for that.
+    Reconnecting,
 }
 
 /// A node without a cluster.
@@ -129,13 +144,18 @@ pub enum ReplicaEvent {
 }
 
 impl EngineResource {
-    /// Whether the cluster decides which node continues. It does if the peer is a cluster node and the resource allows two
-    /// primaries or sets `fencing resource-and-stonith`.
+    /// Whether the cluster decides which node continues. It does if the peer is a cluster node and the resource is a service,
+    /// allows two primaries or sets `fencing resource-and-stonith`.
     pub fn is_guarded(&self) -> bool {
         let connection = self.connection.as_ref();
         let two_primaries = connection.map_or(self.guard.two_primaries, |c| c.options.allow_two_primaries);
         let fences = self.volumes.values().any(|v| v.options.fencing == Fencing::ResourceAndStonith);
-        self.guard.has_peer && (two_primaries || fences)
+        self.guard.has_peer && (self.guard.is_service || two_primaries || fences)
+    }
+
+    /// Whether the resource is connected or trying to connect.
+    pub fn has_net_config(&self) -> bool {
+        self.connection.as_ref().is_some_and(|c| !matches!(c.stage, ConnectionStage::StandAlone))
     }
 
     /// Whether the cluster allows the nodes to connect.
@@ -184,7 +204,7 @@ impl ReplicationEngine {
         {
             tracing::info!(
                 "drbd {}: when the peer is lost, requests wait until the cluster has fenced it, whatever `fencing` says in drbd.conf: \
-                 both nodes may be primary",
+                 the resource is a service or allows two primaries",
                 resource.name
             );
         }
@@ -306,12 +326,65 @@ impl ReplicationEngine {
         self.due = self.now;
     }
 
-    /// Records whether a resource's peer is a node of the cluster.
-    pub fn set_has_peer(&mut self, name: &str, has_peer: bool) {
-        let Some(resource) = self.find(name).ok().and_then(|key| self.resources.get_mut(key as usize)) else {
-            return;
-        };
-        resource.guard.has_peer = has_peer;
+    /// Records what the cluster's configuration says about a resource that is about to connect. An existing connection is left
+    /// alone, because it makes the request fail.
+    pub fn prepare_connection(&mut self, name: &str, has_peer: bool, is_service: bool) {
+        let Ok(key) = self.find(name) else { return };
+        if self.resources.get(key as usize).is_some_and(|r| !r.has_net_config()) {
+            self.update_guard(key, |guard| {
+                guard.has_peer = has_peer;
+                guard.is_service |= is_service;
+            });
+        }
+    }
+
+    /// See [`crate::Replicator::mark_as_service`].
+    pub fn mark_as_service(&mut self, name: &str, has_peer: bool) -> ServiceFencing {
+        let Ok(key) = self.find(name) else { return ServiceFencing::Off };
+        let Some(resource) = self.resources.get(key as usize) else { return ServiceFencing::Off };
+        let is_peer_primary = resource.states().iter().any(|(_, state)| state.peer == Role::Primary);
+        // The peer may not follow the cluster's verdicts yet, but does once it has reconnected. That matters if it is primary, or
+        // if the nodes connected before cluster.conf named them.
+        let reconnects = !resource.is_guarded()
+            && resource.machine.is_connected()
+            && (is_peer_primary || !resource.guard.has_peer);
+        // Two primaries without fencing would diverge while they reconnect.
+        let diverges = reconnects && resource.is_primary() && is_peer_primary;
+        let is_guarded = self.update_guard(key, |guard| {
+            guard.is_service = true;
+            guard.has_peer |= has_peer && !diverges;
+        });
+        if !is_guarded {
+            return ServiceFencing::Off;
+        }
+        if !reconnects {
+            return ServiceFencing::On;
+        }
+        self.separate(key, "reconnecting to enable the fencing of a cluster service");
+        self.guard(key);
+        ServiceFencing::Reconnecting
+    }
+
+    /// Changes a resource's guard and applies the result. Returns whether the resource is guarded.
+    pub fn update_guard(&mut self, key: u32, change: impl FnOnce(&mut ResourceGuard)) -> bool {
+        let Some(resource) = self.resources.get_mut(key as usize) else { return false };
+        let was_guarded = resource.is_guarded();
+        change(&mut resource.guard);
+        let is_guarded = resource.is_guarded();
+        if is_guarded != was_guarded {
+            resource.configure();
+            let writes_alone =
+                resource.guard.is_service && resource.is_primary() && !resource.machine.is_connected();
+            let connection = resource.states().first().map(|(_, state)| state.connection);
+            self.look_at_the_clock();
+            self.guard(key);
+            if let Some(connection) = connection.filter(|_| writes_alone) {
+                // Applies the new policy as if the link had just failed, so that the peer learns that it has missed writes.
+                self.machine(key, |machine, cx| machine.disconnected(cx, connection));
+            }
+            self.called.push(key);
+        }
+        is_guarded
     }
 
     /// Releases held replies, opens gates and promotes volumes as far as allowed. Returns the next deadline.

@@ -68,10 +68,11 @@ impl ReplicationEngine {
         connection.asked = number;
         let body = move || {
             let found = cluster.manner(&name, &ends.0, &ends.1);
+            let is_service = cluster.is_service(&name);
             // If the engine is gone, nothing is waiting for the result.
             let _ = me.tell(move |engine: &mut ReplicationEngine| {
                 engine.look_at_the_clock();
-                engine.know_manner(key, number, found);
+                engine.know_manner(key, number, found, is_service);
             });
         };
         let asked = std::thread::Builder::new().name("replica-peer".into()).spawn(body);
@@ -80,8 +81,18 @@ impl ReplicationEngine {
         }
     }
 
-    fn know_manner(&mut self, key: u32, number: u32, found: Result<EncryptionMode, String>) {
+    fn know_manner(
+        &mut self,
+        key: u32,
+        number: u32,
+        found: Result<EncryptionMode, String>,
+        is_service: bool,
+    ) {
         let now = self.now;
+        let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
+        if is_service && connection.is_some_and(|c| c.asked == number) {
+            self.update_guard(key, |guard| guard.is_service = true);
+        }
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = resource.connection.as_mut().filter(|c| c.asked == number) else { return };
         match (&connection.stage, found) {

@@ -62,7 +62,6 @@ mod queries;
 mod read_fast_path;
 mod replicator;
 mod requests;
-mod required_fencing;
 mod resize;
 mod resource;
 mod resync_after;

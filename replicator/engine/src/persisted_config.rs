@@ -116,6 +116,14 @@ impl PersistedConfig {
         })
     }
 
+    /// The name of a device's resource.
+    pub fn resource_of(&self, of: u32) -> Option<&str> {
+        self.requests.iter().find_map(|request| match request {
+            ReplicatorRequest::NewMinor { resource, minor, .. } if *minor == of => Some(resource.as_str()),
+            _ => None,
+        })
+    }
+
     /// The names and options of all resources, in creation order.
     pub fn resources(&self) -> impl Iterator<Item = (&str, &ResourceOptions)> {
         self.requests.iter().filter_map(|request| match request {

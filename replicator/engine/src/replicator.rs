@@ -1,6 +1,5 @@
 //! A handle to the engine that any thread can use.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,12 +13,12 @@ use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest}
 
 use crate::admin_actions::PeerConsultation;
 use crate::backing;
-use crate::cluster::{ClusterInterface, ClusterVerdict};
+use crate::cluster::{ClusterInterface, ClusterVerdict, EncryptionMode, ServiceFencing};
 use crate::disk_watch::OpenPaths;
 use crate::engine::ReplicationEngine;
 use crate::event_log::{EventLog, unix_us};
 use crate::options::without_unknown_digests;
-use crate::persisted_config::{PersistedConfig, PersistedVolume};
+use crate::persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 use crate::requests::{DeferredReply, RequestOutcome, RequestRefusal};
 use crate::resize::{self, PeerGrowthReceiver};
 use crate::revisions::RevisionStore;
@@ -63,8 +62,6 @@ pub struct Replicator {
     paths: Arc<OpenPaths>,
     pub(crate) peers_grew: PeerGrowthReceiver,
     pub(crate) growing: resize::ResizingPrimaries,
-    /// See [`Replicator::require_fencing`].
-    pub(crate) fenced_resources: Mutex<BTreeSet<String>>,
 }
 
 impl fmt::Debug for Replicator {
@@ -120,7 +117,6 @@ impl Replicator {
             paths: OpenPaths::start()?,
             peers_grew,
             growing: resize::ResizingPrimaries::default(),
-            fenced_resources: Mutex::default(),
         })
     }
 
@@ -139,7 +135,6 @@ impl Replicator {
 
     /// Executes a request on behalf of `by`, which identifies the owner of an I/O suspension.
     pub fn call_by(&self, request: &ReplicatorRequest, by: &CallingProcess) -> ReplicatorReply {
-        let request = &*self.with_required_fencing(request);
         let answer = match request {
             &ReplicatorRequest::Device { minor, action: DeviceAction::SuspendIo } => {
                 let by = by.clone();
@@ -158,10 +153,13 @@ impl Replicator {
             ReplicatorRequest::Down { resource } => self.down(resource),
             ReplicatorRequest::Connect { resource, peer, .. } => {
                 let (name, has_peer) = (resource.clone(), self.cluster.has_peer(resource, peer));
-                // If the engine does not reply, the next call reports that.
-                let _ =
-                    self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.set_has_peer(&name, has_peer));
-                self.ask(request)
+                let is_service = self.cluster.is_service(resource);
+                let prepare = move |engine: &mut ReplicationEngine| {
+                    engine.prepare_connection(&name, has_peer, is_service);
+                };
+                self.engine
+                    .ask(ENGINE_CALL_TIMEOUT, prepare)
+                    .map_or_else(|_| silent(), |()| self.ask(request))
             }
             &ReplicatorRequest::Device {
                 minor,
@@ -172,11 +170,6 @@ impl Replicator {
         };
         if answer.code == 0 {
             self.kept_mut().note(request);
-            if let ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } =
-                request
-            {
-                base::lock(&self.fenced_resources).remove(resource);
-            }
         }
         // A rollback may follow immediately.
         if matches!(
@@ -414,6 +407,13 @@ impl Replicator {
         }
     }
 
+    /// Marks a resource as a cluster service until it is taken down, and records its peer as a cluster node if `has_peer` is set.
+    /// Returns `None` if the engine does not reply in time.
+    pub fn mark_as_service(&self, resource: &str, has_peer: bool) -> Option<ServiceFencing> {
+        let name = resource.to_owned();
+        self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.mark_as_service(&name, has_peer)).ok()
+    }
+
     /// Whether a resource is waiting for a cluster verdict and has the data to continue. There is no timeout, because either
     /// guess is harmful.
     pub fn waits_for_word(&self, resource: &str) -> bool {
@@ -444,6 +444,7 @@ impl Replicator {
     ///
     /// A former primary is promoted again once the peer confirms that it is not primary, or if the peer was already absent.
     pub fn restore(self: &Arc<Self>, kept: &PersistedConfig) -> Vec<String> {
+        let kept = &self.with_unidentified_services_demoted(kept);
         let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
         {
             let mut own = self.kept_mut();
@@ -466,7 +467,7 @@ impl Replicator {
             };
             kept.connection(resource).is_some_and(|connection| {
                 let two = connection.options.allow_two_primaries || kept.loans.contains_key(resource);
-                (two || kept.volumes(resource).iter().any(fences))
+                (two || kept.volumes(resource).iter().any(fences) || self.cluster.is_service(resource))
                     && self.cluster.has_peer(resource, connection.peer)
             })
         };
@@ -524,6 +525,24 @@ impl Replicator {
 }
 
 impl Replicator {
+    /// Leaves the promotion of a service to its agent if its peer cannot be identified. The cluster may have promoted that
+    /// peer, and only the guard would prevent a second primary.
+    fn with_unidentified_services_demoted(&self, config: &PersistedConfig) -> PersistedConfig {
+        let mut demoted = config.clone();
+        for (name, _) in config.resources() {
+            let is_identified = |PersistedConnection { local, peer, .. }| {
+                self.cluster.has_peer(name, peer)
+                    || matches!(self.cluster.manner(name, local, peer), Ok(EncryptionMode::Plain))
+            };
+            if self.cluster.is_service(name) && !config.connection(name).is_some_and(is_identified) {
+                for PersistedVolume { minor, .. } in config.volumes(name) {
+                    demoted.note(&ReplicatorRequest::Device { minor, action: DeviceAction::Secondary });
+                }
+            }
+        }
+        demoted
+    }
+
     /// Attaches a remote disk or a logical volume, now or when it appears.
     fn attach_again(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
         let answer = self.call(request);

@@ -12,7 +12,7 @@ use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
 use replicator_conf::request::{ReplicatorReply, ReplicatorRequest};
 use replicator_wire::state::StateChangeReply;
 
-use crate::connection::{ConnectionStage, PeerConnection};
+use crate::connection::PeerConnection;
 use crate::engine::ReplicationEngine;
 use crate::options::{check_algorithms, check_protocol, volume_config};
 use crate::read_fast_path::FastPathDevice;
@@ -268,7 +268,7 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else {
             return Err(RequestRefusal::minor());
         };
-        if resource.connection.as_ref().is_some_and(|c| !matches!(c.stage, ConnectionStage::StandAlone)) {
+        if resource.has_net_config() {
             return Err(RequestRefusal::new(125, "Device has a net-config (use disconnect first)".into()));
         }
         if discard && resource.is_primary() {
@@ -283,6 +283,8 @@ impl ReplicationEngine {
         if let Some(listener) = old {
             self.close(listener);
         }
+        // The resource is guarded even if its address is unavailable, so its data must be in doubt from now on.
+        self.guard(key);
         let listener = self.listen(key, local);
         let listener = listener.map_err(|e| {
             let why = format!("Local address {local}: {e}");
@@ -296,7 +298,6 @@ impl ReplicationEngine {
             connection.listener = Some(listener);
             connection.begin(now);
         }
-        self.guard(key);
         Ok(String::new())
     }
 }

@@ -121,6 +121,11 @@ impl ClusterMember {
         matches!(&*self.state(), EngineState::Running(engine) if engine.is_running())
     }
 
+    /// Whether the node was told to leave.
+    pub fn has_left(&self) -> bool {
+        matches!(&*self.state(), EngineState::Left)
+    }
+
     /// Starts the engine, unless it is running or the node was told to leave.
     pub fn start(&self, context: &Arc<NodeContext>) -> Result<(), String> {
         let mut state = self.state();

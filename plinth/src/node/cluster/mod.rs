@@ -66,6 +66,11 @@ pub fn seat(context: &NodeContext) -> MembershipStatus {
     context.state::<ClusterMember>().seat()
 }
 
+/// Whether this node was told to leave its cluster, and has not been told to join again.
+pub fn has_left(context: &NodeContext) -> bool {
+    context.state::<ClusterMember>().has_left()
+}
+
 /// The current members, including this node. Empty if it is not in a cluster.
 pub fn members(context: &NodeContext) -> Vec<NodeId> {
     context.state::<ClusterMember>().members()

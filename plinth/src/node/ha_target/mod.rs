@@ -44,7 +44,7 @@ struct StorageAgents {
 
 impl BuiltInAgent for StorageAgents {
     fn serves(&self, agent: &str) -> bool {
-        [TARGET_AGENT, LUN_AGENT].contains(&agent) || replica::AGENTS.contains(&agent)
+        [TARGET_AGENT, LUN_AGENT].contains(&agent) || super::replicas::services::AGENTS.contains(&agent)
     }
 
     fn run(&self, call: &AgentCall) -> AgentOutcome {

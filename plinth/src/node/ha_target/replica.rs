@@ -15,28 +15,30 @@ use replicator_conf::options::Fencing;
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_ctl::in_process::{self, ServiceReplica, link_to};
 use replicator_engine::api::{ResourceStatus, VolumeStatus};
+use replicator_engine::cluster::ServiceFencing;
 use replicator_wire::{ConnectionState, DiskState, Role};
 use service::program::Program;
 use tool::ocf::OcfError;
 
 use super::{error, parameters};
 use crate::node::context::NodeContext;
+use crate::node::replicas::services::{self, DEFAULT_DRBD_CONF, RGMANAGER_AGENT};
 use crate::node::{attachments, replicas};
 
-/// The name of rgmanager's agent.
-const RGMANAGER_AGENT: &str = "drbd";
-/// All agent names that this module implements.
-pub const AGENTS: [&str; 3] = ["ocf:plinth:drbd", "ocf:linbit:drbd", RGMANAGER_AGENT];
 /// The poll interval for an imminent state change.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The retry delay after a rejected request.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long to wait for the resync after reconnecting to enable fencing.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct ReplicaAgent<'a> {
     context: &'a Arc<NodeContext>,
     replica: ServiceReplica,
     /// The path of drbd.conf.
     file: &'a str,
+    /// The call is the first monitor, which finds resources that were set up by hand.
+    is_probe: bool,
     began: Instant,
     /// The deadline. It is early enough to report a failure before the service manager times out.
     until: Instant,
@@ -63,11 +65,12 @@ pub fn run(context: &Arc<NodeContext>, call: &AgentCall) -> Result<AgentOutcome,
                 return Err(AgentOutcome::because(OcfCode::of(code as i32), &why));
             }
         };
-    let (began, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or("/etc/drbd.conf"));
+    let (began, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or(DEFAULT_DRBD_CONF));
     let agent = ReplicaAgent {
         context,
         replica,
         file,
+        is_probe: call.operation == Operation::Monitor && call.interval_ms == 0,
         began,
         until: began + Duration::from_millis(call.timeout_ms / 10 * 9),
     };
@@ -85,8 +88,7 @@ pub fn run(context: &Arc<NodeContext>, call: &AgentCall) -> Result<AgentOutcome,
     };
     let running = if call.agent == RGMANAGER_AGENT { OcfCode::Ok } else { OcfCode::Promoted };
     // A replica that a probe finds primary is never promoted by this agent, and its users still need its block devices.
-    if call.operation == Operation::Monitor
-        && call.interval_ms == 0
+    if agent.is_probe
         && done == Ok(running)
         && agent.replica.attaches()
         && let Err(failed) = agent.attach()
@@ -134,13 +136,15 @@ fn is_connected(resource: &ResourceStatus) -> bool {
     all(resource, |v| v.state.connection >= ConnectionState::Connected)
 }
 
+fn no_reply() -> AgentOutcome {
+    AgentOutcome::because(OcfCode::Late, "the replicator does not answer")
+}
+
 impl ReplicaAgent<'_> {
     /// The resource's current state, or `None` if it is not up.
     fn look(&self) -> Result<Option<ResourceStatus>, AgentOutcome> {
         let Some(replicator) = replicas::replicator(self.context) else { return Ok(None) };
-        let all = replicator
-            .view()
-            .ok_or_else(|| AgentOutcome::because(OcfCode::Late, "the replicator does not answer"))?;
+        let all = replicator.view().ok_or_else(no_reply)?;
         Ok(all.into_iter().find(|r| r.name == self.replica.name() && !r.volumes.is_empty()))
     }
 
@@ -177,50 +181,47 @@ impl ReplicaAgent<'_> {
         Ok(())
     }
 
-    /// If the peer is a cluster node, makes the cluster decide which replica continues, and returns true.
-    fn guard(&self) -> Result<bool, AgentOutcome> {
+    /// Whether the peer is a node of this cluster.
+    fn has_cluster_peer(&self) -> Result<bool, String> {
+        services::has_cluster_peer(self.context, self.replica.name(), self.file)
+    }
+
+    /// Marks the resource as a service. Returns whether the cluster decides which replica continues, which it does if `has_peer`
+    /// is set or a connection attempt has identified the peer as a cluster node.
+    fn guard(&self, has_peer: bool) -> Result<bool, AgentOutcome> {
         let name = self.replica.name();
-        let Some(kept) = replicas::replicator(self.context).map(|r| r.kept()) else { return Ok(false) };
-        let Some(connection) = kept.connection(name) else { return Ok(false) };
-        if !replicas::is_of_cluster(self.context, name, connection.peer) {
-            return Ok(false);
+        let Some(replicator) = replicas::replicator(self.context) else { return Ok(false) };
+        match replicator.mark_as_service(name, has_peer).ok_or_else(no_reply)? {
+            ServiceFencing::Off if has_peer => {
+                return Err(error(format!(
+                    "{name} has two primaries without fencing, because they connected before cluster.conf named them; \
+                     run `drbdadm down {name}` on both nodes"
+                )));
+            }
+            ServiceFencing::Off => return Ok(false),
+            ServiceFencing::On => {}
+            ServiceFencing::Reconnecting => {
+                let until = self.until.min(Instant::now() + RECONNECT_TIMEOUT);
+                let is_synced =
+                    |r: &ResourceStatus| all(r, |v| v.state.connection == ConnectionState::Connected);
+                while Instant::now() < until && self.look()?.is_some_and(|r| !is_synced(&r)) {
+                    std::thread::sleep(POLL_INTERVAL * 5);
+                }
+            }
         }
-        if let Some(replicator) = replicas::replicator(self.context) {
-            replicator.require_fencing(name);
-        }
+        // The mark alone enables fencing. The option shows that in `drbdsetup show`.
         let lacks = |disk: &(_, _, &replicator_conf::options::DiskOptions)| {
             disk.2.fencing != Fencing::ResourceAndStonith
         };
-        let volumes = kept.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks));
-        // Also with two primaries, because `allow-two-primaries` can be turned off at any time.
-        for volume in volumes {
-            tracing::info!(
-                "drbd {name}: it is a service, and so has `fencing resource-and-stonith`: the cluster says who goes on"
-            );
+        let config = replicator.kept();
+        for volume in
+            config.volumes(name).into_iter().filter(|volume| volume.disk.as_ref().is_some_and(lacks))
+        {
             let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
             let changes = OptionChanges { set_defaults: false, settings };
             self.ask(&ReplicatorRequest::DiskOptions { minor: volume.minor, changes }).map_err(error)?;
         }
         Ok(true)
-    }
-
-    /// Refuses a secondary with a peer or a disk that [`Self::guard`] does not see, because it would be promoted without fencing. A
-    /// dry run, or a request that failed or timed out, can take effect without being recorded.
-    fn check_recorded(&self) -> Result<(), AgentOutcome> {
-        let Some(running) = self.look()?.filter(|r| r.role() != Role::Primary) else { return Ok(()) };
-        let name = self.replica.name();
-        let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
-        let volumes = kept.volumes(name);
-        let is_recorded = |volume: &VolumeStatus| {
-            volume.state.disk != DiskState::UpToDate
-                || volumes.iter().any(|v| v.minor == volume.minor && v.disk.is_some())
-        };
-        if (running.connection.is_none() || kept.connection(name).is_some()) && all(&running, is_recorded) {
-            return Ok(());
-        }
-        Err(error(format!(
-            "{name} was set up by a dry run or by a command that failed; run `drbdadm down {name}`"
-        )))
     }
 
     /// Activates and attaches the backing disks that are logical volumes, because neither state survives a daemon restart. If
@@ -276,7 +277,7 @@ impl ReplicaAgent<'_> {
             );
             return Err(AgentOutcome::because(OcfCode::NotConfigured, &why));
         }
-        self.guard()?;
+        self.guard(false)?;
         let until = self.until.min(self.began + self.replica.patience());
         let is_alone = |r: &ResourceStatus| {
             all(r, |v| v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated)
@@ -289,20 +290,24 @@ impl ReplicaAgent<'_> {
 
     fn promote(&self) -> Result<OcfCode, AgentOutcome> {
         let name = self.replica.name();
-        self.check_recorded()?;
-        let guarded = self.guard()?;
+        let look = || self.look()?.ok_or_else(|| error(format!("{name} was not started")));
+        // An unreachable peer that cannot be identified may have newer data.
+        let was_connected = is_connected(&look()?);
+        let has_peer =
+            self.has_cluster_peer().or_else(|why| if was_connected { Ok(false) } else { Err(why) });
+        let guarded = self.guard(has_peer.map_err(error)?)?;
         let mut claimed: Option<Instant> = None;
         loop {
-            let r = self.look()?.ok_or_else(|| error(format!("{name} was not started")))?;
+            let r = look()?;
             if all(&r, |v| v.state.role == Role::Primary) {
                 break;
             }
-            let is_meeting = !all(&r, |v| {
+            let is_negotiating = !all(&r, |v| {
                 v.state.connection != ConnectionState::WFReportParams
                     && v.state.disk != DiskState::Negotiating
             });
             let is_unknown = !is_connected(&r) && !all(&r, |v| v.state.peer_disk <= DiskState::Outdated);
-            if is_meeting {
+            if is_negotiating {
                 self.pause(POLL_INTERVAL, "the nodes have not agreed on whose data count")?;
             } else if let Some(old) =
                 r.volumes.iter().find(|v| ![v.state.disk, v.state.peer_disk].contains(&DiskState::UpToDate))
@@ -394,7 +399,13 @@ impl ReplicaAgent<'_> {
             self.pause(POLL_INTERVAL * 5, "")
                 .map_err(|_| AgentOutcome::because(OcfCode::Late, "its disk is still growing"))?;
         };
-        self.guard()?;
+        // Connection attempts and promotions identify the peer too, so a recurring monitor need not resolve names.
+        let has_peer = self.is_probe
+            && self.has_cluster_peer().unwrap_or_else(|why| {
+                tracing::warn!("drbd {}: cannot identify its peer: {why}", self.replica.name());
+                false
+            });
+        self.guard(has_peer)?;
         if r.role() == Role::Primary {
             return Ok(OcfCode::Promoted);
         }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use base::{NodeId, NodeIncarnation, Root, lock};
+use base::{NodeId, NodeIncarnation, lock};
 use ha_engine::Group;
 use ha_node::group::GroupEvent;
 use reactor::clock;
@@ -26,7 +26,6 @@ use super::notify::{self, DeviceEvent};
 use super::peers::PeerResolver;
 use crate::node::cluster;
 use crate::node::context::NodeContext;
-use crate::node::membership::Membership;
 
 /// The group of all nodes with a replicator.
 const GROUP: &str = "replicas";
@@ -45,6 +44,7 @@ enum WorkerInput {
 
 /// The replicator's interface to this node's cluster.
 pub struct ReplicaClusterLink {
+    context: Weak<NodeContext>,
     peers: PeerResolver,
     group: RwLock<Option<Arc<Group>>>,
     inbox: Mutex<Sender<WorkerInput>>,
@@ -56,8 +56,17 @@ impl ReplicaClusterLink {
         let _ = lock(&self.inbox).send(input);
     }
 
-    pub fn knows(&self, resource: &str, peer: &HostAddress) -> bool {
-        self.peers.knows(resource, peer)
+    pub fn is_of_cluster(&self, resource: &str, peer: &HostAddress) -> Result<bool, String> {
+        Ok(self.peers.knows(resource, peer) || self.find(resource, peer)?.is_some())
+    }
+
+    /// Looks up the node that is a resource's peer, and registers it with the arbiter if it is new.
+    fn find(&self, resource: &str, peer: &HostAddress) -> Result<Option<NodeId>, String> {
+        let Some((node, is_new)) = self.peers.find(resource, peer)? else { return Ok(None) };
+        if is_new {
+            self.put(WorkerInput::Known(resource.to_owned(), node));
+        }
+        Ok(Some(node))
     }
 
     pub fn claim(&self, resource: &str) {
@@ -79,16 +88,17 @@ impl ClusterInterface for ReplicaClusterLink {
         node.is_some()
     }
 
+    fn is_service(&self, resource: &str) -> bool {
+        self.context.upgrade().is_some_and(|context| super::services::find(&context, resource).is_some())
+    }
+
     fn manner(
         &self,
         resource: &str,
         local: &HostAddress,
         peer: &HostAddress,
     ) -> Result<EncryptionMode, String> {
-        let Some((node, is_new)) = self.peers.find(resource, peer)? else { return Ok(EncryptionMode::Plain) };
-        if is_new {
-            self.put(WorkerInput::Known(resource.to_owned(), node));
-        }
+        let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Plain) };
         let terms = self.peers.terms(resource, local, node)?;
         let allowed = self.peers.may_be_plain(&terms.peer.1);
         Ok(if allowed { EncryptionMode::PlainUntil(terms) } else { EncryptionMode::Encrypted(terms) })
@@ -117,10 +127,15 @@ pub struct ClusterWorkerHandle {
 
 impl ClusterWorkerHandle {
     /// Creates the link with which the replicator is started. The thread does not run yet.
-    pub fn new(root: &Root, membership: Arc<Membership>) -> ClusterWorkerHandle {
+    pub fn new(context: &Arc<NodeContext>) -> ClusterWorkerHandle {
         let (inbox, inputs) = channel();
-        let peers = PeerResolver::new(root, membership);
-        let link = ReplicaClusterLink { peers, group: RwLock::default(), inbox: Mutex::new(inbox) };
+        let peers = PeerResolver::new(&context.root, context.state());
+        let link = ReplicaClusterLink {
+            context: Arc::downgrade(context),
+            peers,
+            group: RwLock::default(),
+            inbox: Mutex::new(inbox),
+        };
         ClusterWorkerHandle { link: Arc::new(link), inputs: Some(inputs), thread: None }
     }
 

@@ -13,7 +13,6 @@ use base::{Root, lock};
 use clvm_engine::ReplicatedDevice;
 use control::Failure;
 use prometheus_client::encoding::DescriptorEncoder;
-use replicator_conf::HostAddress;
 use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
 use replicator_ctl::handler;
 use replicator_engine::api::{self, EventBatch, EventsRequest, ResourceStatus};
@@ -36,6 +35,7 @@ mod metrics;
 mod notify;
 mod peers;
 mod proc;
+pub mod services;
 
 /// The subsystem that runs the replicator.
 pub struct Replicas;
@@ -257,11 +257,6 @@ fn link(context: &NodeContext) -> Option<Arc<cluster::ReplicaClusterLink>> {
     lock(&context.state::<ReplicasState>()).watch.as_ref().map(|watch| Arc::clone(&watch.link))
 }
 
-/// Whether a resource's peer has been identified as a node of this cluster.
-pub fn is_of_cluster(context: &NodeContext, resource: &str, peer: &HostAddress) -> bool {
-    link(context).is_some_and(|link| link.knows(resource, peer))
-}
-
 /// Requests the cluster's verdict before promoting a disconnected secondary, just as a primary does after losing its peer.
 pub fn claim(context: &NodeContext, resource: &str) {
     link(context).iter().for_each(|link| link.claim(resource));
@@ -382,7 +377,7 @@ impl Subsystem for Replicas {
         if running.replicator.is_some() {
             return Ok(());
         }
-        let mut watch = ClusterWorkerHandle::new(&context.root, context.state());
+        let mut watch = ClusterWorkerHandle::new(context);
         let link = Arc::clone(&watch.link);
         let mut minors = Vec::new();
         let root = context.root.clone();
@@ -456,7 +451,9 @@ impl Subsystem for Replicas {
         if question.op != OPERATION {
             return look(context, question);
         }
-        answer(call(context, &question.body()?, question.pid)?)
+        let request = question.body()?;
+        services::guard_promotion(context, &request).map_err(|why| Failure::new("replicator", why))?;
+        answer(call(context, &request, question.pid)?)
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {

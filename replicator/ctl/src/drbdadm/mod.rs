@@ -64,6 +64,21 @@ pub(crate) fn own_disks(root: &Root) -> Result<Vec<String>, String> {
     Ok(hosts.into_iter().flat_map(|(_, host)| host.volumes).map(|volume| volume.disk).collect())
 }
 
+/// The address of this host's peer for `resource` in the drbd.conf at `file`. `None` if the resource has no other host.
+///
+/// # Errors
+/// The file is unreadable or invalid, or does not have the resource for this host.
+pub fn peer_address(root: &Root, file: &str, resource: &str) -> Result<Option<HostAddress>, String> {
+    let path = root.join(file).to_string_lossy().into_owned();
+    let configuration = read_files(root, &[path]).map_err(|all| all.join("; "))?.configuration;
+    let hosts = configuration.resource(resource).map(|r| r.hosts.clone()).unwrap_or_default();
+    let (_, own) = own_hosts(configuration, std::env::var(NODE_VARIABLE).ok())?
+        .into_iter()
+        .find(|(name, _)| name == resource)
+        .ok_or_else(|| format!("{file} has no resource {resource} for this host"))?;
+    Ok(hosts.into_iter().map(|host| host.address).find(|address| *address != own.address))
+}
+
 /// The resources of this host, or of the host `name`, each with that host's section.
 ///
 /// # Errors

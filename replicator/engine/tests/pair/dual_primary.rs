@@ -22,6 +22,8 @@ pub struct MockCluster {
     me: u32,
     pub name: Mutex<&'static str>,
     pub acts: AtomicBool,
+    /// Whether cluster.conf has a service for the resource.
+    pub has_service: AtomicBool,
     /// The value of every byte of the cluster key, or 0 for no key.
     pub key: AtomicU8,
     /// Whether the peer may connect without encryption.
@@ -35,14 +37,18 @@ pub struct MockCluster {
 pub fn courts() -> [Arc<MockCluster>; 2] {
     [1, 2].map(|me| {
         let (name, ended, heard) = (Mutex::new("c"), Mutex::default(), Mutex::default());
-        let [acts, plain] = [true, false].map(AtomicBool::new);
-        Arc::new(MockCluster { me, name, acts, key: AtomicU8::new(1), plain, ended, heard })
+        let [acts, has_service, plain] = [true, false, false].map(AtomicBool::new);
+        Arc::new(MockCluster { me, name, acts, has_service, key: AtomicU8::new(1), plain, ended, heard })
     })
 }
 
 impl ClusterInterface for MockCluster {
     fn has_peer(&self, resource: &str, _: &HostAddress) -> bool {
         resource == "r0" && self.key.load(Ordering::Acquire) > 0
+    }
+
+    fn is_service(&self, _: &str) -> bool {
+        self.has_service.load(Ordering::Acquire)
     }
 
     fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, String> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 
 use replicator_conf::options::{DiskOptions, Fencing};
-use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 use replicator_wire::ConnectionState;
 use testkit::wait::wait_for;
 
@@ -103,27 +103,4 @@ fn before_resync_source_aborts_the_resync_unless_it_exits_with_0_or_3() {
         a.stop();
         b.stop();
     }
-}
-
-#[test]
-fn required_fencing_survives_new_disk_options_until_the_resource_is_down() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = TestNode::start(folder.path(), 0);
-    let adjust = |settings| {
-        node.ask(&ReplicatorRequest::DiskOptions {
-            minor: 0,
-            changes: OptionChanges { set_defaults: true, settings },
-        });
-        let kept = node.replicator.kept();
-        kept.volumes("r0")[0].disk.as_ref().unwrap().2.fencing == Fencing::ResourceAndStonith
-    };
-    assert!(!adjust(Vec::new()));
-    node.replicator.require_fencing("r0");
-    assert!(adjust(Vec::new()));
-    assert!(adjust(vec![("fencing".into(), "dont-care".into())]));
-
-    let setup = node.replicator.kept();
-    node.ask(&ReplicatorRequest::Down { resource: "r0".into() });
-    assert_eq!(node.replicator.restore(&setup), [""; 0]);
-    assert!(!adjust(Vec::new()));
 }

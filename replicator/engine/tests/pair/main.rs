@@ -11,6 +11,7 @@ mod fence_handlers;
 mod node;
 mod node_failures;
 mod read_fast_path;
+mod services;
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;

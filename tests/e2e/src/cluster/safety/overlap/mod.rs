@@ -7,6 +7,7 @@
 mod disks;
 mod fixture;
 mod gfs2_stack;
+mod replica_service;
 mod target_stack;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -49,6 +50,7 @@ const CASES: &[Case] = &[
 pub fn register(registry: &mut CaseRegistry<'_, '_>) {
     let timeout = crate::LONG_TIMEOUT + OPERATOR_DELAY * 8 * registry.options.clusters.runs;
     crate::cluster::add(registry, CASES, timeout);
+    crate::cluster::add(registry, replica_service::CASES, crate::LONG_TIMEOUT);
 }
 
 /// The services on top of the replica, and their load.
