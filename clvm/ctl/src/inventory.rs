@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use attach::Attachment;
-use clvm_engine::api::ActiveVolume;
+use clvm_engine::api::{ActiveVolume, ProblemKind};
 use clvm_metadata::vg::{Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::ScanResult;
@@ -95,18 +95,16 @@ impl ActivationStates {
                 LvRuntimeState::INACTIVE
             };
         };
-        let trouble = active.trouble.as_deref().unwrap_or_default();
+        let problem = active.problem();
         LvRuntimeState {
-            state: if trouble.contains("invalid") { 'I' } else { 'a' },
+            state: if problem == Some(ProblemKind::InvalidSnapshot) { 'I' } else { 'a' },
             is_in_sync: active.sync.is_none_or(|sync| sync >= 10_000),
-            health: match trouble {
+            health: match problem {
                 // Problems of a thin volume's pool are shown on the pool.
                 _ if lv.segments.first().is_some_and(|segment| segment.type_name() == "thin") => '-',
-                "" => '-',
-                trouble if trouble.starts_with("it is in use here") => '-',
-                trouble if trouble.contains("full") || trouble.contains("room") => 'D',
-                trouble if trouble.contains("invalid") => '-',
-                _ => 'r',
+                None | Some(ProblemKind::Contested | ProblemKind::InvalidSnapshot) => '-',
+                Some(ProblemKind::PoolFull) => 'D',
+                Some(ProblemKind::Missing | ProblemKind::Other) => 'r',
             },
             ..LvRuntimeState::active(self.is_open(group, lv))
         }

@@ -180,7 +180,92 @@ pub struct ActiveVolume {
     pub metadata: Option<u32>,
     /// A health problem, such as `snapshot is invalid` or `image 1 is missing`.
     pub trouble: Option<String>,
+    /// The kind of `trouble`. Older daemons do not report this, so read it through [`ActiveVolume::problem`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trouble_kind: Option<ProblemKind>,
     /// What will happen when a pool fills up.
     #[serde(default)]
     pub outlook: Option<String>,
+}
+
+impl ActiveVolume {
+    /// Returns the kind of the volume's health problem, or `None` if the volume is healthy.
+    pub fn problem(&self) -> Option<ProblemKind> {
+        self.trouble_kind.or_else(|| self.trouble.as_deref().map(problem_from_previous_release))
+    }
+}
+
+/// The kind of an active volume's health problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemKind {
+    /// A PV or a raid image is missing.
+    Missing,
+    /// The snapshot is invalid.
+    InvalidSnapshot,
+    /// The thin pool has run out of data or metadata space.
+    PoolFull,
+    /// The volume is active on this node, but its cluster reservation could not be taken.
+    Contested,
+    /// Any other problem, including a kind that a later release has added.
+    #[serde(other)]
+    Other,
+}
+
+/// Classifies the message of a daemon of the previous release, which sends no [`ProblemKind`]. The constants are that
+/// release's text and must not follow changes to the current messages.
+fn problem_from_previous_release(message: &str) -> ProblemKind {
+    const CONTESTED: &str = "it is in use here";
+    const INVALID_SNAPSHOT: &str = "snapshot is invalid";
+    const POOL_FULL: &str = " full: ";
+    const MISSING: &str = " is missing";
+    match message {
+        INVALID_SNAPSHOT => ProblemKind::InvalidSnapshot,
+        _ if message.starts_with(CONTESTED) => ProblemKind::Contested,
+        _ if message.contains(POOL_FULL) => ProblemKind::PoolFull,
+        _ if message.ends_with(MISSING) => ProblemKind::Missing,
+        _ => ProblemKind::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::IntoDeserializer;
+    use serde::de::value::Error;
+
+    use super::*;
+
+    #[test]
+    fn previous_release_messages_are_classified() {
+        for (message, kind) in [
+            ("image 1 is missing", ProblemKind::Missing),
+            ("partial: a PV is missing", ProblemKind::Missing),
+            ("snapshot is invalid", ProblemKind::InvalidSnapshot),
+            ("it is full: writes to new places fail", ProblemKind::PoolFull),
+            ("its pool invalid is full: writes to new places fail", ProblemKind::PoolFull),
+            ("its metadata are full: extend their volume", ProblemKind::PoolFull),
+            ("it is in use here, and node 2 has it", ProblemKind::Contested),
+            ("image 0 failed", ProblemKind::Other),
+        ] {
+            let volume = ActiveVolume { trouble: Some(message.into()), ..ActiveVolume::default() };
+            assert_eq!(volume.problem(), Some(kind), "{message}");
+        }
+        assert_eq!(ActiveVolume::default().problem(), None);
+    }
+
+    #[test]
+    fn reported_kind_overrides_the_message() {
+        let volume = ActiveVolume {
+            trouble: Some("snapshot is invalid".into()),
+            trouble_kind: Some(ProblemKind::Other),
+            ..ActiveVolume::default()
+        };
+        assert_eq!(volume.problem(), Some(ProblemKind::Other));
+    }
+
+    #[test]
+    fn unknown_kind_is_accepted() {
+        let parsed: Result<_, Error> = ProblemKind::deserialize("added_later".into_deserializer());
+        assert_eq!(parsed, Ok(ProblemKind::Other));
+    }
 }

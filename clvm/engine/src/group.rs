@@ -8,8 +8,9 @@ use clvm_map::MappedVolume;
 use clvm_map::mirror::ImageState;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_snapshot::{CowStore, StoreValidity};
+use clvm_thin::ReadOnlyCause;
 
-use crate::api::ActiveVolume;
+use crate::api::{ActiveVolume, ProblemKind};
 use crate::devices::OpenPv;
 use crate::runtime_objects::{ImageSet, SnapshotLayer};
 use crate::spec::{AreaLocation, LvSpec, SegmentSpec, SnapshotRole};
@@ -105,7 +106,7 @@ struct LvStatus {
     data: Option<u32>,
     held_bytes: Option<u64>,
     metadata: Option<u32>,
-    trouble: Option<String>,
+    trouble: Option<(ProblemKind, String)>,
 }
 
 /// An index of a VG's runtime objects by LV, so that listing all volumes takes linear time.
@@ -163,6 +164,7 @@ impl ActiveGroup {
                 }
             };
             let LvStatus { sync, data, held_bytes, metadata, trouble } = self.told(&index, node);
+            let (trouble_kind, trouble) = trouble.unzip();
             ActiveVolume {
                 group: self.text.name.clone(),
                 group_uuid: group_uuid.clone(),
@@ -177,6 +179,7 @@ impl ActiveGroup {
                 held_bytes,
                 metadata,
                 trouble,
+                trouble_kind,
                 outlook: None,
             }
         };
@@ -203,7 +206,7 @@ impl ActiveGroup {
             _ => false,
         };
         if told.trouble.is_none() && node.spec.parts.iter().any(is_missing) {
-            told.trouble = Some("partial: a PV is missing".to_owned());
+            told.trouble = Some((ProblemKind::Missing, "partial: a PV is missing".to_owned()));
         }
         self.tell_thin(index, node, &mut told);
         if let SnapshotRole::Snapshot(_, of) = &node.spec.view
@@ -214,7 +217,7 @@ impl ActiveGroup {
             if figures.health == StoreValidity::Valid {
                 told.held_bytes = Some(figures.used_bytes);
             } else {
-                told.trouble = Some("snapshot is invalid".to_owned());
+                told.trouble = Some((ProblemKind::InvalidSnapshot, "snapshot is invalid".to_owned()));
             }
         }
         told
@@ -232,14 +235,18 @@ impl ActiveGroup {
                 };
                 let figures = pool.pool.figures();
                 (told.data, told.metadata) = (share(figures.data), share(figures.metadata));
-                let full = figures.is_full.then(|| format!("it is full: {}", pool.when_full()));
-                told.trouble = figures.read_only.map(|cause| cause.to_string()).or(full);
+                let full = figures
+                    .is_full
+                    .then(|| (ProblemKind::PoolFull, format!("it is full: {}", pool.when_full())));
+                told.trouble =
+                    figures.read_only.map(|cause| (read_only_kind(&cause), cause.to_string())).or(full);
             }
             Some((bytes, SegmentSpec::Thin(of, number))) => {
                 let Some(pool) = index.pools.get(of) else { return };
                 if pool.pool.figures().is_full {
                     let name = of_text(&self.text, *of).map_or("", |(lv, _)| &lv.name);
-                    told.trouble = Some(format!("its pool {name} is full: {}", pool.when_full()));
+                    let message = format!("its pool {name} is full: {}", pool.when_full());
+                    told.trouble = Some((ProblemKind::PoolFull, message));
                 }
                 let chunk = u64::from(pool.of.options.chunk_sectors) * 512;
                 let mapped = index.mapped.get(&(*of, *number));
@@ -248,6 +255,11 @@ impl ActiveGroup {
             _ => {}
         }
     }
+}
+
+/// Classifies the reason why a pool is read-only.
+fn read_only_kind(cause: &ReadOnlyCause) -> ProblemKind {
+    if matches!(cause, ReadOnlyCause::Full) { ProblemKind::PoolFull } else { ProblemKind::Other }
 }
 
 /// Returns the LVs that a segment is stacked on.
@@ -267,18 +279,20 @@ fn below(what: &SegmentSpec) -> Vec<Uuid> {
 }
 
 /// Describes the health problem of an image set, if it has one.
-fn trouble(images: &ImageSet) -> Option<String> {
+fn trouble(images: &ImageSet) -> Option<(ProblemKind, String)> {
     let progress = images.copies.progress();
     if progress.is_broken {
-        return Some("the log of its images cannot be written: writes fail".to_owned());
+        return Some((ProblemKind::Other, "the log of its images cannot be written: writes fail".to_owned()));
     }
     let bad = progress.images.iter().enumerate().find_map(|(number, standing)| match standing {
-        ImageState::Missing => Some(format!("image {number} is missing")),
-        ImageState::Failed if images.is_moving() => Some("the new place of its extents failed".to_owned()),
-        ImageState::Failed => Some(format!("image {number} failed")),
+        ImageState::Missing => Some((ProblemKind::Missing, format!("image {number} is missing"))),
+        ImageState::Failed if images.is_moving() => {
+            Some((ProblemKind::Other, "the new place of its extents failed".to_owned()))
+        }
+        ImageState::Failed => Some((ProblemKind::Other, format!("image {number} failed"))),
         ImageState::Counts | ImageState::Recovering => None,
     });
     let unreadable = (progress.unreadable > 0)
         .then(|| format!("{} regions cannot be read from any image that has them", progress.unreadable));
-    bad.or(unreadable)
+    bad.or(unreadable.map(|message| (ProblemKind::Other, message)))
 }

@@ -19,7 +19,7 @@ use clvm_store::{LvmConf, ScanResult, lock as group_lock};
 use clvm_volume::{ChangeResult, VgChangeError, convert, pvmove, thin};
 use reactor::BlockingDevice;
 
-use crate::api::CommitRequest;
+use crate::api::{CommitRequest, ProblemKind};
 use crate::autoextend::AutoextendState;
 use crate::clustered::here;
 use crate::error::VolumeError;
@@ -355,7 +355,7 @@ impl ActiveGroup {
             && self
                 .list(|_| Vec::new())
                 .iter()
-                .any(|active| active.trouble.as_ref().is_some_and(|trouble| trouble.contains("missing")))
+                .any(|active| active.trouble_kind == Some(ProblemKind::Missing))
     }
 }
 

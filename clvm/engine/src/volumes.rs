@@ -521,6 +521,7 @@ impl VolumeEngine {
         for one in &mut all {
             if let Some(words) = contested.get(&format!("{}/{}", one.group, one.name)) {
                 one.trouble = Some(words.clone());
+                one.trouble_kind = Some(api::ProblemKind::Contested);
             }
         }
         // Only pools report metadata usage.

@@ -1,6 +1,6 @@
 //! The report fields of LVs.
 
-use clvm_engine::api::ActiveVolume;
+use clvm_engine::api::{ActiveVolume, ProblemKind};
 use clvm_metadata::LogicalVolume;
 use clvm_metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 
@@ -276,7 +276,7 @@ super::fields! { Lv;
     "lv_check_needed" "CheckNeeded" 15 '>' "" |_| Is(None, "");
     "lv_merge_failed" "MergeFailed" 15 '>' "" |_| Is(None, "");
     "lv_snapshot_invalid" "SnapInvalid" 15 '>' "a snapshot whose store ran full"
-        |r| of_active(r, "snapshot invalid", |active| active.trouble.as_ref().is_some_and(|trouble| trouble.contains("invalid")));
+        |r| of_active(r, "snapshot invalid", |active| active.problem() == Some(ProblemKind::InvalidSnapshot));
     "vdo_operating_mode" "VDOOperatingMode" 0 '<' "" |_| Blank;
     "vdo_compression_state" "VDOCompressionState" 0 '<' "" |_| Blank;
     "vdo_index_state" "VDOIndexState" 0 '<' "" |_| Blank;
