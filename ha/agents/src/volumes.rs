@@ -10,6 +10,12 @@ use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use crate::environment::{AgentEnvironment, ProgramExit, exit_of};
 use crate::parameters::{StepResult, error, flag, given, is_probe, meta, no_roles, required, wrong};
 
+/// Tells `plinth dmsetup` (clvm/ctl/src/misc/dmsetup.rs) which code to exit with if it cannot query the daemon. The agent
+/// runs its own executable, so both sides are always of the same release.
+const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
+/// `EX_TEMPFAIL`, which the host's dmsetup does not use.
+const UNKNOWN_STATE_CODE: i32 = 75;
+
 /// The mechanism that keeps other nodes from using a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum VgAccessMode {
@@ -108,13 +114,17 @@ impl LvmAgent<'_> {
     fn is_active(&self) -> StepResult<bool> {
         let volume = self.volume.map(|volume| format!(" && lv_name={volume}")).unwrap_or_default();
         let select = format!("vg_name={}{volume}", self.group);
-        let exit = exit_of(
-            self.around.own("dmsetup").args(["info", "--noheadings", "--noflush", "-c", "-S", &select]),
-            self.call,
-            self.until,
-        )?;
+        let exit =
+            exit_of(
+                self.around
+                    .own("dmsetup")
+                    .env(UNKNOWN_STATE_VARIABLE, UNKNOWN_STATE_CODE.to_string())
+                    .args(["info", "--noheadings", "--noflush", "-c", "-S", &select]),
+                self.call,
+                self.until,
+            )?;
         // All other failures come from the host's own dmsetup, which runs if the daemon has no such volume.
-        if exit.err.contains("nobody knows what is active") {
+        if exit.code == UNKNOWN_STATE_CODE {
             return Err(error(exit.last_words()));
         }
         Ok(exit.code == 0 && exit.out.contains(":LVM-"))

@@ -1,6 +1,7 @@
 //! `plinth dmsetup`: answers the queries of Pacemaker's LVM-activate agent, and dependency queries, for the node daemon's volumes
 //! without reading any disk. All other calls are passed to the host's dmsetup, so this command can precede it in `PATH`.
 
+use std::num::NonZeroU8;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -12,6 +13,9 @@ use tool::Terminal;
 use crate::daemon::DaemonState;
 
 const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
+/// Overrides the exit code for "the activation state is unknown". The LVM agents in ha/agents/src/volumes.rs set it, because
+/// the host's dmsetup also exits with 1.
+const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\
     \x20      plinth dmsetup deps -o blkdevname VG-LV\n\
     Lists active volumes, or the disks below one, as dmsetup does. Other calls, and those that name no such volume, go to the machine's dmsetup.\n";
@@ -104,18 +108,12 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             t.print(&line);
             return 0;
         }
-        Err(why) => {
-            t.complain(&format!("dmsetup: nobody knows what is active: {why}\n"));
-            return 1;
-        }
+        Err(why) => return report_unknown_state(&why.to_string(), t),
     }
     let question = question(&args[1..]);
     if let Some(InfoQuery { group, volume }) = question {
         let active = match DaemonState::find(&t.root).map_err(|error| error.to_string()) {
-            Ok((DaemonState::Silent(why), ..)) | Err(why) => {
-                t.complain(&format!("dmsetup: nobody knows what is active: {why}\n"));
-                return 1;
-            }
+            Ok((DaemonState::Silent(why), ..)) | Err(why) => return report_unknown_state(&why, t),
             Ok((DaemonState::Runs(_), active, _)) => active,
             Ok(_) => attach::left(&t.root).iter().filter_map(waiting).collect(),
         };
@@ -148,6 +146,16 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
 }
 
+/// Reports that the daemon could not be queried, and returns the exit code.
+fn report_unknown_state(why: &str, t: &mut Terminal<'_>) -> i32 {
+    t.complain(&format!("dmsetup: nobody knows what is active: {why}\n"));
+    unknown_state_code(t.variable(UNKNOWN_STATE_VARIABLE))
+}
+
+fn unknown_state_code(requested: Option<&str>) -> i32 {
+    requested.and_then(|code| code.parse::<NonZeroU8>().ok()).map_or(1, |code| code.get().into())
+}
+
 /// Whether the file is an ELF binary. A script at this path would be a wrapper that calls this command again.
 fn is_program(path: &Path) -> bool {
     let mut magic = [0; 4];
@@ -158,6 +166,14 @@ fn is_program(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_state_exits_with_the_requested_code_but_never_zero() {
+        assert_eq!(unknown_state_code(Some("75")), 75);
+        for requested in [None, Some("0"), Some("256"), Some("")] {
+            assert_eq!(unknown_state_code(requested), 1, "{requested:?}");
+        }
+    }
 
     #[test]
     fn only_fully_supported_queries_are_handled() {
