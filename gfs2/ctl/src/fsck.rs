@@ -97,8 +97,10 @@ impl TerminalPrompter<'_, '_> {
     }
 
     fn end_pass(&mut self) {
-        if let Some((pass, all)) =
-            self.pass.take().filter(|(pass, _)| self.is_verbose && name_of(*pass).1 != "steps")
+        if let Some((pass, all)) = self
+            .pass
+            .take()
+            .filter(|(pass, _)| self.is_verbose && !matches!(pass, RepairPass::System | RepairPass::Verify))
         {
             self.say(&format!("  {all} {}\n", name_of(pass).1));
         }

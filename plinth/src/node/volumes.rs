@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use attach::usage::DeviceUsage;
 use base::lock;
 use clvm_backup::serve;
 use clvm_engine::api::{self, ActiveVolume};
@@ -119,10 +120,11 @@ impl VolumeHost for VolumeEnvironment {
     fn mounts(&self, name: &str) -> Vec<String> {
         let Some(context) = self.0.upgrade() else { return Vec::new() };
         let mut mounts = context.state::<gfs2_fs::MountManager>().users(&[name.to_owned()]);
-        let how = attachments::attached(&context).and_then(|attached| attached.in_use(name));
-        mounts.extend(
-            how.and_then(|how| Some(format!("the file system at {}", how.strip_prefix("is mounted at ")?))),
-        );
+        let attachment = attachments::attached(&context)
+            .and_then(|attached| attached.list().into_iter().find(|one| one.name == name));
+        if let Some(DeviceUsage::Mounted(at)) = attachment.and_then(|one| attach::usage::of(&one.path)) {
+            mounts.push(format!("the file system at {at}"));
+        }
         mounts
     }
 

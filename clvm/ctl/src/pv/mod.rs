@@ -27,9 +27,14 @@ pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (mut done, mut resized, mut left) = (Ok(()), 0, 0);
     for name in session.given.operands.clone() {
         match resize_one(session, &name) {
-            Ok(()) => resized += 1,
+            Ok(ResizeOutcome::Resized) => resized += 1,
+            // A device that does not exist counts as neither resized nor not resized.
+            Ok(ResizeOutcome::DeviceNotFound) => {
+                let fail = CommandError::failed(format!("Cannot use {name}: device not found"));
+                done = Err(session.say_fail(fail));
+            }
             Err(fail) => {
-                left += usize::from(!fail.lines.iter().any(|line| line.contains("device not found")));
+                left += 1;
                 done = Err(session.say_fail(fail));
             }
         }
@@ -40,7 +45,13 @@ pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
     done
 }
 
-fn resize_one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
+/// The result of `pvresize` for one operand.
+enum ResizeOutcome {
+    Resized,
+    DeviceNotFound,
+}
+
+fn resize_one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult<ResizeOutcome> {
     let world = session.look()?;
     let label = world.looked.device(name).and_then(|at| world.looked.label(at));
     let owner = label.and_then(|label| world.looked.owner(label.uuid)).map(|group| group.name.clone());
@@ -52,10 +63,7 @@ fn resize_one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult
     if group.is_some() {
         session.check_change(&world, group, group)?;
     }
-    let at = world
-        .looked
-        .device(name)
-        .ok_or_else(|| CommandError::failed(format!("Cannot use {name}: device not found")))?;
+    let Some(at) = world.looked.device(name) else { return Ok(ResizeOutcome::DeviceNotFound) };
     let found = world.looked.found[at].as_ref();
     let found =
         found.ok_or_else(|| CommandError::failed(format!("Failed to find physical volume \"{name}\".")))?;
@@ -109,7 +117,7 @@ fn resize_one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult
         write(session, &world, name, &label)?;
     }
     session.say(&format!("Physical volume \"{name}\" changed"));
-    Ok(())
+    Ok(ResizeOutcome::Resized)
 }
 
 fn write(
