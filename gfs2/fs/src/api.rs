@@ -115,7 +115,7 @@ pub struct MountStatus {
     pub options: MountRequest,
     /// The device number. `None` until the kernel has mounted the file system.
     pub number: Option<DeviceNumber>,
-    /// `mounting`, `mounted`, `frozen`, `withdrawn` or `unmounting`.
+    /// The name of a [`MountState`], for display. Use [`MountStatus::mount_state`] to branch on it.
     pub state: String,
     /// The reason for a withdraw.
     pub why: Option<String>,
@@ -150,6 +150,47 @@ pub struct MountStatus {
     pub open_files: u64,
     /// Statistics since the file system was mounted.
     pub counts: MountStatistics,
+}
+
+impl MountStatus {
+    /// Returns the mount's state, or `None` for a state that a later release has added.
+    pub fn mount_state(&self) -> Option<MountState> {
+        use MountState::{Frozen, Mounted, Mounting, Unmounting, Unresponsive, Withdrawn};
+        [Mounting, Mounted, Frozen, Withdrawn, Unmounting, Unresponsive]
+            .into_iter()
+            .find(|state| state.name() == self.state)
+    }
+}
+
+/// The state of a mount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MountState {
+    /// The node is acquiring a journal and replaying unowned journals.
+    Mounting,
+    /// The mount serves requests.
+    Mounted,
+    /// This node has frozen the file system.
+    Frozen,
+    /// The mount has withdrawn after an error, and all requests fail.
+    Withdrawn,
+    /// The node is writing back its caches.
+    Unmounting,
+    /// The mount's reactor thread did not reply to the status request in time.
+    Unresponsive,
+}
+
+impl MountState {
+    /// Returns the value of [`MountStatus::state`]. These names are part of the control protocol and must not change.
+    pub const fn name(self) -> &'static str {
+        match self {
+            MountState::Mounting => "mounting",
+            MountState::Mounted => "mounted",
+            MountState::Frozen => "frozen",
+            MountState::Withdrawn => "withdrawn",
+            MountState::Unmounting => "unmounting",
+            MountState::Unresponsive => "",
+        }
+    }
 }
 
 /// The main fields of a superblock.
@@ -296,4 +337,21 @@ pub struct AdminRequest {
     pub number: DeviceNumber,
     /// The request.
     pub order: AdminCommand,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_state_names_are_recognized() {
+        let parse = |name: &str| MountStatus { state: name.into(), ..MountStatus::default() }.mount_state();
+        assert_eq!(parse("mounting"), Some(MountState::Mounting));
+        assert_eq!(parse("mounted"), Some(MountState::Mounted));
+        assert_eq!(parse("frozen"), Some(MountState::Frozen));
+        assert_eq!(parse("withdrawn"), Some(MountState::Withdrawn));
+        assert_eq!(parse("unmounting"), Some(MountState::Unmounting));
+        assert_eq!(MountStatus::default().mount_state(), Some(MountState::Unresponsive));
+        assert_eq!(parse("added-later"), None);
+    }
 }

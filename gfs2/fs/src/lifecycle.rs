@@ -448,9 +448,9 @@ impl MountHandle {
             view.options = MountRequest { noatime, strictatime, nodiratime, ..view.options };
         }
         match state.phase {
-            MountPhase::Mounting => view.state = "mounting".into(),
+            MountPhase::Mounting => view.state = api::MountState::Mounting.name().into(),
             MountPhase::Mounted => {}
-            _ => view.state = "unmounting".into(),
+            _ => view.state = api::MountState::Unmounting.name().into(),
         }
         view
     }
@@ -478,16 +478,16 @@ fn view(node: &Node, calls: &Dispatcher) -> api::MountStatus {
         replays: own.replays,
     };
     let state = match (&status.withdrawn, status.is_frozen) {
-        (Some(_), _) => "withdrawn",
-        (_, true) => "frozen",
-        _ => "mounted",
+        (Some(_), _) => api::MountState::Withdrawn,
+        (_, true) => api::MountState::Frozen,
+        _ => api::MountState::Mounted,
     };
     let quota = [api::QuotaOption::Account, api::QuotaOption::On]
         .into_iter()
         .find(|quota| quotas(*quota) == status.quotas);
     node.system(|system| api::MountStatus {
         options: MountRequest { quota: quota.unwrap_or_default(), ..MountRequest::default() },
-        state: state.into(),
+        state: state.name().into(),
         why: status.withdrawn.clone(),
         waits_for: status.waits_for.clone(),
         corruption: own.corruption.clone(),

@@ -156,7 +156,9 @@ impl Subsystem for FileSystems {
         type Of = fn(&api::MountStatus) -> u64;
         let gauges: [(&str, &str, Of); 7] = [
             ("withdrawn", "Whether the mount is withdrawn", |m| m.why.is_some().into()),
-            ("frozen", "Whether this node has frozen it", |m| (m.state == "frozen").into()),
+            ("frozen", "Whether this node has frozen it", |m| {
+                (m.mount_state() == Some(api::MountState::Frozen)).into()
+            }),
             ("waiting", "Whether new glocks wait for a fence, a replay, a thaw or quorum", |m| {
                 m.waits_for.is_some().into()
             }),

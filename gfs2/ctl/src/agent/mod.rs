@@ -14,7 +14,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 
-use gfs2_fs::api;
+use gfs2_fs::api::{self, MountState};
 use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError, generic};
 
@@ -99,12 +99,14 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 fn working(place: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
     let mount =
         online::mount_point::Gfs2MountPoint(place.clone()).mount(t).map_err(|stop| generic(stop.message))?;
-    match mount.state.as_str() {
-        "mounted" | "frozen" => Ok(mount),
-        "" => Err(generic(format!("{}: its thread in the daemon does not answer", place.at.display()))),
-        state => {
+    match mount.mount_state() {
+        Some(MountState::Mounted | MountState::Frozen) => Ok(mount),
+        Some(MountState::Unresponsive) => {
+            Err(generic(format!("{}: its thread in the daemon does not answer", place.at.display())))
+        }
+        _ => {
             let why = mount.why.map(|why| format!(": {why}")).unwrap_or_default();
-            Err(generic(format!("{} is {state}{why}", place.at.display())))
+            Err(generic(format!("{} is {}{why}", place.at.display(), mount.state)))
         }
     }
 }
@@ -115,7 +117,7 @@ fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<OcfCode, OcfError> {
     match p.depth()? {
         10 => drop(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).map_err(generic)?),
         // A write would block until the thaw, and a freeze for a backup is not a failure.
-        20 if mount.state != "frozen" => write_and_read(&p.status_file)?,
+        20 if mount.mount_state() != Some(MountState::Frozen) => write_and_read(&p.status_file)?,
         _ => {}
     }
     Ok(OcfCode::Success)

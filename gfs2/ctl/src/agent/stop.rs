@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use control::CallError;
-use gfs2_fs::api::{self, DeviceNumber};
+use gfs2_fs::api::{self, DeviceNumber, MountState};
 use rustix::mount::UnmountFlags;
 use tool::ocf::{OcfCode, OcfError, generic};
 use tool::{POLL_INTERVAL, Terminal};
@@ -32,8 +32,10 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
         listed => listed,
     };
     let known = listed.iter().flatten().rfind(|mount| directory == Path::new(&mount.options.path));
-    let answers = known.is_some_and(|mount| mount.state == "mounted");
-    let held = known.filter(|mount| mount.state != "unmounting").and_then(|mount| mount.number);
+    let answers = known.is_some_and(|mount| mount.mount_state() == Some(MountState::Mounted));
+    let held = known
+        .filter(|mount| mount.mount_state() != Some(MountState::Unmounting))
+        .and_then(|mount| mount.number);
     Ok(match (place_at(directory)?.map(|place| place.number).or(held), known, &listed) {
         (Some(number), ..) => StopProgress::Open { number, answers },
         (None, Some(mount), _) => {

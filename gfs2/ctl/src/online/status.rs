@@ -1,7 +1,7 @@
 //! `plinth gfs2 status`: shows the GFS2 mounts of this node.
 
 use base::text::shown;
-use gfs2_fs::api::{self, MountStatus};
+use gfs2_fs::api::{self, MountState, MountStatus};
 use tool::getopt::{JSON, LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, Terminal};
 
@@ -18,17 +18,17 @@ const WATCH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 /// Explains a mount's state and what to do next.
 fn explain(mount: &MountStatus) -> Option<String> {
     let path = &mount.options.path;
-    Some(match &*mount.state {
-        "withdrawn" => format!(
+    Some(match mount.mount_state()? {
+        MountState::Withdrawn => format!(
             "{}; all requests fail here, other nodes go on: `umount {path}`, and mount it again",
             mount.why.as_ref()?
         ),
-        "frozen" => {
+        MountState::Frozen => {
             format!("who changes anything waits, on all nodes, until `gfs2_tool unfreeze {path}` on this one")
         }
-        "mounting" => "it takes a journal, and replays those that nobody has".into(),
-        "unmounting" => "all that it has in memory goes to the device".into(),
-        _ => return None,
+        MountState::Mounting => "it takes a journal, and replays those that nobody has".into(),
+        MountState::Unmounting => "all that it has in memory goes to the device".into(),
+        MountState::Mounted | MountState::Unresponsive => return None,
     })
 }
 
