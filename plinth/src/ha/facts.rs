@@ -258,9 +258,13 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts>
     let has_data = end_is_used || begin_is_used || !is_zero(&file, bytes - EMPTY_CHECK_BYTES, bytes)?;
     drop(file);
     let of_metadata = || run(root, &["drbdmeta", "-", "v08", path, "internal", "dstate"], "").ok();
-    let state = up.map(|state| state.to_string()).or_else(of_metadata);
-    let is_whole = state.as_ref().is_some_and(|state| !state.starts_with("Inconsistent"));
-    Ok(DiskFacts { bytes, has_metadata: state.is_some(), is_whole, has_data, begin_is_used, end_is_used })
+    let is_inconsistent = match up {
+        Some(state) => Some(state == DiskState::Inconsistent),
+        // The output of `drbdmeta dstate` has DRBD's fixed format.
+        None => of_metadata().map(|output| output.starts_with("Inconsistent")),
+    };
+    let (has_metadata, is_whole) = (is_inconsistent.is_some(), is_inconsistent == Some(false));
+    Ok(DiskFacts { bytes, has_metadata, is_whole, has_data, begin_is_used, end_is_used })
 }
 
 fn attached(root: &Root, name: &str) -> Result<Option<String>, String> {

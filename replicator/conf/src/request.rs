@@ -19,6 +19,20 @@ pub struct ReplicatorReply {
     pub complaint: String,
     /// The node does not have the requested device, so tools may access its disk directly.
     pub absent: bool,
+    /// The cause of a failure, if the daemon itself reacts to it. It is not sent to clients.
+    #[serde(skip)]
+    pub cause: Option<FailureCause>,
+}
+
+/// A cause of a failed request that the daemon handles specially.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureCause {
+    /// The engine did not reply in time.
+    Timeout,
+    /// An address cannot be used on this node (DRBD's error 102).
+    AddressUnavailable,
+    /// A disk cannot be opened (DRBD's error 104).
+    DiskUnavailable,
 }
 
 /// Option changes. Unlisted options keep their values.

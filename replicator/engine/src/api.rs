@@ -49,6 +49,9 @@ pub struct ConnectionStatus {
     pub state: ConnectionState,
     /// Why the last attempt failed or the last connection ended.
     pub complaint: Option<String>,
+    /// The class of `complaint`. The previous release does not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complaint_kind: Option<ComplaintKind>,
     /// The cipher of the established connection; `None` for plain DRBD.
     #[serde(default)]
     pub encryption: Option<String>,
@@ -61,6 +64,21 @@ pub struct ConnectionStatus {
     /// A temporary allowance for two primaries, which expires automatically.
     #[serde(default)]
     pub two_primaries_lent: Option<DualPrimaryStatus>,
+}
+
+/// Classifies why a connection ended or an attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ComplaintKind {
+    /// The nodes detected a split brain that no policy resolves.
+    SplitBrain,
+    /// An administrator requested the disconnect.
+    Requested,
+    /// The connection closed or timed out, which does not show whether the peer is still running.
+    Inconclusive,
+    /// Any other reason, including the kinds of later releases.
+    #[serde(other)]
+    Other,
 }
 
 /// A volume: a replicated device.

@@ -12,7 +12,7 @@ use replicator_peer::generation::ComparisonRules;
 use replicator_peer::handshake::{
     AfterFailure, Handshake, HandshakeAction, HandshakeConfig, HandshakeOutcome, NegotiatedSockets, SocketId,
 };
-use replicator_peer::sync_decision::SplitBrainPolicies;
+use replicator_peer::sync_decision::{ConnectRefusal, SplitBrainPolicies};
 use replicator_peer::{ConnectionParameters, DisconnectReason};
 use replicator_wire::auth::SharedSecret;
 use replicator_wire::packet::{ConnectFlags, ProtocolSettings, ResyncController, SyncParam};
@@ -22,7 +22,9 @@ use replicator_wire::{
 };
 
 use crate::admin_actions::AwaitedResult;
+use crate::api::ComplaintKind;
 use crate::cluster::ReplicaEvent;
+use crate::complaint::Complaint;
 use crate::dual_primary_grant::DualPrimaryGrant;
 use crate::engine::ReplicationEngine;
 use crate::framing::Packet;
@@ -83,7 +85,7 @@ pub(crate) struct PeerConnection {
     /// Connections from the peer that arrived while no handshake was in progress.
     pub callers: Vec<SocketId>,
     /// Why the last attempt failed or the last connection ended.
-    pub complaint: Option<String>,
+    pub complaint: Option<Complaint>,
     /// The failure reasons that have been logged, so that each appears only once.
     pub said: Vec<String>,
     /// The encryption parameters, if the peer is a node of the cluster.
@@ -293,7 +295,7 @@ impl ReplicationEngine {
             return;
         }
         if !may_connect {
-            connection.complaint = Some("the cluster has not let the peer in yet".to_owned());
+            connection.complaint = Some("the cluster has not let the peer in yet".into());
             connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(200));
             return;
         }
@@ -385,12 +387,12 @@ impl ReplicationEngine {
             HandshakeAction::Close(conn) => self.finish(conn),
             HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => self.line_up(key, &connected),
             HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
-                self.no_line(key, reason.to_string(), next);
+                self.no_line(key, reason, next);
             }
         }
     }
 
-    pub fn no_line(&mut self, key: u32, why: String, next: AfterFailure) {
+    pub fn no_line(&mut self, key: u32, why: impl Into<Complaint>, next: AfterFailure) {
         let now = self.now;
         self.complain(key, why);
         self.end_introductions(key);
@@ -484,21 +486,22 @@ impl ReplicationEngine {
     }
 
     /// Handles a lost connection or a protocol error.
-    pub fn line_lost(&mut self, key: u32, why: &str) {
+    pub fn line_lost(&mut self, key: u32, why: impl Into<Complaint>) {
         self.end_line(key, why, false);
     }
 
     /// Closes both sockets. If `stays` is set, no new attempt is made until a command requests one.
-    pub fn end_line(&mut self, key: u32, why: &str, stays: bool) {
+    pub fn end_line(&mut self, key: u32, why: impl Into<Complaint>, stays: bool) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         let pause = connection.pause();
         let ConnectionStage::Talking(line) = &connection.stage else { return };
         let (data, meta) = (line.data, line.meta);
-        tracing::info!("drbd {}: Connection closed: {why}", resource.name);
+        let why = why.into();
+        tracing::info!("drbd {}: Connection closed: {}", resource.name, why.text);
         connection.discard_my_data = false;
-        connection.complaint = Some(why.to_owned());
+        connection.complaint = Some(why);
         // Retry promptly after a loss. A peer that refuses is retried later.
         connection.stage = if stays {
             ConnectionStage::StandAlone
@@ -523,20 +526,23 @@ impl ReplicationEngine {
 
     /// Closes the connection at the state machine's request.
     pub fn hang_up(&mut self, key: u32, why: &DisconnectReason) {
-        let (words, stays) = match why {
-            DisconnectReason::Refused(refusal) => (refusal.to_string(), true),
-            DisconnectReason::TooSmall(words) => (words.clone(), true),
-            DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".to_owned(), true),
-            DisconnectReason::Broken(words) => (words.clone(), false),
-            DisconnectReason::Congested => {
-                ("more is written than the link takes (on-congestion disconnect)".to_owned(), true)
+        let (complaint, stays) = match why {
+            DisconnectReason::Refused(refusal @ ConnectRefusal::SplitBrain) => {
+                (Complaint { kind: ComplaintKind::SplitBrain, text: refusal.to_string() }, true)
             }
-            DisconnectReason::Asked => ("asked for".to_owned(), true),
+            DisconnectReason::Refused(refusal) => (refusal.to_string().into(), true),
+            DisconnectReason::TooSmall(words) => (words.as_str().into(), true),
+            DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".into(), true),
+            DisconnectReason::Broken(words) => (words.as_str().into(), false),
+            DisconnectReason::Congested => {
+                ("more is written than the link takes (on-congestion disconnect)".into(), true)
+            }
+            DisconnectReason::Asked => (Complaint::requested(), true),
             // The node that requested the dry run closes the connection.
             DisconnectReason::Tentative if !self.is_tentative(key) => return,
-            DisconnectReason::Tentative => ("it was a dry run".to_owned(), true),
+            DisconnectReason::Tentative => ("it was a dry run".into(), true),
         };
-        self.end_line(key, &words, stays);
+        self.end_line(key, complaint, stays);
     }
 
     /// Applies a change that the peer's administrator made for both nodes.
@@ -578,7 +584,7 @@ impl ReplicationEngine {
                 Ok(Some((volume, Packet::Meta(packet)))) => self.answered(key, volume, &packet),
                 Err(why) => {
                     tracing::error!("drbd: {why}");
-                    return self.line_lost(key, &why.to_string());
+                    return self.line_lost(key, why.to_string());
                 }
             }
         }
@@ -607,7 +613,7 @@ impl ReplicationEngine {
         let (conn, dialect) = (line.data, line.sends);
         let Some(socket) = self.socket(conn) else { return };
         if let Err(why) = socket.writer.put(&dialect, volume, packet, payload) {
-            return self.line_lost(key, &why.to_string());
+            return self.line_lost(key, why.to_string());
         }
         self.unsent.push(conn);
     }
@@ -618,7 +624,7 @@ impl ReplicationEngine {
         let (conn, dialect) = (line.meta, line.sends);
         let Some(socket) = self.socket(conn) else { return };
         if let Err(why) = socket.writer.put_answer(&dialect, volume, packet) {
-            return self.line_lost(key, &why.to_string());
+            return self.line_lost(key, why.to_string());
         }
         self.unsent.push(conn);
     }
@@ -673,7 +679,7 @@ impl ReplicationEngine {
             }
             ConnectionStage::Talking(line) => match line.pinged {
                 Some(since) if now >= since + ping_timeout => {
-                    self.line_lost(key, "PingAck did not arrive in time.");
+                    self.line_lost(key, Complaint::inconclusive("PingAck did not arrive in time."));
                     now + Duration::from_millis(1)
                 }
                 Some(since) => since + ping_timeout,

@@ -16,6 +16,7 @@ use reactor::SystemEntropy;
 use replicator_peer::handshake::{AfterFailure, SocketId};
 
 use crate::cluster::EncryptionMode;
+use crate::complaint::Complaint;
 use crate::connection::ConnectionStage;
 use crate::engine::ReplicationEngine;
 use crate::sockets::{INCOMING_SOCKETS_MAX, PeerSocket, SocketPurpose};
@@ -340,7 +341,7 @@ impl ReplicationEngine {
                         Some(PeerSocket { usage: SocketPurpose::Talking(_), .. })
                     ) =>
                 {
-                    return self.line_lost(key, &fault.to_string());
+                    return self.line_lost(key, fault.to_string());
                 }
                 Err(fault) => {
                     self.complain(key, fault.to_string());
@@ -379,17 +380,18 @@ impl ReplicationEngine {
         } else {
             (PEER_ENCRYPTS_MESSAGE, connection.pause())
         };
-        self.no_line(key, why.to_owned(), AfterFailure::TryAgain(pause));
+        self.no_line(key, why, AfterFailure::TryAgain(pause));
         true
     }
 
     /// Records why there is no connection. Each reason is logged once until the next connection.
-    pub fn complain(&mut self, key: u32, why: String) {
+    pub fn complain(&mut self, key: u32, why: impl Into<Complaint>) {
+        let why = why.into();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        if !connection.said.contains(&why) && connection.said.len() < LOGGED_REASONS_MAX {
-            tracing::warn!("drbd {}: {why}", resource.name);
-            connection.said.push(why.clone());
+        if !connection.said.contains(&why.text) && connection.said.len() < LOGGED_REASONS_MAX {
+            tracing::warn!("drbd {}: {}", resource.name, why.text);
+            connection.said.push(why.text.clone());
         }
         connection.complaint = Some(why);
     }

@@ -259,7 +259,7 @@ impl ReplicationEngine {
                 return engine.machine(key, |m, cx| m.resync_may_begin(cx, volume));
             }
             let answer = code.map_or("nothing".to_owned(), |code| code.to_string());
-            engine.end_line(key, &format!("{name} handler returned {answer}, dropping connection."), true);
+            engine.end_line(key, format!("{name} handler returned {answer}, dropping connection."), true);
         });
     }
 }

@@ -42,6 +42,7 @@ pub mod api;
 mod backing;
 mod bulk_reads;
 pub mod cluster;
+mod complaint;
 mod config_journal;
 mod connection;
 mod disk_watch;

@@ -9,7 +9,7 @@ use block::Registry;
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::Fencing;
-use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_conf::request::{DeviceAction, FailureCause, ReplicatorReply, ReplicatorRequest};
 
 use crate::admin_actions::PeerConsultation;
 use crate::backing;
@@ -36,11 +36,7 @@ const FORCED_DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 const FENCE_HANDLER_TIMEOUT: Duration = Duration::from_secs(660);
 /// How long the kernel may hold the disks and ports of a killed process, whose disk requests outlive it.
 const KERNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Marks the error that this node does not have an address.
-const NO_ADDRESS_ERROR: &str = "Failure: (102)";
-/// Marks the error that a disk cannot be opened.
-const NO_DISK_ERROR: &str = "Failure: (104)";
-/// Retry delay after either of those errors.
+/// Retry delay while an address or a disk is unavailable.
 const UNAVAILABLE_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Retry delay for a request that conflicted with another operation.
 pub(crate) const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -76,6 +72,7 @@ fn silent() -> ReplicatorReply {
         said: String::new(),
         complaint: "the replicator does not answer in time\n".into(),
         absent: false,
+        cause: Some(FailureCause::Timeout),
     }
 }
 
@@ -225,7 +222,7 @@ impl Replicator {
         let asked = disk.clone();
         match self.wait(KERNEL_RELEASE_TIMEOUT, move |engine| engine.may_attach(minor, &asked).into()) {
             ReplicatorReply { code: 0, .. } => {}
-            answer if answer == silent() => {
+            ReplicatorReply { cause: Some(FailureCause::Timeout), .. } => {
                 let words = format!(
                     "{disk} has not answered the requests of its last use: attach it again when it responds"
                 );
@@ -265,7 +262,8 @@ impl Replicator {
         let forced = self.ask(&ReplicatorRequest::Detach { minor, force: true });
         let is_gone = || {
             let asked = ReplicatorRequest::Detach { minor, force: false };
-            self.wait(FORCED_DETACH_TIMEOUT, move |engine| engine.call(&asked)) != silent()
+            self.wait(FORCED_DETACH_TIMEOUT, move |engine| engine.call(&asked)).cause
+                != Some(FailureCause::Timeout)
         };
         if forced.code != 0 || is_gone() {
             return forced;
@@ -290,7 +288,7 @@ impl Replicator {
         };
         let detach = |minor: &u32| {
             let answer = self.ask(&ReplicatorRequest::Detach { minor: *minor, force: false });
-            if answer == silent() {
+            if answer.cause == Some(FailureCause::Timeout) {
                 return hangs(*minor);
             }
             answer
@@ -492,12 +490,16 @@ impl Replicator {
                 }
                 let request = &without_unknown_digests(request);
                 let answer = self.call_until(request, until);
-                if !answer.complaint.contains(NO_ADDRESS_ERROR) {
+                if answer.cause != Some(FailureCause::AddressUnavailable) {
                     return answer;
                 }
                 tracing::warn!("drbd {resource}: {}; it is tried again", answer.complaint.trim());
                 self.kept_mut().note(request);
-                self.call_later(format!("{resource}: its address"), request.clone(), NO_ADDRESS_ERROR);
+                self.call_later(
+                    format!("{resource}: its address"),
+                    request.clone(),
+                    FailureCause::AddressUnavailable,
+                );
                 crate::requests::ok(String::new())
             }
             ReplicatorRequest::Attach { minor, disk, meta_disk, .. } => {
@@ -546,17 +548,17 @@ impl Replicator {
     /// Attaches a remote disk or a logical volume, now or when it appears.
     fn attach_again(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
         let answer = self.call(request);
-        if !answer.complaint.contains(NO_DISK_ERROR) {
+        if answer.cause != Some(FailureCause::DiskUnavailable) {
             return answer;
         }
         tracing::warn!("drbd minor {minor}: {}; it is tried again", answer.complaint.trim());
         self.kept_mut().note(request);
-        self.call_later(format!("minor {minor}: its disk"), request.clone(), NO_DISK_ERROR);
+        self.call_later(format!("minor {minor}: its disk"), request.clone(), FailureCause::DiskUnavailable);
         crate::requests::ok(String::new())
     }
 
-    /// Retries in the background while the error contains `missing`, because networks and servers may come up after the daemon.
-    fn call_later(self: &Arc<Self>, what: String, request: ReplicatorRequest, missing: &'static str) {
+    /// Retries in the background while the request fails with `cause`, because networks and servers may come up after the daemon.
+    fn call_later(self: &Arc<Self>, what: String, request: ReplicatorRequest, cause: FailureCause) {
         let me = Arc::downgrade(self);
         let body = move || {
             loop {
@@ -567,7 +569,7 @@ impl Replicator {
                     return;
                 }
                 let answer = me.call(&request);
-                if !answer.complaint.contains(missing) {
+                if answer.cause != Some(cause) {
                     return tracing::info!("drbd {what} is there{}", answer.complaint.trim());
                 }
             }

@@ -9,7 +9,7 @@ use reactor::{LocalChannel, ServedDevice};
 use replicator_cluster::ResourceGuard;
 use replicator_conf::HostAddress;
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{ReplicatorReply, ReplicatorRequest};
+use replicator_conf::request::{FailureCause, ReplicatorReply, ReplicatorRequest};
 use replicator_wire::state::StateChangeReply;
 
 use crate::connection::PeerConnection;
@@ -57,7 +57,18 @@ impl RequestRefusal {
     pub fn answer(&self) -> ReplicatorReply {
         // The device or its resource does not exist.
         let absent = matches!(self.number, 127 | 158);
-        ReplicatorReply { code: self.exit, said: String::new(), complaint: format!("{self}\n"), absent }
+        let cause = match self.number {
+            102 => Some(FailureCause::AddressUnavailable),
+            104 => Some(FailureCause::DiskUnavailable),
+            _ => None,
+        };
+        ReplicatorReply {
+            code: self.exit,
+            said: String::new(),
+            complaint: format!("{self}\n"),
+            absent,
+            cause,
+        }
     }
 }
 
@@ -95,7 +106,7 @@ pub(crate) fn state_refused(minor: u32, answer: StateChangeReply) -> RequestRefu
 }
 
 pub(crate) fn ok(said: String) -> ReplicatorReply {
-    ReplicatorReply { code: 0, said, complaint: String::new(), absent: false }
+    ReplicatorReply { code: 0, said, complaint: String::new(), absent: false, cause: None }
 }
 
 /// The outcome of a request: a reply, or a channel on which to wait for one.
@@ -290,7 +301,7 @@ impl ReplicationEngine {
             let why = format!("Local address {local}: {e}");
             if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut())
             {
-                connection.complaint = Some(why.clone());
+                connection.complaint = Some(why.clone().into());
             }
             RequestRefusal::new(102, why)
         })?;
@@ -299,5 +310,18 @@ impl ReplicationEngine {
             connection.begin(now);
         }
         Ok(String::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failure_cause_follows_the_error_number() {
+        let cause = |number| RequestRefusal::new(number, "Failure: (104)".into()).answer().cause;
+        assert_eq!(cause(102), Some(FailureCause::AddressUnavailable));
+        assert_eq!(cause(104), Some(FailureCause::DiskUnavailable));
+        assert_eq!(cause(130), None);
     }
 }

@@ -11,6 +11,7 @@ use replicator_peer::handshake::SocketId;
 use replicator_wire::{SocketKind as Side, WireFormat};
 use rustix::net::RecvFlags;
 
+use crate::complaint::Complaint;
 use crate::connection::{ConnectionStage, PeerConnection};
 use crate::encryption::{AuthHandshake, SocketCipher};
 use crate::engine::ReplicationEngine;
@@ -310,7 +311,7 @@ impl ReplicationEngine {
         let talks = matches!(socket.usage, SocketPurpose::Talking(_));
         self.close(conn);
         if talks {
-            return self.line_lost(resource, "the connection ended");
+            return self.line_lost(resource, Complaint::inconclusive("the connection ended"));
         }
         self.greeting(resource, |handshake, now, entropy| handshake.handle_closed(now, entropy, conn));
     }

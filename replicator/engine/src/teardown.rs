@@ -6,6 +6,7 @@ use replicator_conf::HostAddress;
 use replicator_wire::{ConnectionState, DiskState, Role};
 
 use crate::admin_actions::{AwaitedResult, over};
+use crate::complaint::Complaint;
 use crate::engine::ReplicationEngine;
 use crate::requests::{RequestOutcome, RequestRefusal, ok, socket_address};
 use crate::resource::{EngineResource, EngineVolume};
@@ -66,7 +67,7 @@ impl ReplicationEngine {
     pub fn part(&mut self, key: u32) {
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
         self.end_introductions(key);
-        self.end_line(key, "asked for", true);
+        self.end_line(key, Complaint::requested(), true);
         self.machine(key, |m, cx| m.disconnected(cx, ConnectionState::StandAlone));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         if let Some(connection) = &resource.connection {

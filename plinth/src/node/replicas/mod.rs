@@ -140,7 +140,13 @@ fn held_open(
         if Instant::now() >= end {
             let complaint =
                 format!("{minor}: State change failed: (-12) Device is held open by someone\n{by}\n");
-            return Some(ReplicatorReply { code: 11, said: String::new(), complaint, absent: false });
+            return Some(ReplicatorReply {
+                code: 11,
+                said: String::new(),
+                complaint,
+                absent: false,
+                cause: None,
+            });
         }
         std::thread::sleep(Duration::from_millis(100));
     }

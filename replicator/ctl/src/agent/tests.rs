@@ -61,7 +61,7 @@ impl MockNode {
             _ => {}
         }
         self.requests.push(request);
-        ReplicatorReply { code, said: String::new(), complaint: "refused".into(), absent: false }
+        ReplicatorReply { code, said: String::new(), complaint: "refused".into(), absent: false, cause: None }
     }
 }
 

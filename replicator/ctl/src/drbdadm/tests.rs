@@ -87,7 +87,7 @@ fn with(
 }
 
 fn done(said: &str) -> Result<ReplicatorReply, Failure> {
-    Ok(ReplicatorReply { code: 0, said: said.into(), complaint: String::new(), absent: false })
+    Ok(ReplicatorReply { code: 0, said: said.into(), complaint: String::new(), absent: false, cause: None })
 }
 
 #[test]
@@ -109,8 +109,13 @@ fn each_command_sends_its_requests_to_the_daemon() {
 
 #[test]
 fn daemon_refusal_aborts_the_command() {
-    let answer =
-        |absent| ReplicatorReply { code: 17, said: String::new(), complaint: "no data".into(), absent };
+    let answer = |absent| ReplicatorReply {
+        code: 17,
+        said: String::new(),
+        complaint: "no data".into(),
+        absent,
+        cause: None,
+    };
     let ((code, _, err), asked) = with_node("primary all", Ok(answer(false)));
     let said = "no data\nCommand 'drbdsetup primary 0' terminated with exit code 17\n";
     assert_eq!((code, err.as_str(), asked.len()), (17, said, 1));

@@ -100,6 +100,7 @@ fn resource(state: ConnectionState) -> ResourceStatus {
         protocol: "C".into(),
         state: state.connection,
         complaint: None,
+        complaint_kind: None,
         encryption: None,
         congested: false,
         epochs: 1,
@@ -130,7 +131,7 @@ fn say(
 }
 
 fn answer(code: u8, complaint: &str, absent: bool) -> ReplicatorReply {
-    ReplicatorReply { code, said: String::new(), complaint: complaint.into(), absent }
+    ReplicatorReply { code, said: String::new(), complaint: complaint.into(), absent, cause: None }
 }
 
 fn asked(line: &str) -> ReplicatorRequest {

@@ -1,6 +1,6 @@
 //! Explains in sentences why a device is in its state and what to do about it.
 
-use replicator_engine::api::{LastPeerState, ResourceStatus, SuspensionStatus, VolumeStatus};
+use replicator_engine::api::{ComplaintKind, LastPeerState, ResourceStatus, SuspensionStatus, VolumeStatus};
 use replicator_wire::{ConnectionState as Conn, DiskState as Disk, Role};
 use tool::time;
 
@@ -72,9 +72,21 @@ fn lent(r: &ResourceStatus) -> Option<String> {
     })
 }
 
-/// Disconnect reasons that do not show whether the peer is still running.
-const INCONCLUSIVE_REASONS: [&str; 4] =
-    ["the connection ended", "in time", "Connection refused", "timed out"];
+/// Classifies a complaint from a daemon of the previous release, which sends only the text.
+fn complaint_kind_from_previous_release(text: &str) -> ComplaintKind {
+    const RELEASED_TEXTS: [(&str, ComplaintKind); 6] = [
+        ("Split-Brain", ComplaintKind::SplitBrain),
+        ("asked for", ComplaintKind::Requested),
+        ("the connection ended", ComplaintKind::Inconclusive),
+        ("in time", ComplaintKind::Inconclusive),
+        ("Connection refused", ComplaintKind::Inconclusive),
+        ("timed out", ComplaintKind::Inconclusive),
+    ];
+    RELEASED_TEXTS
+        .iter()
+        .find(|(part, _)| text.contains(part))
+        .map_or(ComplaintKind::Other, |(_, kind)| *kind)
+}
 
 fn connection(r: &ResourceStatus) -> String {
     let name = &r.name;
@@ -83,11 +95,13 @@ fn connection(r: &ResourceStatus) -> String {
     };
     let why = c.complaint.as_deref().map(|why| why.trim_end_matches(['.', '!']));
     let why = why.map_or(String::new(), |why| format!(" The last connection ended so: {why}."));
-    let says = |words: &str| c.complaint.as_deref().is_some_and(|why| why.contains(words));
+    let kind = c.complaint_kind.or_else(|| c.complaint.as_deref().map(complaint_kind_from_previous_release));
     match c.state {
-        Conn::StandAlone if c.complaint.is_some() && !says("Split-Brain") && !says("asked for") => format!(
-            "{name} does not try to reach its peer any more.{why} Once the reason is gone, `drbdadm connect {name}` on this node tries again."
-        ),
+        Conn::StandAlone if matches!(kind, Some(ComplaintKind::Inconclusive | ComplaintKind::Other)) => {
+            format!(
+                "{name} does not try to reach its peer any more.{why} Once the reason is gone, `drbdadm connect {name}` on this node tries again."
+            )
+        }
         Conn::StandAlone => format!(
             "{name} does not try to reach its peer any more.{why} Once the reason is gone, `drbdadm connect {name}` on this node tries again. \
              If both nodes wrote while they were apart (split brain), `plinth replica diff {name}` on each of them lists what. Choose the one \
@@ -95,11 +109,7 @@ fn connection(r: &ResourceStatus) -> String {
              `drbdadm connect {name}` on the other one. What goes stays readable there: `plinth replica kept`."
         ),
         // A peer answered, or the cluster's files give a more specific reason.
-        state
-            if state < Conn::Connected
-                && !why.is_empty()
-                && !INCONCLUSIVE_REASONS.iter().any(|words| says(words)) =>
-        {
+        state if state < Conn::Connected && !why.is_empty() && kind != Some(ComplaintKind::Inconclusive) => {
             format!(
                 "{name} waits for its peer at {}; this node listens at {}.{why} It is tried again.",
                 c.peer, c.local
@@ -320,6 +330,7 @@ pub(crate) mod tests {
             protocol: "C".into(),
             state: state.connection.min(Conn::Connected),
             complaint: None,
+            complaint_kind: None,
             encryption: None,
             congested: false,
             epochs: 1,

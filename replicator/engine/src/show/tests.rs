@@ -41,6 +41,7 @@ fn resource(volumes: Vec<VolumeStatus>, state: Option<Conn>) -> ResourceStatus {
         protocol: "C".into(),
         state,
         complaint: None,
+        complaint_kind: None,
         encryption: None,
         congested: false,
         epochs: 1,
