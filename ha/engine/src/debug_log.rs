@@ -64,7 +64,7 @@ fn line(output: &NodeOutput) -> Option<String> {
             )
         }
         NodeOutput::Event(event) => return happened(event),
-        NodeOutput::Mark(_) | NodeOutput::Log(_) => return None,
+        NodeOutput::Mark(_) | NodeOutput::Log(_) | NodeOutput::FenceLog(_) => return None,
     };
     Some(text)
 }

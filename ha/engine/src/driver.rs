@@ -282,6 +282,7 @@ impl Driver {
                 NodeOutput::Answer { ticket, result } => self.answer(ticket, result),
                 NodeOutput::Event(event) => self.happened(cx, event),
                 NodeOutput::Log(line) => tracing::info!("{line}"),
+                NodeOutput::FenceLog(line) => tracing::info!("fenced: {line}"),
             }
         }
         while let Some(datagram) = self.node.poll_datagram(cx) {

@@ -245,7 +245,7 @@ impl Driver {
             LockEvent::Deadlock(circle) => {
                 let text = event_log::deadlock(&circle);
                 tracing::warn!("lockspace {name}: {text}");
-                self.diary.note(name, text);
+                self.diary.note_deadlock(name, text);
             }
             LockEvent::Joined => {
                 self.diary.note(name, "joined".into());

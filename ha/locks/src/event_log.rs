@@ -13,30 +13,44 @@ const LINES_MAX: usize = 1000;
 const DEADLOCKS_MAX: usize = 5;
 /// The maximum number of waits listed for one deadlock.
 const WAITS_MAX: usize = 16;
-const DEADLOCK_PREFIX: &str = "deadlock: ";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EntryKind {
+    Deadlock,
+    Other,
+}
 
 #[derive(Default)]
-pub(crate) struct LockEventLog(VecDeque<EventLogEntry>);
+pub(crate) struct LockEventLog(VecDeque<(EntryKind, EventLogEntry)>);
 
 impl LockEventLog {
     /// Adds a line. An empty `lockspace` means that it concerns all lockspaces.
     pub fn note(&mut self, lockspace: &str, text: String) {
+        self.push(EntryKind::Other, lockspace, text);
+    }
+
+    /// Adds a line that describes a deadlock.
+    pub fn note_deadlock(&mut self, lockspace: &str, text: String) {
+        self.push(EntryKind::Deadlock, lockspace, text);
+    }
+
+    fn push(&mut self, kind: EntryKind, lockspace: &str, text: String) {
         if self.0.len() == LINES_MAX {
             self.0.pop_front();
         }
         let unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs());
-        self.0.push_back(EventLogEntry { unix, lockspace: lockspace.to_owned(), text });
+        self.0.push_back((kind, EventLogEntry { unix, lockspace: lockspace.to_owned(), text }));
     }
 
     pub fn lines(&self) -> Vec<EventLogEntry> {
-        self.0.iter().cloned().collect()
+        self.0.iter().map(|(_, line)| line.clone()).collect()
     }
 
     /// The most recent deadlocks that this node found in a lockspace, newest first.
     pub fn deadlocks(&self, lockspace: &str) -> Vec<EventLogEntry> {
-        let is_one =
-            |line: &&EventLogEntry| line.lockspace == lockspace && line.text.starts_with(DEADLOCK_PREFIX);
-        self.0.iter().rev().filter(is_one).take(DEADLOCKS_MAX).cloned().collect()
+        let found =
+            self.0.iter().filter(|(kind, line)| *kind == EntryKind::Deadlock && line.lockspace == lockspace);
+        found.rev().take(DEADLOCKS_MAX).map(|(_, line)| line.clone()).collect()
     }
 }
 
@@ -52,7 +66,7 @@ pub(crate) fn deadlock(circle: &[WaitEdge]) -> String {
         all.push(format!("{} more wait", circle.len() - WAITS_MAX));
     }
     all.extend(circle.first().map(|first| format!("{} gives way", who(&first.waits))));
-    format!("{DEADLOCK_PREFIX}{}", all.join("; "))
+    format!("deadlock: {}", all.join("; "))
 }
 
 #[cfg(test)]
@@ -84,7 +98,7 @@ mod tests {
              process 7 on node 2 wants right as EX and waits for process 7 on node 1; process 7 on node 1 gives way"
         );
         let mut diary = LockEventLog::default();
-        diary.note("a", text);
+        diary.note_deadlock("a", text);
         diary.note("a", "joined".into());
         assert_eq!([diary.deadlocks("a").len(), diary.deadlocks("b").len()], [1, 0]);
         (1..LINES_MAX).for_each(|_| diary.note("", "connected".into()));

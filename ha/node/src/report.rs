@@ -10,8 +10,6 @@ use crate::{Cx, MemberStanding, Node, NodeEvent, NodeOutput, View};
 
 /// The maximum number of retained log lines.
 const LINES_MAX: usize = 1000;
-/// The prefix of fencing log lines.
-const FENCE_LOG_PREFIX: &str = "fenced: ";
 
 /// When a member joined.
 #[derive(Clone, Copy, Debug)]
@@ -37,12 +35,10 @@ impl StatusReporter {
     /// Records an output of the node `me`. Call this with every output, in order.
     pub fn follow(&mut self, me: NodeId, unix: u64, output: &NodeOutput) {
         match output {
-            NodeOutput::Log(line) => {
-                if let Some(line) = line.strip_prefix(FENCE_LOG_PREFIX) {
-                    self.lines.push_back(format!("{unix} {line}"));
-                    let surplus = self.lines.len().saturating_sub(LINES_MAX);
-                    self.lines.drain(..surplus);
-                }
+            NodeOutput::FenceLog(line) => {
+                self.lines.push_back(format!("{unix} {line}"));
+                let surplus = self.lines.len().saturating_sub(LINES_MAX);
+                self.lines.drain(..surplus);
             }
             NodeOutput::Event(NodeEvent::View(view)) => self.view(me, unix, view),
             _ => {}

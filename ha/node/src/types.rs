@@ -81,6 +81,8 @@ pub enum NodeOutput {
     Event(NodeEvent),
     /// A log line.
     Log(String),
+    /// A log line of the fencing state machine. [`crate::StatusReporter`] retains these lines.
+    FenceLog(String),
 }
 
 /// A request to a fence device.

@@ -297,7 +297,7 @@ impl Node {
             ha_fence::FenceOutput::Evicted => self.evict("this node was fenced: it gives up its state"),
             ha_fence::FenceOutput::Released => self.depart(cx),
             ha_fence::FenceOutput::Drilled(checks) => self.tell(NodeEvent::Drilled(checks)),
-            ha_fence::FenceOutput::Log(text) => self.log(format!("fenced: {text}")),
+            ha_fence::FenceOutput::Log(text) => self.outputs.push_back(NodeOutput::FenceLog(text)),
         }
     }
 }

@@ -648,6 +648,9 @@ impl ClusterSim {
             NodeOutput::Answer { ticket, result } => self.answered(id, ticket, &result),
             NodeOutput::Event(event) => self.told(id, event),
             NodeOutput::Log(text) => self.trace.say(self.time.now(), format_args!("{id}: {text}")),
+            NodeOutput::FenceLog(text) => {
+                self.trace.say(self.time.now(), format_args!("{id}: fenced: {text}"));
+            }
         }
     }
 
