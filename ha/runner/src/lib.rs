@@ -27,7 +27,7 @@ use ha_engine::Engine;
 use ha_manager::{Catalog, Ledger};
 
 use crate::cluster_snapshot::ClusterSnapshot;
-use crate::session::{LEDGER_PATH, REJOIN_BLOCKED_REASON, RunnerSessionShared, Session};
+use crate::session::{LEDGER_PATH, RunnerSessionShared, Session, SessionStartError};
 
 /// The poll interval while the cluster is unavailable or has no services.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -115,16 +115,16 @@ impl Runner {
                 let result = self.serve(engine, &sight);
                 seen = if result == Ok(false) { version } else { 0 };
                 let mut standing = lock(&self.standing);
-                if let Some(why) = result.as_ref().err().filter(|why| standing.problem.as_ref() != Some(why))
-                {
+                let problem = result.as_ref().err().map(ToString::to_string);
+                if let Some(why) = problem.as_ref().filter(|_| standing.problem != problem) {
                     tracing::error!("services are not run: {why}");
                 }
-                pause = if result.as_ref().is_err_and(|why| why != REJOIN_BLOCKED_REASON) {
+                pause = if matches!(result, Err(SessionStartError::Other(_))) {
                     START_RETRY_DELAY
                 } else {
                     IDLE_POLL_INTERVAL
                 };
-                (standing.session, standing.problem) = (None, result.err());
+                (standing.session, standing.problem) = (None, problem);
                 drop(standing);
                 self.note_configuration(version);
             }
@@ -135,7 +135,7 @@ impl Runner {
     }
 
     /// Runs the manager until the node leaves the group. Returns false if it has no reason to join.
-    fn serve(&self, engine: Arc<Engine>, sight: &ClusterSnapshot) -> Result<bool, String> {
+    fn serve(&self, engine: Arc<Engine>, sight: &ClusterSnapshot) -> Result<bool, SessionStartError> {
         let catalog = Catalog::read(sight.text.as_deref().unwrap_or_default())?;
         let Some(session) = Session::begin(self, engine, sight.me, catalog)? else { return Ok(false) };
         let mut standing = lock(&self.standing);

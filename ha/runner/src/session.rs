@@ -37,9 +37,21 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks for new notices, and the interval at which old ones are logged again.
 const NOTICE_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
-/// Why a node cannot rejoin the group yet after a refused leave.
-pub(crate) const REJOIN_BLOCKED_REASON: &str =
-    "it has given them up, and takes them again once a quorum has heard that";
+/// Why a session did not start.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SessionStartError {
+    /// The node cannot rejoin the group yet after a refused leave.
+    #[error("it has given them up, and takes them again once a quorum has heard that")]
+    RejoinBlocked,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<String> for SessionStartError {
+    fn from(message: String) -> SessionStartError {
+        SessionStartError::Other(message)
+    }
+}
 
 pub(crate) struct RunnerSessionState {
     pub manager: Manager,
@@ -199,7 +211,7 @@ impl<'a> Session<'a> {
         engine: Arc<Engine>,
         me: NodeId,
         catalog: Catalog,
-    ) -> Result<Option<Session<'a>>, String> {
+    ) -> Result<Option<Session<'a>>, SessionStartError> {
         let (ledger_path, kept_path) = (runner.root.join(LEDGER_PATH), runner.root.join(SETTINGS_PATH));
         let ledger: Ledger = state::read(&ledger_path).map_err(|e| e.to_string())?.unwrap_or_default();
         if !catalog.has_services() && ledger.is_empty() {
@@ -212,8 +224,8 @@ impl<'a> Session<'a> {
             .map_err(|e| format!("{e}; take it away, and this node learns it from the others"))?;
         let group =
             engine.join(GROUP, CLUSTER_QUERY_TIMEOUT).map_err(|e| e.to_string())?.map_err(|e| match e {
-                GroupJoinError::Joined(_) => REJOIN_BLOCKED_REASON.to_owned(),
-                e => e.to_string(),
+                GroupJoinError::Joined(_) => SessionStartError::RejoinBlocked,
+                e => SessionStartError::Other(e.to_string()),
             })?;
         let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
         let manager = Manager::new(now, ManagerSetup { me, catalog, kept: kept.unwrap_or_default(), ledger });
