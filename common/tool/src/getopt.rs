@@ -74,6 +74,8 @@ pub struct GetoptResult {
     pub items: Vec<ParsedOption>,
     /// The arguments that are not options.
     pub operands: Vec<String>,
+    /// The last short option that was unknown or lacked its argument, like the C library's `optopt`.
+    pub bad_short_option: Option<char>,
 }
 
 /// Parses `args`. The first is the program's name, which prefixes the error messages.
@@ -87,7 +89,7 @@ pub fn parse(args: &[String], grammar: &OptionSpec) -> GetoptResult {
         } else if let Some(long) = arg.strip_prefix("--") {
             parsed.items.push(long_option(program, long, &mut || rest.next().cloned(), grammar));
         } else if let Some(cluster) = arg.strip_prefix('-').filter(|c| !c.is_empty()) {
-            cluster_options(program, cluster, &mut || rest.next().cloned(), grammar, &mut parsed.items);
+            cluster_options(program, cluster, &mut || rest.next().cloned(), grammar, &mut parsed);
         } else {
             parsed.operands.push(arg.clone());
         }
@@ -137,11 +139,13 @@ fn cluster_options(
     cluster: &str,
     next: &mut dyn FnMut() -> Option<String>,
     grammar: &OptionSpec,
-    items: &mut Vec<ParsedOption>,
+    parsed: &mut GetoptResult,
 ) {
+    let GetoptResult { items, bad_short_option, .. } = parsed;
     let mut chars = cluster.chars();
     while let Some(c) = chars.next() {
         let Some(at) = grammar.short.find(c).filter(|_| c != ':') else {
+            *bad_short_option = Some(c);
             items.push(ParsedOption::Bad(format!("{program}: invalid option -- '{c}'")));
             continue;
         };
@@ -158,7 +162,10 @@ fn cluster_options(
         let value = joined.or_else(next);
         items.push(match value {
             Some(value) => ParsedOption::Option(c, Some(value)),
-            None => ParsedOption::Bad(format!("{program}: option requires an argument -- '{c}'")),
+            None => {
+                *bad_short_option = Some(c);
+                ParsedOption::Bad(format!("{program}: option requires an argument -- '{c}'"))
+            }
         });
         return;
     }
@@ -206,6 +213,12 @@ mod tests {
             [option('o', ""), option('d', ""), option('o', "6"), option('o', "")]
         );
         assert_eq!(read("p --parade --par x").items, [option('X', ""), option('P', "x")]);
+    }
+
+    #[test]
+    fn last_bad_short_option_is_recorded() {
+        let bad = ["p -z -y -d", "p -F", "p -z --zork", "p --tid"].map(|line| read(line).bad_short_option);
+        assert_eq!(bad, [Some('y'), Some('F'), Some('z'), None]);
     }
 
     #[test]

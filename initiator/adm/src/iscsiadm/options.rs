@@ -1,7 +1,7 @@
 //! Parses iscsiadm's options. They are checked in the same order as in open-iscsi, so that both report the same first error.
 
 use initiator_records::VERSION;
-use tool::getopt::{HasArg, JSON, LongOption, OptionSpec, ParsedOption, parse};
+use tool::getopt::{GetoptResult, HasArg, JSON, LongOption, OptionSpec, ParsedOption, parse};
 
 use super::help::HELP;
 use super::portal::PortalArgument;
@@ -167,7 +167,7 @@ pub struct IscsiadmOptions {
 /// Parses the command line. After a usage error, or an option that needs no mode such as `--help`, returns the exit code as the
 /// error.
 pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, AdmExitCode> {
-    let items = parse(args, &GRAMMAR).items;
+    let GetoptResult { items, bad_short_option, .. } = parse(args, &GRAMMAR);
     let mut o = IscsiadmOptions {
         mode: IscsiadmMode::Node,
         op: OperationSet::NONE,
@@ -191,14 +191,12 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
         json: false,
         force: false,
     };
-    let (mut mode, mut kill, mut bad) = (None, None, None);
+    let (mut mode, mut kill) = (None, None);
     let (mut name, mut value) = (None, None);
     for item in &items {
         let (c, argument) = match item {
             ParsedOption::Bad(message) => {
                 t.complain(&format!("{message}\n"));
-                // The C library records the option's letter for a short option or a missing argument.
-                bad = message.split_once("-- '").and_then(|(_, c)| c.chars().next()).or(bad);
                 continue;
             }
             ParsedOption::Option(c, argument) => (*c, argument.clone().unwrap_or_default()),
@@ -222,7 +220,7 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
             o.params.extend(name.take().zip(value.take()));
         }
     }
-    if let Some(c) = bad {
+    if let Some(c) = bad_short_option {
         return Err(invalid(t, &format!("unrecognized character '{c}'")));
     }
     if let Some(priority) = kill {
