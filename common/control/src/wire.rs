@@ -18,6 +18,9 @@ pub struct Failure {
     pub kind: String,
     /// The message, which says what failed, where, and how to correct it.
     pub message: String,
+    /// The version that is already in use, if an update was refused because it is not newer. The previous release does not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub current_version: Option<u64>,
 }
 
 impl Failure {
@@ -32,7 +35,7 @@ impl Failure {
 
     /// Creates a failure of the given `kind`.
     pub fn new(kind: &str, message: impl Into<String>) -> Self {
-        Failure { kind: kind.to_owned(), message: message.into() }
+        Failure { kind: kind.to_owned(), message: message.into(), current_version: None }
     }
 }
 

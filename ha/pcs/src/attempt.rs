@@ -24,6 +24,8 @@ pub struct CommandReport {
 pub enum MessageLevel {
     Plain(String),
     Warning(String),
+    /// A warning that a part of the command was left out of cluster.conf.
+    Omitted(String),
 }
 
 impl CommandReport {
@@ -37,6 +39,10 @@ impl CommandReport {
 
     pub fn warn(&mut self, what: impl Into<String>) {
         self.remarks.push(MessageLevel::Warning(what.into()));
+    }
+
+    pub fn warn_omitted(&mut self, what: impl Into<String>) {
+        self.remarks.push(MessageLevel::Omitted(what.into()));
     }
 
     pub fn tell(&mut self, name: &str, value: Value) {
@@ -101,7 +107,9 @@ impl CommandAttempt<'_> {
         let next = command(&mut work).and_then(|()| work.conclude(text, taken));
         if next.is_err() {
             // The command failed, so its messages about completed steps are no longer true.
-            work.report.remarks.retain(|remark| matches!(remark, MessageLevel::Warning(_)));
+            work.report
+                .remarks
+                .retain(|remark| matches!(remark, MessageLevel::Warning(_) | MessageLevel::Omitted(_)));
             work.report.json.clear();
         }
         AttemptResult { report: work.report, expected: work.expected, next }
@@ -157,7 +165,7 @@ impl CommandAttempt<'_> {
     pub fn passes_over(&mut self, id: &str, what: &str) -> bool {
         let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
         if is_device {
-            self.report.warn(format!(
+            self.report.warn_omitted(format!(
                 "{what} of '{id}' has no effect, and is left out: any node may use a fence device"
             ));
         }

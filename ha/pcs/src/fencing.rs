@@ -96,7 +96,8 @@ impl CommandAttempt<'_> {
             ));
         }
         if has_ops {
-            self.report.warn("op has no effect, and is left out: `plinth fence --drill` tries the devices");
+            self.report
+                .warn_omitted("op has no effect, and is left out: `plinth fence --drill` tries the devices");
         }
         self.set_device(name, agent, given, unfences)
     }
@@ -107,7 +108,7 @@ impl CommandAttempt<'_> {
         let action = take(&mut given, "pcmk_reboot_action");
         given.extend(action.map(|action| ("action".into(), action)));
         for (idle, _) in given.extract_if(.., |(name, _)| name.starts_with("pcmk_")) {
-            self.report.warn(format!(
+            self.report.warn_omitted(format!(
                 "{idle} has no effect, and is left out: nodes are fenced as fence_daemon and the device say"
             ));
         }

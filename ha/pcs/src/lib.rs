@@ -60,7 +60,7 @@ fn run_words(work: &mut CommandAttempt, words: &[String]) -> error::Result {
 }
 
 /// Applies the command `words`, which starts with `pcs` or `crm`, to the cluster.conf `text` as if with `--force`. Returns the
-/// new text and the warnings, or the reason for a refusal.
+/// new text and the warnings about omitted parts of the command, or the reason for a refusal.
 ///
 /// Nothing on the host is read or changed, and only `fence_agent` is consulted about agents.
 pub fn apply(
@@ -71,7 +71,7 @@ pub fn apply(
     let tried =
         CommandAttempt::attempt(text, 0, &FenceAgentsOnly(fence_agent), true, &|work| run_words(work, words));
     let next = tried.next.map_err(sentence)?.map_or_else(|| text.to_owned(), |(next, _)| next);
-    let warning = |remark| if let MessageLevel::Warning(text) = remark { Some(text) } else { None };
+    let warning = |remark| if let MessageLevel::Omitted(text) = remark { Some(text) } else { None };
     Ok((next, tried.report.remarks.into_iter().filter_map(warning).collect()))
 }
 

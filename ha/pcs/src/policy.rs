@@ -41,7 +41,7 @@ impl CommandAttempt<'_> {
         for (name, value) in given {
             match name.as_str() {
                 _ if REPORTED_PROPERTIES.contains(&name.as_str()) => {
-                    self.report.warn(format!("{name} is left out: the cluster says that itself"));
+                    self.report.warn_omitted(format!("{name} is left out: the cluster says that itself"));
                 }
                 "default-resource-stickiness" => {
                     self.report.warn(format!(

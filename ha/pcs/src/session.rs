@@ -63,7 +63,9 @@ impl<'a, 't> Session<'a, 't> {
         for remark in &self.report.remarks[self.told..] {
             self.t.complain(&harmless(&match remark {
                 MessageLevel::Plain(text) => format!("{}{text}\n", self.voice.plain),
-                MessageLevel::Warning(text) => format!("{}{text}\n", self.voice.warning),
+                MessageLevel::Warning(text) | MessageLevel::Omitted(text) => {
+                    format!("{}{text}\n", self.voice.warning)
+                }
             }));
         }
         self.told = self.report.remarks.len();
@@ -88,7 +90,7 @@ impl<'a, 't> Session<'a, 't> {
             for remark in remarks {
                 match remark {
                     MessageLevel::Plain(text) => messages.push(text),
-                    MessageLevel::Warning(text) => warnings.push(text),
+                    MessageLevel::Warning(text) | MessageLevel::Omitted(text) => warnings.push(text),
                 }
             }
             let lists = [("messages", &messages[..]), ("warnings", &warnings), ("errors", errors)];
@@ -319,8 +321,13 @@ fn came_second(failure: &Failure) -> bool {
 
 /// The version that a refusal reports as already used. A failed change also uses up a version.
 fn version_in_use(failure: &Failure) -> u64 {
-    let after = failure.message.split_once("Current config_version ::").map(|(_, after)| after);
-    after.and_then(|after| after.split_whitespace().next()?.parse().ok()).unwrap_or_default()
+    failure.current_version.or_else(|| version_from_previous_release(&failure.message)).unwrap_or_default()
+}
+
+/// Extracts the version from a refusal by a daemon of the previous release, which sends only the text.
+fn version_from_previous_release(message: &str) -> Option<u64> {
+    const RELEASED_TEXT: &str = "Current config_version ::";
+    message.split_once(RELEASED_TEXT)?.1.split_whitespace().next()?.parse().ok()
 }
 
 /// Sleeps for a varying time, so that commands that started together do not retry in lockstep.
@@ -342,4 +349,16 @@ fn lines_beyond<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
         left.get_mut(line.trim()).filter(|count| **count > 0).map(|count| *count -= 1).is_none()
     });
     own
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_in_use_prefers_the_field_to_the_released_text() {
+        let released = Failure::new("not_newer", "Current config_version :: 35\n");
+        assert_eq!(version_in_use(&released), 35);
+        assert_eq!(version_in_use(&Failure { current_version: Some(36), ..released }), 36);
+    }
 }

@@ -222,6 +222,14 @@ impl ConfRejection {
             ConfRejection::Refused(_) | ConfRejection::Unclear(_) => "refused",
         }
     }
+
+    /// The `config_version` that is already in use, if the proposed one is not newer.
+    pub fn current_version(&self) -> Option<u64> {
+        match self {
+            ConfRejection::Text(UpdateError::NotNewer { current, .. }) => Some(*current),
+            _ => None,
+        }
+    }
 }
 
 /// Describes the changes that take effect only at a node's next start.

@@ -123,7 +123,7 @@ impl<'a> ClusterConfBuilder<'a> {
         judge(&alone.text()?)
     }
 
-    /// Applies a pcs command to the draft, and returns its warnings.
+    /// Applies a pcs command to the draft, and returns the warnings about its omitted parts.
     pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>, String> {
         let (text, warnings) =
             ha_pcs::apply(words, &self.draft.text()?, &|agent| self.machine.fence_agent(agent))?;

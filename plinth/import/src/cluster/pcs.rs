@@ -68,8 +68,7 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
             }
             ["pcs", ..] => match builder.pcs(&words) {
                 Ok(warnings) => {
-                    let own = warnings.iter().filter(|warning| warning.contains("is left out"));
-                    own.for_each(|warning| builder.plan.changed(format!("{at}: {warning}")));
+                    warnings.iter().for_each(|warning| builder.plan.changed(format!("{at}: {warning}")));
                 }
                 Err(why) => {
                     builder.plan.lost(format!("{at}: {why}"));

@@ -63,11 +63,7 @@ fn try_to_add(
         ));
     }
     // Problems with the agent itself are reported later, for the whole file.
-    let is_own = |warning: &&String| warning.contains("is left out");
-    warnings
-        .iter()
-        .filter(is_own)
-        .for_each(|warning| builder.plan.changed(format!("fence device {id}: {warning}")));
+    warnings.iter().for_each(|warning| builder.plan.changed(format!("fence device {id}: {warning}")));
     Ok(())
 }
 

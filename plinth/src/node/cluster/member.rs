@@ -327,7 +327,10 @@ impl ClusterMember {
         change: impl FnOnce(&Node) -> Result<String, ConfRejection> + Send + 'static,
     ) -> Result<ConfigureReply, Failure> {
         let result = self.engine()?.configure(CONFIGURE_TIMEOUT, change).map_err(gone)?;
-        result.map(ConfigureReply::from).map_err(|why| Failure::new(why.kind(), why.to_string()))
+        result.map(ConfigureReply::from).map_err(|why| Failure {
+            current_version: why.current_version(),
+            ..Failure::new(why.kind(), why.to_string())
+        })
     }
 
     /// Handles `cluster.*` and `fence.*` requests.
