@@ -74,7 +74,9 @@ pub fn parts(text: &str) -> Vec<HelpElement> {
             entry = Some(at);
         } else if at == 0 && said.ends_with(':') && !said.contains(['<', '[', ',']) {
             let heading = said.trim_end_matches(':');
-            of_words = ["Commands", "Arguments", "Actions"].contains(&heading);
+            // `plinth --help` has several command lists, with headings such as "Commands that replace tgt".
+            of_words =
+                ["Commands", "Arguments", "Actions"].contains(&heading) || heading.starts_with("Commands ");
             parts.push(HelpElement::Heading(heading.to_owned()));
             entry = None;
         } else {
@@ -207,6 +209,20 @@ Options:
         ];
         assert_eq!(parts(text), expected);
         assert_eq!(words("ccs_tool", text).commands, set(&["addfence", "fence_ack_manual", "help"]));
+    }
+
+    #[test]
+    fn commands_are_parsed_from_every_group() {
+        let text = "Commands for setup:\n  demo    run a demo\n\nCommands that replace tgt:\n  tgtadm  manage it\n\nMore.\n";
+        let expected = [
+            HelpElement::Heading("Commands for setup".into()),
+            entry("demo", &["run a demo"]),
+            HelpElement::Heading("Commands that replace tgt".into()),
+            entry("tgtadm", &["manage it"]),
+            HelpElement::Text(vec!["More.".into()]),
+        ];
+        assert_eq!(parts(text), expected);
+        assert_eq!(words("plinth", text).commands, set(&["demo", "tgtadm"]));
     }
 
     #[test]

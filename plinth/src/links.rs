@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 const USAGE: &str = "Usage: plinth links DIR
 
-Makes a link for each of plinth's tools in DIR, which is made if it is missing. In a folder of the PATH there is one for plinth
-itself as well, and none that would hide a tool of an installed Pacemaker.";
+Creates a link in DIR for each compatible command, and creates DIR if it does not exist. If DIR is in the PATH, it also
+creates a link for plinth itself, and skips links that would hide an installed Pacemaker tool.";
 
 /// Pacemaker's tools, which must not be shadowed: Pacemaker may run Plinth's agents, and they must be able to reach it.
 const PACEMAKER_TOOLS: &[&str] = &["pcs", "crm", "crm_mon", "crm_attribute", "crm_master", "crm_node"];
@@ -45,7 +45,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let program = std::env::current_exe()?;
     std::fs::create_dir_all(dir)?;
-    let tools = crate::COMMANDS.iter().filter(|c| c.linked).map(|c| c.name);
+    let tools = crate::command_table::public().filter(|c| c.linked).map(|c| c.name);
     let searched = std::env::var_os("PATH").unwrap_or_default();
     let own = is_searched(dir, &searched).then_some("plinth");
     let mut made = Vec::new();

@@ -76,7 +76,11 @@ fn usage_line_starts_with_the_full_command() {
 fn an_unknown_command_is_named_and_a_file_is_not_replaced_by_a_link() {
     let output = Command::new(PLINTH).arg("frobnicate").output().unwrap();
     assert_eq!(output.status.code(), Some(2));
-    assert!(text(&output).contains("there is no command 'frobnicate'"));
+    assert!(output.stdout.is_empty());
+    assert_eq!(
+        text(&output),
+        "plinth: unknown command 'frobnicate'\nRun 'plinth --help' for a list of commands.\n"
+    );
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("tgtd"), "somebody's").unwrap();
     let refused = Command::new(PLINTH).arg("links").arg(dir.path()).output().unwrap();

@@ -1,0 +1,367 @@
+//! The table of all commands, grouped and ordered as `plinth --help` lists them.
+
+use std::ffi::OsString;
+
+use crate::{commands, ha, iscsi, links, lock_daemons, node, tgtd, unit};
+
+/// A section of `plinth --help`.
+pub struct Group {
+    /// Must start with "Commands " and contain no comma, because packaging/src/help.rs recognizes command lists that way.
+    pub heading: &'static str,
+    pub commands: &'static [Command],
+}
+
+/// A command: its name, its one-line summary, and its entry point, which receives the name and the arguments.
+pub struct Command {
+    pub name: &'static str,
+    pub about: &'static str,
+    /// Whether it gets its own link, like the stock tool that it replaces.
+    pub linked: bool,
+    pub run: Run,
+}
+
+pub type Run = fn(&[OsString]) -> i32;
+
+/// A command that replaces a stock tool and has its own link.
+const fn tool(name: &'static str, about: &'static str, run: Run) -> Command {
+    Command { name, about, linked: true, run }
+}
+
+/// A command that is only called as `plinth NAME`.
+const fn own(name: &'static str, about: &'static str, run: Run) -> Command {
+    Command { name, about, linked: false, run }
+}
+
+/// The command that `plinth lvs` runs if a load balancer subcommand follows. Otherwise, and through its link, `lvs` is lvm2's
+/// command.
+pub const BALANCER: &str = "balancer";
+
+/// The public commands: Plinth's own first, then the compatible tools by the package that they replace.
+pub static GROUPS: &[Group] = &[
+    Group {
+        heading: "Commands for everyday use",
+        commands: &[
+            own("status", "show the node's state and problems", commands::status),
+            own("devices", "list the node's devices", commands::devices),
+            own("explain", "show what backs a device and why its requests are waiting", commands::explain),
+            own("attach", "attach a device, file or remote disk as a block device", commands::attach),
+            own("detach", "remove an attached block device", commands::detach),
+            own("cluster", "create a cluster, or show and explain its state", ha_ctl::cluster),
+            own("replica", "show and explain the state of replicated devices", replicator_ctl::replica),
+            own("web", "show the web UI's address and manage its users", web::main),
+            own("restart", "restart the node daemon if it is safe to do so", commands::restart),
+        ],
+    },
+    Group {
+        heading: "Commands for setup",
+        commands: &[
+            own("demo", "run a demo target or a demo cluster on this host", demo::main),
+            tool("plinthd", "run the node daemon", node::main),
+            own("ha", "set up a highly available iSCSI target on two hosts", ha::main),
+            own("keygen", "generate the cluster key", ha_ctl::keygen),
+            own(
+                "import",
+                "convert a LIO, tgt, DRBD, RHCS, heartbeat or Pacemaker configuration",
+                import::main,
+            ),
+            own("links", "create links for the compatible commands in a directory", links::main),
+        ],
+    },
+    Group {
+        heading: "Commands for storage",
+        commands: &[
+            own("iscsi", "read, write, copy, verify or benchmark an iSCSI LUN", iscsi::main),
+            own("multipath", "show the initiator's disks and their paths", commands::multipath),
+            own("remote", "manage Ceph RBD images and NBD exports", commands::remote),
+            own("unit", "manage clustered LUNs and their stored reservations", unit::main),
+            own(
+                "gfs2",
+                "show the journals, glocks and recovery of mounted file systems",
+                gfs2_ctl::online::status,
+            ),
+            own("backup", "back up a logical volume while it is in use", commands::backup),
+            own("restore", "restore a logical volume from a backup", commands::restore),
+            own("provide", "wait until a device can be mounted, for example at boot", commands::provide),
+        ],
+    },
+    Group {
+        heading: "Commands for clusters and load balancing",
+        commands: &[
+            own(
+                "service",
+                "explain service placement, preview changes, halt or resume services",
+                ha_ctl::service,
+            ),
+            own("fence", "test all fence devices without fencing a node", ha_ctl::fence),
+            own("lock", "run a command under a cluster-wide lock", ha_ctl::lock),
+            own("dlm", "show lockspaces, lock holders and waiters", ha_ctl::dlm),
+            own(BALANCER, "manage the load balancer (also as `plinth lvs status` and so on)", lvs_ctl::lvs),
+        ],
+    },
+    Group {
+        heading: "Commands that replace tgt",
+        commands: &[
+            tool("tgtd", "run only the iSCSI target daemon", tgtd::main),
+            tool("tgtadm", "manage a running iSCSI target", target_ctl::tgtadm),
+            tool("tgt-admin", "apply targets.conf to a running iSCSI target", target_ctl::tgt_admin),
+            tool("tgtimg", "create and inspect image files", target_ctl::tgtimg),
+        ],
+    },
+    Group {
+        heading: "Commands that replace open-iscsi",
+        commands: &[
+            tool(
+                "iscsiadm",
+                "discover iSCSI targets, and manage sessions and node records",
+                initiator_adm::iscsiadm,
+            ),
+            tool("iscsi-iname", "generate an iSCSI initiator name", initiator_adm::iscsi_iname),
+        ],
+    },
+    Group {
+        heading: "Commands that replace drbd-utils",
+        commands: &[
+            tool("drbdadm", "manage the replicated devices defined in drbd.conf", replicator_ctl::drbdadm),
+            tool(
+                "drbdsetup",
+                "configure replicated devices directly, without drbd.conf",
+                replicator_ctl::drbdsetup,
+            ),
+            tool(
+                "drbdmeta",
+                "create, inspect and modify the metadata of replicated devices",
+                replicator_ctl::drbdmeta,
+            ),
+        ],
+    },
+    Group {
+        heading: "Commands that replace lvm2",
+        commands: &[
+            tool("pvchange", "change attributes of physical volumes", clvm_ctl::pvchange),
+            tool("pvck", "check and dump the metadata of physical volumes", clvm_ctl::pvck),
+            tool("pvcreate", "initialize devices as physical volumes", clvm_ctl::pvcreate),
+            tool("pvdisplay", "show details of physical volumes", clvm_ctl::pvdisplay),
+            tool("pvmove", "move extents to other physical volumes while they are in use", clvm_ctl::pvmove),
+            tool("pvremove", "remove the LVM label from physical volumes", clvm_ctl::pvremove),
+            tool("pvresize", "resize physical volumes to match their devices", clvm_ctl::pvresize),
+            tool("pvs", "report information about physical volumes", clvm_ctl::pvs),
+            tool("pvscan", "list physical volumes", clvm_ctl::pvscan),
+            tool("vgcfgbackup", "back up volume group metadata to files", clvm_ctl::vgcfgbackup),
+            tool("vgcfgrestore", "restore volume group metadata from a backup", clvm_ctl::vgcfgrestore),
+            tool(
+                "vgchange",
+                "change attributes of volume groups, activate or deactivate them",
+                clvm_ctl::vgchange,
+            ),
+            tool("vgck", "check the consistency of volume groups", clvm_ctl::vgck),
+            tool("vgcreate", "create a volume group", clvm_ctl::vgcreate),
+            tool("vgdisplay", "show details of volume groups", clvm_ctl::vgdisplay),
+            tool("vgexport", "export volume groups so that another host can import them", clvm_ctl::vgexport),
+            tool("vgextend", "add physical volumes to a volume group", clvm_ctl::vgextend),
+            tool("vgimport", "import exported volume groups", clvm_ctl::vgimport),
+            tool("vgreduce", "remove physical volumes from a volume group", clvm_ctl::vgreduce),
+            tool("vgremove", "remove volume groups", clvm_ctl::vgremove),
+            tool("vgrename", "rename a volume group", clvm_ctl::vgrename),
+            tool("vgs", "report information about volume groups", clvm_ctl::vgs),
+            tool("vgscan", "list volume groups", clvm_ctl::vgscan),
+            tool(
+                "lvchange",
+                "change attributes of logical volumes, activate or deactivate them",
+                clvm_ctl::lvchange,
+            ),
+            tool("lvconvert", "add or remove mirror images, or merge snapshots", clvm_ctl::lvconvert),
+            tool("lvcreate", "create a logical volume", clvm_ctl::lvcreate),
+            tool("lvdisplay", "show details of logical volumes", clvm_ctl::lvdisplay),
+            tool("lvextend", "increase the size of a logical volume", clvm_ctl::lvextend),
+            tool("lvreduce", "reduce the size of a logical volume", clvm_ctl::lvreduce),
+            tool("lvremove", "remove logical volumes", clvm_ctl::lvremove),
+            tool("lvrename", "rename a logical volume", clvm_ctl::lvrename),
+            tool("lvresize", "resize a logical volume", clvm_ctl::lvresize),
+            tool("lvs", "report information about logical volumes", clvm_ctl::lvs),
+            tool("lvscan", "list logical volumes", clvm_ctl::lvscan),
+            tool("lvm", "run an LVM command or the LVM shell", clvm_ctl::lvm),
+            tool("lvmconf", "set the locking type in lvm.conf", clvm_ctl::lvmconf),
+            tool("lvmconfig", "show the LVM configuration", clvm_ctl::lvmconfig),
+            tool("lvmdevices", "list the devices that LVM scans", clvm_ctl::lvmdevices),
+            tool("clvmd", "run a placeholder process for programs that check for clvmd", lock_daemons::clvmd),
+            tool(
+                "lvmlockd",
+                "run a placeholder process for programs that check for lvmlockd",
+                lock_daemons::lvmlockd,
+            ),
+        ],
+    },
+    Group {
+        heading: "Commands that replace gfs2-utils",
+        commands: &[
+            tool("mkfs.gfs2", "create a GFS2 file system", gfs2_ctl::mkfs),
+            tool("fsck.gfs2", "check and repair an unmounted GFS2 file system", gfs2_ctl::fsck),
+            tool(
+                "gfs2_fsck",
+                "check and repair a GFS2 file system (older name of fsck.gfs2)",
+                gfs2_ctl::gfs2_fsck,
+            ),
+            tool("tunegfs2", "show or change the superblock of a GFS2 file system", gfs2_ctl::tunegfs2),
+            tool("gfs2_edit", "print the on-disk structures of a GFS2 file system", gfs2_ctl::gfs2_edit),
+            tool(
+                "gfs2_tool",
+                "inspect or freeze a GFS2 file system, and show glock holders",
+                gfs2_ctl::online::tool,
+            ),
+            tool("gfs2_grow", "grow a mounted GFS2 file system to fill its device", gfs2_ctl::online::grow),
+            tool(
+                "gfs2_jadd",
+                "add journals so that more nodes can mount a GFS2 file system",
+                gfs2_ctl::online::jadd,
+            ),
+            tool("gfs2_quota", "show and set quotas on a mounted GFS2 file system", gfs2_ctl::online::quota),
+            tool("mount.gfs2", "mount a GFS2 file system (helper for mount)", gfs2_ctl::online::mount),
+            tool(
+                "mount.fuse.gfs2",
+                "mount or remount a file system of type fuse.gfs2 (helper for mount)",
+                gfs2_ctl::online::mount,
+            ),
+            tool(
+                "umount.fuse.gfs2",
+                "unmount a GFS2 file system and wait until it closes (helper for umount)",
+                gfs2_ctl::online::umount,
+            ),
+        ],
+    },
+    Group {
+        heading: "Commands that replace cman and dlm",
+        commands: &[
+            tool("cman_tool", "join or leave the cluster, and show its membership", ha_ctl::cman_tool),
+            tool("ccs_tool", "edit the cluster configuration", ha_ctl::ccs_tool),
+            tool("ccs_config_validate", "validate the cluster configuration", ha_ctl::ccs_config_validate),
+            tool("mkqdisk", "create and list quorum disks", ha_ctl::mkqdisk),
+            tool("fence_tool", "show and manage the fence domain", ha_ctl::fence_tool),
+            tool("fence_node", "fence a node immediately", ha_ctl::fence_node),
+            tool(
+                "fence_ack_manual",
+                "confirm that a failed node has been powered off manually",
+                ha_ctl::fence_ack_manual,
+            ),
+            tool("dlm_tool", "show the cluster's lockspaces and locks", ha_ctl::dlm_tool),
+        ],
+    },
+    Group {
+        heading: "Commands that replace rgmanager",
+        commands: &[
+            tool("clustat", "show the status of cluster members and services", ha_ctl::clustat),
+            tool("clusvcadm", "enable, disable, relocate or freeze services", ha_ctl::clusvcadm),
+            tool("rg_test", "check the services in a cluster configuration", ha_ctl::rg_test),
+        ],
+    },
+    Group {
+        heading: "Commands that replace pcs and crmsh",
+        commands: &[
+            tool("pcs", "configure and manage cluster resources with pcs syntax", ha_pcs::pcs),
+            tool("crm", "configure and manage cluster resources with crmsh syntax", ha_pcs::crm),
+        ],
+    },
+    Group {
+        heading: "Commands that replace Pacemaker's tools",
+        commands: &[
+            tool("crm_mon", "show the status of cluster nodes and resources", ha_ctl::crm_mon),
+            tool(
+                "crm_attribute",
+                "get or set a node's promotion score (for resource agents)",
+                ha_ctl::crm_attribute,
+            ),
+            tool(
+                "crm_master",
+                "get or set a promotion score (older form of crm_attribute)",
+                ha_ctl::crm_master,
+            ),
+            tool("crm_node", "show the names of cluster nodes (for resource agents)", ha_ctl::crm_node),
+        ],
+    },
+    Group {
+        heading: "Commands that replace ipvsadm",
+        commands: &[
+            tool("ipvsadm", "manage and list the load balancer's virtual server table", lvs_ctl::ipvsadm),
+            tool("ipvsadm-save", "print the virtual server table as rules", lvs_ctl::ipvsadm_save),
+            tool(
+                "ipvsadm-restore",
+                "restore the virtual server table from saved rules",
+                lvs_ctl::ipvsadm_restore,
+            ),
+        ],
+    },
+    Group {
+        heading: "Commands for use by Pacemaker",
+        commands: &[
+            own(
+                "ocf-drbd",
+                "run the resource agent ocf:plinth:drbd for replicated devices",
+                replicator_ctl::agent,
+            ),
+            own(
+                "ocf-filesystem",
+                "run the resource agent ocf:plinth:Filesystem for file systems",
+                gfs2_ctl::agent::main,
+            ),
+            own(
+                "dmsetup",
+                "report active logical volumes to the LVM-activate resource agent",
+                clvm_ctl::dmsetup,
+            ),
+        ],
+    },
+];
+
+/// Internal helpers of the node daemon and the demo. They are never listed or suggested.
+static INTERNAL: &[Command] = &[
+    own(attach::helper::COMMAND, "", attach::helper::main),
+    own(demo::init::COMMAND, "", demo::init::main),
+    own(clvm_backup::freeze::COMMAND, "", clvm_backup::freeze::main),
+    own(gfs2_fs::invalidator::COMMAND, "", gfs2_fs::invalidator::main),
+];
+
+/// Returns the commands that `plinth --help` lists.
+pub fn public() -> impl Iterator<Item = &'static Command> {
+    GROUPS.iter().flat_map(|group| group.commands)
+}
+
+/// Looks up a public or internal command.
+pub fn find(name: &str) -> Option<&'static Command> {
+    public().chain(INTERNAL).find(|command| command.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_command_is_defined_once_and_can_be_found() {
+        let mut seen = BTreeSet::new();
+        for command in public().chain(INTERNAL) {
+            assert!(seen.insert(command.name), "{} is defined twice", command.name);
+            assert!(find(command.name).is_some(), "{}", command.name);
+        }
+    }
+
+    #[test]
+    fn compatible_tools_are_grouped_by_package() {
+        for group in GROUPS {
+            let replaces_package = group.heading.starts_with("Commands that replace ");
+            // The node daemon has a link although it replaces no stock tool.
+            for command in group.commands.iter().filter(|command| command.name != "plinthd") {
+                assert_eq!(command.linked, replaces_package, "{}", command.name);
+            }
+        }
+    }
+
+    #[test]
+    fn internal_commands_are_not_listed_or_suggested() {
+        let help = crate::help::text();
+        for command in INTERNAL {
+            assert!(!help.contains(&format!("\n  {} ", command.name)), "{}", command.name);
+            let error = crate::help::unknown_command(&format!("{}x", command.name));
+            assert!(!error.contains(&format!("'{}'", command.name)), "{error}");
+        }
+    }
+}
