@@ -47,16 +47,16 @@ fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
     std::fs::create_dir_all(dir)?;
     let tools = crate::command_table::public().filter(|c| c.linked).map(|c| c.name);
     let searched = std::env::var_os("PATH").unwrap_or_default();
-    let own = is_searched(dir, &searched).then_some("plinth");
+    let own = is_in_search_path(dir, &searched).then_some("plinth");
     let mut made = Vec::new();
     for name in own.into_iter().chain(tools) {
         let path = dir.join(name);
         let explain = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", path.display()));
-        if leads_to_lvm2(&path, &program) {
+        if is_lvm2_tool(&path, &program) {
             eprintln!("plinth links: {} is lvm2's, and stays", path.display());
             continue;
         }
-        if let Some(theirs) = own.and_then(|_| pacemakers(name, &searched)) {
+        if let Some(theirs) = own.and_then(|_| find_pacemaker_tool(name, &searched)) {
             eprintln!(
                 "plinth links: {} is Pacemaker's, and is not hidden; ours is `plinth {name}`",
                 theirs.display()
@@ -83,19 +83,19 @@ fn make(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Whether `path` is one of lvm2's tools. They are links to a single program, which the host needs in order to boot.
-fn leads_to_lvm2(path: &Path, program: &Path) -> bool {
+fn is_lvm2_tool(path: &Path, program: &Path) -> bool {
     path.canonicalize().is_ok_and(|real| real != *program && real.file_name() == Some(OsStr::new("lvm")))
 }
 
 /// Finds Pacemaker's own tool of this name in `path`. It is a regular file, whereas Plinth's tools are links.
-fn pacemakers(name: &str, path: &OsStr) -> Option<PathBuf> {
+fn find_pacemaker_tool(name: &str, path: &OsStr) -> Option<PathBuf> {
     let mut all =
         std::env::split_paths(path).map(|dir| dir.join(name)).filter(|_| PACEMAKER_TOOLS.contains(&name));
     all.find(|file| file.symlink_metadata().is_ok_and(|meta| meta.is_file()))
 }
 
 /// Whether a shell with this `PATH` finds programs in `dir`.
-fn is_searched(dir: &Path, path: &OsStr) -> bool {
+fn is_in_search_path(dir: &Path, path: &OsStr) -> bool {
     let real = |p: &Path| p.canonicalize().ok();
     real(dir).is_some_and(|dir| std::env::split_paths(path).any(|p| real(&p).as_ref() == Some(&dir)))
 }
@@ -111,8 +111,8 @@ mod tests {
         std::fs::create_dir(&bin).unwrap();
         symlink(&bin, &other).unwrap();
         let path = std::env::join_paths([Path::new("/nosuch"), &other]).unwrap();
-        assert!(is_searched(&bin, &path));
-        assert!(!is_searched(dir.path(), &path));
+        assert!(is_in_search_path(&bin, &path));
+        assert!(!is_in_search_path(dir.path(), &path));
     }
 
     #[test]
@@ -120,7 +120,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         ["crm_mon", "tgtadm"].iter().for_each(|name| std::fs::write(dir.path().join(name), "").unwrap());
         symlink(dir.path().join("tgtadm"), dir.path().join("pcs")).unwrap();
-        let found = ["crm_mon", "tgtadm", "pcs", "crm"].map(|name| pacemakers(name, dir.path().as_os_str()));
+        let found =
+            ["crm_mon", "tgtadm", "pcs", "crm"].map(|name| find_pacemaker_tool(name, dir.path().as_os_str()));
         assert_eq!(found, [Some(dir.path().join("crm_mon")), None, None, None]);
     }
 
@@ -131,9 +132,9 @@ mod tests {
         std::fs::write(&lvm, "").unwrap();
         std::fs::write(&own, "").unwrap();
         symlink(&lvm, &pvs).unwrap();
-        assert!(leads_to_lvm2(&lvm, &own) && leads_to_lvm2(&pvs, &own));
+        assert!(is_lvm2_tool(&lvm, &own) && is_lvm2_tool(&pvs, &own));
         std::fs::remove_file(&pvs).unwrap();
         symlink(&own, &pvs).unwrap();
-        assert!(!leads_to_lvm2(&pvs, &own) && !leads_to_lvm2(&dir.path().join("vgs"), &own));
+        assert!(!is_lvm2_tool(&pvs, &own) && !is_lvm2_tool(&dir.path().join("vgs"), &own));
     }
 }

@@ -17,8 +17,8 @@ use tool::Progress;
 use tool::size::Size;
 
 use crate::api::{BACKUP, BackupPrepared, BackupRequest, PIECE_BYTES, VolumeName};
-use crate::data_socket::{DataConnection, converse};
-use crate::description::{ImageDescription, VERSION, beside, hex, sum_line};
+use crate::data_socket::{DataConnection, run_exchange};
+use crate::description::{ImageDescription, VERSION, beside, checksum_line, hex};
 use crate::freeze::FreezeGuard;
 use crate::image::{self, SparseImage, folder};
 use crate::output_paths::OutputPaths;
@@ -85,7 +85,7 @@ impl BackupArgs {
     pub fn run(&self, root: &Root, quiet: bool) -> Result<BackupSummary> {
         let began = Instant::now();
         let (name, system) = source::find(root, &self.from)?;
-        self.check_places(system.as_ref())?;
+        self.check_output_paths(system.as_ref())?;
         let system = system.filter(|_| !self.no_freeze);
         let mounted = match &system {
             None if !self.no_freeze => MountScope::Nowhere,
@@ -110,7 +110,7 @@ impl BackupArgs {
         };
         let wish = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
         let work = |line| self.receive(line, (root, &name, system.as_ref()), quiet, &mut write);
-        let (made, remarks) = converse(root, BACKUP, &wish, work)?;
+        let (made, remarks) = run_exchange(root, BACKUP, &wish, work)?;
         if let Some(image) = image {
             self.keep(image, &made.description, quiet).with_context(writing)?;
         } else {
@@ -131,7 +131,7 @@ impl BackupArgs {
     }
 
     /// Checks the output paths up front, so that the backup does not fail hours later.
-    fn check_places(&self, system: Option<&SourceFileSystem>) -> Result<()> {
+    fn check_output_paths(&self, system: Option<&SourceFileSystem>) -> Result<()> {
         self.names().check()?;
         for path in self.description.iter().chain((!self.is_streamed()).then_some(&self.to)) {
             let shown = path.display();
@@ -162,7 +162,7 @@ impl BackupArgs {
         let began = Instant::now();
         let frozen = system.map(|system| FreezeGuard::new(root, system)).transpose()?;
         line.go()?;
-        line.await_go()?;
+        line.await_start_signal()?;
         let frozen_seconds =
             frozen.map(FreezeGuard::thaw).transpose()?.map(|()| began.elapsed().as_secs_f64());
         let (taken, progress) = (tool::time::now(), Progress::bytes(Some(bytes), quiet));
@@ -208,7 +208,7 @@ impl BackupArgs {
             file.append(text).and_then(|()| file.sync()).map(|()| (file, path.to_owned()))
         };
         let name = self.to.file_name().unwrap_or_default().as_bytes();
-        let mut all = vec![small(&beside(&self.to, ".sha256"), &sum_line(&about.sha256, name))?];
+        let mut all = vec![small(&beside(&self.to, ".sha256"), &checksum_line(&about.sha256, name))?];
         let path = self.description.clone().unwrap_or_else(|| beside(&self.to, ".json"));
         let description =
             small(&path, about.text()?.as_bytes()).with_context(|| path.display().to_string())?;

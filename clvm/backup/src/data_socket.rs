@@ -49,13 +49,13 @@ impl DataConnection {
         self.send(&[PROCEED_BYTE])
     }
 
-    pub fn await_go(&mut self) -> Result<()> {
+    pub fn await_start_signal(&mut self) -> Result<()> {
         self.receive(&mut [0])
     }
 }
 
 /// Sends the request `op` and runs `work` on its data socket. Returns the result of `work` and the daemon's warnings.
-pub fn converse<T>(
+pub fn run_exchange<T>(
     root: &Root,
     op: &str,
     body: &impl Serialize,

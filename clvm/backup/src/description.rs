@@ -78,7 +78,7 @@ pub fn beside(image: &Path, end: &str) -> PathBuf {
 }
 
 /// Returns the line that `sha256sum NAME` would print.
-pub fn sum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
+pub fn checksum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
     let escape = |byte: &u8| match byte {
         b'\\' => b"\\\\".to_vec(),
         b'\n' => b"\\n".to_vec(),
@@ -90,7 +90,7 @@ pub fn sum_line(sha256: &str, name: &[u8]) -> Vec<u8> {
     [format!("{mark}{sha256}  ").as_bytes(), &escaped, b"\n"].concat()
 }
 
-fn parse_sum(text: &[u8]) -> Result<String> {
+fn parse_checksum(text: &[u8]) -> Result<String> {
     let text = String::from_utf8_lossy(text);
     ensure!(text.lines().count() == 1, "one line of sha256sum would be right");
     checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default())
@@ -98,8 +98,8 @@ fn parse_sum(text: &[u8]) -> Result<String> {
 }
 
 /// Reads the checksum from a file in `sha256sum` format.
-pub fn read_sum(path: &Path) -> Result<String> {
-    small(path).and_then(|text| parse_sum(&text)).with_context(|| path.display().to_string())
+pub fn read_checksum(path: &Path) -> Result<String> {
+    small(path).and_then(|text| parse_checksum(&text)).with_context(|| path.display().to_string())
 }
 
 /// Fuzzes the parsers of the description file and the checksum file.
@@ -109,8 +109,8 @@ pub fn fuzz(bytes: &[u8]) {
         let again = description.text().and_then(|text| ImageDescription::parse(text.as_bytes()));
         assert_eq!(again.ok(), Some(description));
     }
-    if let Ok(sum) = parse_sum(bytes) {
-        assert_eq!(parse_sum(&sum_line(&sum, bytes)).ok(), Some(sum));
+    if let Ok(sum) = parse_checksum(bytes) {
+        assert_eq!(parse_checksum(&checksum_line(&sum, bytes)).ok(), Some(sum));
     }
 }
 
@@ -125,5 +125,5 @@ fn description_rejects_unknown_version_but_allows_extra_fields() {
     assert_eq!(parse(text(1, &"A".repeat(64))).map(|it| it.sha256), Ok("a".repeat(64)));
     assert!(parse(text(2, &"a".repeat(64))).is_err_and(|e| e.contains("version 2")));
     assert!(parse(text(1, "abc")).is_err_and(|e| e.contains("64")));
-    assert_eq!(sum_line("00", b"a\\b\n"), b"\\00  a\\\\b\\n\n");
+    assert_eq!(checksum_line("00", b"a\\b\n"), b"\\00  a\\\\b\\n\n");
 }

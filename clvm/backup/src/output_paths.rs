@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 
-use crate::description::{ImageDescription, beside, read_sum};
+use crate::description::{ImageDescription, beside, read_checksum};
 
 /// The output paths of a backup.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl OutputPaths<'_> {
         let (sum, about) = (beside(image, ".sha256"), beside(image, ".json"));
         let is_own = self.description.is_none_or(|path| path != image && path != sum);
         ensure!(is_own, "the description needs a file of its own");
-        check(&sum, sum.is_file() && read_sum(&sum).is_ok())?;
+        check(&sum, sum.is_file() && read_checksum(&sum).is_ok())?;
         if self.description.is_some() { Ok(()) } else { check(&about, is_description(&about)) }
     }
 

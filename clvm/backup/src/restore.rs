@@ -11,8 +11,8 @@ use serde::Serialize;
 use tool::Progress;
 
 use crate::api::{PIECE_BYTES, RESTORE, RestoreRequest, VolumeName};
-use crate::data_socket::converse;
-use crate::description::{ImageDescription, beside, checksum, read_sum};
+use crate::data_socket::run_exchange;
+use crate::description::{ImageDescription, beside, checksum, read_checksum};
 use crate::image::{self, SparseImage};
 
 /// The timeout of the trial request. The daemon may have to wait for a failed node.
@@ -112,8 +112,8 @@ impl RestoreArgs {
         );
         let wish =
             RestoreRequest { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..wish };
-        let ((), remarks) = converse(root, RESTORE, &wish, |mut line| {
-            line.await_go()?;
+        let ((), remarks) = run_exchange(root, RESTORE, &wish, |mut line| {
+            line.await_start_signal()?;
             let partly =
                 || format!("{} is written in part, and of no use until it is restored again", self.to);
             let sent = image::read(file, bytes, quiet, |piece| line.send(piece)).with_context(partly)?;
@@ -132,7 +132,7 @@ impl RestoreArgs {
         let there = |end| Some(beside(&self.from, end)).filter(|path| !self.is_streamed() && path.exists());
         match (self.description.clone().or_else(|| there(".json")), there(".sha256")) {
             (Some(path), _) => ImageDescription::read(&path).map(|about| (about.sha256.clone(), Some(about))),
-            (None, Some(path)) => Ok((read_sum(&path)?, None)),
+            (None, Some(path)) => Ok((read_checksum(&path)?, None)),
             (None, None) => bail!(
                 "the checksum of {} is not known: name it by --description or --sha256",
                 self.from.display()

@@ -92,7 +92,7 @@ pub(crate) enum BroadcastMessage {
 impl VolumeTask {
     /// Whether the task must run without waiting for a volume change in progress on this node. That change may itself be waiting
     /// for other nodes to run such a task.
-    pub fn is_prompt(&self) -> bool {
+    pub fn bypasses_change_lock(&self) -> bool {
         matches!(
             self,
             VolumeTask::Suspend { .. }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use base::random::{Entropy, SeededRandom};
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use ha_node::group::{GroupEvent, GroupMembers};
-use world::{caught, each_seed};
+use world::{catch_panic, each_seed};
 
 use super::*;
 
@@ -278,7 +278,7 @@ fn change_reaches_all_nodes_before_io_resumes() {
 #[test]
 fn simulator_detects_every_mutation() {
     for wrong in [Mutation::Unfenced, Mutation::Unasked, Mutation::Early] {
-        assert!((0..300).any(|seed| caught(|| run(seed, wrong)).is_err()), "{wrong:?}");
+        assert!((0..300).any(|seed| catch_panic(|| run(seed, wrong)).is_err()), "{wrong:?}");
     }
 }
 

@@ -54,8 +54,9 @@ pub fn change(
         let lvs = with_snapshots(group, lvs);
         // Include inactive LVs: they may be active on another node, or the daemon may be waiting to reactivate them.
         deactivate(session, world, group, &lvs)?;
-        let mapped =
-            lvs.iter().filter(|name| group.lv(name).is_some_and(|lv| world.states.is_in_kernel(group, lv)));
+        let mapped = lvs
+            .iter()
+            .filter(|name| group.lv(name).is_some_and(|lv| world.states.is_active_in_dm(group, lv)));
         let lines: Vec<String> =
             mapped.map(|lv| clvm_store::device_mapper::refusal(&group.name, lv)).collect();
         return if lines.is_empty() { Ok(()) } else { Err(CommandError { code: 5, lines }) };
@@ -133,14 +134,14 @@ fn warn_of_unused_devices_file(session: &mut CommandSession<'_, '_>) {
     let is_decided = session.conf.set().iter().any(|(name, _)| name == "devices/use_devicesfile");
     if !is_decided && !session.given.has_any(&["devicesfile", "devices"]) && path.exists() {
         let path = path.display();
-        session.warn_later(&format!(
+        session.defer_warning(&format!(
             "WARNING: {path} is ignored. Set devices/use_devicesfile = 1 in lvm.conf to use it."
         ));
     }
 }
 
 /// The error for a deactivation while the daemon is unresponsive.
-pub fn not_deactivated(why: &str) -> CommandError {
+pub fn deactivation_error(why: &str) -> CommandError {
     CommandError::failed(format!(
         "Cannot deactivate volumes: {why}. They may still be active; check `plinth status`, and try again."
     ))
@@ -156,8 +157,8 @@ fn is_meant(
     let is_skipped = lv.flags.has(&Flags::ACTIVATION_SKIP) && !session.given.has("ignoreactivationskip");
     let is_automatic = !lv.flags.has(&Flags::NOAUTOACTIVATE) && !group.flags.has(&Flags::NOAUTOACTIVATE);
     // The COW store of a merging snapshot is part of its origin.
-    let is_merging =
-        clvm_volume::snapshot::of_store(group, &lv.name).is_some_and(|snapshot| snapshot.is_merging);
+    let is_merging = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name)
+        .is_some_and(|snapshot| snapshot.is_merging);
     !is_skipped && !is_merging && (wanted != ActivateArg::Automatic || is_automatic)
 }
 
@@ -185,7 +186,7 @@ pub fn activate(
     group: &VolumeGroup,
     lvs: &[String],
 ) -> CommandResult {
-    let share = match (session.given.value("activate"), is_by_node(group)) {
+    let share = match (session.given.value("activate"), is_activated_per_node(group)) {
         (Some("ey"), _) => ClusterActivation::Exclusive,
         (Some("sy"), true) => {
             if let Some(name) = lvs.iter().find(|name| !clvm_engine::can_be_shared(group, name)) {
@@ -206,7 +207,7 @@ pub fn activate(
 }
 
 /// Whether activation works as with lvmlockd: each node activates and deactivates for itself, exclusively unless `-asy` is given.
-pub fn is_by_node(group: &VolumeGroup) -> bool {
+pub fn is_activated_per_node(group: &VolumeGroup) -> bool {
     group.is_shared() && !group.flags.has(&Flags::CLUSTERED)
 }
 
@@ -261,7 +262,7 @@ pub fn activate_as(
     let mut done = Ok(());
     for lv in lvs {
         if let Err(fail) = ask(&ActivateRequest { volumes: vec![lv.clone()], ..body.clone() }) {
-            done = Err(session.say_fail(fail));
+            done = Err(session.print_failure(fail));
         }
     }
     done
@@ -312,9 +313,9 @@ pub fn deactivate(
     match &world.states.daemon {
         DaemonState::Runs(_) => {}
         DaemonState::Unasked => return Ok(()),
-        DaemonState::Silent(why) => return Err(not_deactivated(why)),
+        DaemonState::Silent(why) => return Err(deactivation_error(why)),
         DaemonState::Absent => {
-            let forgotten = clvm_engine::forget_saved(&session.t.root, group, lvs);
+            let forgotten = clvm_engine::deactivate_persisted(&session.t.root, group, lvs);
             return forgotten.map_err(|e| {
                 CommandError::failed(format!("The next node daemon would activate the volumes again: {e}"))
             });

@@ -25,7 +25,7 @@ pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Replaces /dev/disk aliases in the operands with the imported disk's primary name, which is the only name of its PV. Extent
 /// ranges are preserved.
-pub fn name_disks(root: &Root, operands: &mut [String]) {
+pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
     #[derive(serde::Deserialize)]
     struct Known {
         name: String,
@@ -73,7 +73,7 @@ impl DaemonState {
         root: &Root,
     ) -> Result<(DaemonState, Vec<ActiveVolume>, Vec<api::CandidateDevice>), CallError> {
         let ask = || -> Result<_, CallError> {
-            let mut client = ControlClient::connect_to_view(root)?;
+            let mut client = ControlClient::connect_read_only(root)?;
             let active = client.call(api::LIST, &(), STATUS_TIMEOUT)?;
             Ok((active, client.call(api::DEVICES, &(), STATUS_TIMEOUT)?))
         };
@@ -183,7 +183,7 @@ impl Device for DaemonDevice {
     }
 
     fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
-        let mut client = ControlClient::connect_to_view(&self.root).map_err(io_error)?;
+        let mut client = ControlClient::connect_read_only(&self.root).map_err(io_error)?;
         let mut at = offset;
         for part in bytes.chunks_mut(PIECE_BYTES_MAX as usize) {
             let wanted = self.piece(at, part.len() as u64, String::new());

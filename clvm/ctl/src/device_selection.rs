@@ -43,8 +43,8 @@ impl CommandSession<'_, '_> {
     ///
     /// # Errors
     /// The settings are invalid.
-    pub fn name_disks(&mut self) -> CommandResult {
-        daemon::name_disks(&self.t.root, &mut self.given.operands);
+    pub fn canonicalize_disk_names(&mut self) -> CommandResult {
+        daemon::canonicalize_disk_names(&self.t.root, &mut self.given.operands);
         let Some(first) = first_pv_operand(self.command.name) else { return Ok(()) };
         let is_path = |operand: &str| ["/", "./", "../"].iter().any(|start| operand.starts_with(start));
         if !self.given.operands.iter().skip(first).any(|operand| is_path(operand)) {
@@ -90,7 +90,7 @@ impl CommandSession<'_, '_> {
     /// # Errors
     /// The settings are invalid, or the command needs the activation state and the daemon does not respond.
     pub fn look(&mut self) -> CommandResult<Inventory> {
-        self.begin_talk();
+        self.print_initial_notices();
         let asks = self.given.is_yes("driverloaded") != Some(false);
         if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
             // Add each remote disk that will become a PV to the node's devices.
@@ -105,7 +105,7 @@ impl CommandSession<'_, '_> {
         };
         if let DaemonState::Silent(why) = &daemon {
             if crate::inaccessible_vgs::is_leaving(self) {
-                return Err(crate::activate::not_deactivated(why));
+                return Err(crate::activate::deactivation_error(why));
             }
             self.warn(&format!("WARNING: Nobody knows which volumes are active: {why}."));
         }
@@ -142,7 +142,7 @@ impl CommandSession<'_, '_> {
             };
             passed_over.extend(looked.unlisted.iter().map(|name| (name.clone(), why(name))));
         }
-        self.tell_smaller(&looked);
+        self.warn_undersized_devices(&looked);
         let left = if daemon.runs() { Vec::new() } else { attachments };
         Ok(Inventory { looked, states: ActivationStates::of(daemon, active, left), passed_over })
     }
@@ -155,7 +155,7 @@ impl CommandSession<'_, '_> {
     ) -> CommandResult<DeviceSelection> {
         let mut only: Vec<String> =
             self.given.values("devices").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
-        daemon::name_disks(&self.t.root, &mut only);
+        daemon::canonicalize_disk_names(&self.t.root, &mut only);
         let filters = DeviceFilter::of(&self.conf)?;
         let volumes: HashSet<String> =
             active.iter().map(|lv| format!("/dev/{}/{}", lv.group, lv.name)).collect();

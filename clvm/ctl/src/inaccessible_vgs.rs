@@ -32,7 +32,7 @@ pub fn leave(session: &mut CommandSession<'_, '_>, group: &str, lv: Option<&str>
             Some(Ok(()))
         }
         Err(CallError::Refused(failure)) if failure.kind == Failure::BUSY => {
-            Some(Err(session.say_fail(CommandError::failed(failure.message))))
+            Some(Err(session.print_failure(CommandError::failed(failure.message))))
         }
         _ => None,
     }

@@ -71,13 +71,13 @@ impl ActivationStates {
     }
 
     /// Whether the LV is active in device-mapper.
-    pub fn is_in_kernel(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
+    pub fn is_active_in_dm(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
         self.kernel.has(group.uuid, lv.uuid)
     }
 
     /// Whether the LV is active in the daemon or in device-mapper, or is still attached.
     pub fn is_active(&self, group: &VolumeGroup, lv: &LogicalVolume) -> bool {
-        self.active(lv).is_some() || self.is_in_kernel(group, lv) || self.left(group, lv).is_some()
+        self.active(lv).is_some() || self.is_active_in_dm(group, lv) || self.left(group, lv).is_some()
     }
 
     /// Returns the state for the attribute letters of `lvs`.
@@ -89,7 +89,7 @@ impl ActivationStates {
             if self.left(group, lv).is_some() {
                 return LvRuntimeState { open: 'o', ..LvRuntimeState::UNKNOWN };
             }
-            return if self.is_in_kernel(group, lv) {
+            return if self.is_active_in_dm(group, lv) {
                 LvRuntimeState::active(false)
             } else {
                 LvRuntimeState::INACTIVE
@@ -143,7 +143,7 @@ impl<'w> VgView<'w> {
     }
 
     /// Sorts LV indices into lvm2's order, in which pools come first, and removes duplicates.
-    pub fn in_order(&self, mut lvs: Vec<usize>) -> Vec<usize> {
+    pub fn sort_in_lvm2_order(&self, mut lvs: Vec<usize>) -> Vec<usize> {
         let is_pool =
             |lv: usize| self.group.lvs[lv].segments.first().is_some_and(|s| s.type_name() == "thin-pool");
         lvs.sort_by_key(|lv| (!is_pool(*lv), *lv));

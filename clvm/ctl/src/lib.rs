@@ -110,11 +110,11 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
         let done = if few {
             Err(session.syntax())
         } else {
-            session.name_disks().and_then(|()| (command.run)(&mut session))
+            session.canonicalize_disk_names().and_then(|()| (command.run)(&mut session))
         };
         session.leave_stale_lockspaces();
-        let done = done.map_err(|fail| session.say_fail(fail));
-        session.end_talk();
+        let done = done.map_err(|fail| session.print_failure(fail));
+        session.print_deferred_warnings();
         done
     });
     match done {
@@ -128,7 +128,11 @@ pub fn run_on(open: &OpenDeviceFn, args: &[String], t: &mut Terminal<'_>) -> i32
 }
 
 /// Implements `lvm systemid` and `lvm tags`, which print one line derived from the host's settings.
-fn of_machine(args: &[String], t: &mut Terminal<'_>, line: fn(&CommandSession<'_, '_>) -> String) -> i32 {
+fn from_host_settings(
+    args: &[String],
+    t: &mut Terminal<'_>,
+    line: fn(&CommandSession<'_, '_>) -> String,
+) -> i32 {
     let Some(command) = commands::find("vgs") else { return 5 };
     let Some(given) = options::read(command, args, t) else { return 3 };
     let said = CommandSession::new(command, given, args, t, &clvm_store::open).map(|mut session| {

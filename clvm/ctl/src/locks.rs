@@ -17,7 +17,7 @@ use ha_locks::api::{
 use ha_locks::waiter::{LivenessPipes, PollResult, Waiter};
 use serde::Deserialize;
 
-use crate::activate::is_by_node;
+use crate::activate::is_activated_per_node;
 use crate::inaccessible_vgs;
 use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult, CommandSession};
@@ -218,7 +218,7 @@ impl CommandSession<'_, '_> {
     /// # Errors
     /// Another command holds one of the locks.
     pub fn begin(&mut self, groups: &[&str]) -> CommandResult<(CommandLocks, Inventory)> {
-        self.end_talk();
+        self.print_deferred_warnings();
         let (is_locked, limit) = self.lock_timeout().map_or((false, Duration::ZERO), |limit| (true, limit));
         let mut paths: Vec<_> = groups.iter().map(|group| lock::path(&self.conf, group)).collect();
         // Lock in a fixed order to avoid deadlocks between commands.
@@ -226,7 +226,7 @@ impl CommandSession<'_, '_> {
         paths.dedup();
         // Only these commands must wait for a pool's pending messages: an origin must remain until its snapshots have been
         // created.
-        let has_to_wait = ["lvremove", "lvconvert"].contains(&self.command.name);
+        let must_delay_write = ["lvremove", "lvconvert"].contains(&self.command.name);
         let until = Instant::now() + POOL_MESSAGE_TIMEOUT;
         let (mut locks, mut world) = loop {
             let mut locks = CommandLocks::default();
@@ -238,7 +238,7 @@ impl CommandSession<'_, '_> {
                 .iter()
                 .flat_map(|name| world.looked.named(name))
                 .any(|found| is_told(&world, &found.group));
-            if !is_busy || !has_to_wait || Instant::now() > until {
+            if !is_busy || !must_delay_write || Instant::now() > until {
                 break (locks, world);
             }
             // The daemon needs the lock to remove the messages.
@@ -251,8 +251,9 @@ impl CommandSession<'_, '_> {
             .filter_map(|found| cluster_lock(&found.group))
             .collect();
         // A local deactivation affects no other node, and a node must be able to stop without quorum.
-        let is_local =
-            |found: &AssembledGroup| self.given.value("activate") == Some("ln") || is_by_node(&found.group);
+        let is_local = |found: &AssembledGroup| {
+            self.given.value("activate") == Some("ln") || is_activated_per_node(&found.group)
+        };
         let is_leaving = inaccessible_vgs::is_leaving(self)
             && groups.iter().flat_map(|name| world.looked.named(name)).all(is_local);
         if !shared.is_empty()
@@ -350,7 +351,7 @@ impl CommandSession<'_, '_> {
                         "this node is in no cluster, global/locking_type is 3, and fallback_to_local_locking is off",
                     );
                 }
-                self.warn_later(
+                self.defer_warning(
                     "WARNING: Falling back to local file-based locking: this node is in no cluster.",
                 );
                 Ok(())
@@ -371,6 +372,9 @@ impl CommandSession<'_, '_> {
             self.t.ask(ha_locks::api::WHY, at, tool::SHORT_REQUEST_TIMEOUT);
         let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
         // The holder may have released the lock in the meantime.
-        format!("in use on {}{waited}", LockParty::first_of(&why.map(|why| why.holders).unwrap_or_default()))
+        format!(
+            "in use on {}{waited}",
+            LockParty::describe_first_holder(&why.map(|why| why.holders).unwrap_or_default())
+        )
     }
 }

@@ -116,10 +116,10 @@ pub fn split(argument: &str) -> CommandResult<(String, Option<String>)> {
 }
 
 /// Reports that a VG does not exist or is foreign.
-pub fn no_group(session: &mut CommandSession<'_, '_>, name: &str) -> CommandError {
+pub fn vg_not_found(session: &mut CommandSession<'_, '_>, name: &str) -> CommandError {
     if let Some((_, fail)) = session.foreign.iter().find(|(group, _)| group == name) {
         let fail = fail.clone();
-        return session.say_fail(fail);
+        return session.print_failure(fail);
     }
     session.warn(&format!("Volume group \"{name}\" not found\nCannot process volume group {name}"));
     CommandError::said(5)
@@ -145,7 +145,7 @@ pub fn groups<'v>(
         let these: Vec<&VgView<'_>> = views.iter().filter(is_it).collect();
         if these.is_empty() && tag.is_none() {
             let left = inaccessible_vgs::leave(session, &name, None);
-            done = left.unwrap_or_else(|| Err(no_group(session, &name))).and(done);
+            done = left.unwrap_or_else(|| Err(vg_not_found(session, &name))).and(done);
         }
         for view in these {
             if !found.iter().any(|known| known.group.uuid == view.group.uuid) {
@@ -192,18 +192,19 @@ pub fn lvs<'v>(
         let (group, lv) = match split(operand) {
             Ok(names) => names,
             Err(fail) => {
-                done = Err(session.say_fail(fail));
+                done = Err(session.print_failure(fail));
                 continue;
             }
         };
         let Some(at) = views.iter().position(|view| view.group.name == group) else {
             let left = inaccessible_vgs::leave(session, &group, lv.as_deref());
-            done = left.unwrap_or_else(|| Err(no_group(session, &group))).and(done);
+            done = left.unwrap_or_else(|| Err(vg_not_found(session, &group))).and(done);
             continue;
         };
         let view = &views[at];
         if view.group.flags.has(&Flags::EXPORTED) {
-            done = Err(session.say_fail(CommandError::failed(format!("Volume group {group} is exported"))));
+            done =
+                Err(session.print_failure(CommandError::failed(format!("Volume group {group} is exported"))));
             continue;
         }
         match lv {
@@ -214,13 +215,13 @@ pub fn lvs<'v>(
                     let missing = format!("Failed to find logical volume \"{group}/{lv}\"");
                     let left = inaccessible_vgs::leave(session, &group, Some(&lv));
                     done = left
-                        .unwrap_or_else(|| Err(session.say_fail(CommandError::failed(missing))))
+                        .unwrap_or_else(|| Err(session.print_failure(CommandError::failed(missing))))
                         .and(done);
                 }
             },
         }
     }
-    let found = views.iter().zip(found).map(|(view, lvs)| (view, view.in_order(lvs)));
+    let found = views.iter().zip(found).map(|(view, lvs)| (view, view.sort_in_lvm2_order(lvs)));
     ResolvedOperands { found: found.filter(|(_, lvs)| !lvs.is_empty()).collect(), done }
 }
 
@@ -257,7 +258,7 @@ pub fn pvs<'v>(
             } else {
                 format!("Failed to find physical volume \"{operand}\".")
             };
-            done = Err(session.say_fail(CommandError::failed(words)));
+            done = Err(session.print_failure(CommandError::failed(words)));
             continue;
         }
         let is_new =

@@ -190,28 +190,28 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Prints the notices that precede all other output.
-    pub fn begin_talk(&mut self) {
+    pub fn print_initial_notices(&mut self) {
         for words in std::mem::take(&mut self.intro) {
             self.t.complain(&format!("{}{words}\n", self.prefix));
         }
     }
 
     /// Defers a warning until the end.
-    pub fn warn_later(&mut self, words: &str) {
+    pub fn defer_warning(&mut self, words: &str) {
         if !self.outro.iter().any(|known| known == words) {
             self.outro.push(words.to_owned());
         }
     }
 
     /// Prints the deferred warnings.
-    pub fn end_talk(&mut self) {
-        self.begin_talk();
+    pub fn print_deferred_warnings(&mut self) {
+        self.print_initial_notices();
         std::mem::take(&mut self.outro).iter().for_each(|words| self.warn(words));
     }
 
     /// Prints a message, with the prefix on each line. `-qq` suppresses it.
     pub fn say(&mut self, words: &str) {
-        self.begin_talk();
+        self.print_initial_notices();
         if self.given.count("quiet") < 2 {
             let lines: String = words.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
             self.t.print(&lines);
@@ -220,13 +220,13 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Prints a message on standard error, even with `-qq`.
     pub fn warn(&mut self, words: &str) {
-        self.begin_talk();
+        self.print_initial_notices();
         let lines: String = words.split('\n').map(|line| format!("{}{line}\n", self.prefix)).collect();
         self.t.complain(&lines);
     }
 
     /// Prints a failure's messages, and returns the failure without them.
-    pub fn say_fail(&mut self, fail: CommandError) -> CommandError {
+    pub fn print_failure(&mut self, fail: CommandError) -> CommandError {
         let CommandError { code, lines } = fail;
         lines.into_iter().for_each(|line| self.warn(&line));
         CommandError::said(code)
@@ -255,7 +255,7 @@ impl<'s, 't> CommandSession<'s, 't> {
         self.warn(&format!(
             "No command with matching syntax recognised.  Run '{name} --help' for more information."
         ));
-        if self.command.has_one_way() {
+        if self.command.has_single_form() {
             self.warn("Correct command syntax is:");
             let operands = self.command.operands.replace('/', "|");
             self.t.print(&format!("{}{name} {operands}\n\n", self.prefix));
@@ -265,7 +265,7 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Prompts for `y` or `n`. `--yes` answers yes, and `-qq` answers no.
     pub fn is_sure(&mut self, question: &str) -> bool {
-        self.begin_talk();
+        self.print_initial_notices();
         if self.given.has("yes") || self.given.count("quiet") > 1 {
             return self.given.has("yes");
         }
@@ -302,7 +302,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     /// Reads the labels and metadata on `devices`. A missing PV gets no device name, because another disk may have its old name
     /// now.
     pub fn read(&mut self, devices: Vec<Arc<dyn Device>>) -> ScanResult {
-        let mut looked = scanner::look_with(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
+        let mut looked = scanner::scan_with_rules(devices, scanner::DEVICE_SCAN_TIMEOUT, &self.rules);
         self.close_attached(&looked);
         let there: Vec<Uuid> = looked.found.iter().flatten().map(|found| found.label.uuid).collect();
         for found in &mut looked.survey.groups {
@@ -327,7 +327,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Restores the last known device names of missing PVs before a VG is written, unless another of its PVs has that name now.
-    pub fn note_last_seen(&self, group: &mut VolumeGroup) {
+    pub fn restore_missing_pv_names(&self, group: &mut VolumeGroup) {
         for at in 0..group.pvs.len() {
             let name =
                 self.last_seen.get(&group.pvs[at].uuid).filter(|_| group.pvs[at].device == UNKNOWN_DEVICE);
@@ -338,7 +338,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Warns about devices that are smaller than their PVs.
-    pub fn tell_smaller(&mut self, looked: &ScanResult) {
+    pub fn warn_undersized_devices(&mut self, looked: &ScanResult) {
         for pv in looked.survey.groups.iter().flat_map(|found| &found.group.pvs) {
             let Some(device) = looked.place(pv.uuid).and_then(|at| looked.devices.get(at)) else { continue };
             let sectors = device.size_bytes() / SECTOR_BYTES;
@@ -353,7 +353,7 @@ impl<'s, 't> CommandSession<'s, 't> {
     }
 
     /// Warns about a VG's missing PVs, once per VG.
-    pub fn tell_missing(&mut self, group: &VolumeGroup) {
+    pub fn warn_missing_pvs(&mut self, group: &VolumeGroup) {
         if self.told.contains(&group.uuid.to_string()) {
             return;
         }

@@ -10,7 +10,7 @@ use clvm_metadata::vg::Segment;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::backup::{BackupCreator, MetadataBackups};
 use clvm_store::commit::{self, MetadataChange, commit_group};
-use clvm_store::zeroing::{new_metadata_volumes, zero_starts};
+use clvm_store::zeroing::{new_metadata_volumes, zero_stripe_starts};
 use clvm_store::{ScanResult, device_mapper, system_id};
 use control::{CallError, Failure};
 
@@ -28,7 +28,7 @@ impl CommandSession<'_, '_> {
         let named = world.looked.survey.groups.iter().filter(|found| found.group.name == name);
         let found: Vec<_> = named.collect();
         let group = match (&found[..], self.meant) {
-            ([], _) => return Err(crate::operands::no_group(self, name)),
+            ([], _) => return Err(crate::operands::vg_not_found(self, name)),
             ([one], _) => *one,
             (several, meant) => {
                 let is_it =
@@ -39,7 +39,7 @@ impl CommandSession<'_, '_> {
                 several.iter().find(is_it).copied().ok_or_else(|| CommandError::failed(words))?
             }
         };
-        self.tell_missing(&group.group);
+        self.warn_missing_pvs(&group.group);
         self.check_owner(&group.group)?;
         Ok(&group.group)
     }
@@ -100,14 +100,15 @@ impl CommandSession<'_, '_> {
             self.check_duplicates(&world.looked, group, "update", false)?;
         }
         if let Some(old) = old
-            && let Some(lv) = world.states.kernel.outdated_by(old, next)
+            && let Some(lv) = world.states.kernel.dm_volume_outdated_by(old, next)
         {
             return Err(CommandError::failed(device_mapper::refusal(&old.name, &lv.name)));
         }
         let Some(group) = next.or(old).filter(|_| !self.is_test()) else { return Ok(()) };
         self.check_locking(group)?;
-        check_answers(&world.states.daemon, group)?;
-        old.filter(|_| !world.states.daemon.runs()).map_or(Ok(()), |old| check_left(world, old, next))
+        check_daemon_responsive(&world.states.daemon, group)?;
+        old.filter(|_| !world.states.daemon.runs())
+            .map_or(Ok(()), |old| check_no_waiting_users(world, old, next))
     }
 
     /// Writes a changed VG to its devices. `old` is `None` for a new VG, and `next` is `None` for a VG that is being removed.
@@ -125,9 +126,9 @@ impl CommandSession<'_, '_> {
         let backups = MetadataBackups::of(&self.conf)?;
         // No backup is expected for a VG that is being removed or was restored from a backup.
         let is_kept = next.is_some() || old.is_some_and(|old| !old.lvs.is_empty());
-        let has_none = !backups.is_on() || self.given.is_yes("autobackup") == Some(false);
-        if is_kept && has_none && self.command.name != "vgcfgrestore" {
-            self.warn_later("WARNING: This metadata update is NOT backed up.");
+        let has_no_snapshot = !backups.is_on() || self.given.is_yes("autobackup") == Some(false);
+        if is_kept && has_no_snapshot && self.command.name != "vgcfgrestore" {
+            self.defer_warning("WARNING: This metadata update is NOT backed up.");
         }
         if self.is_test() {
             return Ok(());
@@ -145,7 +146,7 @@ impl CommandSession<'_, '_> {
         let from = old.map_or(0, |old| old.seqno);
         // A change of several steps increments the sequence number only once.
         let mut next = next.map(|next| VolumeGroup { seqno: from + 1, ..next.clone() });
-        next.iter_mut().for_each(|next| self.note_last_seen(next));
+        next.iter_mut().for_each(|next| self.restore_missing_pv_names(next));
         let text = next
             .as_ref()
             .map_or_else(String::new, |next| text_for(next, &made, &targets(next, &world.looked.found)));
@@ -155,7 +156,7 @@ impl CommandSession<'_, '_> {
             DaemonState::Unasked => DaemonState::find(&self.t.root)?.0,
             known => known.clone(),
         };
-        check_answers(&daemon, group)?;
+        check_daemon_responsive(&daemon, group)?;
         // A restored VG already has its metadata volumes.
         let planned = old.zip(next.as_ref()).filter(|_| self.command.name != "vgcfgrestore");
         let zero = planned.map_or_else(Vec::new, |(old, next)| new_metadata_volumes(old, next));
@@ -200,7 +201,7 @@ impl CommandSession<'_, '_> {
     }
 }
 
-fn check_answers(daemon: &DaemonState, group: &VolumeGroup) -> CommandResult {
+fn check_daemon_responsive(daemon: &DaemonState, group: &VolumeGroup) -> CommandResult {
     let DaemonState::Silent(why) = daemon else { return Ok(()) };
     Err(CommandError::failed(format!(
         "VG {} is not changed while its volumes may be in use: {why}",
@@ -243,7 +244,7 @@ fn commit_directly(
     if let Some(next) = next {
         next.check()?;
         commit::check(looked, change, Some(next))?;
-        zero_starts(looked, next, zero)?;
+        zero_stripe_starts(looked, next, zero)?;
     }
     Ok(commit_group(looked, change, next)?)
 }
@@ -264,7 +265,7 @@ pub fn devices<'g>(
 ///
 /// # Errors
 /// An affected volume has such users.
-fn check_left(world: &Inventory, old: &VolumeGroup, next: Option<&VolumeGroup>) -> CommandResult {
+fn check_no_waiting_users(world: &Inventory, old: &VolumeGroup, next: Option<&VolumeGroup>) -> CommandResult {
     let moved = next.map_or_else(Vec::new, |next| clvm_engine::moved(old, next));
     // An LV that only grows keeps its existing extents.
     let grows = |lv: &LogicalVolume| {
@@ -302,8 +303,8 @@ pub fn is_left(group: &VolumeGroup, name: &str, path: &std::path::Path) -> Comma
 ///
 /// # Errors
 /// Another program has activated the volume.
-pub fn check_kernel(world: &Inventory, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
-    if world.states.is_in_kernel(group, lv) {
+pub fn check_dm_extents_kept(world: &Inventory, group: &VolumeGroup, lv: &LogicalVolume) -> CommandResult {
+    if world.states.is_active_in_dm(group, lv) {
         return Err(CommandError::failed(device_mapper::refusal(&group.name, &lv.name)));
     }
     Ok(())

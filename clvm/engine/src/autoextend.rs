@@ -13,7 +13,7 @@ use clvm_volume::{ChangeContext, VgChangeError};
 
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
-use crate::thin_pools::of_text;
+use crate::thin_pools::find_pool_in_vg;
 use crate::volumes::VolumeEngine;
 
 /// Usage is logged from this level on, and again at each further step. Both are in hundredths of a percent.
@@ -76,11 +76,11 @@ fn share((used, all): (u64, u64)) -> u32 {
     used.saturating_mul(10_000).checked_div(all).map_or(0, |share| share.min(10_000) as u32)
 }
 
-fn fillings(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<ExtendableLv<'_>> {
+fn extendable_lvs(group: &ActiveGroup, policies: AutoextendPolicies) -> Vec<ExtendableLv<'_>> {
     let text = &group.text;
     let mut all = Vec::new();
     for pool in &group.parts.pools {
-        let Some((lv, of)) = of_text(text, pool.lv) else { continue };
+        let Some((lv, of)) = find_pool_in_vg(text, pool.lv) else { continue };
         let figures = pool.pool.figures();
         for (part, name, figures) in
             [(&of.data, &lv.name, figures.data), (&of.metadata, &of.metadata, figures.metadata)]
@@ -131,7 +131,7 @@ impl VolumeEngine {
             }
         }
         let policies = *lock(&self.policies);
-        for ExtendableLv { lv, name, extents, full, policy } in fillings(group, policies) {
+        for ExtendableLv { lv, name, extents, full, policy } in extendable_lvs(group, policies) {
             let what = format!("{}/{} is {}.{:02}% full", group.text.name, lv.name, full / 100, full % 100);
             let (step, told) =
                 (full / USAGE_LOG_STEP * USAGE_LOG_STEP, growth.told.entry(lv.uuid).or_default());
@@ -161,7 +161,8 @@ impl VolumeEngine {
             if self.catch_up(group) {
                 return;
             }
-            match next.map_err(VolumeError::from).and_then(|next| self.write_next(group, &what, &next)) {
+            match next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, &what, &next))
+            {
                 Ok(()) => {
                     tracing::info!("{what}, and has grown from {extents} to {size} extents");
                     growth.stuck.remove(&lv.uuid);

@@ -56,7 +56,7 @@ pub struct BootActivation {
 
 impl VolumeEngine {
     /// Records that a VG's activation has been decided, so that boot activation skips it.
-    pub(crate) fn note_started(&self, text: &VolumeGroup) {
+    pub(crate) fn mark_activation_decided(&self, text: &VolumeGroup) {
         let mut started = lock(&self.started);
         if text.flags.has(&Flags::CLUSTERED)
             && started.groups.insert(text.uuid.to_string())
@@ -72,7 +72,7 @@ impl VolumeEngine {
     }
 
     /// Runs boot activation. Call this periodically while the node is a quorate member. Returns whether the disks were scanned.
-    pub fn start_groups(&self, start: &mut BootActivation) -> bool {
+    pub fn run_boot_activation(&self, start: &mut BootActivation) -> bool {
         let usable = self.devices().into_iter().filter(|device| device.passed_over.is_none());
         let devices = Some(usable.map(|device| device.name).collect());
         let is_again = start.failed.as_ref().is_some_and(|(when, _)| when.elapsed() >= RETRY_INTERVAL);
@@ -80,7 +80,7 @@ impl VolumeEngine {
             return false;
         }
         start.devices = devices;
-        let failed = self.start_all().err().map(|e| e.words);
+        let failed = self.boot_activate_all().err().map(|e| e.words);
         if let Some(why) =
             failed.as_ref().filter(|why| start.failed.as_ref().is_none_or(|(_, old)| old != *why))
         {
@@ -90,12 +90,12 @@ impl VolumeEngine {
         true
     }
 
-    fn start_all(&self) -> Result<(), VolumeError> {
+    fn boot_activate_all(&self) -> Result<(), VolumeError> {
         let conf = LvmConf::read(&self.root, None, &[]).map_err(|e| VolumeError::new(e.to_string()))?;
         if conf.text("global/locking_type") != "3" {
             return Ok(());
         }
-        let looked = self.look_at_all()?;
+        let looked = self.scan_all_devices()?;
         let mut done = looked
             .remarks
             .iter()
@@ -103,19 +103,20 @@ impl VolumeEngine {
             .map_or(Ok(()), |silent| Err(VolumeError::new(silent.to_string())));
         for text in looked.survey.groups.iter().map(|found| &found.group) {
             if text.flags.has(&Flags::CLUSTERED) && !self.is_started(text.uuid) {
-                done = here(&looked, text).and_then(|wish| self.start_group(&conf, text, &wish)).and(done);
+                done =
+                    here(&looked, text).and_then(|wish| self.boot_activate_vg(&conf, text, &wish)).and(done);
             }
         }
         done
     }
 
-    fn start_group(
+    fn boot_activate_vg(
         &self,
         conf: &LvmConf,
         seen: &VolumeGroup,
         wish: &ActivateRequest,
     ) -> Result<(), VolumeError> {
-        let _locked = self.others_of(seen)?.map(|others| others.lock(seen)).transpose()?;
+        let _locked = self.peers_if_clustered(seen)?.map(|others| others.lock(seen)).transpose()?;
         let looked = self.devices.look(wish.devices.values());
         let Some(text) = looked.group(seen.uuid).map(|found| &found.group) else { return Ok(()) };
         // A command may have changed the VG while this thread waited for the lock.
@@ -137,7 +138,7 @@ impl VolumeEngine {
             self.activate(&ActivateRequest { volumes: volumes.to_vec(), degraded, ..wish.clone() })
         };
         if volumes.is_empty() || activate(&volumes).is_ok() {
-            self.note_started(text);
+            self.mark_activation_decided(text);
             return Ok(());
         }
         // Skip volumes that are exclusively active on another node. Retry those that lack a disk later, as after a daemon
@@ -163,7 +164,7 @@ impl VolumeEngine {
             lock(&self.awaited).push(waits);
             self.save();
         }
-        self.note_started(text);
+        self.mark_activation_decided(text);
         Ok(())
     }
 }

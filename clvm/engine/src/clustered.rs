@@ -120,7 +120,7 @@ pub(crate) fn check_devices(group: &VolumeGroup, names: &BTreeMap<Uuid, String>)
 pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
     let is_plain = |lv: &LogicalVolume| {
         let mut lies_on_lvs = false;
-        lv.segments.iter().for_each(|segment| segment.for_each_below(|_| lies_on_lvs = true));
+        lv.segments.iter().for_each(|segment| segment.for_each_underlying_lv(|_| lies_on_lvs = true));
         !lies_on_lvs && lv.segments.iter().all(|segment| matches!(segment.kind, SegmentKind::Striped(_)))
     };
     group.lv(name).is_some_and(is_plain)
@@ -128,7 +128,7 @@ pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
 }
 
 /// Returns the origins into which a snapshot starts to merge with this change.
-pub(crate) fn gone_back(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
+pub(crate) fn new_merge_origins(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
     let goes_back = |group: &VolumeGroup, lv: &LogicalVolume| {
         clvm_volume::snapshot::all(group).any(|snapshot| snapshot.is_merging && snapshot.origin == lv.name)
     };
@@ -142,7 +142,7 @@ pub(crate) fn gone_back(before: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
 
 /// Whether a change alters the VG's locks (their type or the VG's name) or its exported state. Its volumes' users would then hold
 /// the wrong locks, or must not exist.
-pub fn is_recast(before: &VolumeGroup, next: &VolumeGroup) -> bool {
+pub fn alters_locks_or_export(before: &VolumeGroup, next: &VolumeGroup) -> bool {
     let has = |flags: &Flags| before.flags.has(flags) != next.flags.has(flags);
     has(&Flags::CLUSTERED)
         || has(&Flags::EXPORTED)
@@ -152,11 +152,11 @@ pub fn is_recast(before: &VolumeGroup, next: &VolumeGroup) -> bool {
 
 /// Returns the visible LVs that a change removes, reduces, or gives different contents.
 fn cut(before: &VolumeGroup, next: Option<&VolumeGroup>) -> Vec<Uuid> {
-    let next = next.filter(|next| !is_recast(before, next));
+    let next = next.filter(|next| !alters_locks_or_export(before, next));
     let extents = |lv: &LogicalVolume| lv.segments.iter().map(|s| u64::from(s.extent_count)).sum::<u64>();
     let after = next.map(VolumeGroup::by_uuid).unwrap_or_default();
     let stays = |lv: &LogicalVolume| after.get(&lv.uuid).is_some_and(|after| extents(after) >= extents(lv));
-    let back = next.map(|next| gone_back(before, next)).unwrap_or_default();
+    let back = next.map(|next| new_merge_origins(before, next)).unwrap_or_default();
     let all = before.lvs.iter().zip(before.visible());
     all.filter(|(lv, is_visible)| *is_visible && (!stays(lv) || back.contains(&lv.uuid)))
         .map(|(lv, _)| lv.uuid)
@@ -178,7 +178,9 @@ pub fn moved(old: &VolumeGroup, next: &VolumeGroup) -> Vec<Uuid> {
         seen += 1;
         for lv in &old.lvs {
             let mut is_on = false;
-            lv.segments.iter().for_each(|segment| segment.for_each_below(|below| is_on |= below == name));
+            lv.segments
+                .iter()
+                .for_each(|segment| segment.for_each_underlying_lv(|below| is_on |= below == name));
             if is_on && !moved.contains(&lv.name.as_str()) {
                 moved.push(&lv.name);
             }
@@ -208,7 +210,7 @@ pub(crate) fn here(looked: &ScanResult, text: &VolumeGroup) -> Result<ActivateRe
 
 impl VolumeEngine {
     /// Sets the interface to the other nodes when this node joins a cluster, and clears it when the node leaves.
-    pub fn set_others(&self, others: Option<Arc<dyn PeerNodes>>) {
+    pub fn set_peer_nodes(&self, others: Option<Arc<dyn PeerNodes>>) {
         *lock(&self.others) = others;
     }
 
@@ -234,7 +236,10 @@ impl VolumeEngine {
 
     /// Runs a request. If it needs the other nodes just before this node has joined them, waits and retries once. No other change
     /// is blocked during the wait.
-    pub(crate) fn once_met<T>(&self, request: impl Fn() -> Result<T, VolumeError>) -> Result<T, VolumeError> {
+    pub(crate) fn retry_after_join<T>(
+        &self,
+        request: impl Fn() -> Result<T, VolumeError>,
+    ) -> Result<T, VolumeError> {
         match request() {
             Err(e) if e.is_early => {
                 // If the node does not join, the second refusal says why.
@@ -249,7 +254,10 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// The VG is clustered, and the other nodes cannot be reached now.
-    pub(crate) fn others_of(&self, group: &VolumeGroup) -> Result<Option<Arc<dyn PeerNodes>>, VolumeError> {
+    pub(crate) fn peers_if_clustered(
+        &self,
+        group: &VolumeGroup,
+    ) -> Result<Option<Arc<dyn PeerNodes>>, VolumeError> {
         if !is_clustered(group) {
             return Ok(None);
         }
@@ -261,7 +269,7 @@ impl VolumeEngine {
     }
 
     /// Makes the other nodes suspend the volumes that a change moves.
-    pub(crate) fn suspend_there(
+    pub(crate) fn suspend_on_peers(
         others: &dyn PeerNodes,
         old: &VolumeGroup,
         next: Option<&VolumeGroup>,
@@ -280,7 +288,7 @@ impl VolumeEngine {
         let Some(known) = lock(&self.groups).iter().find(|known| known.text.uuid == group).cloned() else {
             return Ok(());
         };
-        self.copies.before_hold(&known, volumes);
+        self.copies.invalidate_before_suspend(&known, volumes);
         let mut suspended = SuspendedVolumes::default();
         for node in known.parts.nodes.iter().rev() {
             if volumes.is_empty() || volumes.contains(&node.spec.uuid) {
@@ -297,7 +305,7 @@ impl VolumeEngine {
     }
 
     /// Records that all calls of [`VolumeEngine::hold`] for earlier positions have returned.
-    pub fn has_held(&self, place: u64) {
+    pub fn mark_holds_returned(&self, place: u64) {
         let mut held = lock(&self.held);
         held.heard = held.heard.max(place);
         held.over.retain(|_, over| *over > place);
@@ -357,8 +365,8 @@ impl VolumeEngine {
     }
 
     /// Scans all devices of this host.
-    pub(crate) fn look_at_all(&self) -> Result<ScanResult, VolumeError> {
-        Ok(self.devices.look_with(self.candidates()?.iter().flatten(), &self.scan_rules()?))
+    pub(crate) fn scan_all_devices(&self) -> Result<ScanResult, VolumeError> {
+        Ok(self.devices.scan_with_rules(self.candidates()?.iter().flatten(), &self.scan_rules()?))
     }
 
     /// Returns the rules that decide which devices count as PVs in this daemon's scans.
@@ -384,14 +392,14 @@ impl VolumeEngine {
             pvs.all(|pv| looked.place(pv.uuid).is_some())
         };
         let mut names: Vec<String> = PersistedGroup::of(known).devices.into_values().collect();
-        let mut looked = self.devices.look_with(names.iter(), &self.known_device_rules());
+        let mut looked = self.devices.scan_with_rules(names.iter(), &self.known_device_rules());
         if !is_whole(&looked)
             && let Ok((candidates, rules)) = (self.candidates().and_then(|all| Ok((all, self.scan_rules()?))))
                 .inspect_err(|e| tracing::warn!("VG {}: no PV is looked for: {e}", known.text.name))
         {
             for more in candidates {
                 names.extend(more);
-                looked = self.devices.look_with(names.iter(), &rules);
+                looked = self.devices.scan_with_rules(names.iter(), &rules);
                 if is_whole(&looked) {
                     break;
                 }
@@ -464,10 +472,10 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// An LV cannot be activated on this node or on another.
-    pub fn activate_together(&self, wish: &ActivateRequest) -> Result<(), VolumeError> {
-        self.once_met(|| self.activate(wish))?;
+    pub fn activate_cluster_wide(&self, wish: &ActivateRequest) -> Result<(), VolumeError> {
+        self.retry_after_join(|| self.activate(wish))?;
         let Some(text) = self.text(&wish.group) else { return Ok(()) };
-        let Some(others) = self.others_of(&text)? else { return Ok(()) };
+        let Some(others) = self.peers_if_clustered(&text)? else { return Ok(()) };
         let (shared, alone): (Vec<String>, Vec<String>) =
             wish.volumes.iter().cloned().partition(|name| can_be_shared(&text, name));
         match wish.share {
@@ -491,7 +499,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// One of the volumes is in use, or the other nodes cannot be reached.
-    pub fn deactivate_together(&self, wish: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
+    pub fn deactivate_cluster_wide(&self, wish: &DeactivateRequest) -> Result<Vec<String>, VolumeError> {
         let is_shared = self.text(&wish.group).is_none_or(|text| is_clustered(&text));
         let left = self.deactivate(wish)?;
         if !is_shared || wish.is_local {
@@ -516,8 +524,8 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// An LV cannot be activated on this node.
-    pub fn activate_too(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
-        let looked = self.look_at_all()?;
+    pub fn activate_for_peer(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
+        let looked = self.scan_all_devices()?;
         let Some(text) = looked.named(group).map(|found| &found.group).find(|text| is_clustered(text)) else {
             return Ok(());
         };
@@ -535,7 +543,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// One of the volumes is in use.
-    pub fn deactivate_too(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
+    pub fn deactivate_for_peer(&self, group: &str, volumes: &[String]) -> Result<(), VolumeError> {
         if self.text(group).is_some_and(|text| !is_clustered(&text)) {
             return Ok(());
         }
@@ -551,7 +559,7 @@ impl VolumeEngine {
         is_exclusive: bool,
     ) -> Result<PreviousLockModes, VolumeError> {
         let mut before = PreviousLockModes::new();
-        let Some(others) = self.others_of(text)? else { return Ok(before) };
+        let Some(others) = self.peers_if_clustered(text)? else { return Ok(before) };
         for lv in text.lvs.iter().filter(|lv| lvs.contains(&lv.uuid)) {
             let is_alone = is_exclusive || !can_be_shared(text, &lv.name);
             match others.claim(text, lv, is_alone) {
@@ -583,7 +591,7 @@ impl VolumeEngine {
 
     /// Takes exclusive locks on the LVs that a change removes or reduces, and on those that can no longer be shared afterwards,
     /// for example because they get a snapshot.
-    pub(crate) fn claim_alone(
+    pub(crate) fn lock_lvs_exclusively(
         &self,
         before: &VolumeGroup,
         next: Option<&VolumeGroup>,
@@ -600,7 +608,12 @@ impl VolumeEngine {
 
     /// Finishes a change, whether or not it was committed: restores the locks and makes the other nodes reload. Returns a message
     /// for each node that failed.
-    pub(crate) fn tell_others(&self, group: Uuid, asked: &ClusterChange, is_made: bool) -> Vec<String> {
+    pub(crate) fn finish_cluster_change(
+        &self,
+        group: Uuid,
+        asked: &ClusterChange,
+        is_made: bool,
+    ) -> Vec<String> {
         let Some(others) = &asked.others else { return Vec::new() };
         let used: Vec<Uuid> = lock(&self.groups)
             .iter()

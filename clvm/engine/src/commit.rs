@@ -6,11 +6,11 @@ use base::lock;
 use clvm_metadata::{Uuid, VolumeGroup};
 use clvm_store::ScanResult;
 use clvm_store::commit::{CommitError, MetadataChange, check, commit_group};
-use clvm_store::zeroing::zero_starts;
+use clvm_store::zeroing::zero_stripe_starts;
 use clvm_volume::mapping;
 
 use crate::api::CommitRequest;
-use crate::clustered::{ClusterChange, check_devices, gone_back};
+use crate::clustered::{ClusterChange, check_devices, new_merge_origins};
 use crate::devices::{OpenPv, named};
 use crate::error::VolumeError;
 use crate::group::{ActivationMode, ActiveGroup};
@@ -122,36 +122,37 @@ impl VolumeEngine {
         if let Some(next) = &next {
             check_devices(next, &self.names(Some(uuid), &wish.devices)?)?;
         }
-        self.once_met(|| self.commit_together(uuid, (wish, zero), next.as_ref()))
+        self.retry_after_join(|| self.commit_cluster_wide(uuid, (wish, zero), next.as_ref()))
     }
 
-    fn commit_together(
+    fn commit_cluster_wide(
         &self,
         uuid: Uuid,
         (wish, zero): (&CommitRequest, &[String]),
         next: Option<&VolumeGroup>,
     ) -> Result<Vec<String>, VolumeError> {
-        let _agreed = self.change_alone(uuid, wish, next)?;
+        let _agreed = self.lock_vg_for_change(uuid, wish, next)?;
         let mut asked = ClusterChange::default();
         let committed = {
             let _alone = self.changes.lock();
-            self.commit_alone(uuid, (wish, zero), next, &mut asked)
+            self.commit_under_lock(uuid, (wish, zero), next, &mut asked)
         };
         // Notify the other nodes even after a failure, because they may have suspended volumes. Do so without the `changes` lock:
         // they may be changing another VG, for which this node needs that lock.
-        let troubles = self.tell_others(uuid, &asked, committed.is_ok());
+        let troubles = self.finish_cluster_change(uuid, &asked, committed.is_ok());
         committed.map(|remarks| remarks.into_iter().chain(troubles).collect())
     }
 
     /// Prevents other nodes from changing the VG concurrently, if it is clustered.
-    fn change_alone(
+    fn lock_vg_for_change(
         &self,
         uuid: Uuid,
         wish: &CommitRequest,
         next: Option<&VolumeGroup>,
     ) -> Result<Option<Box<dyn Send>>, VolumeError> {
-        let alone =
-            |group: &VolumeGroup| self.others_of(group)?.map(|others| others.alone(group)).transpose();
+        let alone = |group: &VolumeGroup| {
+            self.peers_if_clustered(group)?.map(|others| others.alone(group)).transpose()
+        };
         if let Some(next) = next {
             return alone(next);
         }
@@ -161,7 +162,7 @@ impl VolumeEngine {
         group.as_ref().map_or(Ok(None), alone)
     }
 
-    fn commit_alone(
+    fn commit_under_lock(
         &self,
         uuid: Uuid,
         (wish, zero): (&CommitRequest, &[String]),
@@ -170,7 +171,7 @@ impl VolumeEngine {
     ) -> Result<Vec<String>, VolumeError> {
         let names = self.names(Some(uuid), &wish.devices)?;
         let mut looked = self.devices.look(names.values());
-        let written = self.reserve_text(&looked, uuid)?;
+        let written = self.reserve_metadata_write(&looked, uuid)?;
         if written.is_some() {
             // Rescan, because another node may have written before the reservation was granted.
             looked = self.devices.look(names.values());
@@ -178,14 +179,14 @@ impl VolumeEngine {
         let change = MetadataChange { uuid, from: wish.from, text: &wish.text };
         let before = looked.group(uuid).map(|found| &found.group);
         if let Some(group) = before.or(next) {
-            asked.others = self.others_of(group)?;
+            asked.others = self.peers_if_clustered(group)?;
         }
         // The creator of a VG decides which of its volumes are active, so exclude it from activation at startup.
-        next.iter().filter(|_| before.is_none()).for_each(|next| self.note_started(next));
+        next.iter().filter(|_| before.is_none()).for_each(|next| self.mark_activation_decided(next));
         let _changed = self.reserve_changed(&looked, before, next)?;
         let others = asked.others.clone();
         if let (Some(before), true) = (before, others.is_some()) {
-            self.claim_alone(before, next, asked)?;
+            self.lock_lvs_exclusively(before, next, asked)?;
         }
         let known = lock(&self.groups).iter().find(|group| group.text.uuid == uuid).cloned();
         known.iter().try_for_each(|known| self.check_same_disks(known, &looked))?;
@@ -195,10 +196,10 @@ impl VolumeEngine {
         };
         if let Some(next) = next.filter(|_| !zero.is_empty()) {
             check(&looked, &change, Some(next)).map_err(refused)?;
-            zero_starts(&looked, next, zero).map_err(|e| VolumeError::new(e.to_string()))?;
+            zero_stripe_starts(&looked, next, zero).map_err(|e| VolumeError::new(e.to_string()))?;
         }
         let suspend = || match (&others, before) {
-            (Some(others), Some(before)) => VolumeEngine::suspend_there(&**others, before, next),
+            (Some(others), Some(before)) => VolumeEngine::suspend_on_peers(&**others, before, next),
             _ => Ok(()),
         };
         let write = || match suspend().map(|()| commit_group(&looked, &change, next))? {
@@ -225,7 +226,7 @@ impl VolumeEngine {
             return self.turn(Some(group), nothing, write);
         };
         // A merge changes the contents of these volumes, so they must not be mounted.
-        self.check_unused(&group, &gone_back(&group.text, &text))?;
+        self.check_unused(&group, &new_merge_origins(&group.text, &text))?;
         let mut wanted = group.wanted.clone();
         // A merging snapshot is hidden, and no longer has its own device.
         let visible = text.visible();
@@ -240,7 +241,8 @@ impl VolumeEngine {
 /// Returns the PVs that an LV needs, including those of its origin and snapshots.
 fn needs(text: &VolumeGroup, name: &str) -> Vec<Uuid> {
     let mut pvs = mapping::pvs(text, name);
-    let origin = clvm_volume::snapshot::of_store(text, name).map(|snapshot| snapshot.origin.as_str());
+    let origin =
+        clvm_volume::snapshot::snapshot_of_cow_store(text, name).map(|snapshot| snapshot.origin.as_str());
     let origin = origin.unwrap_or(name);
     pvs.extend(mapping::pvs(text, origin));
     let snapshots = clvm_volume::snapshot::all(text).filter(|snapshot| snapshot.origin == origin);

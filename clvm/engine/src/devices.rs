@@ -12,7 +12,7 @@ use block::{BlockDevice, IoError, Registry};
 use clvm_metadata::Uuid;
 use clvm_store::DiskIdentity;
 use clvm_store::discovery::UnderlyingDevices;
-use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, look_with};
+use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, ScanRules, scan_with_rules};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
 
 use crate::api::{CandidateDevice, DeviceRange, PIECE_BYTES_MAX};
@@ -176,11 +176,15 @@ impl PvDevices {
     /// Scans these devices. Skips those that do not exist or that underlie other devices, because a VG's metadata may hold device
     /// names from other hosts.
     pub fn look<'n>(&self, names: impl Iterator<Item = &'n String>) -> ScanResult {
-        self.look_with(names, &ScanRules::default())
+        self.scan_with_rules(names, &ScanRules::default())
     }
 
     /// Scans devices that no command has selected, applying `rules`.
-    pub fn look_with<'n>(&self, names: impl Iterator<Item = &'n String>, rules: &ScanRules) -> ScanResult {
+    pub fn scan_with_rules<'n>(
+        &self,
+        names: impl Iterator<Item = &'n String>,
+        rules: &ScanRules,
+    ) -> ScanResult {
         let mut devices: Vec<Arc<dyn clvm_store::Device>> = Vec::new();
         let (below, mut seen) = (self.below(), HashSet::new());
         for name in names.filter(|name| !below.has(name)) {
@@ -193,7 +197,7 @@ impl PvDevices {
                 },
             }
         }
-        look_with(devices, DEVICE_SCAN_TIMEOUT, rules)
+        scan_with_rules(devices, DEVICE_SCAN_TIMEOUT, rules)
     }
 
     /// Whether `found` is the disk that `pv` has open. A name in the registry stays with its disk when the device is replaced.
@@ -295,7 +299,7 @@ impl PvDevices {
 
     /// Reads a piece of a registry device.
     pub fn read(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
-        let device = self.piece_of(piece, piece.bytes)?;
+        let device = self.device_for_range(piece, piece.bytes)?;
         let mut bytes = vec![0; piece.bytes as usize];
         let read = clvm_store::Device::read(&device, piece.offset, &mut bytes);
         read.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))?;
@@ -304,7 +308,8 @@ impl PvDevices {
 
     /// Reads a piece for a client that may see only PV metadata. A device that is not a PV reads as zeroes.
     pub fn read_metadata(&self, piece: &DeviceRange) -> Result<DeviceRange, VolumeError> {
-        let device = RecordingDevice { device: self.piece_of(piece, piece.bytes)?, all: Mutex::default() };
+        let device =
+            RecordingDevice { device: self.device_for_range(piece, piece.bytes)?, all: Mutex::default() };
         let found = clvm_store::scanner::scan(&device);
         let found = found.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))?;
         let all = device.all.into_inner().unwrap_or_else(PoisonError::into_inner);
@@ -335,12 +340,12 @@ impl PvDevices {
                 piece.device, piece.bytes
             ))
         })?;
-        let device = self.piece_of(piece, bytes.len() as u64)?;
+        let device = self.device_for_range(piece, bytes.len() as u64)?;
         let written = clvm_store::Device::write(&device, piece.offset, &bytes);
         written.map_err(|e| VolumeError::new(format!("{}: {e}", piece.device)))
     }
 
-    fn piece_of(&self, piece: &DeviceRange, bytes: u64) -> Result<RegistryDevice, VolumeError> {
+    fn device_for_range(&self, piece: &DeviceRange, bytes: u64) -> Result<RegistryDevice, VolumeError> {
         let name = &piece.device;
         let device = self.registry.get(name);
         let device =

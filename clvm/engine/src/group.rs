@@ -14,7 +14,7 @@ use crate::api::{ActiveVolume, ProblemKind};
 use crate::devices::OpenPv;
 use crate::runtime_objects::{ImageSet, SnapshotLayer};
 use crate::spec::{AreaLocation, LvSpec, SegmentSpec, SnapshotRole};
-use crate::thin_pools::{ActivePool, of_text};
+use crate::thin_pools::{ActivePool, find_pool_in_vg};
 
 /// The mode in which an LV was activated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -208,7 +208,7 @@ impl ActiveGroup {
         if told.trouble.is_none() && node.spec.parts.iter().any(is_missing) {
             told.trouble = Some((ProblemKind::Missing, "partial: a PV is missing".to_owned()));
         }
-        self.tell_thin(index, node, &mut told);
+        self.fill_thin_usage(index, node, &mut told);
         if let SnapshotRole::Snapshot(_, of) = &node.spec.view
             && let Some(store) = index.stores.get(&of.lv)
         {
@@ -226,7 +226,7 @@ impl ActiveGroup {
 
 impl ActiveGroup {
     /// Fills in how full a pool is, or how much of a thin volume is allocated.
-    fn tell_thin(&self, index: &ObjectIndex<'_>, node: &ActiveLv, told: &mut LvStatus) {
+    fn fill_thin_usage(&self, index: &ObjectIndex<'_>, node: &ActiveLv, told: &mut LvStatus) {
         let share = |(used, all): (u64, u64)| (all > 0).then(|| base::share(used, all));
         match node.spec.parts.first() {
             Some((_, SegmentSpec::Pool(_))) => {
@@ -237,15 +237,15 @@ impl ActiveGroup {
                 (told.data, told.metadata) = (share(figures.data), share(figures.metadata));
                 let full = figures
                     .is_full
-                    .then(|| (ProblemKind::PoolFull, format!("it is full: {}", pool.when_full())));
+                    .then(|| (ProblemKind::PoolFull, format!("it is full: {}", pool.describe_when_full())));
                 told.trouble =
                     figures.read_only.map(|cause| (read_only_kind(&cause), cause.to_string())).or(full);
             }
             Some((bytes, SegmentSpec::Thin(of, number))) => {
                 let Some(pool) = index.pools.get(of) else { return };
                 if pool.pool.figures().is_full {
-                    let name = of_text(&self.text, *of).map_or("", |(lv, _)| &lv.name);
-                    let message = format!("its pool {name} is full: {}", pool.when_full());
+                    let name = find_pool_in_vg(&self.text, *of).map_or("", |(lv, _)| &lv.name);
+                    let message = format!("its pool {name} is full: {}", pool.describe_when_full());
                     told.trouble = Some((ProblemKind::PoolFull, message));
                 }
                 let chunk = u64::from(pool.of.options.chunk_sectors) * 512;

@@ -34,8 +34,8 @@ mod thin_pools;
 mod volumes;
 
 pub use boot_activation::BootActivation;
-pub use clustered::{PeerNodes, can_be_shared, is_clustered, is_recast, moved};
+pub use clustered::{PeerNodes, alters_locks_or_export, can_be_shared, is_clustered, moved};
 pub use error::VolumeError;
 pub use maintenance::MaintenanceWorker;
-pub use persisted::{STATE_FILE, forget_saved};
+pub use persisted::{STATE_FILE, deactivate_persisted};
 pub use volumes::{ReplicatedDevice, VolumeEngine, VolumeHost};

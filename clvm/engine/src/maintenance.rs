@@ -27,7 +27,7 @@ use crate::group::ActiveGroup;
 use crate::probes::{self, PvWatch};
 use crate::spec::{LegSpec, SegmentSpec, SnapshotRole, bytes_of};
 use crate::table_swap::{DesiredGroup, keep};
-use crate::thin_pools::of_text;
+use crate::thin_pools::find_pool_in_vg;
 use crate::volumes::VolumeEngine;
 
 /// The poll interval.
@@ -83,7 +83,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// The thread cannot be created.
-    pub fn employ(self: &Arc<Self>) -> std::io::Result<MaintenanceWorker> {
+    pub fn start_background_worker(self: &Arc<Self>) -> std::io::Result<MaintenanceWorker> {
         let (end, ended) = sync_channel(0);
         let volumes = Arc::clone(self);
         let body = move || {
@@ -120,7 +120,7 @@ impl VolumeEngine {
         }
         if is_due(desk.owners, OWNER_CHECK_INTERVAL) {
             desk.owners = Some(Instant::now());
-            self.watch_owners();
+            self.watch_vg_ownership();
         }
         let has_news = self.has_news(&mut desk.known);
         let is_again = is_due(desk.tried, RETRY_INTERVAL);
@@ -129,7 +129,7 @@ impl VolumeEngine {
             self.bring_back();
             self.complete();
             let groups = lock(&self.groups).clone();
-            groups.iter().for_each(note_invalid);
+            groups.iter().for_each(persist_invalid_snapshots);
             desk.growth.tidy(&groups);
         }
         let groups = lock(&self.groups).clone();
@@ -137,7 +137,7 @@ impl VolumeEngine {
             keep(group, &self.keepers);
             self.merge(group);
             group.parts.pools.iter().for_each(|pool| pool.pool.tick(reactor::clock::now()));
-            match due(group).filter(|_| has_news || is_again || group.is_eager()) {
+            match due(group).filter(|_| has_news || is_again || group.commits_immediately()) {
                 Some((what, next)) => self.change(group, &what, next),
                 None => self.grow(group, &mut desk.growth),
             }
@@ -183,13 +183,13 @@ impl VolumeEngine {
             // A PV that was missing has no saved device name, so scan for it.
             let unsought = |e: &VolumeError| tracing::debug!("VG {}: no PV is looked for: {e}", kept.name);
             if kept.lacks_pvs
-                && let Ok(looked) = self.look_at_all().inspect_err(unsought)
+                && let Ok(looked) = self.scan_all_devices().inspect_err(unsought)
             {
                 let found = kept.uuid.parse().ok().and_then(|uuid| looked.group(uuid));
                 let wish = found.and_then(|found| here(&looked, &found.group).inspect_err(unsought).ok());
                 kept.devices.extend(wish.into_iter().flat_map(|wish| wish.devices));
             }
-            let found = self.find_again(&kept);
+            let found = self.reactivation_requests(&kept);
             let found =
                 found.unwrap_or_else(|e| kept.volumes.iter().map(|v| (v.clone(), Err(e.clone()))).collect());
             for (volume, wish) in &found {
@@ -215,7 +215,7 @@ impl VolumeEngine {
 
     /// Scans for missing PVs. Their last known device names are included unless the VG is shared, because its metadata may then
     /// hold another host's names.
-    fn look_for_missing(&self, group: &ActiveGroup) -> ScanResult {
+    fn scan_for_missing_pvs(&self, group: &ActiveGroup) -> ScanResult {
         if group.text.is_shared() {
             return self.look_at(group);
         }
@@ -223,15 +223,15 @@ impl VolumeEngine {
         names.extend(group.pvs.values().map(|pv| pv.name.clone()));
         names.extend(self.devices.registry().names());
         names.retain(|name| !name.starts_with(&format!("/dev/{}/", group.text.name)));
-        self.devices.look_with(names.iter(), &self.known_device_rules())
+        self.devices.scan_with_rules(names.iter(), &self.known_device_rules())
     }
 
     /// Adds PVs that have reappeared to the volumes that were missing them.
     fn complete(&self) {
         let _alone = self.changes.lock();
         let groups = lock(&self.groups).clone();
-        for group in groups.into_iter().filter(ActiveGroup::lacks_something) {
-            let looked = self.look_for_missing(&group);
+        for group in groups.into_iter().filter(ActiveGroup::is_degraded_by_missing_pv) {
+            let looked = self.scan_for_missing_pvs(&group);
             let is_new = |uuid: &Uuid| !group.pvs.contains_key(uuid) && looked.place(*uuid).is_some();
             if !group.text.pvs.iter().any(|pv| is_new(&pv.uuid)) {
                 continue;
@@ -272,14 +272,15 @@ impl VolumeEngine {
             return;
         }
         let name = &group.text.name;
-        let changed = next.map_err(VolumeError::from).and_then(|next| self.write_next(group, what, &next));
+        let changed =
+            next.map_err(VolumeError::from).and_then(|next| self.write_updated_vg(group, what, &next));
         match changed {
             Ok(()) => tracing::info!("VG {name}: {what}"),
             Err(e) => tracing::warn!("VG {name}: {what}, but the group cannot be changed now: {e}"),
         }
     }
 
-    pub(crate) fn write_next(
+    pub(crate) fn write_updated_vg(
         &self,
         group: &ActiveGroup,
         what: &str,
@@ -291,7 +292,7 @@ impl VolumeEngine {
         let path = group_lock::path(&conf, &group.text.name);
         let _locked =
             group_lock::take(&path, group_lock::VgLockMode::Write, VG_LOCK_TIMEOUT).map_err(|e| wrong(&e))?;
-        let others = self.others_of(&group.text)?;
+        let others = self.peers_if_clustered(&group.text)?;
         let _agreed = others.map(|others| others.lock(&group.text)).transpose()?;
         // Include PVs that no active volume uses: they get the new metadata too, and may hold the new extents.
         let looked = self.look_at(group);
@@ -314,7 +315,7 @@ impl VolumeEngine {
 }
 
 /// Marks invalid snapshots on disk if their stores failed to do so. Otherwise they would later be treated as valid.
-fn note_invalid(group: &ActiveGroup) {
+fn persist_invalid_snapshots(group: &ActiveGroup) {
     for (lv, store) in &group.parts.stores {
         let StoreValidity::Invalid { is_noted: false, .. } = store.figures().health else { continue };
         let Some(node) = group.parts.node(*lv) else { continue };
@@ -344,13 +345,13 @@ fn made(what: &str) -> CreationInfo {
 
 impl ActiveGroup {
     /// Whether due changes are committed immediately, rather than at the retry interval.
-    fn is_eager(&self) -> bool {
+    fn commits_immediately(&self) -> bool {
         let is_merging = self.parts.seen.iter().any(|seen| seen.merge.is_some());
         // Commands wait for a pool's new snapshots before they remove the origin.
         is_merging || self.parts.images.iter().any(|images| images.is_moving()) || told(self).is_some()
     }
 
-    fn lacks_something(&self) -> bool {
+    fn is_degraded_by_missing_pv(&self) -> bool {
         self.text.pvs.iter().any(|pv| !self.pvs.contains_key(&pv.uuid))
             && self
                 .list(|_| Vec::new())
@@ -389,7 +390,7 @@ fn moved(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
             return Some((what, pvmove::moved(text, &moving.name, piece)));
         }
     }
-    pvmove::leftover(text).map(|name| (format!("{name} was over already"), pvmove::tidy(text)))
+    pvmove::leftover_pvmove_lv(text).map(|name| (format!("{name} was over already"), pvmove::tidy(text)))
 }
 
 /// Returns the change for a snapshot whose merge has finished.
@@ -403,8 +404,9 @@ fn merged(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
 /// Returns the change for a pool that has processed the messages in its metadata.
 fn told(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
     let told = group.parts.pools.iter().filter(|pool| pool.is_told(&group.text));
-    let (lv, _) =
-        told.filter_map(|pool| of_text(&group.text, pool.lv)).find(|(_, pool)| !pool.messages.is_empty())?;
+    let (lv, _) = told
+        .filter_map(|pool| find_pool_in_vg(&group.text, pool.lv))
+        .find(|(_, pool)| !pool.messages.is_empty())?;
     Some((format!("pool {} has done what it was told", lv.name), thin::told(&group.text, &lv.name)))
 }
 
@@ -420,7 +422,7 @@ fn filled(group: &ActiveGroup) -> Option<(String, ChangeResult)> {
         let lv = new.and_then(|leg| group.text.lvs.iter().find(|lv| lv.uuid == leg.data));
         if let Some(lv) = lv.filter(|lv| lv.flags.has(&Flags::REBUILD)) {
             let what = format!("{} has all data", lv.name);
-            return Some((what, convert::image_filled(&group.text, &lv.name)));
+            return Some((what, convert::mark_image_rebuilt(&group.text, &lv.name)));
         }
     }
     None

@@ -47,7 +47,7 @@ impl VolumeEngine {
     }
 
     /// Returns why this host must stop using an active VG, if it must.
-    fn why_lost(&self, group: &ActiveGroup) -> Option<String> {
+    fn ownership_loss_reason(&self, group: &ActiveGroup) -> Option<String> {
         let devices: BTreeSet<&String> = group.pvs.values().map(|pv| &pv.name).collect();
         let looked = self.devices.look(devices.iter().copied());
         self.judge(&looked, &GroupOwnership { uuid: group.text.uuid, owner: owner_of(&group.text), devices })
@@ -55,7 +55,7 @@ impl VolumeEngine {
 
     /// Fences all volumes of a VG, so that no more I/O reaches its disks. The caller holds [`VolumeEngine::changes`].
     fn lose(&self, group: &ActiveGroup) {
-        let rights = self.rights_of(group);
+        let rights = self.required_reservations(group);
         let (settles, settled) = channel::<()>();
         for volume in group.parts.nodes.iter().flat_map(|node| [&node.outer, &node.base]) {
             let one = settles.clone();
@@ -74,14 +74,18 @@ impl VolumeEngine {
     }
 
     /// Stops using VGs that another host has taken over. Their volumes are reactivated if this host gets the VG back.
-    pub(crate) fn watch_owners(&self) {
+    pub(crate) fn watch_vg_ownership(&self) {
         let groups = lock(&self.groups).clone();
         let is_owned = |group: &&ActiveGroup| !group.text.is_shared() && !owner_of(&group.text).is_empty();
-        for group in groups.iter().filter(is_owned).filter(|group| self.why_lost(group).is_some()) {
+        for group in
+            groups.iter().filter(is_owned).filter(|group| self.ownership_loss_reason(group).is_some())
+        {
             let _alone = self.changes.lock();
             // Check again under the lock, because this node itself may have been changing the VG.
             let now = lock(&self.groups).iter().find(|now| now.text.uuid == group.text.uuid).cloned();
-            let Some((group, why)) = now.and_then(|now| self.why_lost(&now).map(|why| (now, why))) else {
+            let Some((group, why)) =
+                now.and_then(|now| self.ownership_loss_reason(&now).map(|why| (now, why)))
+            else {
                 continue;
             };
             tracing::error!("VG {}: {why}. Whoever uses its volumes here is refused.", group.text.name);
@@ -100,8 +104,8 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// One of the volumes is in use.
-    pub(crate) fn leave_lost(&self, group: &ActiveGroup) -> Result<bool, VolumeError> {
-        let Some(why) = self.why_lost(group) else { return Ok(false) };
+    pub(crate) fn deactivate_if_not_owned(&self, group: &ActiveGroup) -> Result<bool, VolumeError> {
+        let Some(why) = self.ownership_loss_reason(group) else { return Ok(false) };
         let all: Vec<Uuid> = group.wanted.keys().copied().collect();
         self.check_unused(group, &all)?;
         tracing::info!("VG {}: its volumes are not used any more: {why}", group.text.name);
@@ -114,7 +118,10 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// This host no longer owns the VG.
-    pub(crate) fn find_again(&self, kept: &PersistedGroup) -> Result<Vec<Reactivation>, VolumeError> {
+    pub(crate) fn reactivation_requests(
+        &self,
+        kept: &PersistedGroup,
+    ) -> Result<Vec<Reactivation>, VolumeError> {
         let devices: BTreeSet<&String> = kept.devices.values().collect();
         let looked = self.devices.look(devices.iter().copied());
         let uuid = kept.uuid.parse::<Uuid>().map_err(|e| VolumeError::new(format!("{}: {e}", kept.uuid)))?;

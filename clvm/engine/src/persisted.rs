@@ -69,7 +69,7 @@ impl PersistedGroup {
         let volume = |(uuid, mode): (&clvm_metadata::Uuid, &ActivationMode)| {
             let lv = *by_uuid.get(uuid)?;
             // Skip backup snapshot stores, because no backup outlives the daemon.
-            crate::backup_restore::room_of(lv).is_none().then(|| PersistedVolume {
+            crate::backup_restore::backup_source_uuid(lv).is_none().then(|| PersistedVolume {
                 name: lv.name.clone(),
                 uuid: uuid.to_string(),
                 mode: *mode,
@@ -138,7 +138,7 @@ pub(crate) fn load(root: &Root) -> Result<Vec<PersistedGroup>, StateError> {
 ///
 /// # Errors
 /// The file of active volumes cannot be read or written.
-pub fn forget_saved(root: &Root, group: &VolumeGroup, volumes: &[String]) -> Result<(), StateError> {
+pub fn deactivate_persisted(root: &Root, group: &VolumeGroup, volumes: &[String]) -> Result<(), StateError> {
     let uuids: Vec<String> =
         volumes.iter().filter_map(|name| Some(group.lv(name)?.uuid.to_string())).collect();
     let saved = load(root)?;

@@ -17,7 +17,7 @@ use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::ScanResult;
 use clvm_volume::{mapping, snapshot};
 
-use crate::clustered::{is_recast, moved};
+use crate::clustered::{alters_locks_or_export, moved};
 use crate::error::VolumeError;
 use crate::group::ActiveGroup;
 use crate::table_swap::DesiredGroup;
@@ -44,7 +44,7 @@ fn unit<'g>(text: &'g VolumeGroup, lv: &'g LogicalVolume) -> &'g LogicalVolume {
         SegmentKind::Thin(thin) => Some(thin.pool.as_str()),
         _ => None,
     });
-    let origin = || snapshot::of_store(text, &lv.name).map(|snapshot| snapshot.origin.as_str());
+    let origin = || snapshot::snapshot_of_cow_store(text, &lv.name).map(|snapshot| snapshot.origin.as_str());
     pool.or_else(origin).and_then(|name| text.lv(name)).unwrap_or(lv)
 }
 
@@ -74,7 +74,7 @@ impl VolumeEngine {
     }
 
     /// Returns the reservations that an active VG needs.
-    pub(crate) fn rights_of(&self, group: &ActiveGroup) -> ReservationMap {
+    pub(crate) fn required_reservations(&self, group: &ActiveGroup) -> ReservationMap {
         let lvs: Vec<Uuid> = group.wanted.keys().copied().collect();
         self.rights(&group.text, &lvs, &|pv| Some(group.pvs.get(&pv)?.name.clone()))
     }
@@ -89,7 +89,7 @@ impl VolumeEngine {
         group: &ActiveGroup,
         wish: &DesiredGroup,
     ) -> Result<[ReservationGuard<'_>; 2], VolumeError> {
-        let old = self.rights_of(group);
+        let old = self.required_reservations(group);
         let lvs: Vec<Uuid> = wish.wanted.keys().copied().collect();
         let mut new = self.rights(&wish.text, &lvs, &|pv| Some(wish.pvs.get(&pv)?.name.clone()));
         new.retain(|name, _| !old.contains_key(name));
@@ -107,7 +107,7 @@ impl VolumeEngine {
         next: Option<&VolumeGroup>,
     ) -> Result<ReservationGuard<'_>, VolumeError> {
         let Some(before) = before else { return Ok(ReservationGuard(self, ReservationMap::new())) };
-        let lvs = match next.filter(|next| !is_recast(before, next)) {
+        let lvs = match next.filter(|next| !alters_locks_or_export(before, next)) {
             Some(next) => moved(before, next),
             None => before.lvs.iter().map(|lv| lv.uuid).collect(),
         };
@@ -121,7 +121,7 @@ impl VolumeEngine {
     ///
     /// # Errors
     /// Another node holds the reservation for too long, or the cluster cannot be reached.
-    pub(crate) fn reserve_text(
+    pub(crate) fn reserve_metadata_write(
         &self,
         looked: &ScanResult,
         uuid: Uuid,
@@ -155,7 +155,8 @@ impl VolumeEngine {
             return;
         }
         let groups = lock(&self.groups).clone();
-        let needed: Vec<ReservationMap> = groups.iter().map(|group| self.rights_of(group)).collect();
+        let needed: Vec<ReservationMap> =
+            groups.iter().map(|group| self.required_reservations(group)).collect();
         let is_needed = |name: &&String| needed.iter().any(|rights| rights.contains_key(*name));
         for name in rights.keys().filter(|name| !is_needed(name)) {
             self.around.give_back(name);
@@ -167,7 +168,8 @@ impl VolumeEngine {
     /// nodes.
     pub(crate) fn renew(self: &Arc<Self>, is_renewing: &Arc<AtomicBool>) {
         let groups = lock(&self.groups).clone();
-        let rights: ReservationMap = groups.iter().flat_map(|group| self.rights_of(group)).collect();
+        let rights: ReservationMap =
+            groups.iter().flat_map(|group| self.required_reservations(group)).collect();
         if rights.is_empty() || is_renewing.swap(true, Ordering::AcqRel) {
             return;
         }

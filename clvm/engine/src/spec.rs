@@ -149,7 +149,7 @@ fn add(
             }
             MappingTarget::Mirror { .. } => return Err(VolumeError::kind(group, lv, "mirror")),
             MappingTarget::Raid(raid) => {
-                let raid = raid_of(group, lv, raid, there)?;
+                let raid = build_raid_spec(group, lv, raid, there)?;
                 let legs = raid.legs.iter().flatten().flat_map(|leg| [leg.data, leg.metadata]);
                 below.extend(legs.filter_map(|uuid| group.lvs.iter().find(|lv| lv.uuid == uuid)));
                 SegmentSpec::Raid(raid)
@@ -217,7 +217,7 @@ fn view<'g>(
     })
 }
 
-fn raid_of(
+fn build_raid_spec(
     group: &VolumeGroup,
     lv: &LogicalVolume,
     raid: &Raid,
@@ -286,7 +286,7 @@ pub(crate) fn check(
             return Err(refused());
         }
         let mut below = Vec::new();
-        segment.for_each_below(|name| below.push(name));
+        segment.for_each_underlying_lv(|name| below.push(name));
         below.iter().try_for_each(|name| check(group, name, there, (false, degraded)))?;
     }
     Ok(())

@@ -33,7 +33,7 @@ fn device(volume: &Arc<MappedVolume>) -> Arc<dyn BlockDevice> {
 }
 
 /// Returns the identity of a mirrored segment, without the sync state that changes at runtime. Returns `None` for other segments.
-pub(crate) fn as_kept(what: &SegmentSpec) -> Option<SegmentSpec> {
+pub(crate) fn mirror_identity(what: &SegmentSpec) -> Option<SegmentSpec> {
     match what {
         SegmentSpec::Moving(_, [AreaLocation::Missing, _] | [_, AreaLocation::Missing]) => None,
         SegmentSpec::Moving(..) => Some(what.clone()),
@@ -182,7 +182,7 @@ impl<'a> GroupBuilder<'a> {
         what: &SegmentSpec,
         ends: Option<[DeviceOffset; 2]>,
     ) -> Result<SegmentTarget, VolumeError> {
-        let kept = as_kept(what).unwrap_or_else(|| what.clone());
+        let kept = mirror_identity(what).unwrap_or_else(|| what.clone());
         let pvs: Vec<Arc<dyn BlockDevice>> = ends.iter().flatten().map(|at| Arc::clone(&at.device)).collect();
         let known = self.old.images.iter().find(|images| images.is(lv, place, &kept, &pvs));
         let images = match (known, ends, what) {
@@ -251,7 +251,11 @@ impl<'a> GroupBuilder<'a> {
             pool: Arc::clone(pool),
             number,
             bytes,
-            device: pool.anchored(Arc::new(ThinVolume::new(Arc::clone(&pool.pool), number, bytes))),
+            device: pool.durable_thin_device(Arc::new(ThinVolume::new(
+                Arc::clone(&pool.pool),
+                number,
+                bytes,
+            ))),
         });
         let device = Arc::clone(&thin.device);
         self.parts.thins.push(thin);

@@ -17,7 +17,7 @@ use crate::group::{ActivationMode, ActiveGroup, GroupObjects};
 use crate::resync_thread::{ResyncHandle, ResyncThread};
 use crate::runtime_objects::ImageSet;
 use crate::spec::{AreaLocation, LvSpec, SegmentSpec, specs};
-use crate::table_builder::{GroupBuilder, as_kept};
+use crate::table_builder::{GroupBuilder, mirror_identity};
 use crate::thin_pools::{ActivePool, origins};
 
 /// How long to wait for in-flight requests to drain.
@@ -136,7 +136,7 @@ fn stays(images: &ImageSet, specs: &[LvSpec]) -> bool {
     spec.parts.iter().any(|(bytes, what)| {
         let place = (start, *bytes);
         start = bytes.saturating_add(start);
-        place == images.place && as_kept(what).as_ref() == Some(&images.what)
+        place == images.place && mirror_identity(what).as_ref() == Some(&images.what)
     })
 }
 
@@ -183,7 +183,7 @@ fn suspend(
 }
 
 /// Refuses an LV with extents beyond the end of a device.
-fn check_room(wish: &DesiredGroup, spec: &LvSpec) -> Result<(), VolumeError> {
+fn check_extents_in_bounds(wish: &DesiredGroup, spec: &LvSpec) -> Result<(), VolumeError> {
     for (bytes, what) in &spec.parts {
         let (spots, bytes) = match what {
             SegmentSpec::Linear(spot) => (std::slice::from_ref(spot), *bytes),
@@ -228,7 +228,7 @@ pub(crate) fn exchange<T>(
     for spec in &mut specs {
         spec.read_only |= wish.wanted.get(&spec.uuid).is_some_and(|mode| mode.read_only);
     }
-    specs.iter().try_for_each(|spec| check_room(&wish, spec))?;
+    specs.iter().try_for_each(|spec| check_extents_in_bounds(&wish, spec))?;
     let is_other = |(uuid, old): (&Uuid, &OpenPv)| {
         let next = wish.pvs.get(uuid);
         next.is_none_or(|next| !clvm_map::is_same(&next.device, &old.device)).then_some(*uuid)

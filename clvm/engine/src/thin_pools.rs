@@ -101,7 +101,7 @@ impl ActivePool {
         Ok(Arc::new(ActivePool { lv, of, pool, volumes, losses: Arc::default() }))
     }
 
-    fn with_io<T>(
+    fn with_pool_io<T>(
         &self,
         work: impl FnOnce(&Pool, &mut clvm_thin::PoolIoFn<'_>) -> Result<T, PoolMessageError>,
     ) -> Result<T, VolumeError> {
@@ -112,13 +112,13 @@ impl ActivePool {
     }
 
     /// Wraps a thin volume so that its completed writes survive this process, for users that outlive it.
-    pub fn anchored(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
+    pub fn durable_thin_device(&self, thin: Arc<dyn BlockDevice>) -> Arc<dyn BlockDevice> {
         let chunk_bytes = u64::from(self.of.options.chunk_sectors) * 512;
         Arc::new(DurableThin::new(thin, chunk_bytes, Arc::clone(&self.losses)))
     }
 
     /// Describes what happens to writes to unallocated chunks when the pool is full.
-    pub fn when_full(&self) -> String {
+    pub fn describe_when_full(&self) -> String {
         match self.of.options.no_space_after.as_secs() {
             0 => "writes to new places fail".to_owned(),
             seconds => format!("writes to new places wait for {seconds} s, and then fail"),
@@ -128,7 +128,7 @@ impl ActivePool {
     /// Commits the metadata, bypassing the gates of the pool's volumes. The caller must hold `VolumeEngine::changes`, so that their
     /// tables cannot be replaced meanwhile.
     pub fn commit(&self) -> Result<(), VolumeError> {
-        self.with_io(Pool::commit)
+        self.with_pool_io(Pool::commit)
     }
 
     /// Commits the metadata as a user's flush does: a table change waits for each write, and later writes use the new table.
@@ -139,14 +139,14 @@ impl ActivePool {
 
     /// Lists the pool's thin volumes.
     pub fn volumes(&self) -> Result<Vec<(u32, DeviceDetails)>, VolumeError> {
-        self.with_io(Pool::volumes)
+        self.with_pool_io(Pool::volumes)
     }
 
     /// Processes the pool's messages in the VG metadata, unless that has already been done.
     pub fn tell(&self, text: &VolumeGroup) -> Result<(), VolumeError> {
-        let Some((lv, pool)) = of_text(text, self.lv) else { return Ok(()) };
+        let Some((lv, pool)) = find_pool_in_vg(text, self.lv) else { return Ok(()) };
         // Pick up the current size, so that usage is reported against it.
-        self.with_io(Pool::grow)?;
+        self.with_pool_io(Pool::grow)?;
         let found = self.pool.figures().transaction_id;
         let wanted = pool.transaction_id;
         let is_next = !pool.messages.is_empty() && found + 1 == wanted;
@@ -161,7 +161,7 @@ impl ActivePool {
             return Ok(());
         }
         self.losses.fetch_add(1, Ordering::SeqCst);
-        let told = self.with_io(|in_use, io| {
+        let told = self.with_pool_io(|in_use, io| {
             for message in &pool.messages {
                 let known = in_use.volumes(io)?;
                 let has = |device: u32| known.iter().any(|(volume, _)| *volume == device);
@@ -197,7 +197,7 @@ impl ActivePool {
     /// Whether the pool has processed all of its messages in the VG metadata.
     pub fn is_told(&self, text: &VolumeGroup) -> bool {
         let transaction_id = self.pool.figures().transaction_id;
-        of_text(text, self.lv)
+        find_pool_in_vg(text, self.lv)
             .is_none_or(|(_, pool)| pool.messages.is_empty() || pool.transaction_id == transaction_id)
     }
 }
@@ -210,7 +210,7 @@ fn thin<'t>(text: &'t VolumeGroup, name: &str) -> Option<&'t Thin> {
 }
 
 /// Looks up a pool in a VG's metadata.
-pub(crate) fn of_text(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {
+pub(crate) fn find_pool_in_vg(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &ThinPool)> {
     let lv = text.lvs.iter().find(|other| other.uuid == lv)?;
     match &lv.segments.first()?.kind {
         SegmentKind::ThinPool(pool) => Some((lv, pool)),
@@ -220,7 +220,7 @@ pub(crate) fn of_text(text: &VolumeGroup, lv: Uuid) -> Option<(&LogicalVolume, &
 
 /// Returns the thin volumes that pending messages will snapshot. They must be suspended while that happens.
 pub(crate) fn origins(text: &VolumeGroup) -> Vec<Uuid> {
-    let pools = text.lvs.iter().filter_map(|lv| of_text(text, lv.uuid));
+    let pools = text.lvs.iter().filter_map(|lv| find_pool_in_vg(text, lv.uuid));
     let created = pools.flat_map(|(_, pool)| &pool.messages).filter_map(|message| match message {
         ThinMessage::Create(name) => thin(text, name)?.origin.as_ref(),
         ThinMessage::Delete(_) => None,

@@ -42,7 +42,7 @@ pub trait VolumeHost: Send + Sync {
     /// # Errors
     /// The disks cannot be determined. The message says why.
     fn promised(&self) -> Result<Vec<String>, String>;
-    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_others`]), if that can be expected within `patience`.
+    /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), if that can be expected within `patience`.
     /// Returns false if this node is not in a cluster.
     ///
     /// # Errors
@@ -199,7 +199,7 @@ impl VolumeEngine {
         let known = lock(&self.groups).iter().find(|group| group.text.name == wish.group).cloned();
         let names = self.names(known.as_ref().map(|group| group.text.uuid), &wish.devices)?;
         let looked = self.devices.look(names.values());
-        let text = self.text_of(&looked, &wish.group, known.as_ref())?;
+        let text = self.current_vg_metadata(&looked, &wish.group, known.as_ref())?;
         crate::clustered::check_devices(&text, &names)?;
         if let Some(known) = known.as_ref().filter(|_| wish.share == ClusterActivation::Same) {
             self.check_refresh(known, &text, &looked)?;
@@ -256,9 +256,9 @@ impl VolumeEngine {
             self.give_back(&text, &rights);
         }
         turned?;
-        self.note_started(&text);
+        self.mark_activation_decided(&text);
         self.claim(&text, &weakened, false)?;
-        self.check_told(&wish.group, &tables)
+        self.ensure_thins_created(&wish.group, &tables)
     }
 
     /// A refresh may move a PV to another device only if the open one no longer has it, and the metadata is not older.
@@ -298,12 +298,18 @@ impl VolumeEngine {
             }
         };
         // The daemon itself must be able to write to a backup's snapshot store.
-        names.retain(|name| text.lv(name).is_some_and(|lv| crate::backup_restore::room_of(lv).is_none()));
+        names.retain(|name| {
+            text.lv(name).is_some_and(|lv| crate::backup_restore::backup_source_uuid(lv).is_none())
+        });
         Ok(names)
     }
 
     /// Ensures that the pools of these thin volumes have created them.
-    fn check_told(&self, group: &str, tables: &[mapping::MappedSegment]) -> Result<(), VolumeError> {
+    fn ensure_thins_created(
+        &self,
+        group: &str,
+        tables: &[mapping::MappedSegment],
+    ) -> Result<(), VolumeError> {
         let groups = lock(&self.groups).clone();
         let Some(group) = groups.iter().find(|known| known.text.name == group) else { return Ok(()) };
         for table in tables {
@@ -317,7 +323,7 @@ impl VolumeEngine {
     }
 
     /// Returns the current metadata of a VG from the scanned devices.
-    pub(crate) fn text_of(
+    pub(crate) fn current_vg_metadata(
         &self,
         looked: &ScanResult,
         name: &str,
@@ -368,7 +374,7 @@ impl VolumeEngine {
             return Ok(left);
         };
         let before = group.wanted.clone();
-        if wish.is_lost && self.leave_lost(&group)? {
+        if wish.is_lost && self.deactivate_if_not_owned(&group)? {
             left.extend(before.keys().filter_map(|uuid| group.device_name(*uuid)));
             return Ok(left);
         }
@@ -395,7 +401,7 @@ impl VolumeEngine {
         let before = devices_of(&group);
         let left: Vec<Uuid> =
             group.wanted.keys().copied().filter(|uuid| !wish.wanted.contains_key(uuid)).collect();
-        self.copies.before_turn(&group, &wish, &|name| self.users(name).is_empty());
+        self.copies.invalidate_before_change(&group, &wish, &|name| self.users(name).is_empty());
         self.check_unused(&group, &left)?;
         let (old, text) = (group.pvs.clone(), group.text.clone());
         let _rights = self.reserve_new(&group, &wish)?;
@@ -544,7 +550,7 @@ impl VolumeEngine {
     }
 
     /// Announces all devices again, because some of their users may have started after the first announcement.
-    pub fn tell_again(&self) {
+    pub fn reannounce_devices(&self) {
         let groups = lock(&self.groups).clone();
         groups
             .iter()
@@ -575,7 +581,7 @@ impl VolumeEngine {
 
     /// Stops all work on the volumes. They stay in the state file of active volumes.
     pub fn stop(&self) {
-        self.copies.spoil_all("the node daemon ends", false);
+        self.copies.invalidate_snapshots("the node daemon ends", false);
         let _alone = self.changes.lock();
         let groups = std::mem::take(&mut *lock(&self.groups));
         for group in &groups {

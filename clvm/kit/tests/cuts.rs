@@ -92,7 +92,7 @@ fn power_cut_during_any_command_leaves_old_or_new_state() {
     let wanted = std::env::var("LINE").unwrap_or_default();
     let mut failed = Vec::new();
     for case in COMMAND_CASES.iter().filter(|case| case.line.contains(&wanted)) {
-        if let Err(words) = world::caught(|| cut(&machine, &first, case, &mut random)) {
+        if let Err(words) = world::catch_panic(|| cut(&machine, &first, case, &mut random)) {
             failed.push(format!("after {:?}: {words}", case.before));
         }
     }

@@ -27,7 +27,7 @@ fn spent() -> u64 {
 }
 
 fn measure(what: &str, device: &dyn BlockDevice) {
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let channel = device.open(&context).expect("a channel");
     let sink = Rc::new(Sink::default());
     let mut bufs: Bufs = std::iter::once(context.pool.get(512)).collect();

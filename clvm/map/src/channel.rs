@@ -169,7 +169,7 @@ impl TableChannel {
 
     /// Passes a write on if the guard admits it. Otherwise queues it until the guard calls back.
     #[cold]
-    fn ask_guard(&self, view: &Rc<TableView>, request: Request, mut bytes: Range<u64>) {
+    fn submit_through_guard(&self, view: &Rc<TableView>, request: Request, mut bytes: Range<u64>) {
         if view.guard.as_ref().is_none_or(|guard| guard.admits(&mut bytes, &self.context.calls.caller())) {
             return self.pass(view, request);
         }
@@ -178,12 +178,12 @@ impl TableChannel {
 
     /// Submits a request to the one target that covers all of it, or else splits it.
     fn pass(&self, view: &Rc<TableView>, mut request: Request) {
-        let result = match view.table.one_place(request.offset, request.len) {
+        let result = match view.table.contiguous_target(request.offset, request.len) {
             Some((RangeTarget::Lane(lane), below)) => match view.lane(lane, &self.context) {
                 Ok(lane) => return lane.submit(request, below),
                 Err(e) => Err(e),
             },
-            Some((to, _)) => of_nothing(to, &mut request),
+            Some((to, _)) => serve_zero_or_error(to, &mut request),
             None if request.len == 0 => Ok(()),
             None => return SplitRequest::split(view, &self.context, request),
         };
@@ -199,7 +199,7 @@ impl Notifiable for TableChannel {
             self.look();
         }
         for (request, bytes) in self.waiting.take() {
-            self.ask_guard(&self.view.borrow(), request, bytes);
+            self.submit_through_guard(&self.view.borrow(), request, bytes);
         }
     }
 }
@@ -225,7 +225,7 @@ impl Channel for TableChannel {
         match check(&request, &view.table.geometry, features) {
             Ok(()) if view.guard.is_some() && changes(request.op) => {
                 let bytes = request.offset..request.offset + request.len;
-                self.ask_guard(&view, request, bytes);
+                self.submit_through_guard(&view, request, bytes);
             }
             Ok(()) => self.pass(&view, request),
             Err(e) => self.context.completions.push(request, Err(e)),
@@ -234,7 +234,7 @@ impl Channel for TableChannel {
 }
 
 /// Serves a request to a zero or error segment.
-pub(crate) fn of_nothing(to: RangeTarget, request: &mut Request) -> Result<(), IoError> {
+pub(crate) fn serve_zero_or_error(to: RangeTarget, request: &mut Request) -> Result<(), IoError> {
     let Request { op, offset, len, .. } = *request;
     match op {
         Op::Map => {

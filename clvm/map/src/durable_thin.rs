@@ -66,7 +66,7 @@ impl PersistedChunks {
         request.offset / self.chunk_bytes..(request.offset + request.len).div_ceil(self.chunk_bytes)
     }
 
-    fn is_lasting(&self, request: &Request) -> bool {
+    fn is_mapping_durable(&self, request: &Request) -> bool {
         let lasting = self.lasting();
         self.chunks(request).all(|chunk| u32::try_from(chunk).is_ok_and(|chunk| lasting.1.get(chunk)))
     }
@@ -173,7 +173,8 @@ impl CompletionHandler for Inner {
         }
         let result = request.result;
         let is_durable = request.op == (Op::Write { fua: true });
-        if result.is_err() || is_durable || (token != ZEROES_TOKEN && self.known.is_lasting(&request)) {
+        if result.is_err() || is_durable || (token != ZEROES_TOKEN && self.known.is_mapping_durable(&request))
+        {
             return request.complete(result);
         }
         self.waiting.borrow_mut().push((token, request));

@@ -66,7 +66,7 @@ impl MappingTable {
     }
 
     /// Returns the target and the offset on it, if the whole range is contiguous on one target.
-    pub(crate) fn one_place(&self, offset: u64, len: u64) -> Option<(RangeTarget, u64)> {
+    pub(crate) fn contiguous_target(&self, offset: u64, len: u64) -> Option<(RangeTarget, u64)> {
         let part = self.part(offset)?;
         let within = offset - part.start;
         if len > part.bytes - within {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use block::{Bufs, ChannelContext, CompletionHandler, Extent, ExtentState, IoError, Op, Request};
 
-use crate::channel::{TableView, of_nothing};
+use crate::channel::{TableView, serve_zero_or_error};
 use crate::range_mapping::{RangeTarget, TargetRange};
 
 /// Only this much of a split [`Op::Map`] is examined. The rest is reported as mapped.
@@ -53,7 +53,7 @@ impl SplitRequest {
                     }
                     Err(e) => Err(e),
                 },
-                to => of_nothing(to, &mut request),
+                to => serve_zero_or_error(to, &mut request),
             };
             context.completions.push(request, result);
         }
@@ -99,7 +99,9 @@ impl SplitRequest {
         match part.op {
             Op::Read => {
                 let Some(buf) = part.bufs.first() else { return };
-                between_mut(&mut whole.bufs, piece, |theirs, ours| theirs.copy_from_slice(&buf[ours]));
+                for_each_buf_range_mut(&mut whole.bufs, piece, |theirs, ours| {
+                    theirs.copy_from_slice(&buf[ours])
+                });
             }
             Op::Map => {
                 let start = whole.offset;
@@ -162,7 +164,11 @@ fn between(bufs: &Bufs, piece: TargetRange, mut each: impl FnMut(&[u8], std::ops
     }
 }
 
-fn between_mut(bufs: &mut Bufs, piece: TargetRange, mut each: impl FnMut(&mut [u8], std::ops::Range<usize>)) {
+fn for_each_buf_range_mut(
+    bufs: &mut Bufs,
+    piece: TargetRange,
+    mut each: impl FnMut(&mut [u8], std::ops::Range<usize>),
+) {
     let (mut number, mut start) = (0, 0);
     for run in piece.runs() {
         let (mut at, mut within, end) = (run.at as usize, run.within as usize, (run.at + run.len) as usize);

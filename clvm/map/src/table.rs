@@ -146,7 +146,11 @@ impl MappingTable {
         }
         table.geometry = table.geometry_of(start);
         let block = u64::from(table.geometry.logical_block_bytes);
-        match table.parts.iter().find(|part| !part.bytes.is_multiple_of(block) || !part.is_on_blocks(block)) {
+        match table
+            .parts
+            .iter()
+            .find(|part| !part.bytes.is_multiple_of(block) || !part.is_block_aligned(block))
+        {
             Some(part) => Err(TableError::Uneven { start: part.start, bytes: part.bytes }),
             None => Ok(table),
         }
@@ -254,7 +258,7 @@ const EMPTY_GEOMETRY: Geometry = Geometry {
 };
 
 impl IndexedSegment {
-    fn is_on_blocks(&self, block: u64) -> bool {
+    fn is_block_aligned(&self, block: u64) -> bool {
         match &self.place {
             IndexedTarget::Linear { offset, .. } => offset.is_multiple_of(block),
             IndexedTarget::Striped { chunk, stripes } => {

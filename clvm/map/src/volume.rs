@@ -60,7 +60,7 @@ impl MappedVolume {
     /// Queues all new requests. `settled` is called, on any thread, once the earlier requests have drained.
     pub fn suspend(&self, settled: impl FnOnce() + Send + 'static) {
         self.turn(|epoch| GateState::Frozen { epoch });
-        self.gate.when_settled(settled);
+        self.gate.when_drained(settled);
     }
 
     /// Resumes the queued requests and admits new ones.
@@ -72,7 +72,7 @@ impl MappedVolume {
     /// underlying devices.
     pub fn fence(&self, settled: impl FnOnce() + Send + 'static) {
         self.turn(|epoch| GateState::Fenced { epoch });
-        self.gate.when_settled(settled);
+        self.gate.when_drained(settled);
     }
 
     fn turn(&self, to: impl FnOnce(u64) -> GateState) {

@@ -141,8 +141,8 @@ impl TextLocation {
     /// ring.
     pub fn parts(&self, area: &Area) -> Result<[Range<u64>; 2], AreaError> {
         let ring = area.bytes.saturating_sub(SECTOR_BYTES);
-        let is_inside = (SECTOR_BYTES..area.bytes).contains(&self.offset);
-        if !is_inside || self.bytes > ring.min(TEXT_BYTES_MAX) {
+        let is_in_data_area = (SECTOR_BYTES..area.bytes).contains(&self.offset);
+        if !is_in_data_area || self.bytes > ring.min(TEXT_BYTES_MAX) {
             return Err(AreaError::Outside { place: *self, ring });
         }
         let first = self.bytes.min(area.bytes - self.offset);

@@ -7,7 +7,7 @@ use crate::assemble::{AssembledGroups, targets};
 use crate::commit::{MetadataCommit, MetadataWrite, text_for};
 use crate::label::{Area, Label};
 use crate::scan::{DeviceScan, FoundPv};
-use crate::text::{Section, TextFormat, agrees};
+use crate::text::{Section, TextFormat, matches_grammar};
 use crate::{SECTOR_BYTES, Uuid, VolumeGroup, checksum};
 
 /// The number of lines on which the fast parser is compared with the grammar.
@@ -21,7 +21,7 @@ const AREA: Area = Area { offset: 4096, bytes: 64 * SECTOR_BYTES };
 pub fn fuzz(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     for start in [0].into_iter().chain(text.match_indices('\n').map(|(at, _)| at + 1)).take(LINES_MAX) {
-        assert!(agrees(&text[start..]), "the grammar reads otherwise at {start}");
+        assert!(matches_grammar(&text[start..]), "the grammar reads otherwise at {start}");
     }
     if let Ok(tree) = Section::parse(&text) {
         let printed = tree.print();

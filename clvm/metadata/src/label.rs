@@ -289,7 +289,7 @@ impl Label {
         let mut lists = AreaListReader { bytes, sector: number, at: at + 40 };
         let data = lists.next("data", DATA_AREAS_MAX)?;
         let metadata = lists.next("metadata", METADATA_AREAS_MAX)?;
-        if let Some(&area) = metadata.iter().find(|area| !can_be_metadata(area)) {
+        if let Some(&area) = metadata.iter().find(|area| !is_plausible_metadata_area(area)) {
             return Err(LabelError::Misplaced { sector: number, area });
         }
         let extension = match u32_at(bytes, lists.at) {
@@ -313,12 +313,12 @@ impl Label {
         put(&mut bytes, 24, LABEL_TYPE);
         let at = put(&mut bytes, HEADER_BYTES, self.uuid.as_bytes());
         let at = put(&mut bytes, at, &self.device_bytes.to_le_bytes());
-        let at = put_areas(&mut bytes, at, &self.data, DATA_AREAS_MAX);
-        let at = put_areas(&mut bytes, at, &self.metadata, METADATA_AREAS_MAX);
+        let at = write_area_list(&mut bytes, at, &self.data, DATA_AREAS_MAX);
+        let at = write_area_list(&mut bytes, at, &self.metadata, METADATA_AREAS_MAX);
         if let Some(extension) = &self.extension {
             let at = put(&mut bytes, at, &extension.version.to_le_bytes());
             let at = put(&mut bytes, at, &extension.flags.to_le_bytes());
-            put_areas(&mut bytes, at, &extension.bootloader, DATA_AREAS_MAX);
+            write_area_list(&mut bytes, at, &extension.bootloader, DATA_AREAS_MAX);
         }
         let sum = checksum(&bytes[CHECKSUM_AT + 4..]);
         put(&mut bytes, CHECKSUM_AT, &sum.to_le_bytes());
@@ -347,7 +347,7 @@ impl Label {
 }
 
 /// Whether a metadata area is plausible. The smallest useful one has a header and two sectors of text.
-fn can_be_metadata(area: &Area) -> bool {
+fn is_plausible_metadata_area(area: &Area) -> bool {
     let is_aligned = area.offset.is_multiple_of(SECTOR_BYTES) && area.bytes.is_multiple_of(SECTOR_BYTES);
     let is_after = area.offset >= LABEL_SECTORS_MAX * SECTOR_BYTES;
     is_aligned && is_after && area.bytes >= 3 * SECTOR_BYTES && area.offset.checked_add(area.bytes).is_some()
@@ -378,7 +378,7 @@ impl AreaListReader<'_> {
 }
 
 /// Writes a list of areas, and returns the offset after its terminator.
-fn put_areas(bytes: &mut Sector, at: usize, areas: &[Area], most: usize) -> usize {
+fn write_area_list(bytes: &mut Sector, at: usize, areas: &[Area], most: usize) -> usize {
     let end = areas.iter().take(most).fold(at, |at, area| {
         let at = put(bytes, at, &area.offset.to_le_bytes());
         put(bytes, at, &area.bytes.to_le_bytes())

@@ -133,7 +133,7 @@ impl DeviceScan {
                 let sector =
                     bytes.and_then(|bytes| <&Sector>::try_from(bytes).ok()).ok_or(AreaCorruption::Unreadable);
                 area.header = sector.and_then(|sector| Ok(AreaHeader::decode(sector, &area.area)?));
-                self.want_text(at, true);
+                self.request_metadata_text(at, true);
             }
             (NextRead::Text(at, is_committed, place, mut before), Ok(found)) => {
                 let Some(area) = found.areas.get_mut(at) else { return };
@@ -155,31 +155,35 @@ impl DeviceScan {
                 let copy = checked.map(|text| TextCopy { place, text: letters(text) });
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(copy);
-                self.want_next(at, is_committed);
+                self.request_next_read(at, is_committed);
             }
             (_, Err(_)) | (NextRead::Nothing, _) => {}
         }
     }
 
     /// Requests a text of an area, or moves on if there is none or its location is invalid.
-    fn want_text(&mut self, at: usize, is_committed: bool) {
+    fn request_metadata_text(&mut self, at: usize, is_committed: bool) {
         let Ok(found) = &mut self.found else { return };
         let Some(area) = found.areas.get_mut(at) else { return };
         let header = area.header.as_ref().ok().copied().unwrap_or_default();
         let place = if is_committed { header.committed } else { header.precommitted };
-        let Some(place) = place else { return self.want_next(at, is_committed) };
+        let Some(place) = place else { return self.request_next_read(at, is_committed) };
         match place.parts(&area.area) {
             Ok(_) => self.want = NextRead::Text(at, is_committed, place, Vec::new()),
             Err(error) => {
                 let slot = if is_committed { &mut area.committed } else { &mut area.precommitted };
                 *slot = Some(Err(error.into()));
-                self.want_next(at, is_committed);
+                self.request_next_read(at, is_committed);
             }
         }
     }
 
-    fn want_next(&mut self, at: usize, was_committed: bool) {
-        if was_committed { self.want_text(at, false) } else { self.want = NextRead::Header(at + 1) }
+    fn request_next_read(&mut self, at: usize, was_committed: bool) {
+        if was_committed {
+            self.request_metadata_text(at, false)
+        } else {
+            self.want = NextRead::Header(at + 1)
+        }
     }
 
     /// Returns the result of the scan.

@@ -44,10 +44,10 @@ impl Uuid {
     /// Validates the bytes from an on-disk header.
     pub fn from_bytes(bytes: [u8; UUID_BYTES]) -> Result<Uuid, UuidError> {
         // Avoid a branch per byte, because such branches are unpredictable.
-        if bytes.iter().fold(true, |all, byte| all & is_letter(*byte)) {
+        if bytes.iter().fold(true, |all, byte| all & is_uuid_char(*byte)) {
             return Ok(Uuid(bytes));
         }
-        Err(UuidError::Letter(bytes.into_iter().find(|byte| !is_letter(*byte)).unwrap_or_default().into()))
+        Err(UuidError::Letter(bytes.into_iter().find(|byte| !is_uuid_char(*byte)).unwrap_or_default().into()))
     }
 
     /// Returns the bytes as stored in an on-disk header.
@@ -73,7 +73,7 @@ fn groups() -> impl Iterator<Item = (Range<usize>, Range<usize>)> {
     })
 }
 
-fn is_letter(byte: u8) -> bool {
+fn is_uuid_char(byte: u8) -> bool {
     byte.is_ascii_digit() | (byte | 0x20).is_ascii_lowercase() | (byte == b'!') | (byte == b'#')
 }
 
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(text.replace('n', "_").parse::<Uuid>(), Err(UuidError::Letter('_')));
         assert_eq!(text.replace("O-k", "-Ok").parse(), Ok(uuid));
         assert_eq!(text.replace("O-k", "Oxk").parse::<Uuid>(), Err(UuidError::Length(33)));
-        assert!((0..=255).all(|byte| is_letter(byte) == ALPHABET.contains(&byte)));
+        assert!((0..=255).all(|byte| is_uuid_char(byte) == ALPHABET.contains(&byte)));
         assert_eq!(Uuid::from_bytes([0; 32]), Err(UuidError::Letter('\0')));
     }
 

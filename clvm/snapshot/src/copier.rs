@@ -283,7 +283,7 @@ impl CompletionHandler for Copier {
 impl Drop for Copier {
     fn drop(&mut self) {
         if self.work.take().is_some() {
-            self.store.desert();
+            self.store.abort_on_thread_exit();
         }
     }
 }

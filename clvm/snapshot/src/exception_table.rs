@@ -54,18 +54,18 @@ impl ExceptionTable {
         ExceptionTable { chunk_bytes, runs: BTreeMap::new(), count: 0, next_free: 2, area }
     }
 
-    fn per_area(&self) -> u64 {
+    fn exceptions_per_area(&self) -> u64 {
         self.chunk_bytes / EXCEPTION_BYTES
     }
 
     /// Returns the store chunk that holds an area.
     fn location(&self, area: u64) -> u64 {
-        1 + area * (self.per_area() + 1)
+        1 + area * (self.exceptions_per_area() + 1)
     }
 
     /// Returns the byte offset of the next area to load.
     pub fn next_area(&self) -> u64 {
-        self.location(self.count / self.per_area()) * self.chunk_bytes
+        self.location(self.count / self.exceptions_per_area()) * self.chunk_bytes
     }
 
     /// Loads the next area of a store of `chunks` chunks. Returns whether another area follows.
@@ -74,7 +74,7 @@ impl ExceptionTable {
             return Err(CowStoreError::Io(block::IoErrorKind::Misaligned.into()));
         }
         self.area.copy_from_slice(bytes);
-        for at in 0..self.per_area() {
+        for at in 0..self.exceptions_per_area() {
             let (old, new) = pair(&self.area, at);
             if new == 0 {
                 // Clear the rest of the area: it may hold the remains of a torn write, which must not reappear.
@@ -85,7 +85,7 @@ impl ExceptionTable {
             if new >= chunks || new < 2 {
                 return Err(refused("outside of the store"));
             }
-            if new % (self.per_area() + 1) == 1 {
+            if new % (self.exceptions_per_area() + 1) == 1 {
                 return Err(refused("where exceptions are"));
             }
             if old > CHUNK_MAX || self.find(old).0.is_some() {
@@ -102,7 +102,7 @@ impl ExceptionTable {
     /// Returns the next data chunk after `new`, skipping areas.
     fn after(&self, new: u64) -> u64 {
         let next = new + 1;
-        if next % (self.per_area() + 1) == 1 { next + 1 } else { next }
+        if next % (self.exceptions_per_area() + 1) == 1 { next + 1 } else { next }
     }
 
     /// Returns the store chunk for an origin chunk, if any, and the end of its run or of the gap that it is in.
@@ -150,17 +150,17 @@ impl ExceptionTable {
 
     /// Allocates store chunks for as many of `olds` as fit in a store of `chunks` chunks. Returns `None` if the store is full.
     pub fn plan(&self, olds: impl Iterator<Item = u64>, chunks: u64) -> Option<ExceptionPlan> {
-        let first = self.count / self.per_area();
+        let first = self.count / self.exceptions_per_area();
         let (mut count, mut next_free) = (self.count, self.next_free);
         let (mut areas, mut pairs) = (vec![self.area.clone()], Vec::new());
         for old in olds {
             // A reader expects another area after a full one.
-            let fills = (count + 1).is_multiple_of(self.per_area());
-            let next_area = self.location(count / self.per_area() + 1);
+            let fills = (count + 1).is_multiple_of(self.exceptions_per_area());
+            let next_area = self.location(count / self.exceptions_per_area() + 1);
             if next_free >= chunks || (fills && next_area >= chunks) {
                 break;
             }
-            let at = (count % self.per_area() * EXCEPTION_BYTES) as usize;
+            let at = (count % self.exceptions_per_area() * EXCEPTION_BYTES) as usize;
             if let Some(area) = areas.last_mut() {
                 area[at..at + 8].copy_from_slice(&old.to_le_bytes());
                 area[at + 8..at + 16].copy_from_slice(&next_free.to_le_bytes());
@@ -191,15 +191,16 @@ impl ExceptionTable {
 
     /// Returns the bytes in use, and how many of them are metadata.
     pub fn used(&self) -> (u64, u64) {
-        let areas = self.count / self.per_area() + 1;
+        let areas = self.count / self.exceptions_per_area() + 1;
         (self.next_free * self.chunk_bytes, (areas + 1) * self.chunk_bytes)
     }
 
     /// Returns the byte offset of the area with the last exception, if that area is not the one in memory.
     pub fn last_area(&self) -> Option<u64> {
-        let is_before = self.count > 0 && self.count.is_multiple_of(self.per_area());
-        let is_here = pair(&self.area, self.per_area() - 1).1 != 0;
-        (is_before && !is_here).then(|| self.location(self.count / self.per_area() - 1) * self.chunk_bytes)
+        let is_before = self.count > 0 && self.count.is_multiple_of(self.exceptions_per_area());
+        let is_here = pair(&self.area, self.exceptions_per_area() - 1).1 != 0;
+        (is_before && !is_here)
+            .then(|| self.location(self.count / self.exceptions_per_area() - 1) * self.chunk_bytes)
     }
 
     /// Loads the area that [`ExceptionTable::last_area`] asked for. Returns whether it matches the table.
@@ -208,7 +209,7 @@ impl ExceptionTable {
             let (old, new) = pair(bytes, at);
             self.find(old).0 == Some(new)
         };
-        let is_it = bytes.len() == self.area.len() && (0..self.per_area()).all(is_known);
+        let is_it = bytes.len() == self.area.len() && (0..self.exceptions_per_area()).all(is_known);
         if is_it {
             self.area.copy_from_slice(bytes);
         }
@@ -217,7 +218,7 @@ impl ExceptionTable {
 
     /// Returns the last contiguous run of at most `most` exceptions: its first origin chunk, first store chunk and length.
     pub fn last_run(&self, most: u64) -> Option<(u64, u64, u64)> {
-        let in_area = (self.count.checked_sub(1)?) % self.per_area() + 1;
+        let in_area = (self.count.checked_sub(1)?) % self.exceptions_per_area() + 1;
         let (mut old, mut new) = pair(&self.area, in_area - 1);
         let mut len = 1;
         while len < most.min(in_area) {
@@ -234,9 +235,9 @@ impl ExceptionTable {
     pub fn without(&self, len: u64) -> (u64, Vec<u8>) {
         let last = self.count.saturating_sub(1);
         let mut area = self.area.clone();
-        let in_area = last % self.per_area() + 1;
+        let in_area = last % self.exceptions_per_area() + 1;
         area[(in_area.saturating_sub(len) * EXCEPTION_BYTES) as usize..].fill(0);
-        (self.location(last / self.per_area()) * self.chunk_bytes, area)
+        (self.location(last / self.exceptions_per_area()) * self.chunk_bytes, area)
     }
 
     /// Removes the last `len` exceptions, after they have been removed on stable storage.
@@ -247,7 +248,9 @@ impl ExceptionTable {
         self.count -= found;
         self.area = area;
         // This assumes that the exceptions were allocated in order.
-        self.next_free = self.location(self.count / self.per_area()) + self.count % self.per_area() + 1;
+        self.next_free = self.location(self.count / self.exceptions_per_area())
+            + self.count % self.exceptions_per_area()
+            + 1;
     }
 }
 

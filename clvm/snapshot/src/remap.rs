@@ -114,7 +114,7 @@ impl RemapChannel {
     }
 
     /// Whether this range still maps to the origin, as it did when the read started.
-    fn is_there_still(&self, offset: u64, len: u64) -> bool {
+    fn still_maps_to_origin(&self, offset: u64, len: u64) -> bool {
         let is_there = |pieces: &[MappedRange]| pieces.iter().all(|piece| piece.place.is_none());
         !self.is_kept || self.store.pieces(offset, len).is_ok_and(|pieces| is_there(&pieces))
     }
@@ -134,7 +134,7 @@ fn copy(bufs: &mut Bufs, skip: u64, mut other: &mut [u8], each: impl Fn(&mut [u8
 }
 
 /// Replaces the device offset in an error with an offset in the user's volume.
-fn of_user(result: Result<(), IoError>, offset: u64) -> Result<(), IoError> {
+fn to_volume_error(result: Result<(), IoError>, offset: u64) -> Result<(), IoError> {
     result.map_err(|error| IoError { offset: Some(offset), ..error })
 }
 
@@ -163,11 +163,11 @@ impl CompletionHandler for RemapChannel {
         request.offset = token & !TAG_MASK;
         if request.op == Op::Read
             && token & TAG_MASK == FROM_ORIGIN
-            && !self.is_there_still(request.offset, request.len)
+            && !self.still_maps_to_origin(request.offset, request.len)
         {
             return self.submit(request);
         }
-        let result = of_user(request.result, request.offset);
+        let result = to_volume_error(request.result, request.offset);
         request.complete(result);
     }
 }
@@ -176,7 +176,7 @@ impl CompletionHandler for PartCompletion {
     fn complete(&self, _: u64, mut request: Request) {
         let PartCompletion { pieces, key, piece } = self;
         if request.op == Op::Read {
-            if piece.place.is_none() && !pieces.is_there_still(piece.at, piece.len) {
+            if piece.place.is_none() && !pieces.still_maps_to_origin(piece.at, piece.len) {
                 match pieces.store.pieces(piece.at, piece.len) {
                     Ok(again) => again.iter().for_each(|piece| pieces.part(*key, *piece)),
                     Err(why) => return pieces.part_done(*key, Err(why)),
@@ -191,7 +191,7 @@ impl CompletionHandler for PartCompletion {
                 copy(&mut one.request.bufs, skip, buf, |theirs, ours| theirs.copy_from_slice(ours));
             }
         }
-        pieces.part_done(*key, of_user(request.result, piece.at));
+        pieces.part_done(*key, to_volume_error(request.result, piece.at));
     }
 }
 

@@ -246,7 +246,7 @@ impl CowStore {
         }
         state.is_at_work = false;
         drop(state);
-        self.call_all();
+        self.notify_all_waiters();
     }
 
     /// Marks the store as invalid.
@@ -257,11 +257,11 @@ impl CowStore {
         }
         state.is_at_work = false;
         drop(state);
-        self.call_all();
+        self.notify_all_waiters();
     }
 
     /// Records that the copying thread has exited in the middle of a copy.
-    pub(crate) fn desert(&self) {
+    pub(crate) fn abort_on_thread_exit(&self) {
         self.write().is_in_doubt = true;
         self.end(None);
     }
@@ -270,7 +270,7 @@ impl CowStore {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn call_all(&self) {
+    fn notify_all_waiters(&self) {
         let waiting = std::mem::take(&mut *self.waiting());
         waiting.iter().for_each(ChannelNotifier::call);
     }

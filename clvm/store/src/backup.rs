@@ -243,7 +243,7 @@ impl<'d> ArchiveQueues<'d> {
         (&mut stamp).take(64).read_to_string(&mut noted)?;
         let queues = ArchiveQueues { archive, dir, stamp };
         if noted != queues.time()? {
-            queues.make_anew()?;
+            queues.rebuild_archive_index()?;
         }
         // Mark the queues as invalid until this change is complete.
         queues.stamp.set_len(0)?;
@@ -255,7 +255,7 @@ impl<'d> ArchiveQueues<'d> {
         Ok(format!("{}.{:09}", known.mtime(), known.mtime_nsec()))
     }
 
-    fn make_anew(&self) -> io::Result<()> {
+    fn rebuild_archive_index(&self) -> io::Result<()> {
         for row in fs::read_dir(&self.dir)?.flatten().filter(|row| row.file_name() != ".time") {
             fs::remove_file(row.path())?;
         }

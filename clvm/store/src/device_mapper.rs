@@ -45,7 +45,7 @@ impl DeviceMapperLvs {
 
     /// Returns a volume in device-mapper whose table or name would be outdated after a change. `next` is `None` if the VG is
     /// removed.
-    pub fn outdated_by<'g>(
+    pub fn dm_volume_outdated_by<'g>(
         &self,
         old: &'g VolumeGroup,
         next: Option<&VolumeGroup>,
@@ -64,7 +64,7 @@ fn is_unchanged(old: &VolumeGroup, next: &VolumeGroup, lv: &LogicalVolume) -> bo
         _ => lv.segments == new.segments,
     };
     let mut below = Vec::new();
-    lv.segments.iter().for_each(|segment| segment.for_each_below(|name| below.extend(old.lv(name))));
+    lv.segments.iter().for_each(|segment| segment.for_each_underlying_lv(|name| below.extend(old.lv(name))));
     old.name == next.name
         && has_same_mapping
         && lv.flags.has(&Flags::WRITE) == new.flags.has(&Flags::WRITE)
@@ -101,7 +101,7 @@ mod tests {
         let id = [group.uuid, group.lvs[0].uuid].map(|uuid| uuid.to_string().replace('-', "")).concat();
         disks.folder.put("block/dm-0/dm/uuid", format!("LVM-{id}-real\n"));
         let mapped = DeviceMapperLvs::read_from(&disks.folder.path("block"));
-        let is_outdated = |next: &VolumeGroup| mapped.outdated_by(&group, Some(next)).is_some();
+        let is_outdated = |next: &VolumeGroup| mapped.dm_volume_outdated_by(&group, Some(next)).is_some();
         for (index, expected) in [(0, true), (1, false)] {
             let name = &group.lvs[index].name;
             let mirrored =
@@ -113,6 +113,6 @@ mod tests {
             assert_eq!(is_outdated(&renamed), expected);
         }
         assert!(!is_outdated(&clvm_volume::group::tag_lv(&group, "mapped", &["tag"], &[]).unwrap()));
-        assert!(mapped.outdated_by(&group, None).is_some());
+        assert!(mapped.dm_volume_outdated_by(&group, None).is_some());
     }
 }

@@ -133,7 +133,7 @@ impl DevicesFile {
     }
 
     /// Whether a device has to be read to find out if it is listed.
-    pub fn may_list(&self, device: &dyn Device) -> bool {
+    pub fn needs_read_to_match(&self, device: &dyn Device) -> bool {
         self.entries.iter().any(|entry| entry.has_hardware_id(device) != Some(false))
     }
 

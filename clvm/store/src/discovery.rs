@@ -93,7 +93,7 @@ pub fn places(
         }
         if let Some(dir) = key.sysfs() {
             backing.extend(backing_file(Path::new(&names[0])));
-            if lies_below(&dir, conf) || is_hidden_volume(key, conf) {
+            if is_unusable_as_pv(&dir, conf) || is_hidden_volume(key, conf) {
                 continue;
             }
         }
@@ -161,7 +161,7 @@ fn children(dir: &Path) -> impl Iterator<Item = String> {
 }
 
 /// Whether a device must be skipped because another device is stacked on it, it has partitions, or its size is zero.
-fn lies_below(dir: &Path, conf: &LvmConf) -> bool {
+fn is_unusable_as_pv(dir: &Path, conf: &LvmConf) -> bool {
     let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
     if read(dir.join("size")).trim() == "0" {
         return true;

@@ -126,15 +126,15 @@ enum ScanEvent {
 
 /// Scans devices that have already been selected.
 pub fn look(devices: Vec<Arc<dyn Device>>, limit: Duration) -> ScanResult {
-    look_with(devices, limit, &ScanRules::default())
+    scan_with_rules(devices, limit, &ScanRules::default())
 }
 
 /// Scans devices, and applies `rules`. Several names of one device count once.
-pub fn look_with(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &ScanRules) -> ScanResult {
+pub fn scan_with_rules(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &ScanRules) -> ScanResult {
     let (mut looked, mut seen) = (ScanResult::default(), HashSet::new());
     devices.retain(|device| device.identity().is_none_or(|identity| seen.insert(identity)));
     if let Some(file) = &rules.devices_file {
-        let unlisted = devices.extract_if(.., |device| !file.may_list(&**device));
+        let unlisted = devices.extract_if(.., |device| !file.needs_read_to_match(&**device));
         looked.unlisted.extend(unlisted.map(|device| device.name().to_owned()));
     }
     let answers = read_all(&devices, limit, rules.arrays);
@@ -153,9 +153,9 @@ pub fn look_with(mut devices: Vec<Arc<dyn Device>>, limit: Duration, rules: &Sca
             looked.take(device, answer, limit);
         }
     }
-    looked.count_once(&rules.in_use);
+    looked.deduplicate_pvs(&rules.in_use);
     looked.survey = AssembledGroups::of(&looked.found);
-    looked.place_pvs();
+    looked.assign_pv_devices();
     looked
 }
 
@@ -205,7 +205,7 @@ fn reader(queue: &Arc<ScanQueue>, tell: &Sender<ScanEvent>, arrays: ArrayChecks)
             let next = queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
             let Some((at, device)) = next else { return };
             let was_heard = tell.send(ScanEvent::Begun(at)).and_then(|()| {
-                tell.send(ScanEvent::Read(at, Box::new(scan_unless_member(&*device, arrays))))
+                tell.send(ScanEvent::Read(at, Box::new(scan_unless_raid_member(&*device, arrays))))
             });
             if was_heard.is_err() {
                 return;
@@ -215,7 +215,7 @@ fn reader(queue: &Arc<ScanQueue>, tell: &Sender<ScanEvent>, arrays: ArrayChecks)
 }
 
 /// Writing to one member of an array would make the members differ, so its label does not count.
-fn scan_unless_member(device: &dyn Device, arrays: ArrayChecks) -> DeviceScanResult {
+fn scan_unless_raid_member(device: &dyn Device, arrays: ArrayChecks) -> DeviceScanResult {
     let found = scan(device)?;
     // A PV stays usable if its last sectors are bad, or if the user may read only metadata.
     let is_member = |pv: &FoundPv| array_member(device, &pv.label, arrays).is_ok_and(|name| name.is_some());
@@ -255,7 +255,7 @@ impl ScanResult {
     }
 
     /// Leaves one device for each PV in `found`, and records the others.
-    fn count_once(&mut self, in_use: &BTreeMap<Uuid, String>) {
+    fn deduplicate_pvs(&mut self, in_use: &BTreeMap<Uuid, String>) {
         let mut by_pv: BTreeMap<Uuid, Vec<usize>> = BTreeMap::new();
         for (at, found) in self.found.iter().enumerate() {
             found.iter().for_each(|pv| by_pv.entry(pv.label.uuid).or_default().push(at));
@@ -297,7 +297,7 @@ impl ScanResult {
         self.found[at].as_ref().map(|found| &found.label).or_else(|| Some(&duplicate()?.label))
     }
 
-    fn place_pvs(&mut self) {
+    fn assign_pv_devices(&mut self) {
         let place = |(at, pv): (usize, &Option<FoundPv>)| Some((pv.as_ref()?.label.uuid, at));
         let places: HashMap<Uuid, usize> = self.found.iter().enumerate().filter_map(place).collect();
         for pv in self.survey.groups.iter_mut().flat_map(|found| &mut found.group.pvs) {

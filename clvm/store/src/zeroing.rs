@@ -1,6 +1,6 @@
 //! Zeroes the start of new pool metadata, snapshot stores and raid logs, so that old data in their extents is not read as a header.
 //!
-//! The extents are free only according to the metadata that the change was planned from. Call [`zero_starts`] only while holding the
+//! The extents are free only according to the metadata that the change was planned from. Call [`zero_stripe_starts`] only while holding the
 //! group's lock, and after checking that the disks still have that metadata.
 
 use std::collections::HashSet;
@@ -44,7 +44,11 @@ pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String
 ///
 /// # Errors
 /// A PV is missing, or a write failed.
-pub fn zero_starts(looked: &ScanResult, next: &VolumeGroup, names: &[String]) -> Result<(), ZeroError> {
+pub fn zero_stripe_starts(
+    looked: &ScanResult,
+    next: &VolumeGroup,
+    names: &[String],
+) -> Result<(), ZeroError> {
     let extent_bytes = u64::from(next.extent_size) * SECTOR_BYTES;
     for segment in names.iter().filter_map(|name| next.lv(name)?.segments.first()) {
         let SegmentKind::Striped(striped) = &segment.kind else { continue };

@@ -161,8 +161,8 @@ impl Pool {
     /// # Errors
     /// A device failed, or the metadata is read-only.
     pub fn grow(&self, io: &mut PoolIoFn<'_>) -> Result<(), PoolMessageError> {
-        self.until_done(io, Pool::take_sizes)?;
-        self.call_all();
+        self.until_done(io, Pool::apply_size_update)?;
+        self.notify_all_waiters();
         Ok(())
     }
 
@@ -200,7 +200,7 @@ impl Pool {
         let Some(commit) = self.until_done(io, |pool| pool.write().begin_commit())? else { return Ok(()) };
         let result = self.carry_out(&commit, io);
         if result.is_err() {
-            let first = self.read().blocks.doubtful_first();
+            let first = self.read().blocks.needs_check_superblock();
             // If this fails too, the next open finds the last commit.
             drop(
                 io(PoolIoRequest::Write(0, &first[..]))
@@ -208,7 +208,7 @@ impl Pool {
             );
         }
         self.write().end_commit(result);
-        self.call_all();
+        self.notify_all_waiters();
         Ok(result?)
     }
 
@@ -290,6 +290,6 @@ impl Pool {
             other => other,
         };
         drop(state);
-        self.call_all();
+        self.notify_all_waiters();
     }
 }

@@ -125,11 +125,11 @@ impl BlockManager {
 
     /// Returns the number of blocks in use.
     pub fn used(&self) -> u64 {
-        self.total() - self.free - self.soon_free()
+        self.total() - self.free - self.pending_free_blocks()
     }
 
     /// Returns the number of blocks that the next commit will free.
-    pub fn soon_free(&self) -> u64 {
+    pub fn pending_free_blocks(&self) -> u64 {
         self.before.iter().filter(|(at, before)| **before > 0 && self.counts[**at as usize] == 0).count()
             as u64
     }
@@ -183,7 +183,7 @@ impl BlockManager {
     }
 
     /// Returns the last committed superblock with the `needs_check` flag set.
-    pub fn doubtful_first(&self) -> Box<BlockBytes> {
+    pub fn needs_check_superblock(&self) -> Box<BlockBytes> {
         Superblock { needs_check: true, ..self.saved.clone() }.encode()
     }
 
@@ -192,7 +192,7 @@ impl BlockManager {
         let is_free =
             |(at, before): (&u64, &u32)| (*before > 0 && self.counts[*at as usize] == 0).then_some(*at);
         self.cursor = self.before.iter().find_map(is_free).unwrap_or(u64::MAX).min(self.cursor);
-        self.free += self.soon_free();
+        self.free += self.pending_free_blocks();
         self.fresh.clear();
         self.before.clear();
         self.saved = self.top.clone();
@@ -273,14 +273,14 @@ impl MetadataUpdate<'_> {
     }
 
     /// Returns a block's reference count as of the last commit.
-    fn count_before(&self, at: u64) -> u32 {
+    fn committed_ref_count(&self, at: u64) -> u32 {
         let now = self.base.counts.get(at as usize).copied().unwrap_or(0);
         self.base.before.get(&at).copied().unwrap_or(now)
     }
 
     fn set_count(&mut self, at: u64, count: u32) -> MetadataResult<()> {
         let old = self.count(at)?;
-        if self.count_before(at) == 0 {
+        if self.committed_ref_count(at) == 0 {
             if old > 0 && count == 0 {
                 self.cursor = self.cursor.min(at);
             }
@@ -314,7 +314,7 @@ impl MetadataUpdate<'_> {
             return Err(MetadataError::Full);
         }
         for at in self.cursor.max(1)..total {
-            if self.count(at)? == 0 && self.count_before(at) == 0 {
+            if self.count(at)? == 0 && self.committed_ref_count(at) == 0 {
                 self.cursor = at + 1;
                 self.set_count(at, 1)?;
                 self.made.insert(at, MetadataBlock { kind, bytes });
@@ -344,7 +344,7 @@ impl MetadataUpdate<'_> {
 
     /// Returns the blocks whose count has changed since the last commit, with their old counts.
     pub fn changed_counts(&self) -> BTreeMap<u64, u32> {
-        let here = self.counts.keys().map(|at| (*at, self.count_before(*at)));
+        let here = self.counts.keys().map(|at| (*at, self.committed_ref_count(*at)));
         self.base.before.iter().map(|(at, before)| (*at, *before)).chain(here).collect()
     }
 
@@ -353,12 +353,12 @@ impl MetadataUpdate<'_> {
     }
 
     /// Marks block 0, the superblock, as used.
-    pub fn own_first(&mut self) -> MetadataResult<()> {
+    pub fn reserve_superblock(&mut self) -> MetadataResult<()> {
         self.set_count(0, 1)
     }
 
     /// Returns the current locations of the bitmaps.
-    pub fn old_bitmaps(&self) -> Vec<IndexEntry> {
+    pub fn current_bitmap_locations(&self) -> Vec<IndexEntry> {
         self.base.bitmaps.clone()
     }
 }

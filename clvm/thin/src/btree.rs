@@ -98,7 +98,7 @@ impl BtreeKind {
             if entry > first && node.key(entry) >= range.end {
                 break;
             }
-            self.check_below(view, node, entry)?;
+            self.check_child_key_range(view, node, entry)?;
             if let Some(found) = self.next_at(view, node.word(entry), range.clone(), depth - 1)? {
                 return Ok(Some(found));
             }
@@ -130,7 +130,7 @@ impl BtreeKind {
         let copy = change.make(self.kind(), Arc::new(bytes))?;
         if change.release(at)? > 0 {
             // The original and the copy now both reference the children.
-            self.each_below(&bytes, &mut |holds, word| match holds {
+            self.for_each_reference(&bytes, &mut |holds, word| match holds {
                 ValueReferences::Data => data_space_map::add(change, word),
                 _ => change.add(word),
             })?;
@@ -139,7 +139,7 @@ impl BtreeKind {
     }
 
     /// Calls `each` for everything that a node references: child nodes, tree roots or data blocks.
-    fn each_below(
+    fn for_each_reference(
         self,
         bytes: &BlockBytes,
         each: &mut dyn FnMut(ValueReferences, u64) -> MetadataResult<()>,
@@ -188,7 +188,7 @@ impl BtreeKind {
             if key < node.key(entry) {
                 self.edit(change, at)?.set_key(entry, key);
             }
-            let below = self.own_child(change, at, entry)?;
+            let below = self.shadow_child(change, at, entry)?;
             let child = self.node(change, below)?;
             if child.len() == child.max() {
                 self.split(change, at, entry)?;
@@ -199,7 +199,7 @@ impl BtreeKind {
         damaged(root, "its tree has no end")
     }
 
-    fn own_child(self, change: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
+    fn shadow_child(self, change: &mut MetadataUpdate<'_>, at: u64, entry: usize) -> MetadataResult<u64> {
         let old = self.node(change, at)?.word(entry);
         let new = self.own(change, old)?;
         if new != old {
@@ -247,7 +247,7 @@ impl BtreeKind {
                 return Ok(root);
             }
             let entry = node.child(key);
-            let below = self.own_child(change, at, entry)?;
+            let below = self.shadow_child(change, at, entry)?;
             let child = self.node(change, below)?;
             if child.len() <= child.max() / 3 && self.node(change, at)?.len() > 1 {
                 self.rebalance(change, at, entry)?;
@@ -268,7 +268,7 @@ impl BtreeKind {
     fn rebalance(self, change: &mut MetadataUpdate<'_>, above: u64, entry: usize) -> MetadataResult<()> {
         let first = entry.saturating_sub(1);
         let (left, right) =
-            (self.own_child(change, above, first)?, self.own_child(change, above, first + 1)?);
+            (self.shadow_child(change, above, first)?, self.shadow_child(change, above, first + 1)?);
         let (one, other) = (self.node(change, left)?, self.node(change, right)?);
         let total = one.len() + other.len();
         if one.is_leaf() != other.is_leaf() {
@@ -292,7 +292,7 @@ impl BtreeKind {
         if !missing.is_empty() {
             return Err(MetadataError::Missing(missing.into_iter().collect()));
         }
-        self.release_at(change, root, DEPTH_MAX)
+        self.release_subtree(change, root, DEPTH_MAX)
     }
 
     /// Collects the blocks that must be read before the tree can be freed. They are requested together, because a step restarts
@@ -334,7 +334,7 @@ impl BtreeKind {
             if change.count(node.word(entry))? != 1 {
                 continue;
             }
-            match self.check_below(change, node, entry) {
+            match self.check_child_key_range(change, node, entry) {
                 Err(MetadataError::Missing(blocks)) => missing.extend(blocks),
                 checked => {
                     checked?;
@@ -347,7 +347,12 @@ impl BtreeKind {
 
     /// Checks that a child's keys are within its parent entry's range. Without this check, a few corrupt blocks could form a huge
     /// number of paths.
-    fn check_below(self, view: &impl BlockSource, node: BtreeNode<'_>, entry: usize) -> MetadataResult<()> {
+    fn check_child_key_range(
+        self,
+        view: &impl BlockSource,
+        node: BtreeNode<'_>,
+        entry: usize,
+    ) -> MetadataResult<()> {
         let below = self.node(view, node.word(entry))?;
         let until = if entry + 1 < node.len() { node.key(entry + 1) } else { u64::MAX };
         let is_right =
@@ -355,7 +360,7 @@ impl BtreeKind {
         if is_right { Ok(()) } else { damaged(node.word(entry), "its keys are not those that lead to it") }
     }
 
-    fn release_at(self, change: &mut MetadataUpdate<'_>, at: u64, depth: usize) -> MetadataResult<()> {
+    fn release_subtree(self, change: &mut MetadataUpdate<'_>, at: u64, depth: usize) -> MetadataResult<()> {
         if change.count(at)? > 1 {
             return change.release(at).map(drop);
         }
@@ -364,8 +369,8 @@ impl BtreeKind {
         }
         let bytes: BlockBytes = *self.node(change, at)?.0;
         change.release(at)?;
-        self.each_below(&bytes, &mut |holds, word| match holds {
-            ValueReferences::Nothing => self.release_at(change, word, depth - 1),
+        self.for_each_reference(&bytes, &mut |holds, word| match holds {
+            ValueReferences::Nothing => self.release_subtree(change, word, depth - 1),
             ValueReferences::Data => data_space_map::release(change, word),
             ValueReferences::Trees => MAPPING_TREE.release(change, word),
         })

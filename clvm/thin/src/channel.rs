@@ -280,7 +280,7 @@ impl Inner {
     pub fn fail(&self, job: MetadataJob, why: IoError) {
         if let MetadataJob::Map(fill) = job {
             self.pool.write().give_back(&fill.place);
-            self.pool.call_all();
+            self.pool.notify_all_waiters();
         }
         self.part_done(job.split(), Err(why));
     }
@@ -316,7 +316,7 @@ impl Inner {
             MetadataJob::Part(part) => self.step_part(part),
             MetadataJob::Map(fill) => {
                 self.pool.write().map(&fill.place)?;
-                self.pool.call_all();
+                self.pool.notify_all_waiters();
                 self.part_done(fill.part.split, Ok(()));
                 Ok(())
             }

@@ -116,12 +116,12 @@ impl Committer {
         }
         let Some(work) = self.0.take() else { return };
         inner.pool.write().end_commit(work.result);
-        inner.pool.call_all();
+        inner.pool.notify_all_waiters();
         inner.part_done(work.split, work.result);
     }
 
     /// Fails the commit in progress, because its thread is exiting.
-    pub fn desert(&self, pool: &Pool) {
+    pub fn abort_on_thread_exit(&self, pool: &Pool) {
         if self.0.take().is_some() {
             pool.write().end_commit(Err(IoErrorKind::Gone.into()));
         }
@@ -148,7 +148,7 @@ impl CommitJob {
             CommitStep::Blocks => self.writes(),
             CommitStep::Metadata => vec![Request::flush()],
             CommitStep::First => first(&self.commit.first[..]),
-            CommitStep::Doubt => first(&pool.read().blocks.doubtful_first()[..]),
+            CommitStep::Doubt => first(&pool.read().blocks.needs_check_superblock()[..]),
             CommitStep::Discards => pool
                 .discards(&self.commit)
                 .into_iter()

@@ -225,7 +225,7 @@ impl MetadataUpdate<'_> {
         Ok((next < range.end).then_some(next))
     }
 
-    fn may_make(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
+    fn check_new_device_id(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
         if volume > TIME_MAX {
             return Ok(Err(MessageRefusal::Number(volume)));
         }
@@ -233,7 +233,7 @@ impl MetadataUpdate<'_> {
         Ok(if is_there { Err(MessageRefusal::Exists(volume)) } else { Ok(()) })
     }
 
-    fn make_volume(&mut self, volume: u32, root: u64, mapped: u64) -> MetadataResult<()> {
+    fn insert_thin_device(&mut self, volume: u32, root: u64, mapped: u64) -> MetadataResult<()> {
         self.top.mappings =
             VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &root.to_le_bytes())?;
         let (transaction_id, created) = (self.top.transaction_id, self.top.time);
@@ -242,16 +242,16 @@ impl MetadataUpdate<'_> {
 
     /// Creates an empty volume.
     pub fn create_thin(&mut self, volume: u32) -> MetadataResult<Result<(), MessageRefusal>> {
-        if let Err(refused) = self.may_make(volume)? {
+        if let Err(refused) = self.check_new_device_id(volume)? {
             return Ok(Err(refused));
         }
         let root = MAPPING_TREE.make(self)?;
-        self.make_volume(volume, root, 0).map(Ok)
+        self.insert_thin_device(volume, root, 0).map(Ok)
     }
 
     /// Creates a snapshot of `origin`.
     pub fn create_snap(&mut self, volume: u32, origin: u32) -> MetadataResult<Result<(), MessageRefusal>> {
-        if let Err(refused) = self.may_make(volume)? {
+        if let Err(refused) = self.check_new_device_id(volume)? {
             return Ok(Err(refused));
         }
         let Some(mut details) = details(self, self.top.details, origin)? else {
@@ -269,7 +269,7 @@ impl MetadataUpdate<'_> {
         self.add(root)?;
         details.snapshotted = self.top.time;
         self.set_details(origin, &details)?;
-        self.make_volume(volume, root, details.mapped).map(Ok)
+        self.insert_thin_device(volume, root, details.mapped).map(Ok)
     }
 
     /// Deletes a volume.

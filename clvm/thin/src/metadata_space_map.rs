@@ -26,7 +26,7 @@ impl MetadataUpdate<'_> {
                 self.top.metadata.counts = REFCOUNT_TREE.remove(self, counts, at)?;
             }
         }
-        let mut bitmaps = self.old_bitmaps();
+        let mut bitmaps = self.current_bitmap_locations();
         let mut index = Box::new([0; BLOCK_BYTES]);
         let old_index = self.top.metadata.bitmaps;
         if old_index != 0 {
@@ -101,7 +101,7 @@ pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<Block
     };
     let mut blocks = BlockManager::new(top, vec![0; total as usize], Vec::new());
     let mut change = blocks.change();
-    change.own_first()?;
+    change.reserve_superblock()?;
     change.top.data.bitmaps = BITMAPS_TREE.make(&mut change)?;
     change.top.data.counts = REFCOUNT_TREE.make(&mut change)?;
     change.top.metadata.counts = REFCOUNT_TREE.make(&mut change)?;

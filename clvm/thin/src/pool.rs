@@ -135,7 +135,7 @@ impl Pool {
     }
 
     /// Wakes all waiting threads.
-    pub(crate) fn call_all(&self) {
+    pub(crate) fn notify_all_waiters(&self) {
         let waiting = std::mem::take(&mut *lock(&self.waiting));
         waiting.iter().for_each(ChannelNotifier::call);
     }
@@ -158,9 +158,9 @@ impl Pool {
     }
 
     /// Records that a request of this phase has finished.
-    pub(crate) fn landed(&self, flights: &InFlightCounts, phase: usize) {
+    pub(crate) fn complete_in_flight(&self, flights: &InFlightCounts, phase: usize) {
         if flights.end(phase) && self.is_awaited.load(Ordering::SeqCst) {
-            self.call_all();
+            self.notify_all_waiters();
         }
     }
 
@@ -176,7 +176,7 @@ impl Pool {
     }
 
     /// Grows the pool to the current sizes of its devices. Returns whether they have grown.
-    pub(crate) fn take_sizes(&self) -> StepResult<bool> {
+    pub(crate) fn apply_size_update(&self) -> StepResult<bool> {
         let data = self.data.geometry().size_bytes / self.chunk_bytes;
         self.write().grow(data, metadata_blocks(&*self.metadata))
     }
@@ -249,7 +249,7 @@ impl Pool {
                 }
             }
             drop(state);
-            self.take_sizes()?;
+            self.apply_size_update()?;
             is_again = true;
         }
     }
@@ -284,6 +284,6 @@ impl Pool {
 impl ResizeWatcher for Pool {
     /// Wakes the writes that are waiting for space. They grow the pool when they retry.
     fn resized(&self, _: Geometry) {
-        self.call_all();
+        self.notify_all_waiters();
     }
 }

@@ -126,9 +126,9 @@ impl Inner {
 
     fn filled(&self, mut fill: BlockFill, request: Request) {
         if let Err(why) = request.result {
-            self.pool.landed(&self.flights, fill.phase);
+            self.pool.complete_in_flight(&self.flights, fill.phase);
             self.pool.write().give_back(&fill.place);
-            self.pool.call_all();
+            self.pool.notify_all_waiters();
             return self.part_done(fill.part.split, Err(why));
         }
         if request.op == Op::Read {
@@ -138,7 +138,7 @@ impl Inner {
         if fill.done < self.pool.chunk_bytes {
             return self.fill(fill);
         }
-        self.pool.landed(&self.flights, fill.phase);
+        self.pool.complete_in_flight(&self.flights, fill.phase);
         self.jobs.borrow_mut().push_back(MetadataJob::Map(fill));
     }
 
@@ -183,27 +183,27 @@ impl Inner {
     }
 }
 
-fn at_user(result: Result<(), IoError>, offset: u64) -> Result<(), IoError> {
+fn with_volume_offset(result: Result<(), IoError>, offset: u64) -> Result<(), IoError> {
     result.map_err(|error| IoError { offset: Some(offset), ..error })
 }
 
 impl CompletionHandler for Inner {
     fn complete(&self, token: u64, mut request: Request) {
         if token & FAST_PATH_FLAG != 0 {
-            self.pool.landed(&self.flights, (token & PHASE_FLAG) as usize);
+            self.pool.complete_in_flight(&self.flights, (token & PHASE_FLAG) as usize);
             request.offset = token >> LOW_BITS << LOW_BITS;
-            let result = at_user(request.result, request.offset);
+            let result = with_volume_offset(request.result, request.offset);
             return request.complete(result);
         }
         let Some(asked) = self.asked.borrow_mut().try_remove((token >> LOW_BITS) as usize) else { return };
         match asked {
             IoPurpose::Part(part, phase) => {
-                self.pool.landed(&self.flights, phase);
+                self.pool.complete_in_flight(&self.flights, phase);
                 if let (Op::Read, Ok(()), Some(buf)) = (request.op, request.result, request.bufs.first_mut())
                 {
                     self.copy(part.split, part.at, buf, |theirs, ours| theirs.copy_from_slice(ours));
                 }
-                self.part_done(part.split, at_user(request.result, part.at));
+                self.part_done(part.split, with_volume_offset(request.result, part.at));
             }
             IoPurpose::Fill(fill) => self.filled(fill, request),
             IoPurpose::Block { at, kind, generation } => {
@@ -243,12 +243,12 @@ impl Drop for Inner {
     fn drop(&mut self) {
         for (_, asked) in self.asked.take() {
             if let IoPurpose::Fill(fill) = asked {
-                self.pool.landed(&self.flights, fill.phase);
+                self.pool.complete_in_flight(&self.flights, fill.phase);
                 self.pool.write().forget(&fill.place);
             }
         }
-        self.committer.desert(&self.pool);
-        self.pool.call_all();
+        self.committer.abort_on_thread_exit(&self.pool);
+        self.pool.notify_all_waiters();
         self.splits.take().drain().for_each(|split| split.request.abandon());
     }
 }

@@ -193,7 +193,7 @@ impl PoolState {
                 Ok(done)
             }
             Err(MetadataError::Missing(blocks)) => Err(WaitReason::Missing(blocks)),
-            Err(MetadataError::Full) if self.blocks.soon_free() > 0 => Err(WaitReason::Commit),
+            Err(MetadataError::Full) if self.blocks.pending_free_blocks() > 0 => Err(WaitReason::Commit),
             Err(MetadataError::Full) => {
                 self.read_only = Some(ReadOnlyCause::Full);
                 Err(WaitReason::Failed(IoErrorKind::NoSpace))

@@ -166,7 +166,7 @@ impl Allocator<'_> {
         let wanted = self.wanted;
         let seen = match &wanted.before {
             Some(_) => self.positional(None),
-            None => self.one_of_each_pv(None, wanted.policy == Allocation::Contiguous, self.is_same_site),
+            None => self.select_area_per_pv(None, wanted.policy == Allocation::Contiguous, self.is_same_site),
         };
         self.take(seen)
     }
@@ -184,7 +184,7 @@ impl Allocator<'_> {
                 };
                 self.positional(Some(&is_near))
             } else {
-                self.one_of_each_pv(Some(&first_pvs(wanted)), false, None)
+                self.select_area_per_pv(Some(&first_pvs(wanted)), false, None)
             };
             if !self.take(seen) {
                 if !is_by_leg || wanted.before.is_none() {
@@ -214,7 +214,7 @@ impl Allocator<'_> {
                 let given = self.given.iter().flat_map(|given| given.at.iter().map(|(pv, _)| *pv));
                 first_pvs(self.wanted).into_iter().chain(given).collect()
             });
-            let seen = self.one_of_each_pv(near.as_deref(), false, None);
+            let seen = self.select_area_per_pv(near.as_deref(), false, None);
             let was_taken = self.take(seen);
             if !was_taken && !is_near {
                 return;
@@ -226,7 +226,7 @@ impl Allocator<'_> {
     /// Selects, for each leg, the area directly after its end, or else the largest area on a PV that `is_near` accepts. Each PV
     /// serves one leg. Returns areas for all legs, or none.
     fn positional(&mut self, is_near: Option<&dyn Fn(usize, usize) -> bool>) -> Vec<CandidateArea> {
-        self.forget_looks();
+        self.clear_tentative_areas();
         let before = self.wanted.before.as_deref().unwrap_or_default();
         let mut legs: Vec<Option<CandidateArea>> = vec![None; self.wanted.legs];
         for (pv, places) in &self.pvs {
@@ -248,13 +248,13 @@ impl Allocator<'_> {
     /// Selects one area per PV, largest first. On each PV that is the smallest sufficient area, or else the largest. With `near`,
     /// it is the smallest area of those PVs, or one directly after the LV. With `is_same_site`, only one area per site is
     /// selected.
-    fn one_of_each_pv(
+    fn select_area_per_pv(
         &mut self,
         near: Option<&[usize]>,
         is_whole: bool,
         is_same_site: Option<&dyn Fn(usize, usize) -> bool>,
     ) -> Vec<CandidateArea> {
-        self.forget_looks();
+        self.clear_tentative_areas();
         let (needed, missing, multiple) = (self.needed(), self.missing, self.wanted.multiple);
         let before = self.wanted.before.as_deref().unwrap_or_default();
         let mut seen = Vec::new();
@@ -265,12 +265,12 @@ impl Allocator<'_> {
                     at += 1;
                     continue;
                 }
-                let is_enough = u64::from(place.left) * u64::from(multiple) >= u64::from(missing);
+                let has_enough_votes = u64::from(place.left) * u64::from(multiple) >= u64::from(missing);
                 let is_suitable = match near {
                     Some(near) => {
                         near.contains(pv) || before.iter().any(|trail| trail.end == (*pv, place.start))
                     }
-                    None => is_enough || (!is_whole && best.is_none()),
+                    None => has_enough_votes || (!is_whole && best.is_none()),
                 };
                 if !is_suitable {
                     break;
@@ -297,7 +297,7 @@ impl Allocator<'_> {
 
     /// Collects areas until there are enough for all legs. One area may serve several legs.
     fn anywhere(&mut self) -> bool {
-        self.forget_looks();
+        self.clear_tentative_areas();
         let (needed, legs) = (self.needed(), self.wanted.legs);
         let mut seen = Vec::new();
         loop {
@@ -331,7 +331,7 @@ impl Allocator<'_> {
     }
 
     /// Cancels all tentative reservations, keeping the order that they have left.
-    fn forget_looks(&mut self) {
+    fn clear_tentative_areas(&mut self) {
         for (_, places) in &mut self.pvs {
             let mut at = 0;
             while let Some(&place) = places.get(at) {

@@ -39,7 +39,7 @@ impl<'a> ChangeContext<'a> {
 
 /// Returns a copy of the VG with the next seqno, if the VG may be changed.
 pub(crate) fn next(group: &VolumeGroup) -> Result<VolumeGroup, VgChangeError> {
-    crate::group::check_whole(group)?;
+    crate::group::check_no_missing_pvs(group)?;
     next_of_partial(group)
 }
 
@@ -63,7 +63,7 @@ pub(crate) fn next_of_exported(group: &VolumeGroup) -> Result<VolumeGroup, VgCha
 
 /// Validates a changed VG, and sorts its LVs into the order in which they are written and read back.
 pub(crate) fn done(mut group: VolumeGroup) -> crate::ChangeResult {
-    group.put_in_order();
+    group.sort_lvs_visible_first();
     group.check()?;
     Ok(group)
 }

@@ -97,7 +97,7 @@ fn pvs(group: &VolumeGroup, name: &str) -> Vec<usize> {
     while let Some(lv) = rest.pop().and_then(|name| group.lv(name)) {
         for segment in &lv.segments {
             for_each_pv(segment, |pv, _, _| pvs.push(pv));
-            segment.for_each_below(|below| rest.push(below));
+            segment.for_each_underlying_lv(|below| rest.push(below));
         }
     }
     pvs
@@ -138,7 +138,7 @@ fn is_whole(group: &VolumeGroup, image: &str) -> bool {
 }
 
 /// Returns the positions of a raid1's images that do not have all data.
-pub fn broken_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
+pub fn incomplete_images(group: &VolumeGroup, name: &str) -> Vec<usize> {
     match group.lv(name).and_then(|lv| lv.segments.first()).map(|segment| &segment.kind) {
         Some(SegmentKind::Raid(raid)) => {
             let legs = raid.legs.iter().enumerate();
@@ -256,7 +256,7 @@ fn take(mut next: VolumeGroup, group: &VolumeGroup, name: &str, on: &[usize]) ->
 ///
 /// # Errors
 /// The LV does not exist.
-pub fn image_filled(group: &VolumeGroup, image: &str) -> ChangeResult {
+pub fn mark_image_rebuilt(group: &VolumeGroup, image: &str) -> ChangeResult {
     let mut next = next(group)?;
     let no_lv = || VgChangeError::NoLv(image.to_owned(), group.name.clone());
     next.lv_mut(image).ok_or_else(no_lv)?.flags.set(&Flags::REBUILD, false);
@@ -271,7 +271,7 @@ pub fn image_filled(group: &VolumeGroup, image: &str) -> ChangeResult {
 pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next(group)?;
     let lv = find(group, name)?;
-    let Some(snapshot) = crate::snapshot::of_store(group, name) else { return Err(kind(lv)) };
+    let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, name) else { return Err(kind(lv)) };
     if crate::snapshot::all(group).any(|other| other.origin == snapshot.origin && other.is_merging) {
         return Err(VgChangeError::Merging(snapshot.origin.clone()));
     }
@@ -295,7 +295,7 @@ pub fn merge_snapshot(group: &VolumeGroup, name: &str) -> ChangeResult {
 /// The LV is not a merging snapshot.
 pub fn snapshot_merged(group: &VolumeGroup, name: &str) -> ChangeResult {
     let mut next = next(group)?;
-    match crate::snapshot::of_store(group, name) {
+    match crate::snapshot::snapshot_of_cow_store(group, name) {
         Some(snapshot) if snapshot.is_merging => crate::remove::remove_one(&mut next, name)?,
         _ => return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone())),
     }

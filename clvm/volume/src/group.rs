@@ -201,13 +201,13 @@ pub fn reduce_group(group: &VolumeGroup, pv: &str) -> ChangeResult {
     if group.pvs.len() == 1 {
         return Err(VgChangeError::LastPv(device, group.name.clone()));
     }
-    check_sure(group)?;
+    check_pvs_renumberable(group)?;
     take_out(&mut next, &[at]);
     done(next)
 }
 
 /// Checks that the PVs can be renumbered. A segment of an unrecognized type may refer to them by index.
-fn check_sure(group: &VolumeGroup) -> Result<(), VgChangeError> {
+fn check_pvs_renumberable(group: &VolumeGroup) -> Result<(), VgChangeError> {
     let has_pvs = |segment: &Segment| {
         let mut has_any = false;
         for_each_pv(segment, |_, _, _| has_any = true);
@@ -225,7 +225,7 @@ pub fn partial(group: &VolumeGroup) -> Vec<&LogicalVolume> {
         let is_partial = |segment: &Segment| {
             let mut found = false;
             for_each_pv(segment, |pv, _, _| found |= is_missing(pv));
-            segment.for_each_below(|name| found |= partial.iter().any(|lv| lv.name == name));
+            segment.for_each_underlying_lv(|name| found |= partial.iter().any(|lv| lv.name == name));
             found
         };
         let is_known = |lv: &LogicalVolume| partial.iter().any(|known| known.name == lv.name);
@@ -258,7 +258,7 @@ pub fn remove_missing(group: &VolumeGroup, is_forced: bool) -> ChangeResult {
         let names: Vec<&str> = in_pieces.iter().filter(is_visible).map(|lv| lv.name.as_str()).collect();
         return Err(VgChangeError::Partial(group.name.clone(), names.join(" ")));
     }
-    check_sure(group)?;
+    check_pvs_renumberable(group)?;
     let unsupported = crate::unsupported::affected(group);
     if let Some((lv, kind)) = in_pieces.iter().find_map(|lv| Some((lv, unsupported.get(lv.name.as_str())?))) {
         return Err(crate::unsupported::refusal(group, &lv.name, kind, "remove missing PVs from"));
@@ -293,7 +293,7 @@ fn unreadable<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g
             }
             let mut found = false;
             for_each_pv(segment, |pv, _, _| found |= is_missing(pv));
-            segment.for_each_below(|name| found |= lost.contains(&name));
+            segment.for_each_underlying_lv(|name| found |= lost.contains(&name));
             found
         };
         let is_new =
@@ -311,7 +311,7 @@ fn is_part(group: &VolumeGroup, name: &str) -> bool {
     let mut found = false;
     for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
         if !matches!(segment.kind, SegmentKind::Thin(_) | SegmentKind::Snapshot(_)) {
-            segment.for_each_below(|below| found |= below == name);
+            segment.for_each_underlying_lv(|below| found |= below == name);
         }
     }
     found
@@ -329,7 +329,7 @@ fn lose(group: &mut VolumeGroup, name: &str) {
 ///
 /// # Errors
 /// A PV is missing.
-pub fn check_whole(group: &VolumeGroup) -> Result<(), VgChangeError> {
+pub fn check_no_missing_pvs(group: &VolumeGroup) -> Result<(), VgChangeError> {
     let missing = group.pvs.iter().find(|pv| pv.flags.has(&Flags::MISSING));
     missing.map_or(Ok(()), |pv| Err(VgChangeError::Missing(group.name.clone(), pv.uuid)))
 }
@@ -409,10 +409,10 @@ pub fn set_system_id(group: &VolumeGroup, system_id: Option<&str>) -> ChangeResu
 pub fn set_lock(group: &VolumeGroup, lock: Option<(&str, &str)>) -> ChangeResult {
     let mut next = next(group)?;
     (next.lock_type, next.lock_args) = lock.map(|(kind, args)| (kind.to_owned(), args.to_owned())).unzip();
-    Ok(without_owner(next))
+    Ok(clear_system_id_if_shared(next))
 }
 
-fn without_owner(mut next: VolumeGroup) -> VolumeGroup {
+fn clear_system_id_if_shared(mut next: VolumeGroup) -> VolumeGroup {
     if next.is_shared() {
         next.system_id = None;
     }
@@ -426,7 +426,7 @@ fn without_owner(mut next: VolumeGroup) -> VolumeGroup {
 pub fn set_clustered(group: &VolumeGroup, is_clustered: bool) -> ChangeResult {
     let mut next = next(group)?;
     next.flags.set(&Flags::CLUSTERED, is_clustered);
-    Ok(without_owner(next))
+    Ok(clear_system_id_if_shared(next))
 }
 
 /// `vgchange --alloc`: sets the VG's allocation policy.

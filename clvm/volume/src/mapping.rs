@@ -133,7 +133,7 @@ pub fn volume(group: &VolumeGroup, name: &str) -> Result<LvMapping, VgChangeErro
     }
     let snapshots: Vec<Snapshot> =
         crate::snapshot::all(group).filter(|s| s.origin == name).cloned().collect();
-    let role = match crate::snapshot::of_store(group, name) {
+    let role = match crate::snapshot::snapshot_of_cow_store(group, name) {
         Some(snapshot) => LvSnapshotRole::Store(snapshot.clone()),
         None if snapshots.is_empty() => LvSnapshotRole::Plain,
         None => LvSnapshotRole::Origin(snapshots),
@@ -153,7 +153,7 @@ pub fn pvs(group: &VolumeGroup, name: &str) -> Vec<Uuid> {
             crate::extent_map::for_each_pv(segment, |pv, _, _| {
                 pvs.extend(group.pvs.get(pv).map(|pv| pv.uuid));
             });
-            segment.for_each_below(|below| rest.push(below));
+            segment.for_each_underlying_lv(|below| rest.push(below));
         }
     }
     pvs.sort_unstable();

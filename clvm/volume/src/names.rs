@@ -39,8 +39,8 @@ pub fn check_lv_name(name: &str) -> Result<(), VgChangeError> {
 
 /// Checks that a tag is valid.
 pub(crate) fn check_tag(tag: &str) -> Result<(), VgChangeError> {
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
-    let is_good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.bytes().all(is_letter);
+    let is_uuid_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
+    let is_good = (1..=TAG_BYTES_MAX).contains(&tag.len()) && tag.bytes().all(is_uuid_char);
     if is_good { Ok(()) } else { Err(VgChangeError::Tag(tag.to_owned())) }
 }
 

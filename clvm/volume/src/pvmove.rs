@@ -76,12 +76,12 @@ pub fn moves(group: &VolumeGroup) -> Vec<ActiveMove> {
 
 /// Returns the LV that lvm2 leaves behind if it is interrupted between the two commits that end a move. It is hidden, has no
 /// extents, and is not referenced.
-pub fn leftover(group: &VolumeGroup) -> Option<&str> {
+pub fn leftover_pvmove_lv(group: &VolumeGroup) -> Option<&str> {
     let is_error = |segment: &Segment| matches!(&segment.kind, SegmentKind::Other(kind) if kind == "error");
     let is_used = |name: &str| {
         let mut is_used = false;
         let segments = group.lvs.iter().flat_map(|lv| &lv.segments);
-        segments.for_each(|segment| segment.for_each_below(|below| is_used |= below == name));
+        segments.for_each(|segment| segment.for_each_underlying_lv(|below| is_used |= below == name));
         is_used
     };
     let is_left = |lv: &&LogicalVolume| {
@@ -93,20 +93,20 @@ pub fn leftover(group: &VolumeGroup) -> Option<&str> {
     group.lvs.iter().find(is_left).map(|lv| lv.name.as_str())
 }
 
-/// Removes the VG's [`leftover`].
+/// Removes the VG's [`leftover_pvmove_lv`].
 ///
 /// # Errors
 /// The VG cannot be changed.
 pub fn tidy(group: &VolumeGroup) -> ChangeResult {
     let mut next = next_of_partial(group)?;
-    next.lvs.retain(|lv| Some(lv.name.as_str()) != leftover(group));
+    next.lvs.retain(|lv| Some(lv.name.as_str()) != leftover_pvmove_lv(group));
     done(next)
 }
 
 /// Whether extents of an LV or of its sub-LVs are being moved. The LV cannot be changed until the move has finished.
 pub fn is_moving(group: &VolumeGroup, name: &str) -> bool {
     let is_locked = |name: &String| group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::LOCKED));
-    with_parts(group, name).iter().any(is_locked)
+    lv_with_sub_lvs(group, name).iter().any(is_locked)
 }
 
 /// One stripe or image of a segment that is to be moved.
@@ -134,7 +134,7 @@ pub fn begin(
         Some(name) if group.lv(name).is_none() => {
             return Err(VgChangeError::NoLv(name.to_owned(), group.name.clone()));
         }
-        Some(name) => Some(with_parts(group, name)),
+        Some(name) => Some(lv_with_sub_lvs(group, name)),
     };
     let is_meant = |lv: &LogicalVolume| only.as_ref().is_none_or(|only| only.contains(&lv.name));
     ranges.iter().for_each(|range| split_at_ends(&mut next, *from, range));
@@ -194,13 +194,13 @@ pub fn begin(
 }
 
 /// Returns an LV and all its sub-LVs.
-fn with_parts(group: &VolumeGroup, name: &str) -> Vec<String> {
+fn lv_with_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
     let mut all = vec![name.to_owned()];
     let mut at = 0;
     while let Some(lv) = all.get(at).and_then(|name| group.lv(name)) {
         at += 1;
         for segment in lv.segments.iter().filter(|segment| !matches!(segment.kind, SegmentKind::Thin(_))) {
-            segment.for_each_below(|below| {
+            segment.for_each_underlying_lv(|below| {
                 if !all.iter().any(|known| known == below) {
                     all.push(below.to_owned());
                 }

@@ -88,9 +88,9 @@ pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), VgCh
     let mut parts = Vec::new();
     for segment in &lv.segments {
         match &segment.kind {
-            SegmentKind::Thin(thin) => forget_thin(group, &lv.name, &thin.pool, thin.device_id)?,
+            SegmentKind::Thin(thin) => queue_thin_deletion(group, &lv.name, &thin.pool, thin.device_id)?,
             SegmentKind::Snapshot(_) => {}
-            _ => segment.for_each_below(|part| parts.push(part.to_owned())),
+            _ => segment.for_each_underlying_lv(|part| parts.push(part.to_owned())),
         }
     }
     // Also remove the internal LV that links this snapshot to its origin.
@@ -106,7 +106,12 @@ pub(crate) fn remove_one(group: &mut VolumeGroup, name: &str) -> Result<(), VgCh
 }
 
 /// Queues the deletion of a thin device in its pool. Snapshots of the volume remain, without an origin.
-fn forget_thin(group: &mut VolumeGroup, name: &str, pool: &str, device: u32) -> Result<(), VgChangeError> {
+fn queue_thin_deletion(
+    group: &mut VolumeGroup,
+    name: &str,
+    pool: &str,
+    device: u32,
+) -> Result<(), VgChangeError> {
     // A snapshot that the pool has not created yet would end up empty.
     if crate::thin::awaited(group, pool).any(|thin| thin.origin.as_deref() == Some(name)) {
         return Err(VgChangeError::Untold(pool.to_owned(), name.to_owned()));

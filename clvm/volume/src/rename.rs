@@ -77,7 +77,7 @@ fn parts(group: &VolumeGroup, name: &str) -> Vec<String> {
         let Some(lv) = group.lv(&upper) else { continue };
         // A thin volume's pool and external origin are not its sub-LVs.
         for segment in lv.segments.iter().filter(|segment| !matches!(segment.kind, SegmentKind::Thin(_))) {
-            segment.for_each_below(|below| {
+            segment.for_each_underlying_lv(|below| {
                 let is_part = below.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'));
                 if is_part && !found.iter().any(|known| known == below) {
                     found.push(below.to_owned());

@@ -27,7 +27,7 @@ pub struct ExtendLv<'a> {
 }
 
 /// Returns the LV that holds the extents: a thin pool's data volume, or else the LV itself.
-fn with_extents<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
+fn extent_holding_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVolume, VgChangeError> {
     let no_lv = || VgChangeError::NoLv(name.to_owned(), group.name.clone());
     let at = group.lvs.iter().position(|lv| lv.name == name).ok_or_else(no_lv)?;
     let lv = &group.lvs[at];
@@ -67,7 +67,7 @@ fn taken(group: &VolumeGroup, lv: &LogicalVolume) -> u32 {
 /// There is not enough free space, or the new size is not larger.
 pub fn extend(group: &VolumeGroup, wish: &ExtendLv<'_>, occasion: &mut ChangeContext<'_>) -> ChangeResult {
     let mut next = next(group)?;
-    let lv = with_extents(group, wish.name)?;
+    let lv = extent_holding_lv(group, wish.name)?;
     let (old, asked) = (lv.extents(), wish.size.new_extents(group, &wish.choice, occasion)?);
     let more = match wish.is_added {
         true => asked,
@@ -164,7 +164,7 @@ fn limit_store(
     more: u32,
     occasion: &mut ChangeContext<'_>,
 ) -> Result<u32, VgChangeError> {
-    let Some(snapshot) = crate::snapshot::of_store(group, &lv.name) else { return Ok(more) };
+    let Some(snapshot) = crate::snapshot::snapshot_of_cow_store(group, &lv.name) else { return Ok(more) };
     let origin = group.lv(&snapshot.origin).map_or(0, LogicalVolume::extents);
     let most = crate::snapshot::store_extents_max(group, origin, snapshot.chunk_size);
     let old = lv.extents();
@@ -183,7 +183,7 @@ fn limit_store(
 /// The new size is not smaller, or the LV cannot be reduced.
 pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<u64>) -> ChangeResult {
     let mut next = next(group)?;
-    let lv = with_extents(group, name)?;
+    let lv = extent_holding_lv(group, name)?;
     let old = lv.extents();
     if lv.name != name {
         return Err(VgChangeError::ReducePool(name.to_owned()));
@@ -206,7 +206,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
         return Err(VgChangeError::ReduceOrigin);
     }
     let size = |extents: u32| u64::from(extents) * u64::from(group.extent_size);
-    if crate::snapshot::of_store(group, name).is_some() {
+    if crate::snapshot::snapshot_of_cow_store(group, name).is_some() {
         // If the usage is unknown, assume that the store is full.
         let used = store_used.unwrap_or(size(old));
         if used > size(extents) {

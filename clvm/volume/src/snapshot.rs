@@ -39,7 +39,7 @@ pub fn has_snapshots(group: &VolumeGroup, origin: &str) -> bool {
 }
 
 /// Returns the snapshot whose COW store is the LV `store`.
-pub fn of_store<'g>(group: &'g VolumeGroup, store: &str) -> Option<&'g Snapshot> {
+pub fn snapshot_of_cow_store<'g>(group: &'g VolumeGroup, store: &str) -> Option<&'g Snapshot> {
     all(group).find(|snapshot| snapshot.store == store)
 }
 
@@ -116,7 +116,7 @@ fn check_origin<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g LogicalVol
     let at = at.ok_or_else(|| VgChangeError::NoLv(name.to_owned(), group.name.clone()))?;
     let lv = &group.lvs[at];
     let first = lv.segments.first().map(|segment| &segment.kind);
-    let what = if of_store(group, name).is_some() {
+    let what = if snapshot_of_cow_store(group, name).is_some() {
         "snapshots"
     } else if crate::pvmove::is_moving(group, name) {
         "locked volumes"

@@ -55,7 +55,7 @@ pub fn affected(group: &VolumeGroup) -> BTreeMap<&str, &str> {
     for lv in &group.lvs {
         for segment in &lv.segments {
             let mut lower = opaque_references(segment);
-            segment.for_each_below(|name| lower.push(name));
+            segment.for_each_underlying_lv(|name| lower.push(name));
             upward.extend(lower.iter().map(|name| (*name, lv.name.as_str())));
             // A pool is not a component of its thin volumes.
             if !matches!(segment.kind, SegmentKind::Thin(_)) {

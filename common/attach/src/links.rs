@@ -54,7 +54,7 @@ struct DiskLinksShared {
 pub struct DiskLinks(Arc<DiskLinksShared>);
 
 impl DiskLinks {
-    /// Loads the links that an earlier daemon recorded below `root`. They remain until [`DiskLinks::keep_only`] removes them.
+    /// Loads the links that an earlier daemon recorded below `root`. They remain until [`DiskLinks::remove_links_except`] removes them.
     pub fn start(root: &Root) -> io::Result<DiskLinks> {
         let links = DiskLinks::at(
             &root.join(DIR).join(LINKS_FILE),
@@ -113,15 +113,15 @@ impl DiskLinks {
             false => table.names.insert(device.to_owned(), names.clone()),
         };
         if before.unwrap_or_default() != names {
-            self.bring_about(&mut table);
+            self.reconcile_links(&mut table);
         }
     }
 
     /// Removes the links of all devices except `devices`.
-    pub fn keep_only(&self, devices: &[PathBuf]) {
+    pub fn remove_links_except(&self, devices: &[PathBuf]) {
         let mut table = self.table();
         table.names.retain(|device, _| devices.contains(device));
-        self.bring_about(&mut table);
+        self.reconcile_links(&mut table);
     }
 
     /// Returns the existing links that point to `device`.
@@ -134,7 +134,7 @@ impl DiskLinks {
     }
 
     fn refresh(&self) {
-        self.bring_about(&mut self.table());
+        self.reconcile_links(&mut self.table());
     }
 
     /// Handles a uevent, which starts with a header such as `add@/devices/virtual/block/loop3/loop3p1`.
@@ -143,12 +143,12 @@ impl DiskLinks {
         let whole = about.and_then(|text| text.rsplit('/').nth(1)).map(|name| Path::new("/dev").join(name));
         let mut table = self.table();
         if whole.is_some_and(|device| table.names.contains_key(&device)) {
-            self.bring_about(&mut table);
+            self.reconcile_links(&mut table);
         }
     }
 
     /// Creates missing links and removes obsolete ones.
-    fn bring_about(&self, table: &mut LinkTable) {
+    fn reconcile_links(&self, table: &mut LinkTable) {
         let mut wanted = BTreeMap::new();
         for (device, names) in &table.names {
             let parts = self.partitions(device);
@@ -180,7 +180,7 @@ impl DiskLinks {
             made.remove(link);
         }
         for link in
-            wanted.keys().filter(|link| !made.contains_key(*link) && self.is_left_over(link, &table.names))
+            wanted.keys().filter(|link| !made.contains_key(*link) && self.is_stale_link(link, &table.names))
         {
             tracing::info!("{} was left by an earlier daemon", link.display());
             remove(link);
@@ -204,7 +204,7 @@ impl DiskLinks {
 
     /// Whether `link` is stale: it points to a loop or NBD device that is not an attachment, or to one of our attachments, whose
     /// valid names would be in the table.
-    fn is_left_over(&self, link: &Path, ours: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
+    fn is_stale_link(&self, link: &Path, ours: &BTreeMap<PathBuf, BTreeSet<PathBuf>>) -> bool {
         let Ok(to) = fs::read_link(link) else { return false };
         let Some(name) =
             to.strip_prefix("../..").or_else(|_| to.strip_prefix("..")).ok().and_then(Path::to_str)
@@ -341,7 +341,7 @@ mod tests {
         drop(links);
         let links = rig.start();
         assert_eq!(rig.there().len(), 4, "it may be attached still");
-        links.keep_only(&[]);
+        links.remove_links_except(&[]);
         assert!(!rig.0.path().join("dev/disk").exists());
         assert!(links.of(device).is_empty());
     }
@@ -377,7 +377,7 @@ mod tests {
         links.set(Path::new("/dev/loop3"), ["/dev/disk/by-path/other"]);
         links.set(Path::new("/dev/loop4"), [PATH]);
         assert_eq!(rig.there(), [format!("{} ../../loop4", &PATH[18..]), "other ../../loop3".into()]);
-        links.keep_only(&[]);
+        links.remove_links_except(&[]);
         rig.start().set(Path::new("/dev/loop3"), [PATH]);
         fs::remove_file(rig.0.path().join("links")).unwrap();
         backed_by("/srv/other.img");
@@ -397,7 +397,7 @@ mod tests {
         links.set(device, [ID]);
         assert_eq!(fs::read_link(&theirs).unwrap(), Path::new("../../sdb"));
         assert_eq!(links.of(device).len(), 1, "the world wide name is free");
-        links.keep_only(&[]);
+        links.remove_links_except(&[]);
         assert_eq!(rig.there(), [format!("{} ../../sdb", &ID[16..])]);
         assert_eq!(links_for("/dev/disk/by-path/../../../etc/x"), [Path::new("by-path/.._.._.._etc_x")]);
         for other in ["/dev/disk/x", "/dev/disk/by-id/", "/dev/disk/by-id/..", "/dev/sda", "/dev/disk/../x/y"]

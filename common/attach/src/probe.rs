@@ -106,7 +106,7 @@ impl BlockDevice for ProbedDevice {
 #[test]
 fn kernel_request_is_reported_pending_until_it_completes() -> Result<(), IoError> {
     let device: Arc<dyn BlockDevice> = Arc::new(block::MemoryDevice::new(1 << 20, 512));
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let channel = watch(&device, "probed").open(&context)?;
     let is_waiting = || {
         let is_ours =
@@ -124,7 +124,7 @@ fn kernel_request_is_reported_pending_until_it_completes() -> Result<(), IoError
 fn fenced_channel_is_reported_until_it_is_closed() -> Result<(), IoError> {
     let gate = Arc::new(block::Gate::new(block::FencedReads::Served));
     let device = block::GatedDevice::new(Arc::new(block::MemoryDevice::new(1 << 20, 512)), Arc::clone(&gate));
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let channel = watch(&(Arc::new(device) as Arc<dyn BlockDevice>), "gated").open(&context)?;
     let is_reported =
         || health::verdict().problems().any(|problem| problem.to_string().contains("`plinth attach gated`"));

@@ -15,7 +15,7 @@ const CLUSTER_NAME_BYTES_MAX: usize = 15;
 /// An incarnation, such as `mycluster/4/12/17`: node 4 of mycluster, in its 12th start, a member since epoch 17.
 ///
 /// Both numbers order a node's incarnations in time. Fencing a node rejects all of its incarnations up to a given one
-/// ([`NodeIncarnation::is_within`]). Anything that a node opens before it joins the cluster has epoch 0.
+/// ([`NodeIncarnation::is_covered_by`]). Anything that a node opens before it joins the cluster has epoch 0.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct NodeIncarnation {
     /// The cluster's name.
@@ -30,7 +30,7 @@ pub struct NodeIncarnation {
 
 impl NodeIncarnation {
     /// Whether fencing `last` also covers this incarnation: it belongs to the same node, and neither started nor rejoined later.
-    pub fn is_within(&self, last: &NodeIncarnation) -> bool {
+    pub fn is_covered_by(&self, last: &NodeIncarnation) -> bool {
         (&self.cluster, self.node) == (&last.cluster, last.node)
             && self.incarnation <= last.incarnation
             && self.epoch <= last.epoch
@@ -113,11 +113,11 @@ mod tests {
     fn fence_covers_earlier_incarnations_but_not_later_ones() {
         let fenced = life("c/4/12/17");
         for earlier in ["c/4/12/17", "c/4/12/0", "c/4/11/9"] {
-            assert!(life(earlier).is_within(&fenced), "{earlier}");
+            assert!(life(earlier).is_covered_by(&fenced), "{earlier}");
         }
         // A later start that has not joined yet, the same start after rejoining, and other nodes.
         for other in ["c/4/13/0", "c/4/12/18", "c/5/12/17", "d/4/12/17"] {
-            assert!(!life(other).is_within(&fenced), "{other}");
+            assert!(!life(other).is_covered_by(&fenced), "{other}");
         }
     }
 }

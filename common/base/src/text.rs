@@ -13,7 +13,7 @@ pub fn same_name(a: &str, b: &str) -> bool {
 }
 
 /// Whether a terminal interprets `c` instead of displaying it: control characters, line separators and bidirectional formatting.
-pub fn is_unseen(c: char) -> bool {
+pub fn is_nonprinting(c: char) -> bool {
     let formats = matches!(
         c,
         '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
@@ -24,12 +24,12 @@ pub fn is_unseen(c: char) -> bool {
 
 /// Escapes the non-printing characters in `text`, so that it stays on one line.
 pub fn shown(text: &str) -> Cow<'_, str> {
-    if !text.contains(is_unseen) {
+    if !text.contains(is_nonprinting) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 16);
     for c in text.chars() {
-        if is_unseen(c) { out.extend(c.escape_default()) } else { out.push(c) }
+        if is_nonprinting(c) { out.extend(c.escape_default()) } else { out.push(c) }
     }
     Cow::Owned(out)
 }

@@ -211,7 +211,7 @@ impl Pool {
     }
 
     /// Makes the pool take large buffers from `reserve`, as long as the reserve has any.
-    pub fn draw_on(&self, reserve: &'static PageReserve) {
+    pub fn use_reserve(&self, reserve: &'static PageReserve) {
         if self.0.reserve.replace(Some(reserve)).is_none() {
             self.trim();
         }

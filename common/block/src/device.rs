@@ -128,7 +128,7 @@ pub struct ChannelContext {
 
 impl ChannelContext {
     /// Creates a context without a ring or simulator, which is enough for in-memory devices.
-    pub fn hostless() -> Self {
+    pub fn in_memory_only() -> Self {
         ChannelContext {
             completions: CompletionQueue::default(),
             pool: Pool::default(),

@@ -209,7 +209,7 @@ mod tests {
     }
 
     fn run(device: &MemoryDevice, mut request: Request) -> Request {
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let channel = device.open(&context).unwrap();
         let sink = Rc::new(Sink::default());
         request.push_frame(Rc::clone(&sink) as Rc<dyn CompletionHandler>, 7);

@@ -124,7 +124,7 @@ mod tests {
         });
         let pool = Pool::default();
         drop(pool.get(256 << 10));
-        pool.draw_on(&RESERVE);
+        pool.use_reserve(&RESERVE);
         assert_eq!(pool.get(4096)[0], 0, "a small one");
         let of_reserve = |bufs: &[Buf]| bufs.iter().filter(|buf| buf.iter().all(|&byte| byte == 7)).count();
         let bufs: Vec<Buf> = (0..6).map(|_| pool.get(256 << 10)).collect();

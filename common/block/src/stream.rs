@@ -106,7 +106,7 @@ impl TxBatch {
 
     /// Appends a range of `bufs[index]`.
     #[inline]
-    pub fn put_piece(&mut self, index: u32, start: usize, len: usize) {
+    pub fn append_buf_range(&mut self, index: u32, start: usize, len: usize) {
         self.segments.push(Segment::Buf { index, start: start as u32, len: len as u32 });
         self.total += len;
     }
@@ -121,7 +121,7 @@ impl TxBatch {
     }
 
     /// Appends the next `len` bytes of the last entry in `loans`.
-    pub fn put_lent(&mut self, len: usize) {
+    pub fn append_borrowed(&mut self, len: usize) {
         self.segments.push(Segment::Lent { index: self.loans.len() as u32 - 1, len: len as u32 });
         self.total += len;
     }
@@ -170,7 +170,7 @@ mod tests {
             batch.put(b"head");
             batch.put(b"er");
             batch.bufs.push(Buf::copy_of(b"payload"));
-            batch.put_piece(0, 1, 3);
+            batch.append_buf_range(0, 1, 3);
             batch.put_zeroes(2);
             batch.put(b"tail");
             batch

@@ -17,7 +17,7 @@ use crate::{SOCKET, VERSION, VIEW_SOCKET};
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No daemon is listening, or this user may not connect.
-    #[error("{}", no_daemon(path, source))]
+    #[error("{}", connect_error_message(path, source))]
     NoDaemon {
         /// The socket's path.
         path: PathBuf,
@@ -45,7 +45,7 @@ pub enum CallError {
     Refused(Failure),
 }
 
-fn no_daemon(path: &Path, source: &io::Error) -> String {
+fn connect_error_message(path: &Path, source: &io::Error) -> String {
     let path = path.display();
     match source.kind() {
         io::ErrorKind::PermissionDenied => format!(
@@ -69,7 +69,7 @@ impl ControlClient {
     }
 
     /// Connects for read-only requests. Falls back to the view socket if the user may not use the control socket.
-    pub fn connect_to_view(root: &Root) -> Result<ControlClient, CallError> {
+    pub fn connect_read_only(root: &Root) -> Result<ControlClient, CallError> {
         ControlClient::connect(root).or_else(|refused| match &refused {
             CallError::NoDaemon { source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
                 ControlClient::connect_to(&root.join(VIEW_SOCKET)).map_err(|_| refused)

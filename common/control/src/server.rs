@@ -63,7 +63,7 @@ pub struct ControlServer {
 impl ControlServer {
     /// Listens at `path`, creating its parent directories. Replaces a stale socket, but fails if a daemon is listening on it.
     pub fn bind(path: &Path, handler: Arc<dyn ControlHandler>) -> io::Result<ControlServer> {
-        ControlServer::bind_for(path, SocketAccess::Owner, handler)
+        ControlServer::bind_with_access(path, SocketAccess::Owner, handler)
     }
 
     /// Like `bind`, but also admits the members of the group with ID `group`.
@@ -72,10 +72,10 @@ impl ControlServer {
         group: u32,
         handler: Arc<dyn ControlHandler>,
     ) -> io::Result<ControlServer> {
-        ControlServer::bind_for(path, SocketAccess::Group(group), handler)
+        ControlServer::bind_with_access(path, SocketAccess::Group(group), handler)
     }
 
-    fn bind_for(
+    fn bind_with_access(
         path: &Path,
         audience: SocketAccess,
         handler: Arc<dyn ControlHandler>,
@@ -171,7 +171,7 @@ fn start(
     let (handler, count) = (Arc::clone(handler), Arc::clone(open));
     count.fetch_add(1, Ordering::AcqRel);
     let body = move || {
-        if let Err(e) = converse(&stream, audience, &*handler) {
+        if let Err(e) = run_exchange(&stream, audience, &*handler) {
             tracing::debug!("a control connection ended: {e}");
         }
         count.fetch_sub(1, Ordering::AcqRel);
@@ -182,7 +182,7 @@ fn start(
     }
 }
 
-fn converse(stream: &UnixStream, audience: SocketAccess, handler: &dyn ControlHandler) -> io::Result<()> {
+fn run_exchange(stream: &UnixStream, audience: SocketAccess, handler: &dyn ControlHandler) -> io::Result<()> {
     stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let credentials = rustix::net::sockopt::socket_peercred(stream.as_fd())?;

@@ -51,7 +51,7 @@ impl Connection {
         self.0.in_flight.get()
     }
 
-    pub(crate) fn wait_for_an_answer(&self) {
+    pub(crate) fn pause_until_reply(&self) {
         self.0.full.set(true);
     }
 

@@ -52,7 +52,7 @@ pub fn grow(fuse: impl AsFd, node: u64, size: u64) -> Result<bool, Errno> {
 
 /// Invalidates a directory entry and all unused entries below it. This waits for the directory's lock, and therefore for
 /// requests, as [`forget_pages`] does.
-pub fn forget_name(fuse: impl AsFd, folder: u64, name: &[u8]) -> Result<bool, Errno> {
+pub fn inval_entry(fuse: impl AsFd, folder: u64, name: &[u8]) -> Result<bool, Errno> {
     let what = [folder.as_bytes(), [name.len() as u32, 0].as_bytes(), name, &[0]].concat();
-    tell(fuse, OutHeader::forget_name(what.len()), &what)
+    tell(fuse, OutHeader::inval_entry(what.len()), &what)
 }

@@ -238,7 +238,7 @@ impl Handler for FuseServer {
                     let token = ReactorContext::token(self.lane, token);
                     self.context.ring().ready(&served.handle, token);
                 }
-                ReadOutcome::Full => served.connection.wait_for_an_answer(),
+                ReadOutcome::Full => served.connection.pause_until_reply(),
                 ReadOutcome::Ended => drop(self.served.try_remove(key)),
             }
         }

@@ -71,7 +71,7 @@ fn question(mut header: [u8; HEADER_BYTES], kind: u16, ip: IpAddr) -> Vec<u8> {
     [&header, Attributes::new().bytes(kind, &octets(ip)).as_bytes()].concat()
 }
 
-fn about_neighbour(link: u32, ip: IpAddr, flags: u8) -> Vec<u8> {
+fn neighbour_request(link: u32, ip: IpAddr, flags: u8) -> Vec<u8> {
     let mut header = [0; HEADER_BYTES];
     header[4..8].copy_from_slice(&link.to_ne_bytes());
     header[10] = flags;
@@ -111,7 +111,7 @@ impl RtnetlinkSocket {
 
     /// Returns the entry for `ip` on `link`, if the kernel has one.
     pub fn neighbour(&self, link: u32, ip: IpAddr) -> io::Result<Option<Neighbour>> {
-        match self.0.ask(libc::RTM_GETNEIGH, 0, &about_neighbour(link, ip, 0)) {
+        match self.0.ask(libc::RTM_GETNEIGH, 0, &neighbour_request(link, ip, 0)) {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(None),
             answers => Ok(answers?.iter().find_map(Neighbour::of)),
         }
@@ -123,6 +123,6 @@ impl RtnetlinkSocket {
         if self.neighbour(link, ip)?.is_some_and(|known| known.is_confirmed) {
             return Ok(());
         }
-        self.0.ask(libc::RTM_NEWNEIGH, flag::CREATE, &about_neighbour(link, ip, NTF_USE)).map(drop)
+        self.0.ask(libc::RTM_NEWNEIGH, flag::CREATE, &neighbour_request(link, ip, NTF_USE)).map(drop)
     }
 }

@@ -80,9 +80,9 @@ impl ConnectionDriver {
         life: Box<dyn Send>,
     ) -> ConnectionDriver {
         let (ring, inbox) = (Rc::clone(context.ring()), Rc::<DeviceInbox>::default());
-        ring.set_spins(false);
+        ring.set_busy_polling(false);
         let mut link = ConnectionDriver {
-            me: context.resident_ref(lane),
+            me: context.handler_ref(lane),
             lane,
             port: LocalChannel::open(served, 0, &inbox, &ring),
             client: NbdClient::new(export, shared.address.timeout, ring.completions().clone()),
@@ -126,15 +126,15 @@ impl ConnectionDriver {
         (self.epoch, self.batch) = (self.epoch + 1, None);
     }
 
-    fn broke(&mut self, now: Mono, why: String) {
+    fn on_connection_lost(&mut self, now: Mono, why: String) {
         self.hang_up();
-        self.client.broke(now);
+        self.client.on_connection_lost(now);
         if !self.has_said_goodbye {
-            self.call_again(now, why);
+            self.schedule_reconnect(now, why);
         }
     }
 
-    fn call_again(&mut self, now: Mono, why: String) {
+    fn schedule_reconnect(&mut self, now: Mono, why: String) {
         self.call_at = now + RECONNECT_DELAY;
         if self.shared.condition().trouble.as_ref() != Some(&why) {
             tracing::warn!("{}: {why}; connecting again", self.shared.name);
@@ -151,7 +151,7 @@ impl ConnectionDriver {
             let _ = me.tell(|link| link.called(called));
         };
         if let Err(e) = std::thread::Builder::new().name("nbd-call".into()).spawn(body) {
-            self.call_again(now, e.to_string());
+            self.schedule_reconnect(now, e.to_string());
         }
     }
 
@@ -164,7 +164,7 @@ impl ConnectionDriver {
                 (condition.trouble, condition.has_given_up) = (None, false);
                 tracing::info!("{}: connected again", self.shared.name);
             }
-            Err(why) => self.call_again(now, why),
+            Err(why) => self.schedule_reconnect(now, why),
         }
         self.publish();
     }
@@ -172,7 +172,7 @@ impl ConnectionDriver {
     /// Publishes any data loss. This must happen before requests complete.
     fn publish(&mut self) {
         let name = &self.shared.name;
-        if let Some(why) = self.client.take_loss() {
+        if let Some(why) = self.client.take_write_loss() {
             tracing::error!(
                 "{name}: the server has not flushed what it took: {why}. What was written since the last flush may be lost; \
                  flushes fail until it is written again, or the loss is accepted"
@@ -192,8 +192,8 @@ impl ConnectionDriver {
         }
     }
 
-    pub fn accept_overtaken(&mut self) {
-        self.client.accept_overtaken();
+    pub fn accept_stale_overwrites(&mut self) {
+        self.client.accept_stale_overwrites();
         self.publish();
     }
 
@@ -257,7 +257,7 @@ impl ConnectionDriver {
 impl reactor::Handler for ConnectionDriver {
     fn event(&mut self, now: Mono, event: Event) {
         if let Err(why) = self.happened(now, event) {
-            self.broke(now, why);
+            self.on_connection_lost(now, why);
         }
         self.publish();
     }
@@ -270,7 +270,7 @@ impl reactor::Handler for ConnectionDriver {
         if now >= self.tick_at {
             self.tick_at = now + TICK_INTERVAL;
             if let Err(why) = self.client.tick(now) {
-                self.broke(now, why);
+                self.on_connection_lost(now, why);
             }
             self.is_slow = self.client.waited(now) >= SLOW_REPLY_THRESHOLD;
             let mut condition = self.shared.condition();

@@ -108,7 +108,7 @@ impl BlockDevice for Device {
     fn accept_loss(&self) {
         self.shared.losses.accept();
         // If the link has ended, it has no state to clear.
-        let _ = self.link.ask(REACTOR_START_TIMEOUT, ConnectionDriver::accept_overtaken);
+        let _ = self.link.ask(REACTOR_START_TIMEOUT, ConnectionDriver::accept_stale_overwrites);
     }
 
     /// An export's size never changes while it is open.

@@ -53,7 +53,7 @@ pub fn fuzz_server(input: &[u8]) {
         now = now + Duration::from_secs(1);
         client.fill(now, &mut TxBatch::default());
         if client.received(now, piece).and_then(|()| client.tick(now)).is_err() {
-            client.broke(now);
+            client.on_connection_lost(now);
             assert_eq!(client.connected(now, &export), Ok(()));
         }
     }

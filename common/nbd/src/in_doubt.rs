@@ -82,7 +82,7 @@ impl InDoubtWrites {
     }
 
     /// Returns the first monitored range at or after `from`, at most `bytes` long.
-    pub fn next_watched(&self, from: u64, bytes: u64) -> Option<(u64, u64)> {
+    pub fn next_monitored_range(&self, from: u64, bytes: u64) -> Option<(u64, u64)> {
         let firsts = self.all.iter().filter_map(|doubt| doubt.newer.range(from..).next());
         let start = *firsts.min()?.0;
         let lasts = self.all.iter().filter_map(|doubt| doubt.newer.range(start..start + bytes).next_back());

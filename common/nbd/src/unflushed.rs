@@ -24,7 +24,7 @@ impl UnflushedWrites {
     /// Records that the server has acknowledged `change`. Unless it is `durable`, the server may still lose it.
     pub fn note(&mut self, change: DataChange, durable: bool) {
         let (start, end) = (change.start, change.end);
-        while let Some(at) = self.last_within(start, end) {
+        while let Some(at) = self.last_overlapping(start, end) {
             let Some((old, mark)) = self.pieces.remove(&at) else { break };
             if old.end > end {
                 self.pieces.insert(end, (DataChange { start: end, ..old.clone() }, mark));
@@ -39,7 +39,7 @@ impl UnflushedWrites {
         }
     }
 
-    fn last_within(&self, start: u64, end: u64) -> Option<u64> {
+    fn last_overlapping(&self, start: u64, end: u64) -> Option<u64> {
         self.pieces.range(..end).next_back().filter(|(_, (old, _))| old.end > start).map(|(at, _)| *at)
     }
 
@@ -64,7 +64,7 @@ impl UnflushedWrites {
         self.noted == self.flushed
     }
 
-    pub fn is_much(&self) -> bool {
+    pub fn exceeds_flush_threshold(&self) -> bool {
         self.noted - self.flushed >= FLUSH_THRESHOLD_BYTES
     }
 

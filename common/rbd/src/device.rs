@@ -60,7 +60,7 @@ impl Device {
         let (served, home, is_closed) =
             (Arc::clone(&device.served), device.home.clone(), Arc::clone(&device.is_closed));
         std::thread::Builder::new().name("rbd-keeper".into()).spawn(move || {
-            follow_size(&image, &served, &calls, &is_closed);
+            track_image_size(&image, &served, &calls, &is_closed);
             home.join();
             drop(image);
             drop(life);
@@ -91,7 +91,7 @@ impl Device {
     }
 }
 
-fn follow_size(image: &Image, served: &ServedDevice, calls: &Receiver<()>, is_closed: &AtomicBool) {
+fn track_image_size(image: &Image, served: &ServedDevice, calls: &Receiver<()>, is_closed: &AtomicBool) {
     while calls.recv().is_ok() && !is_closed.load(Ordering::Acquire) {
         match image.size() {
             Ok(bytes) => served.update(geometry(bytes), served.features()),

@@ -85,7 +85,7 @@ impl RbdDriver {
         told: Arc<Mutex<ImageHealth>>,
     ) -> RbdDriver {
         let inbox = Rc::<DeviceInbox>::default();
-        ring.set_spins(false);
+        ring.set_busy_polling(false);
         RbdDriver {
             port: LocalChannel::open(&served, 0, &inbox, ring),
             back: Mailbox::new(ring, CALLS_MAX),

@@ -142,7 +142,7 @@ extern "C" fn completed(completion: Handle, underway: *mut c_void) {
     done(call, result);
 }
 
-extern "C" fn updated(watcher: *mut c_void) {
+extern "C" fn on_image_update(watcher: *mut c_void) {
     // SAFETY: the image keeps the watcher until the watch has ended.
     (unsafe { &*watcher.cast::<UpdateCallback>() })();
 }
@@ -170,11 +170,12 @@ impl Image {
                 None => format!("image {image}"),
             })?;
             it.image = opened;
-            let code = (f.rbd_update_watch)(it.image, &raw mut watch, updated, (&raw mut *watcher).cast());
+            let code =
+                (f.rbd_update_watch)(it.image, &raw mut watch, on_image_update, (&raw mut *watcher).cast());
             check(code, || "watching the image".into())?;
         }
         it.watch = Some((watch, watcher));
-        it.refuse_cache()?;
+        it.require_cache_disabled()?;
         Ok(it)
     }
 
@@ -211,7 +212,7 @@ impl Image {
     }
 
     /// Fails if caching is enabled, which is possible because pool and image settings override the client's.
-    fn refuse_cache(&self) -> io::Result<()> {
+    fn require_cache_disabled(&self) -> io::Result<()> {
         let mut options = vec![ConfigOption { name: null_mut(), value: null_mut(), source: 0 }; OPTIONS_MAX];
         let mut count = OPTIONS_MAX as c_int;
         // SAFETY: `options` has space for `count` entries. librbd reports how many it filled, and their strings are valid until

@@ -32,7 +32,7 @@ impl BlockingDevice {
     /// Opens `device` for the calling thread.
     pub fn open(device: Arc<dyn BlockDevice>) -> io::Result<Self> {
         let ring = Ring::new()?;
-        ring.set_spins(false);
+        ring.set_busy_polling(false);
         let channel = device.open(&ring.channel_context()).map_err(io::Error::other)?;
         ring.rest();
         Ok(BlockingDevice { ring, device, channel, sink: Rc::default() })
@@ -106,7 +106,7 @@ mod tests {
         let is_settled = || {
             let settled: Arc<AtomicBool> = Arc::default();
             let told = Arc::clone(&settled);
-            gate.when_settled(move || told.store(true, Ordering::Relaxed));
+            gate.when_drained(move || told.store(true, Ordering::Relaxed));
             settled.load(Ordering::Relaxed)
         };
         assert!(gate.set(GateState::Frozen { epoch: 1 }) && is_settled());

@@ -119,7 +119,7 @@ pub fn silence(socket: impl AsFd) -> Option<Duration> {
 }
 
 /// Makes the kernel drop the connection if sent data stays unacknowledged for `limit` (TCP_USER_TIMEOUT).
-pub fn give_up_after(socket: impl AsFd, limit: Duration) -> io::Result<()> {
+pub fn set_unacked_timeout(socket: impl AsFd, limit: Duration) -> io::Result<()> {
     let ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);
     Ok(sockopt::set_tcp_user_timeout(socket, ms)?)
 }

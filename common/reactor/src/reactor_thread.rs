@@ -141,7 +141,7 @@ impl ReactorThread {
     ) -> io::Result<HandlerRef<R>> {
         let home = self.clone();
         let made = self.ask(limit, move |context| {
-            let lane = context.free_lane()?;
+            let lane = context.alloc_token_range()?;
             let resident = Rc::new(RefCell::new(make(context, lane)?));
             context.residents.borrow_mut()[usize::from(lane)] = Some(resident);
             io::Result::Ok(lane)
@@ -212,11 +212,11 @@ impl ReactorContext {
     }
 
     /// Returns a reference to the handler of `lane`, which must be an `R`. A handler passes this to the threads that it starts.
-    pub fn resident_ref<R: Handler>(&self, lane: u8) -> HandlerRef<R> {
+    pub fn handler_ref<R: Handler>(&self, lane: u8) -> HandlerRef<R> {
         HandlerRef { home: self.home.clone(), lane, of: PhantomData }
     }
 
-    fn free_lane(&self) -> io::Result<u8> {
+    fn alloc_token_range(&self) -> io::Result<u8> {
         let mut residents = self.residents.borrow_mut();
         // Operations of a removed handler may still complete, so token ranges are reused as late as possible.
         if residents.len() < HANDLERS_MAX {
@@ -277,11 +277,11 @@ impl ReactorContext {
             }
         }
         any |= self.ring.complete() > 0;
-        self.each_resident(|resident| any |= resident.turn(now));
+        self.for_each_handler(|resident| any |= resident.turn(now));
         any
     }
 
-    fn each_resident(&self, mut visit: impl FnMut(&mut dyn Handler)) {
+    fn for_each_handler(&self, mut visit: impl FnMut(&mut dyn Handler)) {
         let count = self.residents.borrow().len();
         for lane in 0..count {
             if let Some(resident) = self.resident(lane) {
@@ -303,7 +303,7 @@ impl ReactorContext {
             }
             Event::Woken => {
                 self.mail.set(true);
-                return self.each_resident(|resident| resident.event(now, Event::Woken));
+                return self.for_each_handler(|resident| resident.event(now, Event::Woken));
             }
         };
         if let Some(resident) = self.resident(lane) {

@@ -16,7 +16,7 @@ const STACK_BYTES: usize = 256 << 10;
 /// Gives the calling thread real-time priority. Threads and programs that it starts get ordinary priority. If that is refused,
 /// returns the error and falls back to the highest ordinary priority, if permitted.
 pub fn hurry() -> io::Result<()> {
-    touch_stack();
+    prefault_stack();
     let Err(refused) = schedule(libc::SCHED_RR, PRIORITY) else { return Ok(()) };
     schedule(libc::SCHED_OTHER, 0)?;
     // The returned error already reports the failure that matters.
@@ -34,7 +34,7 @@ fn schedule(policy: i32, priority: i32) -> io::Result<()> {
 
 #[inline(never)]
 #[allow(clippy::large_stack_arrays)]
-fn touch_stack() {
+fn prefault_stack() {
     hint::black_box(&mut [0u8; STACK_BYTES]);
 }
 

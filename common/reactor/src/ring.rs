@@ -229,7 +229,7 @@ impl Ring {
         if n > 0 || self.queued.borrow().is_empty() {
             return n;
         }
-        self.do_queued();
+        self.dispatch_queued_writes();
         self.context.completions.run()
     }
 
@@ -239,7 +239,7 @@ impl Ring {
     }
 
     /// Sets whether the thread may spin before it sleeps. By default, it may.
-    pub fn set_spins(&self, spins: bool) {
+    pub fn set_busy_polling(&self, spins: bool) {
         self.spins.set(spins);
     }
 
@@ -313,7 +313,7 @@ impl Ring {
     /// Sends `batch` in one message.
     pub fn send(&self, handle: &Rc<Handle>, token: u64, batch: TxBatch) {
         if !batch.loans.is_empty() {
-            return self.send_lent(handle, token, batch);
+            return self.send_zero_copy(handle, token, batch);
         }
         let mut message = self.message();
         message.vectors.extend(batch.segments.iter().map(|&segment| vector(batch.bytes(segment))));
@@ -326,7 +326,7 @@ impl Ring {
     }
 
     /// Sends a zero-copy batch with plain system calls, because io_uring would pass each splice to a kernel thread.
-    fn send_lent(&self, handle: &Rc<Handle>, token: u64, batch: TxBatch) {
+    fn send_zero_copy(&self, handle: &Rc<Handle>, token: u64, batch: TxBatch) {
         match self.send_now(handle, &batch) {
             Ok(0) => {
                 let (fd, flags) = target(handle);
@@ -347,8 +347,8 @@ impl Ring {
     }
 
     /// Returns `len` zeroes for a zero-copy send, or `None` if that is not worthwhile.
-    pub fn lend_zeroes(&self, len: usize) -> Option<block::PageLoan> {
-        self.pipes.lend_zeroes(len)
+    pub fn zero_copy_zeroes(&self, len: usize) -> Option<block::PageLoan> {
+        self.pipes.zero_copy_zeroes(len)
     }
 
     pub(crate) fn submit_file(&self, op: Box<FileOp>) {
@@ -381,7 +381,7 @@ impl Ring {
     }
 
     /// Runs the queued writes on the writer thread, or on the workers if the writer is blocked or unavailable.
-    fn do_queued(&self) {
+    fn dispatch_queued_writes(&self) {
         if self.sends.get() {
             // Submit sends first, so that the peer can work while this thread writes. Any error recurs in the next iteration.
             let _ = self.enter();
@@ -394,7 +394,7 @@ impl Ring {
             }
         }
         if !queued.is_empty()
-            && self.has_writer()
+            && self.ensure_idle_writer()
             && let Some(writer) = self.writer.borrow().as_ref()
         {
             writer.run(&mut queued, &mut returned);
@@ -406,7 +406,7 @@ impl Ring {
     }
 
     /// Whether a writer thread is idle. Starts a new one if necessary.
-    fn has_writer(&self) -> bool {
+    fn ensure_idle_writer(&self) -> bool {
         let free = self.writer.borrow().as_ref().map(WriterThread::is_free);
         if free == Some(true) {
             self.missed.set(None);
@@ -439,7 +439,7 @@ impl Ring {
     /// block requests or events are already pending.
     pub fn turn(&self, until: Mono) -> io::Result<()> {
         if !self.queued.borrow().is_empty() {
-            self.do_queued();
+            self.dispatch_queued_writes();
         }
         let busy = !self.context.completions.is_empty() || !self.events.borrow().is_empty();
         self.flush_overflow();
@@ -461,19 +461,19 @@ impl Ring {
         let tries = self.gap_ns.get() < SPIN_NS_MAX * 3 && self.waits.get().is_multiple_of(SPIN_RETRY_PERIOD);
         if self.spins.get() && (self.gap_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
             self.gap_ns.set(self.gap_ns.get().min(SPIN_NS_MAX - 1));
-            self.note_gap(clock::now().since(began));
+            self.record_idle_period(clock::now().since(began));
             return Ok(());
         }
         let timeout = until.since(clock::now());
         if !timeout.is_zero() {
             self.submit(1, Some(timeout))?;
         }
-        self.note_gap(clock::now().since(began));
+        self.record_idle_period(clock::now().since(began));
         Ok(())
     }
 
     /// Updates the moving average of idle periods. Spinning pays off only if they are short.
-    fn note_gap(&self, gap: Duration) {
+    fn record_idle_period(&self, gap: Duration) {
         let gap = u64::try_from(gap.as_nanos()).unwrap_or(u64::MAX);
         self.waited_ns.set(self.waited_ns.get().saturating_add(gap));
         let gap = gap.min(SPIN_NS_MAX * 8);

@@ -47,7 +47,7 @@ impl PipePool {
         self.filled(len, |pipe| splice(file, Some(&mut offset), pipe, None, len, SpliceFlags::NONBLOCK))
     }
 
-    pub fn lend_zeroes(self: &Rc<Self>, len: usize) -> Option<PageLoan> {
+    pub fn zero_copy_zeroes(self: &Rc<Self>, len: usize) -> Option<PageLoan> {
         #[repr(align(4096))]
         struct Zeroes([u8; 64 << 10]);
         static ZEROES: Zeroes = Zeroes([0; _]);

@@ -76,7 +76,7 @@ impl RemoteAddress {
     }
 
     /// Whether both disks are on the same server or cluster.
-    pub fn is_beside(&self, other: &RemoteAddress) -> bool {
+    pub fn shares_server_with(&self, other: &RemoteAddress) -> bool {
         match (self, other) {
             (RemoteAddress::Nbd(one), RemoteAddress::Nbd(other)) => one.server == other.server,
             (RemoteAddress::Rbd(one), RemoteAddress::Rbd(other)) => {

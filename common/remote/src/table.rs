@@ -72,7 +72,7 @@ impl Drop for ThreadExitGuard {
 }
 
 impl DiskEntry {
-    fn is_silent(&self) -> bool {
+    fn recently_unresponsive(&self) -> bool {
         self.silent_at.is_some_and(|at| at.elapsed() < FAIL_FAST_WINDOW)
     }
 
@@ -80,7 +80,7 @@ impl DiskEntry {
         !self.end.is_set()
             || self.attempt.strong_count() > 0
             || self.losses.pending().is_some()
-            || self.is_silent()
+            || self.recently_unresponsive()
     }
 
     fn begin(&mut self, name: &str, address: RemoteAddress) -> io::Result<Arc<OpenOutcome>> {
@@ -115,7 +115,7 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, String> {
         disk.call(name);
         return Ok(disk);
     }
-    if table.iter().any(|entry| entry.disk.is_beside(&key) && entry.is_silent()) {
+    if table.iter().any(|entry| entry.disk.shares_server_with(&key) && entry.recently_unresponsive()) {
         return Err(failed(&"its server did not answer a moment ago"));
     }
     if known.is_none() && table.len() >= DISKS_MAX {

@@ -48,8 +48,8 @@ impl StartingDaemon {
             let mut out = io::stdout();
             // The daemon keeps running even if its parent has exited.
             let _ = out.write_all(READY).and_then(|()| out.flush());
-            logging::let_caller_go();
-            if let Err(e) = let_outputs_go() {
+            logging::stop_logging_to_caller();
+            if let Err(e) = redirect_output_to_null() {
                 tracing::error!("the outputs of whoever started this daemon stay open: {e}");
             }
         }
@@ -62,7 +62,7 @@ impl StartingDaemon {
 pub fn run(how: StartOptions<'_>, body: impl FnOnce(&StartingDaemon) -> Result<()>) -> Result<()> {
     let in_background = std::env::var_os(BACKGROUND_VARIABLE).is_some_and(|name| name == how.name);
     if !how.foreground && !in_background {
-        return to_background(how);
+        return spawn_in_background(how);
     }
     crate::panics::install();
     // Set the process name for pidof, pkill and ps. By default, the kernel uses the executable's file name.
@@ -74,11 +74,11 @@ pub fn run(how: StartOptions<'_>, body: impl FnOnce(&StartingDaemon) -> Result<(
     if in_background {
         // This fails only if the process already leads a group, and then it needs no new session.
         let _ = rustix::process::setsid();
-        logging::start_in_background(how.name, how.debug);
+        logging::init_daemon_logging(how.name, how.debug);
     } else {
         logging::start(how.debug);
     }
-    close_to_others();
+    tighten_umask();
     raise_file_limit();
     let ended = body(&StartingDaemon { in_background });
     if in_background && let Err(e) = &ended {
@@ -88,7 +88,7 @@ pub fn run(how: StartOptions<'_>, body: impl FnOnce(&StartingDaemon) -> Result<(
     ended
 }
 
-fn let_outputs_go() -> io::Result<()> {
+fn redirect_output_to_null() -> io::Result<()> {
     let null = std::fs::OpenOptions::new().write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdout(&null)?;
     rustix::stdio::dup2_stderr(&null)?;
@@ -96,7 +96,7 @@ fn let_outputs_go() -> io::Result<()> {
 }
 
 /// Tightens the umask, so that only the owner can write to the daemon's files and directories.
-fn close_to_others() {
+fn tighten_umask() {
     let others = Mode::WGRP | Mode::WOTH;
     let before = rustix::process::umask(others);
     rustix::process::umask(before | others);
@@ -104,16 +104,16 @@ fn close_to_others() {
 
 /// Prevents the daemon from inheriting the caller's descriptors, such as a script's lock.
 #[allow(unsafe_code)]
-fn keep_descriptors() {
+fn cloexec_inherited_fds() {
     // SAFETY: this only marks descriptors close-on-exec, and closes none. Kernels before Linux 5.11 do not support the call, so
     // there the descriptors are inherited.
     unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) };
 }
 
 /// Starts the same program in a new session, and waits until it is ready or has failed.
-fn to_background(how: StartOptions<'_>) -> Result<()> {
+fn spawn_in_background(how: StartOptions<'_>) -> Result<()> {
     let program = std::env::current_exe().context("cannot find the program's own file")?;
-    keep_descriptors();
+    cloexec_inherited_fds();
     // Pass the daemon's name as the first argument, because a copy of or link to the executable may have another command's name.
     let mut child = Command::new(program)
         .arg0(how.name)

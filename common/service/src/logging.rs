@@ -32,18 +32,18 @@ const EXIT_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts logging to syslog for the background daemon `name`. If syslog is unavailable, lines go to the caller until the daemon
 /// is ready, and later lines wait for syslog.
-pub(crate) fn start_in_background(name: &str, debug: bool) {
+pub(crate) fn init_daemon_logging(name: &str, debug: bool) {
     CALLER_READS.store(!Syslog::is_there(), Ordering::Release);
-    start_lines(level(debug), BackgroundSink(Syslog::new(name)), None);
+    init_log_output(level(debug), BackgroundSink(Syslog::new(name)), None);
 }
 
 /// Starts logging for a daemon in the foreground. A second call has no effect.
 pub fn start(debug: bool) {
-    start_lines(level(debug), StandardError, Some(io::stderr().is_terminal()));
+    init_log_output(level(debug), StandardError, Some(io::stderr().is_terminal()));
 }
 
 /// Starts logging for a command, which logs only errors.
-pub fn start_quietly() {
+pub fn init_command_logging() {
     let terminal = io::stderr().is_terminal();
     let lines =
         tracing_subscriber::fmt::layer().with_writer(io::stderr).with_target(false).with_ansi(terminal);
@@ -55,7 +55,7 @@ pub fn start_quietly() {
 
 /// For standard error, `terminal` says whether it is a terminal, and each line gets a timestamp. `None` means a log that adds its
 /// own timestamps.
-fn start_lines(level: LevelFilter, out: impl LogSink, terminal: Option<bool>) {
+fn init_log_output(level: LevelFilter, out: impl LogSink, terminal: Option<bool>) {
     if LEVEL.get().is_some() {
         return;
     }
@@ -101,7 +101,7 @@ pub(crate) fn ended_by(error: &anyhow::Error) {
 }
 
 /// Stops sending a background daemon's lines to its caller.
-pub(crate) fn let_caller_go() {
+pub(crate) fn stop_logging_to_caller() {
     if CALLER_READS.load(Ordering::Acquire) {
         tracing::warn!(
             "nobody listens at /dev/log: the log of this daemon begins when somebody does (--foreground has it on standard error)"

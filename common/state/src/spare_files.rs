@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::durable::{beside, sync_folder, write_durably};
+use crate::durable::{beside, sync_parent_dir, write_durably};
 
 const SPARES: [&str; 2] = [".spare", ".spare2"];
 /// The minimum amount by which a file can grow on a full disk.
@@ -22,17 +22,17 @@ pub fn write_with_reserve(path: &Path, text: &[u8], mode: u32) -> io::Result<()>
     match write_durably(path, text, mode) {
         Ok(()) => {
             // The text is durable either way, and the next write tries again.
-            let _ = SPARES.iter().try_for_each(|end| set_aside(&beside(path, end), text.len(), mode));
+            let _ = SPARES.iter().try_for_each(|end| preallocate_spare(&beside(path, end), text.len(), mode));
             Ok(())
         }
         Err(e) if matches!(e.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-            write_in_spare(path, text).map_err(|_| e)
+            write_via_spare(path, text).map_err(|_| e)
         }
         Err(e) => Err(e),
     }
 }
 
-fn set_aside(spare: &Path, bytes: usize, mode: u32) -> io::Result<()> {
+fn preallocate_spare(spare: &Path, bytes: usize, mode: u32) -> io::Result<()> {
     if fs::metadata(spare).is_ok_and(|is| is.len() >= (bytes + GROWTH_BYTES) as u64) {
         return Ok(());
     }
@@ -47,17 +47,17 @@ fn overwrite(mut file: &File, text: &[u8], bytes: usize) -> io::Result<()> {
     file.write_all(&all).and_then(|()| file.sync_all())
 }
 
-fn write_in_spare(path: &Path, text: &[u8]) -> io::Result<()> {
+fn write_via_spare(path: &Path, text: &[u8]) -> io::Result<()> {
     let [spare, second] = SPARES.map(|end| beside(path, end));
     // Until the previous exchange is durable, a crash would make the spare the current file again.
-    sync_folder(path)?;
+    sync_parent_dir(path)?;
     let file = OpenOptions::new().write(true).open(&spare)?;
     overwrite(&file, text, usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?)?;
     match renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE) {
         Err(rustix::io::Errno::NOENT) => fs::rename(&spare, path)?,
         exchanged => exchanged?,
     }
-    sync_folder(path)?;
+    sync_parent_dir(path)?;
     // After the first use, there is no second spare, but both files are then large.
     let _ = fs::rename(second, spare);
     Ok(())
@@ -73,7 +73,7 @@ mod tests {
     fn file_grows_and_shrinks_within_reserved_space() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        assert!(write_in_spare(&path, b"nothing was set aside").is_err() && !path.exists());
+        assert!(write_via_spare(&path, b"nothing was set aside").is_err() && !path.exists());
         write_with_reserve(&path, b"first", 0o600).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"first");
         let room = |end| fs::metadata(beside(&path, end)).map(|is| (is.ino(), is.len(), is.mode() & 0o777));
@@ -81,7 +81,7 @@ mod tests {
         assert!(spares.iter().all(|&(_, bytes, mode)| bytes > GROWTH_BYTES as u64 && mode == 0o600));
         for (turn, bytes) in [GROWTH_BYTES, GROWTH_BYTES + 5, 1, 9000, 2].into_iter().enumerate() {
             let text = vec![b'a' + turn as u8; bytes];
-            write_in_spare(&path, &text).unwrap();
+            write_via_spare(&path, &text).unwrap();
             assert_eq!(fs::read(&path).unwrap().trim_ascii_end(), text);
             assert_eq!(
                 [room("").unwrap(), room(SPARES[0]).unwrap()],
@@ -91,7 +91,7 @@ mod tests {
         write_with_reserve(&path, b"there is room again", 0o600).unwrap();
         assert!(SPARES.iter().all(|end| room(end).is_ok()));
         fs::remove_file(&path).unwrap();
-        write_in_spare(&path, b"anew").unwrap();
+        write_via_spare(&path, b"anew").unwrap();
         assert_eq!(fs::read(&path).unwrap().trim_ascii_end(), b"anew");
     }
 }

@@ -27,7 +27,7 @@ impl ExitError {
 
     /// Returns the exit code for a failed request. As in `iscsiadm`, it is 20 if no daemon is running and 28 if something is in
     /// use. Otherwise it is 1.
-    pub fn code_of(e: &CallError) -> i32 {
+    pub fn exit_code_for(e: &CallError) -> i32 {
         match e {
             CallError::NoDaemon { source, .. } if source.kind() != ErrorKind::PermissionDenied => 20,
             CallError::Refused(failure) if failure.kind == Failure::BUSY => 28,
@@ -50,7 +50,7 @@ impl From<&str> for ExitError {
 
 impl From<CallError> for ExitError {
     fn from(e: CallError) -> ExitError {
-        ExitError::new(ExitError::code_of(&e), e.to_string())
+        ExitError::new(ExitError::exit_code_for(&e), e.to_string())
     }
 }
 

@@ -44,7 +44,7 @@ pub fn complain(text: fmt::Arguments<'_>) {
 }
 
 /// Quotes `word` for a shell, so that a path with a space can be pasted.
-pub fn for_shell(word: &str) -> String {
+pub fn escape_for_shell(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+=:,@%".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
         return word.to_owned();
@@ -53,7 +53,7 @@ pub fn for_shell(word: &str) -> String {
 }
 
 /// Whether the reader of standard output has closed the pipe.
-pub fn is_unread() -> bool {
+pub fn is_stdout_closed() -> bool {
     let lost = STDOUT_ERROR.lock().unwrap_or_else(PoisonError::into_inner);
     lost.as_ref().is_some_and(|e| e.kind() == io::ErrorKind::BrokenPipe)
 }
@@ -77,11 +77,11 @@ mod tests {
     #[test]
     fn shell_quoting_round_trips() {
         for word in ["/srv/disk1.img", "a b", "it's", "", "$HOME;x", "\u{e9}"] {
-            let command = format!("printf %s {}", for_shell(word));
+            let command = format!("printf %s {}", escape_for_shell(word));
             let said = std::process::Command::new("sh").args(["-c", &command]).output().unwrap().stdout;
             assert_eq!(String::from_utf8(said).unwrap(), word);
         }
-        assert_eq!(for_shell("/srv/disk1.img"), "/srv/disk1.img");
+        assert_eq!(escape_for_shell("/srv/disk1.img"), "/srv/disk1.img");
     }
 
     #[test]
@@ -90,10 +90,10 @@ mod tests {
         assert_eq!((finish(0), finish(3)), (0, 3));
         lose(rustix::io::Errno::NOSPC.raw_os_error());
         lose(rustix::io::Errno::PIPE.raw_os_error());
-        assert!(!is_unread(), "the first counts");
+        assert!(!is_stdout_closed(), "the first counts");
         assert_eq!((finish(0), finish(0)), (1, 0));
         lose(rustix::io::Errno::PIPE.raw_os_error());
-        assert!(is_unread());
+        assert!(is_stdout_closed());
         assert_eq!(finish(3), 3);
         lose(rustix::io::Errno::NOSPC.raw_os_error());
         assert_eq!(finish(28), 28);

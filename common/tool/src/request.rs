@@ -26,5 +26,5 @@ pub fn ask<T: DeserializeOwned>(
 
 /// Like `ask`, for a read-only request, which users with view-only access may also send.
 pub fn view<T: DeserializeOwned>(root: &Root, op: &str) -> Result<T, CallError> {
-    ControlClient::connect_to_view(root)?.call(op, &(), SHORT_REQUEST_TIMEOUT)
+    ControlClient::connect_read_only(root)?.call(op, &(), SHORT_REQUEST_TIMEOUT)
 }

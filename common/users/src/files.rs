@@ -41,7 +41,7 @@ impl OpenFiles {
         // Mount IDs are unique on the host. A process shows only the mounts below its root, and a kernel thread may show none.
         let mut table = Mounts::new();
         for process in Process::all().filter(|process| !except.contains(&process.0)) {
-            let (pid, folder) = (process.0, process.living().folder());
+            let (pid, folder) = (process.0, process.live_thread().folder());
             let mut is_known = false;
             for file in process.files() {
                 // Sockets, pipes and similar files have no path.

@@ -9,5 +9,5 @@ mod process;
 mod sockets;
 
 pub use files::OpenFiles;
-pub use mounts::of_mounts;
+pub use mounts::users_of_mounts;
 pub use process::Process;

@@ -11,18 +11,18 @@ use crate::Process;
 
 /// Returns the users of the file system with device number `whole`, through any mount in any namespace. Also returns the users of
 /// the specific mounts `parts`, which may expose part of a file system that the whole host uses.
-pub fn of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<Process> {
+pub fn users_of_mounts(whole: Option<(u32, u32)>, parts: &[MountEntry]) -> Vec<Process> {
     let leads_there = |link: &Path| {
         rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).is_ok_and(|file| {
             whole == Some((file.stx_dev_major, file.stx_dev_minor))
                 || parts.iter().any(|part| part.id == file.stx_mnt_id)
         })
     };
-    let sockets = whole.map(crate::sockets::bound_in).unwrap_or_default();
+    let sockets = whole.map(crate::sockets::sockets_bound_in).unwrap_or_default();
     let is_bound =
         |link: &Path| !sockets.is_empty() && fs::read_link(link).is_ok_and(|to| sockets.contains(&to));
     let uses = |process: &Process| {
-        let folder = process.living().folder();
+        let folder = process.live_thread().folder();
         let directories = process.threads().flat_map(|thread| ["cwd", "root"].map(|name| thread.join(name)));
         let is_mapped = |(number, range): (_, String)| {
             whole == Some(number)

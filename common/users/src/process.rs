@@ -53,7 +53,7 @@ impl Process {
     }
 
     /// Returns this process, or a running thread if the main thread has exited and no longer shows anything in /proc.
-    pub(crate) fn living(self) -> Process {
+    pub(crate) fn live_thread(self) -> Process {
         let lives = |folder: &PathBuf| fs::read_link(folder.join("root")).is_ok();
         if lives(&self.folder()) {
             return self;
@@ -64,7 +64,7 @@ impl Process {
 
     /// Returns the /proc links to the process's open files.
     pub fn files(self) -> impl Iterator<Item = PathBuf> {
-        entries(&self.living().folder().join("fd"))
+        entries(&self.live_thread().folder().join("fd"))
     }
 
     /// Sends a signal. Errors are ignored, because the process may have exited since it was found.

@@ -17,7 +17,7 @@ const MINOR_BITS: u32 = 20;
 
 /// Returns the /proc link targets of this network namespace's sockets that are bound in the given file system. The set is empty
 /// if the kernel does not report them.
-pub fn bound_in((major, minor): (u32, u32)) -> BTreeSet<PathBuf> {
+pub fn sockets_bound_in((major, minor): (u32, u32)) -> BTreeSet<PathBuf> {
     // struct unix_diag_req: all states, any inode, no cookie.
     let request =
         [&[AF_UNIX, 0, 0, 0][..], &[0xff; 4], &[0; 4], &UDIAG_SHOW_VFS.to_ne_bytes(), &[0; 8]].concat();

@@ -72,7 +72,7 @@ pub use disk::{FaultConfig, FaultDevice};
 pub use linearizability::BlockRegister;
 pub use random::RandomExt;
 pub use schedule::Schedule;
-pub use seeds::{caught, each_seed, each_seed_and, seeds};
+pub use seeds::{catch_panic, each_seed, each_seed_and, seeds};
 pub use streams::StreamNetwork;
 pub use test_dir::TestDir;
 pub use timeline::{Timeline, TimelineStep, Timer};

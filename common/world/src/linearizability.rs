@@ -53,7 +53,7 @@ impl BlockRegister {
     }
 
     /// Records the start of a write of `value`. With `is_hole`, it is a discard, which `value` identifies but which reads as 0.
-    pub fn write_begins(&mut self, value: u64, now: u64, is_hole: bool) {
+    pub fn record_write_start(&mut self, value: u64, now: u64, is_hole: bool) {
         let (first_end, answered) = (u64::MAX, u64::MAX);
         let value_of = RegisterValue {
             written_from: now,
@@ -67,7 +67,7 @@ impl BlockRegister {
     }
 
     /// Records that the write of `value` succeeded, and whether it is already durable.
-    pub fn write_ends(&mut self, value: u64, now: u64, is_durable: bool) {
+    pub fn record_write_success(&mut self, value: u64, now: u64, is_durable: bool) {
         if let Some(value) = self.values.get_mut(&value) {
             value.first_end = value.first_end.min(now);
             value.answered = value.answered.min(now);
@@ -162,9 +162,9 @@ mod tests {
     #[test]
     fn stale_read_after_newer_read_is_detected() {
         let mut block = BlockRegister::default();
-        block.write_begins(1, 1, false);
-        block.write_ends(1, 2, false);
-        block.write_begins(2, 3, false);
+        block.record_write_start(1, 1, false);
+        block.record_write_success(1, 2, false);
+        block.record_write_start(2, 3, false);
         block.read(2, 4, 5).unwrap();
         assert_eq!(block.check(), Ok(()));
         let mut good = block.clone();
@@ -178,17 +178,17 @@ mod tests {
     #[test]
     fn checker_enforces_flushes_and_discards() {
         let mut block = BlockRegister::default();
-        block.write_begins(1, 1, false);
-        block.write_ends(1, 2, false);
+        block.record_write_start(1, 1, false);
+        block.record_write_success(1, 2, false);
         assert_eq!((block.survives(0), block.is_older(0, 1)), (Ok(()), true));
         block.flushed(3);
         assert!(block.survives(0).is_err() && block.survives(1).is_ok());
-        block.write_begins(4, 4, true);
+        block.record_write_start(4, 4, true);
         assert_eq!(
             (block.read(1, 5, 6), block.read(0, 5, 6), block.span(1)),
             (Ok(()), Ok(()), (1, u64::MAX))
         );
-        block.write_ends(4, 7, true);
+        block.record_write_success(4, 7, true);
         assert!(block.read(1, 8, 9).is_err() && block.read(0, 8, 9).is_ok() && block.survives(1).is_err());
         assert_eq!((block.span(1), block.span(0).0), ((1, 7), 0));
     }

@@ -45,7 +45,7 @@ pub fn each_seed_and(usual: u64, more: &[u64], mut run: impl FnMut(u64)) {
 ///
 /// # Errors
 /// Returns the panic's message.
-pub fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));

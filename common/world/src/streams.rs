@@ -162,7 +162,7 @@ impl StreamNetwork {
     }
 
     /// Disables bit flips on all links.
-    pub fn flip_none(&mut self) {
+    pub fn disable_bit_flips(&mut self) {
         self.links.values_mut().for_each(|l| l.flip_one_in = 0);
     }
 

@@ -39,7 +39,7 @@ impl Trace {
     }
 
     /// Creates an empty trace for a test. `TRACE=1 cargo test ...` prints its text.
-    pub fn as_asked() -> Self {
+    pub fn from_trace_env() -> Self {
         Trace::new(std::env::var_os("TRACE").is_some().into())
     }
 

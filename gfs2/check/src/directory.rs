@@ -191,7 +191,7 @@ impl Checker<'_> {
         }
         let kind = InodeType::ALL.into_iter().find(|kind| *kind as u16 == dirent.kind);
         self.reach(place.at, dirent.inum, kind, directory)?;
-        if own.is_none() && self.is_second_name(directory, dirent.inum.addr, kind) {
+        if own.is_none() && self.has_other_parent(directory, dirent.inum.addr, kind) {
             let right = "can be the second name of a file, and not of a directory";
             self.fault(place.at, "de_inum.no_addr", dirent.inum.addr, right);
         }
@@ -202,7 +202,7 @@ impl Checker<'_> {
     }
 
     /// Whether `at` is a directory that was first found under a parent other than `directory`.
-    fn is_second_name(&self, directory: u64, at: u64, kind: Option<InodeType>) -> bool {
+    fn has_other_parent(&self, directory: u64, at: u64, kind: Option<InodeType>) -> bool {
         let waits = self.directories.iter().any(|(found, parent)| *found == at && *parent == directory);
         kind == Some(InodeType::Directory) && !waits
     }

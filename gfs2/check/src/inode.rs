@@ -56,7 +56,7 @@ impl Checker<'_> {
         let block = self.files.block(at)?;
         let dinode = Dinode::read(&block);
         let faults = dinode.check(at, &block, self.files.geometry, self.blocks);
-        let is_usable = dinode.check_shape(at, &block, self.files.geometry).first().is_ok();
+        let is_usable = dinode.check_structure(at, &block, self.files.geometry).first().is_ok();
         self.report.add(faults.list());
         if !self.claim(parent, "de_inum.no_addr", at, state) || !MetaType::Dinode.is(&block) {
             return Ok(());

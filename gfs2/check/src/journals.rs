@@ -27,7 +27,7 @@ impl Checker<'_> {
     fn journal(&mut self, jid: usize, addr: u64) -> Result<(), FsReadError> {
         let journal = JournalLocation::open(self.files.disk, self.files.geometry, addr);
         let Some(journal) = self.heed(journal)? else { return Ok(()) };
-        let judged = judge_journal(self.files.disk, self.files.geometry, &journal, jid);
+        let judged = check_journal_headers(self.files.disk, self.files.geometry, &journal, jid);
         let Some((head, faults)) = self.heed(judged)? else { return Ok(()) };
         self.report.add(faults);
         if head.flags & log::CLEAN == 0 {
@@ -38,7 +38,7 @@ impl Checker<'_> {
 }
 
 /// Returns the newest log header of journal `jid` and the faults in its headers. A journal that needs replay counts as a fault.
-pub fn judge_journal(
+pub fn check_journal_headers(
     disk: &mut dyn Disk,
     geometry: Geometry,
     journal: &JournalLocation,

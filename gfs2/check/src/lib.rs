@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use gfs2_journal::FsReadError;
 use gfs2_ondisk::{Disk, FieldFault, Owner};
 
-pub use journals::judge_journal;
+pub use journals::check_journal_headers;
 
 /// The maximum number of faults in a report. Further faults are only counted.
 pub const FAULTS_MAX: usize = 1000;

@@ -81,7 +81,7 @@ impl Checker<'_> {
             None => return Ok(()),
         };
         let at = self.own.inum.map_or(0, |inum| inum.addr);
-        let numbered = self.inodes.values().filter(|seen| seen.is_numbered()).map(|seen| seen.formal);
+        let numbered = self.inodes.values().filter(|seen| seen.is_from_inum_file()).map(|seen| seen.formal);
         let used = numbered.max().unwrap_or(0);
         if next <= used {
             self.fault(
@@ -103,7 +103,7 @@ impl Checker<'_> {
             let taken = self
                 .inodes
                 .values()
-                .find(|seen| seen.is_numbered() && (range.start..end).contains(&seen.formal));
+                .find(|seen| seen.is_from_inum_file() && (range.start..end).contains(&seen.formal));
             if let Some(seen) = taken {
                 let right = format!("has to be above {}, which an inode has", seen.formal);
                 self.fault(*at, "ir_start", range.start, right);

@@ -24,7 +24,7 @@ pub struct VisitedInode {
 
 impl VisitedInode {
     /// Whether the formal number came from the `inum` file, and must therefore be unique.
-    pub fn is_numbered(&self) -> bool {
+    pub fn is_from_inum_file(&self) -> bool {
         self.formal != self.generation
     }
 }
@@ -100,14 +100,14 @@ impl<'a> Checker<'a> {
     }
 
     pub fn run(mut self) -> Result<CheckReport, FsReadError> {
-        self.find_own()?;
+        self.find_system_inodes()?;
         self.groups()?;
         let (master, root) = (self.superblock.master, self.superblock.root);
         for inum in [master, root] {
             self.reach(self.superblock.block(), inum, Some(InodeType::Directory), inum.addr)?;
         }
         self.directories()?;
-        self.nameless()?;
+        self.visit_unreferenced()?;
         self.links();
         let differences: Vec<FieldFault> = self.map.differences().take(crate::FAULTS_MAX).collect();
         self.report.add(differences);
@@ -117,7 +117,7 @@ impl<'a> Checker<'a> {
         Ok(self.report)
     }
 
-    fn find_own(&mut self) -> Result<(), FsReadError> {
+    fn find_system_inodes(&mut self) -> Result<(), FsReadError> {
         let names = self.files.names(self.superblock.master.addr);
         let names = self.heed(names)?.unwrap_or_default();
         let find =
@@ -170,7 +170,7 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks inodes without a directory entry. These were either unlinked while open, or lost.
-    fn nameless(&mut self) -> Result<(), FsReadError> {
+    fn visit_unreferenced(&mut self) -> Result<(), FsReadError> {
         for at in self.map.unreached() {
             // An earlier iteration may have reached this inode.
             if self.inodes.contains_key(&at) {
@@ -208,7 +208,7 @@ impl<'a> Checker<'a> {
             let mut faults = BlockFaults::of(*at);
             faults.equal("di_nlink", seen.links, seen.names);
             wrong.extend(faults.list());
-            if seen.is_numbered() {
+            if seen.is_from_inum_file() {
                 formal.push((seen.formal, *at));
             }
         }

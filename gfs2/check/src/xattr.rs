@@ -49,7 +49,7 @@ impl Checker<'_> {
             return Ok(0);
         }
         let mut count = 0;
-        let each = self.files.geometry.headed_bytes();
+        let each = self.files.geometry.bytes_after_header();
         for entry in xattr::entries(at, &block, self.superblock.format) {
             let entry = match entry {
                 Ok(entry) => entry,

@@ -44,7 +44,7 @@ pub struct LocalAccounting {
 }
 
 /// The changes recorded in one block of a node's `quota_change` file, with their slots in the block.
-pub fn noted_changes(block: &[u8]) -> impl Iterator<Item = (usize, QuotaChange)> {
+pub fn recorded_quota_changes(block: &[u8]) -> impl Iterator<Item = (usize, QuotaChange)> {
     let all = &block[HEADER_BYTES..];
     // Nearly all blocks contain only zeroes.
     let is_empty = all[0] == 0 && all[1..] == all[..all.len() - 1];
@@ -71,7 +71,7 @@ impl LocalAccounting {
             is_quota_file_overdue: false,
         };
         let all = changes.iter().enumerate().flat_map(|(number, (_, block))| {
-            noted_changes(block).map(move |(place, record)| (number * each + place, record))
+            recorded_quota_changes(block).map(move |(place, record)| (number * each + place, record))
         });
         for (place, record) in all {
             accounts.free.extend(accounts.unused..place);
@@ -101,7 +101,7 @@ impl LocalAccounting {
     }
 
     /// Remembers whether the quota file has a limit for `owner`.
-    pub fn note_limit(&mut self, owner: Owner, limit: u64) {
+    pub fn cache_has_limit(&mut self, owner: Owner, limit: u64) {
         if limit > 0 {
             self.unlimited.remove(&owner);
         } else if self.unlimited.insert(owner) && self.unlimited.len() > UNLIMITED_MAX {
@@ -121,7 +121,7 @@ impl LocalAccounting {
     }
 
     /// Whether `quota_change` has a slot for each of these owners.
-    pub fn have_room(&self, quotas: &BTreeMap<Owner, i64>) -> bool {
+    pub fn has_quota_change_slots(&self, quotas: &BTreeMap<Owner, i64>) -> bool {
         let free = self.free.len() + (self.blocks.len() * self.each).saturating_sub(self.unused);
         quotas.keys().filter(|owner| !self.quotas.contains_key(owner)).count() <= free
     }

@@ -86,7 +86,7 @@ pub fn create(
 }
 
 /// Sets an inode's [`ACCESS_ACL`] ACL and updates the mode to match. Clears the mode bits in `loses`.
-pub fn set_access(change: &mut FsChange<'_>, at: u64, value: &[u8], loses: u32) -> OpResult<()> {
+pub fn set_access_acl(change: &mut FsChange<'_>, at: u64, value: &[u8], loses: u32) -> OpResult<()> {
     let acl = Acl::new(value)?;
     if !acl.is_plain() {
         xattr::set(change, at, ACCESS_ACL, value, XattrPrecondition::Any)?;
@@ -103,7 +103,7 @@ pub fn set_access(change: &mut FsChange<'_>, at: u64, value: &[u8], loses: u32) 
 }
 
 /// Updates an inode's [`ACCESS_ACL`] ACL to match its mode.
-pub fn follow_mode(change: &mut FsChange<'_>, at: u64) -> OpResult<()> {
+pub fn update_acl_from_mode(change: &mut FsChange<'_>, at: u64) -> OpResult<()> {
     let Some(mut acl) = Acl::of(change, at, ACCESS_ACL)? else { return Ok(()) };
     acl.permit(change.inode(at)?.mode);
     xattr::set(change, at, ACCESS_ACL, &acl.0, XattrPrecondition::Any)

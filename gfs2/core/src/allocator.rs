@@ -218,10 +218,10 @@ impl FsChange<'_> {
         let from = if (index.data0..index.end()).contains(&goal) { goal } else { index.data0 };
         let found = match want {
             AllocationKind::Inode => {
-                self.spare_more(number, from)?;
+                self.refill_spare_blocks(number, from)?;
                 None
             }
-            AllocationKind::Blocks(want) => self.search_around(number, from, want)?,
+            AllocationKind::Blocks(want) => self.search_with_wraparound(number, from, want)?,
         };
         let found = match found {
             None => self.first_spare(number, from)?.map(|at| (at, 1)),
@@ -233,7 +233,7 @@ impl FsChange<'_> {
     }
 
     /// Finds free blocks that are not spare.
-    fn search_around(&self, number: usize, from: u64, want: u32) -> OpResult<Option<(u64, u32)>> {
+    fn search_with_wraparound(&self, number: usize, from: u64, want: u32) -> OpResult<Option<(u64, u32)>> {
         let GroupSummary { index, spare, .. } = &self.fs.groups.list[number];
         match self.search(index, from..index.end(), want, spare)? {
             None => self.search(index, index.data0..from, want, spare),
@@ -242,7 +242,7 @@ impl FsChange<'_> {
     }
 
     /// Reserves more spare blocks once half of the last batch is used.
-    fn spare_more(&mut self, number: usize, mut from: u64) -> OpResult<()> {
+    fn refill_spare_blocks(&mut self, number: usize, mut from: u64) -> OpResult<()> {
         let GroupSummary { spare, spared, .. } = &self.fs.groups.list[number];
         if spare.len() > *spared as usize / 2 {
             return Ok(());
@@ -250,7 +250,7 @@ impl FsChange<'_> {
         let mut left = (spared * 2).clamp(SPARE_BATCH_MIN, SPARE_BATCH_MAX);
         self.fs.groups.list[number].spared = left;
         while left > 0
-            && let Some((at, count)) = self.search_around(number, from, left)?
+            && let Some((at, count)) = self.search_with_wraparound(number, from, left)?
         {
             (from, left) = (at + u64::from(count), left - count);
             self.fs.groups.list[number].spare.extend(at..from);
@@ -268,7 +268,7 @@ impl FsChange<'_> {
             }
             self.fs.groups.list[number].spare.remove(&at);
         }
-        Ok(self.search_around(number, from, 1)?.map(|(at, _)| at))
+        Ok(self.search_with_wraparound(number, from, 1)?.map(|(at, _)| at))
     }
 
     /// Allocates up to `want` contiguous blocks.
@@ -410,8 +410,8 @@ impl FsChange<'_> {
     /// Allocates a block for a new inode in `parent`. Returns the block and the inode's generation.
     pub(crate) fn allocate_inode(&mut self, parent: &Dinode, is_directory: bool) -> OpResult<(u64, u64)> {
         let root = self.fs.system.superblock.root.addr;
-        let is_top = parent.inum.addr == root || parent.has(DinodeFlags::TOP_DIRECTORY);
-        let goal = if is_directory && is_top {
+        let is_master_or_root = parent.inum.addr == root || parent.has(DinodeFlags::TOP_DIRECTORY);
+        let goal = if is_directory && is_master_or_root {
             self.spread(parent)?
         } else {
             parent.goal_data.max(parent.inum.addr)

@@ -152,14 +152,14 @@ impl BlockCache {
 
     /// Records that a block is about to be read. Returns false if a read of it is already in flight.
     pub fn expect(&mut self, owner: Glock, at: u64) -> bool {
-        let is_new = !self.is_expected(at);
+        let is_new = !self.is_read_in_flight(at);
         if is_new {
             self.expected.insert(at, Some(owner));
         }
         is_new
     }
 
-    pub fn is_expected(&self, at: u64) -> bool {
+    pub fn is_read_in_flight(&self, at: u64) -> bool {
         self.expected.contains_key(&at)
     }
 

@@ -49,7 +49,7 @@ impl JournalingMode {
 
     /// The number of data bytes in one block.
     pub fn bytes(self, geometry: Geometry) -> u64 {
-        if self == JournalingMode::Table { geometry.headed_bytes() } else { geometry.bytes() }
+        if self == JournalingMode::Table { geometry.bytes_after_header() } else { geometry.bytes() }
     }
 }
 
@@ -69,9 +69,9 @@ fn span(geometry: Geometry, level: u16) -> u64 {
 /// The byte offset of the pointer at `level` on the path to data block `index`.
 fn place(geometry: Geometry, inode: &Dinode, level: u16, index: u64) -> usize {
     let place = index / span(geometry, level);
-    let is_top = level + 1 == inode.height;
-    let place = if is_top { place } else { place % geometry.pointers() as u64 };
-    place as usize * 8 + if is_top { Dinode::BYTES } else { HEADER_BYTES }
+    let is_master_or_root = level + 1 == inode.height;
+    let place = if is_master_or_root { place } else { place % geometry.pointers() as u64 };
+    place as usize * 8 + if is_master_or_root { Dinode::BYTES } else { HEADER_BYTES }
 }
 
 /// Maps data block `index` of an inode that is not stuffed.
@@ -132,7 +132,7 @@ impl FsChange<'_> {
     }
 
     /// Allocates one metadata block for an inode.
-    pub(crate) fn provide_metadata(&mut self, inode: &mut Dinode, kind: MetaType) -> OpResult<u64> {
+    pub(crate) fn allocate_metadata_block(&mut self, inode: &mut Dinode, kind: MetaType) -> OpResult<u64> {
         let (at, _) = self.provide(inode, 1)?;
         self.make(inode.inum.addr, at, kind)?;
         Ok(at)
@@ -152,7 +152,7 @@ impl FsChange<'_> {
         let (at, _) = self.provide(inode, 1)?;
         match JournalingMode::of(inode) {
             JournalingMode::Plain => self.put(at * self.geometry().bytes(), WriteSource::Bytes(bytes)),
-            JournalingMode::Journaled => self.make_with(addr, at, bytes, BlockClass::Content)?,
+            JournalingMode::Journaled => self.add_block_with(addr, at, bytes, BlockClass::Content)?,
             JournalingMode::Table => {
                 let len = size.min(bytes.len() - HEADER_BYTES);
                 self.make(addr, at, MetaType::Table)?[HEADER_BYTES..HEADER_BYTES + len]
@@ -171,9 +171,9 @@ impl FsChange<'_> {
         let addr = inode.inum.addr;
         let pointers = self.metadata(addr, addr, MetaType::Dinode)?[Dinode::BYTES..].to_vec();
         if pointers.iter().any(|byte| *byte != 0) {
-            let below = self.provide_metadata(inode, MetaType::Indirect)?;
+            let below = self.allocate_metadata_block(inode, MetaType::Indirect)?;
             let len = self.geometry().dinode_pointers() * 8;
-            self.edit_headed(addr, below, MetaType::Indirect)?[..len].copy_from_slice(&pointers[..len]);
+            self.edit_after_header(addr, below, MetaType::Indirect)?[..len].copy_from_slice(&pointers[..len]);
             let block = self.edit(addr, addr, BlockClass::Metadata)?;
             block[Dinode::BYTES..].fill(0);
             set_pointer(block, Dinode::BYTES, below);
@@ -183,7 +183,12 @@ impl FsChange<'_> {
     }
 
     /// Maps up to `want` data blocks from `index` on, and allocates blocks if they are a hole. The inode must not be stuffed.
-    pub(crate) fn ensure(&mut self, inode: &mut Dinode, index: u64, want: u32) -> OpResult<MappedRun> {
+    pub(crate) fn map_or_allocate(
+        &mut self,
+        inode: &mut Dinode,
+        index: u64,
+        want: u32,
+    ) -> OpResult<MappedRun> {
         let geometry = self.geometry();
         while index >= geometry.reach(inode.height) {
             self.grow(inode)?;
@@ -197,7 +202,7 @@ impl FsChange<'_> {
                 at = next;
                 continue;
             }
-            let new = self.provide_metadata(inode, MetaType::Indirect)?;
+            let new = self.allocate_metadata_block(inode, MetaType::Indirect)?;
             set_pointer(self.edit(inode.inum.addr, at, BlockClass::Metadata)?, place, new);
             at = new;
         }
@@ -234,9 +239,12 @@ impl FsChange<'_> {
         left: &mut u32,
     ) -> OpResult<bool> {
         let geometry = self.geometry();
-        let is_top = level + 1 == inode.height;
-        let (kind, start) =
-            if is_top { (MetaType::Dinode, Dinode::BYTES) } else { (MetaType::Indirect, HEADER_BYTES) };
+        let is_master_or_root = level + 1 == inode.height;
+        let (kind, start) = if is_master_or_root {
+            (MetaType::Dinode, Dinode::BYTES)
+        } else {
+            (MetaType::Indirect, HEADER_BYTES)
+        };
         let span = span(geometry, level);
         let pointers: Vec<u64> = self.metadata(inode.inum.addr, at, kind)?[start..]
             .chunks_exact(8)

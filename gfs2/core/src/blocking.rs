@@ -50,7 +50,7 @@ impl<D: Disk> BlockingMount<D> {
         let (fs, replayed) = FileSystem::open(&mut disk, options, now)?;
         let mut mount = BlockingMount { fs, disk, now, is_privileged: false };
         for (jid, _) in replayed.iter().filter(|(jid, _)| *jid != options.jid && !options.is_read_only) {
-            match mount.until_done(|change| quota::fold_node(change, *jid)) {
+            match mount.until_done(|change| quota::merge_departed_node(change, *jid)) {
                 Err(BlockingOpError::Io(e)) => return Err(MountError::Trouble(e.into())),
                 Err(BlockingOpError::Damaged(fault)) => return Err(MountError::Trouble(fault.into())),
                 // If there is no space to merge the changes, they stay in that node's files.
@@ -268,7 +268,7 @@ impl<D: Disk> BlockingMount<D> {
     /// Checkpoints everything and marks the journal as clean.
     fn settle(&mut self) -> Result<(), BlockingOpError> {
         self.until_done(quota::fold)?;
-        self.change(&[], quota::fold_totals)?;
+        self.change(&[], quota::merge_statfs_changes)?;
         // Both merges modify blocks of their own.
         self.make_room()?;
         self.commit(CommitReason::End)
@@ -301,7 +301,7 @@ impl<D: Disk> BlockingMount<D> {
 
     /// Adds a journal of `mib` MiB for one more node, and returns its ID.
     pub fn add_journal(&mut self, mib: u64) -> Result<usize, BlockingOpError> {
-        self.until_done(grow::clear_away)?;
+        self.until_done(grow::free_partial_journal)?;
         self.change(&[], grow::begin_journal)?;
         self.until_done(|change| grow::fill_journal(change, mib << 20))?;
         let jid = self.change(&[], grow::finish_journal)?;

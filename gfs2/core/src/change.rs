@@ -105,7 +105,7 @@ impl<'a> FsChange<'a> {
         }
         let revokes = fs.store.revokes.len() + freed.len();
         // In the worst case, each changed quota is in a separate block.
-        if !fs.accounts.have_room(&quotas) {
+        if !fs.accounts.has_quota_change_slots(&quotas) {
             return Err(OpError::Quotas);
         }
         if !fs.has_room(metadata + quotas.len(), content, revokes) {
@@ -139,7 +139,7 @@ impl<'a> FsChange<'a> {
     }
 
     /// Whether the change allocates or frees blocks.
-    pub fn moves_blocks(&self) -> bool {
+    pub fn changes_allocation(&self) -> bool {
         self.totals.free != 0 || !self.freed.is_empty()
     }
 
@@ -187,7 +187,7 @@ impl<'a> FsChange<'a> {
     }
 
     /// Adds a new block of an inode with the given content.
-    pub(crate) fn make_with(
+    pub(crate) fn add_block_with(
         &mut self,
         inode: u64,
         at: u64,
@@ -242,7 +242,7 @@ impl<'a> FsChange<'a> {
             || self.fs.accounts.is_quota_file_overdue && self.fs.accounts.unlimited.contains(&owner);
         if blocks > 0 && self.fs.options.quotas == QuotaMode::On && !is_exempt {
             let quota = crate::quota::of(&SharedModeView(self), owner)?;
-            self.fs.accounts.note_limit(owner, quota.limit);
+            self.fs.accounts.cache_has_limit(owner, quota.limit);
             let here = self.quotas.get(&owner).copied().unwrap_or(0);
             let value = quota.value.saturating_add(here).saturating_add(blocks);
             let is_beyond = |level: u64| level > 0 && value > level.min(i64::MAX as u64) as i64;
@@ -268,7 +268,7 @@ impl<'a> FsChange<'a> {
     }
 
     /// Returns the part of a block after its header for modification.
-    pub(crate) fn edit_headed(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
+    pub(crate) fn edit_after_header(&mut self, of: u64, at: u64, kind: MetaType) -> OpResult<&mut [u8]> {
         Ok(&mut self.edit_metadata(of, at, kind)?[HEADER_BYTES..])
     }
 }

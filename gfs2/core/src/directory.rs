@@ -173,9 +173,9 @@ pub(crate) fn add(
             inode.entries = inode.entries.saturating_add(1);
             return Ok(());
         }
-        change.make_hashed(inode)?;
+        change.convert_to_exhash(inode)?;
     }
-    let block = change.leaf_with_room(inode, hash, name.len())?;
+    let block = change.leaf_with_space(inode, hash, name.len())?;
     let now = change.now;
     let leaf = change.edit_metadata(addr, block, MetaType::Leaf)?;
     dirents::insert(leaf, Leaf::BYTES, inum, kind, name);

@@ -49,7 +49,7 @@ impl FsChange<'_> {
         distance: u32,
         names: &BlockEntries,
     ) -> OpResult<u64> {
-        let at = self.provide_metadata(inode, MetaType::Leaf)?;
+        let at = self.allocate_metadata_block(inode, MetaType::Leaf)?;
         let (changed, changed_ns) = (self.now.0, self.now.1);
         let inode = inode.inum.addr;
         let head =
@@ -59,7 +59,7 @@ impl FsChange<'_> {
     }
 
     /// Moves the entries from the dinode to a leaf, and creates a hash table whose slots all point to that leaf.
-    pub(crate) fn make_hashed(&mut self, inode: &mut Dinode) -> OpResult<()> {
+    pub(crate) fn convert_to_exhash(&mut self, inode: &mut Dinode) -> OpResult<()> {
         let addr = inode.inum.addr;
         let names = names(self, addr, addr, Dinode::BYTES)?;
         let leaf = self.new_leaf(inode, 0, 1, &names)?;
@@ -77,7 +77,12 @@ impl FsChange<'_> {
     }
 
     /// Finds or creates a leaf for this hash with space for a name of `name_len` bytes.
-    pub(crate) fn leaf_with_room(&mut self, inode: &mut Dinode, hash: u32, name_len: usize) -> OpResult<u64> {
+    pub(crate) fn leaf_with_space(
+        &mut self,
+        inode: &mut Dinode,
+        hash: u32,
+        name_len: usize,
+    ) -> OpResult<u64> {
         loop {
             let first = leaf(self, inode, index(inode, hash))?;
             let leaves = chain(self, inode.inum.addr, first)?;

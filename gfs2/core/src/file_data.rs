@@ -166,14 +166,14 @@ pub(crate) fn write_bytes(
         let at = offset + done as u64;
         let within = (at % each) as usize;
         let now = (each as usize - within).min(bytes.len() - done);
-        let place = change.ensure(inode, at / each, 1)?;
+        let place = change.map_or_allocate(inode, at / each, 1)?;
         let block = match (payload, place.is_new) {
             (JournalingMode::Table, true) => change.make(inode.inum.addr, place.block, MetaType::Table)?,
             (JournalingMode::Table, false) => {
                 change.edit_metadata(inode.inum.addr, place.block, MetaType::Table)?
             }
             (_, true) => {
-                change.make_with(
+                change.add_block_with(
                     inode.inum.addr,
                     place.block,
                     vec![0; geometry.block_bytes],
@@ -245,7 +245,7 @@ pub fn write_from(
     if inode.is_stuffed() || inode.has(DinodeFlags::JDATA) {
         write_bytes(change, &mut inode, offset, &first(len))?;
     } else {
-        len = write_plain(change, &mut inode, offset, len as u64)? as usize;
+        len = write_unjournaled(change, &mut inode, offset, len as u64)? as usize;
         inode.size = inode.size.max(offset + len as u64);
     }
     touch(&mut inode, change.now);
@@ -320,14 +320,14 @@ fn zero(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpResu
 
 /// Allocates blocks for unjournaled data and queues the writes. The rest of each new block is zeroed. Returns the number of bytes
 /// that fit in this change.
-fn write_plain(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64, len: u64) -> OpResult<u64> {
+fn write_unjournaled(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64, len: u64) -> OpResult<u64> {
     let bytes = change.geometry().bytes();
     let (mut done, end) = (0, offset + len);
     while done < len && (done == 0 || !change.is_large()) {
         let at = offset + done;
         let (index, within) = (at / bytes, at % bytes);
         let want = end.div_ceil(bytes) - index;
-        let place = change.ensure(inode, index, want.min(BLOCKS_MAX.into()) as u32)?;
+        let place = change.map_or_allocate(inode, index, want.min(BLOCKS_MAX.into()) as u32)?;
         let now = (place.count * bytes - within).min(len - done);
         let start = place.block * bytes;
         if place.is_new {
@@ -360,10 +360,10 @@ pub fn allocate(
     let mut left = u64::from(BLOCKS_MAX / 4);
     while index < last && left > 0 && !inode.is_stuffed() && !change.is_large() {
         let want = (last - index).min(left) as u32;
-        let place = change.ensure(&mut inode, index, want)?;
+        let place = change.map_or_allocate(&mut inode, index, want)?;
         if place.is_new && inode.has(DinodeFlags::JDATA) {
             for block in place.block..place.block + place.count {
-                change.make_with(at, block, vec![0; geometry.block_bytes], BlockClass::Content)?;
+                change.add_block_with(at, block, vec![0; geometry.block_bytes], BlockClass::Content)?;
             }
         } else if place.is_new {
             change.put(place.block * bytes, WriteSource::Zeroes(place.count * bytes));

@@ -92,7 +92,7 @@ fn directories(view: &dyn BlockView) -> OpResult<(u64, u64)> {
 }
 
 /// Frees a partly created journal. Returns true when finished.
-pub fn clear_away(change: &mut FsChange<'_>) -> OpResult<bool> {
+pub fn free_partial_journal(change: &mut FsChange<'_>) -> OpResult<bool> {
     let (jindex, _) = directories(change)?;
     match directory::lookup(change, jindex, NEW_JOURNAL_NAME)? {
         None => Ok(true),
@@ -127,7 +127,7 @@ pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
     }
     let geometry = change.geometry();
     let (first, end) = (inode.size / geometry.bytes(), bytes / geometry.bytes());
-    let place = change.ensure(&mut inode, first, (end - first).min(BLOCKS_MAX.into()) as u32)?;
+    let place = change.map_or_allocate(&mut inode, first, (end - first).min(BLOCKS_MAX.into()) as u32)?;
     let mut content = Vec::new();
     for (blkno, addr) in (first as u32..).zip(place.block..place.block + place.count) {
         let header = LogHeader {
@@ -151,7 +151,7 @@ pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
     Ok(inode.size >= bytes)
 }
 
-fn small_file(change: &mut FsChange<'_>, directory: u64, name: &str, size: usize) -> OpResult<()> {
+fn create_system_file(change: &mut FsChange<'_>, directory: u64, name: &str, size: usize) -> OpResult<()> {
     let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
     let flags = DinodeFlags::SYSTEM | DinodeFlags::JDATA;
     let inode = namespace::create_with(change, directory, name.as_bytes(), &new, flags)?;
@@ -165,8 +165,8 @@ pub fn finish_journal(change: &mut FsChange<'_>) -> OpResult<usize> {
     while directory::lookup(change, jindex, format!("journal{jid}").as_bytes())?.is_some() {
         jid += 1;
     }
-    small_file(change, per_node, &format!("inum_range{jid}"), InumRange::BYTES)?;
-    small_file(change, per_node, &format!("statfs_change{jid}"), StatfsChange::BYTES)?;
+    create_system_file(change, per_node, &format!("inum_range{jid}"), InumRange::BYTES)?;
+    create_system_file(change, per_node, &format!("statfs_change{jid}"), StatfsChange::BYTES)?;
     let new = NewInode { mode: SYSTEM_FILE, ..NewInode::default() };
     let name = format!("quota_change{jid}");
     let mut quota = namespace::create_with(change, per_node, name.as_bytes(), &new, DinodeFlags::SYSTEM)?;
@@ -174,12 +174,12 @@ pub fn finish_journal(change: &mut FsChange<'_>) -> OpResult<usize> {
     let (geometry, mut next) = (change.geometry(), 0);
     while next < QUOTA_CHANGE_BYTES / geometry.bytes() {
         let left = QUOTA_CHANGE_BYTES / geometry.bytes() - next;
-        let place = change.ensure(&mut quota, next, left as u32)?;
+        let place = change.map_or_allocate(&mut quota, next, left as u32)?;
         for at in place.block..place.block + place.count {
             let mut block = vec![0; geometry.block_bytes];
             MetaType::QuotaChange.begin(&mut block);
             QuotaChange::default().write(&mut block[gfs2_ondisk::HEADER_BYTES..]);
-            change.make_with(quota.inum.addr, at, block, BlockClass::Metadata)?;
+            change.add_block_with(quota.inum.addr, at, block, BlockClass::Metadata)?;
         }
         next += place.count;
     }

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use gfs2_journal::{FileReader, FsReadError, JournalLocation, ReplayStats, SystemFiles, bring_in};
+use gfs2_journal::{
+    FileReader, FsReadError, JournalLocation, ReplayStats, SystemFiles, replay_without_statfs,
+};
 use gfs2_ondisk::log::{self, LogHeader};
 use gfs2_ondisk::{Disk, Owner, StatfsChange, text};
 
@@ -107,7 +109,7 @@ impl FileSystem {
         for (jid, inum) in before.journals.iter().enumerate() {
             if options.is_first || jid == options.jid {
                 let journal = JournalLocation::open(disk, before.geometry, inum.addr)?;
-                let done = bring_in(disk, &before, &journal, (now.0, now.1))?;
+                let done = replay_without_statfs(disk, &before, &journal, (now.0, now.1))?;
                 replayed.extend(done.map(|done| (jid, done)));
             }
         }
@@ -191,7 +193,7 @@ impl FileSystem {
     }
 
     /// Whether this node has statfs changes, and quota changes, that it has not merged into the shared files.
-    pub fn has_sums(&self) -> (bool, bool) {
+    pub fn has_unmerged_changes(&self) -> (bool, bool) {
         (self.accounts.local() != StatfsChange::default(), self.accounts.has_quotas())
     }
 
@@ -246,8 +248,8 @@ impl FileSystem {
     }
 
     /// Whether a read of the block is in flight.
-    pub fn is_expected(&self, at: u64) -> bool {
-        self.store.is_expected(at)
+    pub fn is_read_in_flight(&self, at: u64) -> bool {
+        self.store.is_read_in_flight(at)
     }
 
     /// Caches a block that was read, unless it has changed in the meantime. `None` means that the read failed.
@@ -261,17 +263,17 @@ impl FileSystem {
     }
 
     /// Makes the allocator recheck full groups before it reports ENOSPC, because other nodes may have freed blocks.
-    pub fn doubt_full_groups(&mut self) {
+    pub fn recheck_full_groups(&mut self) {
         self.groups.doubt();
     }
 
     /// Forgets which ranges past the end of files are zeroed, because a node may have failed in the middle of a write.
-    pub fn doubt_zeroes(&mut self) {
+    pub fn forget_zeroed_ranges(&mut self) {
         self.zeroed.clear();
     }
 
     /// Takes the owner that an operation found above its warning level, and whether it was also above its limit.
-    pub fn take_beyond(&mut self) -> Option<(Owner, bool)> {
+    pub fn take_quota_excess(&mut self) -> Option<(Owner, bool)> {
         self.beyond.take()
     }
 

@@ -48,7 +48,7 @@ fn open(view: &dyn BlockView, at: u64, name: &[u8], loses: bool) -> OpResult<Din
     }
 }
 
-fn more_links(inode: &mut Dinode) -> OpResult<()> {
+fn increment_link_count(inode: &mut Dinode) -> OpResult<()> {
     inode.links = inode.links.checked_add(1).ok_or(UserError::TooManyLinks)?;
     Ok(())
 }
@@ -113,7 +113,7 @@ pub(crate) fn create_with(
         dirents::insert(block, Dinode::BYTES, inum, InodeType::Directory, b".");
         dirents::insert(block, Dinode::BYTES, parent.inum, InodeType::Directory, b"..");
         inode.entries = 2;
-        more_links(&mut parent)?;
+        increment_link_count(&mut parent)?;
     } else {
         block[Dinode::BYTES..Dinode::BYTES + new.target.len()].copy_from_slice(&new.target);
     }
@@ -138,7 +138,7 @@ pub fn link(change: &mut FsChange<'_>, at: u64, name: &[u8], inode: u64) -> OpRe
         }
         _ => {}
     }
-    more_links(&mut inode)?;
+    increment_link_count(&mut inode)?;
     (inode.ctime, inode.ctime_ns) = (change.now.0, change.now.1);
     change.put_inode(&inode)?;
     directory::add(change, &mut parent, name, inode.inum, kind)?;
@@ -202,7 +202,7 @@ pub enum RenameMode {
 }
 
 /// Checks that a directory is not moved into itself or one of its descendants.
-fn no_circle(view: &dyn BlockView, moved: u64, into: u64) -> OpResult<()> {
+fn check_no_rename_loop(view: &dyn BlockView, moved: u64, into: u64) -> OpResult<()> {
     let root = view.file_system().system.superblock.root.addr;
     let mut at = into;
     for _ in 0..LEVELS_MAX {
@@ -243,7 +243,7 @@ pub fn rename(
         return Err(UserError::Immutable.into());
     }
     if inode.is_directory() && from != to {
-        no_circle(&SharedModeView(change), inode.inum.addr, to)?;
+        check_no_rename_loop(&SharedModeView(change), inode.inum.addr, to)?;
     }
     let there = match directory::lookup(change, to, new)? {
         Some(_) if taken == RenameMode::Refuse => return Err(UserError::Exists.into()),
@@ -310,7 +310,7 @@ fn exchange(
         return Err(UserError::Immutable.into());
     }
     if there.is_directory() && from != to {
-        no_circle(&SharedModeView(change), there.inum.addr, from)?;
+        check_no_rename_loop(&SharedModeView(change), there.inum.addr, from)?;
     }
     for (at, name, inode) in [(from, old, there), (to, new, inode)] {
         let kind = inode.kind().ok_or(UserError::Invalid)?;
@@ -327,7 +327,7 @@ pub(crate) fn is_unlinked(view: &dyn BlockView, at: u64) -> OpResult<bool> {
 }
 
 /// Updates an inode's atime.
-pub fn accessed(change: &mut FsChange<'_>, at: u64) -> OpResult<()> {
+pub fn touch_atime(change: &mut FsChange<'_>, at: u64) -> OpResult<()> {
     let mut inode = change.inode(at)?;
     (inode.atime, inode.atime_ns) = (change.now.0, change.now.1);
     inode.write(change.edit(at, at, BlockClass::Metadata)?);

@@ -16,7 +16,7 @@ pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
         return Err(UserError::Invalid.into());
     }
     let mut inode = change.inode(at)?;
-    let mut is_done = inode.attributes == 0 || xattr::free_some(change, &mut inode)?;
+    let mut is_done = inode.attributes == 0 || xattr::free_last_xattr_block(change, &mut inode)?;
     if is_done && inode.has(DinodeFlags::EXHASH) {
         is_done = change.free_leaves(&mut inode)?;
     }

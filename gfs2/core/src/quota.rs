@@ -2,7 +2,7 @@
 
 use gfs2_ondisk::{Dinode, MetaType, Owner, Quota, QuotaChange, StatfsChange};
 
-pub use crate::accounting::noted_changes;
+pub use crate::accounting::recorded_quota_changes;
 use crate::block_map;
 use crate::change::FsChange;
 use crate::error::{OpResult, UserError};
@@ -94,7 +94,7 @@ pub fn statfs(view: &dyn BlockView) -> OpResult<StatfsChange> {
 }
 
 /// Merges this node's statfs changes into the shared statfs file.
-pub fn fold_totals(change: &mut FsChange<'_>) -> OpResult<()> {
+pub fn merge_statfs_changes(change: &mut FsChange<'_>) -> OpResult<()> {
     let local = change.file_system().accounts.local();
     let all = totals(change)?.plus(local);
     let at = change.file_system().system.statfs.addr;
@@ -106,7 +106,7 @@ pub fn fold_totals(change: &mut FsChange<'_>) -> OpResult<()> {
 
 /// Merges the quota and statfs changes of a departed node, whose journal must be unowned and replayed. Returns true when
 /// finished.
-pub fn fold_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bool> {
+pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bool> {
     let system = &change.fs.system;
     let (node, master) = (*system.nodes.get(jid).ok_or(UserError::NotFound)?, system.statfs.addr);
     let (file, at) = (change.inode(node.quota_change.addr)?, node.statfs_change.addr);
@@ -121,7 +121,8 @@ pub fn fold_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bool> {
         gather(change, file.inum.addr, some)?;
     }
     for block in blocks {
-        let records = noted_changes(change.metadata(file.inum.addr, block, MetaType::QuotaChange)?);
+        let records =
+            recorded_quota_changes(change.metadata(file.inum.addr, block, MetaType::QuotaChange)?);
         for (place, noted) in records.collect::<Vec<_>>() {
             if left == 0 {
                 return Ok(false);
@@ -133,7 +134,7 @@ pub fn fold_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bool> {
                 noted.owner(),
                 &Quota { value: quota.value.saturating_add(noted.change), ..quota },
             )?;
-            let records = change.edit_headed(file.inum.addr, block, MetaType::QuotaChange)?;
+            let records = change.edit_after_header(file.inum.addr, block, MetaType::QuotaChange)?;
             QuotaChange::default().write(&mut records[place * QuotaChange::BYTES..]);
         }
     }

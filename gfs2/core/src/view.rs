@@ -38,14 +38,14 @@ pub trait BlockView {
     /// Returns a block of the inode or resource group at `of`, and checks that it is of this kind.
     fn metadata(&self, of: u64, at: u64, kind: MetaType) -> OpResult<&[u8]> {
         let block = self.owned(owner(of, kind), at, self.wants())?;
-        if kind.is(block) { Ok(block) } else { Err(wrong_kind(at, kind, block)) }
+        if kind.is(block) { Ok(block) } else { Err(wrong_metatype_error(at, kind, block)) }
     }
 
     /// Reads and validates a dinode.
     fn inode(&self, at: u64) -> OpResult<Dinode> {
         let block = self.block(at, at)?;
         let dinode = Dinode::read(block);
-        dinode.check_shape(at, block, self.geometry()).first()?;
+        dinode.check_structure(at, block, self.geometry()).first()?;
         Ok(dinode)
     }
 }
@@ -54,7 +54,7 @@ pub(crate) fn owner(of: u64, kind: MetaType) -> Glock {
     if matches!(kind, MetaType::Group | MetaType::Bitmap) { Glock::Group(of) } else { Glock::Inode(of) }
 }
 
-fn wrong_kind(at: u64, kind: MetaType, block: &[u8]) -> OpError {
+fn wrong_metatype_error(at: u64, kind: MetaType, block: &[u8]) -> OpError {
     match kind.check(at, block).first() {
         Err(fault) => fault.into(),
         Ok(()) => damaged(at, "mh_type", 0, "has to be of another kind"),

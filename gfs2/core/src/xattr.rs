@@ -138,14 +138,14 @@ fn touch(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<()> {
 /// Removes an attribute.
 pub fn remove(change: &mut FsChange<'_>, at: u64, name: &[u8]) -> OpResult<()> {
     let (space, name) = split(change, name)?;
-    let mut inode = changeable(change, at)?;
+    let mut inode = mutable_inode(change, at)?;
     if !take(change, &mut inode, space, name)? {
         return Err(UserError::NoAttribute.into());
     }
     touch(change, &mut inode)
 }
 
-fn changeable(view: &dyn BlockView, at: u64) -> OpResult<Dinode> {
+fn mutable_inode(view: &dyn BlockView, at: u64) -> OpResult<Dinode> {
     let inode = view.inode(at)?;
     let is_fixed = inode.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY);
     if is_fixed { Err(UserError::Immutable.into()) } else { Ok(inode) }
@@ -163,19 +163,19 @@ pub fn set(
     if value.len() > VALUE_BYTES_MAX {
         return Err(UserError::ValueTooLarge.into());
     }
-    let mut inode = changeable(change, at)?;
+    let mut inode = mutable_inode(change, at)?;
     match (take(change, &mut inode, space, name)?, expect) {
         (true, XattrPrecondition::None) => return Err(UserError::Exists.into()),
         (false, XattrPrecondition::Some) => return Err(UserError::NoAttribute.into()),
         _ => {}
     }
     let geometry = change.geometry();
-    let each = geometry.headed_bytes() as usize;
+    let each = geometry.bytes_after_header() as usize;
     let mut values = Vec::new();
     if xattr::value_blocks(geometry, name.len(), value.len()) > 0 {
         for part in value.chunks(each) {
-            let block = change.provide_metadata(&mut inode, MetaType::AttributeData)?;
-            change.edit_headed(inode.inum.addr, block, MetaType::AttributeData)?[..part.len()]
+            let block = change.allocate_metadata_block(&mut inode, MetaType::AttributeData)?;
+            change.edit_after_header(inode.inum.addr, block, MetaType::AttributeData)?[..part.len()]
                 .copy_from_slice(part);
             values.push(block);
         }
@@ -204,7 +204,7 @@ fn place(
             return Ok(());
         }
     }
-    let block = change.provide_metadata(inode, MetaType::Attributes)?;
+    let block = change.allocate_metadata_block(inode, MetaType::Attributes)?;
     let bytes = change.edit_metadata(inode.inum.addr, block, MetaType::Attributes)?;
     xattr::clear(bytes);
     // The pointers to a value must fit in one block.
@@ -216,20 +216,20 @@ fn place(
         return Ok(());
     }
     if !inode.has(DinodeFlags::EA_INDIRECT) {
-        let pointers = change.provide_metadata(inode, MetaType::Indirect)?;
-        change.edit_headed(inode.inum.addr, pointers, MetaType::Indirect)?[..8]
+        let pointers = change.allocate_metadata_block(inode, MetaType::Indirect)?;
+        change.edit_after_header(inode.inum.addr, pointers, MetaType::Indirect)?[..8]
             .copy_from_slice(&inode.attributes.to_be_bytes());
         inode.attributes = pointers;
         inode.flags |= DinodeFlags::EA_INDIRECT;
     }
-    let pointers = change.edit_headed(inode.inum.addr, inode.attributes, MetaType::Indirect)?;
+    let pointers = change.edit_after_header(inode.inum.addr, inode.attributes, MetaType::Indirect)?;
     let free = pointers.chunks_exact_mut(8).find(|pointer| pointer.iter().all(|byte| *byte == 0));
     free.ok_or(UserError::NoSpace)?.copy_from_slice(&block.to_be_bytes());
     Ok(())
 }
 
 /// Frees the last attribute block of an unlinked inode, and the values in it. Returns true if no attribute blocks remain.
-pub(crate) fn free_some(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<bool> {
+pub(crate) fn free_last_xattr_block(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResult<bool> {
     let blocks = blocks(change, inode)?;
     if let Some(last) = blocks.last().copied() {
         let format = format(change);
@@ -244,7 +244,7 @@ pub(crate) fn free_some(change: &mut FsChange<'_>, inode: &mut Dinode) -> OpResu
         }
         change.give_back(inode, last)?;
         if inode.has(DinodeFlags::EA_INDIRECT) {
-            let pointers = change.edit_headed(inode.inum.addr, inode.attributes, MetaType::Indirect)?;
+            let pointers = change.edit_after_header(inode.inum.addr, inode.attributes, MetaType::Indirect)?;
             let place = pointers.chunks_exact_mut(8).find(|pointer| **pointer == last.to_be_bytes());
             place.into_iter().for_each(|pointer| pointer.fill(0));
         }

@@ -83,7 +83,7 @@ pub fn megabytes(text: &str) -> Option<u64> {
 }
 
 /// Replaces `--help` and `--version` with `-h` and `-V`, the only forms that the stock tools know.
-pub fn with_letters(args: &[String]) -> Vec<String> {
+pub fn with_short_options(args: &[String]) -> Vec<String> {
     let letter = |arg: &String| match arg.as_str() {
         "--help" => "-h".to_owned(),
         "--version" => "-V".to_owned(),

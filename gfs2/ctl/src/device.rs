@@ -196,7 +196,7 @@ impl ToolDevice {
             rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).or_else(
                 |errno| match errno {
                     // udev holds a shared lock while it probes a disk. For block devices, O_EXCL provides the exclusion.
-                    Errno::WOULDBLOCK if is_block && is_looked_at(&file) => Ok(()),
+                    Errno::WOULDBLOCK if is_block && retry_exclusive_lock(&file) => Ok(()),
                     Errno::WOULDBLOCK => {
                         Err(DeviceOpenError::busy("it is mounted, or another program has locked it"))
                     }
@@ -275,8 +275,8 @@ impl ToolDevice {
     }
 
     fn within(&self, at: u64, bytes: usize) -> Result<(), IoError> {
-        let is_within = at.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
-        if is_within { Ok(()) } else { Err(IoError::at(IoErrorKind::OutOfRange, at)) }
+        let is_covered_by = at.checked_add(bytes as u64).is_some_and(|end| end <= self.size_bytes);
+        if is_covered_by { Ok(()) } else { Err(IoError::at(IoErrorKind::OutOfRange, at)) }
     }
 
     fn refused(&mut self, at: u64, said: String) -> IoError {
@@ -313,7 +313,7 @@ impl clvm_store::Device for DeviceHead {
 }
 
 /// Retries the exclusive lock on a block device for a short time. Returns whether it was acquired.
-fn is_looked_at(file: &File) -> bool {
+fn retry_exclusive_lock(file: &File) -> bool {
     (0..20).any(|_| {
         std::thread::sleep(Duration::from_millis(50));
         rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive).is_ok()
@@ -344,7 +344,7 @@ fn failed(at: u64) -> impl FnOnce(io::Error) -> IoError {
 
 /// Widens a byte range to whole sectors. Calls `work` with their offset, an aligned buffer, and the position of the range in that
 /// buffer.
-fn in_sectors(
+fn with_aligned_sectors(
     sector: u32,
     at: u64,
     bytes: usize,
@@ -367,11 +367,12 @@ impl Disk for ToolDevice {
         let said = match &mut self.way {
             DeviceBackend::File(file) => return file.read_exact_at(bytes, at).map_err(failed(at)),
             DeviceBackend::Direct(file, _) => {
-                let read = in_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
-                    file.read_exact_at(sectors, start)?;
-                    bytes.copy_from_slice(&sectors[skip..skip + bytes.len()]);
-                    Ok(())
-                });
+                let read =
+                    with_aligned_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
+                        file.read_exact_at(sectors, start)?;
+                        bytes.copy_from_slice(&sectors[skip..skip + bytes.len()]);
+                        Ok(())
+                    });
                 return read.map_err(failed(at));
             }
             DeviceBackend::Daemon(client, name) => {
@@ -404,13 +405,14 @@ impl Disk for ToolDevice {
         let said = match &mut self.way {
             DeviceBackend::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
             DeviceBackend::Direct(file, _) => {
-                let written = in_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
-                    if sectors.len() != bytes.len() {
-                        file.read_exact_at(sectors, start)?;
-                    }
-                    sectors[skip..skip + bytes.len()].copy_from_slice(bytes);
-                    file.write_all_at(sectors, start)
-                });
+                let written =
+                    with_aligned_sectors(self.sector_bytes, at, bytes.len(), |start, sectors, skip| {
+                        if sectors.len() != bytes.len() {
+                            file.read_exact_at(sectors, start)?;
+                        }
+                        sectors[skip..skip + bytes.len()].copy_from_slice(bytes);
+                        file.write_all_at(sectors, start)
+                    });
                 return written.map_err(failed(at));
             }
             DeviceBackend::Daemon(client, name) => {

@@ -159,7 +159,7 @@ impl RepairPrompter for TerminalPrompter<'_, '_> {
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match ParsedArgs::read(&cli_common::with_letters(args), &GRAMMAR, t) {
+    let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
         Some(given) => check(&args[0], &given, t),
         None => Err(ExitError::new(USAGE, "Please use '-h' for help.")),
     };
@@ -180,7 +180,7 @@ fn manner(given: &ParsedArgs) -> Result<RepairMode, ExitError> {
 }
 
 /// The lock protocol, and whether all journals are clean.
-fn glance(device: &mut ToolDevice) -> Result<(String, bool), FsReadError> {
+fn quick_status(device: &mut ToolDevice) -> Result<(String, bool), FsReadError> {
     let system = SystemFiles::find(device)?;
     let mut is_clean = true;
     for inum in &system.journals {
@@ -191,8 +191,8 @@ fn glance(device: &mut ToolDevice) -> Result<(String, bool), FsReadError> {
 }
 
 /// Whether `-p` has nothing to do. `-p` runs at boot, when other nodes may have the file system mounted.
-fn is_done_at_a_glance(device: &mut ToolDevice, name: &str) -> Result<bool, ExitError> {
-    let glanced = glance(device);
+fn can_skip_preen(device: &mut ToolDevice, name: &str) -> Result<bool, ExitError> {
+    let glanced = quick_status(device);
     if glanced.as_ref().is_ok_and(|(protocol, is_clean)| *is_clean && protocol.starts_with("lock_")) {
         return Ok(true);
     }
@@ -255,7 +255,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     let root = user.t.root.clone();
     if manner == RepairMode::Preen
         && !given.has('f')
-        && is_done_at_a_glance(&mut open(&root, name, DeviceAccess::Check)?, name)?
+        && can_skip_preen(&mut open(&root, name, DeviceAccess::Check)?, name)?
     {
         if given.has(JSON) {
             user.t.json(&json!({ "device": name, "exit_code": 0, "checked": false, "findings": [] }))?;

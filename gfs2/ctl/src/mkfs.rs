@@ -60,7 +60,7 @@ struct MkfsArgs {
 }
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match ParsedArgs::read(&cli_common::with_letters(args), &GRAMMAR, t) {
+    let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
         Some(given) => make(&given, t),
         None => refuse("Please use '-h' for help."),
     };

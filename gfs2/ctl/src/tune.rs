@@ -31,7 +31,7 @@ Options:
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = match ParsedArgs::read(&cli_common::with_letters(args), &GRAMMAR, t) {
+    let done = match ParsedArgs::read(&cli_common::with_short_options(args), &GRAMMAR, t) {
         Some(given) => tune(&given, t),
         None => Err(ExitError::said(USAGE)),
     };

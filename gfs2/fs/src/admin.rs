@@ -98,9 +98,9 @@ fn grow(mounted: &MountHandle, tell: &mut dyn FnMut(u64)) -> Result<(u64, u64), 
     })
 }
 
-fn await_end(mounted: &MountHandle, beat: &mut dyn FnMut()) -> Result<(), String> {
+fn wait_until_closed(mounted: &MountHandle, beat: &mut dyn FnMut()) -> Result<(), String> {
     loop {
-        match mounted.await_end(FUSE_CLOSE_TIMEOUT) {
+        match mounted.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
             Some(ended) => return ended,
             // The file system is also mounted at another path or in another namespace.
             None if mounted.state().phase == MountPhase::Mounted => {
@@ -158,7 +158,7 @@ pub fn carry_out(
             mounted.state().access_times = Some(times);
             Ok(Value::Null)
         }
-        AdminCommand::Await => await_end(mounted, beat).map(|()| Value::Null),
+        AdminCommand::Await => wait_until_closed(mounted, beat).map(|()| Value::Null),
         AdminCommand::Why(names) => why(mounted, &names).map(|why| json!(why)),
         order => mounted.run(beat, async move |node| on_node(node, order).await),
     }
@@ -177,7 +177,7 @@ async fn on_node(node: &Node, order: AdminCommand) -> Result<Value, NodeError> {
             write_back_unless_frozen(node).await?;
             node.commit().await?;
             if !node.status().is_frozen {
-                node.fold_sums().await?;
+                node.merge_quota_and_statfs().await?;
                 node.commit().await?;
             }
         }

@@ -38,7 +38,7 @@ impl Dispatcher {
         self.node.set(file, &SetattrRequest { settings, size, names_times, takes_privileges }, &who).await
     }
 
-    pub fn of_attributes(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
+    pub fn dispatch_attribute_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, uid) = (self.numbers.file(request.node), request.uid);
         let (numbers, who) = (self.numbers, CallingProcess::of(request));
         match request.operation {
@@ -94,7 +94,7 @@ impl Dispatcher {
                 let input = input.to_vec();
                 self.task(async move |c| c.ioctl(file, command, (&input, size), who, reply).await);
             }
-            _ => self.of_files(request, reply),
+            _ => self.dispatch_file_op(request, reply),
         }
     }
 
@@ -141,14 +141,14 @@ impl Dispatcher {
                 });
             }
             (_, Some(flags)) if command == SET_FLAGS => {
-                let set = self.node.update_flags(file, |inode| convert::own_flags(inode, flags), &who);
+                let set = self.node.update_flags(file, |inode| convert::to_dinode_flags(inode, flags), &who);
                 end(reply, set.await, flags_set);
             }
             (_, Some(xflags)) if command == SET_XFLAGS => {
                 // GFS2 has no extent size hints and no project IDs. The third field is read-only.
                 let is_plain = [1, 3, 4].iter().all(|field| input.as_chunks().0.get(*field) == Some(&[0; 4]));
                 let flags =
-                    |inode: &Dinode| convert::own_flags_from_xflags(inode, xflags).filter(|_| is_plain);
+                    |inode: &Dinode| convert::dinode_flags_from_xflags(inode, xflags).filter(|_| is_plain);
                 end(reply, self.node.update_flags(file, flags, &who).await, flags_set);
             }
             _ => reply.error(libc::ENOTTY),

@@ -67,7 +67,7 @@ impl CallingProcess {
     }
 
     /// Whether the thread has a capability in the initial user namespace. If /proc does not show the thread, only root qualifies.
-    fn has_globally(&self, capability: u32) -> bool {
+    fn has_init_ns_capability(&self, capability: u32) -> bool {
         match self.read("status").as_str() {
             "" => self.uid == 0,
             status => {
@@ -102,7 +102,7 @@ impl Caller for CallingProcess {
 
     fn is_capable(&self, capability: Capability, inode: &Dinode) -> bool {
         if capability == Capability::LinuxImmutable {
-            return self.has_globally(capability as u32);
+            return self.has_init_ns_capability(capability as u32);
         }
         // For CAP_FOWNER, the kernel ignores the inode's group.
         let gid = if capability == Capability::Fowner { self.gid } else { inode.gid };

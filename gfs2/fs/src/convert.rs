@@ -90,7 +90,7 @@ pub fn flags(inode: &Dinode) -> (u32, u32) {
 }
 
 /// Converts FS_IOC_SETFLAGS flags to dinode flags. Returns `None` if a flag is unknown.
-pub fn own_flags(inode: &Dinode, flags: u32) -> Option<u32> {
+pub fn to_dinode_flags(inode: &Dinode, flags: u32) -> Option<u32> {
     let all =
         || FLAGS.into_iter().chain([(journals_data(inode), FS_JOURNAL_DATA_FL, 0), (0, FS_INDEX_FL, 0)]);
     let unknown = all().fold(flags, |left, (_, flag, _)| left & !flag);
@@ -101,13 +101,13 @@ pub fn own_flags(inode: &Dinode, flags: u32) -> Option<u32> {
 }
 
 /// The inode's flags after FS_IOC_FSSETXATTR with these. Flags that this call cannot express stay.
-pub fn own_flags_from_xflags(inode: &Dinode, xflags: u32) -> Option<u32> {
+pub fn dinode_flags_from_xflags(inode: &Dinode, xflags: u32) -> Option<u32> {
     let expressed = || FLAGS.into_iter().filter(|(.., xflag)| *xflag != 0);
     let unknown = expressed().fold(xflags, |left, (.., xflag)| left & !xflag);
     let apply = |all: u32, (_, flag, xflag): (u32, u32, u32)| {
         if xflags & xflag != 0 { all | flag } else { all & !flag }
     };
-    own_flags(inode, expressed().fold(flags(inode).0, apply)).filter(|_| unknown == 0)
+    to_dinode_flags(inode, expressed().fold(flags(inode).0, apply)).filter(|_| unknown == 0)
 }
 
 pub fn errno(error: &NodeError) -> i32 {

@@ -66,7 +66,7 @@ impl DentryTracker {
     }
 
     /// Whether a dentry in directory `parent` is being invalidated.
-    pub fn loses_a_name(&self, parent: FileId) -> bool {
+    pub fn is_invalidating_dentry(&self, parent: FileId) -> bool {
         self.leaving.values().any(|(_, own)| *own == parent)
     }
 

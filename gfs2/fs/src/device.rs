@@ -40,7 +40,7 @@ fn about(path: &Path, name: &str) -> Option<String> {
 }
 
 /// The backing file of a loop device whose offset is 0.
-fn file_of(path: &Path) -> Option<PathBuf> {
+fn loop_backing_file(path: &Path) -> Option<PathBuf> {
     let file = PathBuf::from(
         about(path, "loop/backing_file").filter(|_| about(path, "loop/offset").as_deref() == Some("0"))?,
     );
@@ -48,9 +48,9 @@ fn file_of(path: &Path) -> Option<PathBuf> {
 }
 
 /// The backing file of an autoclear loop device, such as mount(8) creates for a file. The file itself is mounted instead.
-pub fn lent_file(path: &Path) -> Option<PathBuf> {
+pub fn autoclear_backing_file(path: &Path) -> Option<PathBuf> {
     let is_lent = about(path, "loop/autoclear")? == "1" && about(path, "loop/sizelimit")? == "0";
-    file_of(path).filter(|_| is_lent)
+    loop_backing_file(path).filter(|_| is_lent)
 }
 
 /// Whether the path is write-protected.
@@ -75,7 +75,7 @@ pub fn open(
     let file = File::open(path).map_err(|e| failed(&e))?;
     let sector = if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(&e))? } else { 512 };
     // Other users of a loop device's backing file lock that file.
-    let below = file_of(Path::new(path))
+    let below = loop_backing_file(Path::new(path))
         .filter(|_| others != DeviceSharing::Unknown)
         .map(File::open)
         .transpose()

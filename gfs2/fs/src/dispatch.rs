@@ -120,18 +120,18 @@ impl Dispatcher {
     }
 
     /// Whether this entry names a directory that another node could move while the kernel caches its location.
-    fn is_place(&self, name: &[u8], found: &LookupResult) -> bool {
+    fn is_movable_directory(&self, name: &[u8], found: &LookupResult) -> bool {
         found.inode.is_directory() && self.is_shared() && name != b"." && name != b".."
     }
 
     fn is_elsewhere(&self, directory: FileId, name: &[u8], found: &LookupResult) -> bool {
-        self.is_place(name, found)
+        self.is_movable_directory(name, found)
             && self.host.places.borrow().is_elsewhere(FileId::of(found.inode.inum), directory)
     }
 
     /// Builds the entry for a reply, and records the location of a directory.
     fn entry(&self, directory: FileId, name: &[u8], found: &LookupResult) -> Entry {
-        if self.is_place(name, found) {
+        if self.is_movable_directory(name, found) {
             self.host.places.borrow_mut().put(FileId::of(found.inode.inum), (directory, name.to_vec()));
         }
         self.plain_entry(found)
@@ -161,8 +161,8 @@ impl Dispatcher {
     }
 
     pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
-        if self.host.places.borrow().loses_a_name(file) {
-            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.loses_a_name(file)).await?;
+        if self.host.places.borrow().is_invalidating_dentry(file) {
+            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.is_invalidating_dentry(file)).await?;
         }
         self.node.getattr(file, thread).await
     }
@@ -171,15 +171,15 @@ impl Dispatcher {
         let Some(found) = self.node.lookup(directory, name).await? else { return Ok(None) };
         let file = FileId::of(found.inode.inum);
         if self.is_elsewhere(directory, name, &found) {
-            self.host.forget_place(file);
+            self.host.invalidate_dir_entry(file);
             self.forget(file, 1);
             self.wait_while(NEW_NAME_TIMEOUT, |places| places.leaves(file).is_some()).await?;
             if let Some(parent) = self.host.places.borrow().leaves(file) {
                 self.host.forget_attributes(parent);
             }
-        } else if self.host.places.borrow().loses_a_name(file) {
+        } else if self.host.places.borrow().is_invalidating_dentry(file) {
             self.forget(file, 1);
-            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.loses_a_name(file)).await?;
+            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.is_invalidating_dentry(file)).await?;
         } else {
             return Ok(Some(found));
         }
@@ -198,7 +198,7 @@ impl Dispatcher {
         let wanted = (range.len / ENTRY_BYTES[usize::from(plus)]).max(1) as usize;
         end(reply, self.node.list(directory, range.offset, wanted, plus).await, |reply, names| {
             if range.flags & libc::O_NOATIME as u32 == 0 {
-                self.node.accessed(directory);
+                self.node.touch_atime(directory);
             }
             let mut folder = DirentBuffer::new(range.len, plus);
             for (named, inode) in names {
@@ -283,7 +283,7 @@ impl Dispatcher {
         check(request.node, wanted)
     }
 
-    fn of_names(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
+    fn dispatch_namespace_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, uid) = (self.numbers.file(request.node), request.uid);
         match request.operation {
             Operation::Lookup { name } => {
@@ -347,7 +347,7 @@ impl Dispatcher {
             Operation::Readdir { range, plus } => {
                 self.task(async move |c| c.list(file, range, plus, reply).await);
             }
-            _ => self.of_attributes(request, reply),
+            _ => self.dispatch_attribute_op(request, reply),
         }
     }
 }
@@ -386,7 +386,7 @@ impl fuse::FileSystem for FuseAdapter {
         }
         let gives_up = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
         self.0.asker.set((!gives_up).then_some((request.unique, CallingProcess::of(request))));
-        self.0.of_names(request, reply);
+        self.0.dispatch_namespace_op(request, reply);
     }
 
     fn write(&self, request: &Request<'_>, range: Range, data: Bufs, reply: Reply) {

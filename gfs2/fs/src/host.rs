@@ -160,14 +160,14 @@ impl ReactorHost {
     }
 
     /// Invalidates the kernel's cached entry for a directory.
-    pub fn forget_place(&self, file: FileId) {
+    pub fn invalidate_dir_entry(&self, file: FileId) {
         let (number, kernel) =
             (self.names.replace(self.names.get() + 1) | INVALIDATE_ENTRY_BIT, self.kernel.borrow());
         if let Some(forgetter) = kernel.as_ref().map(|kernel| &kernel.forgetter)
             && let Some((parent, name)) = self.places.borrow_mut().leave(file, number)
         {
             // If the helper has died, its reader thread reports that.
-            let _ = forgetter.forget_name(number, self.numbers.node(parent), &name);
+            let _ = forgetter.inval_entry(number, self.numbers.node(parent), &name);
         }
     }
 

@@ -101,7 +101,7 @@ impl Invalidator {
         say(&self.0, &[number | RELOAD_BIT, inode, thread.into()])
     }
 
-    pub fn forget_name(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
+    pub fn inval_entry(&self, number: u64, node: u64, name: &[u8]) -> io::Result<()> {
         say(
             &self.0,
             &[number, node].into_iter().chain(name.iter().copied().map(u64::from)).collect::<Vec<_>>(),
@@ -146,7 +146,7 @@ fn perform(device: DeviceNumber, number: u64, node: u64, what: &[u64]) {
         _ if number & INVALIDATE_ENTRY_BIT != 0 => {
             let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
             // If this fails, the stale entry only makes a rename retry once.
-            let _ = fuse::notify::forget_name(stdout(), node, &name);
+            let _ = fuse::notify::inval_entry(stdout(), node, &name);
             answer(true);
         }
         _ => {

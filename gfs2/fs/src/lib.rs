@@ -32,5 +32,5 @@ mod resize;
 mod syscall_inspect;
 mod writeback;
 
-pub use device::lent_file;
+pub use device::autoclear_backing_file;
 pub use mounts::{MountHost, MountManager};

@@ -211,7 +211,7 @@ impl MountHandle {
         let mounted = Arc::new(MountHandle { wish, lockspace, runner, state, ended: Condvar::new() });
         if let Err(e) = mounted.supervise(claim, probes, is_same_device) {
             mounted.close();
-            mounted.await_end(REACTOR_CALL_TIMEOUT);
+            mounted.wait_until_closed(REACTOR_CALL_TIMEOUT);
             return Err(e.to_string());
         }
         Ok(mounted)
@@ -249,7 +249,7 @@ impl MountHandle {
         })?;
         let me = Arc::clone(self);
         let body = move || {
-            for round in (0..).take_while(|_| me.await_end(PROGRESS_INTERVAL).is_none()) {
+            for round in (0..).take_while(|_| me.wait_until_closed(PROGRESS_INTERVAL).is_none()) {
                 me.check_health(&probes, &is_same_device, round % GLOCK_SCAN_PERIOD == 0);
             }
         };
@@ -425,7 +425,7 @@ impl MountHandle {
     }
 
     /// Waits until the file system is closed, and returns the result of closing it. Returns `None` if `limit` expires first.
-    pub fn await_end(&self, limit: Duration) -> Option<Result<(), String>> {
+    pub fn wait_until_closed(&self, limit: Duration) -> Option<Result<(), String>> {
         let is_there = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Over(_));
         let (state, _) = self
             .ended

@@ -80,7 +80,7 @@ impl Dispatcher {
             self.node.release(file, maps);
             return Err(UserError::Immutable.into());
         }
-        self.node.note_user(file, thread);
+        self.node.record_opener_thread(file, thread);
         self.node.catch_up_size(file).await.inspect_err(|_| self.node.release(file, maps))?;
         Ok(opened)
     }
@@ -101,7 +101,7 @@ impl Dispatcher {
         end(reply, made, |reply, found| {
             let opened = self.opening(flags, making.new.uid);
             self.node.opened(FileId::of(found.inode.inum), opened.handle & HANDLE_MAPPABLE != 0);
-            self.node.note_user(FileId::of(found.inode.inum), thread);
+            self.node.record_opener_thread(FileId::of(found.inode.inum), thread);
             reply.created(&self.plain_entry(&found), &opened);
         });
     }
@@ -139,7 +139,7 @@ impl Dispatcher {
         self.node.sync_size(file, thread).await
     }
 
-    pub fn of_files(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
+    pub fn dispatch_file_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, Request { uid, gid, pid, unique, .. }) = (self.numbers.file(request.node), *request);
         match request.operation {
             Operation::Open { flags } => self.task(async move |c| {

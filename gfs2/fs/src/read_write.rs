@@ -29,7 +29,7 @@ impl Dispatcher {
         };
         self.note_completion(arrival);
         if read.is_ok() && !has(range.flags, libc::O_NOATIME) {
-            self.node.accessed(file);
+            self.node.touch_atime(file);
         }
         end(reply, read, |reply, chunks| match chunks.len() {
             ..=REPLY_BUFFERS_MAX => reply.pieces(&chunks, chunks.iter().map(|chunk| chunk.len()).sum()),
@@ -141,7 +141,7 @@ impl Dispatcher {
                 writeback::note_eviction(file);
             }
         } else {
-            self.node.note_user(file, thread);
+            self.node.record_opener_thread(file, thread);
         }
         let may_be_asynchronous = has(range.flags, libc::O_DIRECT) && !how.is_cached;
         if self.node.needs_write_call(file, (range.offset, range.len.into()), &how) {
@@ -154,7 +154,7 @@ impl Dispatcher {
             placement.unwrap_or(Placement::Unknown)
         };
         let written = async {
-            let written = self.node.write_asking(file, range.offset, data, how, placement).await?;
+            let written = self.node.write_with_placement(file, range.offset, data, how, placement).await?;
             // The kernel sends FSYNC itself only after a write through the page cache.
             if !how.is_cached && has(range.flags, libc::O_DSYNC) {
                 self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;

@@ -23,7 +23,7 @@ pub fn needed(geometry: Geometry, metadata: usize, content: usize, revokes: usiz
     described(metadata, METADATA)
         + described(content, CONTENT)
         + usize::from(revokes > 0)
-        + more.div_ceil(Descriptor::more_revokes(geometry))
+        + more.div_ceil(Descriptor::revokes_per_continuation(geometry))
         + 1
 }
 
@@ -45,7 +45,7 @@ impl Transaction {
     fn encode_revokes(&self, geometry: Geometry, out: &mut Vec<Arc<[u8]>>) {
         let first = Descriptor::entries_max(REVOKES, geometry).min(self.revokes.len());
         let (now, more) = self.revokes.split_at(first);
-        let more = more.chunks(Descriptor::more_revokes(geometry));
+        let more = more.chunks(Descriptor::revokes_per_continuation(geometry));
         let length = 1 + more.len() as u32;
         let mut block = vec![0; geometry.block_bytes];
         MetaType::LogDescriptor.begin(&mut block);

@@ -49,7 +49,7 @@ impl FileReader<'_> {
     pub fn dinode_of_any_size(&mut self, at: u64) -> Result<(Dinode, Vec<u8>), FsReadError> {
         let block = self.block(at)?;
         let dinode = Dinode::read(&block);
-        dinode.check_shape(at, &block, self.geometry).first()?;
+        dinode.check_structure(at, &block, self.geometry).first()?;
         Ok((dinode, block))
     }
 

@@ -18,5 +18,5 @@ mod system_files;
 pub use encode::{Transaction, needed};
 pub use file_reader::{FileReader, FsReadError, SYSTEM_BYTES_MAX};
 pub use head::{JournalLocation, write_clean};
-pub use replay::{ReplayStats, bring_in, replay};
+pub use replay::{ReplayStats, replay, replay_without_statfs};
 pub use system_files::{PerNodeFiles, SystemFiles};

@@ -104,7 +104,7 @@ impl JournalScan<'_> {
         let geometry = self.system.geometry;
         let mut left = descriptor.count as usize;
         let first = Descriptor::entries_max(log::REVOKES, geometry);
-        let room = first + (descriptor.length as usize - 1) * Descriptor::more_revokes(geometry);
+        let room = first + (descriptor.length as usize - 1) * Descriptor::revokes_per_continuation(geometry);
         if left > room {
             return Err(self.fault(at, "ld_data1", left as u64, "can be as many as fit into its blocks"));
         }
@@ -139,15 +139,20 @@ pub fn replay(
     now: (i64, u32),
 ) -> Result<Option<ReplayStats>, FsReadError> {
     let Some((head, replayed)) = copy(disk, system, journal)? else { return Ok(None) };
-    let head =
-        fold_statfs(disk, system, journal, jid, LogHeader { seconds: now.0, nanoseconds: now.1, ..head })?;
+    let head = merge_journal_statfs(
+        disk,
+        system,
+        journal,
+        jid,
+        LogHeader { seconds: now.0, nanoseconds: now.1, ..head },
+    )?;
     write_clean(disk, system.geometry, journal, &head, log::RECOVERY, now)?;
     Ok(Some(replayed))
 }
 
 /// Like `replay`, but leaves the node's statfs changes in its own file, because the shared statfs file may be in use or live in
 /// another journal.
-pub fn bring_in(
+pub fn replay_without_statfs(
     disk: &mut dyn Disk,
     system: &SystemFiles,
     journal: &JournalLocation,
@@ -205,7 +210,7 @@ fn copy(
 /// Merges the node's statfs changes, which the head records, into the shared statfs file. Returns the new head.
 ///
 /// Unlike copying, adding is not idempotent. The sums therefore go through the journal as a separate transaction.
-fn fold_statfs(
+fn merge_journal_statfs(
     disk: &mut dyn Disk,
     system: &SystemFiles,
     journal: &JournalLocation,

@@ -63,7 +63,7 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("di_size of a directory", |d| { d.dinode(Dinode::is_directory, |i| i.size += 8); }),
     ("di_payload_format", |d| { d.dinode(|_| true, |i| i.payload_format = 77); }),
     ("di_goal_data", |d| { d.dinode(|_| true, |i| i.goal_data = 0); }),
-    ("mh_format", |d| d.any_header(16)),
+    ("mh_format", |d| d.corrupt_random_header(16)),
     ("sb_multihost_format", |d| d.superblock(|s| s.multihost_format = 1901)),
     ("sb_lockproto", |d| d.superblock(|s| s.lock_protocol[2] = b'?')),
     ("rg_crc", |d| d.group(false, |g| g.crc ^= 0x100)),
@@ -73,12 +73,12 @@ const CORRUPTION_KINDS: &[CorruptionKind] = &[
     ("sb_bsize", |d| { let bytes = d.pick(&[0, 2048, 77]); d.superblock(|s| s.block_bytes = bytes) }),
     ("sb_master_dir and sb_root_dir", |d| { let at = d.inode(|i| i.is_directory() && i.generation > 0); d.superblock(|s| (s.master.addr, s.root.addr) = (5, at)) }),
     ("no superblock", |d| { d.zero(d.specimen.system.superblock.block()); d.put(SUPERBLOCK_AT + 96, b"lock_nolock") }),
-    ("mh_magic", |d| d.any_header(0)),
-    ("mh_type", |d| d.any_header(4)),
+    ("mh_magic", |d| d.corrupt_random_header(0)),
+    ("mh_type", |d| d.corrupt_random_header(4)),
     ("a field of the index", |d| { let number = d.random.below(d.specimen.system.groups.len() as u64); let field = d.pick(Index::FIELDS); d.flip(d.inside(d.specimen.system.rindex) + number * 96, field) }),
-    ("every third header of a group", CorruptedImage::third_headers),
-    ("no index", CorruptedImage::no_index),
-    ("every third header, and no index", |d| { d.third_headers(); d.no_index() }),
+    ("every third header of a group", CorruptedImage::zero_every_third_rgrp),
+    ("no index", CorruptedImage::zero_rindex),
+    ("every third header, and no index", |d| { d.zero_every_third_rgrp(); d.zero_rindex() }),
     ("a lost system file", |d| { let s = &d.specimen.system; let at = d.pick(&[s.inum, s.statfs, s.rindex, s.quota, s.nodes[0].inum_range, s.nodes[0].statfs_change, s.nodes[0].quota_change]).addr; d.zero(at) }),
     ("a lost journal", |d| d.zero(d.specimen.system.journals[0].addr)),
     ("a hole in a journal", |d| { let (at, _) = d.specimen.pointers(d.specimen.system.journals[0].addr, Dinode::BYTES)[1]; d.put(at, &[0; 8]) }),
@@ -258,7 +258,7 @@ impl CorruptedImage {
         self.point(block, other.at);
     }
 
-    fn any_header(&mut self, at: usize) {
+    fn corrupt_random_header(&mut self, at: usize) {
         let kind = self.pick(&[
             MetaType::Dinode,
             MetaType::Indirect,
@@ -306,12 +306,12 @@ impl CorruptedImage {
         });
     }
 
-    fn third_headers(&mut self) {
+    fn zero_every_third_rgrp(&mut self) {
         let first = self.random.below(3) as usize;
         self.specimen.system.groups.iter().skip(first).step_by(3).for_each(|index| self.zero(index.addr));
     }
 
-    fn no_index(&mut self) {
+    fn zero_rindex(&mut self) {
         self.edit(self.specimen.system.rindex.addr, |block| block[Dinode::BYTES..].fill(0));
     }
 

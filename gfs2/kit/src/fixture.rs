@@ -86,7 +86,7 @@ fn lines(disk: impl Disk) -> Result<Vec<ListingLine>> {
 }
 
 /// The attributes of an inode that a repair must preserve. The internal layout of a directory may change.
-fn essence(line: &ListingLine) -> String {
+fn significant_attributes(line: &ListingLine) -> String {
     let mut line = line.clone();
     line.path.clear();
     if line.inode.is_directory() {
@@ -243,7 +243,10 @@ impl FsFixture {
             if !damage.renamed.is_empty() && found.inode.links < line.inode.links {
                 found.inode.links = line.inode.links;
             }
-            ensure!(essence(&found) == essence(line), "{line}\nbecame\n{found}");
+            ensure!(
+                significant_attributes(&found) == significant_attributes(line),
+                "{line}\nbecame\n{found}"
+            );
         }
         let is_lossless = damage.touched.is_empty() && damage.renamed.is_empty();
         match after.len() == self.lines.len() || !is_lossless {

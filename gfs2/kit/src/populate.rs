@@ -87,7 +87,7 @@ impl<D: Disk> TreeBuilder<'_, D> {
         self.mount.change(&[], |change| namespace::rename(change, old, new, RenameMode::Replace)).map(drop)
     }
 
-    fn specials(&mut self, top: u64) -> Result<(), BlockingOpError> {
+    fn create_special_files(&mut self, top: u64) -> Result<(), BlockingOpError> {
         let special = self.directory(top, "special")?;
         let target = pattern("target", 200);
         self.make(special, "link", &NewInode { mode: 0o120_777, target, ..NewInode::default() })?;
@@ -127,5 +127,5 @@ pub fn fill<D: Disk>(mount: &mut BlockingMount<D>, name: &[u8], count: usize) ->
     let top = filler.directory(root, &String::from_utf8_lossy(name))?;
     filler.contents(top)?;
     filler.directories(top, count)?;
-    filler.specials(top)
+    filler.create_special_files(top)
 }

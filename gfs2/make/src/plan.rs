@@ -296,7 +296,7 @@ impl MkfsPlan {
         let mut content = table.clone();
         if dinode.size > self.geometry.stuffed_bytes() {
             // The blocks of a hash table have headers.
-            let parts = table.chunks(self.geometry.headed_bytes() as usize);
+            let parts = table.chunks(self.geometry.bytes_after_header() as usize);
             let at = self.take(parts.len() as u64, BlockState::Used)?;
             (dinode.height, dinode.blocks) = (1, dinode.blocks + parts.len() as u64);
             content = (at..at + parts.len() as u64).flat_map(u64::to_be_bytes).collect();

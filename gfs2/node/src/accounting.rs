@@ -19,14 +19,14 @@ const QUOTA_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const QUOTA_WARNINGS_MAX: usize = 64;
 
 impl Node {
-    pub(crate) async fn fold_quotas(&self) -> Result<(), NodeError> {
+    pub(crate) async fn merge_quota_changes(&self) -> Result<(), NodeError> {
         self.until_done(OpContext::OWN, quota::fold).await
     }
 
     /// Logs an exceeded warning level or limit. Called after each attempt of a change.
     pub(crate) fn warn_of_quota(&self, stop: Option<&OpError>) {
         let is_over = matches!(stop, None | Some(OpError::Refused(UserError::Quota)));
-        let Some((owner, is_refused)) = self.fs.borrow_mut().take_beyond().filter(|_| is_over) else {
+        let Some((owner, is_refused)) = self.fs.borrow_mut().take_quota_excess().filter(|_| is_over) else {
             return;
         };
         let (now, mut warned) = (self.host.now(), self.warned.borrow_mut());
@@ -43,7 +43,7 @@ impl Node {
     }
 
     /// The background task that merges this node's statfs and quota changes.
-    pub(crate) async fn keep_sums(&self) -> Result<(), NodeError> {
+    pub(crate) async fn run_accounting_task(&self) -> Result<(), NodeError> {
         let mut fails = [false; 2];
         let mut tell = |which: usize, folded: Result<(), NodeError>| {
             if let (false, Err(e), Ok(())) =
@@ -61,24 +61,24 @@ impl Node {
             self.sleep(MERGE_INTERVAL).await?;
             // An upgrade of the shared files' glocks would block users' read access to them until the failed node is fenced.
             self.until(WaitTopic::State, || self.recovery.borrow().feared.is_empty()).await?;
-            let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_sums());
+            let (now, (totals, quotas)) = (self.host.now(), self.fs.borrow().has_unmerged_changes());
             let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == QuotaMode::On;
             if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
                 quotas_at = now;
-                tell(0, self.fold_quotas().await);
+                tell(0, self.merge_quota_changes().await);
             }
             if totals && now.since(totals_at) >= self.settings.statfs_quantum {
                 totals_at = now;
-                tell(1, self.change(OpContext::OWN, quota::fold_totals).await);
+                tell(1, self.change(OpContext::OWN, quota::merge_statfs_changes).await);
             }
         }
     }
 
     /// Merges the statfs changes as the last change before another node's freeze, after all other changes have stopped. fsck.gfs2
     /// ignores the per-node totals, so it would treat a copy with unmerged changes as corrupt.
-    pub(crate) async fn fold_before_freeze(&self) -> Result<(), NodeError> {
+    pub(crate) async fn merge_before_freeze(&self) -> Result<(), NodeError> {
         self.entry(Glock::Freeze, |entry| entry.launders = true);
-        let folded = self.fold_unless_barred().await;
+        let folded = self.merge_unless_blocked().await;
         self.entry(Glock::Freeze, |entry| entry.launders = false);
         if let Err(e) = folded {
             self.alive()?;
@@ -89,14 +89,14 @@ impl Node {
 
     /// Gives up if new grants are blocked. The node that blocks them may be waiting for the freeze to end, while the freeze waits
     /// for this merge.
-    async fn fold_unless_barred(&self) -> Result<(), NodeError> {
+    async fn merge_unless_blocked(&self) -> Result<(), NodeError> {
         // Returns the glock that the merge lacks, if any.
         let once = |fs: &mut FileSystem| {
             // A node that is freezing or unmounting itself has already made its last change.
-            if !fs.has_sums().0 || self.is_frozen.get() {
+            if !fs.has_unmerged_changes().0 || self.is_frozen.get() {
                 return Ok(None);
             }
-            match fs.change(self.host.time(), quota::fold_totals) {
+            match fs.change(self.host.time(), quota::merge_statfs_changes) {
                 Err(OpError::Lock(glock, mode)) => Ok(Some((glock, mode))),
                 folded => folded.map(|_| None),
             }
@@ -120,12 +120,12 @@ impl Node {
     }
 
     /// Merges the quota and statfs changes immediately.
-    pub async fn fold_sums(&self) -> Result<(), NodeError> {
-        if self.fs.borrow().has_sums().1 {
-            self.fold_quotas().await?;
+    pub async fn merge_quota_and_statfs(&self) -> Result<(), NodeError> {
+        if self.fs.borrow().has_unmerged_changes().1 {
+            self.merge_quota_changes().await?;
         }
-        if self.fs.borrow().has_sums().0 {
-            self.change(OpContext::OWN, quota::fold_totals).await?;
+        if self.fs.borrow().has_unmerged_changes().0 {
+            self.change(OpContext::OWN, quota::merge_statfs_changes).await?;
         }
         Ok(())
     }

@@ -21,11 +21,11 @@ impl Node {
     pub async fn freeze(&self) -> Result<(), NodeError> {
         self.writable()?;
         if !self.is_frozen.get() {
-            self.fold_sums().await?;
+            self.merge_quota_and_statfs().await?;
         }
         // Merge what users changed in the meantime. No other task can run between this and the freeze.
-        if !self.is_frozen.get() && self.fs.borrow().has_sums().0 {
-            self.begin(OpContext::OWN, quota::fold_totals).await?;
+        if !self.is_frozen.get() && self.fs.borrow().has_unmerged_changes().0 {
+            self.begin(OpContext::OWN, quota::merge_statfs_changes).await?;
         }
         if self.is_frozen.replace(true) {
             return Err(NodeError::Other("it is frozen already; `gfs2_tool unfreeze` thaws it".into()));
@@ -61,10 +61,13 @@ impl Node {
     }
 
     /// Runs `work`, which adds groups or journals. Other nodes reread the file system's layout before they can use anything new.
-    async fn rebuilding<T>(&self, work: impl Future<Output = Result<T, NodeError>>) -> Result<T, NodeError> {
+    async fn with_layout_change<T>(
+        &self,
+        work: impl Future<Output = Result<T, NodeError>>,
+    ) -> Result<T, NodeError> {
         self.writable()?;
         let whole = async {
-            self.roll_call().await?;
+            self.run_recovery_barrier().await?;
             self.until(WaitTopic::State, || !self.recovery.borrow().bars() && !self.recovery.borrow().grows)
                 .await?;
             self.recovery.borrow_mut().grows = true;
@@ -77,7 +80,7 @@ impl Node {
             self.fs.borrow_mut().adopt(&system);
             done
         };
-        self.controlling(whole).await
+        self.with_control_glock(whole).await
     }
 
     /// Grows the file system to the first `blocks` blocks of its device. Returns the old and new end blocks, and reports the
@@ -92,14 +95,14 @@ impl Node {
             }
             Ok((before, end()))
         };
-        let grown = self.rebuilding(work).await?;
-        self.fold_sums().await.map(|()| grown)
+        let grown = self.with_layout_change(work).await?;
+        self.merge_quota_and_statfs().await.map(|()| grown)
     }
 
     /// Adds a journal of `bytes` bytes, and returns its ID.
     pub async fn add_journal(&self, bytes: u64) -> Result<usize, NodeError> {
         let work = async {
-            self.until_done(OpContext::OWN, grow::clear_away).await?;
+            self.until_done(OpContext::OWN, grow::free_partial_journal).await?;
             self.change(OpContext::OWN, grow::begin_journal).await?;
             self.until_done(OpContext::OWN, |change| grow::fill_journal(change, bytes)).await?;
             self.change(OpContext::OWN, grow::finish_journal).await
@@ -107,11 +110,11 @@ impl Node {
         let added = async {
             let added = work.await;
             if added.is_err() {
-                self.until_done(OpContext::OWN, grow::clear_away).await?;
+                self.until_done(OpContext::OWN, grow::free_partial_journal).await?;
             }
             added
         };
-        self.rebuilding(added).await
+        self.with_layout_change(added).await
     }
 
     /// Discards free runs of at least `least` bytes within the range `bytes`. Returns the number of bytes discarded.
@@ -146,7 +149,7 @@ impl Node {
 
     /// The usage and limits of all owners that have either.
     pub async fn quotas(&self) -> Result<BTreeMap<Owner, Quota>, NodeError> {
-        self.fold_sums().await?;
+        self.merge_quota_and_statfs().await?;
         let (mut all, mut next) = (BTreeMap::new(), Some(0));
         while let Some(from) = next {
             let (found, more) = self.look(|view| quota::list(view, from)).await?;

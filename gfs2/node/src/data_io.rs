@@ -90,7 +90,7 @@ impl Node {
     }
 
     /// Runs `work` once all earlier conflicting I/O on these ranges has finished.
-    async fn in_turn<T>(&self, spans: Vec<Range<u64>>, writes: bool, work: impl Future<Output = T>) -> T {
+    async fn in_sequence<T>(&self, spans: Vec<Range<u64>>, writes: bool, work: impl Future<Output = T>) -> T {
         let turn = {
             let all = &mut *self.spans.borrow_mut();
             all.next += 1;
@@ -105,7 +105,7 @@ impl Node {
     }
 
     /// Returns when the data I/O of all operations so far has completed.
-    pub(crate) async fn content_done(&self) -> Result<(), NodeError> {
+    pub(crate) async fn await_data_io(&self) -> Result<(), NodeError> {
         let last = self.spans.borrow().next;
         self.until(WaitTopic::Content, || self.spans.borrow().all.range(..=last).next().is_none()).await
     }
@@ -127,7 +127,7 @@ impl Node {
                 // If the lease expired in the meantime, the blocks may now belong to another file.
                 self.acting().await.map(|()| read)
             };
-            read = self.in_turn(spans, false, work).await?;
+            read = self.in_sequence(spans, false, work).await?;
         }
         let mut read = read.into_iter().filter_map(|mut request| request.bufs.pop());
         let chunk = |DataRange { len, from }| match from {
@@ -149,10 +149,11 @@ impl Node {
         for (order, put) in puts {
             let span = self.sectors(put.at, len(&put));
             // Long runs of zeroes get their own request, so that they need no buffer.
-            let is_apart =
+            let report_peer_lost =
                 |put: &DataWrite| matches!(put.source, WriteSource::Zeroes(len) if len > ZEROES_MAX);
             let joins = |(last, puts): &&mut (Range<u64>, Vec<(usize, DataWrite)>)| {
-                let has_many = || is_apart(&put) || puts.last().is_some_and(|(_, put)| is_apart(put));
+                let has_many =
+                    || report_peer_lost(&put) || puts.last().is_some_and(|(_, put)| report_peer_lost(put));
                 span.start < last.end || span.start == last.end && !has_many()
             };
             match runs.last_mut().filter(joins) {
@@ -191,7 +192,7 @@ impl Node {
             }
             written
         };
-        self.in_turn(spans, true, work).await
+        self.in_sequence(spans, true, work).await
     }
 
     async fn write_runs(&self, runs: Vec<WriteRun>, given: &mut Bufs) -> Result<(), NodeError> {

@@ -45,8 +45,11 @@ impl Node {
         }
         self.start(async move |node| {
             // This fails only if the mount has ended, which releases all glocks.
-            let _ =
-                if glock == Glock::Live { node.answer_roll_call().await } else { node.lower(glock).await };
+            let _ = if glock == Glock::Live {
+                node.ack_recovery_barrier().await
+            } else {
+                node.lower(glock).await
+            };
             node.entry(glock, |entry| entry.has_task = false);
             node.tasks.wake(WaitTopic::Glock(glock));
         });
@@ -60,7 +63,7 @@ impl Node {
 
     /// Lets operations keep using a wanted glock until it is idle or its hold time expires, and at least until its cached
     /// directory entries expire.
-    async fn finish_turn(&self, glock: Glock) -> Result<(), NodeError> {
+    async fn await_idle_or_hold_expiry(&self, glock: Glock) -> Result<(), NodeError> {
         let (topic, is_due) = (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_due));
         let GlockEntry { since, hold, waited, wanted, leased, .. } = self.peek(glock, GlockEntry::clone);
         if wanted == Some(GlockMode::Exclusive) {
@@ -87,7 +90,7 @@ impl Node {
             // A glock that is waiting for a replay has not been used yet, so give it a chance.
             let is_usable = || self.peek(glock, |entry| entry.is_usable);
             self.before(topic, self.host.now() + HOLD_TIME_MAX, is_usable).await?;
-            self.finish_turn(glock).await?;
+            self.await_idle_or_hold_expiry(glock).await?;
             self.entry(glock, |entry| entry.is_due = true);
             self.before(topic, self.host.now() + PIN_TIMEOUT, || self.peek(glock, |e| e.pins == 0)).await?;
             self.await_release(glock).await?;
@@ -97,7 +100,7 @@ impl Node {
             });
             self.fs.borrow_mut().restrict(glock, to);
             if self.entry(glock, |entry| std::mem::replace(&mut entry.is_usable, to.is_some())) {
-                self.write_out(glock, to).await?;
+                self.flush_for_demote(glock, to).await?;
             }
             let (now, leased) = (self.host.now(), self.peek(glock, |entry| entry.leased));
             if to.is_none() {
@@ -106,7 +109,7 @@ impl Node {
                     self.fs.borrow_mut().give_up(glock);
                 }
             }
-            let value = self.new_value();
+            let value = self.unique_glock_value();
             self.entry(glock, |entry| {
                 if entry.held == Some(GlockMode::Exclusive) {
                     entry.value.get_or_insert(value);
@@ -139,24 +142,24 @@ impl Node {
     }
 
     /// Flushes everything in memory that needs a higher mode of the glock than `to`.
-    async fn write_out(&self, glock: Glock, to: Option<GlockMode>) -> Result<(), NodeError> {
+    async fn flush_for_demote(&self, glock: Glock, to: Option<GlockMode>) -> Result<(), NodeError> {
         match glock {
             // After a thaw, this node continues to make changes.
             Glock::Freeze if to.is_some() => return Ok(()),
             Glock::Freeze if holds(SafetyRule::FreezeAll) => {
-                self.fold_before_freeze().await?;
+                self.merge_before_freeze().await?;
                 return self.clean_journal().await;
             }
-            Glock::Ranges(file) => return self.publish_before_moving(FileId(file)).await,
+            Glock::Ranges(file) => return self.publish_before_demote(FileId(file)).await,
             Glock::Inode(at) => {
-                self.content_done().await?;
-                self.empty_kernel(at, to).await?;
+                self.await_data_io().await?;
+                self.invalidate_kernel_cache(at, to).await?;
                 if to.is_none() {
-                    self.say_open(at).await?;
+                    self.take_open_glock(at).await?;
                 }
             }
             // A discard of the group's free blocks may be in flight.
-            Glock::Group(_) => self.content_done().await?,
+            Glock::Group(_) => self.await_data_io().await?,
             _ => {}
         }
         let dirtied = self.fs.borrow().dirtied(glock);
@@ -169,9 +172,9 @@ impl Node {
         if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.shrinks, true) {
             return;
         }
-        let of_files =
+        let dispatch_file_op =
             glocks.all.iter().filter(|(glock, _)| matches!(glock, Glock::Inode(_) | Glock::Ranges(_)));
-        let mut all: Vec<_> = of_files.map(|(glock, entry)| (entry.since, *glock)).collect();
+        let mut all: Vec<_> = dispatch_file_op.map(|(glock, entry)| (entry.since, *glock)).collect();
         all.sort_unstable();
         all.truncate(glocks.all.len() - self.settings.glocks / 8 * 7);
         self.start(async move |node| {

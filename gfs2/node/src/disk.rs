@@ -48,7 +48,7 @@ impl CompletionHandler for DiskCompletions {
 }
 
 impl Node {
-    fn begin_one(&self) -> u64 {
+    fn begin_disk_request(&self) -> u64 {
         self.returns.out.set(self.returns.out.get() + 1);
         self.number()
     }
@@ -62,7 +62,7 @@ impl Node {
     pub(crate) async fn perform(&self, requests: Vec<Request>) -> Result<Vec<Request>, NodeError> {
         self.acting().await?;
         let submit = |mut request: Request| {
-            let number = self.begin_one();
+            let number = self.begin_disk_request();
             request.push_frame(Rc::clone(&self.returns) as Rc<dyn CompletionHandler>, number);
             self.channel.submit(request);
             number
@@ -136,7 +136,7 @@ impl Node {
         }
         result?;
         for (_, at) in blocks {
-            self.until(WaitTopic::Block(*at), || !self.fs.borrow().is_expected(*at)).await?;
+            self.until(WaitTopic::Block(*at), || !self.fs.borrow().is_read_in_flight(*at)).await?;
         }
         Ok(())
     }
@@ -165,7 +165,7 @@ impl Node {
         work: impl FnOnce(&mut dyn Disk) -> T + Send + 'static,
     ) -> Result<T, NodeError> {
         self.acting().await?;
-        let (number, result) = (self.begin_one(), Arc::new(Mutex::new(None)));
+        let (number, result) = (self.begin_disk_request(), Arc::new(Mutex::new(None)));
         let theirs = Arc::clone(&result);
         let job = move |disk: &mut dyn Disk| {
             let value = work(disk);

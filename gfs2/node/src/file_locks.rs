@@ -81,9 +81,9 @@ fn placeholders(ranges: &[RangeLock]) -> impl Iterator<Item = RangeLock> {
         is_exclusive: all.is_exclusive || next.is_exclusive,
         ..all
     };
-    let of_kind =
+    let constraints_of_kind =
         move |is_flock| ranges.iter().filter(|range| range.holder.is_flock == is_flock).copied().reduce(join);
-    [false, true].into_iter().filter_map(of_kind)
+    [false, true].into_iter().filter_map(constraints_of_kind)
 }
 
 /// The part of `ranges` that begins at `offset`.
@@ -247,7 +247,7 @@ pub fn fuzz(bytes: &[u8]) {
 
 impl Node {
     /// Returns at a moment when this node holds the glock that lets it decide a file's locks.
-    async fn deciding(&self, file: FileId) -> Result<(), NodeError> {
+    async fn acquire_ranges_glock(&self, file: FileId) -> Result<(), NodeError> {
         let glock = Glock::Ranges(file.0);
         let lacks = || OpError::Lock(glock, GlockMode::Exclusive);
         self.attempt(OpContext::default(), |fs| {
@@ -257,7 +257,7 @@ impl Node {
         .map(drop)
     }
 
-    fn set_own(
+    fn update_local_locks(
         &self,
         file: FileId,
         change: impl FnOnce(&FileLocks) -> Vec<RangeLock>,
@@ -283,19 +283,19 @@ impl Node {
 
     /// Returns a lock that conflicts with `wanted`, if any.
     pub async fn test_lock(&self, file: FileId, wanted: &RangeLock) -> Result<Option<RangeLock>, NodeError> {
-        self.deciding(file).await?;
+        self.acquire_ranges_glock(file).await?;
         Ok(self.ranges.borrow().conflict(file, wanted))
     }
 
     /// Takes a lock. If `waits` is set, waits for the lock until [`Node::interrupt`] is called with that number.
     pub async fn lock(&self, file: FileId, wanted: &RangeLock, waits: Option<u64>) -> Result<(), NodeError> {
         waits.map(|number| self.ranges.borrow_mut().waiting.insert(number, (file, false)));
-        let taken = self.lock_in_turn(file, wanted, waits).await;
+        let taken = self.acquire_file_lock(file, wanted, waits).await;
         waits.map(|number| self.ranges.borrow_mut().waiting.remove(&number));
         taken
     }
 
-    async fn lock_in_turn(
+    async fn acquire_file_lock(
         &self,
         file: FileId,
         wanted: &RangeLock,
@@ -303,13 +303,13 @@ impl Node {
     ) -> Result<(), NodeError> {
         let is_free = || self.ranges.borrow().conflict(file, wanted).is_none();
         loop {
-            self.deciding(file).await?;
+            self.acquire_ranges_glock(file).await?;
             if is_free() {
-                return self.set_own(file, |locks| locks.after(wanted, true));
+                return self.update_local_locks(file, |locks| locks.after(wanted, true));
             }
             if wanted.holder.is_flock {
                 // Release the old lock first, as the kernel does. Otherwise two holders that both upgrade would deadlock.
-                self.set_own(file, |locks| locks.after(wanted, false))?;
+                self.update_local_locks(file, |locks| locks.after(wanted, false))?;
             }
             let number = waits.ok_or(NodeError::Busy)?;
             // Cancel the hold time, because the conflicting holder needs the glock to release its lock.
@@ -332,19 +332,20 @@ impl Node {
 
     /// Releases a holder's locks in a range.
     pub async fn unlock(&self, file: FileId, range: &RangeLock) -> Result<(), NodeError> {
-        self.give_up_ranges(file, |own| own.is_of(&range.holder), |locks| locks.after(range, false)).await
+        self.release_range_locks(file, |own| own.is_of(&range.holder), |locks| locks.after(range, false))
+            .await
     }
 
     /// Releases all locks that were taken through an open file.
     pub async fn unlock_handle(&self, file: FileId, handle: u64) -> Result<(), NodeError> {
         let is_it = |own: &RangeLock| own.holder.handle == handle;
-        self.give_up_ranges(file, is_it, |locks| {
+        self.release_range_locks(file, is_it, |locks| {
             locks.own.iter().filter(|own| !is_it(own)).copied().collect()
         })
         .await
     }
 
-    async fn give_up_ranges(
+    async fn release_range_locks(
         &self,
         file: FileId,
         concerns: impl Fn(&RangeLock) -> bool,
@@ -354,8 +355,8 @@ impl Node {
             return Ok(());
         }
         // Take the glock, so that any later requester learns of the release first.
-        self.deciding(file).await?;
-        self.set_own(file, change)
+        self.acquire_ranges_glock(file).await?;
+        self.update_local_locks(file, change)
     }
 
     /// Publishes the locks on these files. Returns when all nodes are certain to receive them before any later grant.
@@ -368,20 +369,20 @@ impl Node {
         self.until(WaitTopic::Words, || self.ranges.borrow().heard >= said).await
     }
 
-    pub(crate) async fn publish_before_moving(&self, file: FileId) -> Result<(), NodeError> {
+    pub(crate) async fn publish_before_demote(&self, file: FileId) -> Result<(), NodeError> {
         let differs = self.ranges.borrow().files.get(&file).is_some_and(|locks| locks.own != locks.told);
         self.publish(differs.then_some(file).filter(|_| holds(SafetyRule::Publish)).as_slice()).await
     }
 
     /// Publishes all locks again, for a node that has just joined.
-    pub(crate) async fn publish_again(&self) -> Result<(), NodeError> {
+    pub(crate) async fn republish_locks(&self) -> Result<(), NodeError> {
         let told = |(file, locks): (&FileId, &FileLocks)| (!locks.told.is_empty()).then_some(*file);
         let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(told).collect();
         self.publish(&files).await
     }
 
     /// The background task that publishes locks, one message at a time.
-    pub(crate) async fn keep_telling(&self) -> Result<(), NodeError> {
+    pub(crate) async fn run_lock_publisher(&self) -> Result<(), NodeError> {
         loop {
             self.until(WaitTopic::Words, || !self.ranges.borrow().untold.is_empty()).await?;
             let messages = self.ranges.borrow_mut().next_messages();
@@ -398,13 +399,13 @@ impl Node {
     }
 
     /// Announces that this node's locks have ended.
-    pub(crate) fn say_leaving(&self) {
+    pub(crate) fn announce_leaving(&self) {
         if self.ranges.borrow().said > 0 {
             self.say(&FileLockMessage::Leaves);
         }
     }
 
-    pub(crate) fn say_chores(&self) {
+    pub(crate) fn announce_pending_cleanup(&self) {
         self.say(&FileLockMessage::Chores);
     }
 
@@ -422,8 +423,8 @@ impl Node {
                 changed.for_each(|file| self.tasks.wake(WaitTopic::Ranges(file)));
                 self.ranges.borrow_mut().receive(from, files, continuation);
             }
-            Some((FileLockMessage::Leaves, _)) => self.forget_ranges_of(from),
-            Some((FileLockMessage::Chores, _)) => self.inherit_chores(),
+            Some((FileLockMessage::Leaves, _)) => self.drop_node_range_locks(from),
+            Some((FileLockMessage::Chores, _)) => self.schedule_node_cleanup(),
             None => {
                 self.log(
                     LogLevel::Error,
@@ -433,7 +434,7 @@ impl Node {
         }
     }
 
-    pub(crate) fn forget_ranges_of(&self, node: NodeId) {
+    pub(crate) fn drop_node_range_locks(&self, node: NodeId) {
         let ranges = &mut *self.ranges.borrow_mut();
         let had = |(file, locks): (&FileId, &mut FileLocks)| locks.others.remove(&node).map(|_| *file);
         for file in ranges.files.iter_mut().filter_map(had).collect::<Vec<_>>() {

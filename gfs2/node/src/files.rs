@@ -34,7 +34,11 @@ pub struct SetattrRequest {
 }
 
 /// Removes the capabilities of a modified file and, with `with_bits`, its set-ID bits. Returns whether the mode changed.
-pub(crate) fn take_privileges(change: &mut FsChange<'_>, inode: &Dinode, with_bits: bool) -> OpResult<bool> {
+pub(crate) fn remove_privileges(
+    change: &mut FsChange<'_>,
+    inode: &Dinode,
+    with_bits: bool,
+) -> OpResult<bool> {
     let at = inode.inum.addr;
     if inode.attributes != 0 && !inode.is_directory() {
         match xattr::remove(change, at, CAPABILITY_XATTR) {
@@ -71,9 +75,10 @@ impl Node {
     }
 
     /// Updates atime, but only if that takes no glock from another node and needs no waiting.
-    pub fn accessed(&self, file: FileId) {
+    pub fn touch_atime(&self, file: FileId) {
         let (now, (atime, of_directories)) = (self.host.time(), self.atime.get());
-        if atime == Atime::Never || self.settings.is_read_only || !self.has_alone(file.glock()) {
+        if atime == Atime::Never || self.settings.is_read_only || !self.holds_glock_exclusively(file.glock())
+        {
             return;
         }
         let Ok(inode) = self.fs.borrow().look(|view| self.inode(view, file)) else { return };
@@ -83,7 +88,7 @@ impl Node {
         let last = Timestamp(inode.atime, inode.atime_ns);
         let newest = Timestamp(inode.mtime, inode.mtime_ns).max(Timestamp(inode.ctime, inode.ctime_ns));
         let is_old = atime == Atime::Always || last <= newest || now.0.saturating_sub(last.0) >= DAY_SECONDS;
-        let note = |change: &mut FsChange<'_>| namespace::accessed(change, file.block());
+        let note = |change: &mut FsChange<'_>| namespace::touch_atime(change, file.block());
         if is_old && !inode.has(DinodeFlags::NO_ATIME) && self.fs.borrow_mut().change(now, note).is_ok() {
             self.changed();
         }
@@ -112,7 +117,7 @@ impl Node {
             if is_late { Err(UserError::Stale.into()) } else { Ok(inode) }
         });
         let inode = opened.await?;
-        if self.may_be_misnamed(file) {
+        if self.may_have_stale_dentry(file) {
             return Err(UserError::Stale.into());
         }
         self.opened(file, maps);
@@ -169,7 +174,7 @@ impl Node {
             self.fetch(pieces).await
         };
         if is_cached {
-            self.with_pages(file, offset..offset.saturating_add(len), work).await
+            self.with_locked_pages(file, offset..offset.saturating_add(len), work).await
         } else {
             work.await
         }
@@ -188,20 +193,20 @@ impl Node {
         let is_done = self.change(doer, |change| {
             let inode = self.inode(change, file)?;
             let settings = &self.judge(caller, &inode, changes)?;
-            let is_given = settings.uid.is_some() || settings.gid.is_some();
+            let is_explicitly_set = settings.uid.is_some() || settings.gid.is_some();
             if inode.has(DinodeFlags::APPEND_ONLY)
-                && (is_given || settings.mode.is_some() || changes.names_times)
+                && (is_explicitly_set || settings.mode.is_some() || changes.names_times)
             {
                 return Err(UserError::Immutable.into());
             }
-            if is_given || changes.size.is_some() || changes.takes_privileges {
-                take_privileges(change, &inode, changes.takes_privileges)?;
+            if is_explicitly_set || changes.size.is_some() || changes.takes_privileges {
+                remove_privileges(change, &inode, changes.takes_privileges)?;
             }
             let is_done = changes.size.map_or(Ok(true), |size| file_data::truncate(change, at, size))?;
             let set = file_data::set(change, at, settings)?;
             has_new_owner.set((set.uid, set.gid) != (inode.uid, inode.gid) && !inode.is_directory());
             if settings.mode.is_some() && self.settings.has_acls {
-                acl::follow_mode(change, at)?;
+                acl::update_acl_from_mode(change, at)?;
             }
             Ok(is_done)
         });
@@ -209,7 +214,7 @@ impl Node {
             self.go_on(doer, at, None).await?;
         }
         if has_new_owner.get() {
-            self.owner_is_known(file).await?;
+            self.await_owner_cache_expiry(file).await?;
         }
         let inode = self.stat(file).await?;
         self.known(file, |known| {
@@ -276,7 +281,7 @@ impl Node {
         let set = |change: &mut FsChange<'_>| {
             let inode = self.inode(change, file)?;
             let flags = flags(&inode).ok_or(UserError::Unsupported)?;
-            self.judge_flags(caller, &inode, flags)?;
+            self.check_flags_permitted(caller, &inode, flags)?;
             file_data::set_flags(change, file.block(), flags)
         };
         self.change(OpContext::default(), set).await
@@ -290,7 +295,7 @@ impl Node {
         };
         match is_content {
             _ if self.is_shared() && dirtied <= done => self.alive(),
-            true => self.commit_content().await,
+            true => self.commit_datasync().await,
             false => self.commit().await,
         }
     }

@@ -88,7 +88,7 @@ impl<'a> PinnedGlocks<'a> {
     }
 
     /// Unpins `first` and all glocks that sort after it.
-    fn keep_before(&mut self, first: Glock) {
+    fn unpin_from(&mut self, first: Glock) {
         for glock in self.all.extract_if(.., |glock| *glock >= first) {
             self.node.entry(glock, |entry| entry.pins -= 1);
             if self.node.peek(glock, |entry| entry.has_task) {
@@ -98,7 +98,7 @@ impl<'a> PinnedGlocks<'a> {
     }
 
     pub fn clear(&mut self) {
-        self.keep_before(Glock::Control);
+        self.unpin_from(Glock::Control);
     }
 }
 
@@ -139,7 +139,7 @@ impl Node {
     }
 
     /// Prefetches the glocks that the next new inodes will need.
-    pub(crate) fn ask_for_spares(&self) {
+    pub(crate) fn prefetch_spare_glocks(&self) {
         let spares = self.fs.borrow_mut().take_ahead();
         for glock in spares.iter().filter(|glock| self.peek(**glock, |entry| entry.held.is_none())) {
             self.request(*glock, GlockMode::Exclusive);
@@ -164,7 +164,7 @@ impl Node {
         mode: GlockMode,
         launders: Option<Glock>,
     ) -> Result<(), NodeError> {
-        pins.keep_before(glock);
+        pins.unpin_from(glock);
         let began = self.host.now();
         self.entry(glock, |entry| entry.waiters += 1);
         let is_there = || {
@@ -315,16 +315,16 @@ impl Node {
     }
 
     /// Changes the value of an exclusively held glock whose inode was freed, so that nodes that knew the inode check the bitmap.
-    pub(crate) fn say_freed(&self, glock: Glock) {
+    pub(crate) fn mark_freed_in_lvb(&self, glock: Glock) {
         if self.is_shared() && holds(SafetyRule::SayFreed) {
-            let (value, era) = (self.new_value(), self.number());
+            let (value, era) = (self.unique_glock_value(), self.number());
             self.entry(glock, |entry| (entry.value, entry.era) = (Some(value), era));
             self.admit(glock);
         }
     }
 
     /// A unique glock value, made of a version, the time, a counter and the node ID.
-    pub(crate) fn new_value(&self) -> GlockValue {
+    pub(crate) fn unique_glock_value(&self) -> GlockValue {
         let (mut value, time) = ([0; 32], self.host.time());
         value[0] = 1;
         value[24..28].copy_from_slice(&self.settings.node.map_or(0, |node| node.0).to_be_bytes());

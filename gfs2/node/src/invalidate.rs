@@ -54,7 +54,7 @@ impl Node {
     ///
     /// While the entry is cached, the kernel checks chmod(2) and the sticky bit against the owner from the lookup, without a
     /// request. For a directory, its own glock protects that owner. A file's glock does not, because every writer would then have
-    /// to wait after another node's lookup. See [`Node::owner_is_known`].
+    /// to wait after another node's lookup. See [`Node::await_owner_cache_expiry`].
     pub(crate) fn lease(&self, directory: FileId, inode: &Dinode) -> Option<Duration> {
         let now = self.is_shared().then(|| self.host.now())?;
         let of_owner = if inode.is_directory() { Glock::Inode(inode.inum.addr) } else { Glock::Owners };
@@ -72,7 +72,7 @@ impl Node {
 
     /// Carries the expiry time of cached entries over to the target directory of a rename, because the kernel moves the entry
     /// with its timeout.
-    pub(crate) fn move_leases(&self, from: FileId, to: FileId) {
+    pub(crate) fn transfer_dentry_leases(&self, from: FileId, to: FileId) {
         if self.is_shared() {
             let (leased, soon) =
                 (self.peek(from.glock(), |entry| entry.leased), self.host.now() + DENTRY_EXPIRY);
@@ -86,7 +86,7 @@ impl Node {
     /// Whether the kernel may have reached a file through an entry that another node has changed. This happens if the entry's
     /// timeout started late because its process was not scheduled. Returns true only once, and not for a later lookup, whose
     /// result is not cached.
-    pub(crate) fn may_be_misnamed(&self, file: FileId) -> bool {
+    pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
         let Some(Some((directory, since))) = self.known(file, |known| known.lent) else { return false };
         let has_moved = self.peek(directory, |entry| entry.moves.0 > 0 && entry.moves.1 >= since);
         let may_be = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
@@ -97,7 +97,7 @@ impl Node {
     /// Returns when no other node's kernel can still use a file's previous owner. That is the case once the entries cached before
     /// this node got the glock have expired, or once no other node caches entries. So only the first of many changes waits,
     /// briefly, and none waits for a failed node.
-    pub(crate) async fn owner_is_known(&self, file: FileId) -> Result<(), NodeError> {
+    pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
         let is_private = self.known(file, |known| known.is_private) == Some(true);
         let over = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
         if self.is_shared() && !is_private && self.host.now() < over && holds(SafetyRule::AwaitOwner) {
@@ -110,7 +110,7 @@ impl Node {
     }
 
     /// Runs a request for which the kernel may have locked the pages of `bytes`.
-    pub(crate) async fn with_pages<T>(
+    pub(crate) async fn with_locked_pages<T>(
         &self,
         file: FileId,
         bytes: Range<u64>,
@@ -135,7 +135,7 @@ impl Node {
     }
 
     /// Starts an invalidation of all pages of a file, without waiting for it.
-    pub(crate) fn pass_all(&self, file: FileId) -> u64 {
+    pub(crate) fn start_page_invalidation(&self, file: FileId) -> u64 {
         self.pass(file, std::iter::once(WHOLE_FILE).collect())
     }
 
@@ -146,7 +146,11 @@ impl Node {
     }
 
     /// Invalidates everything that the kernel caches of the inode at `at` and that needs a higher mode than `to`.
-    pub(crate) async fn empty_kernel(&self, at: u64, to: Option<GlockMode>) -> Result<(), NodeError> {
+    pub(crate) async fn invalidate_kernel_cache(
+        &self,
+        at: u64,
+        to: Option<GlockMode>,
+    ) -> Result<(), NodeError> {
         let glock = Glock::Inode(at);
         let files = self.files.borrow().at(at);
         for file in files.into_iter().filter(|_| holds(SafetyRule::ForgetPages)) {
@@ -156,10 +160,10 @@ impl Node {
             if to.is_none() || may_be_dirty {
                 self.entry(glock, |entry| entry.launders = entry.held == Some(GlockMode::Exclusive));
                 self.tasks.wake(WaitTopic::Glock(glock));
-                let emptied = self.empty_pages(file).await;
+                let emptied = self.invalidate_cached_pages(file).await;
                 self.entry(glock, |entry| entry.launders = false);
                 emptied?;
-                self.content_done().await?;
+                self.await_data_io().await?;
             }
             // The reply that introduces the file to the kernel may not have reached the calling process yet.
             for _ in (0..UNKNOWN_FILE_RETRIES_MAX).filter(|_| to.is_none()) {
@@ -172,7 +176,7 @@ impl Node {
         Ok(())
     }
 
-    async fn empty_pages(&self, file: FileId) -> Result<(), NodeError> {
+    async fn invalidate_cached_pages(&self, file: FileId) -> Result<(), NodeError> {
         if self.known(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
             return Ok(());
         }

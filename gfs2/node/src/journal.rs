@@ -28,7 +28,7 @@ impl Node {
     }
 
     /// Records a change that is needed to find file data again, so that fdatasync must commit it.
-    pub(crate) fn reshaped(&self) {
+    pub(crate) fn mark_datasync_needed(&self) {
         self.journal.shape.set(self.fs.borrow().newest());
     }
 
@@ -47,7 +47,11 @@ impl Node {
     }
 
     /// Performs one commit, unless another commit satisfies `is_over` first.
-    async fn commit_for(&self, why: CommitReason, is_over: impl Fn() -> bool) -> Result<(), NodeError> {
+    async fn commit_unless_done(
+        &self,
+        why: CommitReason,
+        is_over: impl Fn() -> bool,
+    ) -> Result<(), NodeError> {
         self.until(WaitTopic::Journal, || is_over() || !self.journal.commits.get()).await?;
         if is_over() {
             return Ok(());
@@ -58,7 +62,7 @@ impl Node {
             if !blocks.is_empty() {
                 self.write_blocks(&blocks, false).await?;
                 if holds(SafetyRule::ContentFirst) {
-                    self.content_done().await?;
+                    self.await_data_io().await?;
                 }
                 if holds(SafetyRule::FlushFirst) {
                     self.flush().await?;
@@ -76,7 +80,7 @@ impl Node {
     }
 
     async fn commit_to(&self, number: u64) -> Result<(), NodeError> {
-        self.commit_for(CommitReason::Changes, || self.fs.borrow().done() >= number).await
+        self.commit_unless_done(CommitReason::Changes, || self.fs.borrow().done() >= number).await
     }
 
     /// Returns when all changes so far are on stable storage.
@@ -86,7 +90,7 @@ impl Node {
     }
 
     /// Like `commit`, but may omit the timestamps of overwritten data, as fdatasync does.
-    pub async fn commit_content(&self) -> Result<(), NodeError> {
+    pub async fn commit_datasync(&self) -> Result<(), NodeError> {
         let (shape, done) = (self.journal.shape.get(), self.fs.borrow().done());
         if done < shape {
             return self.commit().await;
@@ -117,7 +121,7 @@ impl Node {
             if !holds(SafetyRule::MoveTail) && !self.fs.borrow().wants_checkpoint() {
                 break;
             }
-            self.commit_for(CommitReason::Room, is_over).await?;
+            self.commit_unless_done(CommitReason::Room, is_over).await?;
         }
         self.alive()
     }
@@ -132,14 +136,14 @@ impl Node {
         let is_clean = || self.fs.borrow().is_clean();
         while !is_clean() {
             self.settle_all().await?;
-            self.commit_for(CommitReason::End, is_clean).await?;
+            self.commit_unless_done(CommitReason::End, is_clean).await?;
         }
         self.alive()
     }
 
     /// The journal's background task. It commits periodically, and checkpoints when the file system is idle so that glocks can be
     /// released without delay.
-    pub(crate) async fn keep_journal(&self) -> Result<(), NodeError> {
+    pub(crate) async fn run_journal_task(&self) -> Result<(), NodeError> {
         let is_due = || self.fs.borrow().wants_commit() || self.fs.borrow().wants_checkpoint();
         loop {
             self.until(WaitTopic::Chores, || self.journal.is_timed.get()).await?;

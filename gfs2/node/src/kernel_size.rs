@@ -109,7 +109,7 @@ impl KernelSize {
     }
 
     /// Whether `i_size` may have been exactly `offset` when the kernel built a write that arrives `now`.
-    pub fn may_have_been(&self, offset: u64, now: Mono) -> bool {
+    pub fn size_may_have_been(&self, offset: u64, now: Mono) -> bool {
         [self.low, self.high, self.actual].contains(&offset)
             || self.former.iter().any(|(former, until)| *former == offset && now < *until)
     }
@@ -130,7 +130,7 @@ impl Node {
     }
 
     /// Records a thread that has a descriptor of the file. The host needs one to reduce the kernel's size.
-    pub fn note_user(&self, file: FileId, thread: u32) {
+    pub fn record_opener_thread(&self, file: FileId, thread: u32) {
         self.kernel_size(file, |size| size.user = thread);
     }
 

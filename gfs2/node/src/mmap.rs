@@ -51,7 +51,7 @@ impl Node {
         fault: PageFault,
         is_read_call: impl AsyncFnOnce() -> bool,
     ) -> Result<(), NodeError> {
-        self.with_pages(file, fault.offset..fault.offset.saturating_add(fault.len), async {
+        self.with_locked_pages(file, fault.offset..fault.offset.saturating_add(fault.len), async {
             let (holes, available) = self.look(|view| self.holes_and_space(view, file, fault)).await?;
             if holes == 0 {
                 return Ok(());

@@ -39,7 +39,7 @@ impl Node {
             .known
             .insert(self.root(), ReferencedInode { lookups: 1, ..ReferencedInode::default() });
         if self.is_shared() {
-            self.join_its_likes().await?;
+            self.check_lockspace_uuid().await?;
         }
         let (mut kept, mut tries) = (Vec::new(), 0);
         loop {
@@ -54,40 +54,41 @@ impl Node {
                 }
                 Ok(true)
             };
-            self.undisturbed(work).await?;
+            self.with_recovery_quiesced(work).await?;
             if self.recovery.borrow().jid.is_some() || self.settings.is_spectator {
                 break;
             }
             tries += 1;
             if tries == JOURNAL_TRIES || !self.is_shared() {
-                return Err(self.no_journal());
+                return Err(self.no_journal_error());
             }
             self.sleep(JOURNAL_RETRY_DELAY).await?;
         }
         let jid = self.recovery.borrow().jid;
         if let Some(jid) = jid {
             let options = self.settings.options(jid);
-            let taken = self.controlling(self.job(move |disk| FileSystem::take(disk, options))).await?;
+            let taken =
+                self.with_control_glock(self.job(move |disk| FileSystem::take(disk, options))).await?;
             *self.fs.borrow_mut() = taken.map_err(|e: MountError| NodeError::Other(e.to_string()))?;
             self.log(LogLevel::Info, format!("jid={jid}, already locked for use"));
-            self.start(async |node| node.or_withdraw(node.keep_journal().await));
-            self.start(async |node| node.or_withdraw(node.keep_sums().await));
+            self.start(async |node| node.withdraw_on_error(node.run_journal_task().await));
+            self.start(async |node| node.withdraw_on_error(node.run_accounting_task().await));
         }
         if self.is_shared() {
-            self.start(async |node| node.or_withdraw(node.keep_telling().await));
-            self.controlling(self.roll_call()).await?;
-            self.start(async |node| node.or_withdraw(node.keep_watch().await));
+            self.start(async |node| node.withdraw_on_error(node.run_lock_publisher().await));
+            self.with_control_glock(self.run_recovery_barrier()).await?;
+            self.start(async |node| node.withdraw_on_error(node.run_recovery_task().await));
             self.until(WaitTopic::State, || !self.recovery.borrow().bars()).await?;
         }
         if !self.settings.is_spectator {
-            self.begin_chores(kept);
+            self.start_cleanup(kept);
         }
         Ok(())
     }
 
     /// Fails if other nodes have mounted a different file system in this lockspace, because each would mistake the other's
     /// journal locks for its own.
-    async fn join_its_likes(&self) -> Result<(), NodeError> {
+    async fn check_lockspace_uuid(&self) -> Result<(), NodeError> {
         let glocks = [Glock::Mounted(0), Node::mounted_glock(self.system(|system| system.superblock.uuid))];
         let is_in = || self.peek(glocks[1], |entry| entry.held.is_some());
         // Retry, because a leaving node releases the two glocks one after the other.
@@ -104,7 +105,7 @@ impl Node {
                 }
                 Ok(true)
             };
-            self.undisturbed(work).await?;
+            self.with_recovery_quiesced(work).await?;
             if is_in() {
                 return Ok(());
             }
@@ -121,13 +122,13 @@ impl Node {
         let journals = self.fs.borrow().system().journals.len();
         for jid in (0..journals).filter(|jid| self.settings.jid.is_none_or(|wanted| wanted == *jid)) {
             let was_kept = kept.contains(&jid);
-            if was_kept || self.try_journal(jid).await? {
+            if was_kept || self.try_lock_journal(jid).await? {
                 if !was_kept && self.is_shared() {
                     // The journal's node may have released it since the recovery round.
                     self.recover(jid).await?;
                 }
                 kept.retain(|other| *other != jid);
-                self.note_journal(jid, true);
+                self.set_journal_needs_check(jid, true);
                 self.recovery.borrow_mut().jid = Some(jid);
                 break;
             }
@@ -135,7 +136,7 @@ impl Node {
         Ok(())
     }
 
-    fn no_journal(&self) -> NodeError {
+    fn no_journal_error(&self) -> NodeError {
         let journals = self.fs.borrow().system().journals.len();
         NodeError::Other(match self.settings.jid {
             Some(jid) if jid >= journals => MountError::NoJournal { jid, journals }.to_string(),
@@ -147,7 +148,7 @@ impl Node {
     }
 
     /// Withdraws the mount if one of the node's background tasks has failed.
-    pub(crate) fn or_withdraw(&self, done: Result<(), NodeError>) {
+    pub(crate) fn withdraw_on_error(&self, done: Result<(), NodeError>) {
         if let Err(e) = done {
             self.withdraw(&e.to_string());
         }
@@ -184,7 +185,7 @@ impl Node {
             self.files.borrow().known.iter().map(|(file, known)| (*file, known.has_pages)).collect();
         for (file, has_pages) in files.into_iter().filter(|_| !is_clean) {
             if self.host.forget_attributes(file) && has_pages {
-                self.pass_all(file);
+                self.start_page_invalidation(file);
             }
         }
         self.start(async move |node| {
@@ -193,10 +194,10 @@ impl Node {
                 node.hand_over().await;
             } else if node.is_shared() && node.recovery.borrow().leaves_chores {
                 node.drop_journals().await;
-                node.say_chores();
+                node.announce_pending_cleanup();
             }
             if node.is_shared() {
-                node.say_leaving();
+                node.announce_leaving();
             }
             node.host.leave();
             node.recovery.borrow_mut().has_left = true;
@@ -209,7 +210,7 @@ impl Node {
         self.wait(WaitTopic::Glock(glock), || self.recovery.borrow().is_lost || is_idle()).await;
     }
 
-    async fn drop_for_good(&self, glock: Glock) {
+    async fn drop_glock_and_wait(&self, glock: Glock) {
         self.answered(glock).await;
         self.drop_glock(glock);
         self.answered(glock).await;
@@ -221,7 +222,7 @@ impl Node {
         journals.retain(|glock| matches!(glock, Glock::Journal(_)));
         journals.sort_unstable();
         for glock in &journals {
-            self.drop_for_good(*glock).await;
+            self.drop_glock_and_wait(*glock).await;
         }
         !journals.is_empty()
     }
@@ -229,7 +230,7 @@ impl Node {
     /// Returns when no other node would use one of this node's glocks before its journal is replayed.
     async fn hand_over(&self) {
         let had_any = self.drop_journals().await;
-        self.drop_for_good(Glock::Live).await;
+        self.drop_glock_and_wait(Glock::Live).await;
         if had_any {
             self.ask_for(Glock::Live, GlockMode::Exclusive);
             self.answered(Glock::Live).await;
@@ -252,7 +253,8 @@ impl Node {
             .map(|(file, _)| *file)
             .collect();
         for files in open.chunks(WRITE_BACKS_MAX) {
-            let passes: Vec<_> = files.iter().map(|file| (*file, self.pass_all(*file))).collect();
+            let passes: Vec<_> =
+                files.iter().map(|file| (*file, self.start_page_invalidation(*file))).collect();
             for (file, pass) in passes {
                 self.until(WaitTopic::Glock(file.glock()), || {
                     !self.files.borrow().passes.contains_key(&pass)
@@ -265,7 +267,7 @@ impl Node {
 
     /// Unmounts after the last user has gone, and leaves the journal clean. The node has left afterwards, whatever the result.
     pub async fn close(&self) -> Result<(), NodeError> {
-        let closed = self.settle_for_good().await;
+        let closed = self.flush_for_unmount().await;
         match &closed {
             Ok(()) => self.end(MountState::Closed),
             Err(e) => self.withdraw(&e.to_string()),
@@ -274,7 +276,7 @@ impl Node {
         closed
     }
 
-    async fn settle_for_good(&self) -> Result<(), NodeError> {
+    async fn flush_for_unmount(&self) -> Result<(), NodeError> {
         self.thaw();
         let known = std::mem::take(&mut self.files.borrow_mut().known);
         for (file, known) in known {
@@ -286,13 +288,13 @@ impl Node {
         let Some(jid) = self.recovery.borrow().jid else { return self.alive() };
         self.commit().await?;
         // Leave work that could wait for a fence or a thaw to other nodes. They find it in the bitmaps and in this node's files.
-        let may_wait = || {
+        let is_deadlock_candidate = || {
             let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.moves.0 > 0);
             !self.recovery.borrow().feared.is_empty() || is_frozen && self.fs.borrow().is_clean()
         };
-        if !may_wait() {
+        if !is_deadlock_candidate() {
             self.until(WaitTopic::Orphans, || self.orphans.freeing.get() == 0).await?;
-            match self.fold_sums().await {
+            match self.merge_quota_and_statfs().await {
                 Err(NodeError::Refused(e)) => {
                     self.log(LogLevel::Warning, format!("this node's sums stay in its files: {e}"));
                 }
@@ -305,16 +307,18 @@ impl Node {
         let is_free = self.is_shared()
             && self.peek(Glock::Control, |entry| entry.held.is_none() && entry.asked.is_none());
         let is_done = || {
-            let has_sums = self.fs.borrow().has_sums() != (false, false);
-            !has_sums && self.orphans.are_freed() && !self.recovery.borrow().has_chores()
+            let has_unmerged_changes = self.fs.borrow().has_unmerged_changes() != (false, false);
+            !has_unmerged_changes
+                && self.orphans.are_all_freed()
+                && !self.recovery.borrow().has_pending_cleanup()
         };
         if is_free && is_done() && self.take(Glock::Control, GlockMode::Exclusive, GlockRequest::Try).await? {
             // Record that the journal is clean, so that other nodes need not read it.
             let note = async {
-                self.note_journal(jid, !is_done());
+                self.set_journal_needs_check(jid, !is_done());
                 Ok(())
             };
-            self.controlling(note).await?;
+            self.with_control_glock(note).await?;
         }
         let leaves_chores = !is_done();
         self.recovery.borrow_mut().leaves_chores = leaves_chores;

@@ -98,7 +98,7 @@ impl Node {
         });
         let found = self.listed(directory, made.await?);
         self.known(FileId::of(found.inode.inum), |known| known.is_private = true);
-        self.answer_with(found).await
+        self.commit_new_entry(found).await
     }
 
     /// Creates a hard link.
@@ -114,17 +114,17 @@ impl Node {
             self.inode(change, file)?;
             namespace::link(change, directory.block(), name, file.block())
         });
-        self.answer_with(self.listed(directory, linked.await?)).await
+        self.commit_new_entry(self.listed(directory, linked.await?)).await
     }
 
     /// Commits after a directory change if the mount has `dirsync`.
-    async fn named_for_good(&self) -> Result<(), NodeError> {
+    async fn commit_if_dirsync(&self) -> Result<(), NodeError> {
         if self.settings.is_dirsync { self.commit().await } else { Ok(()) }
     }
 
-    /// Like `named_for_good`, for a new entry. The glocks may move during the commit, so the reply carries fresh attributes and
+    /// Like `commit_if_dirsync`, for a new entry. The glocks may move during the commit, so the reply carries fresh attributes and
     /// the entry is not cached.
-    async fn answer_with(&self, found: LookupResult) -> Result<LookupResult, NodeError> {
+    async fn commit_new_entry(&self, found: LookupResult) -> Result<LookupResult, NodeError> {
         if !self.settings.is_dirsync {
             return Ok(found);
         }
@@ -141,14 +141,14 @@ impl Node {
         uid: u32,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<Option<u64>>,
     ) -> Result<(), NodeError> {
-        self.room_for_orphans().await?;
+        self.await_orphan_capacity().await?;
         let gone = self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
         if let Some(file) = gone.await?.map(|inode| FileId::of(inode.inum))
             && self.known(file, |known| (known.is_orphan, known.may_reopen) = (true, true)).is_none()
         {
             self.orphan(file, false);
         }
-        self.named_for_good().await
+        self.commit_if_dirsync().await
     }
 
     /// Removes a non-directory or, if `is_directory` is set, an empty directory.
@@ -165,14 +165,14 @@ impl Node {
         self.unname(0, remove).await?;
         self.streak.set(RemovalStreak(count, self.host.now()));
         if count >= REMOVAL_STREAK_MIN && self.counts.borrow().requests != requests {
-            self.ask_ahead(directory, name, count.min(PREFETCH_MAX));
+            self.prefetch_unlink_glocks(directory, name, count.min(PREFETCH_MAX));
         }
         Ok(())
     }
 
     /// Prefetches the glocks of `count` files that are likely to be removed next: those listed after `name`, and then those
     /// before it.
-    fn ask_ahead(&self, directory: FileId, name: &[u8], count: usize) {
+    fn prefetch_unlink_glocks(&self, directory: FileId, name: &[u8], count: usize) {
         let read =
             |cookie| self.fs.borrow().look(|view| directory::read(view, directory.block(), cookie, count));
         // Skip directory blocks that are not cached.
@@ -202,10 +202,10 @@ impl Node {
             self.inode(change, to)?;
             let gone = namespace::rename(change, (from.block(), old), (to.block(), new), taken)?;
             if holds(SafetyRule::MoveLeases) {
-                self.move_leases(from, to);
+                self.transfer_dentry_leases(from, to);
             }
             if taken == RenameMode::Exchange {
-                self.move_leases(to, from);
+                self.transfer_dentry_leases(to, from);
             }
             Ok(gone)
         };

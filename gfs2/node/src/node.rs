@@ -270,7 +270,7 @@ impl Node {
             NodeEvent::Wanted(glock, mode) => self.wanted(glock, mode),
             NodeEvent::Feared(nodes) => self.feared(nodes),
             NodeEvent::Harmless(node) => {
-                self.forget_ranges_of(node);
+                self.drop_node_range_locks(node);
                 self.doubt();
             }
             NodeEvent::Said(node, bytes) => self.heard(node, &bytes),
@@ -337,7 +337,7 @@ impl Node {
     }
 
     /// Whether operations currently have the glock in exclusive mode.
-    pub(crate) fn has_alone(&self, glock: Glock) -> bool {
+    pub(crate) fn holds_glock_exclusively(&self, glock: Glock) -> bool {
         self.fs.borrow().right(glock) == Some(GlockMode::Exclusive)
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct Orphans {
 }
 
 impl Orphans {
-    pub fn are_freed(&self) -> bool {
+    pub fn are_all_freed(&self) -> bool {
         self.taken.borrow().is_empty()
     }
 }
@@ -54,18 +54,18 @@ fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result
 }
 
 impl Node {
-    fn count_freeing(&self, more: isize) {
+    fn adjust_freeing_count(&self, more: isize) {
         self.orphans.freeing.set(self.orphans.freeing.get().saturating_add_signed(more));
         self.tasks.wake(WaitTopic::Orphans);
     }
 
-    pub(crate) async fn room_for_orphans(&self) -> Result<(), NodeError> {
+    pub(crate) async fn await_orphan_capacity(&self) -> Result<(), NodeError> {
         self.until(WaitTopic::Orphans, || self.orphans.freeing.get() < FREEING_MAX).await
     }
 
     /// Returns when no inode is being freed. The number of wakeups is limited, so that new orphans cannot prolong the wait
     /// forever.
-    pub(crate) async fn reaped(&self) -> Result<(), NodeError> {
+    pub(crate) async fn await_orphans_freed(&self) -> Result<(), NodeError> {
         let mut left = 2 * FREEING_MAX;
         let is_over = || {
             left = left.saturating_sub(1);
@@ -76,21 +76,21 @@ impl Node {
 
     /// Frees a file that this node's kernel no longer references, if it is unlinked, once no node has it open.
     pub(crate) fn orphan(&self, file: FileId, is_private: bool) {
-        self.orphan_by(OpContext::OWN, file, is_private);
+        self.start_freeing_orphan(OpContext::OWN, file, is_private);
     }
 
-    fn orphan_by(&self, doer: OpContext, file: FileId, is_private: bool) {
+    fn start_freeing_orphan(&self, doer: OpContext, file: FileId, is_private: bool) {
         if self.settings.is_read_only || !self.orphans.taken.borrow_mut().insert(file) {
             return;
         }
-        self.count_freeing(1);
+        self.adjust_freeing_count(1);
         self.start(async move |node| {
             match node.free(doer, file, is_private).await {
                 Ok(()) | Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)) => {}
                 Err(e) => node.log(LogLevel::Error, format!("inode {} is not freed: {e}", file.block())),
             }
             node.orphans.taken.borrow_mut().remove(&file);
-            node.count_freeing(-1);
+            node.adjust_freeing_count(-1);
         });
     }
 
@@ -109,9 +109,9 @@ impl Node {
                 return Ok(());
             }
             if !self.take(open, GlockMode::Exclusive, GlockRequest::Try).await? {
-                self.count_freeing(-1);
+                self.adjust_freeing_count(-1);
                 let taken = self.take(open, GlockMode::Exclusive, GlockRequest::Get).await;
-                self.count_freeing(1);
+                self.adjust_freeing_count(1);
                 taken?;
             }
             self.drop_glock(open);
@@ -124,7 +124,7 @@ impl Node {
             };
             match self.change(doer, step).await? {
                 Some(false) => {}
-                Some(true) => break self.say_freed(file.glock()),
+                Some(true) => break self.mark_freed_in_lvb(file.glock()),
                 None => break,
             }
         }
@@ -132,7 +132,7 @@ impl Node {
     }
 
     /// Takes `Open` for the open files at block `at`, before the inode's glock is released.
-    pub(crate) async fn say_open(&self, at: u64) -> Result<(), NodeError> {
+    pub(crate) async fn take_open_glock(&self, at: u64) -> Result<(), NodeError> {
         let files = self.files.borrow().at(at);
         files.iter().for_each(|file| _ = self.known(*file, |known| known.may_reopen = false));
         let is_open = |file| self.known(file, |known| known.opens > 0 && !known.is_gone) == Some(true);
@@ -167,7 +167,7 @@ impl Node {
         };
         for some in groups.chunks(GROUPS_PER_SWEEP).map(<[Index]>::to_vec) {
             for at in self.job(move |disk| unlinked(disk, geometry, &some)).await?? {
-                self.room_for_orphans().await?;
+                self.await_orphan_capacity().await?;
                 let look = |view: &dyn BlockView| match view
                     .block(at, at)
                     .and_then(|_| orphans::is_inode(view, at))?
@@ -181,7 +181,7 @@ impl Node {
                 };
                 let Some(inode) = inode.filter(|inode| inode.links == 0) else { continue };
                 if self.known(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
-                    self.orphan_by(
+                    self.start_freeing_orphan(
                         OpContext { is_heir: true, ..OpContext::OWN },
                         FileId::of(inode.inum),
                         false,

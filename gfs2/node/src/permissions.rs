@@ -54,7 +54,7 @@ impl Caller for Root {
 }
 
 /// Whether a file with group `gid` may keep its setgid bit when the caller changes its mode.
-pub(crate) fn keeps_group(caller: &dyn Caller, gid: u32, inode: &Dinode) -> bool {
+pub(crate) fn may_keep_setgid(caller: &dyn Caller, gid: u32, inode: &Dinode) -> bool {
     caller.uid() == 0 || caller.is_member(gid) || caller.is_capable(Capability::Fsetid, inode)
 }
 
@@ -63,22 +63,27 @@ fn demand(is_so: bool) -> OpResult<()> {
 }
 
 impl Node {
-    fn is_judged(&self, caller: &dyn Caller) -> bool {
+    fn skips_permission_check(&self, caller: &dyn Caller) -> bool {
         caller.uid() == 0 || !self.is_shared()
     }
 
     /// Refuses a caller that lacks the owner's rights.
-    pub(crate) fn as_owner(&self, caller: &dyn Caller, inode: &Dinode) -> OpResult<()> {
+    pub(crate) fn require_owner(&self, caller: &dyn Caller, inode: &Dinode) -> OpResult<()> {
         demand(
-            self.is_judged(caller)
+            self.skips_permission_check(caller)
                 || caller.uid() == inode.uid
                 || caller.is_capable(Capability::Fowner, inode),
         )
     }
 
     /// Refuses new flags that the caller may not set. Root needs the capability too, as on other file systems.
-    pub(crate) fn judge_flags(&self, caller: &dyn Caller, inode: &Dinode, flags: u32) -> OpResult<()> {
-        self.as_owner(caller, inode)?;
+    pub(crate) fn check_flags_permitted(
+        &self,
+        caller: &dyn Caller,
+        inode: &Dinode,
+        flags: u32,
+    ) -> OpResult<()> {
+        self.require_owner(caller, inode)?;
         let changes_protection =
             (inode.flags ^ flags) & (DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) != 0;
         demand(!changes_protection || caller.is_capable(Capability::LinuxImmutable, inode))
@@ -92,7 +97,7 @@ impl Node {
         changes: &SetattrRequest,
     ) -> OpResult<InodeAttributes> {
         let InodeAttributes { mode, uid, gid, atime, .. } = changes.settings;
-        if self.is_judged(caller) {
+        if self.skips_permission_check(caller) {
             return Ok(changes.settings);
         }
         if uid.is_some() || gid.is_some() {
@@ -106,9 +111,10 @@ impl Node {
             || changes.names_times
             || atime.is_some() && caller.uid() != inode.uid && !may_touch()
         {
-            self.as_owner(caller, inode)?;
+            self.require_owner(caller, inode)?;
         }
-        let loses = |mode: u32| mode & SETGID != 0 && !keeps_group(caller, gid.unwrap_or(inode.gid), inode);
+        let loses =
+            |mode: u32| mode & SETGID != 0 && !may_keep_setgid(caller, gid.unwrap_or(inode.gid), inode);
         Ok(InodeAttributes {
             mode: mode.map(|mode| if loses(mode) { mode & !SETGID } else { mode }),
             ..changes.settings

@@ -11,7 +11,9 @@
 
 use base::{Mono, NodeId};
 use gfs2_core::{Glock, GlockMode, quota};
-use gfs2_journal::{FileReader, FsReadError, JournalLocation, ReplayStats, SystemFiles, bring_in};
+use gfs2_journal::{
+    FileReader, FsReadError, JournalLocation, ReplayStats, SystemFiles, replay_without_statfs,
+};
 use gfs2_ondisk::{Dinode, Disk, StatfsChange, log};
 
 use crate::executor::WaitTopic;
@@ -61,7 +63,7 @@ impl Recovery {
         self.doubts != self.cleared
     }
 
-    pub fn has_chores(&self) -> bool {
+    pub fn has_pending_cleanup(&self) -> bool {
         self.has_round || self.chores > 0
     }
 }
@@ -76,7 +78,7 @@ fn look_at(
     now: (i64, u32),
 ) -> Result<JournalOutcome, FsReadError> {
     let journal = JournalLocation::open(disk, system.geometry, system.journals[jid].addr)?;
-    let replayed = bring_in(disk, system, &journal, now)?;
+    let replayed = replay_without_statfs(disk, system, &journal, now)?;
     // Flush even if the journal is clean, because data that its node overwrote in place is about to become visible.
     disk.flush()?;
     // The per-node files may be unknown until all journals are replayed.
@@ -84,7 +86,8 @@ fn look_at(
     let mut files = FileReader { disk, geometry: system.geometry };
     let totals = StatfsChange::read(&files.dinode(node.statfs_change.addr)?.1[Dinode::BYTES..]);
     let changes = files.content(node.quota_change.addr)?;
-    let mut records = changes.chunks_exact(system.geometry.block_bytes).flat_map(quota::noted_changes);
+    let mut records =
+        changes.chunks_exact(system.geometry.block_bytes).flat_map(quota::recorded_quota_changes);
     Ok((replayed, totals != StatfsChange::default() || records.next().is_some()))
 }
 
@@ -124,12 +127,12 @@ impl Node {
             recovery.since = self.host.now();
         }
         recovery.doubts += 1;
-        self.fs.borrow_mut().doubt_zeroes();
+        self.fs.borrow_mut().forget_zeroed_ranges();
         self.tasks.wake(WaitTopic::State);
     }
 
     /// Runs `work` while this node holds Control exclusively.
-    pub(crate) async fn controlling<T>(
+    pub(crate) async fn with_control_glock<T>(
         &self,
         work: impl Future<Output = Result<T, NodeError>>,
     ) -> Result<T, NodeError> {
@@ -146,14 +149,14 @@ impl Node {
         value
     }
 
-    fn may_need_a_look(&self, jid: usize) -> bool {
+    fn journal_may_need_check(&self, jid: usize) -> bool {
         let (byte, bit) = place(jid);
         let value = self.peek(Glock::Control, |entry| entry.value).filter(|value| value[0] == VERSION);
         value.and_then(|value| value.get(byte).copied()).is_none_or(|bits| bits & bit != 0)
     }
 
     /// Records in Control's value whether a journal must be examined once it is unowned.
-    pub(crate) fn note_journal(&self, jid: usize, needs_a_look: bool) {
+    pub(crate) fn set_journal_needs_check(&self, jid: usize, needs_a_look: bool) {
         let mut all: GlockValue = [u8::MAX; 32];
         all[0] = VERSION;
         let (byte, bit) = place(jid);
@@ -166,14 +169,14 @@ impl Node {
         });
     }
 
-    pub(crate) async fn try_journal(&self, jid: usize) -> Result<bool, NodeError> {
+    pub(crate) async fn try_lock_journal(&self, jid: usize) -> Result<bool, NodeError> {
         let glock = Glock::Journal(jid as u32);
         let is_mine = self.peek(glock, |entry| entry.held.is_some());
         Ok(!self.is_shared() || !is_mine && self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
     }
 
     /// Picks up groups and journals that other nodes have added.
-    async fn find_system(&self) -> Result<(), NodeError> {
+    async fn reload_system_files(&self) -> Result<(), NodeError> {
         if !self.recovery.borrow().grows {
             let system = self.job(SystemFiles::find).await??;
             self.fs.borrow_mut().adopt(&system);
@@ -197,7 +200,7 @@ impl Node {
         });
         let looked = looked.await;
         self.recovery.borrow_mut().looks_at = None;
-        let (replayed, has_sums) =
+        let (replayed, has_unmerged_changes) =
             looked?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
         if let Some(ReplayStats { blocks, found, revokes }) = replayed {
             let ms = self.host.now().since(began).as_millis();
@@ -207,7 +210,7 @@ impl Node {
             self.counts.borrow_mut().replays += 1;
         }
         self.log(LogLevel::Info, format!("jid={jid}: Done"));
-        Ok(replayed.is_some() || has_sums)
+        Ok(replayed.is_some() || has_unmerged_changes)
     }
 
     /// Runs a round over all journals, or over those that Control's value marks. Returns the journals that this node keeps locked
@@ -216,12 +219,14 @@ impl Node {
     pub(crate) async fn round(&self, of_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
         // This can fail if a node crashed while adding groups and left the rindex partly written. That node's journal is among
         // the known ones.
-        let found = self.find_system().await;
+        let found = self.reload_system_files().await;
         let (mut kept, mut is_whole) = (Vec::new(), true);
         let (journals, own) = (self.fs.borrow().system().journals.len(), self.recovery.borrow().jid);
-        for jid in (0..journals).filter(|jid| Some(*jid) != own && (of_all || self.may_need_a_look(*jid))) {
+        for jid in
+            (0..journals).filter(|jid| Some(*jid) != own && (of_all || self.journal_may_need_check(*jid)))
+        {
             self.log(LogLevel::Info, format!("jid={jid}: Trying to acquire journal lock..."));
-            if !self.try_journal(jid).await? {
+            if !self.try_lock_journal(jid).await? {
                 self.log(LogLevel::Info, format!("jid={jid}: Busy"));
                 continue;
             }
@@ -229,7 +234,7 @@ impl Node {
             // A spectator never marks a journal as clean, because nobody has checked that it reads the same device as the nodes
             // that mounted after it.
             if has_left_something || !self.settings.is_spectator {
-                self.note_journal(jid, has_left_something);
+                self.set_journal_needs_check(jid, has_left_something);
             }
             self.recovery.borrow_mut().has_looked |= !of_all && !self.settings.is_spectator;
             is_whole &= !(has_left_something && self.settings.is_spectator);
@@ -240,7 +245,7 @@ impl Node {
             }
         }
         if found.is_err() || !kept.is_empty() {
-            self.find_system().await?;
+            self.reload_system_files().await?;
         }
         Ok(is_whole.then_some(kept))
     }
@@ -249,17 +254,17 @@ impl Node {
         if self.is_shared() { self.give_back(Glock::Journal(jid as u32)).await } else { self.alive() }
     }
 
-    pub(crate) fn begin_chores(&self, journals: Vec<usize>) {
+    pub(crate) fn start_cleanup(&self, journals: Vec<usize>) {
         self.recovery.borrow_mut().chores += 1;
         self.start(async |node| {
-            node.or_withdraw(node.see_to(journals).await);
+            node.withdraw_on_error(node.clean_up_departed_nodes(journals).await);
             node.recovery.borrow_mut().chores -= 1;
         });
     }
 
     /// Schedules cleanup after a node that unmounted and left work. Its journal is clean, so this waits for pending fences
     /// instead of making grants wait for them.
-    pub(crate) fn inherit_chores(&self) {
+    pub(crate) fn schedule_node_cleanup(&self) {
         self.start(async |node| {
             if node.until(WaitTopic::State, || node.recovery.borrow().feared.is_empty()).await.is_ok() {
                 node.doubt();
@@ -268,10 +273,11 @@ impl Node {
     }
 
     /// Merges the statfs and quota changes of departed nodes, and frees the unlinked files that they had open.
-    async fn see_to(&self, journals: Vec<usize>) -> Result<(), NodeError> {
+    async fn clean_up_departed_nodes(&self, journals: Vec<usize>) -> Result<(), NodeError> {
         for jid in journals {
             if holds(SafetyRule::FoldSums) {
-                match self.until_done(OpContext::OWN, |change| quota::fold_node(change, jid)).await {
+                match self.until_done(OpContext::OWN, |change| quota::merge_departed_node(change, jid)).await
+                {
                     Err(NodeError::Refused(e)) => {
                         self.log(LogLevel::Warning, format!("jid={jid}: its sums stay there: {e}"));
                     }
@@ -290,17 +296,17 @@ impl Node {
 
     /// Runs `work` with Control held and no other round running, at a time when every refused glock has a live holder. While a
     /// node awaits fencing, a glock may be refused only because that node might have held it.
-    pub(crate) async fn undisturbed(
+    pub(crate) async fn with_recovery_quiesced(
         &self,
         mut work: impl AsyncFnMut() -> Result<bool, NodeError>,
     ) -> Result<(), NodeError> {
         loop {
-            let is_calm =
+            let is_steady_state =
                 |r: &Recovery| !r.has_round && (r.feared.is_empty() || !holds(SafetyRule::AwaitFence));
-            self.until(WaitTopic::State, || is_calm(&self.recovery.borrow())).await?;
+            self.until(WaitTopic::State, || is_steady_state(&self.recovery.borrow())).await?;
             self.recovery.borrow_mut().has_round = true;
             let fears = self.recovery.borrow().fears;
-            let is_done = self.controlling(work()).await;
+            let is_done = self.with_control_glock(work()).await;
             self.recovery.borrow_mut().has_round = false;
             self.tasks.wake(WaitTopic::State);
             if !is_done? {
@@ -312,7 +318,7 @@ impl Node {
     }
 
     /// The background task that runs a round whenever one is due.
-    pub(crate) async fn keep_watch(&self) -> Result<(), NodeError> {
+    pub(crate) async fn run_recovery_task(&self) -> Result<(), NodeError> {
         loop {
             self.until(WaitTopic::State, || self.recovery.borrow().bars()).await?;
             let doubts = self.recovery.borrow().doubts;
@@ -323,11 +329,11 @@ impl Node {
             let round = async || {
                 let Some(kept) = self.round(false).await? else { return Ok(false) };
                 if std::mem::take(&mut self.recovery.borrow_mut().has_looked) {
-                    self.begin_chores(kept);
+                    self.start_cleanup(kept);
                 }
                 Ok(true)
             };
-            self.undisturbed(round).await?;
+            self.with_recovery_quiesced(round).await?;
             self.recovery.borrow_mut().cleared = doubts;
             if !self.recovery.borrow().bars() {
                 let glocks = self
@@ -346,7 +352,7 @@ impl Node {
 
     /// Returns when every other node has stopped using new grants until its next round, and has published its byte-range locks.
     /// The caller must hold Control.
-    pub(crate) async fn roll_call(&self) -> Result<(), NodeError> {
+    pub(crate) async fn run_recovery_barrier(&self) -> Result<(), NodeError> {
         if !self.is_shared() {
             return Ok(());
         }
@@ -362,10 +368,10 @@ impl Node {
         Ok(())
     }
 
-    pub(crate) async fn answer_roll_call(&self) -> Result<(), NodeError> {
+    pub(crate) async fn ack_recovery_barrier(&self) -> Result<(), NodeError> {
         while self.peek(Glock::Live, |entry| entry.wanted.is_some()) {
             self.doubt();
-            self.publish_again().await?;
+            self.republish_locks().await?;
             self.drop_glock(Glock::Live);
             self.take(Glock::Live, GlockMode::Shared, GlockRequest::Get).await?;
         }

@@ -72,7 +72,7 @@ impl Node {
             if !self.is_suspended() {
                 let done = self.laundering(doer.launders, &mut once);
                 if doer.is_change {
-                    self.ask_for_spares();
+                    self.prefetch_spare_glocks();
                     self.warn_of_quota(done.as_ref().err());
                 }
                 match done {
@@ -111,7 +111,7 @@ impl Node {
                 self.load(&blocks).await
             }
             OpError::Lock(glock, _)
-                if doer.is_change && !doer.is_own && self.is_timely_quota_glock(glock) =>
+                if doer.is_change && !doer.is_own && self.should_await_quota_glock(glock) =>
             {
                 self.await_quota_file(pins, glock).await
             }
@@ -123,7 +123,7 @@ impl Node {
             }
             OpError::Truncating(at) => self.go_on(doer, at, None).await,
             OpError::Gap(at, until) => self.go_on(doer, at, Some(until)).await,
-            OpError::Quotas => self.fold_quotas().await,
+            OpError::Quotas => self.merge_quota_changes().await,
             OpError::Refused(UserError::Frozen) => {
                 pins.clear();
                 self.until(WaitTopic::State, || !self.is_frozen.get() || self.is_killed()).await
@@ -132,8 +132,8 @@ impl Node {
             OpError::Refused(UserError::NoSpace | UserError::Quota) if !attempt.has_looked => {
                 attempt.has_looked = true;
                 pins.clear();
-                self.reaped().await?;
-                self.fs.borrow_mut().doubt_full_groups();
+                self.await_orphans_freed().await?;
+                self.fs.borrow_mut().recheck_full_groups();
                 Ok(())
             }
             OpError::Refused(refused) => Err(refused.into()),
@@ -141,7 +141,7 @@ impl Node {
         }
     }
 
-    fn is_timely_quota_glock(&self, glock: Glock) -> bool {
+    fn should_await_quota_glock(&self, glock: Glock) -> bool {
         let fs = self.fs.borrow();
         glock == fs.quota_glock() && !fs.is_quota_file_overdue()
     }
@@ -151,7 +151,7 @@ impl Node {
         let deadline = self.host.now() + QUOTA_FILE_TIMEOUT;
         if self.before(WaitTopic::Glock(glock), deadline, || self.request(glock, GlockMode::Shared)).await? {
             pins.add(glock);
-        } else if self.is_timely_quota_glock(glock) {
+        } else if self.should_await_quota_glock(glock) {
             self.fs.borrow_mut().set_quota_file_overdue(true);
             self.start(async move |node| {
                 if node.acquire(&mut PinnedGlocks::new(node), glock, GlockMode::Shared, None).await.is_ok() {
@@ -198,7 +198,7 @@ impl Node {
         let once = |fs: &mut FileSystem| {
             fs.change(self.host.time(), |change| {
                 change.is_privileged = doer.is_privileged;
-                Ok((operation(change)?, change.moves_blocks()))
+                Ok((operation(change)?, change.changes_allocation()))
             })
         };
         let ((value, moves), puts) = self.attempt(OpContext { is_change: true, ..doer }, once).await?;
@@ -214,7 +214,7 @@ impl Node {
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
     ) -> Result<T, NodeError> {
         let (value, puts, _) = self.begin(doer, operation).await?;
-        self.reshaped();
+        self.mark_datasync_needed();
         self.put(puts, &mut block::Bufs::new(), true).await?;
         Ok(value)
     }

@@ -8,7 +8,7 @@ use gfs2_ondisk::{Dinode, DinodeFlags};
 
 use crate::append::{Placement, WriteCall};
 use crate::data_io::copy_out;
-use crate::files::take_privileges;
+use crate::files::remove_privileges;
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
 use crate::retry::OpContext;
@@ -96,12 +96,12 @@ impl Node {
         how: WriteOptions,
     ) -> Result<usize, NodeError> {
         let placement = if how.appends { Placement::End } else { Placement::Offset };
-        self.write_asking(file, offset, data, how, async || placement).await
+        self.write_with_placement(file, offset, data, how, async || placement).await
     }
 
     /// Like `write`, for a request of the kernel. `placement` is called if the flags and the offset do not show where the data
     /// belongs.
-    pub async fn write_asking(
+    pub async fn write_with_placement(
         &self,
         file: FileId,
         offset: u64,
@@ -128,9 +128,9 @@ impl Node {
         let summary = match how {
             // A glock waits for the writeback of its pages. Any other cached write keeps its last page locked.
             WriteOptions { is_mapped: true, .. } if is_exclusive => work.await,
-            WriteOptions { is_mapped: true, .. } => self.with_pages(file, offset..end, work).await,
+            WriteOptions { is_mapped: true, .. } => self.with_locked_pages(file, offset..end, work).await,
             WriteOptions { is_cached: true, .. } => {
-                self.with_pages(file, end.saturating_sub(1)..end, work).await
+                self.with_locked_pages(file, end.saturating_sub(1)..end, work).await
             }
             _ => work.await,
         };
@@ -154,7 +154,8 @@ impl Node {
     ) -> Result<WriteSummary, NodeError> {
         let (file, how, len) = (rest.file, rest.how, rest.len);
         let (first_offset, arrival) = (rest.offset, self.host.now());
-        let was_end = self.kernel_size(file, |size| size.may_have_been(first_offset, arrival)) == Some(true);
+        let was_end =
+            self.kernel_size(file, |size| size.size_may_have_been(first_offset, arrival)) == Some(true);
         if how.appends || how.call.is_some() {
             self.admit_write(file, how.call).await?;
         }
@@ -195,7 +196,7 @@ impl Node {
             }
             self.note_written(&rest, &written, &mut summary);
             if written.grows || moves || puts.is_empty() {
-                self.reshaped();
+                self.mark_datasync_needed();
             }
             self.put(puts, &mut rest.data, moves || written.grows).await?;
             if written.has_lost_privileges {
@@ -204,7 +205,7 @@ impl Node {
             rest.advance(written.len);
             last = Some(written.inode);
         }
-        if let Some(inode) = last.filter(|_| hold.is_some() && self.has_alone(file.glock())) {
+        if let Some(inode) = last.filter(|_| hold.is_some() && self.holds_glock_exclusively(file.glock())) {
             self.grow_kernel_size(&inode).await?;
         }
         Ok(summary)
@@ -246,7 +247,7 @@ impl Node {
                 part => len = (part.end - at) as usize,
             }
         }
-        let has_lost_privileges = !how.is_mapped && take_privileges(change, &inode, how.takes_privileges)?;
+        let has_lost_privileges = !how.is_mapped && remove_privileges(change, &inode, how.takes_privileges)?;
         let first = |len| {
             let mut bytes = vec![0; len];
             copy_out(&rest.data, 0, &mut bytes);
@@ -285,7 +286,7 @@ impl Node {
         });
         let dropped = async {
             let Some(bytes) = bypassed.flatten() else { return Ok(()) };
-            self.content_done().await?;
+            self.await_data_io().await?;
             self.drop_range(file, bytes).await
         };
         let dropped = dropped.await;

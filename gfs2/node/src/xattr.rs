@@ -6,20 +6,20 @@ use gfs2_ondisk::Dinode;
 
 use crate::inode_table::FileId;
 use crate::node::{Node, NodeError};
-use crate::permissions::{Caller, SETGID, keeps_group};
+use crate::permissions::{Caller, SETGID, may_keep_setgid};
 use crate::retry::OpContext;
 
 /// The name prefix of ACLs.
 const ACL_PREFIX: &[u8] = b"system.";
 
 impl Node {
-    fn is_offered(&self, name: &[u8]) -> bool {
+    fn is_xattr_supported(&self, name: &[u8]) -> bool {
         !name.starts_with(ACL_PREFIX)
             || self.settings.has_acls && [acl::ACCESS_ACL, acl::DEFAULT_ACL].contains(&name)
     }
 
     fn offered(&self, name: &[u8]) -> Result<(), NodeError> {
-        if self.is_offered(name) { Ok(()) } else { Err(UserError::Unsupported.into()) }
+        if self.is_xattr_supported(name) { Ok(()) } else { Err(UserError::Unsupported.into()) }
     }
 
     /// The value of an attribute.
@@ -37,7 +37,7 @@ impl Node {
     /// The names of all attributes of a file.
     pub async fn attributes(&self, file: FileId) -> Result<Vec<Vec<u8>>, NodeError> {
         let names = self.look(|view| self.inode(view, file).and_then(|_| xattr::list(view, file.block())));
-        Ok(names.await?.into_iter().filter(|name| self.is_offered(name)).collect())
+        Ok(names.await?.into_iter().filter(|name| self.is_xattr_supported(name)).collect())
     }
 
     /// Reads the inode whose attribute is to change. Only the owner may change an ACL.
@@ -50,7 +50,7 @@ impl Node {
     ) -> OpResult<Dinode> {
         let inode = self.inode(view, file)?;
         if name.starts_with(ACL_PREFIX) {
-            self.as_owner(caller, &inode)?;
+            self.require_owner(caller, &inode)?;
         }
         Ok(inode)
     }
@@ -66,10 +66,10 @@ impl Node {
         self.offered(name)?;
         let set = |change: &mut FsChange<'_>| {
             let inode = self.with_attribute(change, file, name, caller)?;
-            let is_stranger = inode.mode & SETGID != 0 && !keeps_group(caller, inode.gid, &inode);
+            let is_unknown_peer = inode.mode & SETGID != 0 && !may_keep_setgid(caller, inode.gid, &inode);
             match name {
                 acl::ACCESS_ACL => {
-                    acl::set_access(change, file.block(), value, if is_stranger { SETGID } else { 0 })
+                    acl::set_access_acl(change, file.block(), value, if is_unknown_peer { SETGID } else { 0 })
                 }
                 _ => xattr::set(change, file.block(), name, value, expect),
             }

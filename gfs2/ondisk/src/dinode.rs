@@ -153,7 +153,7 @@ impl Dinode {
     }
 
     /// Checks for faults that make the inode unusable. `block` is the content of block `at`.
-    pub fn check_shape(&self, at: u64, block: &[u8], geometry: Geometry) -> BlockFaults {
+    pub fn check_structure(&self, at: u64, block: &[u8], geometry: Geometry) -> BlockFaults {
         let mut faults = BlockFaults::of(at);
         if !MetaType::Dinode.is(block) {
             return MetaType::Dinode.check(at, block);
@@ -180,7 +180,7 @@ impl Dinode {
         if faults.clone().first().is_err() {
             return faults;
         }
-        faults.join(self.check_shape(at, block, geometry));
+        faults.join(self.check_structure(at, block, geometry));
         faults.rule("di_num.no_formal_ino", self.inum.formal, self.inum.formal > 0, || {
             "has to be above 0".into()
         });

@@ -46,7 +46,7 @@ impl Geometry {
     }
 
     /// The number of data bytes in a block with a header, as used for hash tables and attribute values.
-    pub fn headed_bytes(self) -> u64 {
+    pub fn bytes_after_header(self) -> u64 {
         (self.block_bytes - HEADER_BYTES) as u64
     }
 

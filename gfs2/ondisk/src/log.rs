@@ -118,7 +118,7 @@ impl Descriptor {
     }
 
     /// The number of revokes that fit in each continuation block.
-    pub fn more_revokes(geometry: Geometry) -> usize {
+    pub fn revokes_per_continuation(geometry: Geometry) -> usize {
         (geometry.block_bytes - HEADER_BYTES) / 8
     }
 

@@ -99,7 +99,7 @@ impl<'a> XattrEntry<'a> {
         match (self.space, pointers) {
             (None, _) => 0,
             (_, 0) => stuffed(name_len.into(), value_len as usize),
-            _ => pointed(name_len.into(), pointers.into()),
+            _ => unstuffed_record_bytes(name_len.into(), pointers.into()),
         }
     }
 }
@@ -108,7 +108,7 @@ fn stuffed(name: usize, value: usize) -> usize {
     (Attribute::BYTES + name + value).next_multiple_of(8)
 }
 
-fn pointed(name: usize, pointers: usize) -> usize {
+fn unstuffed_record_bytes(name: usize, pointers: usize) -> usize {
     (Attribute::BYTES + name).next_multiple_of(8) + pointers * 8
 }
 
@@ -163,7 +163,10 @@ impl<'a> Iterator for XattrEntries<'a> {
         let name_end = Attribute::BYTES + usize::from(attribute.name_len);
         let (from, to) = match attribute.pointers {
             0 => (name_end, name_end.saturating_add(attribute.value_len as usize)),
-            pointers => (name_end.next_multiple_of(8), pointed(attribute.name_len.into(), pointers.into())),
+            pointers => (
+                name_end.next_multiple_of(8),
+                unstuffed_record_bytes(attribute.name_len.into(), pointers.into()),
+            ),
         };
         let (name, content) = match (space, rest[..length].get(from..to)) {
             (None, _) => (&[][..], &[][..]),
@@ -196,9 +199,9 @@ pub enum XattrStorage<'a> {
 
 /// The number of separate blocks that a value needs, given the lengths of name and value. 0 if the value fits in a record.
 pub fn value_blocks(geometry: Geometry, name: usize, value: usize) -> usize {
-    match stuffed(name, value) <= geometry.headed_bytes() as usize {
+    match stuffed(name, value) <= geometry.bytes_after_header() as usize {
         true => 0,
-        false => value.div_ceil(geometry.headed_bytes() as usize),
+        false => value.div_ceil(geometry.bytes_after_header() as usize),
     }
 }
 
@@ -212,7 +215,7 @@ pub fn insert(
 ) -> bool {
     let length = match content {
         XattrStorage::Stuffed(value) => stuffed(name.len(), value.len()),
-        XattrStorage::Blocks(_, blocks) => pointed(name.len(), blocks.len()),
+        XattrStorage::Blocks(_, blocks) => unstuffed_record_bytes(name.len(), blocks.len()),
     };
     let mut room = entries(0, block, format).flatten();
     let found = room.find(|entry| entry.attribute.record_len as usize >= entry.used_bytes() + length);

@@ -13,7 +13,7 @@ impl RepairRun<'_> {
         Ok(self.store.block(at)?.split_off(Dinode::BYTES))
     }
 
-    pub fn mend_links(&mut self) -> RepairResult {
+    pub fn repair_link_counts(&mut self) -> RepairResult {
         let mut below: HashMap<u64, u32> = HashMap::new();
         for known in
             self.inodes.values().filter(|known| known.kind == InodeType::Directory && known.names > 0)
@@ -39,7 +39,7 @@ impl RepairRun<'_> {
     }
 
     /// Ensures that the inode numbers still to be assigned are unused, and that no two nodes' ranges overlap.
-    pub fn mend_numbers(&mut self, own: &SystemInodes) -> RepairResult {
+    pub fn repair_inum_ranges(&mut self, own: &SystemInodes) -> RepairResult {
         let Some(inum) = own.inum else { return Ok(()) };
         let numbered = self.inodes.values().filter(|known| known.formal != known.generation);
         let mut used: Vec<u64> = numbered.map(|known| known.formal).collect();
@@ -83,7 +83,7 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    pub fn mend_totals(&mut self, own: &SystemInodes) -> RepairResult {
+    pub fn repair_statfs(&mut self, own: &SystemInodes) -> RepairResult {
         let Some(statfs) = own.statfs else { return Ok(()) };
         let mut sums = StatfsChange::default();
         for at in own.statfs_changes.iter().chain([&statfs]) {

@@ -34,7 +34,7 @@ impl<'a> RepairDisk<'a> {
         }
     }
 
-    pub fn is_overfull(&self) -> bool {
+    pub fn is_overlay_full(&self) -> bool {
         self.disk.held_bytes() > OVERLAY_BYTES_MAX
     }
 
@@ -49,7 +49,7 @@ impl<'a> RepairDisk<'a> {
     }
 
     /// Writes blocks that nothing on the disk points to yet.
-    pub fn put_new(&mut self, at: u64, blocks: &[u8]) -> Result<(), IoError> {
+    pub fn write_new_blocks(&mut self, at: u64, blocks: &[u8]) -> Result<(), IoError> {
         self.has_new = true;
         self.is_half_done |= !self.is_dry;
         self.write(at * self.geometry.bytes(), blocks)
@@ -88,7 +88,7 @@ impl Disk for RepairDisk<'_> {
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
         match self.is_dry {
-            true if self.is_overfull() => Err(IoError::at(IoErrorKind::NoSpace, at)),
+            true if self.is_overlay_full() => Err(IoError::at(IoErrorKind::NoSpace, at)),
             true => self.disk.write(at, bytes),
             false => {
                 self.is_unflushed = true;

@@ -37,7 +37,7 @@ impl RepairRun<'_> {
     }
 
     /// Lets each intact directory keep its blocks that another inode also claims.
-    pub fn hold_directories(&mut self) -> RepairResult {
+    pub fn claim_directory_blocks(&mut self) -> RepairResult {
         if self.shared.0.is_empty() {
             return Ok(());
         }
@@ -53,17 +53,17 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    pub fn mend_directories(&mut self) -> RepairResult {
+    pub fn repair_directories(&mut self) -> RepairResult {
         let all = self.directories();
         for (number, at) in all.iter().enumerate() {
             self.progress(RepairPass::Directories, number, all.len());
-            let done = self.mend_directory(*at);
-            self.unless_full(*at, done)?;
+            let done = self.repair_directory(*at);
+            self.tolerate_no_space(*at, done)?;
         }
         Ok(())
     }
 
-    fn mend_directory(&mut self, at: u64) -> RepairResult {
+    fn repair_directory(&mut self, at: u64) -> RepairResult {
         let mut directory = self.directory(at)?;
         let before = self.outcome;
         for block in directory.blocks.clone() {
@@ -75,7 +75,10 @@ impl RepairRun<'_> {
         }
         for wrong in std::mem::take(&mut directory.faults) {
             match directory.is_broken {
-                true => self.risk(wrong, "Build the directory anew, from the names that can be found")?,
+                true => self.offer_risky_repair(
+                    wrong,
+                    "Build the directory anew, from the names that can be found",
+                )?,
                 false => self.settle(wrong, "Write the block's names anew")?,
             }
         }
@@ -88,10 +91,13 @@ impl RepairRun<'_> {
                 Some(first) if *first == name.inum && name.is_salvaged => false,
                 Some(_) => {
                     let right = format!("has to be the only one of {} in its directory", shown(&name.name));
-                    self.risk(fault(name.home, "de_inum.no_addr", name.inum.addr, right), "Remove the name")?;
+                    self.offer_risky_repair(
+                        fault(name.home, "de_inum.no_addr", name.inum.addr, right),
+                        "Remove the name",
+                    )?;
                     false
                 }
-                None => self.mend_name(at, &mut name)?,
+                None => self.repair_dirent(at, &mut name)?,
             };
             if !stays || said != (name.inum, name.kind) {
                 directory.dirty.insert(name.home);
@@ -125,12 +131,13 @@ impl RepairRun<'_> {
 
     /// The correct target of `.` or `..`. Returns `None` for the parent of a lost directory, which is not known yet.
     fn dots(&self, at: u64, name: &[u8]) -> Option<Inum> {
-        let parent = if name == b"." || self.is_top(at) { at } else { self.inodes.get(&at)?.parent.0 };
+        let parent =
+            if name == b"." || self.is_master_or_root(at) { at } else { self.inodes.get(&at)?.parent.0 };
         (parent != 0).then(|| self.inum(parent))
     }
 
     /// Corrects a directory entry. Returns whether it is kept.
-    fn mend_name(&mut self, directory: u64, name: &mut RecoveredEntry) -> RepairResult<bool> {
+    fn repair_dirent(&mut self, directory: u64, name: &mut RecoveredEntry) -> RepairResult<bool> {
         let (home, at, text) = (name.home, name.inum.addr, shown(&name.name));
         let (inum, kind) = if name.name == b"." || name.name == b".." {
             (self.dots(directory, &name.name).unwrap_or(name.inum), InodeType::Directory)
@@ -153,10 +160,10 @@ impl RepairRun<'_> {
                 let right =
                     format!("{} ({text} in the directory at block {directory})", why.unwrap_or_default());
                 return self
-                    .risk(fault(home, "de_inum.no_addr", at, right), "Remove the name")
+                    .offer_risky_repair(fault(home, "de_inum.no_addr", at, right), "Remove the name")
                     .map(|()| false);
             };
-            self.change_known(at, |known| known.names = known.names.saturating_add(1));
+            self.update_inode_summary(at, |known| known.names = known.names.saturating_add(1));
             (self.inum(at), known.kind)
         };
         for (field, found, right) in [
@@ -189,7 +196,7 @@ impl RepairRun<'_> {
         }
         self.write_directory(directory)?;
         for (name, inode) in new {
-            self.change_known(*inode, |known| {
+            self.update_inode_summary(*inode, |known| {
                 (known.names, known.parent) = (known.names + 1, (at, dirents::hash(name)));
             });
             if self.inodes.get(inode).is_some_and(|known| known.kind == InodeType::Directory) {
@@ -210,7 +217,7 @@ impl RepairRun<'_> {
         let Some(inum) = directory.find(name) else { return Ok(()) };
         directory.remove(name);
         self.write_directory(directory)?;
-        self.change_known(inum.addr, |known| {
+        self.update_inode_summary(inum.addr, |known| {
             (known.names, known.parent) = (known.names.saturating_sub(1), (0, 0));
         });
         Ok(())

@@ -48,7 +48,7 @@ pub struct LoadedInode {
     pub block: Vec<u8>,
 }
 
-fn names_itself(at: u64, block: &[u8]) -> bool {
+fn has_own_dot_entry(at: u64, block: &[u8]) -> bool {
     let mut entries = dirents::entries(at, block, Dinode::BYTES).flatten();
     entries.any(|entry| entry.name == b"." && entry.dirent.inum.addr == at)
 }
@@ -56,8 +56,11 @@ fn names_itself(at: u64, block: &[u8]) -> bool {
 /// The file type: a directory if most of the evidence says so, and otherwise the type in the mode or in the directory entry.
 fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<InodeType>) -> InodeType {
     let (by_mode, by_count) = (raw.is_directory(), raw.entries != 0);
-    let is_directory =
-        if by_mode == by_count { by_mode } else { raw.has(DinodeFlags::EXHASH) || names_itself(at, block) };
+    let is_directory = if by_mode == by_count {
+        by_mode
+    } else {
+        raw.has(DinodeFlags::EXHASH) || has_own_dot_entry(at, block)
+    };
     let plain = |kind: &InodeType| *kind != InodeType::Directory;
     if is_directory {
         InodeType::Directory
@@ -68,13 +71,13 @@ fn kind_of(at: u64, raw: &Dinode, block: &[u8], named: Option<InodeType>) -> Ino
 
 impl RepairRun<'_> {
     /// Whether the block lies in a group's data area or, before the groups are known, on the device.
-    pub fn is_inside(&mut self, at: u64) -> bool {
+    pub fn is_in_data_area(&mut self, at: u64) -> bool {
         if self.map.parts.is_empty() { at > self.first() && at < self.blocks } else { self.map.holds(at) }
     }
 
     /// The live inode at `at`, if there is one. `named` is the formal number and type from a directory entry.
     pub fn inode_at(&mut self, at: u64, named: Option<(u64, u16)>) -> RepairResult<Option<LoadedInode>> {
-        if !self.is_inside(at) {
+        if !self.is_in_data_area(at) {
             return Ok(None);
         }
         let block = self.store.block(at)?;
@@ -175,7 +178,7 @@ impl RepairRun<'_> {
         };
         if known.kind == InodeType::Directory {
             let signs = [raw.has(DinodeFlags::EXHASH), raw.depth > 0, raw.size != stuffed];
-            if signs.iter().filter(|sign| **sign).count() < 2 || names_itself(at, block) {
+            if signs.iter().filter(|sign| **sign).count() < 2 || has_own_dot_entry(at, block) {
                 let flags = dinode.flags & !DinodeFlags::EXHASH;
                 return Dinode {
                     flags,
@@ -220,7 +223,7 @@ impl RepairRun<'_> {
         self.inodes.range(after + 1..).next().map(|(at, known)| (*at, *known))
     }
 
-    pub fn change_known(&mut self, at: u64, change: impl FnOnce(&mut InodeSummary)) {
+    pub fn update_inode_summary(&mut self, at: u64, change: impl FnOnce(&mut InodeSummary)) {
         self.inodes.get_mut(&at).map(change);
     }
 
@@ -237,7 +240,7 @@ impl RepairRun<'_> {
         if Dinode::read(&block).blocks != dinode.blocks {
             self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
         }
-        self.change_known(at, |known| {
+        self.update_inode_summary(at, |known| {
             (known.blocks, known.height, known.links) = (dinode.blocks, dinode.height, dinode.links);
             known.is_system = dinode.has(DinodeFlags::SYSTEM);
         });
@@ -246,17 +249,17 @@ impl RepairRun<'_> {
         Ok(self.store.put(at, &block)?)
     }
 
-    pub fn mend_inodes(&mut self) -> RepairResult {
+    pub fn repair_inodes(&mut self) -> RepairResult {
         let (mut after, mut done) = (0, 0);
         while let Some((at, known)) = self.next_inode(after) {
             self.progress(RepairPass::Inodes, done, self.inodes.len());
-            self.mend_inode(at, known)?;
+            self.repair_inode(at, known)?;
             (after, done) = (at, done + 1);
         }
         Ok(())
     }
 
-    fn mend_inode(&mut self, at: u64, known: InodeSummary) -> RepairResult {
+    fn repair_inode(&mut self, at: u64, known: InodeSummary) -> RepairResult {
         let LoadedInode { mut dinode, mut block, .. } = self.inode(at, known)?;
         self.map.keep(at, BlockState::Dinode);
         let before = self.outcome;
@@ -268,7 +271,7 @@ impl RepairRun<'_> {
         let mut walk = TreeWalk::new(WalkMode::Mend);
         self.attributes(&mut walk, at, &mut dinode)?;
         let attribute_blocks = walk.blocks as u32;
-        self.change_known(at, |known| known.attribute_blocks = attribute_blocks);
+        self.update_inode_summary(at, |known| known.attribute_blocks = attribute_blocks);
         if known.kind != InodeType::Directory {
             let is_cut = dinode.has(DinodeFlags::TRUNCATING);
             if is_cut {

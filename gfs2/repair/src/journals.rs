@@ -25,14 +25,14 @@ fn heed<T>(at: u64, done: Result<T, FsReadError>) -> RepairResult<Result<T, Fiel
 }
 
 impl RepairRun<'_> {
-    fn peek_below_master(&mut self, name: &[u8]) -> RepairResult<Option<RecoveredDirectory>> {
+    fn peek_master_subdirectory(&mut self, name: &[u8]) -> RepairResult<Option<RecoveredDirectory>> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         master.and_then(|master| master.find(name)).map_or(Ok(None), |inum| self.peek_directory(inum.addr))
     }
 
     /// The journals in `jindex`, each with its ID and its inode's block.
     pub fn peek_journals(&mut self) -> RepairResult<Vec<(usize, u64)>> {
-        let names = self.peek_below_master(b"jindex")?.map_or_else(Vec::new, |jindex| jindex.names);
+        let names = self.peek_master_subdirectory(b"jindex")?.map_or_else(Vec::new, |jindex| jindex.names);
         let number = |name: &[u8]| {
             str::from_utf8(name).ok()?.strip_prefix("journal")?.parse().ok().filter(|jid| *jid < JOURNALS_MAX)
         };
@@ -52,10 +52,10 @@ impl RepairRun<'_> {
 
     /// The system information that a replay needs. If a statfs file is corrupt, the replay skips the totals, which are recomputed
     /// later.
-    fn for_replay(&mut self, jid: usize) -> RepairResult<SystemFiles> {
+    fn system_info_for_replay(&mut self, jid: usize) -> RepairResult<SystemFiles> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         let statfs = master.and_then(|master| master.find(b"statfs")).unwrap_or_default();
-        let per_node = self.peek_below_master(b"per_node")?;
+        let per_node = self.peek_master_subdirectory(b"per_node")?;
         let changes = per_node
             .and_then(|per_node| per_node.find(format!("statfs_change{jid}").as_bytes()))
             .unwrap_or_default();
@@ -63,7 +63,7 @@ impl RepairRun<'_> {
         for inum in [statfs, changes] {
             let is_right = self.inode_at(inum.addr, None)?.is_some_and(|inode| {
                 let dinode = Dinode::read(&inode.block);
-                dinode.check_shape(inum.addr, &inode.block, self.geometry).first().is_ok()
+                dinode.check_structure(inum.addr, &inode.block, self.geometry).first().is_ok()
                     && (dinode.inum, dinode.size, dinode.height) == (inum, StatfsChange::BYTES as u64, 0)
             });
             count = if is_right { count } else { 0 };
@@ -102,10 +102,10 @@ impl RepairRun<'_> {
                     fault(journal.blocks[head.blkno as usize], "lh_flags", head.flags, right),
                     "Replay it",
                 )?;
-                let system = self.for_replay(jid)?;
+                let system = self.system_info_for_replay(jid)?;
                 let done = gfs2_journal::replay(&mut self.store, &system, &journal, jid, self.options.now);
                 if let Err(wrong) = heed(at, done)? {
-                    self.risk(wrong, "Go on without what the journal has")?;
+                    self.offer_risky_repair(wrong, "Go on without what the journal has")?;
                 }
             }
         }
@@ -113,7 +113,7 @@ impl RepairRun<'_> {
     }
 
     /// Repairs a journal and returns its size. `usual` is the size of another journal.
-    pub fn mend_journal(&mut self, at: u64, jid: usize, usual: Option<u64>) -> RepairResult<u64> {
+    pub fn repair_journal(&mut self, at: u64, jid: usize, usual: Option<u64>) -> RepairResult<u64> {
         let block = self.store.block(at)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
         let walk = self.list(&dinode, &block)?;
@@ -133,8 +133,8 @@ impl RepairRun<'_> {
                 .find(is_possible)
                 .unwrap_or(fresh),
         };
-        let judged =
-            whole.map(|journal| gfs2_check::judge_journal(&mut self.store, self.geometry, &journal, jid));
+        let judged = whole
+            .map(|journal| gfs2_check::check_journal_headers(&mut self.store, self.geometry, &journal, jid));
         let (head, mut faults) = match judged.map(|judged| heed(at, judged)).transpose()? {
             Some(Ok((head, faults))) => (Some(head), faults),
             Some(Err(wrong)) => (None, vec![wrong]),
@@ -148,7 +148,10 @@ impl RepairRun<'_> {
         let Some(wrong) = faults.into_iter().next() else { return Ok(size) };
         match head.is_some_and(|head| head.flags & log::CLEAN != 0) {
             true => self.settle(wrong, "Write the journal anew")?,
-            false => self.risk(wrong, "Write the journal anew; what it may have had to replay is lost")?,
+            false => self.offer_risky_repair(
+                wrong,
+                "Write the journal anew; what it may have had to replay is lost",
+            )?,
         }
         // Make every new header newer than all old ones, so that a partly rewritten journal is clean too.
         let mut newest = 0;
@@ -161,7 +164,7 @@ impl RepairRun<'_> {
         }
         let sequence = head.map_or(newest, |head| head.sequence) % NUMBER_MAX + 1;
         let (flags, seconds) = (log::CLEAN | log::USERSPACE, self.options.now.0);
-        self.remake(at, size, &|place, addr, block| {
+        self.rebuild_system_file(at, size, &|place, addr, block| {
             let (blkno, sequence) = (place as u32, sequence + place);
             LogHeader {
                 sequence,

@@ -30,7 +30,7 @@ impl RepairRun<'_> {
     pub fn lost(&self) -> Vec<u64> {
         self.inodes
             .iter()
-            .filter(|(at, known)| known.names == 0 && !self.is_top(**at))
+            .filter(|(at, known)| known.names == 0 && !self.is_master_or_root(**at))
             .map(|(at, _)| *at)
             .collect()
     }
@@ -58,7 +58,7 @@ impl RepairRun<'_> {
         Ok(true)
     }
 
-    pub fn adopt_lost(&mut self) -> RepairResult {
+    pub fn link_into_lost_found(&mut self) -> RepairResult {
         let mut lost = Vec::new();
         for at in self.lost() {
             if !self.discard(at)? {
@@ -71,7 +71,7 @@ impl RepairRun<'_> {
         }
         let Some(first) = lost.first().copied() else { return Ok(()) };
         let done = self.adopt(&lost);
-        self.unless_full(first, done).map(drop)
+        self.tolerate_no_space(first, done).map(drop)
     }
 
     /// Finds or creates lost+found in the root. If a non-directory has that name, appends a number.

@@ -65,7 +65,7 @@ impl RepairRun<'_> {
         remedy: &'static str,
     ) -> RepairResult {
         walk.is_flawed = true;
-        if walk.mode == WalkMode::Mend { self.risk(wrong, remedy) } else { Ok(()) }
+        if walk.mode == WalkMode::Mend { self.offer_risky_repair(wrong, remedy) } else { Ok(()) }
     }
 
     pub fn see(&mut self, at: u64) -> RepairResult {
@@ -93,7 +93,7 @@ impl RepairRun<'_> {
         to: u64,
         kind: MetaType,
     ) -> RepairResult<Result<(Vec<u8>, bool), String>> {
-        if !self.is_inside(to) {
+        if !self.is_in_data_area(to) {
             return Ok(Err("has to name a block of a resource group".into()));
         }
         let mut block = self.store.block(to)?;
@@ -141,9 +141,9 @@ impl RepairRun<'_> {
             walk.blocks -= 1;
             return self.leave_out(walk, wrong, "Clear it, since there is no room for a copy").map(|()| 0);
         };
-        self.risk(wrong, "Give it a copy; one of the two inodes has what is not its own")?;
+        self.offer_risky_repair(wrong, "Give it a copy; one of the two inodes has what is not its own")?;
         let block = changed.map_or_else(|| self.store.block(at), |block| Ok(block.to_vec()))?;
-        self.store.put_new(new[0], &block)?;
+        self.store.write_new_blocks(new[0], &block)?;
         Ok(new[0])
     }
 
@@ -217,7 +217,7 @@ impl RepairRun<'_> {
         let is_others = walk.mode == WalkMode::Mend
             && self.shared.0.contains(&to)
             && (self.inodes.contains_key(&to) || self.held.contains_key(&to));
-        if is_others || !self.is_inside(to) {
+        if is_others || !self.is_in_data_area(to) {
             let right = if is_others {
                 "can name no inode and no block of a directory"
             } else {

@@ -39,7 +39,7 @@ impl RepairRun<'_> {
         Ok(pending)
     }
 
-    pub fn mend_quotas(&mut self, own: &SystemInodes) -> RepairResult {
+    pub fn repair_quotas(&mut self, own: &SystemInodes) -> RepairResult {
         let Some(file) = own.quota else { return Ok(()) };
         let block = self.store.block(file)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());

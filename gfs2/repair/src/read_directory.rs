@@ -194,7 +194,8 @@ impl RecoveredDirectory {
 impl RepairRun<'_> {
     /// Reads the directory at `at`, if there is one, whether or not the survey has visited it.
     pub fn peek_directory(&mut self, at: u64) -> RepairResult<Option<RecoveredDirectory>> {
-        let formal = if self.is_inside(at) { Dinode::read(&self.store.block(at)?).inum.formal } else { 0 };
+        let formal =
+            if self.is_in_data_area(at) { Dinode::read(&self.store.block(at)?).inum.formal } else { 0 };
         let inode = self.inode_at(at, Some((formal, InodeType::Directory as u16)))?;
         inode
             .filter(|inode| inode.known.kind == InodeType::Directory)
@@ -256,7 +257,7 @@ impl RepairRun<'_> {
     /// The pointers of a hash table. If the table does not match its inode, returns everything that could be a pointer.
     fn table(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<Vec<u64>> {
         let (at, dinode) = (directory.at(), directory.dinode);
-        for wrong in dinode.check_shape(at, &directory.block, self.geometry).list() {
+        for wrong in dinode.check_structure(at, &directory.block, self.geometry).list() {
             if wrong.field.starts_with("di_") {
                 directory.broken(wrong);
             }
@@ -266,7 +267,7 @@ impl RepairRun<'_> {
             table.extend(pointers(&directory.block[Dinode::BYTES..]));
         } else {
             let walk = self.list(&dinode, &directory.block)?;
-            let each = self.geometry.headed_bytes();
+            let each = self.geometry.bytes_after_header();
             let count = walk.content.len();
             if walk.is_flawed || walk.unbroken() != count || count as u64 != dinode.size.div_ceil(each) {
                 let right = format!(
@@ -307,7 +308,7 @@ impl RepairRun<'_> {
         (place, count): (usize, usize),
         visited: &mut HashSet<u64>,
     ) -> RepairResult<Option<Leaf>> {
-        let is_new = self.is_inside(at) && visited.insert(at);
+        let is_new = self.is_in_data_area(at) && visited.insert(at);
         let block = if is_new { self.store.block(at)? } else { self.store.empty() };
         let head = Leaf::read(&block);
         if !resembles(MetaType::Leaf, &block) || self.is_foreign(&head, directory.at())? {

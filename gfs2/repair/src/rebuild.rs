@@ -52,7 +52,7 @@ fn list(place: &mut [u8], pointers: &[u64]) {
 
 impl RepairRun<'_> {
     /// The number of indirect blocks that `count` data blocks need.
-    fn indirect_for(&self, mut count: usize) -> usize {
+    fn indirect_blocks_for(&self, mut count: usize) -> usize {
         let mut all = 0;
         while count > self.geometry.dinode_pointers() {
             count = count.div_ceil(self.geometry.pointers());
@@ -70,7 +70,7 @@ impl RepairRun<'_> {
                 let mut new = self.store.empty();
                 MetaType::Indirect.begin(&mut new);
                 list(&mut new[HEADER_BYTES..], part);
-                self.store.put_new(*at, &new)?;
+                self.store.write_new_blocks(*at, &new)?;
             }
             (level, height) = (above, height + 1);
         }
@@ -108,7 +108,7 @@ impl RepairRun<'_> {
             dinode = Dinode { flags, size, depth: 0, height: 0, payload_format: DIRENT_FORMAT, ..dinode };
         } else {
             names.sort_by_cached_key(|name| dirents::hash(&name.name));
-            blocks += self.write_hashed(&names, &mut dinode, &mut block)?;
+            blocks += self.write_exhash_directory(&names, &mut dinode, &mut block)?;
         }
         for gone in old {
             if self.is_own(at, gone) {
@@ -155,7 +155,7 @@ impl RepairRun<'_> {
     }
 
     /// Writes new leaves and a new hash table. Returns the number of blocks used.
-    fn write_hashed(
+    fn write_exhash_directory(
         &mut self,
         names: &[&RecoveredEntry],
         dinode: &mut Dinode,
@@ -166,8 +166,9 @@ impl RepairRun<'_> {
         let least = self.geometry.table_pointers().trailing_zeros() as u16;
         let depth = chains.iter().map(|(bits, _)| *bits).fold(least, u16::max);
         let parts = if depth == least { 0 } else { (1usize << depth).div_ceil(self.geometry.pointers()) };
-        let count =
-            chains.iter().map(|(_, chain)| chain.len()).sum::<usize>() + parts + self.indirect_for(parts);
+        let count = chains.iter().map(|(_, chain)| chain.len()).sum::<usize>()
+            + parts
+            + self.indirect_blocks_for(parts);
         let mut spare = self.map.allocate(count as u64)?;
         let mut table = Vec::new();
         for (bits, chain) in chains {
@@ -188,7 +189,7 @@ impl RepairRun<'_> {
                 };
                 head.write(&mut leaf);
                 fill(&mut leaf, Leaf::BYTES, names);
-                self.store.put_new(places[number], &leaf)?;
+                self.store.write_new_blocks(places[number], &leaf)?;
             }
         }
         *dinode = Dinode {
@@ -208,7 +209,7 @@ impl RepairRun<'_> {
             let mut new = self.store.empty();
             MetaType::Table.begin(&mut new);
             list(&mut new[HEADER_BYTES..], part);
-            self.store.put_new(*at, &new)?;
+            self.store.write_new_blocks(*at, &new)?;
         }
         dinode.height = self.point(places, &mut spare, block)?;
         Ok(count as u64)
@@ -216,7 +217,12 @@ impl RepairRun<'_> {
 
     /// Rewrites a system file with this size and without holes. `content` fills each block, given its position in the file and
     /// its address. A dry run omits large content, which no later step reads.
-    pub fn remake(&mut self, at: u64, size: u64, content: &dyn Fn(u64, u64, &mut [u8])) -> RepairResult {
+    pub fn rebuild_system_file(
+        &mut self,
+        at: u64,
+        size: u64,
+        content: &dyn Fn(u64, u64, &mut [u8]),
+    ) -> RepairResult {
         let mut block = self.store.block(at)?;
         let mut dinode = Dinode::read(&block);
         let old = self.list(&dinode, &block)?;
@@ -229,7 +235,7 @@ impl RepairRun<'_> {
         let (stay, go): (Vec<_>, Vec<_>) = old.content.iter().partition(|(place, _)| *place < count as u64);
         stay.iter().for_each(|(place, to)| places[*place as usize] = *to);
         let is_same = stay.len() == count && go.is_empty() && count > 0;
-        let indirect = if is_same { old.indirect.len() } else { self.indirect_for(count) };
+        let indirect = if is_same { old.indirect.len() } else { self.indirect_blocks_for(count) };
         let mut spare =
             self.map.allocate((count - stay.len() + if is_same { 0 } else { indirect }) as u64)?;
         let mut new = spare.split_off(spare.len() - (count - stay.len())).into_iter();
@@ -242,7 +248,7 @@ impl RepairRun<'_> {
                 content(place, *to, part);
                 place += 1;
             }
-            self.store.put_new(run[0], &piece)?;
+            self.store.write_new_blocks(run[0], &piece)?;
         }
         if count == 0 {
             block[Dinode::BYTES..].fill(0);
@@ -309,7 +315,7 @@ impl RepairRun<'_> {
         }
         MetaType::Dinode.begin(&mut block);
         dinode.write(&mut block);
-        self.store.put_new(at, &block)?;
+        self.store.write_new_blocks(at, &block)?;
         let known = InodeSummary {
             formal: generation,
             generation,

@@ -65,22 +65,24 @@ fn described(geometry: Geometry, addr: u64, block: &[u8]) -> Option<LocatedGroup
     let index =
         Index { addr, length, data0: header.data0, data: header.data, bitmap_bytes: header.bitmap_bytes };
     let is_right = index.check(addr, geometry, u64::MAX).first().is_ok()
-        && length <= length_for(geometry, index.data) + 1;
+        && length <= rgrp_header_blocks_for(geometry, index.data) + 1;
     is_right.then_some(LocatedGroup { index, next: Some(addr + u64::from(header.skip)), is_guessed: false })
 }
 
 /// The number of header and bitmap blocks that `data` data blocks need.
-fn length_for(geometry: Geometry, data: u32) -> u32 {
+fn rgrp_header_blocks_for(geometry: Geometry, data: u32) -> u32 {
     1 + data.saturating_sub(geometry.bitmap_blocks(true)).div_ceil(geometry.bitmap_blocks(false))
 }
 
 impl RepairRun<'_> {
     pub fn load_groups(&mut self) -> RepairResult {
         self.progress(RepairPass::Groups, 0, 1);
-        let content = self
-            .peek_own(b"rindex", self.blocks.saturating_mul(Index::BYTES as u64) / PADDING_BLOCKS + 4096)?;
+        let content = self.peek_system_file(
+            b"rindex",
+            self.blocks.saturating_mul(Index::BYTES as u64) / PADDING_BLOCKS + 4096,
+        )?;
         let entries: Vec<Index> = content.chunks(Index::BYTES).map(Index::read).collect();
-        let totals = self.peek_own(b"statfs", StatfsChange::BYTES as u64)?;
+        let totals = self.peek_system_file(b"statfs", StatfsChange::BYTES as u64)?;
         let total = u64::try_from(StatfsChange::read(&totals).total).ok();
         self.read_groups(&entries, total.filter(|total| (1..self.blocks).contains(total)))
     }
@@ -204,7 +206,9 @@ impl RepairRun<'_> {
         let mut starts = Vec::new();
         for (at, blocks) in journals.iter().filter(|(at, _)| (start..end).contains(at)) {
             let data = blocks.next_multiple_of(4);
-            for addr in [at.saturating_sub(length_for(self.geometry, data as u32).into()), at + data] {
+            for addr in
+                [at.saturating_sub(rgrp_header_blocks_for(self.geometry, data as u32).into()), at + data]
+            {
                 if (start..end).contains(&addr)
                     && MetaType::of(&self.store.block(addr)?).is_none_or(|kind| kind == MetaType::Group)
                 {
@@ -237,7 +241,7 @@ impl RepairRun<'_> {
         let mut all = Vec::new();
         for (start, end) in starts.into_iter().zip(ends) {
             // Larger groups are recognized by their bitmap blocks.
-            let small = stride.filter(|stride| length_for(self.geometry, *stride as u32) == 1);
+            let small = stride.filter(|stride| rgrp_header_blocks_for(self.geometry, *stride as u32) == 1);
             let is_journal = journals.iter().any(|(at, _)| (start..start + PADDING_BLOCKS).contains(at));
             let count = small
                 .filter(|_| !is_journal)
@@ -251,7 +255,7 @@ impl RepairRun<'_> {
     fn guess(&mut self, layout: &mut GroupLayout, total: Option<u64>) -> RepairResult {
         let mut journals = Vec::new();
         for (_, at) in self.peek_journals()? {
-            if self.is_inside(at) {
+            if self.is_in_data_area(at) {
                 journals.push((at, Dinode::read(&self.store.block(at)?).blocks.min(self.blocks)));
             }
         }
@@ -265,7 +269,7 @@ impl RepairRun<'_> {
                     (end.unwrap_or(gap.1) - addr).min(GROUP_BYTES_MAX / self.geometry.bytes()) as u32;
                 if let Some(total) = total.filter(|_| is_tail && end.is_none()) {
                     let data = total.saturating_sub(layout.data()).min(size.into()) as u32;
-                    size = size.min(data + length_for(self.geometry, data));
+                    size = size.min(data + rgrp_header_blocks_for(self.geometry, data));
                 }
                 if let Some(index) = Index::plan(self.geometry, *addr, size) {
                     layout.add(LocatedGroup { index, next: None, is_guessed: true });

@@ -108,7 +108,7 @@ impl<'a> RepairRun<'a> {
     pub fn finish(mut self) -> RepairResult<RepairOutcome> {
         let done = self.steps();
         match done {
-            Err(RepairError::Io(_)) if self.store.is_overfull() => return Err(RepairError::TooMuch),
+            Err(RepairError::Io(_)) if self.store.is_overlay_full() => return Err(RepairError::TooMuch),
             Err(RepairError::Io(error)) => return Err(error.into()),
             _ => {}
         }
@@ -131,22 +131,22 @@ impl<'a> RepairRun<'a> {
         self.load_groups()?;
         self.find_root()?;
         self.survey()?;
-        self.mend_superblock()?;
+        self.repair_superblock()?;
         self.free_unlinked()?;
-        self.hold_directories()?;
-        self.mend_inodes()?;
+        self.claim_directory_blocks()?;
+        self.repair_inodes()?;
         // Flush, so that the owners point to their copies before any original changes.
         self.store.flush()?;
-        self.mend_directories()?;
+        self.repair_directories()?;
         self.progress(RepairPass::System, 0, 1);
-        self.make_tops()?;
-        let own = self.mend_system()?;
-        self.adopt_lost()?;
-        self.mend_links()?;
-        self.mend_numbers(&own)?;
-        self.mend_quotas(&own)?;
-        self.mend_bitmaps()?;
-        self.mend_totals(&own)
+        self.create_master_and_root()?;
+        let own = self.repair_system_files()?;
+        self.link_into_lost_found()?;
+        self.repair_link_counts()?;
+        self.repair_inum_ranges(&own)?;
+        self.repair_quotas(&own)?;
+        self.repair_bitmaps()?;
+        self.repair_statfs(&own)
     }
 
     fn verify(&mut self) -> RepairResult {
@@ -195,7 +195,7 @@ impl<'a> RepairRun<'a> {
     }
 
     /// Like `settle`, for a repair that discards something.
-    pub fn risk(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
+    pub fn offer_risky_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
         self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
         Ok(())
     }
@@ -216,7 +216,7 @@ impl<'a> RepairRun<'a> {
     }
 
     /// Reports that the repair at block `at` ran out of space, and lets the run continue.
-    pub fn unless_full<T>(&mut self, at: u64, done: RepairResult<T>) -> RepairResult<Option<T>> {
+    pub fn tolerate_no_space<T>(&mut self, at: u64, done: RepairResult<T>) -> RepairResult<Option<T>> {
         let Err(RepairError::Full(needed)) = done else { return done.map(Some) };
         let wrong = fault(at, "the need of its repair for blocks", needed, "can be no more than are free");
         self.give_up(wrong, "Remove files or grow the file system, and run fsck.gfs2 again");

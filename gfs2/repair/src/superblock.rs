@@ -14,7 +14,7 @@ use crate::run::{PIECE_BYTES, RepairResult, RepairRun, differences, fault, resem
 const SEARCHED_BYTES_MAX: u64 = 64 << 20;
 
 /// The block size, if the bytes at offset `place` start a dinode whose own address matches that offset.
-fn told_by(place: u64, bytes: &[u8]) -> Option<Geometry> {
+fn block_size_from_dinode(place: u64, bytes: &[u8]) -> Option<Geometry> {
     let addr = MetaType::Dinode.is(bytes).then(|| Dinode::read(bytes).inum.addr)?;
     let size = place.checked_div(addr).filter(|size| size * addr == place)?;
     Geometry::new(size.try_into().ok()?)
@@ -33,7 +33,7 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
         let place = inum.addr.saturating_mul(superblock.block_bytes.into());
         if place <= size - 512 {
             disk.read(place, &mut sector)?;
-            if let Some(geometry) = told_by(place, &sector) {
+            if let Some(geometry) = block_size_from_dinode(place, &sector) {
                 return Ok((superblock, geometry));
             }
         }
@@ -43,7 +43,7 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
         let mut piece = vec![0; (end - first).min(PIECE_BYTES as u64) as usize];
         disk.read(first, &mut piece)?;
         let mut sectors = (first..).step_by(512).zip(piece.chunks_exact(512));
-        if let Some(geometry) = sectors.find_map(|(place, sector)| told_by(place, sector)) {
+        if let Some(geometry) = sectors.find_map(|(place, sector)| block_size_from_dinode(place, sector)) {
             return Ok((superblock, geometry));
         }
     }
@@ -78,7 +78,7 @@ impl RepairRun<'_> {
 
     /// Finds the master or root directory: the one in the superblock, or a better candidate from the bitmaps. Returns 0 if there
     /// is none.
-    fn find_top(&mut self, named: u64, is_master: bool) -> RepairResult<u64> {
+    fn find_master_or_root(&mut self, named: u64, is_master: bool) -> RepairResult<u64> {
         let said = self.top(named)?;
         if said == Some((true, is_master)) {
             return Ok(named);
@@ -97,18 +97,18 @@ impl RepairRun<'_> {
     }
 
     pub fn find_master(&mut self) -> RepairResult {
-        self.superblock.master.addr = self.find_top(self.superblock.master.addr, true)?;
+        self.superblock.master.addr = self.find_master_or_root(self.superblock.master.addr, true)?;
         self.map.parts.clear();
         Ok(())
     }
 
     pub fn find_root(&mut self) -> RepairResult {
-        let root = self.find_top(self.superblock.root.addr, false)?;
+        let root = self.find_master_or_root(self.superblock.root.addr, false)?;
         self.superblock.root.addr = if root == self.superblock.master.addr { 0 } else { root };
         Ok(())
     }
 
-    pub fn mend_superblock(&mut self) -> RepairResult {
+    pub fn repair_superblock(&mut self) -> RepairResult {
         let at = self.first();
         let found = self.store.block(at)?;
         let old = Superblock::read(&found);
@@ -145,7 +145,7 @@ impl RepairRun<'_> {
                 0u64,
                 "has to be 1; tunegfs2 sets the lock table of a new one",
             );
-            self.risk(wrong, "Make one")?;
+            self.offer_risky_repair(wrong, "Make one")?;
             return self.put_superblock();
         }
         let mut right = found.clone();
@@ -167,9 +167,9 @@ impl RepairRun<'_> {
         for wrong in seen.check(&found, self.blocks).list() {
             match (wrong.field, is_known, is_alone) {
                 ("sb_lockproto", true, _) => self.settle(wrong, "Set it back when this run is over")?,
-                ("sb_lockproto", _, true) => self.risk(wrong, "Set it to lock_nolock")?,
-                ("sb_lockproto", ..) => self.risk(wrong, "Set it to lock_dlm")?,
-                ("sb_locktable", ..) => self.risk(wrong, "Keep what is text of it")?,
+                ("sb_lockproto", _, true) => self.offer_risky_repair(wrong, "Set it to lock_nolock")?,
+                ("sb_lockproto", ..) => self.offer_risky_repair(wrong, "Set it to lock_dlm")?,
+                ("sb_locktable", ..) => self.offer_risky_repair(wrong, "Keep what is text of it")?,
                 _ => {}
             }
         }

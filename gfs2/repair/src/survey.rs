@@ -44,7 +44,7 @@ impl RepairRun<'_> {
         };
         let mut survey = Survey { expected: self.map.parts.iter().map(inodes).sum(), ..Survey::default() };
         for top in [self.superblock.master, self.superblock.root] {
-            let formal = if self.is_inside(top.addr) {
+            let formal = if self.is_in_data_area(top.addr) {
                 Dinode::read(&self.store.block(top.addr)?).inum.formal
             } else {
                 0
@@ -61,22 +61,22 @@ impl RepairRun<'_> {
         self.drain(&mut survey)?;
         for number in 0..self.map.parts.len() {
             for at in self.map.unseen(number, &[BlockState::Dinode, BlockState::Unlinked]) {
-                self.nameless(&mut survey, at)?;
+                self.visit_unreferenced(&mut survey, at)?;
             }
         }
         if survey.is_lacking {
-            self.gather_strays(&mut survey)?;
+            self.scan_unclaimed_blocks(&mut survey)?;
         }
         if let Some(at) = self.map.misplaced {
             let right = "has to be 0: the index and the header of a resource group are gone, and where its neighbours say that it begins is in use";
             return Err(RepairError::Hopeless(fault(at, "the number of its users", 1u64, right)));
         }
         survey.rivals.into_iter().for_each(|claim| self.weigh(claim));
-        self.part_numbers();
+        self.resolve_duplicate_inums();
         Ok(())
     }
 
-    fn nameless(&mut self, survey: &mut Survey, at: u64) -> RepairResult {
+    fn visit_unreferenced(&mut self, survey: &mut Survey, at: u64) -> RepairResult {
         if !self.inodes.contains_key(&at) {
             let inode = self.inode_at(at, None)?;
             self.enter(survey, inode)?;
@@ -115,7 +115,7 @@ impl RepairRun<'_> {
         match &name.name[..] {
             b"." => return Ok(()),
             b".." => {
-                self.change_known(directory, |known| known.dots = at);
+                self.update_inode_summary(directory, |known| known.dots = at);
                 return Ok(());
             }
             _ => {}
@@ -150,7 +150,7 @@ impl RepairRun<'_> {
     }
 
     /// Examines unclaimed blocks for leaves that name their directory, and for inodes whose bitmap is lost.
-    fn gather_strays(&mut self, survey: &mut Survey) -> RepairResult {
+    fn scan_unclaimed_blocks(&mut self, survey: &mut Survey) -> RepairResult {
         let mut leaves: HashMap<u64, Vec<u64>> = HashMap::new();
         for number in 0..self.map.parts.len() {
             let mut others = Vec::new();
@@ -163,7 +163,7 @@ impl RepairRun<'_> {
                 })?;
             }
             for at in others.iter().filter(|at| !self.map.is_seen(**at)).copied().collect::<Vec<_>>() {
-                self.nameless(survey, at)?;
+                self.visit_unreferenced(survey, at)?;
             }
             if !survey.broken.is_empty() {
                 others.extend(self.map.unseen(number, &[BlockState::Used]));
@@ -195,26 +195,26 @@ impl RepairRun<'_> {
         let is_better = weight(claim.parent.0, claim.is_sure) > weight(known.parent.0, known.sure > 0);
         let mut above =
             std::iter::successors(Some(claim.parent.0), |at| self.inodes.get(at).map(|known| known.parent.0));
-        if is_better && !self.is_top(claim.of) && above.all(|at| at != claim.of) {
-            self.change_known(claim.of, |known| {
+        if is_better && !self.is_master_or_root(claim.of) && above.all(|at| at != claim.of) {
+            self.update_inode_summary(claim.of, |known| {
                 (known.parent, known.sure) = (claim.parent, claim.is_sure.into());
             });
         }
     }
 
-    pub fn is_top(&self, at: u64) -> bool {
+    pub fn is_master_or_root(&self, at: u64) -> bool {
         at == self.superblock.master.addr || at == self.superblock.root.addr
     }
 
     /// If two inodes share a formal number, makes it the generation of one of them, because numbers of that kind need not be
     /// unique.
-    fn part_numbers(&mut self) {
+    fn resolve_duplicate_inums(&mut self) {
         let numbered = self.inodes.iter().filter(|(_, known)| known.formal != known.generation);
         let mut numbered: Vec<_> =
             numbered.map(|(at, known)| (known.formal, known.generation, *at)).collect();
         numbered.sort_unstable();
         for pair in numbered.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
-            self.change_known(pair[1].2, |known| known.generation = known.formal);
+            self.update_inode_summary(pair[1].2, |known| known.generation = known.formal);
         }
     }
 }

@@ -37,7 +37,7 @@ pub struct SystemInodes {
 
 impl RepairRun<'_> {
     /// Reads up to `most` bytes of a file in the master directory, as far as it is readable.
-    pub fn peek_own(&mut self, name: &[u8], most: u64) -> RepairResult<Vec<u8>> {
+    pub fn peek_system_file(&mut self, name: &[u8], most: u64) -> RepairResult<Vec<u8>> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         let Some(inum) = master.and_then(|master| master.find(name)) else { return Ok(Vec::new()) };
         let Some(inode) = self.inode_at(inum.addr, Some((inum.formal, InodeType::File as u16)))? else {
@@ -64,11 +64,11 @@ impl RepairRun<'_> {
     }
 
     /// Creates the master directory and the root if they are missing.
-    pub fn make_tops(&mut self) -> RepairResult {
+    pub fn create_master_and_root(&mut self) -> RepairResult {
         for (field, flags) in [("sb_master_dir", DinodeFlags::SYSTEM), ("sb_root_dir", 0)] {
             let is_master = flags != 0;
             if (if is_master { self.superblock.master } else { self.superblock.root }).addr == 0 {
-                self.risk(
+                self.offer_risky_repair(
                     fault(self.first(), field, 0u64, "has to name a directory, and none was found"),
                     "Make one",
                 )?;
@@ -80,9 +80,9 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    pub fn mend_system(&mut self) -> RepairResult<SystemInodes> {
+    pub fn repair_system_files(&mut self) -> RepairResult<SystemInodes> {
         let master = self.superblock.master.addr;
-        self.mend_marks(master, None)?;
+        self.repair_system_flags(master, None)?;
         self.prune(master, &MASTER_ENTRIES.map(String::from))?;
         let jindex = self.own(master, "jindex", SystemFileRole::Journals)?;
         let per_node = self.own(master, "per_node", SystemFileRole::PerNode)?;
@@ -121,8 +121,8 @@ impl RepairRun<'_> {
                 SystemFileRole::QuotaChange,
             )?);
             if let Some(at) = self.own(jindex, &format!("journal{jid}"), SystemFileRole::Journal)? {
-                let done = self.mend_journal(at, jid, size);
-                size = self.unless_full(at, done)?.or(size);
+                let done = self.repair_journal(at, jid, size);
+                size = self.tolerate_no_space(at, done)?.or(size);
             }
         }
         Ok(own)
@@ -141,7 +141,7 @@ impl RepairRun<'_> {
                 );
                 self.settle(fault(at, "the number of its names", 1u64, right), "Remove the name")?;
                 let done = self.unlink(at, &name.name);
-                self.unless_full(at, done)?;
+                self.tolerate_no_space(at, done)?;
             }
         }
         Ok(())
@@ -149,10 +149,10 @@ impl RepairRun<'_> {
 
     fn own(&mut self, directory: u64, name: &str, role: SystemFileRole) -> RepairResult<Option<u64>> {
         let done = self.named(directory, name, role).and_then(|at| {
-            self.mend_marks(at, Some(role))?;
-            self.mend_content(at, role).map(|()| at)
+            self.repair_system_flags(at, Some(role))?;
+            self.repair_system_content(at, role).map(|()| at)
         });
-        self.unless_full(directory, done)
+        self.tolerate_no_space(directory, done)
     }
 
     /// The inode for a system file's name: the one that has the name, a lost inode that fits, or a new one.
@@ -185,7 +185,9 @@ impl RepairRun<'_> {
         );
         match (spare, role) {
             (Some(_), _) => self.settle(wrong, "Give the name to the inode that lost it")?,
-            (_, SystemFileRole::Quota | SystemFileRole::Journal) => self.risk(wrong, "Make an empty one")?,
+            (_, SystemFileRole::Quota | SystemFileRole::Journal) => {
+                self.offer_risky_repair(wrong, "Make an empty one")?
+            }
             _ => self.settle(wrong, "Make it anew")?,
         }
         self.unlink(directory, name.as_bytes())?;
@@ -244,7 +246,7 @@ impl RepairRun<'_> {
     }
 
     /// Corrects a system inode's SYSTEM flag and payload format.
-    fn mend_marks(&mut self, at: u64, role: Option<SystemFileRole>) -> RepairResult {
+    fn repair_system_flags(&mut self, at: u64, role: Option<SystemFileRole>) -> RepairResult {
         let found = self.store.block(at)?;
         let mut dinode = Dinode::read(&found);
         dinode.flags |= DinodeFlags::SYSTEM;
@@ -263,7 +265,7 @@ impl RepairRun<'_> {
         self.put_inode(&dinode, found)
     }
 
-    fn mend_content(&mut self, at: u64, role: SystemFileRole) -> RepairResult {
+    fn repair_system_content(&mut self, at: u64, role: SystemFileRole) -> RepairResult {
         let block = self.store.block(at)?;
         let dinode = Dinode::read(&block);
         match role {
@@ -272,14 +274,14 @@ impl RepairRun<'_> {
                     fault(at, "di_size", dinode.size, format!("has to be {size}, all of it in the inode")),
                     "Write the file anew",
                 )?;
-                self.remake(at, size as u64, &|_, _, _| ())
+                self.rebuild_system_file(at, size as u64, &|_, _, _| ())
             }
             SystemFileRole::Quota if dinode.size == 0 => {
                 self.settle(
                     fault(at, "di_size", 0u64, "has to have room for the records of root"),
                     "Write the file anew",
                 )?;
-                self.remake(at, 2 * Quota::BYTES as u64, &|_, _, _| ())
+                self.rebuild_system_file(at, 2 * Quota::BYTES as u64, &|_, _, _| ())
             }
             SystemFileRole::Quota if !dinode.size.is_multiple_of(Quota::BYTES as u64) => {
                 let each = Quota::BYTES as u64;
@@ -291,13 +293,13 @@ impl RepairRun<'_> {
                 )?;
                 self.change_dinode(at, |dinode, _| dinode.size = size)
             }
-            SystemFileRole::Rindex => self.mend_index(&dinode, &block),
-            SystemFileRole::QuotaChange => self.mend_changes(&dinode, &block),
+            SystemFileRole::Rindex => self.repair_rindex(&dinode, &block),
+            SystemFileRole::QuotaChange => self.repair_quota_change(&dinode, &block),
             _ => Ok(()),
         }
     }
 
-    fn mend_index(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
+    fn repair_rindex(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
         let at = dinode.inum.addr;
         let mut right = vec![0; self.map.parts.len() * Index::BYTES];
         right
@@ -320,19 +322,19 @@ impl RepairRun<'_> {
             return Ok(());
         };
         match self.map.parts.iter().any(|part| part.is_guessed) {
-            true => self.risk(
+            true => self.offer_risky_repair(
                 wrong,
                 "Write the index anew, by the groups' headers and, where these are gone, their places",
             )?,
             false => self.settle(wrong, "Write the index anew, by the groups' headers")?,
         }
         let each = self.geometry.block_bytes;
-        self.remake(at, right.len() as u64, &|place, _, block| {
+        self.rebuild_system_file(at, right.len() as u64, &|place, _, block| {
             block.iter_mut().zip(&right[place as usize * each..]).for_each(|(place, byte)| *place = *byte);
         })
     }
 
-    fn mend_changes(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
+    fn repair_quota_change(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
         let (at, bytes) = (dinode.inum.addr, self.geometry.bytes());
         let walk = self.list(dinode, block)?;
         let size = (walk.reached.saturating_mul(bytes)).clamp(MIB, 64 * MIB).next_multiple_of(MIB);
@@ -345,6 +347,6 @@ impl RepairRun<'_> {
         }
         let Some(wrong) = wrong else { return Ok(()) };
         self.settle(wrong, "Write the node's file of quota changes anew")?;
-        self.remake(at, size, &|_, _, block| MetaType::QuotaChange.begin(block))
+        self.rebuild_system_file(at, size, &|_, _, block| MetaType::QuotaChange.begin(block))
     }
 }

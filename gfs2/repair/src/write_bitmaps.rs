@@ -11,7 +11,7 @@ use crate::run::{RepairResult, RepairRun, differences, fault, resembles};
 const FLAGS_KNOWN: u32 = 0x1f;
 
 /// A fault for the first block with a wrong state, which also counts the others.
-fn wrong_states(GroupBitmaps { index, found, kept, .. }: &GroupBitmaps) -> Option<FieldFault> {
+fn bitmap_state_fault(GroupBitmaps { index, found, kept, .. }: &GroupBitmaps) -> Option<FieldFault> {
     let bytes = (0u32..).zip(found.iter().zip(kept)).filter(|(_, (found, kept))| found != kept);
     let places = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
     let mut places =
@@ -33,12 +33,12 @@ fn wrong_states(GroupBitmaps { index, found, kept, .. }: &GroupBitmaps) -> Optio
 }
 
 impl RepairRun<'_> {
-    pub fn mend_bitmaps(&mut self) -> RepairResult {
+    pub fn repair_bitmaps(&mut self) -> RepairResult {
         // Flush first, so that nothing on the disk points to a block when it becomes free.
         self.store.flush()?;
         for number in 0..self.map.parts.len() {
             self.progress(RepairPass::Bitmaps, number, self.map.parts.len());
-            self.mend_group(number)?;
+            self.repair_resource_group(number)?;
         }
         self.store.flush()?;
         self.store.is_half_done &= self.store.is_dry;
@@ -66,9 +66,9 @@ impl RepairRun<'_> {
         }
     }
 
-    fn mend_group(&mut self, number: usize) -> RepairResult {
+    fn repair_resource_group(&mut self, number: usize) -> RepairResult {
         let index: Index = self.map.parts[number].index;
-        let states = wrong_states(&self.map.parts[number]);
+        let states = bitmap_state_fault(&self.map.parts[number]);
         let is_changed = states.is_some();
         if let Some(wrong) = states {
             self.settle(wrong, "Set the group's bitmap by the references")?;

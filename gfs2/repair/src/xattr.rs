@@ -9,14 +9,15 @@ use crate::run::{RepairResult, RepairRun, fault, resembles};
 impl RepairRun<'_> {
     pub fn attributes(&mut self, walk: &mut TreeWalk, at: u64, dinode: &mut Dinode) -> RepairResult {
         let first = dinode.attributes;
-        let mut is_indirect =
-            first != 0 && self.is_inside(first) && resembles(MetaType::Indirect, &self.store.block(first)?);
+        let mut is_indirect = first != 0
+            && self.is_in_data_area(first)
+            && resembles(MetaType::Indirect, &self.store.block(first)?);
         if is_indirect {
             // Make sure that the block points to attributes, and not to file data.
             let block = self.store.block(first)?;
             let next = crate::run::pointers(&block[HEADER_BYTES..]).next().unwrap_or(0);
             is_indirect = dinode.has(DinodeFlags::EA_INDIRECT)
-                || self.is_inside(next) && MetaType::Attributes.is(&self.store.block(next)?);
+                || self.is_in_data_area(next) && MetaType::Attributes.is(&self.store.block(next)?);
         }
         if first != 0 {
             dinode.attributes = match is_indirect {
@@ -132,7 +133,7 @@ impl RepairRun<'_> {
         entry: &XattrEntry<'_>,
     ) -> RepairResult<Result<Vec<u64>, FieldFault>> {
         let (length, count) = (u64::from(entry.attribute.value_len), entry.blocks().count() as u64);
-        let needed = length.div_ceil(self.geometry.headed_bytes());
+        let needed = length.div_ceil(self.geometry.bytes_after_header());
         if self.superblock.format == FORMAT_OLD && entry.space.is_some_and(|space| !space.is_in(FORMAT_OLD)) {
             return Ok(Err(fault(
                 at,

@@ -95,10 +95,10 @@ pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, String> {
     }
     match AgentKind::of(&around.root, agent)? {
         AgentKind::Program(_, path) if !path.exists() => Err(scripts::not_there(agent, &path)),
-        AgentKind::Program(CallingConvention::Lsb, path) => of_script(agent, &path),
+        AgentKind::Program(CallingConvention::Lsb, path) => from_lsb_header(agent, &path),
         AgentKind::Program(_, path) => {
             let mut command = around.command(path);
-            around.tell_of_ocf(&mut command, agent);
+            around.set_ocf_variables(&mut command, agent);
             parse(&printed(command.arg("meta-data"), agent)?)
         }
         AgentKind::Filesystem if agent.contains(':') => {
@@ -131,7 +131,7 @@ fn printed(command: &mut Command, agent: &str) -> Result<String, String> {
 }
 
 /// Builds metadata from an init script's header comment (LSB Core 5.0, 22.3).
-fn of_script(agent: &str, path: &Path) -> Result<OcfMetadata, String> {
+fn from_lsb_header(agent: &str, path: &Path) -> Result<OcfMetadata, String> {
     let mut header = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
     read.map_err(|e| format!("{}: {e}", path.display()))?;

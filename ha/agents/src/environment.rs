@@ -106,7 +106,7 @@ impl AgentEnvironment {
     }
 
     /// Sets the variables that an OCF agent always receives, even for `meta-data`.
-    pub fn tell_of_ocf(&self, command: &mut Command, agent: &str) {
+    pub fn set_ocf_variables(&self, command: &mut Command, agent: &str) {
         let mut words = agent.rsplit(':');
         command.env("OCF_RESOURCE_TYPE", words.next().unwrap_or_default());
         command.envs(words.next().map(|provider| ("OCF_RESOURCE_PROVIDER", provider)));
@@ -123,7 +123,7 @@ impl AgentEnvironment {
     }
 
     pub fn tell(&self, command: &mut Command, call: &AgentCall) {
-        self.tell_of_ocf(command, &call.agent);
+        self.set_ocf_variables(command, &call.agent);
         let own = [
             ("globally_unique", "false".to_owned()),
             ("name", call.operation.word().to_owned()),
@@ -143,7 +143,7 @@ impl AgentEnvironment {
 }
 
 /// Runs a program for `call`.
-pub fn exit_of(command: &mut Command, call: &AgentCall, until: Instant) -> StepResult<ProgramExit> {
+pub fn run_to_exit(command: &mut Command, call: &AgentCall, until: Instant) -> StepResult<ProgramExit> {
     let work = if call.operation == Operation::Monitor { ProcessEffect::Look } else { ProcessEffect::Change };
     let ProcessResult { status, out, err } = process::run(command, until, work).map_err(|e| {
         let code = match e.kind() {
@@ -171,7 +171,7 @@ impl ProgramExit {
     }
 
     /// The last non-empty line of stderr, or else of stdout.
-    pub fn last_words(&self) -> &str {
+    pub fn output_tail(&self) -> &str {
         self.out.lines().chain(self.err.lines()).rfind(|line| !line.trim().is_empty()).unwrap_or_default()
     }
 
@@ -181,7 +181,7 @@ impl ProgramExit {
             call.operation == Operation::Monitor && matches!(code, OcfCode::NotRunning | OcfCode::Promoted);
         let has_failed = code != OcfCode::Ok && !is_state;
         self.log(call, has_failed);
-        let reason = self.reason().or(has_failed.then(|| self.last_words()));
+        let reason = self.reason().or(has_failed.then(|| self.output_tail()));
         AgentOutcome::because(code, reason.filter(|_| code != OcfCode::Ok).unwrap_or_default())
     }
 

@@ -5,9 +5,9 @@ use std::time::Instant;
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, OcfCode};
 
-use crate::environment::{AgentEnvironment, exit_of};
+use crate::environment::{AgentEnvironment, run_to_exit};
 use crate::parameters::{StepResult, given};
-use crate::scripts::{remembering, service};
+use crate::scripts::{run_and_record_state, service};
 use crate::start_marker::StartMarker;
 
 pub const COMMAND: &str = "ocf-filesystem";
@@ -52,7 +52,7 @@ pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepR
     let mut command = around.own(COMMAND);
     around.tell(command.arg(call.operation.word()), &told);
     let mut work =
-        || exit_of(&mut command, call, until).map(|exit| exit.outcome(call, OcfCode::of(exit.code)));
+        || run_to_exit(&mut command, call, until).map(|exit| exit.outcome(call, OcfCode::of(exit.code)));
     if !is_everywhere && (call.agent != "netfs" || is_on(call, "no_unmount") != Some(true)) {
         return work();
     }
@@ -60,6 +60,6 @@ pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepR
     match call.operation {
         Operation::Stop => service(around, call),
         Operation::Monitor if !StartMarker::of(&around.root, call).is() => service(around, call),
-        _ => remembering(around, call, work),
+        _ => run_and_record_state(around, call, work),
     }
 }

@@ -80,7 +80,7 @@ struct AgentBackends {
 impl Agents {
     /// Creates the agents. Those in `built_in` take precedence over all others.
     pub fn new(root: &Root, built_in: Vec<Arc<dyn BuiltInAgent>>) -> Agents {
-        sys::keep_descriptors();
+        sys::cloexec_inherited_fds();
         let all = AgentBackends {
             built_in,
             addresses: AddressAgent::default(),
@@ -96,13 +96,13 @@ impl Agents {
 
     /// Delays a start while `is_early` reports that a prerequisite is still pending, for at most half of the start's timeout.
     #[must_use]
-    pub fn waiting_while(self, is_early: impl Fn(&AgentCall) -> bool + Send + Sync + 'static) -> Agents {
+    pub fn with_start_delay(self, is_early: impl Fn(&AgentCall) -> bool + Send + Sync + 'static) -> Agents {
         Agents { is_early: Box::new(is_early), ..self }
     }
 
     /// Passes every outcome through `review`, which knows more about the resource's devices than its agent does.
     #[must_use]
-    pub fn reviewed_by(
+    pub fn with_outcome_review(
         self,
         review: impl Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send + Sync + 'static,
     ) -> Agents {

@@ -18,7 +18,7 @@ pub fn wrong(why: impl Display) -> AgentOutcome {
     AgentOutcome::because(OcfCode::NotConfigured, &why.to_string())
 }
 
-pub fn no_roles(call: &AgentCall) -> AgentOutcome {
+pub fn roles_unsupported(call: &AgentCall) -> AgentOutcome {
     AgentOutcome::because(OcfCode::Unimplemented, &format!("{} cannot be promoted or demoted", call.agent))
 }
 

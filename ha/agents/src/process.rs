@@ -114,7 +114,7 @@ pub fn run(command: &mut Command, until: Instant, work: ProcessEffect) -> io::Re
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let pid = Pid::from_child(&child);
     let guard = (work == ProcessEffect::Change).then(|| ProcessGroupGuard::of(pid)).transpose();
-    make_ordinary(pid);
+    reset_child_limits(pid);
     let watched = guard.and_then(|_guard| watch(&mut child, until));
     let status = if matches!(watched, Ok((true, _))) {
         Some(child.wait()?)
@@ -133,7 +133,7 @@ pub fn run(command: &mut Command, until: Instant, work: ProcessEffect) -> io::Re
 
 /// Keeps services from inheriting the daemon's OOM protection and high file limit. The parent does this, because running code
 /// between fork and exec would require copying the daemon's whole address space. Real-time priority is never inherited.
-fn make_ordinary(pid: Pid) {
+fn reset_child_limits(pid: Pid) {
     // The process may have exited already.
     let _ = std::fs::write(format!("/proc/{}/oom_score_adj", pid.as_raw_nonzero()), "0");
     let files = getrlimit(Resource::Nofile);

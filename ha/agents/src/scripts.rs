@@ -6,9 +6,9 @@ use std::time::Instant;
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
-use crate::environment::{AgentEnvironment, exit_of};
+use crate::environment::{AgentEnvironment, run_to_exit};
 use crate::kind::CallingConvention;
-use crate::parameters::{StepResult, given, is_probe, no_roles};
+use crate::parameters::{StepResult, given, is_probe, roles_unsupported};
 use crate::start_marker::StartMarker;
 
 /// Handles a missing agent. Stopping a resource that never ran here succeeds, because a typo must not get the node fenced.
@@ -32,7 +32,7 @@ pub fn not_there(agent: &str, path: &Path) -> String {
 }
 
 /// Runs `work`, and records whether the instance may be running afterwards.
-pub fn remembering(
+pub fn run_and_record_state(
     around: &AgentEnvironment,
     call: &AgentCall,
     work: impl FnOnce() -> StepResult,
@@ -64,7 +64,7 @@ pub fn service(around: &AgentEnvironment, call: &AgentCall) -> StepResult {
         Operation::Stop => started.set(false)?,
         Operation::Monitor if started.is() => {}
         Operation::Monitor => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
-        Operation::Promote | Operation::Demote => return Ok(no_roles(call)),
+        Operation::Promote | Operation::Demote => return Ok(roles_unsupported(call)),
     }
     Ok(AgentOutcome::of(OcfCode::Ok))
 }
@@ -93,7 +93,7 @@ pub fn run(
             operation.word()
         }
         (Operation::Monitor, _) => "status",
-        (Operation::Promote | Operation::Demote, _) => return Ok(no_roles(call)),
+        (Operation::Promote | Operation::Demote, _) => return Ok(roles_unsupported(call)),
     };
     if rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_err() {
         let unusable = || format!("{} is not executable", path.display());
@@ -105,10 +105,10 @@ pub fn run(
     }
     let mut command = around.command(path);
     around.tell(command.arg(action), call);
-    remembering(around, call, || {
-        let exit = exit_of(&mut command, call, until)?;
+    run_and_record_state(around, call, || {
+        let exit = run_to_exit(&mut command, call, until)?;
         let code = match (dialect, OcfCode::of(exit.code)) {
-            (CallingConvention::Lsb, _) => of_lsb(call.operation, exit.code),
+            (CallingConvention::Lsb, _) => map_lsb_exit_code(call.operation, exit.code),
             // rgmanager has no probes, and its agents use the same exit code for "not running" and "failed".
             (CallingConvention::Rgmanager, OcfCode::Error)
                 if is_probe(call) && !StartMarker::of(&around.root, call).is() =>
@@ -126,16 +126,16 @@ pub fn run(
 fn attach(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult<()> {
     let devices = ["device", "path"].into_iter().filter_map(|name| given(call, name));
     for device in devices.filter(|device| device.starts_with("/dev/") && !Path::new(device).exists()) {
-        let exit = exit_of(around.own("attach").arg(device), call, until)?;
+        let exit = run_to_exit(around.own("attach").arg(device), call, until)?;
         if exit.code != 0 {
-            tracing::warn!("{}: {}", call.resource, exit.last_words());
+            tracing::warn!("{}: {}", call.resource, exit.output_tail());
         }
     }
     Ok(())
 }
 
 /// Maps an LSB exit code (LSB Core 5.0, 22.2). `status` has its own codes, to which Pacemaker adds 150 and 151.
-fn of_lsb(operation: Operation, exit: i32) -> OcfCode {
+fn map_lsb_exit_code(operation: Operation, exit: i32) -> OcfCode {
     match (operation, exit) {
         (Operation::Monitor, 1..=3) => OcfCode::NotRunning,
         (Operation::Monitor, 150) => OcfCode::NotInstalled,

@@ -7,9 +7,9 @@ use base::Root;
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
-use crate::environment::{AgentEnvironment, ProgramExit, exit_of};
-use crate::parameters::{StepResult, error, is_probe, no_roles};
-use crate::scripts::{missing, remembering};
+use crate::environment::{AgentEnvironment, ProgramExit, run_to_exit};
+use crate::parameters::{StepResult, error, is_probe, roles_unsupported};
+use crate::scripts::{missing, run_and_record_state};
 
 /// Exists if systemd is running; see sd_booted(3).
 const SYSTEMD_BOOTED_PATH: &str = "/run/systemd/system";
@@ -61,18 +61,18 @@ pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Insta
         Err(why) => return missing(around, call, &why),
     };
     let unit = SystemdUnit { around, systemctl: &systemctl, name, call, until };
-    remembering(around, call, || match call.operation {
+    run_and_record_state(around, call, || match call.operation {
         Operation::Start => unit.change(UnitState::runs),
         Operation::Stop => unit.change(UnitState::is_down),
         Operation::Monitor => unit.monitor(),
-        Operation::Promote | Operation::Demote => Ok(no_roles(call)),
+        Operation::Promote | Operation::Demote => Ok(roles_unsupported(call)),
     })
 }
 
 impl SystemdUnit<'_> {
     fn ask(&self, words: &[&str]) -> StepResult<ProgramExit> {
         let mut command = self.around.command(self.systemctl);
-        exit_of(command.args(words).args(["--", self.name]), self.call, self.until)
+        run_to_exit(command.args(words).args(["--", self.name]), self.call, self.until)
     }
 
     /// Waits until the unit is not in a transition, and returns its state.
@@ -81,7 +81,7 @@ impl SystemdUnit<'_> {
             let exit = self.ask(&SHOW_ARGS)?;
             let state = UnitState(exit.out.clone());
             if exit.code != 0 || state.get("ActiveState").is_empty() {
-                return Err(error(format!("systemctl show {}: {}", self.name, exit.last_words())));
+                return Err(error(format!("systemctl show {}: {}", self.name, exit.output_tail())));
             }
             // A unit that is waiting to be restarted has failed.
             if state.runs() || state.is_down() || state.get("SubState").starts_with("auto-restart") {
@@ -109,7 +109,7 @@ impl SystemdUnit<'_> {
         if is_done(&state) {
             return Ok(AgentOutcome::of(OcfCode::Ok));
         }
-        let failed = || error(format!("{} is {}. {}", self.name, state.words(), exit.last_words()));
+        let failed = || error(format!("{} is {}. {}", self.name, state.words(), exit.output_tail()));
         Ok(self.unusable(&state).unwrap_or_else(failed))
     }
 

@@ -7,8 +7,8 @@ use std::time::Instant;
 use ha_conf::rm::Operation;
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 
-use crate::environment::{AgentEnvironment, ProgramExit, exit_of};
-use crate::parameters::{StepResult, error, flag, given, is_probe, meta, no_roles, required, wrong};
+use crate::environment::{AgentEnvironment, ProgramExit, run_to_exit};
+use crate::parameters::{StepResult, error, flag, given, is_probe, meta, required, roles_unsupported, wrong};
 
 /// Tells `plinth dmsetup` (clvm/ctl/src/misc/dmsetup.rs) which code to exit with if it cannot query the daemon. The agent
 /// runs its own executable, so both sides are always of the same release.
@@ -78,7 +78,7 @@ pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepR
         })
     };
     match (call.operation, read()) {
-        (Operation::Promote | Operation::Demote, _) => return Ok(no_roles(call)),
+        (Operation::Promote | Operation::Demote, _) => return Ok(roles_unsupported(call)),
         // A resource without a valid name can never have been started.
         (Operation::Stop, Err(_)) => {}
         (_, Err(why)) => return Err(why),
@@ -102,7 +102,7 @@ impl LvmAgent<'_> {
     }
 
     fn lvm(&self, command: &str, words: &[&str]) -> StepResult<ProgramExit> {
-        let exit = exit_of(self.around.own(command).args(words), self.call, self.until)?;
+        let exit = run_to_exit(self.around.own(command).args(words), self.call, self.until)?;
         if exit.code == 0 {
             return Ok(exit);
         }
@@ -115,7 +115,7 @@ impl LvmAgent<'_> {
         let volume = self.volume.map(|volume| format!(" && lv_name={volume}")).unwrap_or_default();
         let select = format!("vg_name={}{volume}", self.group);
         let exit =
-            exit_of(
+            run_to_exit(
                 self.around
                     .own("dmsetup")
                     .env(UNKNOWN_STATE_VARIABLE, UNKNOWN_STATE_CODE.to_string())
@@ -125,7 +125,7 @@ impl LvmAgent<'_> {
             )?;
         // All other failures come from the host's own dmsetup, which runs if the daemon has no such volume.
         if exit.code == UNKNOWN_STATE_CODE {
-            return Err(error(exit.last_words()));
+            return Err(error(exit.output_tail()));
         }
         Ok(exit.code == 0 && exit.out.contains(":LVM-"))
     }
@@ -192,7 +192,7 @@ impl LvmAgent<'_> {
         Ok(("vgchange", self.group.to_owned(), group.tags.clone()))
     }
 
-    fn take_tag(&self, group: &VgProperties) -> StepResult<()> {
+    fn acquire_tag(&self, group: &VgProperties) -> StepResult<()> {
         let (own, (command, what, tags)) = (self.tag()?, self.tagged(group)?);
         let mut change: Vec<&str> =
             tags.iter().filter(|tag| *tag != own).flat_map(|tag| ["--deltag", tag]).collect();
@@ -206,7 +206,7 @@ impl LvmAgent<'_> {
         }
     }
 
-    fn take_system_id(&self, group: &VgProperties) -> StepResult<()> {
+    fn acquire_system_id(&self, group: &VgProperties) -> StepResult<()> {
         let said = self.lvm("lvm", &["systemid"])?.out;
         let own = said.split_once(':').map_or("", |(_, id)| id.trim());
         if own.is_empty() {
@@ -249,9 +249,9 @@ impl LvmAgent<'_> {
             (VgAccessMode::Clvmd, true) => vec!["-aly"],
             (VgAccessMode::Lvmlockd, true) => vec!["-asy"],
             (VgAccessMode::Clvmd | VgAccessMode::Lvmlockd, false) => vec!["-aey"],
-            (VgAccessMode::SystemId, _) => self.take_system_id(&group).map(|()| vec!["-ay"])?,
+            (VgAccessMode::SystemId, _) => self.acquire_system_id(&group).map(|()| vec!["-ay"])?,
             (VgAccessMode::Tagging, _) => {
-                self.take_tag(&group)?;
+                self.acquire_tag(&group)?;
                 vec!["-ay", "--config", &list]
             }
         };
@@ -263,7 +263,7 @@ impl LvmAgent<'_> {
         if self.is_active()? {
             Ok(())
         } else {
-            Err(error(format!("nothing of {path} is active. {}", exit.last_words())))
+            Err(error(format!("nothing of {path} is active. {}", exit.output_tail())))
         }
     }
 
@@ -277,13 +277,13 @@ impl LvmAgent<'_> {
             return Err(done.err().unwrap_or_else(|| error(format!("{} is still active", self.path()))));
         }
         // Only warn: the next start takes over a leftover tag, and lost disks must not get the node fenced.
-        if let Err(failed) = self.give_tag_up() {
+        if let Err(failed) = self.release_tag() {
             tracing::warn!("{} may have kept its tag: {}", self.path(), failed.reason);
         }
         Ok(())
     }
 
-    fn give_tag_up(&self) -> StepResult<()> {
+    fn release_tag(&self) -> StepResult<()> {
         let group = self.look()?;
         if group.access != VgAccessMode::Tagging {
             return Ok(());

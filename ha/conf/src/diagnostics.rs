@@ -75,13 +75,13 @@ impl Diagnostics {
         }
     }
 
-    pub fn has_room_for_warning(&self) -> bool {
+    pub fn is_below_warning_limit(&self) -> bool {
         self.warnings.len() < PROBLEMS_MAX
     }
 
     /// Warns that the setting at byte offset `at` is accepted but does not serve its purpose.
     pub fn warn(&mut self, at: usize, message: impl Into<String>) {
-        if self.has_room_for_warning() {
+        if self.is_below_warning_limit() {
             self.warnings.push((at, message.into()));
         }
     }

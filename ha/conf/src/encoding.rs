@@ -49,7 +49,7 @@ impl Encoding {
 /// Decodes a file. If it declares another encoding, the declaration is changed to UTF-8, because this node and all others handle
 /// the file as UTF-8 from here on.
 pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
-    let utf16 = |big| sixteen(&bytes[2..], big).map(|text| retold(&text));
+    let utf16 = |big| decode_utf16_text(&bytes[2..], big).map(|text| with_utf8_declaration(&text));
     match bytes {
         [0xfe, 0xff, ..] => return utf16(true),
         [0xff, 0xfe, ..] => return utf16(false),
@@ -59,9 +59,9 @@ pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
     let encoding = declared.map_or(Some(Encoding::Utf8), Encoding::named);
     match encoding {
         Some(Encoding::Utf8) => utf8(bytes, declared.is_some()),
-        Some(other) => Ok(retold(&bytes.iter().map(|&b| other.letter(b)).collect::<String>())),
+        Some(other) => Ok(with_utf8_declaration(&bytes.iter().map(|&b| other.letter(b)).collect::<String>())),
         // The encoding is unknown, but the file is pure ASCII.
-        None if bytes.is_ascii() => Ok(retold(&String::from_utf8_lossy(bytes))),
+        None if bytes.is_ascii() => Ok(with_utf8_declaration(&String::from_utf8_lossy(bytes))),
         None => {
             let message = format!(
                 "the encoding {:?} is not known here: save it as UTF-8",
@@ -87,7 +87,7 @@ fn utf8(bytes: &[u8], declared: bool) -> Result<String, Diagnostic> {
     })
 }
 
-fn sixteen(bytes: &[u8], big: bool) -> Result<String, Diagnostic> {
+fn decode_utf16_text(bytes: &[u8], big: bool) -> Result<String, Diagnostic> {
     let unit = |pair: &[u8]| {
         let pair = [pair.first().copied().unwrap_or_default(), pair.get(1).copied().unwrap_or_default()];
         if big { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) }
@@ -122,7 +122,7 @@ fn declaration(bytes: &[u8]) -> Option<Range<usize>> {
 }
 
 /// Returns `text` with its declared encoding changed to UTF-8.
-fn retold(text: &str) -> String {
+fn with_utf8_declaration(text: &str) -> String {
     let mut text = text.to_owned();
     if let Some(at) = declaration(text.as_bytes()) {
         text.replace_range(at, "UTF-8");

@@ -51,7 +51,7 @@ pub(crate) fn node(found: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: 
             found.warn(start(xml), format!("this never fences: {why}"));
         }
     }
-    shut_out(found, xml, node, |d| {
+    warn_missing_unfence(found, xml, node, |d| {
         let agent = conf.parameters(d).map(|p| agent_name(&p).to_owned()).ok()?;
         (cuts_off(&agent) && agent != STORAGE_AGENT).then_some(agent)
     });
@@ -59,7 +59,7 @@ pub(crate) fn node(found: &mut Diagnostics, xml: Xml, node: &ClusterNode, conf: 
 
 /// Warns about devices that cut the node off but are missing from its `<unfence>` section. `cuts` returns the agent's name for a
 /// device that cuts nodes off.
-fn shut_out(
+fn warn_missing_unfence(
     found: &mut Diagnostics,
     xml: Xml,
     node: &ClusterNode,
@@ -162,7 +162,7 @@ pub fn check_agents(text: &str, mut know: impl FnMut(&Parameters) -> AgentProbe)
     }
     let nodes = named(root, "clusternodes").flat_map(|s| named(s, "clusternode"));
     for (xml, node) in nodes.zip(&conf.nodes) {
-        shut_out(&mut found, xml, node, |device| {
+        warn_missing_unfence(&mut found, xml, node, |device| {
             let Some(AgentProbe::Told(metadata)) = devices.get(&device.name) else { return None };
             let agent = conf.parameters(device).map(|p| agent_name(&p).to_owned()).ok()?;
             // Agents that are recognized by name have already been reported.
@@ -235,7 +235,7 @@ fn strangers(found: &mut Diagnostics, xml: Xml, name: &str, agent: &FenceAgentMe
 
 impl FenceAgentMetadata {
     /// Returns the metadata of an agent that is built into the daemon, or `None` for an external agent.
-    pub fn of_built_in(agent: &str) -> Option<FenceAgentMetadata> {
+    pub fn built_in_metadata(agent: &str) -> Option<FenceAgentMetadata> {
         let parameter = |(name, required): &(&str, bool)| FenceAgentParameter {
             name: (*name).to_owned(),
             required: *required,

@@ -98,7 +98,7 @@ pub fn agent_name(parameters: &Parameters) -> &str {
 }
 
 /// Whether `agent` is a plain name or an absolute path.
-pub fn is_agent(agent: &str) -> bool {
+pub fn is_valid_agent_name(agent: &str) -> bool {
     let name = agent.rsplit('/').next().unwrap_or_default();
     let plain = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     plain && !name.starts_with('.') && (name == agent || agent.starts_with('/')) && !agent.contains("/../")
@@ -127,11 +127,11 @@ impl ClusterConf {
     ///
     /// This check uses only the agents' names. Before a node fences, it verifies that the agent's metadata does not describe a
     /// fabric agent.
-    pub fn is_turned_off_before_takeover(&self) -> bool {
+    pub fn must_power_off_for_takeover(&self) -> bool {
         let mut devices = self.nodes.iter().flat_map(|node| &node.methods).flat_map(|method| &method.devices);
         self.cman.two_node
             && self.nodes.iter().all(|node| node.unfence.is_empty() && !node.methods.is_empty())
-            && devices.all(|device| self.assumed_switch(device).is_some())
+            && devices.all(|device| self.assumed_power_agent(device).is_some())
     }
 
     /// Returns what cluster.conf says about how the device called `device` fences `node`. An `unfence` entry declares fabric fencing,
@@ -150,9 +150,9 @@ impl ClusterConf {
 
     /// Returns the agents that power off `node`, if each of its methods has one. The result is based on their names, so their
     /// metadata must confirm it.
-    pub fn assumed_switches(&self, node: &ClusterNode) -> Option<Vec<String>> {
+    pub fn assumed_power_agents(&self, node: &ClusterNode) -> Option<Vec<String>> {
         let of_method = |method: &Method| -> Vec<String> {
-            method.devices.iter().filter_map(|device| self.assumed_switch(device)).collect()
+            method.devices.iter().filter_map(|device| self.assumed_power_agent(device)).collect()
         };
         let methods: Vec<Vec<String>> = node.methods.iter().map(of_method).collect();
         let has_switches = !methods.is_empty() && methods.iter().all(|agents| !agents.is_empty());
@@ -160,7 +160,7 @@ impl ClusterConf {
     }
 
     /// The agent of `device`, unless its name shows that it does not control power.
-    fn assumed_switch(&self, device: &MethodDevice) -> Option<String> {
+    fn assumed_power_agent(&self, device: &MethodDevice) -> Option<String> {
         let mut parameters = self.parameters(device).ok()?;
         let name = agent_name(&parameters);
         if cuts_off(name) || name == MANUAL_AGENT { None } else { parameters.remove("agent") }
@@ -176,7 +176,7 @@ impl ClusterConf {
         if agent.is_empty() {
             return Err(format!("fence device {:?} has no agent", device.name));
         }
-        if !is_agent(agent) {
+        if !is_valid_agent_name(agent) {
             return Err(format!(
                 "agent {}: a name such as fence_apc, or a whole path is right",
                 shown(agent)

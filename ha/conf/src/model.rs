@@ -338,8 +338,9 @@ impl ClusterConf {
 
     /// Returns cman's cluster ID: the configured one, or else a hash of the name.
     pub fn cluster_id(&self) -> u16 {
-        let of_name = |name: &str| name.bytes().fold(0u32, |v, c| (v << 1).wrapping_add(u32::from(c))) as u16;
-        self.cman.cluster_id.unwrap_or_else(|| of_name(&self.name))
+        let from_tgtadm_name =
+            |name: &str| name.bytes().fold(0u32, |v, c| (v << 1).wrapping_add(u32::from(c))) as u16;
+        self.cman.cluster_id.unwrap_or_else(|| from_tgtadm_name(&self.name))
     }
 
     /// The multicast address that cman would use, as its tools show it.

@@ -19,7 +19,7 @@ pub struct ReservationKeys(BTreeMap<String, ReservationKey>);
 
 impl ReservationKeys {
     /// Whether `next` would fence `node` with a different key from those that it has registered.
-    pub fn differ_in(&self, next: &ClusterConf, node: NodeId) -> bool {
+    pub fn fence_key_differs(&self, next: &ClusterConf, node: NodeId) -> bool {
         let Some(node) = next.node(node) else { return false };
         let mut keys = next.keys(node.unfence.iter());
         if keys.is_empty() {
@@ -76,7 +76,7 @@ impl ClusterConf {
     }
 
     /// Whether `other` fences and unfences every node in the same way as this configuration.
-    pub fn fences_like(&self, other: &ClusterConf) -> bool {
+    pub fn has_same_fencing(&self, other: &ClusterConf) -> bool {
         let is_same = |(a, b): (&ClusterNode, &ClusterNode)| {
             (a.id, &a.methods, &a.unfence) == (b.id, &b.methods, &b.unfence)
         };

@@ -119,7 +119,7 @@ pub fn crm_node(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn failed(e: &control::CallError) -> ExitError {
-    ExitError::new(if daemon_client::is_absent(e) { EXIT_NOT_CONNECTED } else { 1 }, e.to_string())
+    ExitError::new(if daemon_client::is_not_in_cluster(e) { EXIT_NOT_CONNECTED } else { 1 }, e.to_string())
 }
 
 fn own(cluster: &ClusterStatus) -> Result<&NodeStatus, ExitError> {

@@ -15,8 +15,8 @@ use rustix::fs::{FlockOperation, flock};
 use tool::getopt::{JSON, LongOption, OptionSpec, ParsedOption, parse};
 use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 
-use crate::config_validate::examine;
-use crate::daemon_client::{cluster, is_absent};
+use crate::config_validate::validate_conf_text;
+use crate::daemon_client::{cluster, is_not_in_cluster};
 
 /// The path of the cluster configuration, relative to the configuration root.
 pub const CONFIG_PATH: &str = "/etc/cluster/cluster.conf";
@@ -311,11 +311,11 @@ pub fn lock(path: &Path) -> Result<File, String> {
 }
 
 fn replace(path: &Path, text: &str) -> Result<(), CcsToolError> {
-    supersede(path, text).map_err(CcsToolError::Die)
+    replace_with_backup(path, text).map_err(CcsToolError::Die)
 }
 
 /// Replaces the file at `path` with `text`, and saves the previous version as `<path>.old`.
-pub fn supersede(path: &Path, text: &str) -> Result<(), String> {
+pub fn replace_with_backup(path: &Path, text: &str) -> Result<(), String> {
     let mut old = path.as_os_str().to_owned();
     old.push(".old");
     let kept = match std::fs::read(path) {
@@ -370,7 +370,7 @@ fn create(given: &SubcommandArgs, _: &mut Terminal<'_>) -> Result<(), CcsToolErr
 }
 
 /// Creates the parent directory of `path`.
-fn make_folder(path: &Path) -> Result<(), String> {
+fn create_directory(path: &Path) -> Result<(), String> {
     let Some(dir) = path.parent().filter(|d| !d.as_os_str().is_empty()) else { return Ok(()) };
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
     made.map_err(|e| format!("{}: {e}", path.display()))
@@ -379,7 +379,7 @@ fn make_folder(path: &Path) -> Result<(), String> {
 /// Writes an initial configuration to `path`. Fails if the file exists.
 pub fn install(path: &Path, text: &str) -> Result<(), String> {
     let say = |e: std::io::Error| format!("{}: {e}", path.display());
-    make_folder(path)?;
+    create_directory(path)?;
     let _lock = lock(path)?;
     if std::fs::symlink_metadata(path).is_ok() {
         return Err(format!("{} already exists", path.display()));
@@ -450,7 +450,8 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
     let path = given.line.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
     let failed = |why: String| CcsToolError::Say(format!("{why}\n\nFailed to update config file."));
     let text = read(&path).map_err(failed)?;
-    let examined = examine(&text).map_err(|p| CcsToolError::Say(UpdateError::Problems(p).to_string()))?;
+    let examined =
+        validate_conf_text(&text).map_err(|p| CcsToolError::Say(UpdateError::Problems(p).to_string()))?;
     examined.tell(&path, t);
     match t.ask::<ConfigureReply>(
         "cluster.configure",
@@ -461,7 +462,7 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
             tell(&done, t);
             Ok(())
         }
-        Err(e) if is_absent(&e) => update_alone(&installed, &path, &text, t),
+        Err(e) if is_not_in_cluster(&e) => update_locally(&installed, &path, &text, t),
         // These messages already describe the file's problem in ccs_tool's wording.
         Err(CallError::Refused(f)) if matches!(&*f.kind, "not_newer" | "other_cluster" | "invalid") => {
             Err(CcsToolError::Say(f.message))
@@ -478,9 +479,14 @@ pub fn tell(done: &ConfigureReply, t: &mut Terminal<'_>) {
 }
 
 /// Handles `update` when no cluster runs on this node: checks the file as the cluster would, and installs it locally.
-fn update_alone(installed: &Path, path: &Path, text: &str, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
+fn update_locally(
+    installed: &Path,
+    path: &Path,
+    text: &str,
+    t: &mut Terminal<'_>,
+) -> Result<(), CcsToolError> {
     let alone = "no cluster runs on this node: the other nodes need the file as well, before they start";
-    make_folder(installed).map_err(CcsToolError::Die)?;
+    create_directory(installed).map_err(CcsToolError::Die)?;
     let _lock = lock(installed).map_err(CcsToolError::Die)?;
     let same = |a: &Path, b: &Path| {
         std::fs::canonicalize(a).ok().is_some_and(|a| std::fs::canonicalize(b).ok() == Some(a))

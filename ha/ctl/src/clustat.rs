@@ -55,7 +55,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         let cluster = match daemon_client::cluster(&t.root) {
             Ok(cluster) => cluster,
             Err(e) => {
-                t.complain(&format!("Could not connect to CMAN: {}\n", daemon_client::system_text(&e)));
+                t.complain(&format!("Could not connect to CMAN: {}\n", daemon_client::perror_text(&e)));
                 return 1;
             }
         };
@@ -131,7 +131,7 @@ struct MemberRow<'a> {
 }
 
 fn node<'a>(c: &ClusterStatus, seen: &ServiceSnapshot, n: &'a NodeStatus) -> MemberRow<'a> {
-    let takes_part =
+    let is_participating =
         seen.node(&n.name).is_some_and(|n| matches!(n.state, NodeState::Online | NodeState::Leaving));
     let up = n.standing == NodeStanding::Member;
     MemberRow {
@@ -141,7 +141,7 @@ fn node<'a>(c: &ClusterStatus, seen: &ServiceSnapshot, n: &'a NodeStatus) -> Mem
         local: n.id == c.me,
         estranged: !n.configured,
         disk: false,
-        manager: up && takes_part && !seen.status.services.is_empty(),
+        manager: up && is_participating && !seen.status.services.is_empty(),
     }
 }
 
@@ -166,7 +166,7 @@ fn rows<'a>(c: &'a ClusterStatus, seen: &ServiceSnapshot) -> Vec<MemberRow<'a>> 
 /// Fetches the service status. The result is empty if the daemon runs no services or the request fails.
 fn services(t: &mut Terminal<'_>) -> ServiceSnapshot {
     ServiceSnapshot::call(&t.root).unwrap_or_else(|e| {
-        if !daemon_client::is_absent(&e) {
+        if !daemon_client::is_not_in_cluster(&e) {
             t.complain(&format!("Service information unavailable: {}\n", shown(&e.to_string())));
         }
         ServiceSnapshot::default()

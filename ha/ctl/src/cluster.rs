@@ -10,7 +10,7 @@ use ha_node::api::{ClusterQuery, ClusterStatus, FenceDomain, MembershipState, No
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments, time};
 
 use crate::ccs_tool::{self, CONFIG_PATH};
-use crate::daemon_client::{cluster, fencing, is_absent};
+use crate::daemon_client::{cluster, fencing, is_not_in_cluster};
 use crate::{config_validate, keygen};
 
 /// The exit code if the cluster responds but has a problem.
@@ -78,7 +78,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 /// Converts a failed request into the command's exit code and message.
 pub fn failed(e: &CallError) -> ExitError {
     match e {
-        CallError::Refused(_) if is_absent(e) => {
+        CallError::Refused(_) if is_not_in_cluster(e) => {
             ExitError::new(EXIT_NO_CLUSTER, "this node is in no cluster; `cman_tool join` starts it")
         }
         CallError::NoDaemon { .. } => ExitError::new(EXIT_NO_CLUSTER, e.to_string()),

@@ -255,7 +255,7 @@ impl ClusvcadmInvocation<'_, '_> {
     ) -> Result<ManagerStatus, (RgmanagerResult, Vec<String>)> {
         let service = name.to_owned();
         let answer = match letter {
-            'e' if node.is_none() && !self.given.has('F') => self.enable_here(seen, service),
+            'e' if node.is_none() && !self.given.has('F') => self.enable_preferring_local(seen, service),
             'e' => self.wish(&AdminRequest::Enable { service, node }),
             'd' => self.wish(&AdminRequest::Disable { service }),
             's' => self.wish(&AdminRequest::Stop { service }),
@@ -286,7 +286,11 @@ impl ClusvcadmInvocation<'_, '_> {
     }
 
     /// Enables a service. An rgmanager service starts on the local node if it can run there.
-    fn enable_here(&self, seen: &ServiceSnapshot, service: String) -> Result<ManagerStatus, CallError> {
+    fn enable_preferring_local(
+        &self,
+        seen: &ServiceSnapshot,
+        service: String,
+    ) -> Result<ManagerStatus, CallError> {
         if seen.rm.named(&service).is_some_and(|all| seen.rm.service_of(all.start).tree.is_some())
             && seen.service(&service).is_some_and(|told| told.owners.is_empty())
         {

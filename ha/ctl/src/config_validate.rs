@@ -25,7 +25,7 @@ pub struct ValidatedConfig {
 }
 
 /// Parses `text` and checks it against this host's fence agents. If it is invalid, returns all of its problems.
-pub fn examine(text: &str) -> Result<ValidatedConfig, Vec<Diagnostic>> {
+pub fn validate_conf_text(text: &str) -> Result<ValidatedConfig, Vec<Diagnostic>> {
     let ha_conf::ParsedConf { conf, mut notes, mut warnings } = ha_conf::read(text)?;
     let agents = check_agents(text);
     notes.extend(agents.notes);
@@ -48,7 +48,7 @@ impl ValidatedConfig {
 pub fn run(file: Option<PathBuf>, as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let path = file.unwrap_or_else(|| t.root.join(CONFIG_PATH));
     let text = read(&path)?;
-    let examined = examine(&text);
+    let examined = validate_conf_text(&text);
     let code = match &examined {
         Err(_) => 1,
         Ok(e) if e.warnings.is_empty() => 0,
@@ -132,7 +132,7 @@ pub fn validate(args: &[String], t: &mut Terminal<'_>) -> i32 {
             return EXIT_UNUSABLE;
         }
     };
-    match examine(&text) {
+    match validate_conf_text(&text) {
         Err(problems) => {
             problems.iter().for_each(|problem| t.complain(&format!("{}: {problem}\n", path.display())));
             t.print("Configuration fails to validate\n");

@@ -29,7 +29,7 @@ fn is_elsewhere(kind: &str) -> bool {
 }
 
 /// Whether this host has no cluster member: plinthd is not running, or is not in a cluster.
-pub fn is_absent(e: &CallError) -> bool {
+pub fn is_not_in_cluster(e: &CallError) -> bool {
     match e {
         CallError::NoDaemon { source, .. } => source.kind() != ErrorKind::PermissionDenied,
         CallError::Refused(failure) => is_elsewhere(&failure.kind),
@@ -38,7 +38,7 @@ pub fn is_absent(e: &CallError) -> bool {
 }
 
 /// Explains why the cluster is unreachable, in the wording of perror(3).
-pub fn system_text(e: &CallError) -> String {
+pub fn perror_text(e: &CallError) -> String {
     match e {
         CallError::NoDaemon { source, .. } => {
             let text = source.to_string();

@@ -68,7 +68,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some("ls") => list(name, given.has('n'), t),
         Some("status") => status(t),
         Some("lockdump") => named().and_then(|name| dump(name, given.has('M'), t)),
-        Some("lockdebug") => named().and_then(|name| by_resources(name, given.has('v'), t)),
+        Some("lockdebug") => named().and_then(|name| print_by_resource(name, given.has('v'), t)),
         Some("join") => named().and_then(|name| come(name, t)),
         Some("leave") => named().and_then(|name| go(name, t)),
         Some("dump") => diary(t),
@@ -268,7 +268,7 @@ fn entry(lock: &DumpedLock, me: u32, with_process: bool) -> String {
     format!("{:08x} {held} {wanted} {place}{process}\n", number(lock))
 }
 
-fn by_resources(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (mut all, me) = (known(name, t)?, me(t)?);
     all.sort_by(|a, b| a.name.cmp(&b.name));
     let mut text = String::new();

@@ -3,7 +3,7 @@
 use ha_node::api::NodeRequest;
 use tool::Terminal;
 
-use crate::daemon_client::{is_absent, order};
+use crate::daemon_client::{is_not_in_cluster, order};
 
 const USAGE: &str = "usage:
  	fence_ack_manual <nodename>
@@ -42,7 +42,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             0
         }
         Err(e) => {
-            let why = if is_absent(&e) { "no cluster runs on this node".into() } else { e.to_string() };
+            let why =
+                if is_not_in_cluster(&e) { "no cluster runs on this node".into() } else { e.to_string() };
             t.end("fence_ack_manual", Err(why.into()))
         }
     }

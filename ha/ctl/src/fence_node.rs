@@ -8,7 +8,7 @@ use ha_node::api::{ClusterStatus, FenceDomain, FenceRecord, NodeRequest, NodeSta
 use tool::getopt::OptionSpec;
 use tool::{POLL_INTERVAL, ParsedArgs, Terminal};
 
-use crate::daemon_client::{cluster, fencing, is_absent, order};
+use crate::daemon_client::{cluster, fencing, is_not_in_cluster, order};
 
 /// How long to wait for the first fencing attempt, or for unfencing.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -52,7 +52,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn unreachable(e: &CallError) -> String {
-    if is_absent(e) { "cannot connect to cman".into() } else { e.to_string() }
+    if is_not_in_cluster(e) { "cannot connect to cman".into() } else { e.to_string() }
 }
 
 /// Finds the named node, or the local node if no name is given.

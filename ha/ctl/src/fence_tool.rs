@@ -62,7 +62,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 /// Whether this node is in the fence domain. Fails if it is not in a cluster.
 fn member(word: &str, t: &Terminal<'_>) -> Result<bool, ExitError> {
-    let failed = |e| match daemon_client::is_absent(&e) {
+    let failed = |e| match daemon_client::is_not_in_cluster(&e) {
         true => format!("{word}: can't communicate with fenced; cman_tool join comes first"),
         false => e.to_string(),
     };
@@ -97,7 +97,7 @@ fn dump(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn list(all: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let failed = |e| {
-        if daemon_client::is_absent(&e) {
+        if daemon_client::is_not_in_cluster(&e) {
             "ls: can't communicate with fenced".to_owned()
         } else {
             e.to_string()
@@ -109,7 +109,7 @@ fn list(all: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError>
     }
     let cluster = all.then(|| daemon_client::cluster(&t.root)).transpose().map_err(failed)?;
     t.print(&domain_text(&domain));
-    t.print(&cluster.map(|c| format!("all nodes\n{}", all_text(&domain, &c))).unwrap_or_default());
+    t.print(&cluster.map(|c| format!("all nodes\n{}", node_history_text(&domain, &c))).unwrap_or_default());
     t.print("\n");
     Ok(())
 }
@@ -133,7 +133,7 @@ pub fn domain_text(d: &FenceDomain) -> String {
     )
 }
 
-fn all_text(d: &FenceDomain, c: &ClusterStatus) -> String {
+fn node_history_text(d: &FenceDomain, c: &ClusterStatus) -> String {
     let mut text = String::new();
     for node in &c.nodes {
         let last = d.history.iter().rfind(|r| r.node == node.id && r.success);

@@ -48,8 +48,8 @@ pub fn ccs_tool(args: &[OsString]) -> i32 {
 
 /// Access to this host's cluster.conf, for other commands that edit it.
 pub mod conf_file {
-    pub use crate::ccs_tool::{CONFIG_PATH, lock, read, supersede};
-    pub use crate::daemon_client::is_absent;
+    pub use crate::ccs_tool::{CONFIG_PATH, lock, read, replace_with_backup};
+    pub use crate::daemon_client::is_not_in_cluster;
 }
 
 /// Runs `ccs_config_validate`, which validates a cluster.conf.

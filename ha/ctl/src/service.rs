@@ -7,7 +7,7 @@ use ha_conf::Diagnostic;
 use ha_conf::rm::{ParsedRm, Rm};
 use ha_manager::api::{
     AdminRequest, DetachRequest, ExplainReply, ExplainRequest, FailoverPhases, ManagerStatus, PreviewRequest,
-    no_node, no_service, op,
+    op, unknown_node_message, unknown_service_message,
 };
 use ha_services::{PlannerState, explain, plan};
 use serde_json::{Value, json};
@@ -89,8 +89,11 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn ask(about: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let explained = t.ask(op::EXPLAIN, about, SHORT_REQUEST_TIMEOUT).map_err(|e| {
-        let hint =
-            if crate::daemon_client::is_absent(&e) { "; `--config FILE` needs no cluster" } else { "" };
+        let hint = if crate::daemon_client::is_not_in_cluster(&e) {
+            "; `--config FILE` needs no cluster"
+        } else {
+            ""
+        };
         format!("{e}{hint}")
     })?;
     show(&explained, json!({}), as_json, t)
@@ -159,7 +162,7 @@ fn tell(
     let service = find(&rm, name)?;
     let mut state = PlannerState { stays_put: true, ..PlannerState::empty(&rm) };
     if !without.is_empty() {
-        state = after_death(&rm, &state, without)?;
+        state = simulate_node_failure(&rm, &state, without)?;
     }
     let explanation = explain(&rm, &state, service);
     let mut nodes: Vec<&String> = explanation.planned.iter().map(|spot| &spot.node).collect();
@@ -168,7 +171,7 @@ fn tell(
     for node in nodes {
         deaths.push((
             node.clone(),
-            explain(&rm, &after_death(&rm, &state, std::slice::from_ref(node))?, service),
+            explain(&rm, &simulate_node_failure(&rm, &state, std::slice::from_ref(node))?, service),
         ));
     }
     show(&ExplainReply { explanation, deaths, budget: None }, all, as_json, t)
@@ -192,9 +195,9 @@ fn show(
     if !deaths.is_empty() {
         t.print("\nIf a node died then, and the others kept quorum:\n");
     }
-    deaths
-        .iter()
-        .for_each(|(node, then)| t.print(&format!("  without {node} it would run {}\n", then.whereabouts())));
+    deaths.iter().for_each(|(node, then)| {
+        t.print(&format!("  without {node} it would run {}\n", then.location_text()))
+    });
     if let Some(FailoverPhases { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
         let steps = [detect_ms, agree_ms, delay_ms, fence_ms.unwrap_or_default(), start_ms];
         let sum = steps.into_iter().fold(0, u64::saturating_add);
@@ -211,11 +214,11 @@ fn show(
 }
 
 /// Simulates carrying out the plan for `state`, followed by the failure of `nodes`.
-fn after_death(rm: &Rm, state: &PlannerState, nodes: &[String]) -> Result<PlannerState, ExitError> {
+fn simulate_node_failure(rm: &Rm, state: &PlannerState, nodes: &[String]) -> Result<PlannerState, ExitError> {
     let mut after = state.clone();
     after.carry_out(&plan(rm, state));
     for name in nodes {
-        let host = rm.host(name).ok_or_else(|| no_node(rm, name))?;
+        let host = rm.host(name).ok_or_else(|| unknown_node_message(rm, name))?;
         after.lost(rm.hosts[host].id);
     }
     Ok(after)
@@ -242,5 +245,5 @@ pub fn services(path: &Path, as_json: bool, t: &mut Terminal<'_>) -> Result<(Rm,
 /// The index of the service that is named `name` or contains a resource of that name.
 pub fn find(rm: &Rm, name: &str) -> Result<usize, ExitError> {
     let service = rm.named(name).map(|resources| rm.resources[resources.start].service);
-    service.ok_or_else(|| no_service(rm, name).into())
+    service.ok_or_else(|| unknown_service_message(rm, name).into())
 }

@@ -39,7 +39,7 @@ impl World {
             world.members(&all, vec![life(node)], Vec::new());
             if node != FAULTY_NODE {
                 let machine = &mut world.machines[all.len() - 1];
-                machine.handle_news(NOW, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
+                machine.handle_group_event(NOW, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
                 machine.handle_lease(NOW, Mono::NEVER);
             }
             world.carry();
@@ -63,12 +63,12 @@ impl World {
         self.place += 1;
         let (all, feared) = (all.to_vec(), left.iter().map(|id| life(*id)).collect());
         let news = GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared });
-        self.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &news));
+        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &news));
     }
 
     fn hear(&mut self, from: NodeId, bytes: Vec<u8>) {
         let news = GroupEvent::Message { from, bytes: bytes.into() };
-        self.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &news));
+        self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &news));
         self.carry();
     }
 
@@ -85,10 +85,10 @@ impl World {
                         assert_eq!(to.handle_frame(NOW, me, &frame), Ok(()), "an honest frame");
                     }
                 }
-                while let Some(word) = self.machines[n].poll_word() {
+                while let Some(word) = self.machines[n].poll_broadcast() {
                     (moved, outputs) = (true, outputs + 1);
                     let news = GroupEvent::Message { from: me, bytes: word.into() };
-                    self.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &news));
+                    self.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &news));
                 }
                 self.events.extend(std::iter::from_fn(|| self.machines[n].poll_event()));
                 assert!(outputs < OUTPUTS_MAX, "it never ends to answer");
@@ -108,13 +108,16 @@ pub fn fuzz(input: &[u8]) {
         rest = next;
         match to % 4 {
             3 => world.hear(FAULTY_NODE, [&[wire::VERSION], said].concat()),
-            2 => world.machines.iter_mut().for_each(|machine| machine.handle_end(NOW, FAULTY_NODE)),
+            2 => world
+                .machines
+                .iter_mut()
+                .for_each(|machine| machine.handle_connection_closed(NOW, FAULTY_NODE)),
             n => {
                 let machine = &mut world.machines[usize::from(n)];
                 let mut frame = wire::head(1, machine.epoch());
                 frame.extend(said);
                 if machine.handle_frame(NOW, FAULTY_NODE, &frame).is_err() {
-                    machine.handle_end(NOW, FAULTY_NODE);
+                    machine.handle_connection_closed(NOW, FAULTY_NODE);
                 }
             }
         }
@@ -127,7 +130,7 @@ pub fn fuzz(input: &[u8]) {
     }
     world.members(&CORRECT_NODES, Vec::new(), vec![FAULTY_NODE]);
     let harmless = GroupEvent::Harmless(life(FAULTY_NODE));
-    world.machines.iter_mut().for_each(|machine| machine.handle_news(NOW, &harmless));
+    world.machines.iter_mut().for_each(|machine| machine.handle_group_event(NOW, &harmless));
     world.carry();
     let late = NOW + Duration::from_secs(1);
     world.machines.iter_mut().for_each(|machine| machine.tick(late));

@@ -70,7 +70,7 @@
 //!
 //! The engine passes in group events, each extension of the lease, and frames. After each call, it polls for frames, group
 //! messages and events. All requests made until then are sent as one batch. Connections between members deliver frames in order.
-//! When a connection ends, the engine calls [`Lockspace::handle_end`] before it sends or receives anything on the next one, and
+//! When a connection ends, the engine calls [`Lockspace::handle_connection_closed`] before it sends or receives anything on the next one, and
 //! the two nodes report their locks to each other again.
 
 mod core;

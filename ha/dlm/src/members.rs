@@ -171,7 +171,7 @@ impl MemberTable {
     }
 
     /// The current members that know the shards' masters, sorted by node ID.
-    pub fn knowing(&self) -> Vec<NodeId> {
+    pub fn synced_members(&self) -> Vec<NodeId> {
         let mut all: Vec<NodeId> =
             self.iter().filter(|(_, m)| m.knows && !m.is_lost).map(|(_, m)| m.node).collect();
         all.sort();
@@ -180,7 +180,7 @@ impl MemberTable {
 
     /// The members of `knowing` that may become masters: those that are not leaving, unless all are.
     pub fn lasting(&self) -> Vec<NodeId> {
-        let mut all = self.knowing();
+        let mut all = self.synced_members();
         let leaves = |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.is_lost && m.leaves);
         if !all.iter().all(leaves) {
             all.retain(|id| !leaves(id));

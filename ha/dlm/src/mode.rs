@@ -68,7 +68,7 @@ impl Mode {
     }
 
     /// The effect on the value block of a change from `held` to `wanted`. `held` is `None` for a new lock.
-    pub const fn value_use(held: Option<Mode>, wanted: Mode) -> ValueBlockEffect {
+    pub const fn value_block_effect(held: Option<Mode>, wanted: Mode) -> ValueBlockEffect {
         match held {
             Some(Ex) => ValueBlockEffect::Write,
             Some(Pw) if !matches!(wanted, Ex) => ValueBlockEffect::Write,
@@ -162,7 +162,7 @@ impl Flags {
     }
 
     /// The alternate mode that these flags accept instead of `wanted`.
-    pub(crate) fn other_mode(self, wanted: Mode) -> Option<Mode> {
+    pub(crate) fn alternate_mode(self, wanted: Mode) -> Option<Mode> {
         if self.has(Flags::ALTPR) && wanted != Pr {
             Some(Pr)
         } else if self.has(Flags::ALTCW) && wanted != Cw {
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn value_block_rules_match_vms() {
         let row = |held: Option<Mode>| {
-            let letter = |wanted| match Mode::value_use(held, wanted) {
+            let letter = |wanted| match Mode::value_block_effect(held, wanted) {
                 ValueBlockEffect::Read => 'r',
                 ValueBlockEffect::Write => 'w',
                 ValueBlockEffect::Nothing => '-',

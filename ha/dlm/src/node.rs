@@ -92,10 +92,10 @@ impl Dlm {
     }
 
     /// Handles an event of a lockspace's group.
-    pub fn handle_news(&mut self, now: Mono, group: &str, news: &GroupEvent) {
+    pub fn handle_group_event(&mut self, now: Mono, group: &str, news: &GroupEvent) {
         let mut all = self.all.values_mut();
         if let Some((_, machine)) = all.find(|(name, _)| group.strip_prefix(GROUP_PREFIX) == Some(name)) {
-            machine.handle_news(now, news);
+            machine.handle_group_event(now, news);
         }
     }
 
@@ -106,19 +106,19 @@ impl Dlm {
 
     /// Handles the next frame from a member. After an error, the caller must close the connection to that member.
     pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), FrameError> {
-        let (id, _) = wire::read_head(frame)?;
+        let (id, _) = wire::peek_frame_header(frame)?;
         // A frame for a lockspace that this node has left needs no reply.
         self.all.get_mut(&id).map_or(Ok(()), |(_, machine)| machine.handle_frame(now, from, frame))
     }
 
     /// Whether more frames from a node can be accepted. While this is false, its connection is not read.
-    pub fn takes_frames(&self, from: NodeId) -> bool {
-        self.all.values().all(|(_, machine)| machine.takes_frames(from))
+    pub fn can_accept_frames(&self, from: NodeId) -> bool {
+        self.all.values().all(|(_, machine)| machine.can_accept_frames(from))
     }
 
     /// Handles the end of the connection to a node.
-    pub fn handle_end(&mut self, now: Mono, peer: NodeId) {
-        self.all.values_mut().for_each(|(_, machine)| machine.handle_end(now, peer));
+    pub fn handle_connection_closed(&mut self, now: Mono, peer: NodeId) {
+        self.all.values_mut().for_each(|(_, machine)| machine.handle_connection_closed(now, peer));
     }
 
     /// When to call [`Dlm::tick`].
@@ -137,8 +137,8 @@ impl Dlm {
     }
 
     /// The next message to broadcast, with its group.
-    pub fn poll_word(&mut self) -> Option<(String, Vec<u8>)> {
-        self.all.values_mut().find_map(|(name, machine)| Some((group_name(name), machine.poll_word()?)))
+    pub fn poll_broadcast(&mut self) -> Option<(String, Vec<u8>)> {
+        self.all.values_mut().find_map(|(name, machine)| Some((group_name(name), machine.poll_broadcast()?)))
     }
 
     /// The next event for users, with its lockspace.
@@ -177,8 +177,8 @@ mod tests {
                 joined: vec![life.clone()],
                 ..GroupMembers::default()
             };
-            dlm.handle_news(NOW, &group_name("a"), &GroupEvent::Members(members));
-            dlm.handle_news(
+            dlm.handle_group_event(NOW, &group_name("a"), &GroupEvent::Members(members));
+            dlm.handle_group_event(
                 NOW,
                 &group_name("a"),
                 &GroupEvent::Active { life: life.clone(), epoch: Epoch(1) },
@@ -206,12 +206,12 @@ mod tests {
             assert_eq!(dlm.join(name, 0), Err(LockspaceJoinError::Joined(name.into())));
             let (place, all, joined) = (1, vec![NodeId(1)], vec![life.clone()]);
             let members = GroupMembers { place, all, joined, ..GroupMembers::default() };
-            dlm.handle_news(NOW, &group_name(name), &GroupEvent::Members(members));
+            dlm.handle_group_event(NOW, &group_name(name), &GroupEvent::Members(members));
             assert_eq!(dlm.poll_event(), Some((name, LockEvent::Joined)));
         }
         let active = GroupEvent::Active { life, epoch: Epoch(1) };
-        dlm.handle_news(NOW, &group_name("a"), &active);
-        dlm.handle_news(NOW, &group_name("b"), &active);
+        dlm.handle_group_event(NOW, &group_name("a"), &active);
+        dlm.handle_group_event(NOW, &group_name("b"), &active);
         dlm.handle_lease(NOW, Mono::NEVER);
         let request = LockRequest { name: b"r", mode: Mode::Ex, flags: Flags::NOQUEUE, pid: 1, token: 1 };
         let mut ask = |name| match dlm.lockspace(name).map(|space| space.lock(NOW, &request)) {

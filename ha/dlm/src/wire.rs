@@ -314,7 +314,7 @@ pub fn append(frame: &mut Vec<u8>, message: &Message<'_>) {
 }
 
 /// The lockspace ID and the epoch of a frame.
-pub fn read_head(frame: &[u8]) -> Result<(u32, u64), FrameError> {
+pub fn peek_frame_header(frame: &[u8]) -> Result<(u32, u64), FrameError> {
     let length = FrameError::Length(frame.len());
     if frame.len() > FRAME_BYTES_MAX {
         return Err(length);
@@ -330,7 +330,7 @@ pub fn read_head(frame: &[u8]) -> Result<(u32, u64), FrameError> {
 
 /// The epoch of a frame.
 pub fn epoch(frame: &[u8]) -> Result<u64, FrameError> {
-    read_head(frame).map(|(_, epoch)| epoch)
+    peek_frame_header(frame).map(|(_, epoch)| epoch)
 }
 
 /// The messages of a frame, in order.
@@ -387,7 +387,7 @@ mod tests {
     fn messages_round_trip() {
         let mut frame = head(9, 7);
         some().iter().for_each(|message| append(&mut frame, message));
-        assert_eq!(read_head(&frame), Ok((9, 7)));
+        assert_eq!(peek_frame_header(&frame), Ok((9, 7)));
         assert_eq!(messages(&frame).collect::<Result<Vec<_>, _>>(), Ok(some()));
     }
 

@@ -59,7 +59,7 @@ impl ConfFiles {
             write_durably(Path::new(&old), &before, FILE_MODE)?;
         }
         write_durably(&self.conf, text.as_bytes(), FILE_MODE)?;
-        super::fence_agents::look_over(text);
+        super::fence_agents::log_unusable_devices(text);
         Ok(())
     }
 

@@ -288,7 +288,7 @@ impl Driver {
         while let Some(datagram) = self.node.poll_datagram(cx) {
             self.sockets.send(datagram.path, datagram.to, &datagram.bytes);
         }
-        self.tell_device(cx);
+        self.update_quorum_device(cx);
         self.groups.renew(self.node.acts_until());
     }
 
@@ -300,7 +300,7 @@ impl Driver {
     }
 
     /// Replaces the quorum device if its configuration has changed, and reports this node's partition to it.
-    fn tell_device(&mut self, cx: &mut Cx<'_>) {
+    fn update_quorum_device(&mut self, cx: &mut Cx<'_>) {
         if self.node.conf().quorumd != self.settings {
             if let Some(device) = self.device.take() {
                 self.node.set_device(cx, None);
@@ -421,7 +421,7 @@ impl Driver {
                     result => driver.node.device_done(cx, id, result),
                 }
                 // The node may have rejoined since it made the request.
-                if refused && driver.node.life().is_within(&by) {
+                if refused && driver.node.life().is_covered_by(&by) {
                     driver.node.refused(cx);
                 }
             }));

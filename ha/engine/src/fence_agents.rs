@@ -58,7 +58,11 @@ pub(super) fn check_external(run: &FenceRun) -> Result<(), String> {
 ///
 /// # Errors
 /// The agent is missing, or the metadata query did not finish.
-fn stays_off(run: &FenceRun, name: &str, declared: Option<FenceKind>) -> Result<Option<String>, String> {
+fn reason_to_skip_on(
+    run: &FenceRun,
+    name: &str,
+    declared: Option<FenceKind>,
+) -> Result<Option<String>, String> {
     if run.verb != DeviceAction::On || run.node == run.by.node {
         return Ok(None);
     }
@@ -81,7 +85,7 @@ fn stays_off(run: &FenceRun, name: &str, declared: Option<FenceKind>) -> Result<
 
 /// Fails if the victim must be powered off but this agent only cuts it off. The victim might still be running services that its
 /// peer in a two-node cluster would start. An agent without metadata is trusted unless cluster.conf declares it a fabric agent.
-fn only_cuts_off(run: &FenceRun, name: &str, declared: Option<FenceKind>) -> Result<(), String> {
+fn ensure_agent_powers_off(run: &FenceRun, name: &str, declared: Option<FenceKind>) -> Result<(), String> {
     if !run.power || !matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
         return Ok(());
     }
@@ -106,11 +110,11 @@ pub(super) fn run(
     declared: Option<FenceKind>,
     claimed: &ClaimedDisks,
 ) -> Result<(), String> {
-    if let Some(why) = stays_off(run, name, declared)? {
+    if let Some(why) = reason_to_skip_on(run, name, declared)? {
         tracing::info!("{}: {why}", run.device);
         return Ok(());
     }
-    only_cuts_off(run, name, declared)?;
+    ensure_agent_powers_off(run, name, declared)?;
     let path = program(run.parameters.get("agent").map_or("", String::as_str))?;
     if agent_name(&run.parameters) != SCSI_AGENT {
         return invoke(&path, run, name, None, run.limit);
@@ -164,7 +168,7 @@ fn invoke(path: &Path, run: &FenceRun, name: &str, key: Option<u64>, limit: Dura
         FenceOutcome::Off if run.verb == DeviceAction::Status => Ok(()),
         FenceOutcome::Off | FenceOutcome::Failed => {
             let code = code.map_or_else(|| "was killed".to_owned(), |c| format!("ended with {c}"));
-            let said = last_words(&ended);
+            let said = output_tail(&ended);
             let said = if said.is_empty() { ", without a word".to_owned() } else { format!(": {said}") };
             Err(format!("{} {code}{said}", path.display()))
         }
@@ -178,7 +182,7 @@ fn execute(path: &Path, arguments: &[&str], text: &str, limit: Duration) -> Resu
     program.run().map_err(|e| e.to_string())
 }
 
-fn last_words(ended: &ProgramOutput) -> String {
+fn output_tail(ended: &ProgramOutput) -> String {
     plain(&ended.last(REPORTED_BYTES_MAX))
 }
 
@@ -200,7 +204,7 @@ fn know(parameters: &Parameters, limit: Duration) -> AgentProbe {
 /// completion.
 fn ask(parameters: &Parameters, limit: Duration) -> Result<AgentProbe, String> {
     let agent = parameters.get("agent").map_or("", String::as_str);
-    if let Some(metadata) = FenceAgentMetadata::of_built_in(agent) {
+    if let Some(metadata) = FenceAgentMetadata::built_in_metadata(agent) {
         return Ok(AgentProbe::Told(metadata));
     }
     let path = match program(agent) {
@@ -262,7 +266,7 @@ pub fn check_agents(text: &str) -> AgentFindings {
 }
 
 /// Logs the fence devices in a cluster.conf that can never work. The agents are queried on a separate thread.
-pub(super) fn look_over(text: &str) {
+pub(super) fn log_unusable_devices(text: &str) {
     let text = text.to_owned();
     let body = move || {
         let warnings = ha_conf::read(&text).map(|r| r.warnings).unwrap_or_default();
@@ -292,7 +296,7 @@ mod tests {
     impl Agents {
         fn script(&self, text: &str, limit: Duration) -> Result<(Option<i32>, String), String> {
             let done = execute(&self.0.program("agent", text), &[], "port=7\naction=off\n", limit);
-            done.map(|ended| (ended.status.code(), last_words(&ended)))
+            done.map(|ended| (ended.status.code(), output_tail(&ended)))
         }
 
         /// Probes an agent that is configured by its path.
@@ -346,19 +350,19 @@ mod tests {
         assert_eq!(by_declaration(&port("")), [false, true, false], "metadata without actions");
         assert!(turns_on(&port(off), 3, fabric), "a node unfences itself");
         // In a two-node cluster, a node that starts alone must know that its peer is powered off.
-        let turned_off = |actions: &str, power: bool| {
+        let record_powered_off = |actions: &str, power: bool| {
             let text = port(actions).replace("exit 7", "exit 0");
             let path = folder.0.program("fence_port", &text).display().to_string();
             let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
             run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", None, &ClaimedDisks::default())
         };
-        let why = turned_off(off, true).unwrap_err();
+        let why = record_powered_off(off, true).unwrap_err();
         assert_eq!(
             why,
             "fence_port only cuts web3 off, which may run: make sure that it is off, then say so: fence_ack_manual web3"
         );
-        assert_eq!(turned_off(off, false), Ok(()));
-        assert_eq!(turned_off(&format!("{off}{reboot}"), true), Ok(()));
+        assert_eq!(record_powered_off(off, false), Ok(()));
+        assert_eq!(record_powered_off(&format!("{off}{reboot}"), true), Ok(()));
         let check =
             |text: &str| check_power_switch(&folder.0.program("fence_port", text).display().to_string());
         assert_eq!(check(&port(&format!("{off}{reboot}"))), Ok(()));

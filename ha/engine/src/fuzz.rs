@@ -120,7 +120,7 @@ fn read<T: Serialize + DeserializeOwned + PartialEq + Debug>(body: &Value) -> Op
 
 /// Sends each JSON line of `input`, as every request type that it matches, to the first node of a one- or two-node cluster.
 /// Nothing may panic, and the node must stay in its view.
-pub fn fuzz_questions(input: &[u8]) {
+pub fn fuzz_api_requests(input: &[u8]) {
     let questions: Vec<Value> =
         input.split(|&b| b == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect();
     if questions.is_empty() {
@@ -167,7 +167,7 @@ mod tests {
         fuzz_state(state(7).as_bytes());
         fuzz_state(state(u64::MAX).as_bytes());
         for body in [r#"{"votes":1}"#, r#"{"votes":0}"#, r#"{"node":"web1"}"#, r#"{"node":"web2"} "#, "9"] {
-            fuzz_questions(body.as_bytes());
+            fuzz_api_requests(body.as_bytes());
         }
     }
 }

@@ -49,7 +49,7 @@ use block::Registry;
 
 pub use fence_agents::{AgentFindings, check_agents, check_power_switch, describe_agent};
 #[cfg(feature = "fuzzing")]
-pub use fuzz::{fuzz_questions, fuzz_state};
+pub use fuzz::{fuzz_api_requests, fuzz_state};
 pub use group::Group;
 pub use liveness::NodeProblem;
 pub use node_addresses::AddressProblem;
@@ -58,7 +58,7 @@ pub use resolver::find as addresses_of;
 pub use scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
 pub use scsi_program::is_aptpl_off;
 pub use setup::{
-    CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, configured, is_configured, read_key, warn_of_readers,
+    CONF_PATH, KEY_PATH, NODE_NAME_PATH, SetupError, configured, is_configured, read_key, warn_if_key_exposed,
 };
 
 use driver::Inbox;
@@ -248,7 +248,7 @@ impl Engine {
         loop {
             match told.recv_timeout(DRILL_PROGRESS_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) if Instant::now() < until => {
-                    if let Some(now) = self.ask(limit, |node, _, _| node.drilling())? {
+                    if let Some(now) = self.ask(limit, |node, _, _| node.drill_progress())? {
                         progress(now);
                     }
                 }

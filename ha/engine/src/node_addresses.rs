@@ -87,14 +87,14 @@ impl NodeAddresses {
             places.addresses.insert(node.id, addresses);
         }
         if let Some(me) = me {
-            places.look_outside(conf, me, facing);
+            places.replace_loopback_address(conf, me, facing);
         }
         places
     }
 
     /// Replaces this node's loopback address with the address that faces the other nodes. Debian's installer maps the host name
     /// to 127.0.1.1, which can neither reach other hosts nor be reached by them.
-    fn look_outside(
+    fn replace_loopback_address(
         &mut self,
         conf: &ClusterConf,
         me: NodeId,
@@ -130,12 +130,12 @@ impl NodeAddresses {
     }
 
     /// Returns the reason why this node cannot listen at the address that the others expect.
-    pub fn own_problem(&self, me: NodeId) -> Option<&AddressProblem> {
+    pub fn local_address_error(&self, me: NodeId) -> Option<&AddressProblem> {
         self.problems.iter().find(|p| p.node() == me)
     }
 
     /// Returns the node whose addresses are all local to this host, if there is exactly one.
-    pub fn only_here(&self) -> Option<NodeId> {
+    pub fn sole_local_node(&self) -> Option<NodeId> {
         let ours = |a: &SocketAddr| UdpSocket::bind(SocketAddr::new(a.ip(), 0)).is_ok();
         let mut here = self.addresses.iter().filter(|(_, all)| !all.is_empty() && all.iter().all(ours));
         here.next().filter(|_| here.next().is_none()).map(|(&id, _)| id)
@@ -170,7 +170,7 @@ mod tests {
 
     fn places(conf: &ClusterConf, facing: &str) -> NodeAddresses {
         let mut places = NodeAddresses::find(conf, None);
-        places.look_outside(conf, NodeId(1), |_| Some(ip(facing)));
+        places.replace_loopback_address(conf, NodeId(1), |_| Some(ip(facing)));
         places
     }
 
@@ -181,7 +181,7 @@ mod tests {
         assert_eq!((found.addresses[&NodeId(1)][0].ip(), found.problems.len()), (ip("192.168.7.1"), 0));
         for no_use in ["192.168.7.2", "127.0.0.1"] {
             let found = places(&conf, no_use);
-            let told = found.own_problem(NodeId(1)).unwrap().to_string();
+            let told = found.local_address_error(NodeId(1)).unwrap().to_string();
             assert!(found.addresses[&NodeId(1)].is_empty() && told.contains("127.0.1.1"), "{told}");
         }
     }
@@ -189,7 +189,9 @@ mod tests {
     #[test]
     fn loopback_peer_is_reported_unless_all_nodes_are_local() {
         let found = places(&conf(&["192.168.7.1", "127.0.1.1"]), "192.168.7.1");
-        assert!(found.own_problem(NodeId(1)).is_none() && found.own_problem(NodeId(2)).is_some());
+        assert!(
+            found.local_address_error(NodeId(1)).is_none() && found.local_address_error(NodeId(2)).is_some()
+        );
         let all = ["127.0.0.1", "127.0.0.2"];
         assert!(places(&conf(&all), "127.0.0.1").problems.is_empty(), "a cluster on one machine");
     }

@@ -241,7 +241,7 @@ impl QdiskWorker {
 
     fn score(&mut self) {
         let score = if self.gives_way { 0 } else { self.heuristics.score() };
-        self.with(|disk, cx| disk.scored(cx, score));
+        self.with(|disk, cx| disk.set_heuristic_score(cx, score));
     }
 
     /// Whether a stop was requested, and either the disk records it or there is no disk.
@@ -359,11 +359,11 @@ impl QdiskWorker {
     fn obey(&mut self, output: QdiskOutput) {
         match output {
             // To the other nodes, an unhealthy node looks like one that has lost the disk.
-            QdiskOutput::Read { offset, bytes } => match self.suspension() {
+            QdiskOutput::Read { offset, bytes } => match self.heartbeat_suspend_reason() {
                 Some(why) => self.with(|disk, cx| disk.read_done(cx, Err(why))),
                 None => self.order(QdiskIoRequest::Read { offset, bytes }),
             },
-            QdiskOutput::Write { offset, data } => match self.suspension() {
+            QdiskOutput::Write { offset, data } => match self.heartbeat_suspend_reason() {
                 Some(why) => self.with(|disk, cx| disk.write_done(cx, Err(why))),
                 None => self.order(QdiskIoRequest::Write { offset, data }),
             },
@@ -403,16 +403,17 @@ impl QdiskWorker {
     }
 
     /// Returns the reason why this node must not write its heartbeat, if there is one.
-    fn suspension(&self) -> Option<String> {
+    fn heartbeat_suspend_reason(&self) -> Option<String> {
         self.liveness.problem().map(|problem| format!("this node has suspended its heartbeat: {problem}"))
     }
 
     fn find_absent_members(&mut self) {
         let now = clock::now();
         let status = self.disk.as_ref().map(|disk| disk.status(cx())).filter(|status| status.online);
-        let is_absent = |id: &NodeId| status.as_ref().is_some_and(|status| !status.nodes.contains(id));
+        let is_not_in_cluster =
+            |id: &NodeId| status.as_ref().is_some_and(|status| !status.nodes.contains(id));
         let since = |id: NodeId| (id, self.absent_since.get(&id).copied().unwrap_or(now));
-        self.absent_since = self.side.members.keys().copied().filter(is_absent).map(since).collect();
+        self.absent_since = self.side.members.keys().copied().filter(is_not_in_cluster).map(since).collect();
         // A new member has to find the disk, and write `tko_up` times before it counts.
         let Quorumd { interval, tko, tko_up, .. } = self.settings;
         let grace = Duration::from_secs(interval.max(1).into()) * tko.max(tko_up).saturating_add(2);

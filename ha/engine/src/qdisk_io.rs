@@ -163,7 +163,7 @@ impl QdiskIoWorker {
             (Some(device), None) => self.place(device),
             (_, Some(label)) => {
                 let label = label.clone();
-                self.labelled(&label).ok_or_else(|| format!("no device has the label {label:?}"))?
+                self.find_by_label(&label).ok_or_else(|| format!("no device has the label {label:?}"))?
             }
             (None, None) => return Err("cluster.conf names neither a device nor a label".into()),
         };
@@ -198,7 +198,7 @@ impl QdiskIoWorker {
     }
 
     /// Searches all devices for the label, as `mkqdisk -L` does.
-    fn labelled(&mut self, label: &str) -> Option<DiskLocation> {
+    fn find_by_label(&mut self, label: &str) -> Option<DiskLocation> {
         let names = self.registry.names();
         let paths = block_devices(&self.root).into_iter();
         let paths = paths.filter(|p| !names.iter().any(|name| *name == p.display().to_string()));

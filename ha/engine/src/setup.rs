@@ -109,16 +109,16 @@ impl NodeSettings {
         let record = root.join(RECORD_PATH);
         let record = ConfFiles::read_record(&record).map_err(SetupError::State)?;
         let key = read_key(root)?;
-        warn_of_readers(&root.join(KEY_PATH));
-        let me = who_am_i(root, &conf)?;
+        warn_if_key_exposed(&root.join(KEY_PATH));
+        let me = identify_local_node(root, &conf)?;
         let file = StoredConf { text, record };
         Ok(NodeSettings { root: root.clone(), conf, file, key, me, store: None })
     }
 
     /// Rereads cluster.conf and identifies the local node again.
-    pub fn read_again(&mut self) -> Result<(), SetupError> {
+    pub fn reload_cluster_conf(&mut self) -> Result<(), SetupError> {
         (self.file.text, self.conf) = read_configuration(&self.root)?;
-        self.me = who_am_i(&self.root, &self.conf)?;
+        self.me = identify_local_node(&self.root, &self.conf)?;
         Ok(())
     }
 
@@ -145,11 +145,11 @@ impl NodeSettings {
                 let places = NodeAddresses::find(&self.conf, None);
                 let unknown =
                     || places.problems.first().cloned().map_or(SetupError::WhoAmI, SetupError::from);
-                places.only_here().ok_or_else(unknown)?
+                places.sole_local_node().ok_or_else(unknown)?
             }
         };
         let places = NodeAddresses::find(&self.conf, Some(me));
-        if let Some(problem) = places.own_problem(me) {
+        if let Some(problem) = places.local_address_error(me) {
             return Err(problem.clone().into());
         }
         let bind = |&a: &std::net::SocketAddr| {
@@ -160,7 +160,7 @@ impl NodeSettings {
         let sockets = own.iter().map(bind).collect::<Result<_, _>>()?;
         self.begin()?;
         let Some(store) = self.store.take() else { return Err(SetupError::WhoAmI) };
-        super::fence_agents::look_over(&self.file.text);
+        super::fence_agents::log_unusable_devices(&self.file.text);
         let files = ConfFiles { conf: self.root.join(CONF_PATH), record: self.root.join(RECORD_PATH), me };
         let config = NodeConfig {
             me,
@@ -202,7 +202,7 @@ pub fn read_key(root: &Root) -> Result<ClusterKey, SetupError> {
 }
 
 /// Warns if other users can access the key, because anyone who has it can act as a node.
-pub fn warn_of_readers(key: &Path) {
+pub fn warn_if_key_exposed(key: &Path) {
     if std::fs::metadata(key).is_ok_and(|m| m.permissions().mode() & 0o077 != 0) {
         let path = key.display();
         tracing::warn!("{path}: others than its owner may read this key; `chmod 600 {path}` ends that");
@@ -211,7 +211,7 @@ pub fn warn_of_readers(key: &Path) {
 
 /// Identifies the local node by the node name file, or else by host name as cman does. After `None`, the addresses may still
 /// identify it.
-fn who_am_i(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>, SetupError> {
+fn identify_local_node(root: &Root, conf: &ClusterConf) -> Result<Option<NodeId>, SetupError> {
     let path = root.join(NODE_NAME_PATH);
     match std::fs::read_to_string(&path) {
         Ok(name) => {

@@ -124,7 +124,7 @@ impl StartProgress {
                 if !self.goes_on(why) {
                     return None;
                 }
-                trouble = settings.read_again().err();
+                trouble = settings.reload_cluster_conf().err();
             }
         }
     }

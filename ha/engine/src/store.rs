@@ -7,7 +7,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base::{Epoch, Incarnation};
-use ha_node::{ARBITER_STATE_FORMAT, LastPeerState, PersistedMembership, StartupRecord, is_knowledge};
+use ha_node::{
+    ARBITER_STATE_FORMAT, LastPeerState, PersistedMembership, StartupRecord, is_valid_arbiter_state,
+};
 use health::{FailureScope, Probe, ProbeSubject};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -85,7 +87,8 @@ pub(crate) fn read(bytes: &[u8]) -> io::Result<(u64, PersistedMembership, Startu
         let (knowledge, views) =
             (knowledge.open(ARBITER_STATE_FORMAT)?, views.open(ha_membership::VIEWS_FORMAT)?);
         let stored = PersistedMembership { epoch: Epoch(epoch), knowledge, views };
-        let whole = incarnation < INCARNATION_MAX && stored.is_whole() && is_knowledge(&stored.knowledge);
+        let whole =
+            incarnation < INCARNATION_MAX && stored.is_whole() && is_valid_arbiter_state(&stored.knowledge);
         whole
             .then_some((incarnation + 1, stored, mark))
             .ok_or_else(|| state::DecodeError::Content("no node writes that".into()))

@@ -53,7 +53,7 @@ impl Fence {
     }
 
     /// Repeats the reports about other nodes, for a node that is joining.
-    pub(crate) fn repeat_disks(&mut self) {
+    pub(crate) fn resend_disk_reports(&mut self) {
         for (node, disks) in self.other_disks() {
             self.say(FenceBroadcast::Disks { node, disks });
         }

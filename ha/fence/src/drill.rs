@@ -41,12 +41,12 @@ impl Fence {
     }
 
     /// Returns the numbers of finished and total checks, if a drill is running.
-    pub fn drilling(&self) -> Option<(usize, usize)> {
+    pub fn drill_progress(&self) -> Option<(usize, usize)> {
         self.drill.as_ref().map(|d| (d.found.len(), d.found.len() + d.asked.len() + d.waiting.len()))
     }
 
     /// Starts the checks whose device is idle, because a power switch accepts only one session at a time.
-    pub(crate) fn go_on_drilling(&mut self, cx: Cx) {
+    pub(crate) fn advance_drill(&mut self, cx: Cx) {
         let Some(mut drill) = self.drill.take() else { return };
         let late = drill.asked.iter().filter(|(_, a)| a.since + a.limit <= cx.now);
         for (id, limit) in late.map(|(&id, a)| (id, a.limit)).collect::<Vec<_>>() {
@@ -90,7 +90,7 @@ impl Fence {
         }
     }
 
-    pub(crate) fn drilled(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
+    pub(crate) fn drill_check_done(&mut self, cx: Cx, id: u64, result: Result<(), String>) {
         if let Some(drill) = &mut self.drill {
             drill.end(cx, id, result);
         }

@@ -103,10 +103,11 @@ impl Fence {
             (shared.members.clone(), shared.victims.clone(), shared.asleep.clone());
         let me = self.me;
         let own = |v: &FenceVictim| v.carrier == Some(me);
-        let left =
-            |node: &NodeId, job: &FenceJob| !victims.contains_key(node) && !job.unfences && job.is_touching();
+        let left = |node: &NodeId, job: &FenceJob| {
+            !victims.contains_key(node) && !job.unfences && job.is_method_in_progress()
+        };
         let left: Vec<NodeId> = self.jobs.iter().filter(|(n, job)| left(n, job)).map(|(&n, _)| n).collect();
-        left.into_iter().for_each(|node| self.keep_late(node));
+        left.into_iter().for_each(|node| self.track_abandoned_request(node));
         let wakes = |node: &NodeId| asleep.get(node).is_some_and(|a| a.carrier == me);
         let unfences =
             members.get(&me).filter(|known| !victims.contains_key(&me) && self.needs_unfencing(known));
@@ -115,20 +116,20 @@ impl Fence {
             let wanted = match victims.get(node) {
                 _ if job.unfences => unfences.is_some_and(|known| Some(known.life) == job.life),
                 Some(v) if own(v) && job.proven => !job.undone && v.life <= job.life,
-                Some(v) if own(v) => job.is_touching() || job.back == v.back,
+                Some(v) if own(v) => job.is_method_in_progress() || job.back == v.back,
                 Some(_) => false,
                 // Only the steps that power the node on again remain.
-                None if !job.proven && job.is_touching() => job.undo(cx.now),
+                None if !job.proven && job.is_method_in_progress() => job.undo(cx.now),
                 None => job.proven,
             };
             let told = !victims.contains_key(node) && !wakes(node);
             let stays = wanted && !(job.stage == JobStage::Over && told);
-            off.extend(job.leaves_off().filter(|_| !stays).map(|method| (*node, method)));
+            off.extend(job.power_restore_method().filter(|_| !stays).map(|method| (*node, method)));
             stays
         });
         for (&node, victim) in victims.iter().filter(|(_, v)| own(v)) {
             if !self.jobs.contains_key(&node) && !self.is_proven(node) {
-                self.take_on(cx, node, victim, 0);
+                self.start_fence_job(cx, node, victim, 0);
             }
         }
         for (&node, left) in asleep.iter().filter(|(node, _)| wakes(node)) {
@@ -136,7 +137,7 @@ impl Fence {
                 self.wake(cx, node, &left.method);
             }
         }
-        self.mind_off(cx);
+        self.report_left_powered_off(cx);
         // A node does not start using storage while it is only running a fence race.
         if let Some(known) = unfences.filter(|known| known.synced && !self.is_in_race()) {
             self.unfence(cx, known.life);
@@ -145,7 +146,7 @@ impl Fence {
 
     /// Reports the nodes that this node powered off and that nobody is powering on again. The victim may have been fenced in the
     /// end by a method that does not control power.
-    fn mind_off(&mut self, cx: Cx) {
+    fn report_left_powered_off(&mut self, cx: Cx) {
         let Some(shared) = &self.shared else { return };
         let busy = |node: &NodeId| {
             shared.victims.contains_key(node)
@@ -160,7 +161,7 @@ impl Fence {
         words.into_iter().for_each(|word| self.say(word));
     }
 
-    fn take_on(&mut self, cx: Cx, node: NodeId, victim: &FenceVictim, rounds: u32) {
+    fn start_fence_job(&mut self, cx: Cx, node: NodeId, victim: &FenceVictim, rounds: u32) {
         let mut ways = plan::fencing(&self.conf, node, victim.back);
         if let Some(until) = self.called(cx, node).filter(|_| ways.is_empty() && victim.back) {
             let stage = JobStage::Pause(until, DelayReason::Asked);
@@ -177,12 +178,12 @@ impl Fence {
         if patience.is_some() {
             // The peer in a two-node cluster may be quorate until it is powered off.
             let unfence = self.conf.node(node).map(|n| n.unfence.as_slice()).unwrap_or_default();
-            ways.retain(|way| patience.flatten().is_some() && way.turns_off(unfence));
+            ways.retain(|way| patience.flatten().is_some() && way.powers_node_off(unfence));
         }
-        self.reject_doubtful_keys(&mut ways);
+        self.reject_stale_key_methods(&mut ways);
         let learned = self.learned.get(&node).copied().unwrap_or(cx.now);
         if let Some(life) = victim.life {
-            self.outwait_unfencing(cx, (node, life), learned, &mut ways);
+            self.delay_for_pending_unfence(cx, (node, life), learned, &mut ways);
         }
         let post_fail = Duration::from_secs(self.conf.fence_daemon.post_fail_delay.into());
         let stage = match victim.cause {
@@ -200,12 +201,12 @@ impl Fence {
                 Some(patience) => {
                     JobStage::Pause(cx.now + patience.unwrap_or_default(), DelayReason::PostJoin)
                 }
-                None => self.wait_for_slower(cx, node, learned, victim.back),
+                None => self.startup_fence_delay(cx, node, learned, victim.back),
             },
             FenceCause::Lost(_) => {
                 let acts = self.acting.get(&node).copied().unwrap_or_default();
                 let begin = acts.max(learned + post_fail);
-                match self.may_come_until(node).filter(|&until| until > begin) {
+                match self.rejoin_deadline(node).filter(|&until| until > begin) {
                     Some(until) if !victim.back => JobStage::Pause(until, DelayReason::PostJoin),
                     _ => JobStage::Pause(begin, DelayReason::PostFail),
                 }
@@ -231,7 +232,7 @@ impl Fence {
     }
 
     /// Returns the pause before fencing a node that was absent at startup and became a victim at `since`.
-    fn wait_for_slower(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> JobStage {
+    fn startup_fence_delay(&mut self, cx: Cx, node: NodeId, since: Mono, is_back: bool) -> JobStage {
         let waits = !is_back && self.conf.fence_daemon.post_join_delay > 0;
         let Some(&slower) = self.slower.get(&node).filter(|why| waits && since + why.patience() > cx.now)
         else {
@@ -245,7 +246,7 @@ impl Fence {
     }
 
     /// Returns the deadline for `node` to rejoin, if other nodes have just returned and it may follow.
-    fn may_come_until(&self, node: NodeId) -> Option<Mono> {
+    fn rejoin_deadline(&self, node: NodeId) -> Option<Mono> {
         let (since, _) = self.awaited.as_ref().filter(|(_, missing)| missing.contains(&node))?;
         Some(*since + Duration::from_secs(self.conf.fence_daemon.post_join_delay.into()))
     }
@@ -383,12 +384,12 @@ impl Fence {
         let id = self.last_id;
         let until = cx.now + step.limit;
         job.stage = JobStage::Asked { id, until };
-        if step.is_blunt() {
+        if step.hits_any_incarnation() {
             let wake = job.current().and_then(MethodPlan::wakes);
             self.calls.insert(id, PowerOffRequest { node, until, wake });
         }
         // In these cases the victim may keep its services running, so fabric fencing is not enough.
-        let must_be_off = self.alone.is_some() || self.conf.is_turned_off_before_takeover();
+        let must_be_off = self.alone.is_some() || self.conf.must_power_off_for_takeover();
         let power = must_be_off && matches!(step.verb, DeviceAction::Off | DeviceAction::Reboot);
         let (device, parameters, verb, limit) = (step.device, step.parameters, step.verb, step.limit);
         let run = FenceOutput::Run { id, device, parameters, verb, node, epoch, incarnation, power, limit };
@@ -405,7 +406,7 @@ impl Fence {
         let is_moot = |(node, job): &(&NodeId, &FenceJob)| {
             let victim = self.shared.as_ref().and_then(|shared| shared.victims.get(node));
             let is_back = job.back && victim.is_some_and(|victim| victim.back && victim.life == job.life);
-            job.waits_for(id) && is_back && plan::is_only_the_witness(&self.conf, &job.ways)
+            job.waits_for(id) && is_back && plan::uses_only_witness(&self.conf, &job.ways)
         };
         let moot = self.jobs.iter().find(is_moot).map(|(&node, job)| (node, job.life));
         if let Some((node, life)) = moot.filter(|_| self.flows() && !self.is_in_race()) {
@@ -429,26 +430,26 @@ impl Fence {
             }
             let goes_on = self.jobs.get(&call.node).is_some_and(|job| job.waits_for(id));
             if result.is_ok() && !goes_on {
-                self.turned_off(call);
+                self.record_powered_off(call);
             }
         }
         let late = self.late.remove(&id).filter(|_| result.is_ok());
         if let Some(late) = &late {
-            self.came_late(cx, late);
+            self.report_late_success(cx, late);
         }
         let job = self.jobs.iter().find(|(_, j)| matches!(j.stage, JobStage::Asked { id: i, .. } if i == id));
         let node = job.map(|(&node, _)| node);
         match (node, result) {
             (Some(node), Ok(())) => self.succeeded(cx, node),
             (Some(node), Err(why)) => self.failed(cx, node, &why),
-            (None, result) => self.drilled(cx, id, result),
+            (None, result) => self.drill_check_done(cx, id, result),
         }
-        self.tell_late(cx);
+        self.report_late_successes(cx);
         self.work(cx);
     }
 
     /// Cancels all attempts to power the node on, because an operator has confirmed that it is off and may be working on it.
-    pub(crate) fn leave_off(&mut self, node: NodeId) {
+    pub(crate) fn cancel_power_on(&mut self, node: NodeId) {
         self.jobs.remove(&node);
         self.off.retain(|(off, _)| *off != node);
         self.calls.values_mut().filter(|c| c.node == node).for_each(|call| call.wake = None);
@@ -457,19 +458,19 @@ impl Fence {
     }
 
     /// Records that a power switch has turned the node off, or may have.
-    fn turned_off(&mut self, call: PowerOffRequest) {
+    fn record_powered_off(&mut self, call: PowerOffRequest) {
         self.off.extend(call.wake.map(|method| (call.node, method)));
     }
 
-    fn tell_late(&mut self, cx: Cx) {
+    fn report_late_successes(&mut self, cx: Cx) {
         for (_, late) in std::mem::take(&mut self.proofs) {
-            self.came_late(cx, &late);
+            self.report_late_success(cx, &late);
         }
     }
 
     /// Reports a late success, but only once no switch can still power off the node. Otherwise the node could rejoin and be
     /// admitted before that happens.
-    fn came_late(&mut self, cx: Cx, late: &AbandonedRequest) {
+    fn report_late_success(&mut self, cx: Cx, late: &AbandonedRequest) {
         if self.called(cx, late.node).is_some() {
             self.proofs.insert(late.node, late.clone());
             return;
@@ -513,16 +514,16 @@ impl Fence {
         let why: String = format!("{device}{why}").chars().take(ERROR_CHARS_MAX).collect();
         if job.proven {
             // The node is fenced but stays off, which an operator has to investigate.
-            let stays_off = job.next_step().is_some_and(|s| s.verb == DeviceAction::On);
+            let reason_to_skip_on = job.next_step().is_some_and(|s| s.verb == DeviceAction::On);
             job.succeed(cx.now);
-            if stays_off {
+            if reason_to_skip_on {
                 self.log(format!("{name:?} may be without power: it could not be turned on again: {why}"));
             }
             return;
         }
         let took_ms = u64::try_from(cx.now.since(job.begun).as_millis()).unwrap_or(u64::MAX);
         let (life, unfences) = (job.life, job.unfences);
-        self.off.extend(job.leaves_off().map(|method| (node, method)));
+        self.off.extend(job.power_restore_method().map(|method| (node, method)));
         job.fail(cx.now);
         if unfences {
             self.log(format!("unfence {name:?} failed: {why}"));
@@ -548,22 +549,22 @@ impl Fence {
             self.calls.iter().filter(|(_, c)| c.until <= cx.now).map(|(&id, _)| id).collect();
         for id in over {
             if let Some(call) = self.calls.remove(&id) {
-                self.turned_off(call);
+                self.record_powered_off(call);
             }
         }
-        self.tell_late(cx);
+        self.report_late_successes(cx);
         let late = self
             .jobs
             .iter()
             .filter(|(_, j)| matches!(j.stage, JobStage::Asked { until, .. } if until <= cx.now));
         for node in late.map(|(&node, _)| node).collect::<Vec<_>>() {
-            self.keep_late(node);
+            self.track_abandoned_request(node);
             let limit = self.jobs.get(&node).and_then(FenceJob::next_step).map_or(0, |s| s.limit.as_secs());
             self.failed(cx, node, &format!("no answer within {limit} s"));
         }
     }
 
-    fn keep_late(&mut self, node: NodeId) {
+    fn track_abandoned_request(&mut self, node: NodeId) {
         let by = self.by(node);
         let late = self.jobs.get(&node).and_then(|j| j.awaited(node, by));
         if let Some((id, late)) = late {
@@ -577,13 +578,13 @@ impl Fence {
     /// Abandons the jobs after loss of quorum. The outcome of a running request is unknown until it reports.
     pub(crate) fn abandon(&mut self, cx: Cx) {
         for node in self.jobs.keys().copied().collect::<Vec<_>>() {
-            self.keep_late(node);
+            self.track_abandoned_request(node);
         }
-        self.jobs.retain(|_, job| !job.unfences && (job.proven || job.is_touching()));
+        self.jobs.retain(|_, job| !job.unfences && (job.proven || job.is_method_in_progress()));
         let off = &mut self.off;
         self.jobs.retain(|node, job| {
             let goes_on = job.proven || job.undo(cx.now);
-            off.extend(job.leaves_off().filter(|_| !goes_on).map(|method| (*node, method)));
+            off.extend(job.power_restore_method().filter(|_| !goes_on).map(|method| (*node, method)));
             goes_on
         });
     }

@@ -88,7 +88,7 @@ impl Fence {
 
     /// Whether startup fencing has finished. Until then, a node that no member has seen may still be running from before the
     /// cluster started.
-    pub fn is_begun(&self) -> bool {
+    pub fn is_startup_fencing_done(&self) -> bool {
         let begun =
             |s: &crate::state::AgreedFenceState| s.screened && s.victims.values().all(|v| v.life.is_some());
         self.shared.as_ref().is_some_and(begun)

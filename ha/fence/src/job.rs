@@ -127,12 +127,12 @@ impl FenceJob {
     }
 
     /// Whether a device has been run and its method is unfinished. Such a method continues regardless of other events.
-    pub fn is_touching(&self) -> bool {
+    pub fn is_method_in_progress(&self) -> bool {
         self.step > 0 || matches!(self.stage, JobStage::Asked { .. })
     }
 
     /// If this job has cut some or all of the node's power, returns the method that must restore it should the job be dropped.
-    pub fn leaves_off(&self) -> Option<String> {
+    pub fn power_restore_method(&self) -> Option<String> {
         let way =
             self.current().filter(|way| !self.unfences && self.step > 0 && self.step < way.steps.len())?;
         way.wakes()

@@ -42,7 +42,7 @@ impl Fence {
             return Err(FenceRefusal::Joining(self.name(node)));
         }
         let (mut ways, epoch) = (plan::fencing(&self.conf, node, false), view.id.epoch);
-        self.reject_doubtful_keys(&mut ways);
+        self.reject_stale_key_methods(&mut ways);
         if ways.is_empty() {
             return Err(FenceRefusal::NoMember(self.name(node)));
         }
@@ -110,7 +110,7 @@ impl Fence {
             let is_fenced = job.succeed(cx.now);
             (is_fenced, job.current().and_then(MethodPlan::wakes).filter(|_| is_fenced))
         } else {
-            let wake = job.leaves_off();
+            let wake = job.power_restore_method();
             job.fail(cx.now);
             (matches!(job.stage, JobStage::Pause(_, DelayReason::Retry)), wake)
         };

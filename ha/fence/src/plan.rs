@@ -40,7 +40,7 @@ pub(crate) struct MethodPlan {
 impl DeviceStep {
     /// Whether the step hits whichever incarnation is running at the time. Plinth storage, in contrast, refuses a specific
     /// incarnation.
-    pub fn is_blunt(&self) -> bool {
+    pub fn hits_any_incarnation(&self) -> bool {
         matches!(self.verb, DeviceAction::Off | DeviceAction::Reboot)
             && agent_name(&self.parameters) != STORAGE_AGENT
     }
@@ -50,7 +50,7 @@ impl MethodPlan {
     /// Whether a success leaves nothing running on the node, instead of only cutting it off from storage. A device that is also
     /// among the node's `unfence` devices counts as only cutting it off. For other agents of unknown type, the metadata is
     /// checked when they run ([`crate::FenceOutput::Run`]).
-    pub fn turns_off(&self, unfence: &[MethodDevice]) -> bool {
+    pub fn powers_node_off(&self, unfence: &[MethodDevice]) -> bool {
         let lets_in = |s: &DeviceStep| unfence.iter().any(|d| d.name == s.device);
         self.steps.iter().take(self.proof).all(|s| !cuts_off(agent_name(&s.parameters)) && !lets_in(s))
     }
@@ -133,7 +133,7 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Metho
 }
 
 /// Whether `ways` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
-pub(crate) fn is_only_the_witness(conf: &ClusterConf, ways: &[MethodPlan]) -> bool {
+pub(crate) fn uses_only_witness(conf: &ClusterConf, ways: &[MethodPlan]) -> bool {
     let host = |server: &String| ha_conf::server(server.trim()).map(|(host, _)| host.to_owned());
     let witness = conf.quorumd.as_ref().and_then(|quorumd| quorumd.witness.as_ref()).and_then(host);
     let asks_witness = |step: &DeviceStep| {

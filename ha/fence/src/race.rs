@@ -22,7 +22,7 @@ impl Fence {
                     let unfence =
                         self.conf.node(record.node).map(|n| n.unfence.as_slice()).unwrap_or_default();
                     let job = self.jobs.get(&record.node).filter(|job| job.proven && !job.undone);
-                    let is_off = job.and_then(|job| job.current()).map(|way| way.turns_off(unfence));
+                    let is_off = job.and_then(|job| job.current()).map(|way| way.powers_node_off(unfence));
                     if record.proof == FenceProof::Acknowledged || is_off == Some(true) {
                         proofs.push(word.clone());
                     } else {
@@ -40,7 +40,7 @@ impl Fence {
     }
 
     /// Resends `proofs`. This must follow the report of the lost nodes, so that a proof cannot count for a later incarnation.
-    pub(crate) fn repeat_proofs(&mut self, proofs: &[FenceBroadcast]) {
+    pub(crate) fn resend_proofs(&mut self, proofs: &[FenceBroadcast]) {
         self.outputs.extend(proofs.iter().map(|proof| FenceOutput::Broadcast(proof.encode())));
     }
 }

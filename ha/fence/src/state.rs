@@ -199,7 +199,7 @@ impl AgreedFenceState {
     }
 
     /// Removes `node` as the carrier of all victims.
-    fn lay_down(&mut self, node: NodeId) {
+    fn clear_carrier(&mut self, node: NodeId) {
         for victim in self.victims.values_mut().filter(|v| v.carrier == Some(node)) {
             victim.carrier = None;
         }
@@ -278,7 +278,7 @@ impl AgreedFenceState {
             FenceBroadcast::Leave(life) => {
                 if self.members.get(&from).is_some_and(|k| k.life == life) {
                     self.members.remove(&from);
-                    self.lay_down(from);
+                    self.clear_carrier(from);
                 }
                 vec![FenceEffect::Released(from)]
             }
@@ -293,7 +293,7 @@ impl AgreedFenceState {
         }
         self.members.insert(from, FenceMember { life, synced: false, usable: false });
         self.seen.insert(from);
-        self.lay_down(from);
+        self.clear_carrier(from);
         let old = known.filter(|k| k.usable);
         let events =
             old.map(|k| self.lose(from, Some(k.life), FenceCause::Lost(view.id.epoch))).unwrap_or_default();
@@ -316,7 +316,7 @@ impl AgreedFenceState {
                 continue;
             }
             self.members.remove(&node);
-            self.lay_down(node);
+            self.clear_carrier(node);
             if let Some(victim) = self.victims.get_mut(&node).filter(|_| !clean) {
                 victim.back = false;
             }
@@ -376,7 +376,7 @@ impl AgreedFenceState {
         self.victims.remove(&node);
         if self.members.get(&node).is_some_and(|k| Some(k.life) <= life) {
             self.members.remove(&node);
-            self.lay_down(node);
+            self.clear_carrier(node);
         }
         self.remember(record.clone());
         vec![FenceEffect::Fenced(life, record)]

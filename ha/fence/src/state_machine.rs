@@ -158,12 +158,12 @@ impl Fence {
     }
 
     /// Starts a fence race: one of two nodes is alone, and must fence its peer before it may continue. `view` counts as quorate
-    /// for that purpose, and the node's broadcasts reach only itself ([`Fence::said_alone`]). If the nodes reconnect before a
+    /// for that purpose, and the node's broadcasts reach only itself ([`Fence::deliver_own_broadcast`]). If the nodes reconnect before a
     /// device has been run, the previous state is restored. `alone` is set if the node has just started and has no state.
     pub fn race(&mut self, cx: Cx, mut view: View, alone: Option<LoneStartPolicy>) {
         if alone.is_some() {
             self.group = BTreeSet::from([self.me]);
-            self.go_on_alone(&mut view);
+            self.continue_standalone(&mut view);
         }
         self.alone = alone;
         let mut proofs = Vec::new();
@@ -178,7 +178,7 @@ impl Fence {
         self.enter(cx, view);
         // A node that had to discard its state has no proofs either.
         proofs.retain(|proof| self.flight.contains(proof));
-        self.repeat_proofs(&proofs);
+        self.resend_proofs(&proofs);
     }
 
     pub(crate) fn is_in_race(&self) -> bool {
@@ -196,7 +196,7 @@ impl Fence {
     }
 
     /// Marks this node as continuing, so that it keeps the state that it has built since it started alone.
-    fn go_on_alone(&mut self, view: &mut View) {
+    fn continue_standalone(&mut self, view: &mut View) {
         let before = self.alone.take();
         if let ([own], true) = (&mut view.members[..], before.is_some() && self.shared.is_some()) {
             own.standing = MemberStanding::Continuing;
@@ -205,7 +205,7 @@ impl Fence {
 
     /// Reports that a view has been installed.
     pub fn view(&mut self, cx: Cx, mut view: View) {
-        self.go_on_alone(&mut view);
+        self.continue_standalone(&mut view);
         if view.quorate
             && let Some(race) = self.race.take()
         {
@@ -225,7 +225,7 @@ impl Fence {
         if standing != MemberStanding::Continuing {
             self.forget(cx);
         }
-        self.wait_for_others(cx, &view);
+        self.track_missing_members(cx, &view);
         let clean = |id: &NodeId| view.left_cleanly.contains(id);
         if view.quorate {
             if let Some(shared) = &self.shared {
@@ -256,7 +256,7 @@ impl Fence {
 
     /// Tracks the former members that are still missing when quorum returns. A healing network does not reconnect all nodes at
     /// the same moment, and the first ones may already form a quorum.
-    fn wait_for_others(&mut self, cx: Cx, view: &View) {
+    fn track_missing_members(&mut self, cx: Cx, view: &View) {
         let (Some(before), Some(shared)) = (&self.view, &self.shared) else { return };
         let came = view.members.iter().any(|m| before.member(m.id).is_none());
         if view.quorate && !before.quorate && came {
@@ -333,7 +333,7 @@ impl Fence {
     }
 
     /// Delivers this node's own broadcast during a fence race, when no other node receives it.
-    pub fn said_alone(&mut self, cx: Cx, bytes: &[u8]) {
+    pub fn deliver_own_broadcast(&mut self, cx: Cx, bytes: &[u8]) {
         self.hear(cx, self.me, bytes);
         self.work(cx);
     }
@@ -386,7 +386,7 @@ impl Fence {
         if asks && !known && shared.able(view).first() == Some(&self.me) {
             let shared = Box::new(shared.clone());
             self.report_disks();
-            self.repeat_disks();
+            self.resend_disk_reports();
             self.say(FenceBroadcast::State { epoch: view.id.epoch, to: from, shared });
         }
         for event in events {
@@ -466,7 +466,7 @@ impl Fence {
                 self.confirmed_off.remove(&node);
                 self.offline.results.remove(&node);
                 if record.proof == FenceProof::Acknowledged {
-                    self.leave_off(node);
+                    self.cancel_power_on(node);
                 }
                 let name = self.name(node);
                 self.log(match record.proof {
@@ -555,7 +555,7 @@ impl Fence {
 
     /// Plans waiting jobs again. Jobs that have started finish first.
     pub(crate) fn replan(&mut self, cx: Cx) {
-        self.jobs.retain(|_, job| job.is_touching() || job.proven);
+        self.jobs.retain(|_, job| job.is_method_in_progress() || job.proven);
         self.work(cx);
     }
 
@@ -572,7 +572,7 @@ impl Fence {
     /// Performs all work that is due.
     pub(crate) fn work(&mut self, cx: Cx) {
         self.expire(cx);
-        self.go_on_drilling(cx);
+        self.advance_drill(cx);
         self.advance_offline(cx);
         self.greet();
         if self.flows() {

@@ -83,14 +83,15 @@ impl Fence {
         shared.members.keys().chain(shared.victims.keys()).copied().find(|&node| {
             let keys = self.conf.reservation_keys(node);
             let keys = keys.as_ref().or(self.unfencing.earlier_keys.get(&node));
-            keys.is_some_and(|keys| keys.differ_in(next, node))
+            keys.is_some_and(|keys| keys.fence_key_differs(next, node))
         })
     }
 
     /// Returns the state of the registrations with `disks`, for a request about `target`.
     pub fn registrations(&self, target: NodeId, disks: &[&str]) -> Registrations {
         let own = self.shared.as_ref().and_then(|shared| shared.members.get(&self.me));
-        let (is_joining, is_starting) = (!own.is_some_and(|member| member.usable), !self.is_begun());
+        let (is_joining, is_starting) =
+            (!own.is_some_and(|member| member.usable), !self.is_startup_fencing_done());
         let mut state = Registrations {
             is_joining,
             is_starting,
@@ -132,7 +133,7 @@ impl Fence {
     }
 
     /// Marks the methods that could remove an outdated key as faulty.
-    pub(crate) fn reject_doubtful_keys(&self, ways: &mut [MethodPlan]) {
+    pub(crate) fn reject_stale_key_methods(&self, ways: &mut [MethodPlan]) {
         for way in ways.iter_mut().filter(|way| self.unfencing.is_conf_in_doubt && uses_reservations(way)) {
             let fault = "this node does not have the cluster's cluster.conf yet, so its fence_scsi keys may be wrong; if this \
                          persists, stop plinthd on this node so that another member fences";
@@ -222,7 +223,7 @@ impl Fence {
     }
 
     /// Delays the methods that a pending registration by the victim could still undo. The victim was lost at time `lost`.
-    pub(crate) fn outwait_unfencing(
+    pub(crate) fn delay_for_pending_unfence(
         &self,
         cx: Cx,
         (node, life): (NodeId, MemberIncarnation),

@@ -122,7 +122,7 @@ impl Cluster for Node {
             own: NodeIdentity { life: life(self.me), name: format!("node{}", self.me) },
             peer: (peer, format!("node{peer}")),
             ended: None,
-            ciphers: Cipher::of_this_machine().to_vec(),
+            ciphers: Cipher::preferred_on_this_host().to_vec(),
         })
     }
 

@@ -9,7 +9,7 @@ use plinth_ha_link::{ClusterKey, Cx, LinkConfig, LinkEvent, Links, PeerConfig, T
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns this thread's CPU time in microseconds, which excludes other load on the host.
-fn spent_us() -> f64 {
+fn thread_cpu_time_us() -> f64 {
     let t = clock_gettime(ClockId::ThreadCPUTime);
     t.tv_sec as f64 * 1e6 + t.tv_nsec as f64 / 1e3
 }
@@ -66,7 +66,7 @@ impl Pair {
 
     fn measure(&mut self, what: &str, bytes: usize, times: u32, at_once: u32) {
         let message = vec![7; bytes];
-        let (messages, datagrams, start) = (self.messages, self.datagrams, spent_us());
+        let (messages, datagrams, start) = (self.messages, self.datagrams, thread_cpu_time_us());
         for _ in 0..times {
             for _ in 0..at_once {
                 let mut cx = Cx { now: self.now, entropy: &mut self.random };
@@ -77,7 +77,7 @@ impl Pair {
             self.settle();
         }
         assert_eq!(self.messages - messages, u64::from(times * at_once), "all arrive");
-        let each = (spent_us() - start) / f64::from(times * at_once);
+        let each = (thread_cpu_time_us() - start) / f64::from(times * at_once);
         println!(
             "{what:36} {each:9.2} us a message, {:6.2} datagrams, {:7.0} MB/s",
             (self.datagrams - datagrams) as f64 / f64::from(times * at_once),
@@ -93,7 +93,7 @@ fn main() {
         pair.measure("100 bytes, 100 at once", 100, 500, 100);
         pair.measure("1 MiB", 1 << 20, 30, 1);
     }
-    let start = spent_us();
+    let start = thread_cpu_time_us();
     (0..200).for_each(|_| drop(Pair::new()));
-    println!("{:36} {:9.2} us both ends", "a handshake", (spent_us() - start) / 200.0);
+    println!("{:36} {:9.2} us both ends", "a handshake", (thread_cpu_time_us() - start) / 200.0);
 }

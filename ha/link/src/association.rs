@@ -116,7 +116,7 @@ impl Association {
     }
 
     /// Marks this end as the initiator.
-    pub fn into_caller(mut self) -> Self {
+    pub fn into_initiator(mut self) -> Self {
         self.calls = true;
         self
     }
@@ -200,13 +200,13 @@ impl Association {
         bytes: &[u8],
     ) -> Result<(), CloseCause> {
         let (peer, mut rekeying) = (self.peer, None);
-        let in_order = self.incoming.take(sequence, bytes, &mut |kind, bytes| match kind {
+        let sort_in_lvm2_order = self.incoming.take(sequence, bytes, &mut |kind, bytes| match kind {
             RecordKind::Message => shared.event(LinkEvent::Message { peer, bytes }),
             RecordKind::Begin | RecordKind::Accept => rekeying = Some((kind, bytes)),
         })?;
         self.unacknowledged += 1;
         self.ack_path = path;
-        self.ack_now |= !in_order || self.incoming.has_gap() || self.unacknowledged > 1;
+        self.ack_now |= !sort_in_lvm2_order || self.incoming.has_gap() || self.unacknowledged > 1;
         self.ack_at = self.ack_at.min(cx.now + ACK_DELAY);
         match rekeying {
             Some((kind, message)) => self.rekey(cx, shared, kind, &message),
@@ -255,13 +255,15 @@ impl Association {
             return;
         }
         match self.paths.iter().position(Path::is_good) {
-            Some(good) => self.go_to(good),
-            None if given_up && !self.paths.is_empty() => self.go_to((self.active + 1) % self.paths.len()),
+            Some(good) => self.switch_to_path(good),
+            None if given_up && !self.paths.is_empty() => {
+                self.switch_to_path((self.active + 1) % self.paths.len())
+            }
             None => {}
         }
     }
 
-    fn go_to(&mut self, path: usize) {
+    fn switch_to_path(&mut self, path: usize) {
         if path != self.active {
             self.active = path;
             self.outgoing.moved();
@@ -273,7 +275,7 @@ impl Association {
     fn go_back(&mut self, now: Mono) {
         let settled = self.paths.iter().take(self.active).position(|path| path.is_settled(now, &self.timers));
         if let Some(path) = settled.filter(|_| self.outgoing.waiting() == 0) {
-            self.go_to(path);
+            self.switch_to_path(path);
         }
     }
 
@@ -297,7 +299,7 @@ impl Association {
     }
 
     /// Returns the send time of the last datagram that the peer is known to have received.
-    pub fn heard_by_peer(&self) -> Option<Mono> {
+    pub fn last_acked_send_time(&self) -> Option<Mono> {
         (self.echoed > 0).then(|| Mono::from_nanos(self.echoed))
     }
 
@@ -314,7 +316,7 @@ impl Association {
         }
         for (n, path) in self.paths.iter_mut().enumerate() {
             if now >= path.silent_at(&timers) {
-                path.fall_silent(now);
+                path.mark_path_down(now);
                 shared.event(LinkEvent::Path { peer, path: n, works: false });
             }
             if now >= path.keepalive_at {

@@ -110,7 +110,7 @@ pub fn fuzz(input: &[u8]) {
         rest = after;
         let datagram = match kind % 5 {
             0 => Some(bytes.to_vec()),
-            1 => Some(world.links[1].with_code(bytes)),
+            1 => Some(world.links[1].with_auth_code(bytes)),
             _ => world.links[1].sealed(bytes),
         };
         trusted |= kind % 5 != 0;

@@ -43,15 +43,21 @@ impl Links {
         match wire::parse(bytes) {
             Some(Packet::Sealed { index, number, head, sealed }) => {
                 if let Some(peer) = self.peers.iter_mut().find(|peer| peer.owns(index)) {
-                    peer.handle_sealed(cx, &mut self.shared, path, (index, number), (head, sealed));
+                    peer.handle_encrypted_datagram(
+                        cx,
+                        &mut self.shared,
+                        path,
+                        (index, number),
+                        (head, sealed),
+                    );
                     peer.changed();
                 }
             }
             Some(Packet::Plain { from, to, said, covered, code }) => {
                 let peer = self.peers.iter_mut().find(|peer| peer.id == from && to == self.shared.me);
                 match peer {
-                    Some(peer) if self.shared.secret.is_code(covered, &code) => {
-                        peer.handle_plain(cx, &mut self.shared, path, &said);
+                    Some(peer) if self.shared.secret.verify_auth_code(covered, &code) => {
+                        peer.handle_handshake_datagram(cx, &mut self.shared, path, &said);
                         peer.changed();
                     }
                     _ => self.foreign += 1,
@@ -168,9 +174,9 @@ impl Links {
     /// Returns the send time of the last datagram that `peer` is known to have received, and the peer's `deadtime`. The peer's
     /// timeout cannot expire before their sum, whatever is lost from now on. Returns `None` if there is no association or nothing
     /// has been echoed yet.
-    pub fn heard_by(&self, peer: NodeId) -> Option<(Mono, Duration)> {
+    pub fn last_acked_by_peer(&self, peer: NodeId) -> Option<(Mono, Duration)> {
         let association = self.peers.iter().find(|p| p.id == peer)?.association.as_ref()?;
-        Some((association.heard_by_peer()?, association.deadtime()))
+        Some((association.last_acked_send_time()?, association.deadtime()))
     }
 
     /// Returns the time at which this incarnation of `peer` is declared dead unless a datagram arrives, or `None` if it already
@@ -202,7 +208,7 @@ impl Links {
 
     /// For [`crate::fuzz`]: returns `bytes` with a valid authentication code appended.
     #[cfg(feature = "fuzzing")]
-    pub(crate) fn with_code(&mut self, bytes: &[u8]) -> Vec<u8> {
+    pub(crate) fn with_auth_code(&mut self, bytes: &[u8]) -> Vec<u8> {
         let code = self.shared.secret.code(bytes);
         [bytes, &code].concat()
     }

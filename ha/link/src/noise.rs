@@ -145,7 +145,7 @@ impl ClusterSecret {
     }
 
     /// Whether `code` proves that the sender of `covered` has the key.
-    pub fn is_code(&mut self, covered: &[u8], code: &[u8; TAG_BYTES]) -> bool {
+    pub fn verify_auth_code(&mut self, covered: &[u8], code: &[u8; TAG_BYTES]) -> bool {
         self.code(covered).ct_eq(code).into()
     }
 
@@ -237,7 +237,7 @@ impl std::fmt::Debug for SessionKeys {
 impl SessionKeys {
     /// Encrypts `body` into a datagram. `number` must never repeat for the same keys.
     pub fn seal(&self, number: u64, body: &[u8]) -> Option<Vec<u8>> {
-        let head = wire::sealed_head(self.theirs, number);
+        let head = wire::encrypted_header(self.theirs, number);
         let mut datagram = vec![0; SEALED_HEADER_BYTES + body.len() + TAG_BYTES];
         datagram[..SEALED_HEADER_BYTES].copy_from_slice(&head);
         self.noise

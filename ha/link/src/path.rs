@@ -151,7 +151,7 @@ impl Path {
     }
 
     /// Marks the path as down after too long a silence.
-    pub fn fall_silent(&mut self, now: Mono) {
+    pub fn mark_path_down(&mut self, now: Mono) {
         (self.works, self.bad) = (false, now);
     }
 

@@ -101,7 +101,7 @@ impl Peer {
     }
 
     /// Handles a handshake datagram whose authentication code has been verified.
-    pub fn handle_plain(
+    pub fn handle_handshake_datagram(
         &mut self,
         cx: &mut Cx<'_>,
         shared: &mut LinkShared,
@@ -159,7 +159,7 @@ impl Peer {
                     let paths = self.addresses.len();
                     let theirs = Hello { timers: theirs.timers.slower(shared.timers), ..theirs };
                     let new = Association::new(cx.now, *token, self.id, keys, theirs, path, paths);
-                    self.establish(shared, Box::new(new.into_caller()));
+                    self.establish(shared, Box::new(new.into_initiator()));
                 }
             }
             // A replay either names an incarnation that this node has passed by now, or repeats what is still true.
@@ -211,7 +211,7 @@ impl Peer {
     }
 
     /// Handles an encrypted datagram for which [`Peer::owns`] returned true.
-    pub fn handle_sealed(
+    pub fn handle_encrypted_datagram(
         &mut self,
         cx: &mut Cx<'_>,
         shared: &mut LinkShared,

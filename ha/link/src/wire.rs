@@ -157,7 +157,7 @@ pub(crate) fn plain(from: NodeId, to: NodeId, said: &HandshakePacket) -> Vec<u8>
 }
 
 /// Encodes the header that precedes an encrypted body.
-pub(crate) fn sealed_head(index: u32, number: u64) -> [u8; SEALED_HEADER_BYTES] {
+pub(crate) fn encrypted_header(index: u32, number: u64) -> [u8; SEALED_HEADER_BYTES] {
     let mut head = [0; SEALED_HEADER_BYTES];
     head[0] = SEALED;
     head[1..5].copy_from_slice(&index.to_le_bytes());

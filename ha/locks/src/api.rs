@@ -191,7 +191,7 @@ impl fmt::Display for LockParty {
 
 impl LockParty {
     /// Describes the first holder, for messages.
-    pub fn first_of(holders: &[LockParty]) -> String {
+    pub fn describe_first_holder(holders: &[LockParty]) -> String {
         holders.first().map_or_else(|| "another node".to_owned(), LockParty::to_string)
     }
 }

@@ -88,7 +88,7 @@ impl Driver {
 
     /// The resource's name and the request's completion. Returns `None` if the request is pending, and drops `tell` when it
     /// completes. Fails if the ticket is no longer known.
-    pub fn hear_claim(
+    pub fn poll_claim(
         &mut self,
         ticket: u64,
         tell: Option<SyncSender<()>>,
@@ -127,7 +127,7 @@ impl Driver {
     }
 
     /// Tells all commands with a lock in this lockspace to terminate.
-    pub fn end_users(&mut self, lockspace: &str) {
+    pub fn terminate_lock_users(&mut self, lockspace: &str) {
         let all = self.claims.values().filter(|claim| claim.lockspace == lockspace);
         all.for_each(|claim| claim.is_lost.store(true, Ordering::Release));
     }
@@ -162,11 +162,11 @@ impl LockManager {
     ) -> Result<PolledLockState, LockManagerError> {
         let place = self.hears.take();
         let limit = if place.is_some() { patience_ms.min(LONG_POLL_MS) } else { 0 };
-        let mut done = self.hear_within(ticket, Duration::from_millis(limit))?;
+        let mut done = self.poll_claim_timeout(ticket, Duration::from_millis(limit))?;
         if done.is_none() && limit >= patience_ms {
             self.ask(move |driver, now| driver.cancel_claim(now, ticket))?;
             // A cancelled or NOQUEUE request completes as soon as its master receives it.
-            done = self.hear_within(ticket, DRIVER_REPLY_TIMEOUT)?;
+            done = self.poll_claim_timeout(ticket, DRIVER_REPLY_TIMEOUT)?;
             if done.is_none() {
                 return Err(LockManagerError::Failed("the master of this lock does not answer".into()));
             }
@@ -175,18 +175,18 @@ impl LockManager {
         held(&name, &done).map(PolledLockState::Held)
     }
 
-    fn hear_within(
+    fn poll_claim_timeout(
         &self,
         ticket: u64,
         limit: Duration,
     ) -> Result<Option<(String, Completion)>, LockManagerError> {
         let (tell, told) = sync_channel(0);
-        let done = self.ask(move |driver, _| driver.hear_claim(ticket, Some(tell)))??;
+        let done = self.ask(move |driver, _| driver.poll_claim(ticket, Some(tell)))??;
         if done.is_some() || limit.is_zero() {
             return Ok(done);
         }
         // Nothing is ever sent. The channel is disconnected when the result is ready.
         let _: Result<(), _> = told.recv_timeout(limit);
-        self.ask(move |driver, _| driver.hear_claim(ticket, None))?
+        self.ask(move |driver, _| driver.poll_claim(ticket, None))?
     }
 }

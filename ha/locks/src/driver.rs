@@ -108,7 +108,7 @@ impl Driver {
         loop {
             let now = clock::now();
             let look = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_POLL_INTERVAL };
-            let look = if self.sessions.have_asked() { now } else { look };
+            let look = if self.sessions.has_callback_requests() { now } else { look };
             self.progress.thread.set_oldest(None);
             let received = inputs.recv_timeout(self.dlm.next_deadline().min(look).since(now));
             self.progress.thread.set_oldest(Some(Instant::now()));
@@ -123,11 +123,11 @@ impl Driver {
             }
             let now = clock::now();
             self.renew(now);
-            self.look_at_quorum(now);
+            self.detect_quorum_loss(now);
             if self.dlm.next_deadline() <= now {
                 self.dlm.tick(now);
             }
-            self.follow_callbacks(now);
+            self.submit_callback_requests(now);
             self.settle(now);
             if self.progress.is_due(now) {
                 let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
@@ -163,10 +163,10 @@ impl Driver {
                     GroupEvent::Suspended => self.act(&name, Some(now)),
                     _ => {}
                 }
-                self.note_news(now, &name, &news);
-                self.tell_sessions(&name, &news);
-                self.dlm.handle_news(now, &group_name(&name), &news);
-                self.call_members();
+                self.log_group_event(now, &name, &news);
+                self.notify_sessions(&name, &news);
+                self.dlm.handle_group_event(now, &group_name(&name), &news);
+                self.connect_to_members();
             }
             DriverInput::Parted(name, why) => {
                 if self.spaces.contains_key(&name) {
@@ -180,7 +180,7 @@ impl Driver {
                 if known.is_some_and(|known| known != why) {
                     tracing::warn!("the lock manager of node {peer} cannot be reached: {why}");
                 }
-                self.call_again(peer, why);
+                self.schedule_reconnect(peer, why);
             }
             DriverInput::Heard { peer, number, kind, body } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
@@ -209,7 +209,7 @@ impl Driver {
         while let Some((to, frame)) = self.dlm.poll_frame() {
             self.send(now, to, frame);
         }
-        while let Some((group, word)) = self.dlm.poll_word() {
+        while let Some((group, word)) = self.dlm.poll_broadcast() {
             let space = self.spaces.iter().find(|(name, _)| group_name(name) == group);
             let name = space.map(|(name, _)| name.clone()).unwrap_or_default();
             if space.is_some_and(|(_, space)| space.words.try_send(word).is_err()) {
@@ -217,8 +217,8 @@ impl Driver {
             }
         }
         self.take_events();
-        self.note_recoveries(clock::now());
-        self.sessions.call_back();
+        self.log_finished_recoveries(clock::now());
+        self.sessions.run_session_callbacks();
     }
 
     pub fn take_events(&mut self) {
@@ -276,7 +276,7 @@ impl Driver {
     // Connections to other members.
 
     /// Connects to members with a higher node ID. The node with the lower ID always opens the connection.
-    fn call_members(&mut self) {
+    fn connect_to_members(&mut self) {
         let members = self.dlm.list().into_iter().flat_map(|(.., change)| change.members);
         let wanted: BTreeSet<NodeId> = members.filter(|node| *node > self.me).collect();
         for peer in wanted {
@@ -286,7 +286,7 @@ impl Driver {
         }
     }
 
-    fn call_again(&mut self, peer: NodeId, why: String) {
+    fn schedule_reconnect(&mut self, peer: NodeId, why: String) {
         let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&peer));
         if is_member && !self.links.contains_key(&peer) {
             self.call(peer, why, RECONNECT_DELAY);
@@ -324,7 +324,7 @@ impl Driver {
                 let (unsent, _) = self.unsent.remove(&peer).unwrap_or_default();
                 unsent.into_iter().for_each(|frame| self.send(now, peer, frame));
             }
-            Err(e) => self.call_again(peer, e.to_string()),
+            Err(e) => self.schedule_reconnect(peer, e.to_string()),
         }
     }
 
@@ -376,7 +376,7 @@ impl Driver {
         frames.push_back(frame);
         if *bytes > UNSENT_BYTES_MAX {
             self.unsent.remove(&to);
-            self.dlm.handle_end(now, to);
+            self.dlm.handle_connection_closed(now, to);
         }
     }
 
@@ -385,14 +385,14 @@ impl Driver {
         self.diary.note("", format!("the connection to node {peer} ended: {why}"));
         self.links.remove(&peer);
         self.unsent.remove(&peer);
-        self.dlm.handle_end(now, peer);
+        self.dlm.handle_connection_closed(now, peer);
         if peer > self.me {
-            self.call_again(peer, String::new());
+            self.schedule_reconnect(peer, String::new());
         }
     }
 
     /// Whether another node is neither connected nor a member of any shared lockspace.
-    pub fn is_stranger(&self, node: NodeId) -> bool {
+    pub fn is_unknown_peer(&self, node: NodeId) -> bool {
         let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&node));
         node != self.me && !is_member && !self.links.contains_key(&node)
     }

@@ -50,7 +50,7 @@ impl LockspaceEntry {
     /// Wakes the callers that wait for [`Self::is_ready`].
     pub fn complete_joins(&mut self) {
         if self.is_ready() {
-            tell_all(&mut self.joins);
+            notify_each(&mut self.joins);
         }
     }
 }
@@ -73,7 +73,7 @@ impl Driver {
     }
 
     /// Logs a membership change or the fencing of a failed member.
-    pub fn note_news(&mut self, now: Mono, name: &str, news: &GroupEvent) {
+    pub fn log_group_event(&mut self, now: Mono, name: &str, news: &GroupEvent) {
         let list = |nodes: &mut dyn Iterator<Item = NodeId>| {
             nodes.map(|node| format!(" {node}")).collect::<String>()
         };
@@ -94,7 +94,7 @@ impl Driver {
         }
     }
 
-    pub fn note_recoveries(&mut self, now: Mono) {
+    pub fn log_finished_recoveries(&mut self, now: Mono) {
         for (name, space) in self.spaces.iter_mut().filter(|(_, space)| space.is_joined) {
             let Some(since) = space.recovers else { continue };
             let Some(locks) = self.dlm.lockspace(name) else { continue };
@@ -112,7 +112,7 @@ impl Driver {
 
     /// Detects a loss of quorum. Every membership change suspends all members briefly, but a longer suspension means that quorum
     /// is lost. It is unknown how long the other nodes will wait, so processes must stop using their locks.
-    pub fn look_at_quorum(&mut self, now: Mono) {
+    pub fn detect_quorum_loss(&mut self, now: Mono) {
         let is_over = |space: &LockspaceEntry| {
             space.is_quorate && space.suspended.is_some_and(|since| now.since(since) >= SUSPENDED_MAX)
         };
@@ -126,17 +126,17 @@ impl Driver {
         for name in lost {
             tracing::warn!("lockspace {name}: there is no quorum: commands with locks are ended");
             self.diary.note(&name, "no quorum: commands with locks are ended".into());
-            self.alarm(&name);
+            self.notify_lock_loss(&name);
         }
     }
 
     /// Handles the loss of all of this node's locks in a lockspace. The other nodes are told once nothing here uses them any
     /// more.
     pub fn lose(&mut self, name: &str) {
-        self.alarm(name);
+        self.notify_lock_loss(name);
         // The unsent frames belong to a membership that has ended.
         for peer in std::mem::take(&mut self.unsent).into_keys() {
-            self.dlm.handle_end(reactor::clock::now(), peer);
+            self.dlm.handle_connection_closed(reactor::clock::now(), peer);
         }
         let mut users = self.drop_claims(name);
         users.extend(self.sessions.lose(name));
@@ -165,8 +165,8 @@ impl Driver {
         }
     }
 
-    fn alarm(&mut self, name: &str) {
-        self.end_users(name);
+    fn notify_lock_loss(&mut self, name: &str) {
+        self.terminate_lock_users(name);
         for watcher in self.watchers.extract_if(.., |watcher| watcher.lockspace == name) {
             // The watcher may have stopped waiting.
             let _ = watcher.tell.try_send(());
@@ -184,13 +184,13 @@ impl Driver {
 
     /// Like `part`, if this node has no locks in the lockspace.
     pub fn retire(&mut self, name: &str) {
-        self.alarm(name);
+        self.notify_lock_loss(name);
         self.drop_claims(name);
         self.sessions.lose(name);
         self.dlm.part(name);
         if let Some(mut space) = self.spaces.remove(name) {
             self.diary.note(name, "left".into());
-            tell_all(&mut space.leaves);
+            notify_each(&mut space.leaves);
         }
     }
 
@@ -246,7 +246,7 @@ impl Driver {
     }
 }
 
-pub(crate) fn tell_all(waiting: &mut Vec<SyncSender<()>>) {
+pub(crate) fn notify_each(waiting: &mut Vec<SyncSender<()>>) {
     for waits in waiting.drain(..) {
         // The caller may have stopped waiting.
         let _ = waits.try_send(());

@@ -72,7 +72,7 @@ pub struct LockManager {
     watches: BlockingPermits,
 }
 
-/// A guard that delays the handover of lost locks until it is dropped. See [`LockManager::rely`].
+/// A guard that delays the handover of lost locks until it is dropped. See [`LockManager::handover_guard`].
 #[derive(Debug)]
 pub struct HandoverGuard(#[allow(dead_code, reason = "that it is there is all")] Arc<AtomicBool>);
 
@@ -205,7 +205,7 @@ impl LockManager {
 
     /// Declares that a part of this daemon relies on locks. If they are lost, other nodes do not get them until the returned
     /// guard is dropped.
-    pub fn rely(&self) -> Result<HandoverGuard, LockManagerError> {
+    pub fn handover_guard(&self) -> Result<HandoverGuard, LockManagerError> {
         let relies = Arc::default();
         let relying = Arc::downgrade(&relies);
         self.ask(move |driver, _| {

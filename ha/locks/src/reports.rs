@@ -39,7 +39,7 @@ impl LockManager {
     fn reach(&self, nodes: &[NodeId]) -> Result<(), LockManagerError> {
         let mut strangers = nodes.to_vec();
         let strangers = self.ask(move |driver, _| {
-            strangers.retain(|node| driver.is_stranger(*node));
+            strangers.retain(|node| driver.is_unknown_peer(*node));
             strangers
         })?;
         let (tell, told) = sync_channel(strangers.len());
@@ -85,7 +85,7 @@ impl LockManager {
     }
 
     /// Like `why`, for a lockspace that possibly only other `nodes` have joined.
-    pub fn why_among(
+    pub fn explain_contention_among(
         &self,
         nodes: &[NodeId],
         lockspace: &str,
@@ -121,7 +121,7 @@ impl LockManager {
                 _ => found.is_partial = true,
             }
         }
-        self.name_processes(found.holders.iter_mut().chain(&mut found.waiters).collect())?;
+        self.resolve_process_names(found.holders.iter_mut().chain(&mut found.waiters).collect())?;
         Ok(found)
     }
 
@@ -161,7 +161,7 @@ impl LockManager {
         let silent: BTreeSet<u32> = all.iter().flat_map(|whole| &whole.silent).copied().collect();
         let resources = all.iter_mut().flat_map(|whole| &mut whole.contended);
         let parties = resources.flat_map(|(_, why)| why.holders.iter_mut().chain(&mut why.waiters));
-        self.name_processes(parties.filter(|party| !silent.contains(&party.node)).collect())?;
+        self.resolve_process_names(parties.filter(|party| !silent.contains(&party.node)).collect())?;
         Ok(all)
     }
 
@@ -171,15 +171,15 @@ impl LockManager {
     }
 
     /// Asks each node for the names of its processes.
-    fn name_processes(&self, mut parties: Vec<&mut LockParty>) -> Result<(), LockManagerError> {
+    fn resolve_process_names(&self, mut parties: Vec<&mut LockParty>) -> Result<(), LockManagerError> {
         parties.retain(|party| !party.is_lost);
         parties.sort_by_key(|party| party.node);
-        let is_beside = |one: &&mut LockParty, other: &&mut LockParty| one.node == other.node;
+        let shares_server_with = |one: &&mut LockParty, other: &&mut LockParty| one.node == other.node;
         let question = |its: &[&mut LockParty]| {
             (its[0].node, PeerQuery::Commands(its.iter().map(|party| party.pid).collect()))
         };
-        let answers = self.questions(parties.chunk_by(is_beside).map(question).collect())?;
-        for (its, answer) in parties.chunk_by_mut(is_beside).zip(answers) {
+        let answers = self.questions(parties.chunk_by(shares_server_with).map(question).collect())?;
+        for (its, answer) in parties.chunk_by_mut(shares_server_with).zip(answers) {
             if let Some(PeerReply::Commands(commands)) = answer {
                 its.iter_mut().zip(commands).for_each(|(party, command)| party.command = command);
             }

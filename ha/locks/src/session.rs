@@ -138,7 +138,7 @@ impl Sessions {
     }
 
     /// Passes the accumulated events to each session's callback.
-    pub fn call_back(&mut self) {
+    pub fn run_session_callbacks(&mut self) {
         for open in self.all.values_mut().filter(|open| !open.heard.is_empty()) {
             (open.callback)(&open.heard, &mut open.next);
             open.heard.clear();
@@ -146,7 +146,7 @@ impl Sessions {
     }
 
     /// Whether any callback has made a request.
-    pub fn have_asked(&self) -> bool {
+    pub fn has_callback_requests(&self) -> bool {
         self.all.values().any(|open| !open.next.is_empty())
     }
 
@@ -232,7 +232,7 @@ fn feared(lives: &[NodeIncarnation]) -> LockSessionEvent {
 
 impl Driver {
     /// Passes a group event to the sessions, before any of its consequences.
-    pub fn tell_sessions(&mut self, lockspace: &str, news: &GroupEvent) {
+    pub fn notify_sessions(&mut self, lockspace: &str, news: &GroupEvent) {
         let Some(space) = self.spaces.get_mut(lockspace) else { return };
         let heard = match news {
             GroupEvent::Members(group) => {
@@ -240,7 +240,7 @@ impl Driver {
                 vec![feared(&space.feared)]
             }
             GroupEvent::Harmless(life) => {
-                space.feared.retain(|feared| !feared.is_within(life));
+                space.feared.retain(|feared| !feared.is_covered_by(life));
                 vec![LockSessionEvent::Harmless(life.node), feared(&space.feared)]
             }
             GroupEvent::Message { from, bytes } if bytes.first() == Some(&SESSION_MESSAGE_TAG) => {
@@ -253,7 +253,7 @@ impl Driver {
         its.for_each(|open| open.heard.extend(heard.iter().cloned()));
     }
 
-    fn say_for(&mut self, number: u16, bytes: &[u8]) {
+    fn broadcast_for_session(&mut self, number: u16, bytes: &[u8]) {
         let Some(open) = self.sessions.all.get(&number).filter(|open| !open.is_lost) else { return };
         let name = open.lockspace.clone();
         if self
@@ -268,7 +268,7 @@ impl Driver {
         }
     }
 
-    fn begin_all(&mut self, now: Mono, number: u16, asks: &[LockSessionRequest]) {
+    fn submit_session_requests(&mut self, now: Mono, number: u16, asks: &[LockSessionRequest]) {
         // Deliver earlier events first.
         self.take_events();
         let Some(open) = self.sessions.all.get_mut(&number) else { return };
@@ -309,10 +309,10 @@ impl Driver {
     }
 
     /// Submits the requests that callbacks have made.
-    pub fn follow_callbacks(&mut self, now: Mono) {
+    pub fn submit_callback_requests(&mut self, now: Mono) {
         let asked = self.sessions.all.iter_mut().filter(|(_, open)| !open.next.is_empty());
         let asked: Vec<_> = asked.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
-        asked.into_iter().for_each(|(number, asks)| self.begin_all(now, number, &asks));
+        asked.into_iter().for_each(|(number, asks)| self.submit_session_requests(now, number, &asks));
     }
 
     fn close(&mut self, now: Mono, number: u16) {
@@ -360,7 +360,9 @@ impl Session {
     /// Submits the requests in order, without waiting for any of them.
     pub fn submit(&self, asks: Vec<LockSessionRequest>) -> Result<(), LockManagerError> {
         let number = self.number;
-        let begin = DriverInput::Call(Box::new(move |driver, now| driver.begin_all(now, number, &asks)));
+        let begin = DriverInput::Call(Box::new(move |driver, now| {
+            driver.submit_session_requests(now, number, &asks)
+        }));
         self.inbox.send(begin).map_err(|_| LockManagerError::silent())
     }
 
@@ -368,7 +370,7 @@ impl Session {
     /// should wait until it has received its last message.
     pub fn say(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
         let number = self.number;
-        let say = DriverInput::Call(Box::new(move |driver, _| driver.say_for(number, &bytes)));
+        let say = DriverInput::Call(Box::new(move |driver, _| driver.broadcast_for_session(number, &bytes)));
         self.inbox.send(say).map_err(|_| LockManagerError::silent())
     }
 
@@ -387,7 +389,7 @@ impl Session {
         let begin = move |driver: &mut Driver, now| {
             driver.take_events();
             driver.sessions.all.get_mut(&number).and_then(|open| open.tries.insert(token, tell));
-            driver.begin_all(now, number, &[ask]);
+            driver.submit_session_requests(now, number, &[ask]);
         };
         self.inbox.send(DriverInput::Call(Box::new(begin))).map_err(|_| LockManagerError::silent())?;
         let end = told.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {

@@ -155,14 +155,14 @@ fn non_member_queries_lockspace_without_joining() {
     waiter.wants(1, 2);
     wait_for_value("a waiter", || nodes.node(2).why("fs", "inode1").unwrap().waiters.pop());
     for stranger in [1, 4].map(|node| nodes.node(node)) {
-        let why = stranger.why_among(&all, "fs", "inode1").unwrap();
+        let why = stranger.explain_contention_among(&all, "fs", "inode1").unwrap();
         assert_eq!((why.holders[0].node, why.waiters[0].node, why.is_partial), (2, 3, false));
         let explained = stranger.explain(&all).unwrap();
         assert_eq!(
             (explained.len(), &*explained[0].lockspace, &*explained[0].contended[0].0),
             (1, "fs", "inode1")
         );
-        let nowhere = stranger.why_among(&all, "other", "inode1").unwrap_err().to_string();
+        let nowhere = stranger.explain_contention_among(&all, "other", "inode1").unwrap_err().to_string();
         assert_eq!(nowhere, "no node that answers is in lockspace other");
         assert_eq!(stranger.lockspaces().unwrap(), []);
     }

@@ -7,7 +7,7 @@ use ha_conf::rm::{Role, Score, Service};
 use ha_services::{Candidate, Instance, MoveTarget, NodePresence, PlannerState, explain, plan};
 
 use crate::actions::RefusedRequest;
-use crate::api::{AdminRefusal, AdminRequest, no_node, no_service};
+use crate::api::{AdminRefusal, AdminRequest, unknown_node_message, unknown_service_message};
 use crate::catalog::Catalog;
 use crate::planner_input::{ClockReadings, NodeConditions, PlannerInput};
 use crate::replicated_state::{Absence, ReplicatedState};
@@ -32,7 +32,7 @@ impl Catalog {
             let why = self.mistake.iter().map(|mistake| format!("; cluster.conf has a mistake: {mistake}"));
             RefusedRequest {
                 refusal: AdminRefusal::UnknownService,
-                words: no_service(&self.rm, name) + &why.collect::<String>(),
+                words: unknown_service_message(&self.rm, name) + &why.collect::<String>(),
             }
         })
     }
@@ -45,7 +45,7 @@ impl Catalog {
         let id = self.rm.host(name).map(|host| self.rm.hosts[host].id);
         id.ok_or_else(|| RefusedRequest {
             refusal: AdminRefusal::UnknownNode,
-            words: no_node(&self.rm, name),
+            words: unknown_node_message(&self.rm, name),
         })
     }
 }
@@ -144,7 +144,7 @@ impl RequestValidator<'_> {
                 Ok(AdminChange::Enable { service, resources, to: self.member(node.as_deref())? })
             }
             AdminRequest::Move { node, .. } => {
-                self.journey(index, &owners, self.member(node.as_deref())?, &view.state)
+                self.validate_move(index, &owners, self.member(node.as_deref())?, &view.state)
             }
             AdminRequest::Restart { resource } if !owners.is_empty() => {
                 let resource = self.catalog.rm.resources[self.catalog.named(resource)?.start].name.clone();
@@ -191,7 +191,7 @@ impl RequestValidator<'_> {
     }
 
     /// Validates a move by simulating it, so that nothing is stopped for a move that cannot succeed.
-    fn journey(
+    fn validate_move(
         &self,
         index: usize,
         owners: &BTreeSet<NodeId>,

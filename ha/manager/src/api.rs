@@ -126,14 +126,14 @@ impl AdminRefusal {
 }
 
 /// Formats the error message for an unknown service.
-pub fn no_service(rm: &Rm, name: &str) -> String {
+pub fn unknown_service_message(rm: &Rm, name: &str) -> String {
     let known = rm.names.keys().map(|name| name.split_once(':').map_or(name.as_str(), |(_, own)| own));
     let hint = base::nearest(name, known).map_or(String::new(), |near| format!("; is it {near}?"));
     format!("there is no service {name:?}{hint}")
 }
 
 /// Formats the error message for an unknown node.
-pub fn no_node(rm: &Rm, name: &str) -> String {
+pub fn unknown_node_message(rm: &Rm, name: &str) -> String {
     let all: Vec<&str> = rm.hosts.iter().map(|host| host.name.as_str()).collect();
     format!("there is no node {name:?}; there are {}", all.join(", "))
 }

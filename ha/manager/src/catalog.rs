@@ -31,7 +31,7 @@ pub struct Catalog {
     /// How long quorum may be absent before `no-quorum-policy` applies.
     pub(crate) grace: Duration,
     /// Whether services keep running without quorum, regardless of `no-quorum-policy`. See
-    /// [`ClusterConf::is_turned_off_before_takeover`].
+    /// [`ClusterConf::must_power_off_for_takeover`].
     pub(crate) outlasts_quorum: bool,
     /// The error in the `rm` section, if any. While it is set, no resource is managed.
     pub(crate) mistake: Option<String>,
@@ -79,7 +79,7 @@ impl AgentSpec {
 
     /// Keeps the parameters that the resource was started with, but takes the timeouts and intervals from `newer`. A slow stop
     /// can thus be given more time.
-    pub fn take_times(&mut self, newer: &AgentSpec) {
+    pub fn copy_timings_from(&mut self, newer: &AgentSpec) {
         (self.timeouts_ms, self.intervals_ms) = (newer.timeouts_ms, newer.intervals_ms);
     }
 }
@@ -108,7 +108,7 @@ impl Catalog {
         Ok(Catalog {
             version: conf.version,
             grace: grace(&conf),
-            outlasts_quorum: conf.is_turned_off_before_takeover(),
+            outlasts_quorum: conf.must_power_off_for_takeover(),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             families: families(&rm),
@@ -140,7 +140,7 @@ impl Catalog {
     }
 
     /// Returns a resource's constraint group, or `None` if the resource is not configured.
-    pub(crate) fn family_of(&self, resource: &str) -> Option<usize> {
+    pub(crate) fn constraint_group_of(&self, resource: &str) -> Option<usize> {
         Some(self.family(self.rm.resources[self.resource(resource)?].service))
     }
 
@@ -202,7 +202,10 @@ impl Catalog {
             let role = if inherits_monitor { Role::Started } else { role };
             let given = ops(Operation::Monitor).filter(|op| op.role == role).filter_map(|op| op.interval_ms);
             // An interval of 0 disables the monitor.
-            given.min_by_key(|&ms| (ms == 0, ms)).or_else(|| usual_interval_ms(resource)).filter(|&ms| ms > 0)
+            given
+                .min_by_key(|&ms| (ms == 0, ms))
+                .or_else(|| default_interval_ms(resource))
+                .filter(|&ms| ms > 0)
         };
         let definition = resource.definition.map(|at| &self.rm.definitions[at]);
         Some(AgentSpec {
@@ -246,7 +249,7 @@ impl Catalog {
 
 /// Returns the default monitor interval. Each rgmanager agent has one, whereas Pacemaker monitors only resources that have an
 /// `op`.
-fn usual_interval_ms(resource: &Resource) -> Option<u64> {
+fn default_interval_ms(resource: &Resource) -> Option<u64> {
     resource.definition?;
     match resource.agent.as_str() {
         "service" => None,

@@ -40,12 +40,12 @@ impl Coordinator {
     }
 
     /// Discards the plan after a change that the shared state does not reflect.
-    pub fn think_again(&mut self) {
+    pub fn invalidate_plan(&mut self) {
         self.course = None;
     }
 
     /// Reports that the coordinator's own message has been delivered.
-    pub fn heard_itself(&mut self, counts: bool) {
+    pub fn own_message_delivered(&mut self, counts: bool) {
         self.awaits = false;
         if !counts {
             self.course = None;
@@ -101,7 +101,7 @@ impl Coordinator {
             return Some(ManagerMessage::Vacant { turn, node });
         }
         if let Some(message) =
-            arrival(agreed, catalog, &outlook).or_else(|| leavings(agreed, catalog, &outlook))
+            arrival(agreed, catalog, &outlook).or_else(|| prune_unconfigured(agreed, catalog, &outlook))
         {
             return Some(message);
         }
@@ -189,7 +189,7 @@ fn relocation(agreed: &ReplicatedState, catalog: &Catalog, action: &Action) -> O
 }
 
 /// Returns the services that have an unfinished move.
-pub(crate) fn travellers<'a>(
+pub(crate) fn moving_services<'a>(
     agreed: &'a ReplicatedState,
     catalog: &'a Catalog,
 ) -> impl Iterator<Item = usize> {
@@ -201,8 +201,8 @@ pub(crate) fn travellers<'a>(
 
 /// Ends a move once nothing more can be done for it, whatever the outcome.
 fn arrival(agreed: &ReplicatedState, catalog: &Catalog, outlook: &PlanSnapshot) -> Option<ManagerMessage> {
-    let service =
-        travellers(agreed, catalog).find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
+    let service = moving_services(agreed, catalog)
+        .find(|&service| outlook.is_settled(Some(catalog.family(service))))?;
     let service = &catalog.rm.services[service];
     let root = &catalog.rm.resources[service.resources.start].name;
     let owner = agreed.state.running.keys().find(|instance| instance.resource == *root);
@@ -212,7 +212,11 @@ fn arrival(agreed: &ReplicatedState, catalog: &Catalog, outlook: &PlanSnapshot) 
 
 /// Drops the state for names that are no longer configured, so that it cannot affect a future service or resource with the same
 /// name.
-fn leavings(agreed: &ReplicatedState, catalog: &Catalog, outlook: &PlanSnapshot) -> Option<ManagerMessage> {
+fn prune_unconfigured(
+    agreed: &ReplicatedState,
+    catalog: &Catalog,
+    outlook: &PlanSnapshot,
+) -> Option<ManagerMessage> {
     if catalog.mistake.is_some() || !outlook.is_settled(None) {
         return None;
     }

@@ -100,14 +100,14 @@ impl<'a> PlannerInput<'a> {
         }
         let others: BTreeSet<&NodeId> = agreed.absent.keys().chain(signs.0.keys()).collect();
         for &node in others.into_iter().filter(|node| agreed.member(**node).is_none()) {
-            view.outsider(agreed, node, signs.0.get(&node).copied(), at.mono);
+            view.add_non_member(agreed, node, signs.0.get(&node).copied(), at.mono);
         }
-        view.flaws(agreed, catalog);
+        view.add_instance_faults(agreed, catalog);
         view.expire(at);
         view
     }
 
-    fn outsider(
+    fn add_non_member(
         &mut self,
         agreed: &ReplicatedState,
         node: NodeId,
@@ -116,7 +116,7 @@ impl<'a> PlannerInput<'a> {
     ) {
         let ends = sign.map(|(_, since)| since + GROUP_JOIN_TIMEOUT).filter(|&ends| ends > now);
         self.until = self.until.min(ends.unwrap_or(Mono::NEVER));
-        let (is_awaited, runs_something) = (ends.is_some(), agreed.runs_something(node));
+        let (is_awaited, has_running_instances) = (ends.is_some(), agreed.has_running_instances(node));
         let presence = match (agreed.absent.get(&node), sign.map(|(sign, _)| sign)) {
             (None, _) if agreed.excused.contains(&node) => return,
             (Some(Absence::Lost), _) | (_, Some(NodeCondition::Victim)) => NodePresence::Lost,
@@ -126,8 +126,8 @@ impl<'a> PlannerInput<'a> {
                 host.into_iter().for_each(|host| host.maintenance = true);
                 NodePresence::Online
             }
-            (_, Some(NodeCondition::Member)) if is_awaited || runs_something => NodePresence::Joining,
-            (_, Some(NodeCondition::Stale)) if is_awaited && runs_something => NodePresence::Joining,
+            (_, Some(NodeCondition::Member)) if is_awaited || has_running_instances => NodePresence::Joining,
+            (_, Some(NodeCondition::Stale)) if is_awaited && has_running_instances => NodePresence::Joining,
             (Some(Absence::Fenced), _) => {
                 self.vacant.push(node);
                 NodePresence::Lost
@@ -137,7 +137,7 @@ impl<'a> PlannerInput<'a> {
         self.state.nodes.insert(node, presence);
     }
 
-    fn flaws(&mut self, agreed: &ReplicatedState, catalog: &Catalog) {
+    fn add_instance_faults(&mut self, agreed: &ReplicatedState, catalog: &Catalog) {
         for (instance, run) in &mut self.state.running {
             // A failed probe is no reason to restart a resource that runs well elsewhere.
             let is_doubtful =
@@ -203,9 +203,9 @@ impl PlanSnapshot {
         let PlannerInput { rm, mut state, vacant, until } = PlannerInput::of(agreed, catalog, signs, at);
         // All steps wait for the operations that belong to no constraint group.
         let family = |state: &PlannerState, instance: &Instance| {
-            let is_left_over =
+            let is_stale_link =
                 state.running.get(instance).is_some_and(|run| run.flaw == Some(StopReason::LeftOver));
-            catalog.family_of(&instance.resource).filter(|_| !is_left_over)
+            catalog.constraint_group_of(&instance.resource).filter(|_| !is_stale_link)
         };
         let busy: BTreeSet<_> = agreed.under_way.keys().map(|instance| family(&state, instance)).collect();
         for (instance, operation) in &agreed.under_way {
@@ -238,14 +238,14 @@ impl PlanSnapshot {
     }
 
     /// Whether a step of this constraint group or, with `None`, of any group is ready to start.
-    pub fn can_go_on(&self, catalog: &Catalog, family: Option<usize>) -> bool {
+    pub fn has_ready_step(&self, catalog: &Catalog, family: Option<usize>) -> bool {
         let mut course = PlanProgress::new(&self.plan, |_, _| true);
         std::iter::from_fn(|| course.next())
-            .any(|(_, one)| family.is_none() || catalog.family_of(&one.resource) == family)
+            .any(|(_, one)| family.is_none() || catalog.constraint_group_of(&one.resource) == family)
     }
 
     pub fn may_begin(&self, catalog: &Catalog, instance: &Instance) -> bool {
-        let family = catalog.family_of(&instance.resource);
+        let family = catalog.constraint_group_of(&instance.resource);
         // Stopping a resource that is no longer configured may affect anything.
         !self.busy.contains(&None) && family.map_or(self.busy.is_empty(), |_| !self.busy.contains(&family))
     }

@@ -94,7 +94,7 @@ pub(crate) enum StopCause {
 
 impl ReplicatedState {
     /// Creates the initial state for a group in which no member has one.
-    pub fn founded(members: &GroupMembers, now_ms: u64) -> ReplicatedState {
+    pub fn initial_group_state(members: &GroupMembers, now_ms: u64) -> ReplicatedState {
         let mut agreed = ReplicatedState::default();
         agreed.state.now_ms = now_ms;
         agreed.regroup(members, &members.all);
@@ -110,7 +110,7 @@ impl ReplicatedState {
         self.members.iter().find(|member| member.node == node)
     }
 
-    pub fn runs_something(&self, node: NodeId) -> bool {
+    pub fn has_running_instances(&self, node: NodeId) -> bool {
         self.state.running.keys().any(|instance| instance.node == node)
     }
 
@@ -169,13 +169,13 @@ impl ReplicatedState {
             }
         }
         if runs_nothing {
-            self.vacate(node, StopCause::Stopped);
+            self.clear_node_instances(node, StopCause::Stopped);
         } else {
             self.absent.insert(node, Absence::Detached { is_known });
         }
     }
 
-    fn vacate(&mut self, node: NodeId, end: StopCause) {
+    fn clear_node_instances(&mut self, node: NodeId, end: StopCause) {
         for instance in self.state.running.keys().filter(|instance| instance.node == node) {
             let past = self.pasts.entry(instance.resource.clone()).or_default();
             (past.at_ms, past.before) = (self.state.now_ms, Some((node, end)));
@@ -185,7 +185,7 @@ impl ReplicatedState {
         self.absent.remove(&node);
         self.excused.insert(node);
         if self.kept.detached.remove(&node) {
-            self.revise();
+            self.bump_settings_serial();
         }
     }
 
@@ -198,7 +198,7 @@ impl ReplicatedState {
 
     /// Increments the serial, to at least the current time. If two clusters continued from the same settings one after the other,
     /// the later one wins.
-    fn revise(&mut self) {
+    fn bump_settings_serial(&mut self) {
         self.kept.serial = self.kept.serial.saturating_add(1).max(self.state.now_ms);
     }
 
@@ -250,7 +250,7 @@ impl ReplicatedState {
             ManagerMessage::Probed { version, cleanups } => {
                 self.members[at].probed = (*cleanups == self.cleanups).then_some(*version);
                 self.members[at].has_reported = true;
-                self.all_are_back();
+                self.clear_detached_if_rejoined();
             }
             ManagerMessage::Score { service, score } => {
                 let place = (service.clone(), from);
@@ -262,7 +262,7 @@ impl ReplicatedState {
             ManagerMessage::Wish { change, .. } => self.wish(change),
             ManagerMessage::Arrived { service, stays, .. } => self.pin(service, *stays),
             ManagerMessage::Vacant { node, .. } if self.absent.get(node) == Some(&Absence::Fenced) => {
-                self.vacate(*node, StopCause::Fenced);
+                self.clear_node_instances(*node, StopCause::Fenced);
             }
             ManagerMessage::Vacant { .. } => return false,
             ManagerMessage::Forget { names, .. } => self.forget(&names.iter().collect()),
@@ -336,12 +336,12 @@ impl ReplicatedState {
             return;
         };
         let was_taken_over = |past: &LastTransition| past.before == Some((instance.node, StopCause::Fenced));
-        let is_left_over = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
+        let is_stale_link = sight.is_ours && self.pasts.get(&instance.resource).is_some_and(was_taken_over);
         let new = RunningInstance {
             role: sight.role,
             failed: None,
             serial: sight.serial,
-            flaw: is_left_over.then_some(StopReason::LeftOver),
+            flaw: is_stale_link.then_some(StopReason::LeftOver),
         };
         let run = self.state.running.entry(instance.clone()).or_insert(new);
         (run.role, run.failed) = (sight.role, None);
@@ -365,11 +365,11 @@ impl ReplicatedState {
         }
     }
 
-    fn all_are_back(&mut self) {
+    fn clear_detached_if_rejoined(&mut self) {
         let is_back = |node: &NodeId| self.member(*node).is_some_and(|member| member.has_reported);
         if !self.kept.detached.is_empty() && self.kept.detached.iter().all(is_back) {
             self.kept.detached.clear();
-            self.revise();
+            self.bump_settings_serial();
         }
     }
 
@@ -377,7 +377,7 @@ impl ReplicatedState {
         self.dismiss(node, runs_nothing);
         if !runs_nothing {
             self.kept.detached.insert(node);
-            self.revise();
+            self.bump_settings_serial();
         }
     }
 
@@ -393,7 +393,7 @@ impl ReplicatedState {
         self.troubles.retain(|(resource, node), _| !is_meant(resource, *node));
     }
 
-    fn look_again(&mut self) {
+    fn request_reprobe(&mut self) {
         self.cleanups = self.cleanups.wrapping_add(1);
         self.members.iter_mut().for_each(|member| member.probed = None);
     }
@@ -427,14 +427,14 @@ impl ReplicatedState {
             }
             AdminChange::Freeze { service, is_frozen: false } => {
                 self.kept.frozen.remove(service);
-                self.look_again();
+                self.request_reprobe();
             }
             AdminChange::Cleanup { resources, node } => {
                 self.forgive(|resource, on| {
                     resources.as_ref().is_none_or(|all| all.contains(resource))
                         && node.is_none_or(|node| node == on)
                 });
-                self.look_again();
+                self.request_reprobe();
             }
             AdminChange::Lock(is_locked) => self.kept.locked = *is_locked,
             AdminChange::Halt(is_halted) => {
@@ -442,12 +442,12 @@ impl ReplicatedState {
             }
             AdminChange::Release(node) => {
                 if matches!(self.absent.get(node), Some(Absence::Detached { .. })) {
-                    self.vacate(*node, StopCause::Fenced);
+                    self.clear_node_instances(*node, StopCause::Fenced);
                 }
             }
         }
         if self.kept != before {
-            self.revise();
+            self.bump_settings_serial();
         }
     }
 
@@ -476,7 +476,7 @@ impl ReplicatedState {
     fn forget(&mut self, names: &BTreeSet<&String>) {
         self.kept.enabled.retain(|name, _| !names.contains(name));
         self.kept.frozen.retain(|name| !names.contains(name));
-        self.revise();
+        self.bump_settings_serial();
         self.state.stopped.retain(|name| !names.contains(name));
         self.state.moves.retain(|name, _| !names.contains(name));
         self.pasts.retain(|name, _| !names.contains(name));

@@ -134,7 +134,7 @@ impl Manager {
             deadline: now.mono,
             out: ManagerOutbox::default(),
         };
-        manager.tell_mistake();
+        manager.log_config_error();
         manager
     }
 
@@ -142,9 +142,9 @@ impl Manager {
     pub fn configure(&mut self, catalog: Catalog) {
         self.catalog = catalog;
         self.worker.configure(&self.catalog);
-        self.coordinator.think_again();
-        self.begin_to_probe();
-        self.tell_mistake();
+        self.coordinator.invalidate_plan();
+        self.announce_probing();
+        self.log_config_error();
     }
 
     /// Updates the cluster's view of its nodes, and returns whether that has changed. After each group event, the caller must
@@ -152,7 +152,7 @@ impl Manager {
     pub fn see(&mut self, now: TimeAndLease, signs: &BTreeMap<NodeId, NodeCondition>) -> bool {
         let is_news = self.signs.set(now.mono, signs);
         if is_news {
-            self.coordinator.think_again();
+            self.coordinator.invalidate_plan();
         }
         is_news
     }
@@ -257,7 +257,7 @@ impl Manager {
                 match newcomer.hear(from, at_ms, message) {
                     Ok(Some(agreed)) => {
                         let has_founded = newcomer.has_founded();
-                        self.come_in(now, agreed, has_founded);
+                        self.complete_group_join(now, agreed, has_founded);
                     }
                     Ok(None) => {}
                     Err(why) => {
@@ -293,7 +293,7 @@ impl Manager {
         if from == self.me
             && matches!(message, Orders { .. } | Arrived { .. } | Vacant { .. } | Forget { .. })
         {
-            self.coordinator.heard_itself(counts);
+            self.coordinator.own_message_delivered(counts);
         }
         match message {
             Orders { version, orders, .. } if counts => {
@@ -307,12 +307,12 @@ impl Manager {
                 }
             }
             ManagerMessage::Done { key, .. } if counts => self.coordinator.done(&key.on(from)),
-            ManagerMessage::Found { key, sight: Some(_) } if counts => self.tell_if_twice(key),
+            ManagerMessage::Found { key, sight: Some(_) } if counts => self.log_if_multiple_active(key),
             ManagerMessage::Wish { ticket, change } if counts => {
                 if from == self.me {
                     self.wishes.entry(Ticket(*ticket)).and_modify(|(_, is_heard)| *is_heard = true);
                 }
-                self.look_again(change);
+                self.request_reprobe(change);
             }
             ManagerMessage::Leaving if counts => {
                 self.line(Level::Info, format!("Member {} shutting down", self.catalog.node_name(from)));
@@ -322,7 +322,7 @@ impl Manager {
     }
 
     /// Probes again, but only the resources that an administrator may have touched, because all services wait for a probe.
-    fn look_again(&mut self, change: &AdminChange) {
+    fn request_reprobe(&mut self, change: &AdminChange) {
         let catalog = &self.catalog;
         match change {
             AdminChange::Cleanup { resources, node } => self.worker.forget(|resource| {
@@ -337,7 +337,7 @@ impl Manager {
         self.probed = None;
     }
 
-    fn come_in(&mut self, now: TimeAndLease, agreed: ReplicatedState, has_founded: bool) {
+    fn complete_group_join(&mut self, now: TimeAndLease, agreed: ReplicatedState, has_founded: bool) {
         self.clock = Some((agreed.state.now_ms, now.mono));
         (self.seat, self.probed) = (JoinState::In(Box::new(agreed)), None);
         // Messages that were queued before the node had the state are obsolete.
@@ -363,7 +363,7 @@ impl Manager {
         }
     }
 
-    fn begin_to_probe(&mut self) {
+    fn announce_probing(&mut self) {
         if self.probed.take().is_some() {
             self.out.say(ManagerMessage::Probing);
         }
@@ -387,8 +387,8 @@ impl Manager {
             self.kept = agreed.kept.clone();
             self.out.acts.push(ManagerAction::Keep(self.kept.clone()));
         }
-        self.take_ends(now);
-        let reason = self.reason_to_retreat(now);
+        self.process_finished_orders(now);
+        let reason = self.local_stop_reason(now);
         let has_retreated = self.go_back(now, reason);
         if self.way == ShutdownState::Detaches {
             self.worker.decline(&mut self.out);
@@ -397,7 +397,7 @@ impl Manager {
         let around = WorkerContext { now: now.mono, may_act: now.may_act, frozen, catalog: &self.catalog };
         self.worker.turn(&around, &mut self.out);
         self.deadline = self.deadline.min(self.worker.deadline);
-        self.tell_doings();
+        self.log_started_operations();
         if reason.is_none() {
             self.take_part(now);
         }
@@ -416,19 +416,19 @@ impl Manager {
         self.out.acts.drain(..).chain(said).chain(end).collect()
     }
 
-    fn take_ends(&mut self, now: TimeAndLease) {
+    fn process_finished_orders(&mut self, now: TimeAndLease) {
         for (key, order, is_success) in std::mem::take(&mut self.worker.ended) {
             if order.version.is_none() {
                 self.retreat.ended(&key, self.me, is_success, now.mono);
             }
             if is_success {
-                self.tell_end(&key, order.operation);
+                self.log_finished_operation(&key, order.operation);
                 self.retry_dependents(&key, order.operation);
             }
         }
     }
 
-    fn reason_to_retreat(&mut self, now: TimeAndLease) -> Option<LocalStopReason> {
+    fn local_stop_reason(&mut self, now: TimeAndLease) -> Option<LocalStopReason> {
         let is_alone = self.inactive.is_some_and(|until| until <= now.mono);
         self.deadline = self.deadline.min(self.inactive.filter(|_| !is_alone).unwrap_or(Mono::NEVER));
         if let ShutdownState::Leaves(last) = self.way {
@@ -460,7 +460,7 @@ impl Manager {
             self.telling.is_retreating = false;
             return false;
         };
-        self.begin_to_probe();
+        self.announce_probing();
         let sides = (&self.catalog, &self.kept.frozen);
         let is_over = self.retreat.turn(reason, (self.me, now.mono), sides, &mut self.worker, &mut self.out);
         if reason == LocalStopReason::NoQuorum
@@ -472,17 +472,17 @@ impl Manager {
         if self.retreat.rests_until > now.mono {
             self.deadline = self.deadline.min(self.retreat.rests_until);
         }
-        is_over && self.worker.knows_all()
+        is_over && self.worker.is_fully_probed()
     }
 
     fn take_part(&mut self, now: TimeAndLease) {
-        if !self.worker.knows_all() {
-            self.begin_to_probe();
+        if !self.worker.is_fully_probed() {
+            self.announce_probing();
         }
         self.release_powered_off();
         let at = self.moment(now);
         let JoinState::In(agreed) = &self.seat else { return };
-        if self.probed.is_none() && self.worker.knows_all() && !self.worker.is_on_its_own() {
+        if self.probed.is_none() && self.worker.is_fully_probed() && !self.worker.has_local_orders() {
             self.worker.attribute(&mut self.out);
             let (version, cleanups) = *self.probed.insert((self.catalog.version, agreed.cleanups));
             self.out.say(ManagerMessage::Probed { version, cleanups });
@@ -502,13 +502,13 @@ impl Manager {
             acts.push(ManagerAction::Release);
         }
         let runs_nothing = self.worker.entries().next().is_none();
-        let is_calm = self.worker.is_idle() && self.worker.knows_all();
+        let is_steady_state = self.worker.is_idle() && self.worker.is_fully_probed();
         let is_ready = match self.way {
             ShutdownState::Stays | ShutdownState::Gone => false,
             ShutdownState::Ends => has_retreated,
             ShutdownState::Abandons => true,
-            ShutdownState::Detaches => is_calm && !matches!(self.seat, JoinState::Evicted),
-            ShutdownState::Leaves(_) => is_calm && (runs_nothing || self.is_held(now)),
+            ShutdownState::Detaches => is_steady_state && !matches!(self.seat, JoinState::Evicted),
+            ShutdownState::Leaves(_) => is_steady_state && (runs_nothing || self.is_held(now)),
         };
         if !is_ready {
             return acts;
@@ -532,12 +532,12 @@ impl Manager {
         {
             // This node will not learn which others detach after it, and it may be the first to return.
             let nodes = agreed.members.iter().map(|member| member.node);
-            self.kept.detached.extend(nodes.filter(|&node| agreed.runs_something(node)));
+            self.kept.detached.extend(nodes.filter(|&node| agreed.has_running_instances(node)));
             self.kept.serial = self.kept.serial.saturating_add(1);
             self.out.acts.push(ManagerAction::Keep(self.kept.clone()));
         }
         if !runs_nothing {
-            self.tell_what_stays();
+            self.log_services_left_running();
         }
         self.out.say(ManagerMessage::Parting { runs_nothing });
         (self.way, self.deadline) = (ShutdownState::Gone, Mono::NEVER);

@@ -76,7 +76,7 @@ impl StateTransfer {
                 if !self.members.all.iter().all(|node| who.contains(node)) {
                     return Ok(None);
                 }
-                ReplicatedState::founded(&self.members, *latest_ms)
+                ReplicatedState::initial_group_state(&self.members, *latest_ms)
             }
             ManagerMessage::Piece { place, bytes, is_last } if place == self.members.place => {
                 self.pieces.extend(bytes);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::NodeId;
 use ha_conf::rm::{Operation, Service};
-use ha_services::{Action, Instance, NodePresence, switched_off};
+use ha_services::{Action, Instance, NodePresence, disabled_by_failures};
 
 use crate::api::{
     FailureStatus, InstanceStatus, ManagerStatus, NodeState, NodeStatus, ServiceState, ServiceStatus,
@@ -104,7 +104,7 @@ impl StatusBuilder<'_> {
 
     fn services(&self) -> Vec<ServiceStatus> {
         let (agreed, rm) = (self.agreed, &self.catalog.rm);
-        let (mut doings, off) = (self.doings(), switched_off(rm, &agreed.state));
+        let (mut doings, off) = (self.doings(), disabled_by_failures(rm, &agreed.state));
         let one = |(index, service): (usize, &Service)| {
             let (doings, resources) =
                 (doings.remove(&index).unwrap_or_default(), &rm.resources[service.resources.clone()]);
@@ -129,7 +129,7 @@ impl StatusBuilder<'_> {
         let resources = &self.catalog.rm.resources[service.resources.clone()];
         let is_lost = |node: &NodeId| self.outlook.nodes.get(node) == Some(&NodePresence::Lost);
         let runs = !doings.owners.is_empty();
-        let is_changing = !doings.begun.is_empty() || runs && !doings.planned.is_empty();
+        let is_state_change_pending = !doings.begun.is_empty() || runs && !doings.planned.is_empty();
         let enabled = self.agreed.kept.enabled.get(&service.name).copied();
         let is_disabled =
             !enabled.unwrap_or(service.tree.is_none_or(|tree| tree.autostart)) || resources[0].meta.stopped;
@@ -140,14 +140,14 @@ impl StatusBuilder<'_> {
         match () {
             () if doings.failed.contains(&Operation::Stop) => ServiceState::Failed,
             () if runs && doings.owners.iter().all(is_lost) => ServiceState::Recoverable,
-            () if is_changing
+            () if is_state_change_pending
                 && (!doings.failed.is_empty()
                     || has(Operation::Start) && self.agreed.is_recovering(resources)) =>
             {
                 ServiceState::Recovering
             }
-            () if is_changing && has(Operation::Stop) => ServiceState::Stopping,
-            () if is_changing && has(Operation::Start) => ServiceState::Starting,
+            () if is_state_change_pending && has(Operation::Stop) => ServiceState::Stopping,
+            () if is_state_change_pending && has(Operation::Start) => ServiceState::Starting,
             () if runs => ServiceState::Started,
             () if is_disabled || is_switched_off => ServiceState::Disabled,
             () => ServiceState::Stopped,

@@ -145,14 +145,14 @@ impl Worker {
     }
 
     /// Whether an order that this node issued itself is queued or running.
-    pub fn is_on_its_own(&self) -> bool {
+    pub fn has_local_orders(&self) -> bool {
         let orders =
             |slot: &InstanceSlot| slot.order.into_iter().chain(slot.run.as_ref().and_then(|run| run.order));
         self.slots.values().flat_map(orders).any(|order| order.version.is_none())
     }
 
     /// Whether all instances have been probed.
-    pub fn knows_all(&self) -> bool {
+    pub fn is_fully_probed(&self) -> bool {
         self.slots.values().all(|slot| slot.known.is_some())
     }
 
@@ -166,7 +166,7 @@ impl Worker {
                 if entry.job.digest == job.digest {
                     entry.job = job.clone();
                 } else {
-                    entry.job.take_times(job);
+                    entry.job.copy_timings_from(job);
                 }
                 if entry.job != before {
                     (self.is_changed, slot.due) = (true, Mono::ZERO);

@@ -38,7 +38,7 @@ fn best(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -
     if sure != 0 {
         return sure | best(mutual, weight, before, rest & !sure);
     }
-    best_of_all(mutual, weight, before, rest)
+    best_maximal_clique(mutual, weight, before, rest)
 }
 
 /// Returns the connected component of the lowest node in `rest`.
@@ -71,7 +71,7 @@ fn own(weight: &[u32], n: usize) -> u64 {
 }
 
 /// Tries all maximal cliques.
-fn best_of_all(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
+fn best_maximal_clique(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
     let mut found = 0;
     grow(mutual, (0, rest, 0), &mut |set| {
         if is_better(weight, before, set, found) {
@@ -135,7 +135,12 @@ mod tests {
     }
 
     /// Tries all sets. Whether a set is fully connected follows from the set without its lowest node, which is visited earlier.
-    fn all_tried(mutual: &[NodeMask], weight: &[u32], before: NodeMask, rest: NodeMask) -> NodeMask {
+    fn best_by_exhaustive_search(
+        mutual: &[NodeMask],
+        weight: &[u32],
+        before: NodeMask,
+        rest: NodeMask,
+    ) -> NodeMask {
         // Indexed by set: 0 if it is not fully connected, or else its weight plus one.
         let mut heavy = vec![0u64; usize::from(rest) + 1];
         heavy[0] = 1;
@@ -173,8 +178,10 @@ mod tests {
             }
             let weight: Vec<u32> = (0..n).map(|_| next(3) as u32).collect();
             let (before, all) = (next(256) as NodeMask, ((1u32 << n) - 1) as NodeMask);
-            let (short, long) =
-                (best(&mutual, &weight, before, all), all_tried(&mutual, &weight, before, all));
+            let (short, long) = (
+                best(&mutual, &weight, before, all),
+                best_by_exhaustive_search(&mutual, &weight, before, all),
+            );
             assert_eq!(short, long, "{mutual:?} {weight:?} {before:b}");
         }
     }

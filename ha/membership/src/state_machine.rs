@@ -123,7 +123,7 @@ impl Membership {
         self.deaf.remove(&peer);
         let rows = self.rows.values().cloned().collect();
         self.send(peer, &MembershipMessage::Rows(rows));
-        self.say_row();
+        self.publish_reachability();
         self.consider(cx);
     }
 
@@ -137,13 +137,13 @@ impl Membership {
             // have lost no link, because the lowest node proposes the next view.
             self.broken = true;
             self.interrupt();
-            self.change_row(|row| row.wish += 1);
+            self.update_own_row(|row| row.wish += 1);
         }
         if self.needs(peer) {
             // The round could only time out.
             self.give_up(cx);
         }
-        self.say_row();
+        self.publish_reachability();
         self.consider(cx);
     }
 
@@ -154,16 +154,18 @@ impl Membership {
         };
         match wire {
             MembershipMessage::Rows(rows) => {
-                self.take_rows(peer, rows);
+                self.merge_rows(peer, rows);
                 if self.is_stranded() {
                     self.give_up(cx);
                 }
             }
             MembershipMessage::Propose { ballot, members } => self.proposed(cx, peer, ballot, &members),
             MembershipMessage::Refuse { ballot, promised } => self.refused(cx, peer, ballot, promised),
-            MembershipMessage::Promise { ballot, promise } => self.promised_by(cx, peer, ballot, promise),
+            MembershipMessage::Promise { ballot, promise } => {
+                self.handle_view_promise(cx, peer, ballot, promise)
+            }
             MembershipMessage::Install(install) => self.offered(cx, peer, install),
-            MembershipMessage::Accepted { ballot } => self.accepted_by(cx, peer, ballot),
+            MembershipMessage::Accepted { ballot } => self.handle_view_accepted(cx, peer, ballot),
             MembershipMessage::Commit { ballot } => self.committed(cx, ballot),
             MembershipMessage::Data { view, entry } => self.in_view(cx, view, |m| m.number(peer, entry)),
             MembershipMessage::Ordered { view, index, entry, stable } => {
@@ -265,15 +267,15 @@ impl Membership {
                 let was = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
                 if was && entry.from != self.config.me {
                     // That was the node's previous incarnation, which ended in a view that no current member installed.
-                    self.tell_group(&group, Vec::new(), vec![entry.from]);
+                    self.notify_group(&group, Vec::new(), vec![entry.from]);
                 }
                 self.groups.entry(group.clone()).or_default().insert(entry.from);
-                self.tell_group(&group, vec![entry.from], Vec::new());
+                self.notify_group(&group, vec![entry.from], Vec::new());
             }
             EntryBody::Leave(group) => {
                 let was = self.groups.get_mut(&group).is_some_and(|g| g.remove(&entry.from));
                 if was {
-                    self.tell_group(&group, Vec::new(), vec![entry.from]);
+                    self.notify_group(&group, Vec::new(), vec![entry.from]);
                 }
             }
             EntryBody::Groups(groups) => {
@@ -297,12 +299,12 @@ impl Membership {
             let left: Vec<NodeId> = group.intersection(gone).copied().collect();
             group.retain(|n| !gone.contains(n));
             if !left.is_empty() {
-                self.tell_group(&name, Vec::new(), left);
+                self.notify_group(&name, Vec::new(), left);
             }
         }
     }
 
-    fn tell_group(&mut self, group: &str, joined: Vec<NodeId>, left: Vec<NodeId>) {
+    fn notify_group(&mut self, group: &str, joined: Vec<NodeId>, left: Vec<NodeId>) {
         let members: Vec<NodeId> = self.groups.get(group).into_iter().flatten().copied().collect();
         if members.is_empty() {
             self.groups.remove(group);
@@ -375,25 +377,25 @@ impl Membership {
     }
 
     /// Requests that quorum be judged again, because the votes of a node or device have changed.
-    pub fn reconsider(&mut self, cx: &mut Cx<'_>) {
-        self.change_row(|row| row.wish += 1);
+    pub fn reevaluate_quorum(&mut self, cx: &mut Cx<'_>) {
+        self.update_own_row(|row| row.wish += 1);
         self.consider(cx);
     }
 
     /// Reports that this node has lost the basis for the quorum of the current view, or of the view being agreed on. The view
     /// stops immediately on this node and on each node that learns of this, and quorum is judged again.
-    pub fn forfeit(&mut self, cx: &mut Cx<'_>) {
+    pub fn revoke_view_quorum(&mut self, cx: &mut Cx<'_>) {
         if !matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. }) {
             self.give_up(cx);
         }
         self.broken = true;
         self.interrupt();
         let last = self.promised;
-        self.change_row(|row| (row.forfeits, row.wish) = (Some(last), row.wish + 1));
+        self.update_own_row(|row| (row.forfeits, row.wish) = (Some(last), row.wish + 1));
         self.consider(cx);
     }
 
-    /// Ends the current view if one of its members has forfeited it ([`Membership::forfeit`]).
+    /// Ends the current view if one of its members has forfeited it ([`Membership::revoke_view_quorum`]).
     pub(crate) fn heed(&mut self) {
         let Some(view) = self.view.as_ref().filter(|_| !self.broken) else { return };
         let row = |m: &Member| self.rows.get(&m.id).filter(|r| r.incarnation == m.incarnation);
@@ -431,7 +433,7 @@ impl Membership {
         for group in std::mem::take(&mut self.joined) {
             self.join(cx, &group);
         }
-        self.change_row(|row| row.holds = None);
+        self.update_own_row(|row| row.holds = None);
         self.consider(cx);
     }
 
@@ -439,21 +441,21 @@ impl Membership {
     /// rejoin.
     pub fn shut_down(&mut self, cx: &mut Cx<'_>) {
         self.interrupt();
-        self.change_row(|row| row.leaves = true);
+        self.update_own_row(|row| row.leaves = true);
         self.consider(cx);
     }
 
     /// Returns the next action for the node to perform.
     pub fn poll_output(&mut self) -> Option<MembershipOutput> {
         if self.outputs.is_empty() {
-            self.pay();
+            self.send_pending_updates();
         }
         self.outputs.pop_front()
     }
 
     /// Sends one acknowledgement for each batch of entries: the end of the log to the sequencer or, from the sequencer, the
     /// stable position to the members.
-    fn pay(&mut self) {
+    fn send_pending_updates(&mut self) {
         let (me, flows) = (self.config.me, self.flows());
         let Some(primary) = self.primary.as_mut().filter(|p| p.owes && flows) else { return };
         primary.owes = false;

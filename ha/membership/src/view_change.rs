@@ -74,7 +74,7 @@ impl Membership {
             && stays
             && matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
         let met = self.meets.filter(|_| looks).map_or(Mono::NEVER, |since| since + self.config.join);
-        deaf.min(met).min(self.stored_by()).min(match &self.phase {
+        deaf.min(met).min(self.store_deadline()).min(match &self.phase {
             ViewChangePhase::Operational => Mono::NEVER,
             // A leaving node no longer proposes, and a waiting node does not propose yet.
             ViewChangePhase::Gather { .. } if waits || !stays => Mono::NEVER,
@@ -90,10 +90,10 @@ impl Membership {
         let deaf = self.deaf.len();
         self.deaf.retain(|_, until| *until > now);
         if self.deaf.len() != deaf {
-            self.say_row();
+            self.publish_reachability();
         }
-        if self.stored_by() <= now {
-            self.get_stuck(cx);
+        if self.store_deadline() <= now {
+            self.announce_storage_stall(cx);
         }
         let late = match &self.phase {
             ViewChangePhase::Proposing(round) if round.until <= now => self.wait_for_disks(now),
@@ -107,14 +107,14 @@ impl Membership {
         if let Some(silent) = late {
             let pause = now + self.config.consensus * 4;
             self.deaf.extend(silent.into_iter().filter(|&n| n != self.config.me).map(|n| (n, pause)));
-            self.say_row();
+            self.publish_reachability();
             self.give_up(cx);
         }
         self.consider(cx);
     }
 
     /// Returns the deadline for this node's write to stable storage in the current round.
-    fn stored_by(&self) -> Mono {
+    fn store_deadline(&self) -> Mono {
         let now = match &self.phase {
             ViewChangePhase::Operational | ViewChangePhase::Gather { .. } => return Mono::NEVER,
             ViewChangePhase::Proposing(round) => round.ballot,
@@ -126,13 +126,13 @@ impl Membership {
     }
 
     /// Tells the other nodes to continue without this one, because its stable storage hangs and it cannot agree to anything.
-    fn get_stuck(&mut self, cx: &Cx<'_>) {
+    fn announce_storage_stall(&mut self, cx: &Cx<'_>) {
         let ms = self.config.storing.as_millis();
         self.log(&format!(
             "[TOTEM] the stable storage of this node has not answered for {ms} ms: it stays out until it does"
         ));
         self.stuck = true;
-        self.say_row();
+        self.publish_reachability();
         self.give_up(cx);
     }
 
@@ -228,7 +228,7 @@ impl Membership {
         if self.stuck && self.persists.is_empty() {
             self.log("[TOTEM] the stable storage of this node answers again");
             self.stuck = false;
-            self.say_row();
+            self.publish_reachability();
         }
         self.consider(cx);
     }
@@ -246,10 +246,10 @@ impl Membership {
             }
             ViewChangePhase::Proposing(round) if round.ballot == ballot => {
                 if round.install.is_some() {
-                    self.accepted_by(cx, me, ballot);
+                    self.handle_view_accepted(cx, me, ballot);
                 } else {
                     let promise = self.own_promise(cx);
-                    self.promised_by(cx, me, ballot, promise);
+                    self.handle_view_promise(cx, me, ballot, promise);
                 }
             }
             _ => {}
@@ -268,7 +268,7 @@ impl Membership {
     }
 
     /// Changes this node's row and sends it to all peers.
-    pub(crate) fn change_row(&mut self, change: impl FnOnce(&mut StatusRow)) {
+    pub(crate) fn update_own_row(&mut self, change: impl FnOnce(&mut StatusRow)) {
         let Some(row) = self.rows.get_mut(&self.config.me) else { return };
         let before = row.clone();
         change(row);
@@ -282,17 +282,17 @@ impl Membership {
     }
 
     /// Publishes the set of peers that this node reaches.
-    pub(crate) fn say_row(&mut self) {
+    pub(crate) fn publish_reachability(&mut self) {
         let reached = |(node, _): &MemberIncarnation| !self.stuck && !self.deaf.contains_key(node);
         let reaches = self.links.iter().map(|(&n, &i)| (n, i)).filter(reached).collect();
         let holds = self.primary.as_ref().map(|p| p.view);
         let settled = self.view.is_some();
-        self.change_row(|row| (row.reaches, row.holds, row.settled) = (reaches, holds, settled));
+        self.update_own_row(|row| (row.reaches, row.holds, row.settled) = (reaches, holds, settled));
     }
 
     /// Merges newer rows, and forwards them to the peers that do not get them from the row's node. A node sends its row to every
     /// peer that the row lists. If that fails, its next row omits the peer.
-    pub(crate) fn take_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
+    pub(crate) fn merge_rows(&mut self, from: NodeId, rows: Vec<StatusRow>) {
         let mut news = Vec::new();
         for row in rows.into_iter().take(NODES_MAX) {
             let stands = |old: &StatusRow| (old.incarnation, old.version) >= (row.incarnation, row.version);
@@ -340,12 +340,12 @@ impl Membership {
         };
         let patient = self.meets.is_some_and(|since| now < since + self.config.join);
         let waits = patient && self.rows.values().filter(away).any(is_there);
-        self.change_row(|row| row.waits = waits);
+        self.update_own_row(|row| row.waits = waits);
         waits
     }
 
     /// Computes this node's partition from the connectivity that all nodes report.
-    fn find_part(&self) -> Vec<MemberIncarnation> {
+    fn compute_partition(&self) -> Vec<MemberIncarnation> {
         let me = self.config.me;
         let rows: Vec<&StatusRow> =
             self.rows.values().filter(|r| !(r.leaves || r.waits) || r.node == me).collect();
@@ -390,7 +390,7 @@ impl Membership {
 
     /// Whether this node continued alone after the others were fenced, and a participant has seen a view at least as late as this
     /// node's.
-    fn is_surpassed(&self, promises: &BTreeMap<NodeId, Promise>) -> bool {
+    fn is_view_superseded(&self, promises: &BTreeMap<NodeId, Promise>) -> bool {
         let Some(own) = self.primary.as_ref().map(|p| p.view).filter(|_| self.unsure) else { return false };
         let others = promises.iter().filter(|(id, _)| **id != self.config.me);
         let mut seen = others.flat_map(|(_, p)| p.past.iter().chain(&p.attempts));
@@ -399,10 +399,10 @@ impl Membership {
 
     /// Immediately proposes a view of the reachable nodes, because this node's judge knows something that the others' judges do
     /// not.
-    pub fn insist(&mut self, cx: &mut Cx<'_>) {
+    pub fn force_view_proposal(&mut self, cx: &mut Cx<'_>) {
         let free = matches!(self.phase, ViewChangePhase::Operational | ViewChangePhase::Gather { .. });
         if free && !self.stuck && !self.renews {
-            let part = self.find_part();
+            let part = self.compute_partition();
             self.propose(cx, part);
         }
     }
@@ -426,7 +426,7 @@ impl Membership {
         let linked = |m: &Member| self.links.get(&m.id) == Some(&m.incarnation);
         let near = |m: &Member| self.regained || linked(m) || others_have(m);
         let torn = view.is_some_and(|v| v.members.iter().filter(out).any(|m| stays(m) && near(m)));
-        let spread = match (torn, self.is_most(members)) {
+        let spread = match (torn, self.has_vote_majority(members)) {
             // A faulty node loses all its links within one `spread`. If it recovers before that, it regains them within a second
             // one. This applies to every round, because the same node may have made the previous round fail. If the node is dead,
             // the wait ends once all have noticed.
@@ -440,7 +440,7 @@ impl Membership {
     }
 
     /// Whether `members` holds more than half of the current view's votes.
-    fn is_most(&self, members: &[MemberIncarnation]) -> bool {
+    fn has_vote_majority(&self, members: &[MemberIncarnation]) -> bool {
         let weight = |m: &Member| u64::from(self.rows.get(&m.id).map_or(0, |r| r.weight)) * 64 + 1;
         let all = || self.view.iter().flat_map(|v| &v.members);
         let here = all().filter(|m| members.contains(&(m.id, m.incarnation)));
@@ -464,7 +464,7 @@ impl Membership {
         if self.look_around(cx.now) {
             return;
         }
-        let part = self.part.take().unwrap_or_else(|| self.find_part());
+        let part = self.part.take().unwrap_or_else(|| self.compute_partition());
         self.part = Some(part.clone());
         if !self.is_outdated(&part) {
             self.phase = ViewChangePhase::Operational;
@@ -502,7 +502,7 @@ impl Membership {
             install: None,
             accepted: BTreeSet::new(),
             until: cx.now + self.config.consensus,
-            limit: cx.now + self.patience_with_members(),
+            limit: cx.now + self.member_reply_timeout(),
             told: false,
         }));
         self.persist(cx, ballot);
@@ -533,18 +533,18 @@ impl Membership {
         self.interrupt();
         self.broken = true;
         self.promised = ballot;
-        self.phase = ViewChangePhase::Promised { ballot, until: cx.now + self.patience_with_proposer() };
+        self.phase = ViewChangePhase::Promised { ballot, until: cx.now + self.proposer_timeout() };
         self.persist(cx, ballot);
     }
 
     /// Returns how long a proposer waits for members. A member whose storage is stuck reports that sooner.
-    fn patience_with_members(&self) -> Duration {
+    fn member_reply_timeout(&self) -> Duration {
         self.config.storing + self.config.consensus
     }
 
     /// Returns how long a member waits for the proposer, which may be waiting for another member's disk.
-    fn patience_with_proposer(&self) -> Duration {
-        self.patience_with_members() + self.config.consensus
+    fn proposer_timeout(&self) -> Duration {
+        self.member_reply_timeout() + self.config.consensus
     }
 
     fn is_near(&self, epoch: Epoch) -> bool {
@@ -571,7 +571,13 @@ impl Membership {
         }
     }
 
-    pub(crate) fn promised_by(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId, promise: Promise) {
+    pub(crate) fn handle_view_promise(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        ballot: ViewId,
+        promise: Promise,
+    ) {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
         let asked = round.members.iter().any(|m| m.0 == from);
         if round.ballot != ballot || round.install.is_some() || !asked {
@@ -582,7 +588,7 @@ impl Membership {
             return;
         }
         let (members, promises) = (round.members.clone(), round.promises.clone());
-        if self.is_surpassed(&promises) {
+        if self.is_view_superseded(&promises) {
             self.renew(cx, ballot.epoch);
             return;
         }
@@ -591,7 +597,7 @@ impl Membership {
         let install = self.compose(cx, ballot, &members, &promises, &decision);
         self.log("[TOTEM] entering COMMIT state");
         self.send_all(&members, &MembershipMessage::Install(install.clone()));
-        let limit = cx.now + self.patience_with_members();
+        let limit = cx.now + self.member_reply_timeout();
         if let ViewChangePhase::Proposing(round) = &mut self.phase {
             round.install = Some(install.clone());
             (round.until, round.limit) = (cx.now + self.config.consensus, limit);
@@ -646,7 +652,7 @@ impl Membership {
             self.send(from, &MembershipMessage::Refuse { ballot, promised: self.promised.epoch });
             return;
         }
-        let until = cx.now + self.patience_with_proposer();
+        let until = cx.now + self.proposer_timeout();
         self.accept(cx, &install);
         self.phase = ViewChangePhase::Accepted { install: Box::new(install), until };
     }
@@ -656,8 +662,8 @@ impl Membership {
             let active: BTreeSet<NodeId> = install.view.active().collect();
             let lives = install.view.members.iter().map(|m| (m.id, m.incarnation));
             let members = lives.filter(|m| active.contains(&m.0)).collect();
-            let takes_part = active.contains(&self.config.me);
-            let seen = if takes_part { &mut self.attempts } else { &mut self.past };
+            let is_participating = active.contains(&self.config.me);
+            let seen = if is_participating { &mut self.attempts } else { &mut self.past };
             if seen.len() >= ATTEMPTS_MAX {
                 seen.remove(0);
             }
@@ -668,7 +674,7 @@ impl Membership {
         self.persist(cx, install.view.id);
     }
 
-    pub(crate) fn accepted_by(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId) {
+    pub(crate) fn handle_view_accepted(&mut self, cx: &mut Cx<'_>, from: NodeId, ballot: ViewId) {
         let ViewChangePhase::Proposing(round) = &mut self.phase else { return };
         if round.ballot != ballot || !round.members.iter().any(|m| m.0 == from) {
             return;
@@ -727,7 +733,7 @@ impl Membership {
             self.drop_from_groups(&gone);
             self.resume(teacher);
         }
-        self.say_row();
+        self.publish_reachability();
         let own = (self.config.me, self.config.incarnation);
         let lives = self.view.iter().flat_map(|v| &v.members).map(|m| (m.id, m.incarnation));
         if lives.filter(|life| *life != own).any(|(id, life)| self.links.get(&id) != Some(&life)) {

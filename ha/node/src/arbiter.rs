@@ -13,7 +13,7 @@
 //! view that is quorate only through the device ends before another partition can get the device:
 //!
 //! 1. The holder releases the device, or its lease expires on its own clock, before it does anything else. It immediately stops
-//!    in the view, and in any round that relies on its promise ([`ha_membership::Membership::forfeit`]). Nothing more is agreed
+//!    in the view, and in any round that relies on its promise ([`ha_membership::Membership::revoke_view_quorum`]). Nothing more is agreed
 //!    in that view, because every message needs all members.
 //! 2. The other members stop as soon as the holder tells them, or when they lose their links to it, which also covers a failed
 //!    holder. A view that is being agreed on at that time ends as soon as it begins. [`crate::Timing::handover`] bounds this
@@ -70,7 +70,7 @@ fn decode(bytes: &[u8]) -> ArbiterState {
 }
 
 /// Whether `stored` is an intact encoded judge state, or is empty.
-pub fn is_knowledge(stored: &[u8]) -> bool {
+pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
     let whole = |k: &ArbiterState| k.quorum.is_empty() || ha_quorum::is_whole(&k.quorum);
     stored.is_empty() || matches!(postcard::take_from_bytes(stored), Ok((knowledge, [])) if whole(&knowledge))
 }
@@ -154,7 +154,7 @@ impl Arbiter {
     }
 
     /// Whether the pending view relies on this node holding the quorum device.
-    pub fn is_counted_on(&self) -> bool {
+    pub fn view_relies_on_device(&self) -> bool {
         self.needed && self.device.0 == Some(self.me)
     }
 
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn state_persisted_by_an_earlier_release_is_readable() {
-        assert!(is_knowledge(STORED) && !is_knowledge(&STORED[1..]));
+        assert!(is_valid_arbiter_state(STORED) && !is_valid_arbiter_state(&STORED[1..]));
         let mut quorum = Arbiter::new(NodeId(1), QuorumRules::default(), STORED).quorum;
         quorum.installed(&[NodeId(1), NodeId(2)], true, false);
         assert_eq!((quorum.status().expected, quorum.away().len()), (4, 0));

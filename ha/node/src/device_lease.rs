@@ -53,10 +53,10 @@ impl QuorumDeviceLease {
     /// Records that the device has persisted a write and all earlier ones.
     pub fn remembered(&mut self, number: u64) -> Option<u64> {
         self.remembered = self.remembered.max(number);
-        self.told_of(number)
+        self.confirm_stored_through(number)
     }
 
-    fn told_of(&mut self, number: u64) -> Option<u64> {
+    fn confirm_stored_through(&mut self, number: u64) -> Option<u64> {
         while self.waiting.front().is_some_and(|first| first.0 <= number) {
             self.waiting.pop_front();
         }
@@ -66,7 +66,7 @@ impl QuorumDeviceLease {
     /// Releases the device, so that no write waits for it any more.
     pub fn let_go(&mut self) -> Option<u64> {
         self.until = None;
-        self.told_of(u64::MAX)
+        self.confirm_stored_through(u64::MAX)
     }
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn memory(mut stored: PersistedMembership) -> Vec<u8> {
 }
 
 /// Decodes the device's record. Returns `None` if there is no valid one.
-pub(crate) fn recalled(memory: &[u8]) -> Option<PersistedMembership> {
+pub(crate) fn decode_device_record(memory: &[u8]) -> Option<PersistedMembership> {
     match postcard::take_from_bytes::<PersistedMembership>(memory) {
         Ok((stored, [])) if stored.is_whole() => Some(stored),
         _ => None,

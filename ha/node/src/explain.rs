@@ -16,23 +16,23 @@ pub fn explain(cx: &Cx<'_>, node: &Node, about: Option<NodeId>) -> Vec<String> {
     let mut said = vec![format!("{state}: {}.", quorum.why)];
     let Some(id) = about else {
         let away = node.conf().nodes.iter().map(|n| n.id);
-        said.extend(away.filter_map(|id| why_not_here(node, id)));
+        said.extend(away.filter_map(|id| explain_absence(node, id)));
         said.extend(node.problems().iter().map(|problem| format!("Problem: {problem}.")));
-        said.extend(what_brings_quorum(node));
+        said.extend(explain_missing_votes(node));
         let victims = node.victims(cx);
         said.extend(victims.iter().map(|v| format!("{} is to be fenced: {}.", name(node, v.node), v.state)));
-        said.extend(node.given_out().map(|why| format!("About cluster.conf: {why}.")));
+        said.extend(node.used_version_warning().map(|why| format!("About cluster.conf: {why}.")));
         return said;
     };
-    said.extend(why_not_here(node, id));
+    said.extend(explain_absence(node, id));
     said.extend(node.explain_fencing(cx, id));
-    said.extend(if_it_died(node, id));
-    said.extend(who_would_fence(node, id));
+    said.extend(explain_own_failure(node, id));
+    said.extend(explain_own_fencing(node, id));
     said
 }
 
 /// Explains what keeps a configured node out of the view.
-fn why_not_here(node: &Node, id: NodeId) -> Option<String> {
+fn explain_absence(node: &Node, id: NodeId) -> Option<String> {
     let member = node.view().and_then(|v| v.member(id));
     let who = name(node, id);
     if member.is_some_and(|m| m.standing == MemberStanding::Stale) {
@@ -63,7 +63,7 @@ fn why_not_here(node: &Node, id: NodeId) -> Option<String> {
 }
 
 /// Explains how many votes are missing and where they could come from.
-fn what_brings_quorum(node: &Node) -> Option<String> {
+fn explain_missing_votes(node: &Node) -> Option<String> {
     let quorum = node.quorum();
     let missing = quorum.quorum.checked_sub(quorum.total).filter(|&n| n > 0 && !quorum.quorate)?;
     let here = |id| node.view().is_some_and(|v| v.active().any(|m| m == id));
@@ -81,7 +81,7 @@ fn what_brings_quorum(node: &Node) -> Option<String> {
 }
 
 /// Explains what the other members could do if this one died now.
-fn if_it_died(node: &Node, id: NodeId) -> Option<String> {
+fn explain_own_failure(node: &Node, id: NodeId) -> Option<String> {
     let (conf, quorum) = (node.conf(), node.quorum());
     let name = &conf.node(id)?.name;
     let view = node.view()?;
@@ -119,7 +119,7 @@ fn if_it_died(node: &Node, id: NodeId) -> Option<String> {
 }
 
 /// Explains how the other members would fence this one.
-fn who_would_fence(node: &Node, id: NodeId) -> Option<String> {
+fn explain_own_fencing(node: &Node, id: NodeId) -> Option<String> {
     let known = node.conf().node(id)?;
     node.view().filter(|v| v.quorate && v.active().any(|m| m == id) && v.active().count() > 1)?;
     let devices = |m: &ha_conf::Method| {

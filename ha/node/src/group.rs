@@ -237,14 +237,14 @@ impl Groups {
         let waits = |(name, wish): &(String, PendingGroupOp)| name == group && *wish == PendingGroupOp::Join;
         if self.wishes.iter().any(waits) {
             // The join was never announced.
-            self.forget_wishes(group);
+            self.drop_pending_group_ops(group);
             self.all.remove(group);
         } else {
             self.wishes.push_back((group.to_owned(), PendingGroupOp::Leave));
         }
     }
 
-    fn forget_wishes(&mut self, group: &str) {
+    fn drop_pending_group_ops(&mut self, group: &str) {
         let flight = &mut self.flight;
         self.wishes.retain(|(name, wish)| {
             if let PendingGroupOp::Send(bytes) = wish
@@ -398,7 +398,7 @@ impl Groups {
     }
 
     /// Takes the pending events, in order.
-    pub fn take_news(&mut self) -> Vec<(String, GroupEvent)> {
+    pub fn take_pending_events(&mut self) -> Vec<(String, GroupEvent)> {
         std::mem::take(&mut self.news)
     }
 }
@@ -483,7 +483,7 @@ mod tests {
     }
 
     fn news(groups: &mut Groups) -> Vec<GroupEvent> {
-        groups.take_news().into_iter().map(|(_, news)| news).collect()
+        groups.take_pending_events().into_iter().map(|(_, news)| news).collect()
     }
 
     /// Joins node `me` to the group as the last member of `all`.

@@ -26,7 +26,7 @@ mod startup;
 mod timing;
 mod types;
 
-pub use arbiter::{ARBITER_STATE_FORMAT, is_knowledge};
+pub use arbiter::{ARBITER_STATE_FORMAT, is_valid_arbiter_state};
 #[cfg(feature = "fuzzing")]
 pub use configuration::fuzz_configuration;
 pub use configuration::{

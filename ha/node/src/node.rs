@@ -234,7 +234,7 @@ impl Node {
             self.member(cx, |m, cx| m.persisted(cx, number));
         }
         if self.keeping.take_if(|number| self.hold.has(*number)).is_some() {
-            self.configuration.considered(None);
+            self.configuration.conf_offer_checked(None);
         }
     }
 
@@ -347,7 +347,7 @@ impl Node {
     }
 
     /// Requests a clean leave, now that this node holds no resources.
-    fn ask_to_go(&mut self, cx: &mut Cx<'_>) {
+    fn request_clean_leave(&mut self, cx: &mut Cx<'_>) {
         let is_heard = self.membership.is_operational() && !self.evicted;
         self.way = LeaveStage::Asked(cx.now + LEAVE_TIMEOUT);
         if is_heard {
@@ -363,7 +363,7 @@ impl Node {
         self.look(cx);
         if self.is_active() && self.arbiter.quorum.resign(self.me) {
             self.way = LeaveStage::Resigns(cx.now + LEAVE_TIMEOUT);
-            self.member(cx, |m, cx| m.insist(cx));
+            self.member(cx, |m, cx| m.force_view_proposal(cx));
             self.go_on(cx);
         } else {
             self.leave(cx);
@@ -372,9 +372,9 @@ impl Node {
 
     /// Continues resigning after a new view. That view either omits this node's votes, or was proposed by a node that does not
     /// know about the resignation.
-    fn go_on_resigning(&mut self, cx: &mut Cx<'_>, quorate: bool) {
+    fn continue_resigning(&mut self, cx: &mut Cx<'_>, quorate: bool) {
         if quorate && self.arbiter.quorum.counts(self.me) {
-            self.member(cx, |m, cx| m.insist(cx));
+            self.member(cx, |m, cx| m.force_view_proposal(cx));
         } else {
             self.leave(cx);
         }
@@ -393,7 +393,7 @@ impl Node {
     pub fn set_expected(&mut self, cx: &mut Cx<'_>, expected: u32) -> Result<(), String> {
         self.look(cx);
         self.arbiter.quorum.set_expected(expected)?;
-        self.member(cx, |m, cx| m.reconsider(cx));
+        self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         self.go_on(cx);
         Ok(())
     }
@@ -450,24 +450,24 @@ impl Node {
                 self.linked(cx, event);
             } else if let Some(output) = self.configuration.poll_output() {
                 // Drain these before the next view, because they refer to the members of the current one.
-                self.reconfigured(cx, output);
+                self.handle_conf_output(cx, output);
             } else if self.fence.set_conf_agreed(fence_cx(cx), self.configuration.has_agreed_fencing()) {
                 // This must follow the configuration's outputs, which have passed the file to `fence`.
             } else if let Some(output) = self.membership.poll_output() {
                 self.agreed(cx, output);
             } else if let Some(output) = self.fence.poll_output() {
                 self.fenced(cx, output);
-            } else if !self.say(cx) && !self.go_on_with_groups(cx) && !self.step_out(cx) {
+            } else if !self.say(cx) && !self.submit_next_group_op(cx) && !self.advance_leave_stage(cx) {
                 break;
             }
         }
         if self.membership.is_stuck() {
-            self.tell_quorum(false, log_lines::STORAGE_HUNG_REASON.into());
+            self.notify_quorum_change(false, log_lines::STORAGE_HUNG_REASON.into());
         }
-        self.tell_groups(cx.now);
+        self.renew_group_lease(cx.now);
     }
 
-    fn tell_quorum(&mut self, quorate: bool, why: String) {
+    fn notify_quorum_change(&mut self, quorate: bool, why: String) {
         let before = self.quorate.replace((quorate, why.clone())).map(|told| told.0);
         if before != Some(quorate) {
             self.log(log_lines::quorum(quorate, &why));
@@ -476,11 +476,11 @@ impl Node {
     }
 
     /// Advances a leaving node to its next stage, if possible. Returns whether anything changed.
-    fn step_out(&mut self, cx: &mut Cx<'_>) -> bool {
+    fn advance_leave_stage(&mut self, cx: &mut Cx<'_>) -> bool {
         let is_told = self.groups.is_told() || self.evicted || !self.membership.is_operational();
         match self.way {
             LeaveStage::Parting if self.groups.used().next().is_none() && is_told => {
-                self.ask_to_go(cx);
+                self.request_clean_leave(cx);
                 true
             }
             LeaveStage::Resigns(until) if until <= cx.now => {
@@ -512,7 +512,7 @@ impl Node {
     fn say(&mut self, cx: &mut Cx<'_>) -> bool {
         let Some((group, bytes)) = self.said.pop_front() else { return false };
         if group == FENCE_GROUP && self.arbiter.is_in_race() {
-            self.fence.said_alone(fence_cx(cx), &bytes);
+            self.fence.deliver_own_broadcast(fence_cx(cx), &bytes);
             return true;
         }
         match self.member(cx, |m, cx| m.broadcast(cx, group, bytes.clone())) {

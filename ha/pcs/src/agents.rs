@@ -20,7 +20,12 @@ pub struct ParameterProblems {
 
 /// Validates the parameters of `id` in `conf`. Unknown and duplicate values are reported only for the parameters that were just
 /// `given`.
-pub fn objections(conf: &Draft, id: &str, agent: &OcfMetadata, given: &NameValuePairs) -> ParameterProblems {
+pub fn parameter_errors(
+    conf: &Draft,
+    id: &str,
+    agent: &OcfMetadata,
+    given: &NameValuePairs,
+) -> ParameterProblems {
     let Some(primitive) = conf.resource(id) else { return ParameterProblems::default() };
     let (own, mut found) = (parameters(primitive), ParameterProblems::default());
     let same_kind = within(conf.rm())
@@ -50,7 +55,7 @@ pub fn objections(conf: &Draft, id: &str, agent: &OcfMetadata, given: &NameValue
 }
 
 /// The `op`s that an agent recommends, limited to the actions that are ever invoked. A monitor is always included.
-pub fn advised_ops(agent: &OcfMetadata) -> Vec<Element> {
+pub fn recommended_ops(agent: &OcfMetadata) -> Vec<Element> {
     let mut ops: Vec<Element> = Vec::new();
     for action in
         agent.actions.iter().filter(|action| action.depth.as_deref().is_none_or(|depth| depth == "0"))

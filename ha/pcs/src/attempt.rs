@@ -155,14 +155,14 @@ impl CommandAttempt<'_> {
     }
 
     /// Notes that a resource listing omits rgmanager-style services, if there are any.
-    pub fn mention_trees(&mut self) {
+    pub fn note_rgmanager_services(&mut self) {
         if self.conf.rm().children().any(|child| matches!(child.tag(), "service" | "vm")) {
             self.report.say("Services in rgmanager's words are not shown: `rg_test test` lists them.");
         }
     }
 
     /// Returns whether `id` is a fence device, which runs on no particular node. If so, warns that `what` is ignored.
-    pub fn passes_over(&mut self, id: &str, what: &str) -> bool {
+    pub fn skip_if_fence_device(&mut self, id: &str, what: &str) -> bool {
         let is_device = self.conf.resource(id).is_none() && self.conf.device(id).is_some();
         if is_device {
             self.report.warn_omitted(format!(
@@ -185,7 +185,7 @@ impl CommandAttempt<'_> {
     pub fn resource(&self, id: &str, missing: impl Into<String>) -> Result<&Element> {
         match self.conf.resource(id) {
             Some(resource) => Ok(resource),
-            None if self.conf.has_tree(id) => refuse(format!(
+            None if self.conf.has_rgmanager_service(id) => refuse(format!(
                 "'{id}' is a service in rgmanager's words: clusvcadm enables and disables it, and it is changed in cluster.conf"
             )),
             None => refuse(missing),

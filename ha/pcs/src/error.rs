@@ -1,7 +1,7 @@
 //! The errors that stop a command.
 
 use control::CallError;
-use ha_ctl::conf_file::is_absent;
+use ha_ctl::conf_file::is_not_in_cluster;
 
 /// Other programs match on this exact text.
 pub const NOT_RUNNING: &str = "cluster is not currently running on this node";
@@ -56,7 +56,7 @@ impl From<String> for Error {
 
 impl From<CallError> for Error {
     fn from(e: CallError) -> Error {
-        if is_absent(&e) { NOT_RUNNING.to_owned().into() } else { e.to_string().into() }
+        if is_not_in_cluster(&e) { NOT_RUNNING.to_owned().into() } else { e.to_string().into() }
     }
 }
 

@@ -32,7 +32,7 @@ fn ports(uses: &[&Element]) -> Vec<String> {
 }
 
 /// The nodes that a device fences, each with its ports. The ports are empty if they equal the node's name.
-fn present_hosts(conf: &Draft, name: &str) -> NameValuePairs {
+fn fenced_hosts(conf: &Draft, name: &str) -> NameValuePairs {
     let host = |(node, uses): (&str, Vec<&Element>)| {
         (node.to_owned(), Some(ports(&uses).join(",")).filter(|ports| ports != node).unwrap_or_default())
     };
@@ -42,7 +42,7 @@ fn present_hosts(conf: &Draft, name: &str) -> NameValuePairs {
 /// The parameters of a device, as Pacemaker would express them.
 pub fn parameters(conf: &Draft, name: &str) -> NameValuePairs {
     let mut all = conf.device(name).map(|device| attributes(device, &["name", "agent"])).unwrap_or_default();
-    let hosts = present_hosts(conf, name);
+    let hosts = fenced_hosts(conf, name);
     let delay = |(node, uses): (&str, Vec<&Element>)| {
         Some(format!("{node}:{}", uses.iter().find_map(|used| used.get("delay"))?))
     };
@@ -139,8 +139,8 @@ impl CommandAttempt<'_> {
             && told.as_ref().is_some_and(|told| {
                 told.parameters.iter().any(|p| p.name == "plug" || (p.name == "port" && p.required))
             });
-        self.give_hosts(name, &hosts, wants_port, unfences)?;
-        delays.map_or(Ok(()), |delays| self.give_delays(name, &delays))?;
+        self.set_fenced_hosts(name, &hosts, wants_port, unfences)?;
+        delays.map_or(Ok(()), |delays| self.set_fence_delays(name, &delays))?;
         if let Some(told) = told {
             self.check_device(name, &told, &given, &mut errors);
         }
@@ -151,7 +151,13 @@ impl CommandAttempt<'_> {
     }
 
     /// Sets the nodes that a device fences. A node's settings for the device stay unchanged, unless its port changes.
-    fn give_hosts(&mut self, name: &str, hosts: &NameValuePairs, wants_port: bool, unfences: bool) -> Result {
+    fn set_fenced_hosts(
+        &mut self,
+        name: &str,
+        hosts: &NameValuePairs,
+        wants_port: bool,
+        unfences: bool,
+    ) -> Result {
         let begins_unfencing = unfences && !self.conf.unfences(name);
         for node in self.node_names() {
             let Some(wanted) = value_of(hosts, &node) else {
@@ -175,7 +181,12 @@ impl CommandAttempt<'_> {
                 _ if wanted.is_empty() && wants_port => node.clone(),
                 _ => wanted.to_owned(),
             };
-            self.conf.fence_by(&node, name, &[(if has_plug { "plug" } else { "port" }, &port)], unfences);
+            self.conf.set_node_fence_device(
+                &node,
+                name,
+                &[(if has_plug { "plug" } else { "port" }, &port)],
+                unfences,
+            );
         }
         Ok(())
     }
@@ -202,13 +213,18 @@ impl CommandAttempt<'_> {
             .map(Some)
     }
 
-    fn give_delays(&mut self, name: &str, delays: &NameValuePairs) -> Result {
-        let hosts = present_hosts(&self.conf, name);
+    fn set_fence_delays(&mut self, name: &str, delays: &NameValuePairs) -> Result {
+        let hosts = fenced_hosts(&self.conf, name);
         if let Some((node, _)) = delays.iter().find(|(node, _)| value_of(&hosts, node).is_none()) {
             return refuse(format!("{PCMK_DELAY_BASE} names {node}, which '{name}' does not fence"));
         }
         for (node, _) in &hosts {
-            self.conf.fence_by(node, name, &[("delay", value_of(delays, node).unwrap_or_default())], false);
+            self.conf.set_node_fence_device(
+                node,
+                name,
+                &[("delay", value_of(delays, node).unwrap_or_default())],
+                false,
+            );
         }
         Ok(())
     }
@@ -223,7 +239,7 @@ impl CommandAttempt<'_> {
         let [list, map] = ["pcmk_host_list", "pcmk_host_map"].map(|name| take(given, name));
         take(given, "pcmk_host_check");
         let all: NameValuePairs = self.node_names().into_iter().map(|node| (node, String::new())).collect();
-        let now = present_hosts(&self.conf, name);
+        let now = fenced_hosts(&self.conf, name);
         if list.is_none() && map.is_none() {
             return Ok(if self.conf.device(name).is_some() { now } else { all });
         }
@@ -330,8 +346,8 @@ impl Session<'_, '_> {
     }
 
     /// Asks the user for confirmation, unless the command is forced.
-    pub fn consent(&mut self, question: &str) -> Result {
-        self.in_earnest()?;
+    pub fn confirm_unless_forced(&mut self, question: &str) -> Result {
+        self.require_live_cluster()?;
         let is_yes = |answer: String| ["y", "yes"].contains(&answer.to_lowercase().as_str());
         if self.mode.force || self.t.answer(&format!("{question} [y/N] ")).is_some_and(is_yes) {
             Ok(())
@@ -342,7 +358,7 @@ impl Session<'_, '_> {
 
     /// Confirms manually that a node is off.
     pub fn confirm(&mut self, name: &str) -> Result {
-        self.consent(&format!(
+        self.confirm_unless_forced(&format!(
             "Where {name} still runs and reaches its disks, this destroys data. Is it off?"
         ))?;
         self.t.ask::<Value>("fence.acknowledge", &NodeRequest { node: name.into() }, LONG_REQUEST_TIMEOUT)?;

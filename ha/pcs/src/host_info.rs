@@ -8,7 +8,7 @@ use base::Root;
 use control::CallError;
 use ha_agents::OcfMetadata;
 use ha_conf::AgentProbe;
-use ha_ctl::conf_file::is_absent;
+use ha_ctl::conf_file::is_not_in_cluster;
 use ha_manager::api::{ManagerStatus, op};
 use ha_node::api::ClusterStatus;
 use serde_json::json;
@@ -77,7 +77,7 @@ impl HostInfo for LocalHost {
             return Ok(None);
         }
         match tool::ask::<ManagerStatus>(&self.root, op::STATUS, &json!({}), tool::SHORT_REQUEST_TIMEOUT) {
-            Err(e) if is_absent(&e) => Ok(None),
+            Err(e) if is_not_in_cluster(&e) => Ok(None),
             other => other.map(Some),
         }
     }

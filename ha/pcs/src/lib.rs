@@ -46,12 +46,12 @@ pub fn crm(args: &[OsString]) -> i32 {
 pub fn rehearse(line: &str, text: &str, file: &str) -> Option<(String, String)> {
     let words = arguments::script(line).ok()?.into_iter().next()?.1;
     let tried = CommandAttempt::attempt(text, 0, &host_info::MockHost { file }, true, &|work| {
-        run_words(work, &words)
+        dry_run_command_line(work, &words)
     });
     Some((tried.next.ok()?.map_or_else(|| text.to_owned(), |(next, _)| next), tried.report.out))
 }
 
-fn run_words(work: &mut CommandAttempt, words: &[String]) -> error::Result {
+fn dry_run_command_line(work: &mut CommandAttempt, words: &[String]) -> error::Result {
     match words.split_first() {
         Some((tool, rest)) if tool == "pcs" => pcs::rehearse(work, rest),
         Some((tool, rest)) if tool == "crm" => crm::rehearse(work, rest),
@@ -68,8 +68,9 @@ pub fn apply(
     text: &str,
     fence_agent: &dyn Fn(&str) -> ha_conf::AgentProbe,
 ) -> Result<(String, Vec<String>), String> {
-    let tried =
-        CommandAttempt::attempt(text, 0, &FenceAgentsOnly(fence_agent), true, &|work| run_words(work, words));
+    let tried = CommandAttempt::attempt(text, 0, &FenceAgentsOnly(fence_agent), true, &|work| {
+        dry_run_command_line(work, words)
+    });
     let next = tried.next.map_err(sentence)?.map_or_else(|| text.to_owned(), |(next, _)| next);
     let warning = |remark| if let MessageLevel::Omitted(text) = remark { Some(text) } else { None };
     Ok((next, tried.report.remarks.into_iter().filter_map(warning).collect()))

@@ -39,7 +39,7 @@ fn places<'a>(rm: &Rm, status: &'a ManagerStatus, id: &str) -> Vec<(&'a str, Rol
 }
 
 /// Describes where a resource runs, such as `resource 'a' is running on node 'n1'`.
-fn whereabouts(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
+fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
     let places = places(rm, status, id);
     let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
     let plain =
@@ -60,7 +60,7 @@ fn whereabouts(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
     }
 }
 
-fn mistakes(all: Vec<ha_conf::Diagnostic>) -> Error {
+fn diagnostics_to_error(all: Vec<ha_conf::Diagnostic>) -> Error {
     Error::Said(all.into_iter().map(|problem| problem.to_string()).collect())
 }
 
@@ -87,18 +87,18 @@ impl Session<'_, '_> {
     }
 
     /// Like `seen`, but returns `None` if no cluster is running or the command works on a file.
-    pub fn seen_if_live(&self) -> Result<Option<ServiceSnapshot>> {
+    pub fn snapshot_if_live(&self) -> Result<Option<ServiceSnapshot>> {
         if self.mode.file.is_some() || self.cluster()?.is_none() { Ok(None) } else { self.seen().map(Some) }
     }
 
     /// Like `seen`, with the cluster's name. For a file, reports the status as if nothing were running.
-    pub fn seen_or_idle(&self) -> Result<(String, ServiceSnapshot)> {
+    pub fn snapshot_or_idle(&self) -> Result<(String, ServiceSnapshot)> {
         if self.mode.file.is_none() {
             return Ok((self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?.name, self.seen()?));
         }
         let text = self.text()?;
-        let conf = ha_conf::parse(&text).map_err(mistakes)?;
-        ha_conf::rm::read(&text).map_err(mistakes)?;
+        let conf = ha_conf::parse(&text).map_err(diagnostics_to_error)?;
+        ha_conf::rm::read(&text).map_err(diagnostics_to_error)?;
         let offline = |node: ha_conf::ClusterNode| NodeStatus {
             id: node.id,
             name: node.name,
@@ -114,7 +114,7 @@ impl Session<'_, '_> {
 
     /// Prints the resource lines as `crm_mon` does: all of them, or those of the service that contains `id`.
     pub fn show_resources(&mut self, id: Option<&str>, inactive: bool) -> Result {
-        let (_, mut seen) = self.seen_or_idle()?;
+        let (_, mut seen) = self.snapshot_or_idle()?;
         let own = id
             .map(|id| seen.rm.named(id).ok_or_else(|| format!("resource '{id}' does not exist")))
             .transpose()?;
@@ -137,7 +137,7 @@ impl Session<'_, '_> {
 
     /// Prints where a resource runs, in the format of `crm_resource --locate`.
     pub fn locate(&mut self, id: &str) -> Result {
-        let (ServiceSnapshot { rm, status, .. }, _) = self.seen_with(Some(id), None)?;
+        let (ServiceSnapshot { rm, status, .. }, _) = self.snapshot_for_resource(Some(id), None)?;
         let places = places(&rm, &status, id);
         for (node, role) in &places {
             let role = if *role == Role::Promoted { " Promoted" } else { "" };
@@ -183,8 +183,10 @@ impl Session<'_, '_> {
     /// Implements `--wait` after `text` has been submitted to the cluster.
     pub fn await_expected(&mut self, text: &str, expected: &[(String, ExpectedState)]) -> Result {
         let Some(limit) = self.mode.wait.filter(|_| !self.mode.dry_run) else { return Ok(()) };
-        let (version, rm) =
-            (ha_conf::parse(text).map_err(mistakes)?.version, ha_conf::rm::read(text).map_err(mistakes)?.rm);
+        let (version, rm) = (
+            ha_conf::parse(text).map_err(diagnostics_to_error)?.version,
+            ha_conf::rm::read(text).map_err(diagnostics_to_error)?.rm,
+        );
         self.report.say("Waiting for the cluster to apply configuration changes...");
         let status = self.settle(version, limit)?;
         self.judge(&rm, &status, expected)
@@ -205,9 +207,9 @@ impl Session<'_, '_> {
                 ExpectedState::Anything => true,
             };
             if is_so {
-                self.report.say(whereabouts(rm, status, id));
+                self.report.say(location_text(rm, status, id));
             } else {
-                errors.push(whereabouts(rm, status, id) + &self.reasons(rm, status, id));
+                errors.push(location_text(rm, status, id) + &self.reasons(rm, status, id));
             }
         }
         self.report.tell("status", json!(status));
@@ -253,7 +255,11 @@ impl Session<'_, '_> {
     }
 
     /// Returns the cluster's state if it has this resource and this node, along with the node's name as configured.
-    fn seen_with(&self, id: Option<&str>, node: Option<&str>) -> Result<(ServiceSnapshot, Option<String>)> {
+    fn snapshot_for_resource(
+        &self,
+        id: Option<&str>,
+        node: Option<&str>,
+    ) -> Result<(ServiceSnapshot, Option<String>)> {
         let seen = self.seen()?;
         if let Some(id) = id.filter(|id| seen.rm.named(id).is_none()) {
             return refuse(format!("resource '{id}' does not exist"));
@@ -265,7 +271,8 @@ impl Session<'_, '_> {
 
     /// Moves a resource, or the promoted role of a clone, without leaving a constraint.
     pub fn relocate(&mut self, id: &str, node: Option<&str>, promoted: bool) -> Result {
-        let (ServiceSnapshot { rm, status: before, .. }, node) = self.seen_with(Some(id), node)?;
+        let (ServiceSnapshot { rm, status: before, .. }, node) =
+            self.snapshot_for_resource(Some(id), node)?;
         let clone = rm.named(id).and_then(|own| rm.service_of(own.start).clone);
         let promotes = clone.is_some_and(|clone| clone.promoted_max.is_some());
         if promoted != promotes {
@@ -286,7 +293,7 @@ impl Session<'_, '_> {
     }
 
     pub fn restart(&mut self, id: &str) -> Result {
-        let (ServiceSnapshot { rm, .. }, _) = self.seen_with(Some(id), None)?;
+        let (ServiceSnapshot { rm, .. }, _) = self.snapshot_for_resource(Some(id), None)?;
         let Some(status) = self.wish(AdminRequest::Restart { resource: id.into() })? else { return Ok(()) };
         self.judge(&rm, &status, &[(id.into(), ExpectedState::Running)])?;
         self.report.say(format!("{id} successfully restarted"));
@@ -295,7 +302,7 @@ impl Session<'_, '_> {
 
     /// Clears failures, and reports the outcome.
     pub fn cleanup(&mut self, id: Option<&str>, node: Option<&str>) -> Result {
-        let (ServiceSnapshot { rm, status: before, .. }, node) = self.seen_with(id, node)?;
+        let (ServiceSnapshot { rm, status: before, .. }, node) = self.snapshot_for_resource(id, node)?;
         let wish = AdminRequest::Cleanup { resource: id.map(Into::into), node: node.clone() };
         let Some(status) = self.wish(wish)? else { return Ok(()) };
         self.report.line(format!(
@@ -315,7 +322,7 @@ impl Session<'_, '_> {
             } else {
                 String::new()
             };
-            let said = whereabouts(&rm, &status, id) + &why;
+            let said = location_text(&rm, &status, id) + &why;
             self.report.line(&said);
             self.report.json.entry("resources").or_insert(json!({}))[id] = json!(said);
         }

@@ -41,11 +41,11 @@ fn others<'a>(
 impl Session<'_, '_> {
     /// Joins the cluster. With `--wait`, waits for quorum, for the other selected nodes, and for the services.
     pub fn join(&mut self, named: &[String], all: bool) -> Result {
-        self.in_earnest()?;
-        if !all && !named.is_empty() && self.cluster()?.is_none() && self.are_others(named)? {
+        self.require_live_cluster()?;
+        if !all && !named.is_empty() && self.cluster()?.is_none() && self.excludes_local_node(named)? {
             let wait = self.mode.wait.map(|limit| format!("--wait={}", limit.as_secs().max(1)));
             let words: Vec<&str> = START_COMMAND.into_iter().chain(wait.as_deref()).collect();
-            return refuse_all(self.on_others(&strs(named), &words));
+            return refuse_all(self.run_on_nodes(&strs(named), &words));
         }
         match self.t.ask::<Value>("cluster.join", &json!({}), LONG_REQUEST_TIMEOUT) {
             Err(CallError::Refused(failure)) if failure.kind == "joined" => {}
@@ -55,7 +55,7 @@ impl Session<'_, '_> {
         let (begin, limit) = (Instant::now(), self.mode.wait.unwrap_or_default());
         let cluster = self.cluster()?.ok_or_else(|| NOT_RUNNING.to_owned())?;
         // Only warn, because these nodes may be starting, or may be members that this node has not contacted yet.
-        for failed in self.on_others(&others(&cluster, named, all, false)?, &START_COMMAND) {
+        for failed in self.run_on_nodes(&others(&cluster, named, all, false)?, &START_COMMAND) {
             self.report
                 .warn(format!("{failed}; that node starts by itself, or by `pcs cluster start` on it"));
         }
@@ -88,7 +88,7 @@ impl Session<'_, '_> {
     }
 
     /// Whether none of `named` is this node, as far as that can be determined outside the cluster.
-    fn are_others(&self, named: &[String]) -> Result<bool> {
+    fn excludes_local_node(&self, named: &[String]) -> Result<bool> {
         let read = |path: &Path| std::fs::read_to_string(path).ok();
         let own =
             read(&self.t.root.join(ha_engine::NODE_NAME_PATH)).or_else(|| read(Path::new(HOSTNAME_PATH)));
@@ -101,7 +101,7 @@ impl Session<'_, '_> {
     }
 
     pub fn leave(&mut self, named: &[String], all: bool) -> Result {
-        self.in_earnest()?;
+        self.require_live_cluster()?;
         let Some(cluster) = self.cluster()? else {
             if all || !named.is_empty() {
                 return refuse(NOT_RUNNING);
@@ -126,7 +126,7 @@ impl Session<'_, '_> {
         {
             return refuse("Stopping the node will cause a loss of the quorum, use --force to override");
         }
-        refuse_all(self.on_others(&others, &["--version"])).map_err(|error| {
+        refuse_all(self.run_on_nodes(&others, &["--version"])).map_err(|error| {
             error.and("nothing was stopped: other nodes are reached by root's ssh; without it, `plinth service halt` and then `pcs cluster stop --force` on each do the same")
         })?;
         if !goes && others.is_empty() {
@@ -141,7 +141,7 @@ impl Session<'_, '_> {
             self.halt(limit)?;
         }
         let wait = format!("--wait={}", limit.as_secs().max(1));
-        let failed = self.on_others(&others, &["pcs", "cluster", "stop", "--force", &wait]);
+        let failed = self.run_on_nodes(&others, &["pcs", "cluster", "stop", "--force", &wait]);
         if !failed.is_empty() {
             let advice = if halts { "; nothing starts until `plinth service resume`" } else { "" };
             return refuse_all(failed)

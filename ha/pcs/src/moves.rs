@@ -33,10 +33,10 @@ impl CommandAttempt<'_> {
     /// Checks that `order` names a resource that can be placed.
     pub fn check_order(&self, order: MoveRequest) -> Result {
         let MoveRequest { id, promoted, .. } = order;
-        if self.conf.resource(id).is_none() && !self.conf.has_tree(id) {
+        if self.conf.resource(id).is_none() && !self.conf.has_rgmanager_service(id) {
             return refuse(format!("bundle/clone/group/resource '{id}' does not exist"));
         }
-        match self.conf.clone_of(id) {
+        match self.conf.enclosing_clone(id) {
             Some(clone) if clone.id() != id => {
                 refuse(format!("'{id}' is in a clone, you must use the clone id ({})", clone.id()))
             }
@@ -95,7 +95,7 @@ impl CommandAttempt<'_> {
     /// Pins a resource to the node that `order` names.
     pub fn prefer(&mut self, order: MoveRequest) -> Result {
         self.check_order(order)?;
-        if let Some(clone) = self.conf.clone_of(order.id).filter(|_| !order.promoted) {
+        if let Some(clone) = self.conf.enclosing_clone(order.id).filter(|_| !order.promoted) {
             let advice = format!(
                 "to move promotable clone resources you must use --promoted and the promotable clone id ({})",
                 clone.id()
@@ -130,8 +130,8 @@ impl CommandAttempt<'_> {
 
     /// Warns about enclosing or contained resources that keep a resource from starting or from being managed, although its own
     /// attribute allows it.
-    pub fn warn_of_others(&mut self, id: &str, name: &str, value: &[&str]) {
-        let way = self.conf.way_to(id);
+    pub fn warn_of_blocking_relatives(&mut self, id: &str, name: &str, value: &[&str]) {
+        let way = self.conf.path_to_resource(id);
         let inner = way.last().map(|own| within(own)).unwrap_or_default();
         let is_so =
             |other: &&Element| value.iter().any(|value| other.text(name).trim().eq_ignore_ascii_case(value));

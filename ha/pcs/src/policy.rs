@@ -20,7 +20,7 @@ impl CommandAttempt<'_> {
     }
 
     /// The default values of the properties.
-    pub fn usual_properties(&self) -> NameValuePairs {
+    pub fn default_properties(&self) -> NameValuePairs {
         let told = REPORTED_PROPERTIES.into_iter().zip([
             "plinth",
             self.conf.cluster().text("name"),
@@ -78,9 +78,9 @@ impl CommandAttempt<'_> {
     }
 
     /// Turns a node's `mode`, which is `standby` or `maintenance`, on or off.
-    pub fn switch_node(&mut self, name: &str, mode: &str, on: bool) -> Result {
+    pub fn switch_node_mode(&mut self, name: &str, mode: &str, on: bool) -> Result {
         let node = self.node(name)?;
-        self.conf.set_node(&node, mode, on);
+        self.conf.set_node_mode(&node, mode, on);
         Ok(())
     }
 }

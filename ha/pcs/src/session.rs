@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use control::{CallError, Failure};
-use ha_ctl::conf_file::{CONFIG_PATH, is_absent, lock, read, supersede};
+use ha_ctl::conf_file::{CONFIG_PATH, is_not_in_cluster, lock, read, replace_with_backup};
 use ha_manager::api::{PreviewRequest, op};
 use ha_node::api::{ClusterStatus, ConfigureReply, ConfigureRequest};
 use serde_json::{Value, json};
@@ -106,7 +106,7 @@ impl<'a, 't> Session<'a, 't> {
     }
 
     /// Rejects a file or a dry run, for commands that can only act on the live cluster.
-    pub fn in_earnest(&self) -> Result {
+    pub fn require_live_cluster(&self) -> Result {
         match self.mode.file.is_some() || self.mode.dry_run {
             true => refuse("this is done to the cluster itself: it cannot be tried out"),
             false => Ok(()),
@@ -116,7 +116,7 @@ impl<'a, 't> Session<'a, 't> {
     /// The cluster that this node is in, if any.
     pub fn cluster(&self) -> Result<Option<ClusterStatus>> {
         match tool::view(&self.t.root, "cluster.status") {
-            Err(e) if is_absent(&e) => Ok(None),
+            Err(e) if is_not_in_cluster(&e) => Ok(None),
             other => Ok(Some(other?)),
         }
     }
@@ -148,12 +148,12 @@ impl<'a, 't> Session<'a, 't> {
     pub fn text(&self) -> Result<String> {
         match &self.mode.file {
             Some(path) => Ok(read(path)?),
-            None => self.live_text()?.map_or_else(|| Ok(read(&self.own_file()?)?), Ok),
+            None => self.live_text()?.map_or_else(|| Ok(read(&self.local_conf_path()?)?), Ok),
         }
     }
 
     /// The file to use if no cluster is running.
-    fn own_file(&self) -> Result<PathBuf> {
+    fn local_conf_path(&self) -> Result<PathBuf> {
         let own = self.t.root.join(CONFIG_PATH);
         if own.exists() {
             Ok(own)
@@ -171,25 +171,28 @@ impl<'a, 't> Session<'a, 't> {
             if !path.exists() {
                 return refuse(format!("{0} does not exist; `pcs cluster cib {0}` makes it", path.display()));
             }
-            return self.work_on_file(&path, command);
+            return self.apply_to_file(&path, command);
         }
         if let Some(text) = self.live_text()? {
-            return self.work_on_cluster(text, command);
+            return self.apply_to_cluster(text, command);
         }
         if self.mode.wait.is_some() {
             return refuse(NOT_RUNNING);
         }
-        self.work_on_file(&self.own_file()?, command)
+        self.apply_to_file(&self.local_conf_path()?, command)
     }
 
     /// Runs `command` and returns its report, without changing anything.
-    pub fn try_out(&self, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result<CommandReport> {
+    pub fn run_without_commit(
+        &self,
+        command: &dyn Fn(&mut CommandAttempt) -> Result,
+    ) -> Result<CommandReport> {
         let machine = LocalHost::new(&self.t.root, self.mode.file.is_none());
         let tried = CommandAttempt::attempt(&self.text()?, 0, &machine, self.mode.force, command);
         tried.next.map(|_| tried.report)
     }
 
-    fn work_on_file(&mut self, path: &Path, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
+    fn apply_to_file(&mut self, path: &Path, command: &dyn Fn(&mut CommandAttempt) -> Result) -> Result {
         let _lock = lock(path)?;
         let before = read(path)?;
         let tried = CommandAttempt::attempt(
@@ -211,7 +214,7 @@ impl<'a, 't> Session<'a, 't> {
         if self.mode.file.is_some() {
             write(path, &text)?;
         } else {
-            supersede(path, &text)?;
+            replace_with_backup(path, &text)?;
             self.report.warn(format!(
                 "no cluster runs on this node: the other nodes need {} as well. If they run, the file with the greater \
                  config_version takes the place of the other one when this node joins",
@@ -223,7 +226,7 @@ impl<'a, 't> Session<'a, 't> {
         Ok(())
     }
 
-    fn work_on_cluster(
+    fn apply_to_cluster(
         &mut self,
         mut before: String,
         command: &dyn Fn(&mut CommandAttempt) -> Result,
@@ -257,7 +260,7 @@ impl<'a, 't> Session<'a, 't> {
                     return self.await_expected(&text, &expected);
                 }
                 Err(CallError::Refused(failure))
-                    if came_second(&failure) && begin.elapsed() < COMMIT_RETRY_TIMEOUT =>
+                    if is_update_conflict(&failure) && begin.elapsed() < COMMIT_RETRY_TIMEOUT =>
                 {
                     // Raising the version of an outdated text would undo the changes made in between. If the same version is
                     // refused twice, while no change is in flight and none has been committed, a failed change has used it up.
@@ -275,7 +278,7 @@ impl<'a, 't> Session<'a, 't> {
 
     fn show_change(&mut self, before: &str, after: &str) {
         let [removed, added] = [(before, after), (after, before)].map(|(one, other)| {
-            Vec::from_iter(lines_beyond(one, other).iter().map(|line| tool::secret::hidden(line)))
+            Vec::from_iter(lines_missing_from(one, other).iter().map(|line| tool::secret::hidden(line)))
         });
         removed.iter().for_each(|line| self.report.line(format!("-{line}")));
         added.iter().for_each(|line| self.report.line(format!("+{line}")));
@@ -315,7 +318,7 @@ fn harmless(text: &str) -> String {
     text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn came_second(failure: &Failure) -> bool {
+fn is_update_conflict(failure: &Failure) -> bool {
     failure.kind == "not_newer" || failure.kind == Failure::BUSY
 }
 
@@ -337,7 +340,7 @@ fn pause() {
 }
 
 /// The lines of `one` that `other` lacks, ignoring indentation.
-fn lines_beyond<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
+fn lines_missing_from<'a>(one: &'a str, other: &str) -> Vec<&'a str> {
     let (mut own, mut others): (Vec<&str>, Vec<&str>) = (one.lines().collect(), other.lines().collect());
     while own.last().is_some_and(|last| others.last() == Some(last)) {
         own.pop();

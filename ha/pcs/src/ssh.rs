@@ -12,7 +12,7 @@ const DEFAULT_SSH_COMMAND: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o 
 
 impl Session<'_, '_> {
     /// Runs `plinth` with `words` on all `nodes` concurrently. Returns an error message for each node that failed.
-    pub fn on_others(&self, nodes: &[&str], words: &[&str]) -> Vec<String> {
+    pub fn run_on_nodes(&self, nodes: &[&str], words: &[&str]) -> Vec<String> {
         let ssh =
             self.t.variable(ENV_SSH).filter(|ssh| !ssh.trim().is_empty()).unwrap_or(DEFAULT_SSH_COMMAND);
         let ssh: Vec<&str> = ssh.split_whitespace().collect();

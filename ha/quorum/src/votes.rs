@@ -51,7 +51,7 @@ impl VoteCount {
         self.expected / 2 + 1
     }
 
-    fn is_enough(self, tie_breaker: bool) -> bool {
+    fn has_enough_votes(self, tie_breaker: bool) -> bool {
         let tie = tie_breaker && self.expected.is_multiple_of(2) && self.total == self.expected / 2;
         self.total >= self.quorum() || tie && self.lowest
     }
@@ -92,7 +92,7 @@ impl Quorum {
         // Each of two nodes may know of a view in which it was quorate alone. Only an operator's override outweighs that.
         let counts =
             !(begins && (self.rules.wait_for_all || self.rules.two_node && decision(&known).is_none()));
-        let enough = survives || counts && self.is_enough(&known, case.members, device);
+        let enough = survives || counts && self.has_enough_votes(&known, case.members, device);
         // A device's votes alone do not form a quorate view.
         let quorate = !case.members.is_empty() && enough;
         let outlives = quorate && begins && survives;
@@ -108,7 +108,7 @@ impl Quorum {
 
     /// Whether `members` have a majority of every voter set that any partition may use. If some members have no stored state, the
     /// others must be numerous enough that no agreement could have been reached without one of them.
-    fn is_enough(&self, known: &VoterHistory, members: &[NodeId], device: bool) -> bool {
+    fn has_enough_votes(&self, known: &VoterHistory, members: &[NodeId], device: bool) -> bool {
         let silent = |id: &NodeId| !members.contains(id) || known.forgot.contains(id);
         let by_hand = decision(known);
         let asks = !known.forgot.is_empty() && by_hand.is_none();
@@ -117,8 +117,8 @@ impl Quorum {
             let silent: Vec<NodeId> = v.votes.keys().copied().filter(silent).collect();
             let tie = self.rules.auto_tie_breaker;
             let count = VoteCount::of(&counted, members, device);
-            (count.is_enough(tie) || self.lost_only_the_device(&counted, count, members))
-                && !(asks && VoteCount::of(v, &silent, !device).is_enough(tie))
+            (count.has_enough_votes(tie) || self.lost_only_the_device(&counted, count, members))
+                && !(asks && VoteCount::of(v, &silent, !device).has_enough_votes(tie))
         };
         enough(&self.voters(known)) && known.attempts.iter().all(enough)
     }
@@ -131,8 +131,8 @@ impl Quorum {
     }
 
     /// Whether the current view's members would be quorate with, or without, the device's votes.
-    pub fn would_go_on(&self, device: bool) -> bool {
-        self.is_enough(&self.known, &self.present, device)
+    pub fn would_stay_quorate(&self, device: bool) -> bool {
+        self.has_enough_votes(&self.known, &self.present, device)
     }
 
     /// Adopts the device's stored state. From now on, this node speaks for the device too.
@@ -252,7 +252,7 @@ impl Quorum {
 
     /// Returns the latest voter set that excludes a member. A quorum device stores the last set only as an attempt.
     fn excluding_voters(&self) -> Option<&Voters> {
-        if self.quorate || self.would_go_on(true) {
+        if self.quorate || self.would_stay_quorate(true) {
             return None;
         }
         let mut all = self.known.attempts.iter().rev().chain([&self.known.settled]);
@@ -306,7 +306,7 @@ impl Quorum {
     pub fn status(&self) -> QuorumStatus {
         // Without quorum, report the voter set that prevents it.
         let lacks = |v: &&Voters| {
-            !VoteCount::of(v, &self.present, self.device).is_enough(self.rules.auto_tie_breaker)
+            !VoteCount::of(v, &self.present, self.device).has_enough_votes(self.rules.auto_tie_breaker)
         };
         let settled = self.voters(&self.known);
         let tried = self.known.attempts.iter().filter(|_| !self.quorate && !lacks(&&settled)).find(lacks);

@@ -64,7 +64,7 @@ impl ClusterSnapshot {
 fn switches(conf: &ClusterConf, record: &FenceRecord) -> Option<Vec<String>> {
     match record.proof {
         FenceProof::Acknowledged if record.success => Some(Vec::new()),
-        FenceProof::Devices if record.success => conf.assumed_switches(conf.node(record.node)?),
+        FenceProof::Devices if record.success => conf.assumed_power_agents(conf.node(record.node)?),
         FenceProof::Acknowledged | FenceProof::Devices | FenceProof::Returned => None,
     }
 }

@@ -194,7 +194,7 @@ impl Runner {
             if waited.unwrap_or_else(PoisonError::into_inner).0.session.is_none() {
                 return Ok(());
             }
-            let (services, is_stuck) = shared.what_is_left();
+            let (services, is_stuck) = shared.remaining_services();
             if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > FAILED_STOP_GRACE {
                 return Err(format!("these services could not be stopped: {}", services.join(", ")));
             }

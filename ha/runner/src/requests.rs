@@ -57,10 +57,10 @@ impl Runner {
 
     /// Waits for the members to report. A script's next command can arrive before the nodes have synchronized over their first
     /// service.
-    fn wait_for_arrival(&self) -> Result<(), RefusedRequest> {
+    fn wait_for_member_reports(&self) -> Result<(), RefusedRequest> {
         if let (Some(shared), ClusterSnapshot { is_quorate: true, .. }) = self.current()? {
             drop(shared.wait(shared.inner(), NEW_NODE_TIMEOUT, |inner| {
-                !inner.is_over && inner.manager.is_arriving()
+                !inner.is_over && inner.manager.has_joining_member()
             }));
         }
         Ok(())
@@ -90,7 +90,7 @@ impl Runner {
     }
 
     /// Returns the status without querying the cluster thread, or `None` if the manager is not running.
-    pub fn glance(&self) -> Option<ManagerStatus> {
+    pub fn quick_status(&self) -> Option<ManagerStatus> {
         self.running().map(|shared| shared.inner().manager.status(shared.now()))
     }
 
@@ -101,7 +101,7 @@ impl Runner {
         let catalog = Catalog::read(text).ok();
         let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) else { return Ok(None) };
         let words = format!("its services have a mistake (`rg_test test` names all): {mistake}");
-        let has_services = self.glance().is_some_and(|status| !status.services.is_empty());
+        let has_services = self.quick_status().is_some_and(|status| !status.services.is_empty());
         if has_services { Err(words) } else { Ok(Some(format!("no service is run, as {words}"))) }
     }
 
@@ -127,7 +127,7 @@ impl Runner {
 
     /// Implements `services.explain`.
     pub fn explain(&self, about: &ExplainRequest) -> Result<ExplainReply, RefusedRequest> {
-        self.wait_for_arrival()?;
+        self.wait_for_member_reports()?;
         let explained = self.ask(|manager, now| manager.explain(now, about))??;
         Ok(ExplainReply {
             budget: explained.budget.and_then(|budget| self.with_fencing(budget)),
@@ -159,7 +159,7 @@ impl Runner {
         if let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) {
             return Err(impossible(mistake.to_owned()));
         }
-        self.wait_for_arrival()?;
+        self.wait_for_member_reports()?;
         self.ask(|manager, now| manager.preview(now, catalog.as_ref(), preview.wish.as_ref()))?
     }
 
@@ -189,7 +189,7 @@ impl Runner {
                 }),
             };
         };
-        self.wait_for_arrival()?;
+        self.wait_for_member_reports()?;
         let ticket = shared.feed(|inner, now| inner.manager.wish(now, wish))?;
         let is_granted = |inner: &RunnerSessionState, now| {
             let is_kept = !inner.is_due && inner.keeping.0.is_none() && !inner.keeping.1;

@@ -109,7 +109,7 @@ impl RunnerSessionShared {
     }
 
     /// Returns this node's services, and whether stopping one of them has failed.
-    pub fn what_is_left(&self) -> (Vec<String>, bool) {
+    pub fn remaining_services(&self) -> (Vec<String>, bool) {
         let inner = self.inner();
         (inner.manager.own_services(), inner.is_stuck)
     }

@@ -13,7 +13,7 @@ use crate::facts::PlacementFacts;
 use crate::ordering::NodeExclusions;
 use crate::placement::{PlacedInstance, Placement, has, nodes};
 use crate::placement_pass::PlacementTrace;
-use crate::scores::{Scores, to_run};
+use crate::scores::{Scores, placement_scores};
 
 /// Makes a service accept only one node, as far as its primaries are concerned.
 #[derive(Clone, Copy, Debug)]
@@ -86,10 +86,10 @@ fn candidates(facts: &PlacementFacts, now: &Placement, service: &Service) -> Vec
     let (hosts, bars, mut parts) = (facts.rm.hosts.len(), NodeExclusions::none(facts.rm), Vec::new());
     let involved = colocations(facts, service).flat_map(|c| [c.resource, c.with]);
     for resource in involved.chain([service.resources.start]).collect::<BTreeSet<_>>() {
-        to_run(facts, now, &bars, resource, &mut parts);
+        placement_scores(facts, now, &bars, resource, &mut parts);
     }
     let scores = Scores::zero(hosts).with(&parts);
-    let home = nodes(&now[service.resources.start], Role::Started, PlacedInstance::is_at_home);
+    let home = nodes(&now[service.resources.start], Role::Started, PlacedInstance::counts_for_stickiness);
     let mut all: Vec<usize> = (0..hosts).filter(|&node| scores.0[node] != Score::NEVER).collect();
     all.sort_by_key(|&node| (!has(home, node), Reverse(scores.0[node])));
     all

@@ -7,7 +7,7 @@
 use crate::colocate::{ColocationPin, gathered};
 use crate::facts::PlacementFacts;
 use crate::ordering::{NodeExclusions, settle};
-use crate::placement::{Placement, are_alike};
+use crate::placement::{Placement, has_same_instances};
 use crate::placement_pass::{PlacementTrace, place};
 use crate::untouchable::marked;
 
@@ -30,10 +30,10 @@ pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementD
     let mut rounds = vec![round(facts, &now, watch)];
     let lasting = loop {
         let (last, earlier) = (&rounds[rounds.len() - 1].0, &rounds[..rounds.len() - 1]);
-        if let Some(first) = earlier.iter().position(|(other, _)| are_alike(other, last)) {
+        if let Some(first) = earlier.iter().position(|(other, _)| has_same_instances(other, last)) {
             break first;
         }
-        if are_alike(&now, last) || rounds.len() == ROUNDS_MAX {
+        if has_same_instances(&now, last) || rounds.len() == ROUNDS_MAX {
             break rounds.len() - 1;
         }
         rounds.push(round(facts, &marked(facts, last.clone()), watch));
@@ -62,7 +62,7 @@ fn settled(
     let mut bars = NodeExclusions::none(facts.rm);
     loop {
         let (mut next, trace) = place(facts, now, &bars, pins, watch);
-        if settle(facts, now, &mut next, &mut bars) && !bars.lift(facts.rm, &next) {
+        if settle(facts, now, &mut next, &mut bars) && !bars.lift_order_bars(facts.rm, &next) {
             return (next, trace);
         }
     }

@@ -154,7 +154,8 @@ impl ExplainContext<'_> {
         let Some(winner) = winners.min_by_key(|&other| sum.0[other]) else {
             return "no instance is left for it".into();
         };
-        let was_there = has(nodes(&self.decision.now[leader], role, PlacedInstance::is_at_home), winner);
+        let was_there =
+            has(nodes(&self.decision.now[leader], role, PlacedInstance::counts_for_stickiness), winner);
         let (load, other) = (trace.load, name(winner));
         match () {
             () if role == Role::Started && shunned(node) > shunned(winner) => {
@@ -263,12 +264,12 @@ impl ExplainContext<'_> {
 
 impl Explanation {
     /// Formats the planned placement, such as `on n1 (promoted), n2` or `nowhere`.
-    pub fn whereabouts(&self) -> String {
-        whereabouts(&self.planned)
+    pub fn location_text(&self) -> String {
+        location_text(&self.planned)
     }
 }
 
-fn whereabouts(spots: &[InstanceLocation]) -> String {
+fn location_text(spots: &[InstanceLocation]) -> String {
     let all: Vec<String> = spots
         .iter()
         .map(|spot| format!("{}{}", spot.node, if spot.promoted { " (promoted)" } else { "" }))
@@ -278,9 +279,9 @@ fn whereabouts(spots: &[InstanceLocation]) -> String {
 
 impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} would run {}", self.service, self.whereabouts())?;
+        write!(f, "{} would run {}", self.service, self.location_text())?;
         if !self.now.is_empty() {
-            write!(f, "; before, it ran {}", whereabouts(&self.now))?;
+            write!(f, "; before, it ran {}", location_text(&self.now))?;
         }
         writeln!(f, ".")?;
         for (title, candidates) in [("Nodes", &self.nodes), ("Promotion", &self.promotion)] {

@@ -87,11 +87,11 @@ impl<'a> PlacementFacts<'a> {
             links: ConstraintIndex::of(rm),
         };
         facts.untouched =
-            (0..rm.resources.len()).map(|resource| facts.why_untouched(Some(resource))).collect();
+            (0..rm.resources.len()).map(|resource| facts.unmanaged_reason(Some(resource))).collect();
         let known = |(instance, run): (&'a Instance, &'a RunningInstance)| {
             let resource = index.get(instance.resource.as_str()).copied();
             let is_touched = |&resource: &usize| {
-                !facts.is_left_alone(Some(resource), instance.node)
+                !facts.is_unmanaged_on_node(Some(resource), instance.node)
                     && facts.answer(Some(resource), run) != Some(OnFail::Block)
             };
             (
@@ -101,16 +101,16 @@ impl<'a> PlacementFacts<'a> {
             )
         };
         let running: Vec<_> = state.running.iter().map(known).collect();
-        facts.find_fences(&running);
-        facts.closed = (0..rm.hosts.len()).map(|node| facts.why_closed(node)).collect();
+        facts.find_nodes_to_fence(&running);
+        facts.closed = (0..rm.hosts.len()).map(|node| facts.node_unavailable_reason(node)).collect();
         facts.find_bans();
         running.iter().for_each(|&(resource, instance, run)| facts.seat(resource, instance, run));
         facts.now.iter_mut().for_each(|seats| seats.sort_by_key(PlacedInstance::place));
-        facts.spread_failures();
+        facts.propagate_failures();
         if state.locked {
             for (bans, seats) in facts.bans.iter_mut().zip(&facts.now) {
                 bans.push((
-                    ALL_NODES & !nodes(seats, Role::Started, PlacedInstance::is_at_home),
+                    ALL_NODES & !nodes(seats, Role::Started, PlacedInstance::counts_for_stickiness),
                     PlacementReason::Locked,
                 ));
             }
@@ -122,7 +122,7 @@ impl<'a> PlacementFacts<'a> {
         self.rm.hosts.iter().position(|host| host.id == id)
     }
 
-    fn why_untouched(&self, resource: Option<usize>) -> Option<PlacementReason> {
+    fn unmanaged_reason(&self, resource: Option<usize>) -> Option<PlacementReason> {
         let (rm, policy) = (self.rm, self.rm.policy);
         [
             (policy.maintenance, PlacementReason::Maintenance),
@@ -137,8 +137,8 @@ impl<'a> PlacementFacts<'a> {
         .find_map(|(holds, why)| holds.then_some(why))
     }
 
-    fn is_left_alone(&self, resource: Option<usize>, node: NodeId) -> bool {
-        self.why_untouched(resource).is_some()
+    fn is_unmanaged_on_node(&self, resource: Option<usize>, node: NodeId) -> bool {
+        self.unmanaged_reason(resource).is_some()
             || self.node(node).is_some_and(|node| self.rm.hosts[node].maintenance)
     }
 
@@ -148,7 +148,7 @@ impl<'a> PlacementFacts<'a> {
         Some(resource.map_or(usual, |resource| self.rm.resources[resource].on_fail(operation, role)))
     }
 
-    fn find_fences(&mut self, running: &[(Option<usize>, &Instance, &RunningInstance)]) {
+    fn find_nodes_to_fence(&mut self, running: &[(Option<usize>, &Instance, &RunningInstance)]) {
         let is_suicide = !self.may_start && self.rm.policy.no_quorum == NoQuorum::Suicide;
         for (&node, &presence) in &self.state.nodes {
             match presence {
@@ -162,7 +162,7 @@ impl<'a> PlacementFacts<'a> {
         for &(resource, instance, run) in running {
             let Some((operation, _)) = run.failed.filter(|_| self.is_here(instance.node)) else { continue };
             if self.answer(resource, run) == Some(OnFail::Fence)
-                && !self.is_left_alone(resource, instance.node)
+                && !self.is_unmanaged_on_node(resource, instance.node)
             {
                 self.fences.insert(instance.node, PlacementReason::FencedAfter(operation));
             }
@@ -173,7 +173,7 @@ impl<'a> PlacementFacts<'a> {
         self.state.nodes.get(&node).is_some_and(|presence| *presence != NodePresence::Lost)
     }
 
-    fn why_closed(&self, node: usize) -> Option<PlacementReason> {
+    fn node_unavailable_reason(&self, node: usize) -> Option<PlacementReason> {
         let host = &self.rm.hosts[node];
         let after_failure = self.verdicts.standby.iter().find(|(there, _)| *there == node);
         self.fences.get(&host.id).copied().or(match self.state.nodes.get(&host.id) {
@@ -220,7 +220,7 @@ impl<'a> PlacementFacts<'a> {
             return;
         }
         let Some((resource, node)) = resource.zip(self.node(instance.node)) else {
-            if !is_fenced && !self.is_left_alone(None, instance.node) {
+            if !is_fenced && !self.is_unmanaged_on_node(None, instance.node) {
                 self.orphans.push((instance, run));
             }
             return;
@@ -228,7 +228,7 @@ impl<'a> PlacementFacts<'a> {
         let fault = match self.answer(Some(resource), run) {
             _ if is_fenced => Some(InstanceFault::Lost),
             None | Some(OnFail::Ignore) => {
-                let is_touched = || !self.is_left_alone(Some(resource), instance.node);
+                let is_touched = || !self.is_unmanaged_on_node(Some(resource), instance.node);
                 (run.flaw == Some(StopReason::Outdated) && is_touched()).then_some(InstanceFault::Outdated)
             }
             Some(OnFail::Demote) => (run.role == Role::Promoted).then_some(InstanceFault::Role),
@@ -246,7 +246,7 @@ impl<'a> PlacementFacts<'a> {
     }
 
     /// Marks the enclosing subtree or service as failed, because a tree restarts more than the resource that failed.
-    fn spread_failures(&mut self) {
+    fn propagate_failures(&mut self) {
         let rm = self.rm;
         for resource in (0..rm.resources.len()).filter(|&resource| rm.service_of(resource).tree.is_some()) {
             let failed = self.now[resource].iter().filter(|seat| seat.fault == Some(InstanceFault::Failed));

@@ -60,7 +60,7 @@ pub(crate) fn judge(rm: &Rm, state: &PlannerState, index: &BTreeMap<&str, usize>
 }
 
 /// Returns the resources that their failures have stopped on all nodes until an administrator intervenes.
-pub fn switched_off(rm: &Rm, state: &PlannerState) -> Vec<usize> {
+pub fn disabled_by_failures(rm: &Rm, state: &PlannerState) -> Vec<usize> {
     let index = rm.resources.iter().enumerate().map(|(at, resource)| (resource.name.as_str(), at)).collect();
     let bans = judge(rm, state, &index).bans.into_iter();
     bans.filter(|(_, _, why)| *why == PlacementReason::SwitchedOff).map(|(resource, ..)| resource).collect()
@@ -85,7 +85,7 @@ pub fn bans(rm: &Rm, state: &PlannerState) -> Vec<Ban> {
 }
 
 /// Whether the last of `failures` needs more restarts than `restarts` allows.
-fn is_one_too_many(failures: &[Failure], restarts: RestartLimit) -> bool {
+fn exceeds_restart_limit(failures: &[Failure], restarts: RestartLimit) -> bool {
     let Some((last, max)) = failures.last().zip(restarts.max) else { return false };
     let counts = |failure: &&Failure| {
         failure.forgiven == last.forgiven
@@ -133,7 +133,7 @@ impl FailureEffects {
         let Some(subtree) = rm.resources[resource].subtree else { return Vec::new() };
         let is_too_bad = |&at: &usize| {
             failures[at].operation == Operation::Start
-                || is_one_too_many(&failures[..=at], subtree.restarts)
+                || exceeds_restart_limit(&failures[..=at], subtree.restarts)
                 || !subtree.critical && subtree.restarts.max.is_none()
         };
         let bad: Vec<usize> = (0..failures.len()).filter(is_too_bad).collect();
@@ -154,7 +154,7 @@ impl FailureEffects {
         if failures.iter().any(|failure| failure.operation == Operation::Start && !failure.forgiven) {
             self.bans.push((root, only(node), PlacementReason::StartFailed));
         }
-        let used_up = is_one_too_many(failures, tree.restarts);
+        let used_up = exceeds_restart_limit(failures, tree.restarts);
         let (leaves, ends) = match tree.recovery {
             Recovery::Restart => (used_up, false),
             Recovery::Relocate => (true, false),

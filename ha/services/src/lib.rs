@@ -37,7 +37,7 @@ mod state;
 mod untouchable;
 
 pub use explain::{Candidate, Explanation, InstanceLocation, ScoreTerm, explain};
-pub use failures::{Ban, bans, switched_off};
+pub use failures::{Ban, bans, disabled_by_failures};
 pub use graph::plan;
 pub use plan::{Action, Plan, Step};
 pub use state::{

@@ -28,7 +28,7 @@ impl NodeExclusions {
     }
 
     /// Lifts the bars whose `first` side has been placed since, at most once per order. Returns whether any was lifted.
-    pub fn lift(&mut self, rm: &Rm, next: &Placement) -> bool {
+    pub fn lift_order_bars(&mut self, rm: &Rm, next: &Placement) -> bool {
         let mut any = false;
         for (index, order) in rm.orders.iter().enumerate() {
             let open = self.by_order[index] & served(rm, order, next, |seat| seat.fault.is_none());
@@ -66,7 +66,9 @@ pub(crate) fn settle(
         let restarts: Vec<(NodeMask, PlacementReason)> = orders
             .clone()
             .filter(|(_, order)| order.symmetrical)
-            .map(|(index, order)| (disturbed(rm, order, now, next), PlacementReason::RestartsAfter(index)))
+            .map(|(index, order)| {
+                (nodes_forced_to_stop(rm, order, now, next), PlacementReason::RestartsAfter(index))
+            })
             .collect();
         let mut seats = std::mem::take(&mut next[resource]);
         let needs = rm.resources[resource].needs.map(|needs| (needs, next[needs].as_slice()));
@@ -147,7 +149,7 @@ fn keep(
 }
 
 /// Returns the nodes on which the `then` side of `order` must stop because of changes to its `first` side.
-fn disturbed(rm: &Rm, order: &Order, now: &Placement, next: &Placement) -> NodeMask {
+fn nodes_forced_to_stop(rm: &Rm, order: &Order, now: &Placement, next: &Placement) -> NodeMask {
     let (role, now, next) = (order.first_role, &now[order.needed], &next[order.needed]);
     let steady = nodes(next, role, |seat| seat.is_kept(role));
     let coming = nodes(next, role, |seat| !seat.is_kept(role));

@@ -77,7 +77,7 @@ impl PlacedInstance {
     }
 
     /// Whether the instance is a reason to stay on its node.
-    pub fn is_at_home(&self) -> bool {
+    pub fn counts_for_stickiness(&self) -> bool {
         !matches!(self.fault, Some(InstanceFault::Lost | InstanceFault::Twice))
     }
 }
@@ -97,7 +97,7 @@ pub(crate) fn nodes(
 }
 
 /// Whether both placements have the same instances with the same nodes, roles and faults.
-pub(crate) fn are_alike(a: &Placement, b: &Placement) -> bool {
+pub(crate) fn has_same_instances(a: &Placement, b: &Placement) -> bool {
     let told = |seat: &PlacedInstance| (seat.place(), seat.role, seat.fault);
     a.iter().zip(b).all(|(a, b)| a.iter().map(told).eq(b.iter().map(told)))
 }

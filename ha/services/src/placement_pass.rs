@@ -15,7 +15,7 @@ use crate::facts::PlacementFacts;
 use crate::ordering::NodeExclusions;
 use crate::placement::{ALL_NODES, NodeMask, PlacedInstance, Placement, beside, has, nodes, only};
 use crate::reasons::PlacementReason;
-use crate::scores::{ScorePart, Scores, located, to_promote, to_run};
+use crate::scores::{ScorePart, Scores, located, placement_scores, promotion_score_parts};
 
 /// A record of how one service's nodes were chosen.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +64,7 @@ pub(crate) fn place(
     let mut parts = Vec::new();
     let own = |resource| {
         parts.clear();
-        to_run(facts, now, bars, resource, &mut parts);
+        placement_scores(facts, now, bars, resource, &mut parts);
         Scores::zero(rm.hosts.len()).with(&parts)
     };
     let mut pass = PlacementPass {
@@ -89,7 +89,7 @@ pub(crate) fn place(
         others.for_each(|(_, score)| *score = Score::NEVER);
     }
     for service in &rm.services {
-        pass.tenancy(service, now).for_each(|(node, sort)| pass.sitting[node][sort] += 1);
+        pass.occupied_nodes(service, now).for_each(|(node, sort)| pass.sitting[node][sort] += 1);
     }
     for (turn, service) in pass.turns().into_iter().enumerate() {
         if watch == Some(service) {
@@ -106,7 +106,7 @@ impl PlacementPass<'_> {
     }
 
     fn home(&self, service: &Service, role: Role) -> NodeMask {
-        nodes(&self.now[service.resources.start], role, PlacedInstance::is_at_home)
+        nodes(&self.now[service.resources.start], role, PlacedInstance::counts_for_stickiness)
     }
 
     fn wish(&self, service: &Service) -> Scores {
@@ -125,14 +125,14 @@ impl PlacementPass<'_> {
     }
 
     /// Returns the nodes that a non-clone service occupies in `placement`, each with 1 if the service is exclusive and otherwise 0.
-    fn tenancy(
+    fn occupied_nodes(
         &self,
         service: &Service,
         placement: &Placement,
     ) -> impl Iterator<Item = (usize, usize)> + use<> {
         let on = service.resources.clone().filter(|_| service.clone.is_none());
         let on = on.fold(0, |all, resource| {
-            all | nodes(&placement[resource], Role::Started, PlacedInstance::is_at_home)
+            all | nodes(&placement[resource], Role::Started, PlacedInstance::counts_for_stickiness)
         });
         let sort = usize::from(service.tree.is_some_and(|tree| tree.exclusive));
         (0..NODES_MAX).filter(move |&node| has(on, node)).map(move |node| (node, sort))
@@ -198,7 +198,7 @@ impl PlacementPass<'_> {
     /// Returns the nodes that `exclusive` rules out. A service is never displaced by one that is not already on its node.
     fn exclusion(&mut self, service: &Service) -> Option<ScorePart> {
         let mut home = 0;
-        for (node, sort) in self.tenancy(service, self.now) {
+        for (node, sort) in self.occupied_nodes(service, self.now) {
             self.sitting[node][sort] -= 1;
             home |= only(node);
         }
@@ -286,7 +286,7 @@ impl PlacementPass<'_> {
             }
             if is_watched {
                 let mut own = Vec::new();
-                to_run(self.facts, self.now, self.bars, resource, &mut own);
+                placement_scores(self.facts, self.now, self.bars, resource, &mut own);
                 self.note(Role::Started, resource, &[own, parts].concat(), is_heard);
             }
             if is_heard {
@@ -309,7 +309,7 @@ impl PlacementPass<'_> {
                 self.next[resource].iter().for_each(|seat| self.load[seat.node] += 1);
             }
         }
-        self.tenancy(service, &self.next).for_each(|(node, sort)| self.placed[node][sort] += 1);
+        self.occupied_nodes(service, &self.next).for_each(|(node, sort)| self.placed[node][sort] += 1);
         if is_watched {
             self.trace.sums.push((sum, open));
         }
@@ -381,7 +381,7 @@ impl PlacementPass<'_> {
             ranked.sort_by_key(|&node| on(there, node) <= round + 1);
         }
         if is_unique {
-            for seat in there.iter().filter(|seat| seat.is_at_home() && seat.number < max) {
+            for seat in there.iter().filter(|seat| seat.counts_for_stickiness() && seat.number < max) {
                 let at = wanted.iter().position(|&node| node == seat.node);
                 if let Some(at) = at.filter(|_| places.iter().all(|other| other.number != seat.number)) {
                     wanted.remove(at);
@@ -399,7 +399,7 @@ impl PlacementPass<'_> {
     fn promote(&mut self, service: &Service, max: usize) {
         let (leader, role) = (service.resources.start, Role::Promoted);
         let mut parts = Vec::new();
-        to_promote(self.facts, self.bars, leader, &mut parts);
+        promotion_score_parts(self.facts, self.bars, leader, &mut parts);
         parts.extend(self.rules(leader, role));
         let held = |role| service.resources.clone().fold(0, |all, resource| all | self.held(resource, role));
         let (fixed, promoted) = (held(Role::Started), held(role));

@@ -136,8 +136,10 @@ impl PlacementReason {
             PlacementReason::Stickiness => "it runs there (stickiness)".into(),
             PlacementReason::Colocation(index)
             | PlacementReason::Dependent(index)
-            | PlacementReason::Avoided(index) => self.of_colocation(rm, index),
-            PlacementReason::Order(index) | PlacementReason::RestartsAfter(index) => self.of_order(rm, index),
+            | PlacementReason::Avoided(index) => self.describe_colocation(rm, index),
+            PlacementReason::Order(index) | PlacementReason::RestartsAfter(index) => {
+                self.describe_order(rm, index)
+            }
             PlacementReason::RestartsWith(resource) => {
                 format!("it needs {}, which starts anew", name(resource))
             }
@@ -153,7 +155,7 @@ impl PlacementReason {
         }
     }
 
-    fn of_colocation(self, rm: &Rm, index: usize) -> String {
+    fn describe_colocation(self, rm: &Rm, index: usize) -> String {
         let c = &rm.colocations[index];
         let (dependent, primary) = (&rm.service_of(c.resource).name, &rm.service_of(c.with).name);
         let state = if c.with_role == Role::Promoted { "is promoted" } else { "runs" };
@@ -169,7 +171,7 @@ impl PlacementReason {
         format!("{text} (colocation, line {})", c.line)
     }
 
-    fn of_order(self, rm: &Rm, index: usize) -> String {
+    fn describe_order(self, rm: &Rm, index: usize) -> String {
         let order = &rm.orders[index];
         let service = rm.service_of(order.needed);
         let first =

@@ -73,7 +73,7 @@ impl Scores {
 }
 
 /// Collects the score parts for running `resource`.
-pub(crate) fn to_run(
+pub(crate) fn placement_scores(
     facts: &PlacementFacts,
     now: &Placement,
     bars: &NodeExclusions,
@@ -81,7 +81,7 @@ pub(crate) fn to_run(
     parts: &mut Vec<ScorePart>,
 ) {
     let (rm, service) = (facts.rm, facts.rm.service_of(resource));
-    let home = nodes(&now[resource], Role::Started, PlacedInstance::is_at_home);
+    let home = nodes(&now[resource], Role::Started, PlacedInstance::counts_for_stickiness);
     parts.extend(
         facts.closed.iter().enumerate().filter_map(|(node, why)| Some(ScorePart::never(only(node), (*why)?))),
     );
@@ -131,7 +131,7 @@ pub(crate) fn to_run(
 }
 
 /// Collects the score parts for promoting the service whose first resource is `resource`.
-pub(crate) fn to_promote(
+pub(crate) fn promotion_score_parts(
     facts: &PlacementFacts,
     bars: &NodeExclusions,
     resource: usize,

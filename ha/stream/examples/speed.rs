@@ -67,7 +67,7 @@ fn packet(bytes: usize) -> TxBatch {
     let mut batch = TxBatch::default();
     batch.put(&[1; 40]);
     batch.bufs.push(Buf::copy_of(&vec![2; bytes]));
-    batch.put_piece(0, 0, bytes);
+    batch.append_buf_range(0, 0, bytes);
     batch
 }
 

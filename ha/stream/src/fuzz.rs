@@ -147,7 +147,7 @@ fn sealed(sealer: &mut Sealer, kind: u8, data: &[u8]) -> Vec<u8> {
     }
     let mut batch = TxBatch::default();
     batch.bufs.push(Buf::copy_of(data));
-    batch.put_piece(0, 0, data.len());
+    batch.append_buf_range(0, 0, data.len());
     assert_eq!(sealer.seal(&mut batch), Ok(()));
     wire(&batch)
 }
@@ -159,6 +159,6 @@ pub fn fuzz(input: &[u8]) {
     match kind % 3 {
         0 => stranger(bytes, &mut random),
         1 => node(bytes, &mut random),
-        _ => crate::handshake::fuzz_words(&terms(1), &terms(2), &mut random, bytes),
+        _ => crate::handshake::fuzz_handshake_payload(&terms(1), &terms(2), &mut random, bytes),
     }
 }

@@ -69,11 +69,13 @@ impl HandshakeParams {
         }
         match &self.ended {
             // A node that is in no cluster has no incarnation that could have ended.
-            Some(ended) if life.incarnation.0 > 0 && life.is_within(ended) => Err(SecureStreamError::Over {
-                name: self.name(),
-                life: life.clone().into(),
-                ended: ended.clone().into(),
-            }),
+            Some(ended) if life.incarnation.0 > 0 && life.is_covered_by(ended) => {
+                Err(SecureStreamError::Over {
+                    name: self.name(),
+                    life: life.clone().into(),
+                    ended: ended.clone().into(),
+                })
+            }
             _ => Ok(()),
         }
     }
@@ -270,7 +272,7 @@ impl StreamHandshake {
             return Err(SecureStreamError::Changed);
         };
         met.opener.put(&self.bytes);
-        match met.opener.prove()? {
+        match met.opener.verify_first_record()? {
             Some(why) => Err(SecureStreamError::Refused(terms.name(), readable(&why, REASON_BYTES_MAX))),
             None => Ok(HandshakeStep::Met(met)),
         }
@@ -329,7 +331,7 @@ fn called(
 
 /// Simulates an initiator that has the key and sends an arbitrary payload.
 #[cfg(feature = "fuzzing")]
-pub(crate) fn fuzz_words(
+pub(crate) fn fuzz_handshake_payload(
     called: &HandshakeParams,
     caller: &HandshakeParams,
     entropy: &mut dyn Entropy,

@@ -33,7 +33,7 @@ impl Cipher {
     }
 
     /// Returns the ciphers that are fast on this host, fastest first.
-    pub fn of_this_machine() -> &'static [Cipher] {
+    pub fn preferred_on_this_host() -> &'static [Cipher] {
         #[cfg(target_arch = "x86_64")]
         let quick = std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
         #[cfg(target_arch = "aarch64")]
@@ -86,7 +86,12 @@ impl DirectionKeys {
         DirectionKeys { sealing, number: 0 }
     }
 
-    fn seal_as(&self, number: u64, head: &[u8], bytes: &mut [u8]) -> Option<[u8; AUTH_TAG_BYTES]> {
+    fn encrypt_with_sequence(
+        &self,
+        number: u64,
+        head: &[u8],
+        bytes: &mut [u8],
+    ) -> Option<[u8; AUTH_TAG_BYTES]> {
         let nonce = nonce(number);
         let code = match &self.sealing {
             CipherKey::ChaCha(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
@@ -97,10 +102,10 @@ impl DirectionKeys {
 
     /// Returns the next sequence number. After the last one, it derives a new key from which the previous one cannot be computed
     /// (The Noise Protocol Framework, 4.2, REKEY).
-    fn take_number(&mut self) -> Option<u64> {
+    fn next_sequence_number(&mut self) -> Option<u64> {
         if self.number == KEY_RECORDS_MAX {
             let mut key = [0; 32];
-            self.seal_as(u64::MAX, &[], &mut key)?;
+            self.encrypt_with_sequence(u64::MAX, &[], &mut key)?;
             let cipher = match self.sealing {
                 CipherKey::ChaCha(_) => Cipher::ChaCha20Poly1305,
                 CipherKey::Aes(_) => Cipher::Aes256Gcm,
@@ -114,14 +119,14 @@ impl DirectionKeys {
     /// Encrypts the next record in place, and returns its tag. Returns `None` only for input that the cipher rejects, which no
     /// record is.
     pub fn seal(&mut self, head: &[u8], bytes: &mut [u8]) -> Option<[u8; AUTH_TAG_BYTES]> {
-        let number = self.take_number()?;
-        self.seal_as(number, head, bytes)
+        let number = self.next_sequence_number()?;
+        self.encrypt_with_sequence(number, head, bytes)
     }
 
     /// Decrypts the next record, in place or into another buffer. Returns false if it is not the record that the peer encrypted
     /// next.
     pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, code: &[u8; AUTH_TAG_BYTES]) -> bool {
-        let Some(number) = self.take_number() else { return false };
+        let Some(number) = self.next_sequence_number() else { return false };
         let nonce = nonce(number);
         let opened = match &self.sealing {
             CipherKey::ChaCha(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),

@@ -102,7 +102,7 @@ impl Sealer {
                 sealed.put(&head);
                 let code = match *segment {
                     Segment::Buf { index, .. } => {
-                        sealed.put_piece(index, at, len);
+                        sealed.append_buf_range(index, at, len);
                         self.keys.seal(&head, &mut sealed.bufs[index as usize][piece])
                     }
                     _ => {
@@ -223,7 +223,7 @@ impl Opener {
     }
 
     /// Decrypts the first record, which proves that the peer is live. Returns the reason if the record is a refusal.
-    pub(crate) fn prove(&mut self) -> Result<Option<Vec<u8>>, SecureStreamError> {
+    pub(crate) fn verify_first_record(&mut self) -> Result<Option<Vec<u8>>, SecureStreamError> {
         let whole = self.whole()?.ok_or(SecureStreamError::Changed)?;
         let bytes = self.open_here(&whole)?;
         if whole.kind == REFUSAL {

@@ -32,7 +32,7 @@ fn batch(parts: &[Vec<u8>]) -> TxBatch {
         } else {
             let index = batch.bufs.len() as u32;
             batch.bufs.push(Buf::copy_of(part));
-            batch.put_piece(index, 0, part.len());
+            batch.append_buf_range(index, 0, part.len());
         }
     }
     batch

@@ -66,7 +66,7 @@ impl ChannelError {
         }
     }
 
-    fn of_code(code: u8, cluster: &str) -> ChannelError {
+    fn from_refusal_code(code: u8, cluster: &str) -> ChannelError {
         match code {
             1 => ChannelError::Foreign,
             2 => ChannelError::UnknownCluster(cluster.to_owned()),
@@ -179,7 +179,7 @@ impl ClientHandshake {
     /// Completes the handshake with the server's reply.
     pub fn finish(mut self, answer: &[u8]) -> Result<ChannelCipher, ChannelError> {
         if let [code] = answer {
-            return Err(ChannelError::of_code(*code, &self.cluster));
+            return Err(ChannelError::from_refusal_code(*code, &self.cluster));
         }
         let nothing = self
             .noise

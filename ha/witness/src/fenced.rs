@@ -18,11 +18,11 @@ impl FencedIncarnations {
     /// Returns the reason if a node is refused because it was fenced and still has its state from then. A node with epoch 0 has
     /// no state.
     pub fn refusal(&self, by: &NodeIncarnation) -> Option<String> {
-        if by.epoch.0 > 0 && self.closing.iter().any(|last| by.is_within(last)) {
+        if by.epoch.0 > 0 && self.closing.iter().any(|last| by.is_covered_by(last)) {
             return Some("it is being fenced".into());
         }
         let last = self.closed.get(&(by.cluster.clone(), by.node))?;
-        (by.epoch.0 > 0 && by.is_within(last)).then(|| "it was fenced".into())
+        (by.epoch.0 > 0 && by.is_covered_by(last)).then(|| "it was fenced".into())
     }
 
     /// Records that the storage is starting to fence `last` and all earlier incarnations.
@@ -36,7 +36,7 @@ impl FencedIncarnations {
         at.map(|at| self.closing.swap_remove(at));
         let node = (last.cluster.clone(), last.node);
         // A delayed request must not replace the record of a later fence.
-        if done && !self.closed.get(&node).is_some_and(|known| last.is_within(known)) {
+        if done && !self.closed.get(&node).is_some_and(|known| last.is_covered_by(known)) {
             self.closed.insert(node, last.clone());
         }
     }

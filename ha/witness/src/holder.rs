@@ -94,7 +94,7 @@ impl VoteHolder {
             None => self.due = self.refused_until.max(now + self.head_start),
             // A node that could take over is now present, and should not have to wait out the long lease of a node that was
             // alone.
-            Some(until) if until > now + self.present_lease() => self.due = now,
+            Some(until) if until > now + self.current_lease_duration() => self.due = now,
             Some(_) => {}
         }
     }
@@ -114,19 +114,19 @@ impl VoteHolder {
         }
     }
 
-    fn present_lease(&self) -> Duration {
+    fn current_lease_duration(&self) -> Duration {
         if self.side.members.len() < 2 { self.lease.max(LONE_NODE_LEASE) } else { self.lease }
     }
 
     /// Returns the timeout for the reply.
     pub fn patience(&self) -> Duration {
-        (self.present_lease() / RENEWAL_DIVISOR).max(RETRY_DELAY)
+        (self.current_lease_duration() / RENEWAL_DIVISOR).max(RETRY_DELAY)
     }
 
     /// Shortens the current lease if it would outlast the next one, and returns the new expiry. The node must adopt that expiry
     /// first, because the witness will.
     pub fn shorten(&mut self, now: Mono) -> Option<Mono> {
-        let next = now + self.present_lease();
+        let next = now + self.current_lease_duration();
         let longer = self.until.as_mut().filter(|until| **until > next)?;
         *longer = next;
         Some(next)
@@ -137,7 +137,7 @@ impl VoteHolder {
     pub fn claim(&mut self, now: Mono, by: IncarnationId) -> VoteRequest {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(LEASE_MS_MAX).min(LEASE_MS_MAX);
         let handover = if self.several { self.side.handover } else { Duration::ZERO };
-        let (lease_ms, handover_ms) = (ms(self.present_lease()), ms(handover));
+        let (lease_ms, handover_ms) = (ms(self.current_lease_duration()), ms(handover));
         let claim = VoteRequest { by, number: now.as_nanos(), lease_ms, handover_ms, holds: self.holds(now) };
         self.asked = Some((now, claim));
         claim

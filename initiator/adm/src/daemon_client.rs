@@ -52,7 +52,7 @@ pub fn patience(connect: &ConnectParams) -> Duration {
 }
 
 /// Returns the timeout for a logout.
-pub fn patience_of_logout(connect: &ConnectParams) -> Duration {
+pub fn logout_reply_timeout(connect: &ConnectParams) -> Duration {
     Duration::from_secs(u64::from(connect.limits.logout_timeout)) + DAEMON_TIMEOUT_MARGIN
 }
 

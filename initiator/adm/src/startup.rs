@@ -107,7 +107,7 @@ pub fn wanted(root: &Root, also: &[RecordSessionKey]) -> Result<Vec<StartupRecor
     });
     let starts = |n: &NodeRecord| n.starts(Startup::Automatic) || n.starts(Startup::OnBoot);
     let asked = |n: &NodeRecord| starts(n) || also.iter().any(|place| place.names(n));
-    let good: Vec<_> = crate::db::distinct(nodes.good).into_iter().filter(asked).collect();
+    let good: Vec<_> = crate::db::drop_untagged_duplicates(nodes.good).into_iter().filter(asked).collect();
     let mut wanted: Vec<_> = broken.collect();
     if good.is_empty() {
         return Ok(wanted);
@@ -131,7 +131,7 @@ pub fn recorded_targets(root: &Root) -> Result<Vec<String>, AdmError> {
     let db = Database::new(root);
     let _lock = db.lock()?;
     let records = db.nodes(None)?;
-    let (good, broken) = (crate::db::distinct(records.good), records.broken.into_iter());
+    let (good, broken) = (crate::db::drop_untagged_duplicates(records.good), records.broken.into_iter());
     Ok(good.iter().map(|node| node.name.to_string()).chain(broken.map(|record| record.target)).collect())
 }
 

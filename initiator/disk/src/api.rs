@@ -98,7 +98,7 @@ impl UnitInfo {
     /// Whether the designator is globally unique. It is not if it consists of per-target counters (tgt's default, which is the
     /// same on every host), or of a serial number that a vendor may reuse. In that case, two paths reach the same LUN only if
     /// they lead to the same target.
-    pub fn is_worldwide(&self) -> bool {
+    pub fn is_globally_unique(&self) -> bool {
         // The IEEE company identifier (SPC-4 7.8.6.5 and 7.8.6.6).
         let company = match self.designator.get(..2) {
             Some("36" | "35") => self.designator.get(2..8),

@@ -344,7 +344,7 @@ impl LunProbe {
     }
 
     /// The access state that was found.
-    pub(crate) fn found_access(&self) -> Option<PathAccessState> {
+    pub(crate) fn probed_access_state(&self) -> Option<PathAccessState> {
         self.access
     }
 

@@ -296,7 +296,7 @@ pub struct DiskView {
 
 impl DiskView {
     /// Whether `name` is one of the disk's names, or its WWID.
-    pub fn is_called(&self, name: &str) -> bool {
+    pub fn matches_name(&self, name: &str) -> bool {
         self.device == name || self.wwid == name || self.aliases.iter().any(|alias| alias == name)
     }
 }

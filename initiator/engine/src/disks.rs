@@ -46,7 +46,7 @@ impl DiskIdentity {
         if info.designator.is_empty() {
             return None;
         }
-        let within = (!info.is_worldwide()).then(|| target.to_owned());
+        let within = (!info.is_globally_unique()).then(|| target.to_owned());
         let start = life.map(|life| NodeIncarnation { epoch: Epoch(0), ..life.clone() });
         Some(DiskIdentity { designator: info.designator.clone(), within, start })
     }
@@ -133,7 +133,7 @@ impl InitiatorEngine {
     }
 
     /// Runs the actions of a disk.
-    pub fn settle_disk(&mut self, key: u32) -> bool {
+    pub fn run_disk_actions(&mut self, key: u32) -> bool {
         let mut any = false;
         if let Some(entry) = self.disks.get_mut(key as usize) {
             entry.called = false;
@@ -182,7 +182,7 @@ impl InitiatorEngine {
     }
 
     /// Records that a command on a path has completed.
-    pub fn path_idle(&mut self, path: u32) {
+    pub fn on_path_command_done(&mut self, path: u32) {
         let Some(p) = self.paths.get_mut(path as usize) else { return };
         p.commands = p.commands.saturating_sub(1);
         if p.leaving && p.commands == 0 {
@@ -197,7 +197,7 @@ impl InitiatorEngine {
         for (lun, why) in &scanned.failed {
             tracing::error!("session{sid}: LUN {lun:#018x}: {why}");
         }
-        self.units_reset(session, &scanned.reset);
+        self.notify_lun_resets(session, &scanned.reset);
         let Some(entry) = self.sessions.get_mut(session as usize) else { return };
         // A LUN that is listed but does not respond keeps its previous state.
         let mute = |lun| scanned.failed.iter().any(|f| f.0 == lun);
@@ -238,7 +238,7 @@ impl InitiatorEngine {
     }
 
     /// Notifies the disks of resets that their LUNs reported only to a scan.
-    fn units_reset(&mut self, session: u32, luns: &[u64]) {
+    fn notify_lun_resets(&mut self, session: u32, luns: &[u64]) {
         let concerned = self.paths.iter().filter(|(_, p)| p.session == session && luns.contains(&p.lun));
         let disks: Vec<u32> = concerned.map(|(_, p)| p.disk).collect();
         for disk in disks {
@@ -247,7 +247,7 @@ impl InitiatorEngine {
     }
 
     /// Whether a session's disks have adopted the sizes that its last scan found.
-    pub fn sizes_are_known(&self, session: u32) -> bool {
+    pub fn disk_sizes_are_current(&self, session: u32) -> bool {
         let Some(entry) = self.sessions.get(session as usize) else { return true };
         entry.units.iter().all(|unit| {
             let path = unit.path.and_then(|p| self.paths.get(p as usize));
@@ -275,7 +275,7 @@ impl InitiatorEngine {
         let disk = p.disk;
         self.with_path(path, |disk, cx, path| disk.path_down(cx, path));
         // Submit the commands that the disk has already issued, so that the path's command count is accurate.
-        self.settle_disk(disk);
+        self.run_disk_actions(disk);
         if self.paths.get(path as usize).is_some_and(|p| p.commands == 0) {
             self.drop_path(path);
         }

@@ -124,7 +124,7 @@ impl InitiatorEngine {
     ) -> InitiatorEngine {
         InitiatorEngine {
             lane,
-            me: context.resident_ref(lane),
+            me: context.handler_ref(lane),
             ring: Rc::clone(context.ring()),
             entropy: SystemEntropy,
             now: reactor::clock::now(),
@@ -169,9 +169,9 @@ impl InitiatorEngine {
         match self.commands.try_remove(token as usize) {
             Some(CommandOwner::Disk { disk, path, token }) => {
                 with_disk!(self, disk, completed, token, completed);
-                self.path_idle(path);
+                self.on_path_command_done(path);
             }
-            Some(CommandOwner::Scan(number)) => self.scan_answered(session, number, completed),
+            Some(CommandOwner::Scan(number)) => self.on_scan_command_done(session, number, completed),
             Some(CommandOwner::Raw { lun, answer }) => self.raw_done(session, lun, &answer, &completed),
             None => debug_assert!(false, "a command that is not out was completed"),
         }
@@ -198,9 +198,9 @@ impl InitiatorEngine {
         let mut any = false;
         loop {
             if let Some(key) = self.called_sessions.pop() {
-                any |= self.settle_session(key);
+                any |= self.run_session_actions(key);
             } else if let Some(key) = self.called_disks.pop() {
-                any |= self.settle_disk(key);
+                any |= self.run_disk_actions(key);
             } else {
                 return any;
             }
@@ -217,12 +217,12 @@ impl InitiatorEngine {
         for key in keys {
             with_disk!(self, key, tick);
         }
-        self.dials_due();
-        self.logins_due();
+        self.expire_connect_attempts();
+        self.complete_overdue_logins();
     }
 
     /// Refreshes `now` for a call between loop iterations, which would otherwise see the last iteration's time.
-    pub fn look_at_the_clock(&mut self) {
+    pub fn refresh_now(&mut self) {
         self.now = reactor::clock::now();
     }
 }

@@ -20,7 +20,7 @@ use crate::config;
 use crate::event_loop::InitiatorEngine;
 use crate::login_markers::LoginMarkers;
 use crate::raw_commands::{COMMAND_TIMEOUT_MAX, RawCommand, RawResponse};
-use crate::resolve::{LookupError, look_up_within};
+use crate::resolve::{LookupError, resolve_with_timeout};
 use crate::sessions::SCAN_TIMEOUT;
 
 /// The timeout for a request to the engine's thread.
@@ -77,7 +77,7 @@ fn seconds(n: u32) -> Duration {
 }
 
 /// Returns the maximum total time of the attempts of an initial login.
-fn attempts_max(connect: &ConnectParams) -> Duration {
+fn initial_login_time_limit(connect: &ConnectParams) -> Duration {
     let limits = &connect.limits;
     (seconds(limits.login_timeout) + LOGIN_RETRY_DELAY_MAX) * limits.initial_login_retry_max.max(1)
 }
@@ -114,7 +114,7 @@ impl Initiator {
         job: impl FnOnce(&mut InitiatorEngine) -> T + Send + 'static,
     ) -> Result<T, InitiatorError> {
         let asked = self.engine.ask(ENGINE_REPLY_TIMEOUT, move |engine| {
-            engine.look_at_the_clock();
+            engine.refresh_now();
             job(engine)
         });
         asked.map_err(unanswered)
@@ -125,7 +125,7 @@ impl Initiator {
         if connect.host.parse::<IpAddr>().is_ok() {
             return Ok(());
         }
-        match look_up_within(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
+        match resolve_with_timeout(&connect.host, connect.port, seconds(connect.limits.login_timeout)) {
             // `Busy` says nothing about the name, and the session retries the lookup.
             Ok(_) | Err(LookupError::Busy) => Ok(()),
             Err(why) => Err(failed(InitiatorErrorKind::HostNotFound, why.to_string())),
@@ -137,7 +137,7 @@ impl Initiator {
         let connect = ConnectParams { target: None, ..connect.clone() };
         let config = config::session_config(&connect, Isid::random(&mut SystemEntropy, 0))?;
         Self::check_host(&connect)?;
-        let limit = attempts_max(&connect) + seconds(connect.limits.logout_timeout);
+        let limit = initial_login_time_limit(&connect) + seconds(connect.limits.logout_timeout);
         let portal = format!("{},{}", connect.host, connect.port);
         let (answer, answered) = sync_channel(1);
         self.ask(move |engine| engine.discover(connect, config, answer))?;
@@ -166,7 +166,7 @@ impl Initiator {
         }
         let config = SessionConfig { life, ..config::session_config(connect, config::isid(connect))? };
         Self::check_host(connect)?;
-        let limit = attempts_max(connect) + SCAN_TIMEOUT + ENGINE_REPLY_TIMEOUT;
+        let limit = initial_login_time_limit(connect) + SCAN_TIMEOUT + ENGINE_REPLY_TIMEOUT;
         let (answer, answered) = sync_channel(1);
         let given = connect.clone();
         let mut marks = self.marks.hold();
@@ -225,9 +225,9 @@ impl Initiator {
     /// Ends every session of an incarnation up to `last`. Their disks' requests fail from now on, and those incarnations cannot
     /// log in again. Waits until the targets have confirmed the logouts, or the logouts have timed out. Returns false if a
     /// session has still not ended, so that its target may still execute its commands.
-    pub fn end_lives(&self, last: &NodeIncarnation) -> Result<bool, InitiatorError> {
+    pub fn end_incarnations(&self, last: &NodeIncarnation) -> Result<bool, InitiatorError> {
         let last = last.clone();
-        let ending = self.ask(move |engine| engine.end_lives(&last))?;
+        let ending = self.ask(move |engine| engine.end_incarnations(&last))?;
         let end = Instant::now() + INCARNATION_END_TIMEOUT;
         let mut all = true;
         for answered in ending {
@@ -265,7 +265,7 @@ impl Initiator {
         // Each disk rereads its own size between its requests. Wait for that, so that the caller sees the new sizes.
         let end = Instant::now() + RESIZE_TIMEOUT;
         let known = move |engine: &mut InitiatorEngine| {
-            engine.session_of(sid).map_or(true, |key| engine.sizes_are_known(key))
+            engine.session_of(sid).map_or(true, |key| engine.disk_sizes_are_current(key))
         };
         while !self.ask(known)? && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(2));
@@ -274,7 +274,7 @@ impl Initiator {
     }
 
     /// Returns a session's parameters, including its secrets, or `None` if there is no such session.
-    pub fn connect_of(&self, sid: Sid) -> Result<Option<ConnectParams>, InitiatorError> {
+    pub fn session_connect_params(&self, sid: Sid) -> Result<Option<ConnectParams>, InitiatorError> {
         self.ask(move |engine| {
             let key = engine.session_of(sid).ok()?;
             engine.sessions.get(key as usize).map(|s| s.connect.clone())

@@ -17,8 +17,8 @@ use crate::event_loop::{InitiatorEngine, with_session};
 
 impl InitiatorEngine {
     /// Fails if the incarnation `life` has ended and may therefore not log in.
-    pub fn refuse_ended(&self, life: Option<&NodeIncarnation>) -> Result<(), InitiatorError> {
-        let over = |life: &&NodeIncarnation| self.ended.as_ref().is_some_and(|last| life.is_within(last));
+    pub fn reject_ended_incarnation(&self, life: Option<&NodeIncarnation>) -> Result<(), InitiatorError> {
+        let over = |life: &&NodeIncarnation| self.ended.as_ref().is_some_and(|last| life.is_covered_by(last));
         match life.filter(over) {
             None => Ok(()),
             Some(life) => {
@@ -30,7 +30,7 @@ impl InitiatorEngine {
 
     /// Handles a target's rejection of `life` as fenced, by ending all remaining sessions of this start of the node.
     pub fn fenced(&mut self, life: &NodeIncarnation) {
-        if self.refuse_ended(Some(life)).is_err() {
+        if self.reject_ended_incarnation(Some(life)).is_err() {
             return;
         }
         let same = |l: &&NodeIncarnation| {
@@ -41,15 +41,16 @@ impl InitiatorEngine {
         tracing::error!(
             "the storage refuses this node: its life {life} was fenced; all of its sessions end, and what uses their disks gets errors"
         );
-        self.end_lives(&last);
+        self.end_incarnations(&last);
         self.feed.push(DiskChange::Fenced { life: last });
     }
 
     /// Ends every session of an incarnation up to `last`, and blocks further logins as those incarnations. Returns one receiver
     /// per session, which is notified when that session has ended.
-    pub fn end_lives(&mut self, last: &NodeIncarnation) -> Vec<Receiver<Result<(), InitiatorError>>> {
+    pub fn end_incarnations(&mut self, last: &NodeIncarnation) -> Vec<Receiver<Result<(), InitiatorError>>> {
         self.ended = Some(last.clone());
-        let over = self.sessions.iter().filter(|(_, s)| s.life.as_ref().is_some_and(|l| l.is_within(last)));
+        let over =
+            self.sessions.iter().filter(|(_, s)| s.life.as_ref().is_some_and(|l| l.is_covered_by(last)));
         let over: Vec<u32> = over.map(|(key, _)| key as u32).collect();
         over.into_iter().map(|key| self.end_session(key)).collect()
     }

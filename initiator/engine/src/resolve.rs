@@ -70,7 +70,7 @@ pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(LookupResult) +
 }
 
 /// Resolves `host` synchronously, waiting at most `limit`.
-pub(crate) fn look_up_within(host: &str, port: u16, limit: Duration) -> LookupResult {
+pub(crate) fn resolve_with_timeout(host: &str, port: u16, limit: Duration) -> LookupResult {
     let (answer, answered) = sync_channel(1);
     look_up(host.to_owned(), port, move |found| drop(answer.send(found)));
     answered.recv_timeout(limit).unwrap_or_else(|_| Err(LookupError::Silent { host: host.to_owned(), limit }))
@@ -83,12 +83,12 @@ mod tests {
     #[test]
     fn lookup_returns_addresses_or_a_descriptive_error() {
         let limit = Duration::from_secs(60);
-        let found = look_up_within("localhost", 3260, limit).unwrap();
+        let found = resolve_with_timeout("localhost", 3260, limit).unwrap();
         assert!(found.iter().all(|a| a.ip().is_loopback() && a.port() == 3260), "{found:?}");
-        let error = look_up_within("no-such-host.invalid", 3260, limit).unwrap_err();
+        let error = resolve_with_timeout("no-such-host.invalid", 3260, limit).unwrap_err();
         assert!(error.to_string().contains("no-such-host.invalid"), "{error}");
         let all: Vec<LookupPermit> = std::iter::from_fn(LookupPermit::take).collect();
-        let refused = look_up_within("localhost", 3260, limit);
+        let refused = resolve_with_timeout("localhost", 3260, limit);
         assert!(matches!(refused, Err(LookupError::Busy)), "{refused:?} beside {} others", all.len());
     }
 }

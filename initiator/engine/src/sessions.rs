@@ -79,7 +79,7 @@ impl SessionEntry {
     }
 
     /// Whether `connect` would create this same session.
-    fn is_like(&self, connect: &ConnectParams) -> bool {
+    fn matches_connect_params(&self, connect: &ConnectParams) -> bool {
         let own = &self.connect;
         self.sid != 0
             && own.target == connect.target
@@ -133,11 +133,11 @@ impl InitiatorEngine {
         config: SessionConfig,
         answer: ReplySender<Sid>,
     ) -> Result<Sid, InitiatorError> {
-        self.refuse_ended(config.life.as_ref())?;
+        self.reject_ended_incarnation(config.life.as_ref())?;
         if self.sessions.len() >= base::limits::SESSIONS_MAX {
             return Err(error(InitiatorErrorKind::Other, "there are as many sessions as there may be"));
         }
-        if let Some((_, same)) = self.sessions.iter().find(|(_, s)| s.is_like(&connect)) {
+        if let Some((_, same)) = self.sessions.iter().find(|(_, s)| s.matches_connect_params(&connect)) {
             let (sid, target) = (same.sid, same.target());
             let message = format!(
                 "session {sid} is there already: [iface: {}, target: {target}, portal: {},{}]",
@@ -192,7 +192,7 @@ impl InitiatorEngine {
     }
 
     /// Runs the actions of a session.
-    pub fn settle_session(&mut self, key: u32) -> bool {
+    pub fn run_session_actions(&mut self, key: u32) -> bool {
         let mut any = false;
         if let Some(entry) = self.sessions.get_mut(key as usize) {
             entry.called = false;
@@ -212,12 +212,12 @@ impl InitiatorEngine {
         match action {
             SessionAction::Completed { token, completed } => self.completed(key, token, completed),
             SessionAction::Transmit(conn) => {
-                if let Some(place) = self.place_of(key, conn) {
+                if let Some(place) = self.slot_index_of(key, conn) {
                     self.transmit.push(place);
                 }
             }
             SessionAction::Resume(conn) => {
-                if let Some(place) = self.place_of(key, conn) {
+                if let Some(place) = self.slot_index_of(key, conn) {
                     self.rearm.push(place);
                 }
             }
@@ -226,7 +226,7 @@ impl InitiatorEngine {
             SessionAction::Managed { token, response } => self.managed(token, response),
             SessionAction::Up => self.session_up(key),
             SessionAction::Down { why } => self.session_down(key, &why),
-            SessionAction::ReplacementTimedOut => self.session_given_up(key),
+            SessionAction::ReplacementTimedOut => self.on_replacement_timeout(key),
             SessionAction::Discovered(answer) => self.discovered(key, answer),
             SessionAction::UnitEvent { lun, sense } => self.unit_event(key, lun, &sense),
             SessionAction::Ended(end) => self.session_ended(key, &end),
@@ -235,7 +235,7 @@ impl InitiatorEngine {
 
     fn session_up(&mut self, key: u32) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
-        if let Some(error) = entry.wrong_group() {
+        if let Some(error) = entry.portal_group_mismatch() {
             tracing::error!("connection{}:0: {error}", entry.sid);
             entry.refused = Some(error);
             with_session!(self, key, logout);
@@ -279,7 +279,7 @@ impl InitiatorEngine {
         }
     }
 
-    fn session_given_up(&mut self, key: u32) {
+    fn on_replacement_timeout(&mut self, key: u32) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         let after = entry.connect.limits.replacement_timeout;
         tracing::error!("session{}: session recovery timed out after {after} secs", entry.sid);
@@ -323,7 +323,7 @@ impl InitiatorEngine {
                 c.iface,
                 match end {
                     SessionEndReason::LoggedOut => String::new(),
-                    other => format!(" ({})", in_words(other)),
+                    other => format!(" ({})", to_description(other)),
                 }
             );
         }
@@ -414,7 +414,12 @@ impl InitiatorEngine {
         }
     }
 
-    pub fn scan_answered(&mut self, key: u32, number: u64, completed: initiator_scsi::CompletedCommand) {
+    pub fn on_scan_command_done(
+        &mut self,
+        key: u32,
+        number: u64,
+        completed: initiator_scsi::CompletedCommand,
+    ) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if let Some(scanning) = entry.scan.as_mut().filter(|s| s.number == number) {
             let mut cx = initiator_disk::DiskContext { now: self.now, pool: self.ring.pool() };
@@ -436,7 +441,7 @@ impl InitiatorEngine {
     }
 
     /// Completes the overdue logins, which succeed even if some LUNs have not responded.
-    pub fn logins_due(&mut self) {
+    pub fn complete_overdue_logins(&mut self) {
         for (_, entry) in self.sessions.iter_mut().filter(|(_, s)| s.login_by <= self.now) {
             tracing::warn!("session{}: logged in, but its units have not all answered", entry.sid);
             entry.logged_in();
@@ -468,7 +473,7 @@ impl SessionEntry {
 
     /// Returns an error if the portal's group differs from the record's, which means that the record is outdated or describes
     /// another target.
-    fn wrong_group(&self) -> Option<InitiatorError> {
+    fn portal_group_mismatch(&self) -> Option<InitiatorError> {
         let info = self.machine.info();
         let want = u16::try_from(self.connect.group).ok()?;
         let got = info.portal_group.filter(|&got| got != want)?;
@@ -488,7 +493,7 @@ impl SessionEntry {
             (Some(refused), _) => refused,
             (None, SessionEndReason::Failed(failure)) => login_error(failure, self.reached),
             (None, other) => {
-                error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), in_words(other)))
+                error(InitiatorErrorKind::Login, format!("{}: {}", self.target(), to_description(other)))
             }
         };
         if let Some(login) = self.login {
@@ -517,7 +522,7 @@ pub(crate) fn host_text(host: &iscsi::address::Host) -> String {
     }
 }
 
-fn in_words(end: &SessionEndReason) -> String {
+fn to_description(end: &SessionEndReason) -> String {
     match end {
         SessionEndReason::LoggedOut => "logged out".into(),
         SessionEndReason::LogoutTimedOut => "the target did not confirm the logout".into(),

@@ -92,7 +92,7 @@ impl InitiatorEngine {
                 look_up(name.clone(), to.port, move |found| {
                     // If the engine has stopped, there is nothing to connect.
                     let _ = me.tell(move |engine| {
-                        engine.look_at_the_clock();
+                        engine.refresh_now();
                         engine.found(place, serial, found);
                     });
                 });
@@ -115,7 +115,7 @@ impl InitiatorEngine {
                 socket.stage = SocketState::Dialing(all, Mono::NEVER);
                 self.dial(place, "no address");
             }
-            Err(why) => self.no_connection(place, &why.to_string()),
+            Err(why) => self.report_connect_failure(place, &why.to_string()),
         }
     }
 
@@ -135,7 +135,7 @@ impl InitiatorEngine {
                     let pinged = connect.limits.noop_out_interval > 0;
                     let silence =
                         if pinged { Duration::from_secs(silence.into()) } else { UNACKED_DATA_TIMEOUT };
-                    if let Err(e) = net::give_up_after(&fd, silence) {
+                    if let Err(e) = net::set_unacked_timeout(&fd, silence) {
                         tracing::debug!("{address}: TCP_USER_TIMEOUT: {e}");
                     }
                     // If more addresses remain, this one gets only a share of the login timeout.
@@ -159,11 +159,11 @@ impl InitiatorEngine {
                 }
             }
         }
-        self.no_connection(place, &why);
+        self.report_connect_failure(place, &why);
     }
 
     /// Cancels the connection attempts that have timed out, and tries their next address.
-    pub fn dials_due(&mut self) {
+    pub fn expire_connect_attempts(&mut self) {
         let mut late = Vec::new();
         for (place, socket) in &self.sockets {
             match socket.stage {
@@ -180,7 +180,7 @@ impl InitiatorEngine {
         }
     }
 
-    fn no_connection(&mut self, place: u32, why: &str) {
+    fn report_connect_failure(&mut self, place: u32, why: &str) {
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
         socket.stage = SocketState::Closed;
         let (session, id) = (socket.session, socket.id);
@@ -228,7 +228,7 @@ impl InitiatorEngine {
 
     /// Closes a connection that the session no longer needs.
     pub fn close(&mut self, session: u32, id: ConnId) {
-        let Some(place) = self.place_of(session, id) else { return };
+        let Some(place) = self.slot_index_of(session, id) else { return };
         let Some(socket) = self.sockets.get_mut(place as usize) else { return };
         socket.cut(&self.ring);
         socket.stage = SocketState::Closed;
@@ -260,7 +260,7 @@ impl InitiatorEngine {
         }
     }
 
-    pub fn place_of(&self, session: u32, id: ConnId) -> Option<u32> {
+    pub fn slot_index_of(&self, session: u32, id: ConnId) -> Option<u32> {
         let entry = self.sessions.get(session as usize)?;
         entry.sockets.iter().find(|&&(conn, _)| conn == id).map(|&(_, place)| place)
     }

@@ -76,15 +76,15 @@ impl IscsidConf {
 fn unknown(key: &str) -> String {
     let (node, discovery) = (NodeRecord::default(), DiscoveryRecord::default());
     let own = node.entries().into_iter().chain(discovery.entries()).map(|e| e.key);
-    let close = own.chain(IGNORED_KEYS.iter().copied()).map(|k| (slips(key, k), k)).min();
-    match close.filter(|(slips, _)| *slips <= EDIT_DISTANCE_MAX) {
+    let close = own.chain(IGNORED_KEYS.iter().copied()).map(|k| (edit_distance(key, k), k)).min();
+    match close.filter(|(edit_distance, _)| *edit_distance <= EDIT_DISTANCE_MAX) {
         Some((_, meant)) => format!("there is no setting {key}; is {meant} meant?"),
         None => format!("there is no setting {key}: the line has no effect"),
     }
 }
 
 /// Returns the edit distance between two words.
-fn slips(a: &str, b: &str) -> usize {
+fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.bytes().enumerate() {
         let mut before = std::mem::replace(&mut row[0], i + 1);

@@ -44,7 +44,7 @@ impl Session {
     fn has_room(&self) -> bool {
         self.stage == SessionPhase::Up
             && self.leave_by.is_none()
-            && self.cmd_sn.precedes_or_is(self.max_cmd_sn)
+            && self.cmd_sn.precedes_or_equals(self.max_cmd_sn)
             && self.tasks.len() < self.commands_max
     }
 
@@ -127,7 +127,7 @@ impl Session {
     /// Validates a Data-In header, and returns the destination for its data.
     #[inline]
     pub(crate) fn data_in_header(&mut self, index: usize, p: &DataIn) -> Result<SegmentSink, DropReason> {
-        let in_order = self.params.data_pdu_in_order && self.params.data_sequence_in_order;
+        let sort_in_lvm2_order = self.params.data_pdu_in_order && self.params.data_sequence_in_order;
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "Data-In")?;
         if task.direction != Direction::In {
@@ -143,7 +143,7 @@ impl Session {
             )
             .into());
         }
-        if in_order && p.offset != task.upto && p.data_len > 0 {
+        if sort_in_lvm2_order && p.offset != task.upto && p.data_len > 0 {
             return Err(format!("Data-In at {} where {} was due", p.offset, task.upto).into());
         }
         task.data_sn = task.data_sn.next();
@@ -155,16 +155,16 @@ impl Session {
     pub(crate) fn data_in(&mut self, index: usize, p: &DataIn) -> Result<(), DropReason> {
         self.stats.datain_pdus += 1;
         let Some(task) = self.tasks.live(p.itt) else { return Ok(()) };
-        if p.data_len > 0 && !task.cover(p.offset, p.offset + p.data_len) {
+        if p.data_len > 0 && !task.record_data_in_range(p.offset, p.offset + p.data_len) {
             return Err("Data-In that overlaps, or that comes in too many pieces".into());
         }
         let received = task.upto;
         if let Some(status) = p.status {
-            self.take_stat_sn(index, p.sn.stat_sn)?;
+            self.advance_stat_sn(index, p.sn.stat_sn)?;
             let status = Status::from_code(status);
             self.settle(p.itt, CommandOutcome::Answered { status, sense: SmallVec::new(), received });
         }
-        self.take_window(p.sn)
+        self.update_cmd_window(p.sn)
     }
 
     /// Handles a SCSI Response.
@@ -192,7 +192,7 @@ impl Session {
     pub(crate) fn r2t(&mut self, index: usize, p: &R2t) -> Result<(), DropReason> {
         self.stats.r2t_pdus += 1;
         let (max_burst, max_r2ts) = (self.params.max_burst_len, self.params.max_outstanding_r2t);
-        let in_order = self.params.data_sequence_in_order;
+        let sort_in_lvm2_order = self.params.data_sequence_in_order;
         let conn = self.conns[index].id;
         let task = self.task_of(conn, p.itt, "an R2T")?;
         if task.direction != Direction::Out {
@@ -209,7 +209,7 @@ impl Session {
             )
             .into());
         };
-        if in_order && p.offset < task.upto {
+        if sort_in_lvm2_order && p.offset < task.upto {
             return Err(format!("an R2T for offset {} after one up to {}", p.offset, task.upto).into());
         }
         if task.r2ts >= max_r2ts {
@@ -217,7 +217,7 @@ impl Session {
         }
         task.r2ts += 1;
         task.data_sn = task.data_sn.next();
-        task.upto = if in_order { end } else { task.upto };
+        task.upto = if sort_in_lvm2_order { end } else { task.upto };
         let burst = Burst { itt: p.itt, ttt: p.ttt, lun: p.lun, at: p.offset, end, data_sn: 0 };
         self.conns[index].tx.push_burst(burst);
         self.announce(conn);

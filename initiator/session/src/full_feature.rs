@@ -22,7 +22,7 @@ pub(crate) const TIME2WAIT_MAX: std::time::Duration = std::time::Duration::from_
 
 impl Session {
     /// Handles any PDU except Data-In.
-    pub(crate) fn full_pdu(
+    pub(crate) fn on_full_feature_pdu(
         &mut self,
         cx: &mut SessionContext<'_>,
         index: usize,
@@ -31,7 +31,7 @@ impl Session {
     ) -> Result<(), DropReason> {
         let sn = match pdu {
             ResponsePdu::Scsi(p) => {
-                self.take_stat_sn(index, p.sn.stat_sn)?;
+                self.advance_stat_sn(index, p.sn.stat_sn)?;
                 self.scsi_response(index, p, data)?;
                 p.sn
             }
@@ -44,40 +44,40 @@ impl Session {
                 p.sn
             }
             ResponsePdu::Reject(p) => {
-                self.take_stat_sn(index, p.sn.stat_sn)?;
+                self.advance_stat_sn(index, p.sn.stat_sn)?;
                 self.reject(cx, index, p, data)?;
                 p.sn
             }
             ResponsePdu::Tmf(p) => {
-                self.take_stat_sn(index, p.sn.stat_sn)?;
+                self.advance_stat_sn(index, p.sn.stat_sn)?;
                 self.stats.tmf_rsp_pdus += 1;
                 self.managed(cx, p.itt, p.response)?;
                 p.sn
             }
             ResponsePdu::Text(p) => {
-                self.take_stat_sn(index, p.sn.stat_sn)?;
+                self.advance_stat_sn(index, p.sn.stat_sn)?;
                 self.text_response(cx, index, p, data)?;
                 p.sn
             }
             ResponsePdu::Async(p) => {
-                self.take_stat_sn(index, p.sn.stat_sn)?;
+                self.advance_stat_sn(index, p.sn.stat_sn)?;
                 self.async_message(cx, index, p, data)?;
                 p.sn
             }
             ResponsePdu::Logout(p) => {
-                self.take_stat_sn(index, p.sn.stat_sn)?;
+                self.advance_stat_sn(index, p.sn.stat_sn)?;
                 return self.logged_out(cx, p);
             }
             ResponsePdu::Login(_) => return Err("a Login Response after the end of the login".into()),
             ResponsePdu::DataIn(_) => return Ok(()),
         };
-        self.take_window(sn)
+        self.update_cmd_window(sn)
     }
 
     /// Checks and advances StatSN. At error recovery level 0, a gap is an error, because the missing PDU is lost (RFC 7143
     /// 4.2.2.2).
     #[inline]
-    pub(crate) fn take_stat_sn(&mut self, index: usize, stat_sn: Serial) -> Result<(), DropReason> {
+    pub(crate) fn advance_stat_sn(&mut self, index: usize, stat_sn: Serial) -> Result<(), DropReason> {
         let conn = &mut self.conns[index];
         if stat_sn != conn.exp_stat_sn {
             return Err(format!("StatSN {} where {} was due", stat_sn.0, conn.exp_stat_sn.0).into());
@@ -88,7 +88,7 @@ impl Session {
 
     /// Applies ExpCmdSN and MaxCmdSN (RFC 7143 4.2.2.1). A newer value from another connection is kept.
     #[inline]
-    pub(crate) fn take_window(&mut self, sn: TargetSequenceNumbers) -> Result<(), DropReason> {
+    pub(crate) fn update_cmd_window(&mut self, sn: TargetSequenceNumbers) -> Result<(), DropReason> {
         if self.cmd_sn.precedes(sn.exp_cmd_sn) {
             return Err(
                 format!("ExpCmdSN {} where the next command is {}", sn.exp_cmd_sn.0, self.cmd_sn.0).into()
@@ -107,7 +107,7 @@ impl Session {
     fn nop_in(&mut self, index: usize, p: &NopIn) -> Result<(), DropReason> {
         self.stats.noop_rx_pdus += 1;
         if !p.itt.is_reserved() {
-            self.take_stat_sn(index, p.sn.stat_sn)?;
+            self.advance_stat_sn(index, p.sn.stat_sn)?;
             let conn = &mut self.conns[index];
             if TagUse::of(p.itt) != Some(TagUse::Ping) {
                 return Err("a NOP-In that answers nothing".into());
@@ -214,7 +214,7 @@ impl Session {
                 self.wait_until = cx.now + seconds(p.parameter2).min(TIME2WAIT_MAX);
                 return Err("the target drops the connection (asynchronous message)".into());
             }
-            AsyncEvent::NegotiationRequest => self.negotiate_again(cx, index),
+            AsyncEvent::NegotiationRequest => self.renegotiate(cx, index),
             AsyncEvent::TasksTerminated if self.params.task_reporting == TaskReporting::FastAbort => {
                 // RFC 7143 4.2.3.4: the commands that had reached the target are terminated, and the target waits for an
                 // acknowledgment.

@@ -188,7 +188,7 @@ impl LoginState {
         }
         let Some(text) = text else { return Ok(LoginStep::Send) };
         let mut out = TextWriter::new();
-        self.take_text(cx, &text, &mut out)?;
+        self.receive_login_text(cx, &text, &mut out)?;
         if let Some(next) = p.transit {
             // Any further keys from the target are unknown here. They can no longer be answered, and need no answer.
             if !self.authenticated || !self.negotiator.is_settled() {
@@ -223,7 +223,7 @@ impl LoginState {
         }
     }
 
-    fn take_text(
+    fn receive_login_text(
         &mut self,
         cx: &mut SessionContext<'_>,
         text: &Text,

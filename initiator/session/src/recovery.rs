@@ -54,7 +54,7 @@ impl Session {
         c.login = None;
         self.actions.push_back(SessionAction::Close(conn));
         if let Some(batch) = c.tx.abandon() {
-            self.bring_home(conn, batch);
+            self.return_tx_buffers(conn, batch);
         }
     }
 
@@ -158,7 +158,7 @@ impl Session {
         if leading
             && sha256
             && failure == LoginFailure::Refused(LoginStatus::InitiatorError)
-            && self.forgo_sha256()
+            && self.disable_chap_sha256()
         {
             self.open(cx, true);
             return;
@@ -195,7 +195,7 @@ impl Session {
     /// Works around tgt, which treats CHAP algorithm 7 as SHA1 (it is SHA-256), and rejects the correct response as an initiator
     /// error. If other algorithms are allowed, only those are offered from now on. This enables no new downgrade, because a peer
     /// that can provoke it could have chosen them from the list anyway.
-    fn forgo_sha256(&mut self) -> bool {
+    fn disable_chap_sha256(&mut self) -> bool {
         let algorithms = &mut self.config.credentials.algorithms;
         if algorithms.is_empty() {
             *algorithms = Algorithm::ALL.to_vec();
@@ -209,7 +209,7 @@ impl Session {
     }
 
     /// Returns how long the session has been down, while its target may still be failing over to another host.
-    pub(crate) fn eager(&self, now: Mono) -> Option<Duration> {
+    pub(crate) fn fast_reconnect_elapsed(&self, now: Mono) -> Option<Duration> {
         self.lost_at.map(|at| now.since(at)).filter(|since| *since < FAST_RECONNECT_PERIOD)
     }
 
@@ -219,7 +219,7 @@ impl Session {
         let (first, longest) = self.config.timeouts.retry;
         let ns = u64::try_from(self.pause.as_nanos()).unwrap_or(u64::MAX);
         let pause = Duration::from_nanos(ns / 2 + cx.entropy.below((ns / 2).max(1)));
-        if self.eager(cx.now).is_none() {
+        if self.fast_reconnect_elapsed(cx.now).is_none() {
             self.pause = self.pause.saturating_mul(2).clamp(first, longest.max(first));
         }
         self.stage = SessionPhase::Pausing;
@@ -347,7 +347,7 @@ impl Session {
 
     /// Sends the Logout Request that closes the whole session.
     pub(crate) fn leave(&mut self, cx: &mut SessionContext<'_>) {
-        let Some(conn) = self.first_up() else { return };
+        let Some(conn) = self.first_logged_in_conn() else { return };
         self.leave_by = None;
         self.join_at = Mono::NEVER;
         self.stage = SessionPhase::LoggingOut;

@@ -70,7 +70,7 @@ impl Session {
         if let (RxStage::Data, SegmentSink::Task { itt, at }) = (rx.stage, rx.sink)
             && rx.left >= DIRECT_MIN
             && let Some(task) = self.tasks.live(itt)
-            && let Some((buf, room)) = task.lend_room(at, rx.left, DIRECT_MIN)
+            && let Some((buf, room)) = task.lend_rx_buffer(at, rx.left, DIRECT_MIN)
         {
             rx.direct = Some((itt, room));
             direct = Some(buf);
@@ -123,7 +123,7 @@ impl Session {
             *at += got as u32;
         }
         if let Some(task) = self.tasks.get_mut(itt) {
-            task.return_room(buf, room);
+            task.return_rx_buffer(buf, room);
             if task.lent == 0 && task.outcome.is_some() {
                 self.finish(itt);
             }
@@ -258,7 +258,7 @@ impl Session {
         }
         let data = std::mem::take(&mut conn.rx.gathered);
         let result = if phase == ConnectionPhase::Full {
-            self.full_pdu(cx, index, &pdu, &data)
+            self.on_full_feature_pdu(cx, index, &pdu, &data)
         } else {
             self.login_pdu(cx, id, &pdu, &data);
             Ok(())

@@ -172,7 +172,7 @@ impl Session {
         // Use a short timeout, because TCP retransmits a SYN only after a second, and this one may go to the host that previously
         // had the address.
         let brief = self
-            .eager(cx.now)
+            .fast_reconnect_elapsed(cx.now)
             .filter(|_| leading)
             .map(|since| (since / 8).max(self.config.timeouts.retry.0 / 2));
         let by = cx.now + brief.map_or(login, |brief| brief.min(login));
@@ -234,7 +234,7 @@ impl Session {
             {
                 ping.sent = Some(cx.now);
             }
-            self.bring_home(conn, batch);
+            self.return_tx_buffers(conn, batch);
         }
         if dead {
             self.reap();
@@ -244,11 +244,11 @@ impl Session {
     }
 
     /// Returns a batch's buffers to their commands, and keeps the batch for reuse.
-    pub(crate) fn bring_home(&mut self, conn: ConnId, mut batch: TxBatch) {
+    pub(crate) fn return_tx_buffers(&mut self, conn: ConnId, mut batch: TxBatch) {
         let Some(c) = self.conns.iter_mut().find(|c| c.id == conn) else { return };
         if !batch.bufs.is_empty() {
             let mut idle = smallvec::SmallVec::<[_; 8]>::new();
-            c.tx.bring_home(&mut self.tasks, &mut batch, |itt| idle.push(itt));
+            c.tx.return_tx_buffers(&mut self.tasks, &mut batch, |itt| idle.push(itt));
             for itt in idle {
                 self.finish(itt);
             }
@@ -282,7 +282,7 @@ impl Session {
     }
 
     /// Returns the oldest connection in the full feature phase.
-    pub(crate) fn first_up(&self) -> Option<ConnId> {
+    pub(crate) fn first_logged_in_conn(&self) -> Option<ConnId> {
         self.conns.iter().find(|c| c.phase == ConnectionPhase::Full).map(|c| c.id)
     }
 

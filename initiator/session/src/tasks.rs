@@ -167,7 +167,7 @@ impl Task {
 
     /// Lends the memory for the `left` bytes at `at`, up to the end of one buffer, if that is at least `worth` bytes. Also
     /// returns the buffer's slot and original view.
-    pub fn lend_room(&mut self, at: u32, left: u32, worth: u32) -> Option<(Buf, LentBufferId)> {
+    pub fn lend_rx_buffer(&mut self, at: u32, left: u32, worth: u32) -> Option<(Buf, LentBufferId)> {
         let (slot, offset, room) = self.locate(at)?;
         let n = room.min(left as usize);
         if n < worth as usize {
@@ -180,8 +180,8 @@ impl Task {
         Some((buf, room))
     }
 
-    /// Takes back a buffer that [`Task::lend_room`] lent.
-    pub fn return_room(&mut self, mut buf: Buf, room: LentBufferId) {
+    /// Takes back a buffer that [`Task::lend_rx_buffer`] lent.
+    pub fn return_rx_buffer(&mut self, mut buf: Buf, room: LentBufferId) {
         buf.widen();
         buf.narrow(room.view.0..room.view.1);
         self.bufs[room.slot] = buf;
@@ -215,7 +215,7 @@ impl Task {
 
     /// Records that the Data-In for `from..to` is complete. Returns false if it overlaps earlier data, or if too many pieces are
     /// out of order.
-    pub fn cover(&mut self, from: u32, to: u32) -> bool {
+    pub fn record_data_in_range(&mut self, from: u32, to: u32) -> bool {
         if from == self.upto {
             self.upto = to;
             while let Some(i) = self.ahead.iter().position(|p| p.0 == self.upto) {

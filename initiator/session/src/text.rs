@@ -37,7 +37,7 @@ impl Session {
 
     /// Handles a negotiation request (RFC 7143 11.9.1 event 4). This side has nothing to change, so it restates the current
     /// value.
-    pub(crate) fn negotiate_again(&mut self, cx: &mut SessionContext<'_>, index: usize) {
+    pub(crate) fn renegotiate(&mut self, cx: &mut SessionContext<'_>, index: usize) {
         if self.exchange.is_some() {
             return;
         }

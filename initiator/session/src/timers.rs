@@ -80,12 +80,12 @@ impl Session {
             }
         }
         if self.tmf.is_some_and(|e| e.by <= cx.now)
-            && let Err(why) = self.tmf_late(cx)
+            && let Err(why) = self.on_tmf_timeout(cx)
         {
             self.session_lost(cx, why.into_owned());
         }
         if self.check_at <= cx.now {
-            self.check_late(cx);
+            self.check_command_timeouts(cx);
         }
         let due = self.conns.iter().filter(|c| conn_due(c, &self.config.timeouts) <= cx.now);
         for id in due.map(|c| c.id).collect::<Vec<_>>() {

@@ -71,7 +71,7 @@ impl Session {
         match self.tmfs.pop_front() {
             Some(next) => self.run(cx, next),
             // Timeouts were not checked while a function was in flight.
-            None => self.check_late(cx),
+            None => self.check_command_timeouts(cx),
         }
     }
 
@@ -89,7 +89,9 @@ impl Session {
             }
             _ => None,
         };
-        let Some(conn) = late.map(|(_, conn, _)| conn).or_else(|| self.first_up()) else { return };
+        let Some(conn) = late.map(|(_, conn, _)| conn).or_else(|| self.first_logged_in_conn()) else {
+            return;
+        };
         let itt = TagUse::Manage.tag(self.next_job());
         let (ref_itt, ref_cmd_sn) = late.map_or((Tag::RESERVED, Serial(0)), |(itt, _, cmd_sn)| (itt, cmd_sn));
         let whole_target =
@@ -111,7 +113,7 @@ impl Session {
     }
 
     /// Checks for timed-out commands, and aborts the earliest one.
-    pub(crate) fn check_late(&mut self, cx: &mut SessionContext<'_>) {
+    pub(crate) fn check_command_timeouts(&mut self, cx: &mut SessionContext<'_>) {
         // Commands that time out now are checked after the current function, or end with the session.
         if self.tmf.is_some() || self.stage != SessionPhase::Up {
             self.check_at = Mono::NEVER;
@@ -177,7 +179,7 @@ impl Session {
     }
 
     /// Handles the timeout of a task management function.
-    pub(crate) fn tmf_late(&mut self, cx: &mut SessionContext<'_>) -> Result<(), DropReason> {
+    pub(crate) fn on_tmf_timeout(&mut self, cx: &mut SessionContext<'_>) -> Result<(), DropReason> {
         let Some(tmf) = self.tmf.take() else { return Ok(()) };
         match tmf.what.origin {
             TmfOrigin::Caller(token) => {

@@ -309,13 +309,13 @@ impl Tx {
             if digest {
                 crc.update(&batch.bufs[index as usize][offset..offset + n]);
             }
-            batch.put_piece(index, offset, n);
+            batch.append_buf_range(index, offset, n);
             at += n as u32;
         }
         batch.end_data(len as usize, digest.then_some(crc));
     }
 
-    /// Takes back a batch whose first `n` bytes were sent. If that was all of it, returns the batch for [`Tx::bring_home`].
+    /// Takes back a batch whose first `n` bytes were sent. If that was all of it, returns the batch for [`Tx::return_tx_buffers`].
     pub fn done(&mut self, mut batch: TxBatch, n: usize) -> Option<TxBatch> {
         self.out = false;
         if n >= batch.total {
@@ -328,7 +328,12 @@ impl Tx {
 
     /// Returns a batch's buffers to their commands. `idle` is called for each ended command that now has all of its buffers.
     #[inline]
-    pub fn bring_home(&mut self, tasks: &mut TaskTable, batch: &mut TxBatch, mut idle: impl FnMut(Tag)) {
+    pub fn return_tx_buffers(
+        &mut self,
+        tasks: &mut TaskTable,
+        batch: &mut TxBatch,
+        mut idle: impl FnMut(Tag),
+    ) {
         for (lent, buf) in self.lent.drain(..).zip(batch.bufs.drain(..)) {
             let Some(task) = tasks.get_mut(lent.itt) else { continue };
             task.return_data(lent.slot, buf);

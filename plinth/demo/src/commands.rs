@@ -42,7 +42,7 @@ fn ask<T: DeserializeOwned>(folder: &DemoDir, op: &str, body: &impl Serialize) -
     }
 }
 
-pub fn is_no_demo(error: &anyhow::Error) -> bool {
+pub fn is_no_demo_error(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ExitError>().is_some_and(|stop| stop.code == EXIT_NO_DEMO)
 }
 
@@ -82,7 +82,7 @@ pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
     let (was_there, until) = (folder.is_used(), Instant::now() + STOP_TIMEOUT);
     loop {
         match ask::<()>(folder, protocol::STOP, &()) {
-            Err(e) if !was_there || !is_no_demo(&e) => return Err(e),
+            Err(e) if !was_there || !is_no_demo_error(&e) => return Err(e),
             _ if !folder.is_used() => break,
             _ if !folder.is_held() => {
                 // Take the directory first, because the demo may have cleaned up since the check.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use service::lock::{self, LockError};
-use tool::output::for_shell;
+use tool::output::escape_for_shell;
 
 /// The lock file that the demo process holds. It also marks the directory as a demo's, and thus safe to empty.
 const LOCK: &str = "demo.lock";
@@ -41,9 +41,9 @@ impl DemoDir {
         let program = std::env::args().next().unwrap_or_else(|| "plinth".into());
         let dir = match self.dir == Path::new(quickstart::DIR) {
             true => String::new(),
-            false => format!(" --dir {}", for_shell(&self.dir.to_string_lossy())),
+            false => format!(" --dir {}", escape_for_shell(&self.dir.to_string_lossy())),
         };
-        format!("{} demo{dir}", for_shell(&program))
+        format!("{} demo{dir}", escape_for_shell(&program))
     }
 
     pub fn dir(&self) -> &Path {

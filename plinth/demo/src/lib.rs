@@ -61,7 +61,7 @@ fn run(arguments: &Arguments, words: &[OsString]) -> Result<i32> {
     let (dir, json) = (arguments.dir(), arguments.json);
     let folder = DemoDir::of(&dir);
     match (&arguments.verb, arguments.shape()) {
-        (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::own_command())?,
+        (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::quoted_current_exe())?,
         (None, Some(shape)) => match &arguments.print {
             Some(file) => script::print(shape, file)?,
             None => cluster::run(&folder, shape, arguments)?,

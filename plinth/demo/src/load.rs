@@ -69,7 +69,7 @@ impl LoadStats {
         self.ended += 1;
         self.sent_again += u64::from(visit.tries > 1);
         self.slowest_ms = self.slowest_ms.max(visit.took.as_millis());
-        self.stall_until(now);
+        self.update_longest_stall(now);
         let (names, name) = match visit.node {
             Ok(node) => {
                 self.last = now;
@@ -85,7 +85,7 @@ impl LoadStats {
         }
     }
 
-    fn stall_until(&mut self, now: Duration) {
+    fn update_longest_stall(&mut self, now: Duration) {
         self.longest_stall_ms = self.longest_stall_ms.max(now.saturating_sub(self.last).as_millis());
     }
 
@@ -161,7 +161,7 @@ fn visit(site: SocketAddr, patience: Duration) -> RequestResult {
 }
 
 /// Returns a flag that Ctrl-C sets.
-fn interruption() -> Result<Arc<AtomicBool>> {
+fn interrupt_flag() -> Result<Arc<AtomicBool>> {
     let (ending, is_over) = (ShutdownReceiver::default(), Arc::new(AtomicBool::new(false)));
     let (hung_up, set) = (ending.teller(), Arc::clone(&is_over));
     ending.serve_signals(move || hung_up.end(ShutdownReason::Request))?;
@@ -174,7 +174,7 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
     ensure!(overview.ready, "the demo is not ready yet: `status --wait` waits for it");
     let site = SocketAddr::from((overview.address, 80));
     let (patience, rate) = (Duration::from_secs(options.patience.into()), u64::from(options.rate));
-    let (is_over, tally, began) = (interruption()?, Mutex::new(LoadStats::default()), Instant::now());
+    let (is_over, tally, began) = (interrupt_flag()?, Mutex::new(LoadStats::default()), Instant::now());
     let locked = || tally.lock().unwrap_or_else(PoisonError::into_inner);
     let mut before = BTreeMap::new();
     std::thread::scope(|scope| {
@@ -207,7 +207,7 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
                 // Stop when the demo has ended, because its address may then belong to another host.
                 is_over.fetch_or(!folder.is_held(), Ordering::AcqRel);
             }
-            if is_over.load(Ordering::Acquire) || tool::output::is_unread() {
+            if is_over.load(Ordering::Acquire) || tool::output::is_stdout_closed() {
                 break;
             }
         }

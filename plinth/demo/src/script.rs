@@ -63,7 +63,7 @@ fn script(shape: ClusterParams) -> String {
     let mut script = head(shape, &settings);
     for Step { title, on, work } in plan::steps(shape) {
         let on = on.join(" ");
-        script += &format!("\necho {}\n", tool::output::for_shell(&format!("== {title}")));
+        script += &format!("\necho {}\n", tool::output::escape_for_shell(&format!("== {title}")));
         script += &match work {
             StepAction::Commands(text) => {
                 // The local shell expands only the settings. Everything else is escaped for the remote shell.

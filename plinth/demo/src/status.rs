@@ -101,7 +101,7 @@ pub fn run(folder: &DemoDir, wait: Option<u32>, json: bool) -> Result<i32> {
         match gather(folder) {
             status if Instant::now() >= until => break status?,
             Ok(status) if status.problems.is_empty() => break status,
-            Err(e) if !commands::is_no_demo(&e) => return Err(e),
+            Err(e) if !commands::is_no_demo_error(&e) => return Err(e),
             _ => std::thread::sleep(POLL_INTERVAL),
         }
     };

@@ -6,7 +6,7 @@ use replicator_conf::{
     Configuration, LocalHost, MetaDisk, ParsedConfig, ResourceSection, TransportFamily, VolumeSection, dump,
     dump_resource,
 };
-use replicator_ctl::{main_file, own_hosts, read_files, superblock_at};
+use replicator_ctl::{local_host_sections, main_file, read_files, superblock_at};
 use replicator_ondisk::{DiskState, MetadataLocation, Superblock, SuperblockError, SuperblockFlags};
 
 use crate::HostInfo;
@@ -40,9 +40,9 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     if configuration.resources.is_empty() {
         return plan.carried(format!("{} has no resource", given.join(", ")));
     }
-    let own = own_hosts(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
+    let own = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
     let own = own.map_err(|why| plan.error(why)).unwrap_or_default();
-    plan.ask_of_admin("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
+    plan.add_todo("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
     for resource in &configuration.resources {
         let name = &resource.name;
         if let Some(why) = obstacle(resource) {
@@ -60,7 +60,7 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
             )),
         }
     }
-    plan.at_last("with plinthd running, `drbdadm up all` with Plinth's drbdadm, and `systemctl enable plinth-drbd` unless a cluster brings the resources up");
+    plan.add_final_todo("with plinthd running, `drbdadm up all` with Plinth's drbdadm, and `systemctl enable plinth-drbd` unless a cluster brings the resources up");
 }
 
 /// Returns the configuration that the host should have. Plans to write it if the host's current configuration lacks anything in
@@ -181,7 +181,7 @@ fn metadata(resource: &str, volume: &VolumeSection, machine: &HostInfo, plan: &m
         Err(e) => plan.lost(format!("{what}: {e}")),
         Ok((superblock, _)) if in_kernel => {
             plan.carried(format!("{what}: metadata v08, generation {:016X}", superblock.current));
-            plan.ask_of_admin(format!("{what} is IN USE by the kernel's DRBD: Plinth must not bring it up before the kernel has taken it down"));
+            plan.add_todo(format!("{what} is IN USE by the kernel's DRBD: Plinth must not bring it up before the kernel has taken it down"));
         }
         Ok((superblock, _)) => state(&what, &superblock, plan),
     }

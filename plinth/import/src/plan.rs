@@ -71,12 +71,12 @@ impl ImportPlan {
         self.note(NoteLevel::Lost, text.as_ref());
     }
 
-    pub fn ask_of_admin(&mut self, text: impl AsRef<str>) {
+    pub fn add_todo(&mut self, text: impl AsRef<str>) {
         self.note(NoteLevel::ToDo, text.as_ref());
     }
 
     /// Adds a to-do item for after all of the old services have been stopped.
-    pub fn at_last(&mut self, text: &'static str) {
+    pub fn add_final_todo(&mut self, text: &'static str) {
         self.starts.push(text);
     }
 
@@ -117,7 +117,7 @@ impl ImportPlan {
 
     /// Finalizes the plan. If it has an error, only the errors remain, because nothing else would take effect.
     pub fn conclude(&mut self) {
-        std::mem::take(&mut self.starts).into_iter().for_each(|text| self.ask_of_admin(text));
+        std::mem::take(&mut self.starts).into_iter().for_each(|text| self.add_todo(text));
         if self.has(NoteLevel::Error) {
             self.notes.retain(|(level, _)| *level == NoteLevel::Error);
             self.files.clear();

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use base::Root;
 use service::ShutdownReceiver;
 use target_daemon::tgtd::{self, TargetDaemon};
-use tool::output::for_shell;
+use tool::output::escape_for_shell;
 
 const EXAMPLE: &str = include_str!("../../../examples/targets.conf");
 /// The example's disk, which the demo replaces with its own.
@@ -46,8 +46,8 @@ pub fn directory(option: Option<PathBuf>) -> PathBuf {
 }
 
 /// The running program, quoted for a shell.
-pub fn own_command() -> String {
-    std::env::current_exe().map_or_else(|_| "plinth".into(), |path| for_shell(&path.to_string_lossy()))
+pub fn quoted_current_exe() -> String {
+    std::env::current_exe().map_or_else(|_| "plinth".into(), |path| escape_for_shell(&path.to_string_lossy()))
 }
 
 /// Runs the target until SIGINT or SIGTERM. The running program must have the commands `tgt-admin` and `tgtadm`. `full_program` is
@@ -121,8 +121,8 @@ fn free_port(wanted: Option<u16>) -> Result<u16> {
 }
 
 fn welcome(at: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str) -> String {
-    let root = format!("PLINTH_ROOT={}", for_shell(&dir.to_string_lossy()));
-    let program = own_command();
+    let root = format!("PLINTH_ROOT={}", escape_for_shell(&dir.to_string_lossy()));
+    let program = quoted_current_exe();
     format!(
         "\nAn iSCSI target is ready.\n\n  portal   {at}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\
          Discover it:   iscsi-ls -s iscsi://{at}\n\

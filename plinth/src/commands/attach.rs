@@ -57,7 +57,7 @@ struct DetachArgs {
 }
 
 /// Makes a relative path absolute, because the daemon has a different working directory.
-fn seen_from_anywhere(name: String) -> String {
+fn absolutize_path(name: String) -> String {
     let relative = !name.starts_with('/') && Path::new(&name).exists();
     let absolute = relative.then(|| std::path::absolute(&name).ok()).flatten();
     absolute.and_then(|p| p.into_os_string().into_string().ok()).unwrap_or(name)
@@ -67,7 +67,7 @@ fn seen_from_anywhere(name: String) -> String {
 pub fn attach(arguments: &[OsString]) -> i32 {
     command("attach", arguments, |a: AttachArgs| {
         let body = json!({
-            "name": seen_from_anywhere(a.name),
+            "name": absolutize_path(a.name),
             "backend": a.backend.map(Backend::from),
             "read_only": a.read_only,
         });
@@ -86,7 +86,7 @@ pub fn attach(arguments: &[OsString]) -> i32 {
 /// Runs `plinth detach` and returns its exit code.
 pub fn detach(arguments: &[OsString]) -> i32 {
     command("detach", arguments, |d: DetachArgs| {
-        let body = json!({ "name": seen_from_anywhere(d.name), "force": d.force });
+        let body = json!({ "name": absolutize_path(d.name), "force": d.force });
         let gone: Attachment = d.common.ask("detach", &body, LONG_REQUEST_TIMEOUT)?;
         if d.common.json { print_json(&gone) } else { Ok(()) }
     })

@@ -68,7 +68,7 @@ pub fn command<T: Parser>(name: &str, arguments: &[OsString], body: impl FnOnce(
     // A `CallError`'s message already includes its source.
     let text = asked.map_or_else(|| format!("{e:#}"), ToString::to_string);
     eprintln!("plinth {name}: {text}");
-    asked.map_or(1, ExitError::code_of)
+    asked.map_or(1, ExitError::exit_code_for)
 }
 
 /// Prints `value` as indented JSON to standard output.

@@ -52,7 +52,7 @@ fn explain(
 ) -> Result<Vec<String>> {
     let attachment = status.attachments.iter().find(|a| a.name == device || a.path == path);
     let name = attachment.map_or(device, |a| a.name.as_str());
-    let disk = status.disks.iter().find(|d| d.is_called(name));
+    let disk = status.disks.iter().find(|d| d.matches_name(name));
     let volumes = volumes(status, name);
     let mut lines = Vec::new();
     if let Some(a) = attachment {

@@ -23,7 +23,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     command("multipath", arguments, |a: Arguments| {
         let mut disks: Vec<DiskView> = a.common.view("iscsi.disks")?;
         if let Some(name) = &a.disk {
-            disks.retain(|d| d.is_called(name));
+            disks.retain(|d| d.matches_name(name));
             anyhow::ensure!(!disks.is_empty(), "no disk is called {name}; without a name all are shown");
         }
         if a.common.json {

@@ -60,7 +60,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         report.obstacles = node.obstacles(&a.common)?;
         if report.obstacles.is_empty() && !a.check {
             node.restart(&a.common)?;
-            report.degraded = node.await_return(&a)?;
+            report.degraded = node.wait_for_node_recovery(&a)?;
             report.restarted = true;
         }
         if a.common.json {
@@ -112,7 +112,7 @@ impl NodeSnapshot {
         }));
         let Some(cluster) = &self.cluster else { return Ok(all) };
         all.extend(quorum_lost(cluster));
-        all.extend(services_in_the_way(common, cluster)?);
+        all.extend(services_blocking_restart(common, cluster)?);
         // Skip this check if a GFS2 is mounted, because it has too many locks to scan.
         if mounts.is_empty() {
             all.extend(self.lock_holders(common, cluster)?);
@@ -148,7 +148,7 @@ impl NodeSnapshot {
             common.ask::<serde_json::Value>(op::DETACH, &DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT)
         };
         let has_services = match &self.cluster {
-            Some(cluster) => !instances_here(common, cluster)?.is_empty(),
+            Some(cluster) => !local_service_instances(common, cluster)?.is_empty(),
             None => false,
         };
         if has_services {
@@ -165,7 +165,7 @@ impl NodeSnapshot {
     }
 
     /// Waits until the node is as healthy as before the restart, or until the timeout. Returns the remaining problems.
-    fn await_return(&self, a: &Arguments) -> Result<Vec<String>> {
+    fn wait_for_node_recovery(&self, a: &Arguments) -> Result<Vec<String>> {
         let is_quorate =
             |node: &NodeSnapshot| node.cluster.as_ref().is_some_and(|cluster| cluster.quorum.quorate);
         let sessions = |node: &NodeSnapshot| node.status.sessions.iter().filter(|s| s.why.is_none()).count();
@@ -201,14 +201,17 @@ fn quorum_lost(cluster: &ClusterStatus) -> Option<String> {
     })
 }
 
-fn instances_here(common: &CommonArgs, cluster: &ClusterStatus) -> Result<Vec<services::InstanceStatus>> {
+fn local_service_instances(
+    common: &CommonArgs,
+    cluster: &ClusterStatus,
+) -> Result<Vec<services::InstanceStatus>> {
     let me = cluster.nodes.iter().find(|node| node.id == cluster.me).map(|node| &node.name);
     let status: services::ManagerStatus = common.view(op::STATUS)?;
     Ok(status.instances.into_iter().filter(|instance| Some(&instance.node) == me).collect())
 }
 
-fn services_in_the_way(common: &CommonArgs, cluster: &ClusterStatus) -> Result<Vec<String>> {
-    let here = instances_here(common, cluster)?;
+fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Result<Vec<String>> {
+    let here = local_service_instances(common, cluster)?;
     if here.is_empty() {
         return Ok(Vec::new());
     }
@@ -218,14 +221,14 @@ fn services_in_the_way(common: &CommonArgs, cluster: &ClusterStatus) -> Result<V
     };
     let is_target =
         |name: &str| reading.rm.resources.iter().any(|r| r.name == name && r.agent == TARGET_AGENT);
-    let in_the_way = |services::InstanceStatus { resource, under_way, .. }| match under_way {
+    let blocking_entries = |services::InstanceStatus { resource, under_way, .. }| match under_way {
         _ if is_target(&resource) => Some(format!(
             "the target {resource} is a service that would end with it: move it to another node first"
         )),
         None | Some(Operation::Monitor) => None,
         Some(operation) => Some(format!("a {} of {resource} is under way: wait for it", operation.word())),
     };
-    Ok(here.into_iter().filter_map(in_the_way).collect())
+    Ok(here.into_iter().filter_map(blocking_entries).collect())
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String> {

@@ -43,7 +43,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
                 print!("{}", show(&status));
             }
             let _ = CheckedStdout.flush();
-            if !a.watch || output::is_unread() {
+            if !a.watch || output::is_stdout_closed() {
                 return Ok(());
             }
             std::thread::sleep(Duration::from_secs(1));

@@ -217,7 +217,7 @@ fn engines(root: &Root, wanted: &[String]) -> Result<(), (String, bool)> {
 }
 
 /// Checks that the target accepts logins. A running target defers them until the reservations of its LUNs are known.
-fn takes_logins(root: &Root) -> Result<(), (String, bool)> {
+fn accepts_logins(root: &Root) -> Result<(), (String, bool)> {
     let units: target_cluster::LedgerReport =
         tool::ask(root, crate::unit::LIST, &serde_json::json!({}), tool::LONG_REQUEST_TIMEOUT)
             .map_err(|e| (e.to_string(), true))?;
@@ -240,7 +240,7 @@ fn runs(root: &Root, service: &str) -> Result<(), (String, bool)> {
             format!("{} failed on {}: {}; `pcs resource cleanup` tries again", f.resource, f.node, f.reason),
             false,
         )),
-        _ if state == Some(ServiceState::Started) => takes_logins(root),
+        _ if state == Some(ServiceState::Started) => accepts_logins(root),
         _ => Err((
             format!("{service} does not run: `plinth service explain {service}` says why"),
             state != Some(ServiceState::Disabled),

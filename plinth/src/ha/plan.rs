@@ -422,7 +422,7 @@ impl InitPlan {
             for (at, _) in replaced.filter(|_| rm.named(&clone).is_some()) {
                 self.run(*at, &format!("pcs resource cleanup {clone}"));
             }
-            return self.service_is_there(wishes, nodes[0].1, &rm.resources[resources]);
+            return self.check_existing_service(wishes, nodes[0].1, &rm.resources[resources]);
         }
         network::check_addresses(
             nodes.map(|(at, facts)| (self.name_of(at), facts)),
@@ -460,7 +460,7 @@ impl InitPlan {
     }
 
     /// Handles an existing service. It is left unchanged, so it must match the options.
-    fn service_is_there(
+    fn check_existing_service(
         &mut self,
         wishes: &InitOptions,
         here: &HostFacts,

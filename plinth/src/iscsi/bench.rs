@@ -40,7 +40,7 @@ impl BenchArgs {
         let block_bytes =
             u32::try_from(self.block.0).ok().filter(|b| *b > 0).context("--block: 1 to 4G would be right")?;
         ensure!(self.depth > 0 && self.seconds > 0, "--depth and --seconds begin at 1");
-        let unit = units.open_unit(&self.url)?;
+        let unit = units.open_logical_unit(&self.url)?;
         let home = units.home().context("there is no session")?;
         let time = Duration::from_secs(self.seconds);
         let load =

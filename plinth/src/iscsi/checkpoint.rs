@@ -21,7 +21,7 @@ struct CheckpointState {
     size_bytes: u64,
     /// All data before this offset is on stable storage.
     position: u64,
-    /// The hash state for the data before `position`, as encoded by [`Sha256::put_down`].
+    /// The hash state for the data before `position`, as encoded by [`Sha256::serialize_hash_state`].
     sha256: String,
     /// Identifies the file or disk to which each name referred; see [`Identity::mark`].
     from_mark: Option<String>,
@@ -40,8 +40,8 @@ impl Stored for CheckpointState {
         }
         let position = fields.get("position").and_then(Value::as_u64).ok_or("it has no position")?;
         let kept = fields.get("sha256").and_then(Value::as_str).ok_or("it has no checksum")?;
-        let hash = Sha256::take_up_first_release(kept, position).ok_or("its checksum makes no sense")?;
-        fields.insert("sha256".into(), hash.put_down().into());
+        let hash = Sha256::restore_legacy_hash_state(kept, position).ok_or("its checksum makes no sense")?;
+        fields.insert("sha256".into(), hash.serialize_hash_state().into());
         Ok(fields)
     }
 }
@@ -89,8 +89,8 @@ impl Checkpoint {
             let other = then.is_some() && now.mark.is_some() && *then != now.mark;
             ensure!(!other, "{shown}: {name} is not what it was when this copy began; {advice}");
         }
-        let hash =
-            Sha256::take_up(&state.sha256, state.position).filter(|_| state.position <= state.size_bytes);
+        let hash = Sha256::restore_hash_state(&state.sha256, state.position)
+            .filter(|_| state.position <= state.size_bytes);
         let hash = hash.with_context(|| format!("{shown}: what it says makes no sense; {advice}"))?;
         Ok(Some((state.position, hash)))
     }
@@ -102,7 +102,7 @@ impl Checkpoint {
             to: self.to.0.clone(),
             size_bytes: self.size_bytes,
             position,
-            sha256: hash.put_down(),
+            sha256: hash.serialize_hash_state(),
             from_mark: self.from.1.mark.clone(),
             to_mark: self.to.1.mark.clone(),
         };
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     fn copy(path: &Path, from: &str, to: &str, size_bytes: u64) -> Checkpoint {
-        let end = |name: &str| (name.to_owned(), Identity::of_unit(None));
+        let end = |name: &str| (name.to_owned(), Identity::from_lun_wwid(None));
         Checkpoint { path: path.to_owned(), from: end(from), to: end(to), size_bytes }
     }
 
@@ -178,7 +178,11 @@ mod tests {
         let begun = copy(&path, "a", "b", 629_145_600);
         let (position, hash) = begun.load(false).unwrap().unwrap();
         assert_eq!(position, 256 << 20);
-        assert!(hash.put_down().starts_with("2de1c2927663bdc5"), "{}", hash.put_down());
+        assert!(
+            hash.serialize_hash_state().starts_with("2de1c2927663bdc5"),
+            "{}",
+            hash.serialize_hash_state()
+        );
         begun.save(position, &hash).unwrap();
         assert_eq!(begun.load(false).unwrap().unwrap(), (position, hash));
         std::fs::write(&path, text.replace("0000400000000000", "0000300000000000")).unwrap();

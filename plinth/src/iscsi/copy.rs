@@ -136,13 +136,13 @@ fn take(hash: &mut Sha256, piece: ContentChunk) -> ContentChunk {
             if is_zero(&buf) { ContentChunk::Hole(buf.len() as u64) } else { ContentChunk::Data(buf) }
         }
         ContentChunk::Hole(len) => {
-            take_zeroes(hash, len);
+            hash_zeroes(hash, len);
             ContentChunk::Hole(len)
         }
     }
 }
 
-pub fn take_zeroes(hash: &mut Sha256, len: u64) {
+pub fn hash_zeroes(hash: &mut Sha256, len: u64) {
     static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
     let mut left = len;
     while left > 0 {

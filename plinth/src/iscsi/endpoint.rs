@@ -15,7 +15,7 @@ use initiator_engine::api::{Account, ConnectParams, SessionLimits};
 use reactor::{FileDevice, FileOptions, ReactorThread};
 
 use super::identity::Identity;
-use super::pipeline::blocks_fit;
+use super::pipeline::check_destination_fits;
 use super::url::{Url, is_url};
 
 /// The initiator name to use if this host has none.
@@ -141,7 +141,7 @@ impl OpenEndpoint {
         if self.file.is_some() {
             own.size_bytes = from.device.geometry().size_bytes;
         }
-        let fits = blocks_fit(&from.device.geometry(), &own);
+        let fits = check_destination_fits(&from.device.geometry(), &own);
         fits.map_err(|why| anyhow::anyhow!("{} does not fit into {}: {why}", from.name, self.name))
     }
 
@@ -192,7 +192,7 @@ impl LunSessions {
     }
 
     /// Logs in and opens the LUN.
-    pub fn open_unit(&mut self, url: &Url) -> Result<OpenEndpoint> {
+    pub fn open_logical_unit(&mut self, url: &Url) -> Result<OpenEndpoint> {
         let initiator = self.initiator()?;
         let key = (url.host.clone(), url.port, url.target.clone());
         let sid = match self.sessions.get(&key) {
@@ -222,7 +222,7 @@ impl LunSessions {
         Ok(OpenEndpoint {
             device,
             name: url.to_string(),
-            identity: Identity::of_unit(wwid),
+            identity: Identity::from_lun_wwid(wwid),
             empty: false,
             file: None,
         })
@@ -231,7 +231,7 @@ impl LunSessions {
     /// Opens a LUN or file for reading.
     pub fn source(&mut self, text: &str) -> Result<OpenEndpoint> {
         if is_url(text) {
-            return self.open_unit(&text.parse()?);
+            return self.open_logical_unit(&text.parse()?);
         }
         let path = Path::new(text);
         let length = std::fs::metadata(path).with_context(|| text.to_owned())?;
@@ -240,14 +240,14 @@ impl LunSessions {
         }
         let options = FileOptions { read_only: true, exclusive: false, ..FileOptions::default() };
         let device = FileDevice::open(path, options)?;
-        let identity = Identity::of_source(path).with_context(|| text.to_owned())?;
+        let identity = Identity::from_source_file(path).with_context(|| text.to_owned())?;
         Ok(opened(path, device, identity, None))
     }
 
     /// Opens a LUN or file for writing, without changing its content. The flag is true if a missing file was created.
     pub fn destination(&mut self, text: &str) -> Result<(OpenEndpoint, bool)> {
         if is_url(text) {
-            return Ok((self.open_unit(&text.parse()?)?, false));
+            return Ok((self.open_logical_unit(&text.parse()?)?, false));
         }
         let path = Path::new(text);
         let (file, device, made) = match std::fs::metadata(path) {

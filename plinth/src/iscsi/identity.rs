@@ -22,12 +22,12 @@ pub struct Identity {
 
 impl Identity {
     /// The identity of a LUN with the given WWID.
-    pub fn of_unit(wwid: Option<String>) -> Identity {
+    pub fn from_lun_wwid(wwid: Option<String>) -> Identity {
         Identity { mark: wwid.filter(|w| !w.is_empty()), ..Identity::default() }
     }
 
     /// The identity of a source file or block device. A file that has been modified since counts as a different file.
-    pub fn of_source(path: &Path) -> io::Result<Identity> {
+    pub fn from_source_file(path: &Path) -> io::Result<Identity> {
         let written = |meta: &Metadata| format!("written {}.{:09}", meta.mtime(), meta.mtime_nsec());
         Identity::of(path, |meta| Some(written(meta)))
     }
@@ -48,7 +48,7 @@ impl Identity {
             return Ok(Identity {
                 node: Some((true, meta.rdev(), 0)),
                 below,
-                mark: mark_of_device(meta.rdev()),
+                mark: kernel_disk_identity(meta.rdev()),
             });
         }
         // Omit the file system's device number, because it can change after a reboot.
@@ -78,7 +78,7 @@ fn backing_file(number: u64) -> Option<String> {
 
 /// The kernel's identifier for a disk, independent of its current name. A disk without a persistent ID counts as a different disk
 /// after a reboot.
-fn mark_of_device(number: u64) -> Option<String> {
+fn kernel_disk_identity(number: u64) -> Option<String> {
     let read = |name: &str| std::fs::read_to_string(folder(number).join(name)).ok();
     let disk = ["wwid", "device/wwid", "dm/uuid", "../wwid", "../device/wwid"].into_iter().find_map(read);
     let disk = disk.or_else(|| backing_file(number)).or_else(|| {
@@ -106,11 +106,11 @@ mod tests {
         std::fs::write(place("b"), "two").unwrap();
         std::fs::hard_link(place("a"), place("hard")).unwrap();
         std::os::unix::fs::symlink(place("a"), place("soft")).unwrap();
-        let source = Identity::of_source(&place("a")).unwrap();
+        let source = Identity::from_source_file(&place("a")).unwrap();
         for (name, same) in [("a", true), ("hard", true), ("soft", true), ("b", false)] {
             assert_eq!(Identity::of_destination(&place(name)).unwrap().is_same(&source), same, "{name}");
         }
-        assert!(!Identity::of_unit(None).is_same(&Identity::of_unit(None)));
+        assert!(!Identity::from_lun_wwid(None).is_same(&Identity::from_lun_wwid(None)));
         let device = |number, below| Identity { node: Some((true, number, 0)), below, mark: None };
         assert!(device(7, source.node).is_same(&source) && source.is_same(&device(7, source.node)));
         assert!(!device(7, source.node).is_same(&device(8, source.node)), "two partitions of one image");
@@ -119,6 +119,6 @@ mod tests {
         assert_eq!(Identity::of_destination(&place("a")).unwrap().mark, begun);
         std::fs::rename(place("b"), place("a")).unwrap();
         assert_ne!(Identity::of_destination(&place("a")).unwrap().mark, begun);
-        assert_ne!(Identity::of_source(&place("a")).unwrap().mark, source.mark);
+        assert_ne!(Identity::from_source_file(&place("a")).unwrap().mark, source.mark);
     }
 }

@@ -69,7 +69,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    service::logging::start_quietly();
+    service::logging::init_command_logging();
     let mut units = LunSessions::new(access);
     let (name, result) = match command {
         Command::Read(read) => ("read", read.run(&mut units, json)),
@@ -81,7 +81,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     match result {
         Ok(()) => 0,
         // The process that was reading the LUN's data has closed the pipe.
-        Err(_) if tool::output::is_unread() => EXIT_SIGPIPE,
+        Err(_) if tool::output::is_stdout_closed() => EXIT_SIGPIPE,
         Err(e) => {
             eprintln!("plinth iscsi {name}: {e:#}");
             1

@@ -340,7 +340,7 @@ impl Drop for PipelinedWriter {
 }
 
 /// Checks that the source fits on the destination, and is a whole number of the destination's blocks.
-pub fn blocks_fit(from: &Geometry, to: &Geometry) -> Result<(), String> {
+pub fn check_destination_fits(from: &Geometry, to: &Geometry) -> Result<(), String> {
     let block = u64::from(to.logical_block_bytes);
     if from.size_bytes > to.size_bytes {
         return Err(format!("{} bytes do not fit into {}", from.size_bytes, to.size_bytes));

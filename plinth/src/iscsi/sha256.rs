@@ -26,13 +26,13 @@ impl Default for Sha256 {
 }
 
 impl Sha256 {
-    fn rest_len(&self) -> usize {
+    fn partial_block_len(&self) -> usize {
         (self.len % BLOCK as u64) as usize
     }
 
     /// Adds `bytes` to the hash.
     pub fn update(&mut self, mut bytes: &[u8]) {
-        let filled = self.rest_len();
+        let filled = self.partial_block_len();
         self.len += bytes.len() as u64;
         if filled > 0 {
             let (first, others) = bytes.split_at(bytes.len().min(BLOCK - filled));
@@ -51,7 +51,7 @@ impl Sha256 {
     /// Returns the digest as hex digits.
     pub fn finish(mut self) -> String {
         let bits = self.len * 8;
-        let filled = self.rest_len();
+        let filled = self.partial_block_len();
         let zeroes = (2 * BLOCK - 9 - filled) % BLOCK;
         self.update(&[0x80]);
         self.update(&[0; BLOCK][..zeroes]);
@@ -61,35 +61,35 @@ impl Sha256 {
 
     /// Serializes the intermediate hash value and the bytes after the last complete block. The caller must save the length
     /// separately.
-    pub fn put_down(&self) -> String {
+    pub fn serialize_hash_state(&self) -> String {
         let words = self.words.map(u32::to_be_bytes).concat();
-        hex(&[&words, &self.rest[..self.rest_len()]].concat())
+        hex(&[&words, &self.rest[..self.partial_block_len()]].concat())
     }
 
     /// Restores the state after `len` bytes. Returns `None` if `kept` is not a valid state for that length.
-    pub fn take_up(kept: &str, len: u64) -> Option<Sha256> {
+    pub fn restore_hash_state(kept: &str, len: u64) -> Option<Sha256> {
         let bytes = from_hex(kept)?;
         let (words, after) = bytes.split_at_checked(32)?;
-        Sha256::of_parts(words, len, after, u32::from_be_bytes)
+        Sha256::from_state_parts(words, len, after, u32::from_be_bytes)
     }
 
     /// Restores the internal state of the library that the first release used. It consists of the words and the block count
     /// (little-endian), the number of bytes after the last block, and those bytes padded with zeroes.
-    pub fn take_up_first_release(kept: &str, len: u64) -> Option<Sha256> {
+    pub fn restore_legacy_hash_state(kept: &str, len: u64) -> Option<Sha256> {
         let bytes = from_hex(kept).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;
         let (words, bytes) = bytes.split_at(32);
         let (blocks, rest) = bytes.split_first_chunk()?;
         let after = rest.get(1..1 + usize::from(rest[0]))?;
         let whole = u64::from_le_bytes(*blocks) == len / BLOCK as u64;
-        Sha256::of_parts(words, len, after, u32::from_le_bytes).filter(|_| whole)
+        Sha256::from_state_parts(words, len, after, u32::from_le_bytes).filter(|_| whole)
     }
 
-    fn of_parts(words: &[u8], len: u64, after: &[u8], word: fn([u8; 4]) -> u32) -> Option<Sha256> {
+    fn from_state_parts(words: &[u8], len: u64, after: &[u8], word: fn([u8; 4]) -> u32) -> Option<Sha256> {
         let mut hash = Sha256 { len, ..Sha256::default() };
         hash.rest.get_mut(..after.len())?.copy_from_slice(after);
         let (chunks, []) = words.as_chunks() else { return None };
         hash.words.iter_mut().zip(chunks).for_each(|(to, from)| *to = word(*from));
-        (after.len() == hash.rest_len()).then_some(hash)
+        (after.len() == hash.partial_block_len()).then_some(hash)
     }
 }
 
@@ -114,9 +114,9 @@ mod tests {
                 let mut hash = Sha256::default();
                 hash.update(&data[..cut]);
                 let theirs = sha2::Sha256::new().chain_update(&data[..cut]).serialize();
-                let earlier = Sha256::take_up_first_release(&hex(&theirs), cut as u64).unwrap();
-                assert_eq!(earlier.put_down(), hash.put_down());
-                let mut hash = Sha256::take_up(&hash.put_down(), cut as u64).unwrap();
+                let earlier = Sha256::restore_legacy_hash_state(&hex(&theirs), cut as u64).unwrap();
+                assert_eq!(earlier.serialize_hash_state(), hash.serialize_hash_state());
+                let mut hash = Sha256::restore_hash_state(&hash.serialize_hash_state(), cut as u64).unwrap();
                 hash.update(&data[cut..len]);
                 assert_eq!(hash.finish(), wanted, "{cut} of {len}");
             }
@@ -127,14 +127,14 @@ mod tests {
     fn invalid_saved_state_is_rejected() {
         let mut hash = Sha256::default();
         hash.update(&[7; 70]);
-        let kept = hash.put_down();
+        let kept = hash.serialize_hash_state();
         assert_eq!(kept.len(), 64 + 12);
-        assert!(Sha256::take_up(&kept, 70).is_some());
+        assert!(Sha256::restore_hash_state(&kept, 70).is_some());
         for (text, len) in
             [(&*kept, 64), (&kept[..64], 70), (&kept[..10], 70), ("", 0), ("é", 0), (&kept[1..], 70)]
         {
-            assert!(Sha256::take_up(text, len).is_none(), "{text} {len}");
-            assert!(Sha256::take_up_first_release(text, len).is_none(), "{text} {len}");
+            assert!(Sha256::restore_hash_state(text, len).is_none(), "{text} {len}");
+            assert!(Sha256::restore_legacy_hash_state(text, len).is_none(), "{text} {len}");
         }
     }
 }

@@ -103,7 +103,7 @@ impl Sink {
 impl ReadArgs {
     /// Reads the requested range into the file or to standard output.
     pub fn run(&self, units: &mut LunSessions, json: bool) -> Result<()> {
-        let from = units.open_unit(&self.url)?;
+        let from = units.open_logical_unit(&self.url)?;
         let geometry = from.device.geometry();
         let (size, start) = (geometry.size_bytes, self.offset.0);
         ensure!(start <= size, "{}: byte {start} is behind its end; it has {size}", from.name);
@@ -153,7 +153,7 @@ impl WriteArgs {
                 }
                 None => (Box::new(io::stdin()), None),
             };
-        let to = units.open_unit(&self.url)?;
+        let to = units.open_logical_unit(&self.url)?;
         let size = to.device.geometry().size_bytes;
         let (start, block) = (self.offset.0, u64::from(to.device.geometry().logical_block_bytes));
         ensure!(start.is_multiple_of(block), "{}: byte {start} begins no block of {block}", to.name);
@@ -176,7 +176,7 @@ impl WriteArgs {
             ensure!(len as u64 <= size - at, "{} is full, and more bytes came", to.name);
             buf.truncate(len);
             if !(len as u64).is_multiple_of(block) {
-                buf = with_rest_of_block(&lane, &to, &buf, at, block).with_context(writing)?;
+                buf = pad_with_existing_data(&lane, &to, &buf, at, block).with_context(writing)?;
             }
             if len > 0 {
                 writer.put(at, ContentChunk::Data(buf)).with_context(writing)?;
@@ -212,7 +212,7 @@ fn fill(input: &mut dyn io::Read, buf: &mut [u8]) -> io::Result<usize> {
 }
 
 /// Pads `buf` to a whole block with the device's existing data, so that the bytes after the end of the stream are preserved.
-fn with_rest_of_block(
+fn pad_with_existing_data(
     lane: &std::rc::Rc<IoPipeline>,
     to: &OpenEndpoint,
     buf: &[u8],

@@ -83,7 +83,7 @@ impl VerifyArgs {
             }
             match left {
                 Some(bytes) => hash.update(bytes),
-                None => copy::take_zeroes(&mut hash, len),
+                None => copy::hash_zeroes(&mut hash, len),
             }
             at += len;
             progress.at(at);

@@ -25,7 +25,7 @@ pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
 }
 
 /// `name`, and all other names by which the same remote disk was opened.
-pub fn spellings(name: String) -> Vec<String> {
+pub fn device_name_aliases(name: String) -> Vec<String> {
     let mut all = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
     all.retain(|other| *other != name);
     all.push(name);

@@ -133,7 +133,7 @@ impl Cluster for LocksClusterLink {
             own: NodeIdentity { name: name(life.node).unwrap_or_default(), life },
             peer: (peer, name(peer).ok_or_else(|| format!("cluster.conf has no node {peer}"))?),
             ended: lock(&self.ended).get(&peer).cloned(),
-            ciphers: Cipher::of_this_machine().to_vec(),
+            ciphers: Cipher::preferred_on_this_host().to_vec(),
         })
     }
 
@@ -261,7 +261,7 @@ impl Subsystem for Locks {
                 let LockQuery { lockspace, name } = question.body()?;
                 answer(
                     locks
-                        .why_among(&cluster::members(context), &lockspace, &name)
+                        .explain_contention_among(&cluster::members(context), &lockspace, &name)
                         .map_err(|e| refused(&e))?,
                 )
             }

@@ -41,7 +41,7 @@ impl LedgerCluster for LunClusterLink {
         ha_engine::configured(&self.1).ok().map(|conf| conf.name)
     }
 
-    fn has_moving_target(&self) -> bool {
+    fn has_failover_target(&self) -> bool {
         let text = self.context().ok().and_then(|context| cluster::configuration(&context));
         let reading = text.and_then(|text| ha_conf::rm::read(&text).ok());
         reading

@@ -69,7 +69,7 @@ pub fn is_configured(root: &Root) -> bool {
 }
 
 /// Whether both belong to the same start of the same node, regardless of epoch.
-fn is_same_start(a: &NodeIncarnation, b: &NodeIncarnation) -> bool {
+fn is_same_node_start(a: &NodeIncarnation, b: &NodeIncarnation) -> bool {
     (&a.cluster, a.node, a.incarnation) == (&b.cluster, b.node, b.incarnation)
 }
 
@@ -106,8 +106,10 @@ impl Membership {
 
     fn note(&self, life: &NodeIncarnation) {
         let mut state = self.state();
-        let over = state.ended.as_ref().is_some_and(|last| life.is_within(last));
-        if over || state.present.as_ref().is_some_and(|p| is_same_start(p, life) && p.epoch >= life.epoch) {
+        let over = state.ended.as_ref().is_some_and(|last| life.is_covered_by(last));
+        if over
+            || state.present.as_ref().is_some_and(|p| is_same_node_start(p, life) && p.epoch >= life.epoch)
+        {
             return;
         }
         state.present = Some(life.clone());
@@ -148,8 +150,8 @@ impl Membership {
     /// Records that the storage rejects sessions of `life`. Returns whether this affects the current incarnation.
     pub fn refused(&self, life: &NodeIncarnation) -> bool {
         let mut state = self.state();
-        if !state.present.as_ref().is_some_and(|present| is_same_start(present, life))
-            || state.ended.as_ref().is_some_and(|last| life.is_within(last))
+        if !state.present.as_ref().is_some_and(|present| is_same_node_start(present, life))
+            || state.ended.as_ref().is_some_and(|last| life.is_covered_by(last))
         {
             return false;
         }
@@ -180,7 +182,7 @@ impl Membership {
         let Some(present) = self.state().present.clone() else { return Vec::new() };
         let ours = |s: &&SessionSummary| {
             let life = s.life.as_ref().and_then(|life| life.parse().ok());
-            life.is_some_and(|life| is_same_start(&life, &present))
+            life.is_some_and(|life| is_same_node_start(&life, &present))
         };
         let line = |s: &SessionSummary| {
             let target = if s.target.is_empty() { "a target" } else { &s.target };

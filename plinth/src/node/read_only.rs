@@ -7,7 +7,7 @@ use control::{ControlHandler, ControlServer, Failure, PeerCredentials, VIEW_SOCK
 use serde_json::Value;
 
 use super::control::ControlDispatcher;
-use super::subsystems::is_view;
+use super::subsystems::is_read_only_op;
 
 /// The default group with read-only access, if it exists.
 const DEFAULT_VIEW_GROUP: &str = "plinth";
@@ -24,7 +24,7 @@ impl ControlHandler for ReadOnlyHandler {
         body: Value,
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        if !is_view(op) {
+        if !is_read_only_op(op) {
             let text = format!("user {} may look at this node's state, and not ask for `{op}`", peer.uid);
             return Err(Failure::new(Failure::ACCESS, text));
         }

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use super::context::NodeContext;
 use super::control_request::{ControlRequest, answer, done};
-use super::device_users::{RemoteUserFinder, spellings};
+use super::device_users::{RemoteUserFinder, device_name_aliases};
 use super::metrics::gauge;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
@@ -95,7 +95,7 @@ impl RemotesState {
 
 /// The LUNs, file systems, replicas and volumes on a remote disk.
 fn users(context: &NodeContext, name: &str) -> Vec<String> {
-    let names = spellings(name.to_owned());
+    let names = device_name_aliases(name.to_owned());
     let mut users = context.state::<target::RunningTarget>().users(&names);
     users.extend(context.state::<gfs2_fs::MountManager>().users(&names));
     users.extend(

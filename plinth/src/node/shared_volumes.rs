@@ -119,7 +119,7 @@ impl VolumeClusterLink {
     }
 
     /// Whether the node holds a valid lease, after waiting out a brief suspension.
-    fn will_act(&self) -> bool {
+    fn wait_for_valid_lease(&self) -> bool {
         let began = Instant::now();
         while !self.may_act() {
             if began.elapsed() >= SUSPENSION_TIMEOUT {
@@ -133,7 +133,7 @@ impl VolumeClusterLink {
     /// Runs a task on all nodes, and returns those that failed. It polls instead of blocking, because the thread reads no input
     /// while it is releasing all volumes, and may then be waiting for the very change that called this.
     fn ask(&self, task: VolumeTask) -> Result<NodeErrors, String> {
-        self.will_act();
+        self.wait_for_valid_lease();
         let (tell, told) = sync_channel(1);
         let (out, ended) = ("this node is out of its cluster", "the cluster's part of the volumes has ended");
         let mut input = DriverInput::Ask(task, tell);
@@ -172,7 +172,7 @@ impl VolumeClusterLink {
 
     /// Requests a lock, and retries until the result is conclusive. Every membership change suspends this node briefly, and a
     /// failed node's locks become free once it is fenced.
-    fn obtain<T>(
+    fn acquire_lock_with_retry<T>(
         &self,
         (space, name): &LockName,
         (own, patience): (Option<u64>, Duration),
@@ -204,7 +204,7 @@ impl VolumeClusterLink {
         };
         taken.map_err(|trouble| match trouble {
             LockManagerError::Busy(_) => {
-                VolumeError::busy(format!("in use on {}", LockParty::first_of(&others())))
+                VolumeError::busy(format!("in use on {}", LockParty::describe_first_holder(&others())))
             }
             trouble => VolumeError::new(trouble.to_string()),
         })
@@ -213,13 +213,13 @@ impl VolumeClusterLink {
     /// Checks the lease, because a node that was paused may receive the grant of a lock that others now hold.
     fn check(&self) -> Result<(), VolumeError> {
         let words = "this node may not act: its side of the cluster has no quorum";
-        if self.will_act() { Ok(()) } else { Err(VolumeError::new(words)) }
+        if self.wait_for_valid_lease() { Ok(()) } else { Err(VolumeError::new(words)) }
     }
 
     fn lock(&self, name: &LockName, mode: Mode, patience: Duration) -> Result<(String, u64), VolumeError> {
-        let relies = self.manager()?.rely().map_err(|e| VolumeError::new(e.to_string()))?;
+        let relies = self.manager()?.handover_guard().map_err(|e| VolumeError::new(e.to_string()))?;
         lock(&self.relies).get_or_insert(relies);
-        let held = self.obtain(name, (None, patience), |manager, patience| {
+        let held = self.acquire_lock_with_retry(name, (None, patience), |manager, patience| {
             let (lockspace, name) = name.clone();
             let (patience_ms, pid) = (patience.as_millis() as u64, std::process::id());
             manager.lock(&TakeLockRequest { lockspace, name, mode, patience_ms, pid })
@@ -234,9 +234,10 @@ impl VolumeClusterLink {
         let convert = |manager: &LockManager, mode: Mode, patience: Duration| {
             is_held_after(manager.convert((&name.0, lock), &name.1, mode, patience), mode)
         };
-        let is_there = self.obtain(name, (Some(lock), Duration::ZERO), |manager, patience| {
-            convert(manager, new, patience)
-        })?;
+        let is_there =
+            self.acquire_lock_with_retry(name, (Some(lock), Duration::ZERO), |manager, patience| {
+                convert(manager, new, patience)
+            })?;
         if new == Mode::Cr {
             // A down-conversion needs no lease, and cannot be undone once another node has the lock.
             return Ok(is_there);
@@ -305,7 +306,7 @@ impl PeerNodes for ClusterPeers {
         let named = if volumes.len() > SUSPEND_VOLUMES_MAX { &[][..] } else { &volumes };
         let volumes = named.iter().map(Uuid::to_string).collect();
         match self.0.ask(VolumeTask::Suspend { group: group.to_string(), volumes }) {
-            Ok(troubles) if troubles.is_empty() && self.0.will_act() => Ok(()),
+            Ok(troubles) if troubles.is_empty() && self.0.wait_for_valid_lease() => Ok(()),
             Ok(troubles) => Err(VolumeError::new(troubles.first().map_or_else(
                 || "this node may not act: its side of the cluster has no quorum".to_owned(),
                 |(node, why)| format!("node {node} cannot follow the change: {why}"),
@@ -412,11 +413,11 @@ impl SharedVolumes {
         move |context, patience| {
             let began = Instant::now();
             while !link.is_met.load(Ordering::Acquire) {
-                let is_lasting =
+                let is_mapping_durable =
                     lock(&link.suspended).is_some_and(|since| since.elapsed() >= SUSPENSION_TIMEOUT);
                 let why = match cluster::seat(context) {
                     MembershipStatus::Out => return Ok(false),
-                    MembershipStatus::NoQuorum(why) if is_lasting => {
+                    MembershipStatus::NoQuorum(why) if is_mapping_durable => {
                         return Err(format!("this node has {why}"));
                     }
                     MembershipStatus::NoQuorum(why) => format!("this node has {why}"),
@@ -464,7 +465,7 @@ pub fn start(context: &Arc<NodeContext>, volumes: &Arc<VolumeEngine>) -> std::io
         let body = move || {
             while let Ok(WorkerJob { stay, place, what }) = work.recv() {
                 let Some((asker, task)) = what else {
-                    volumes.has_held(place);
+                    volumes.mark_holds_returned(place);
                     continue;
                 };
                 if stay != link.stay.load(Ordering::Acquire) {
@@ -472,7 +473,7 @@ pub fn start(context: &Arc<NodeContext>, volumes: &Arc<VolumeEngine>) -> std::io
                 }
                 let done = carry_out(&volumes, place, task).map_err(|e| e.words);
                 if let Some(context) = link.context.upgrade() {
-                    super::volumes::staff(&context, &volumes);
+                    super::volumes::update_background_worker(&context, &volumes);
                 }
                 match asker {
                     Some(asker) => link.put(DriverInput::Done(asker, done)),
@@ -488,8 +489,8 @@ pub fn start(context: &Arc<NodeContext>, volumes: &Arc<VolumeEngine>) -> std::io
     let body = move || {
         let mut start = BootActivation::default();
         while asked.recv().is_ok() {
-            if let Some(context) = own.start_groups(&mut start).then(|| context.upgrade()).flatten() {
-                super::volumes::staff(&context, &own);
+            if let Some(context) = own.run_boot_activation(&mut start).then(|| context.upgrade()).flatten() {
+                super::volumes::update_background_worker(&context, &own);
             }
         }
     };
@@ -529,8 +530,8 @@ fn carry_out(volumes: &VolumeEngine, place: u64, task: VolumeTask) -> Result<(),
             volumes.hold(uuid(&group)?, &names, place)
         }
         VolumeTask::Reload { group } => volumes.reload(uuid(&group)?, place),
-        VolumeTask::Activate { group, volumes: names } => volumes.activate_too(&group, &names),
-        VolumeTask::Deactivate { group, volumes: names } => volumes.deactivate_too(&group, &names),
+        VolumeTask::Activate { group, volumes: names } => volumes.activate_for_peer(&group, &names),
+        VolumeTask::Deactivate { group, volumes: names } => volumes.deactivate_for_peer(&group, &names),
         VolumeTask::Copy { volume, step } => volumes.step(uuid(&volume)?, &step),
     }
 }
@@ -571,7 +572,7 @@ impl SharedVolumesDriver {
                 Ok(DriverInput::Stop) | Err(RecvTimeoutError::Disconnected) => break,
             };
             self.act(acts);
-            self.end_late();
+            self.fail_expired_requests();
             if self.link.may_act() {
                 // One pending wakeup is enough.
                 let _ = self.starts.try_send(());
@@ -583,7 +584,7 @@ impl SharedVolumesDriver {
     /// Disconnects the volume engine from the other nodes.
     fn part(&self) {
         self.link.is_met.store(false, Ordering::Release);
-        self.volumes.set_others(None);
+        self.volumes.set_peer_nodes(None);
         self.link.set_group(None);
     }
 
@@ -629,9 +630,9 @@ impl SharedVolumesDriver {
         match news {
             GroupEvent::Active { .. } => {
                 self.link.set_group(Some(Arc::clone(group)));
-                self.volumes.set_others(Some(Arc::new(ClusterPeers(Arc::clone(&self.link)))));
+                self.volumes.set_peer_nodes(Some(Arc::new(ClusterPeers(Arc::clone(&self.link)))));
                 self.link.is_met.store(true, Ordering::Release);
-                return acts.into_iter().chain(self.pay()).collect();
+                return acts.into_iter().chain(self.send_pending_updates()).collect();
             }
             GroupEvent::Ended { .. } => {
                 // Release everything that this node holds before dropping the group.
@@ -646,7 +647,7 @@ impl SharedVolumesDriver {
     }
 
     /// Sends the pending reloads, so that other nodes resume the volumes that were left suspended.
-    fn pay(&mut self) -> Vec<BroadcastAction> {
+    fn send_pending_updates(&mut self) -> Vec<BroadcastAction> {
         let Some((machine, ..)) = &mut self.machine else { return Vec::new() };
         let mut acts = Vec::new();
         self.owed.retain(|group| {
@@ -712,7 +713,7 @@ impl SharedVolumesDriver {
         self.place += 1;
         let (stay, place) = (self.link.stay.load(Ordering::Acquire), self.place);
         let is_reload = matches!(task, VolumeTask::Reload { .. });
-        let worker = if task.is_prompt() { &self.holds } else { &self.changes };
+        let worker = if task.bypasses_change_lock() { &self.holds } else { &self.changes };
         let refused = worker.try_send(WorkerJob { stay, place, what: Some((asker, task)) }).err();
         if is_reload {
             // If the queue is full, the next marker covers this one.
@@ -747,7 +748,7 @@ impl SharedVolumesDriver {
     }
 
     /// Fails the requests whose deadline has passed, naming the nodes that have not replied.
-    fn end_late(&mut self) {
+    fn fail_expired_requests(&mut self) {
         let Some((machine, ..)) = &self.machine else { return };
         let now = Instant::now();
         let late: Vec<u64> =

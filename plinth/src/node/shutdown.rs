@@ -21,7 +21,7 @@ fn run(program: &str, arguments: &[&str]) -> Result<ProgramOutput, ProgramError>
         .run()
 }
 
-fn machine_ends() -> bool {
+fn is_host_shutting_down() -> bool {
     run("systemctl", &["is-system-running"]).is_ok_and(|ended| ended.last(100).trim() == "stopping")
 }
 
@@ -31,7 +31,7 @@ pub fn unmount(context: &NodeContext) {
     // Skip attachments that are waiting for their device, because the unmount would hang.
     let disks = || attached.list().into_iter().filter(|a| !a.waiting);
     let places = || disks().flat_map(|a| attach::usage::places(&a.path)).collect::<Vec<PathBuf>>();
-    if std::env::var_os("NOTIFY_SOCKET").is_none() || places().is_empty() || !machine_ends() {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() || places().is_empty() || !is_host_shutting_down() {
         return;
     }
     let began = Instant::now();

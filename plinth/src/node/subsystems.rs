@@ -67,7 +67,7 @@ pub fn engines() -> PossibleValuesParser {
 }
 
 /// Whether `op` changes nothing and reveals no secrets.
-pub fn is_view(op: &str) -> bool {
+pub fn is_read_only_op(op: &str) -> bool {
     op == "status" || SUBSYSTEMS.iter().any(|part| part.views().contains(&op))
 }
 
@@ -125,7 +125,7 @@ impl Subsystems {
             Subsystems { started: Instant::now(), chosen, context: Arc::new(context), starting, collectors };
         liveness::watch_reactor(&parts.context)?;
         SUBSYSTEMS.iter().for_each(|part| part.prepare(&parts.context));
-        parts.start_wanted(true)?;
+        parts.start_enabled_subsystems(true)?;
         Ok(Arc::new(parts))
     }
 
@@ -139,7 +139,7 @@ impl Subsystems {
 
     /// Starts the enabled subsystems. After the `first` start, not even a vital subsystem's failure keeps the others from
     /// starting.
-    fn start_wanted(&self, first: bool) -> Result<()> {
+    fn start_enabled_subsystems(&self, first: bool) -> Result<()> {
         let _alone = lock(&self.starting);
         for part in SUBSYSTEMS.iter().filter(|part| self.wants(**part)) {
             match part.start(&self.context) {
@@ -161,7 +161,7 @@ impl Subsystems {
         tracing::info!("SIGHUP: reading the configuration again");
         let parts = Arc::clone(self);
         let body = move || {
-            if let Err(e) = parts.start_wanted(false) {
+            if let Err(e) = parts.start_enabled_subsystems(false) {
                 tracing::error!("{e:#}");
             }
         };

@@ -19,14 +19,17 @@ pub(super) fn start(parts: &Arc<Subsystems>) -> std::io::Result<()> {
     if let Some(limit) = notify::watchdog_interval() {
         // Use half of the supervisor's timeout, as sd_watchdog_enabled(3) recommends.
         let (parts, interval) = (Arc::downgrade(parts), (limit / 2).min(STATUS_INTERVAL));
-        let body = move || tell_alive(&parts, interval);
+        let body = move || run_watchdog_notifier(&parts, interval);
         std::thread::Builder::new().name("watchdog".into()).spawn(body)?;
     }
     let parts = Arc::downgrade(parts);
-    std::thread::Builder::new().name("status-line".into()).spawn(move || tell_status(&parts)).map(drop)
+    std::thread::Builder::new()
+        .name("status-line".into())
+        .spawn(move || run_status_notifier(&parts))
+        .map(drop)
 }
 
-fn tell_alive(parts: &Weak<Subsystems>, interval: Duration) {
+fn run_watchdog_notifier(parts: &Weak<Subsystems>, interval: Duration) {
     while let Some(parts) = parts.upgrade() {
         let began = Instant::now();
         match (parts.is_alive(interval), health::verdict().node_problem()) {
@@ -39,7 +42,7 @@ fn tell_alive(parts: &Weak<Subsystems>, interval: Duration) {
     }
 }
 
-fn tell_status(parts: &Weak<Subsystems>) {
+fn run_status_notifier(parts: &Weak<Subsystems>) {
     let mut last = String::new();
     while let Some(parts) = parts.upgrade() {
         let text = parts.status_line();

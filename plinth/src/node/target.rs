@@ -51,21 +51,21 @@ impl RunningTarget {
     /// Describes the LUNs that are backed by the device with these names.
     pub fn users(&self, names: &[String]) -> Vec<String> {
         let daemon = self.handle();
-        let units = daemon.iter().flat_map(|d| names.iter().flat_map(|name| d.units_on(name)));
+        let units = daemon.iter().flat_map(|d| names.iter().flat_map(|name| d.luns_backed_by(name)));
         units.map(|(target, lun)| format!("{target} LUN {lun}")).collect()
     }
 
     /// Reports that the device with these names has appeared, so that LUNs which were missing it open it.
     pub fn came(&self, names: &[String]) {
         if let Some(daemon) = self.handle() {
-            names.iter().for_each(|name| daemon.device_came(name));
+            names.iter().for_each(|name| daemon.on_device_available(name));
         }
     }
 
     /// Reports that the device `name` has appeared, or has changed in a way that initiators can see.
     pub fn follow(&self, name: &str) {
         if let Some(daemon) = self.handle() {
-            daemon.device_came(name);
+            daemon.on_device_available(name);
             daemon.follow(name);
         }
     }
@@ -73,7 +73,7 @@ impl RunningTarget {
     /// Reopens the device `name` once this node may use it again, because earlier handles stay invalid permanently.
     pub fn renew(&self, name: &str) {
         if let Some(daemon) = self.handle() {
-            daemon.device_came(name);
+            daemon.on_device_available(name);
             daemon.renew(name);
         }
     }

@@ -47,7 +47,7 @@ impl VolumeHost for VolumeEnvironment {
     }
 
     fn promised(&self) -> Result<Vec<String>, String> {
-        replicator_ctl::own_disks(&self.0.upgrade().ok_or("the node daemon ends")?.root)
+        replicator_ctl::local_backing_disks(&self.0.upgrade().ok_or("the node daemon ends")?.root)
     }
 
     fn meet(&self, patience: Duration) -> Result<bool, String> {
@@ -175,7 +175,7 @@ pub fn on(context: &NodeContext, name: &str) -> Vec<String> {
 }
 
 /// Runs the background worker while there are volumes, and stops it otherwise.
-pub fn staff(context: &NodeContext, volumes: &Arc<VolumeEngine>) {
+pub fn update_background_worker(context: &NodeContext, volumes: &Arc<VolumeEngine>) {
     let state = context.state::<VolumesState>();
     let is_needed = !volumes.is_idle();
     let mut running = lock(&state);
@@ -186,7 +186,7 @@ pub fn staff(context: &NodeContext, volumes: &Arc<VolumeEngine>) {
         return drop(clerk);
     }
     if running.clerk.is_none() {
-        match volumes.employ() {
+        match volumes.start_background_worker() {
             Ok(clerk) => running.clerk = Some(clerk),
             Err(e) => tracing::error!("nobody looks after the volumes, and moves do not end: {e}"),
         }
@@ -244,12 +244,12 @@ impl Subsystem for LogicalVolumes {
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         if let Some(volumes) = running(context) {
-            volumes.tell_again();
+            volumes.reannounce_devices();
             if cluster::is_configured(&context.root) {
                 join(context)?;
             }
             // Volumes on other subsystems' devices are restored when those devices appear.
-            staff(context, &volumes);
+            update_background_worker(context, &volumes);
         }
         Ok(())
     }
@@ -319,8 +319,8 @@ impl Subsystem for LogicalVolumes {
                 let api::ZeroingCommit { commit, zero } = question.body()?;
                 volumes.commit_zeroing(&commit, &zero).map(answer)
             }
-            api::ACTIVATE => volumes.activate_together(&question.body()?).map(|()| Ok(done())),
-            api::DEACTIVATE => volumes.deactivate_together(&question.body()?).map(answer),
+            api::ACTIVATE => volumes.activate_cluster_wide(&question.body()?).map(|()| Ok(done())),
+            api::DEACTIVATE => volumes.deactivate_cluster_wide(&question.body()?).map(answer),
             clvm_backup::api::BACKUP => {
                 let wish = question.body()?;
                 serve::backup(&volumes, &context.root, &wish, &mut |socket| question.tell(socket)).map(answer)
@@ -332,7 +332,7 @@ impl Subsystem for LogicalVolumes {
             }
             _ => return Err(question.unknown()),
         };
-        staff(context, &volumes);
+        update_background_worker(context, &volumes);
         answered.map_err(|e| refused(&e))?
     }
 

@@ -135,7 +135,7 @@ impl Subsystem for Witness {
             anyhow::anyhow!("{at}: {e}; `plinthd --witness ADDRESS:PORT` takes another one")
         })?;
         let root = root.clone();
-        server.follow_keys(move || read_keys(&root).0);
+        server.set_key_source(move || read_keys(&root).0);
         let names = keys.keys().cloned().collect::<Vec<_>>().join(", ");
         tracing::info!("witness and fence service at {} for {names}", server.address());
         serving.server = Some(server);

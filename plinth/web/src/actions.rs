@@ -84,7 +84,7 @@ pub async fn plan(site: &AppState, action: &Action) -> Result<Plan, ApiError> {
     let (all, station, action) =
         (overview::of(&site.peers.sights()), Arc::clone(&site.station), action.clone());
     let work = move || {
-        let silent = station.silent_parts().remove(pollers::SERVICES);
+        let silent = station.unresponsive_subsystems().remove(pollers::SERVICES);
         let plan = match (&action, silent) {
             (Action::Verify { machine, resource }, _) => plan_verify(&all, machine, resource),
             (Action::Drill, _) => plan_drill(&all),
@@ -132,10 +132,10 @@ fn plan_drain(station: &StatusCache, all: &Overview, node: &str, on: bool) -> Re
     }
     let text: String = ask(station, op::CONFIGURATION, &json!({}))?;
     let mut draft = Draft::open(&text).map_err(|problem| problem.to_string())?;
-    if draft.is_node_in(node, "standby") == on {
+    if draft.is_node_in_mode(node, "standby") == on {
         return Err(format!("{node} is {}", if on { "drained already" } else { "not drained" }));
     }
-    draft.set_node(node, "standby", on);
+    draft.set_node_mode(node, "standby", on);
     let follow = steps(station, &PreviewRequest { text: Some(draft.text()?), wish: None })?;
     let (title, first) = match on {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
@@ -292,7 +292,7 @@ async fn verify(site: &AppState, machine: &str, resource: &str) -> Result<String
     site.peers
         .ask::<()>(machine, PeerRequest::Verify(resource.to_owned()))
         .await
-        .map_err(ApiError::into_words)?;
+        .map_err(ApiError::into_error_message)?;
     let mut silences = 0;
     loop {
         tokio::time::sleep(VERIFY_POLL_INTERVAL).await;
@@ -304,7 +304,9 @@ async fn verify(site: &AppState, machine: &str, resource: &str) -> Result<String
                 return Err(format!("{size} differ; `plinth replica explain {resource}` says what to do."));
             }
             Err(ApiError::Unavailable(_)) if silences < MISSED_POLLS_MAX => silences += 1,
-            Err(refusal) => return Err(format!("It has begun, and has no result: {}", refusal.into_words())),
+            Err(refusal) => {
+                return Err(format!("It has begun, and has no result: {}", refusal.into_error_message()));
+            }
         }
     }
 }

@@ -43,7 +43,7 @@ pub fn typed(words: &[&str]) -> String {
 }
 
 /// Extracts one target's section from tgtadm's output, without the CHAP user names.
-fn of_target(said: &str, name: &str) -> String {
+fn filter_by_target(said: &str, name: &str) -> String {
     let is_heading = |line: &str| line.starts_with("Target ");
     let mut lines =
         said.lines().skip_while(|line| !(is_heading(line) && line.ends_with(&format!(": {name}"))));
@@ -64,8 +64,9 @@ pub async fn run(station: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Expl
         return Err(format!("{} has no such thing now: {:?}", topic.machine, topic.name));
     }
     // If the poller's request is already blocked, another request would block too.
-    let waits = lock(&station.facts).why_disks_wait().filter(|_| topic.kind == TopicKind::VolumeGroup);
-    if let Some(why) = waits.or_else(|| station.silent_parts().remove(command(&topic).1)) {
+    let waits =
+        lock(&station.facts).disk_read_block_reason().filter(|_| topic.kind == TopicKind::VolumeGroup);
+    if let Some(why) = waits.or_else(|| station.unresponsive_subsystems().remove(command(&topic).1)) {
         return Err(why);
     }
     let turn = Arc::clone(&station.explainers).try_acquire_owned();
@@ -75,8 +76,11 @@ pub async fn run(station: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Expl
         let (_turn, (words, _)) = (turn, command(&topic));
         // A non-zero exit code only reflects the state, which the text also describes.
         let (is_well, said) = station.run(&words, COMMAND_TIMEOUT)?;
-        let said =
-            if topic.kind == TopicKind::Target && is_well { of_target(&said, &topic.name) } else { said };
+        let said = if topic.kind == TopicKind::Target && is_well {
+            filter_by_target(&said, &topic.name)
+        } else {
+            said
+        };
         let text = said.chars().take(TEXT_CHARS_MAX).collect();
         Ok(Explanation { machine: topic.machine.clone(), command: typed(&words), text })
     })

@@ -37,7 +37,7 @@ pub struct NodeFacts {
 impl NodeFacts {
     /// Why reading this node's disks could block indefinitely, if it could. Each attempt would leave another request blocked in
     /// the daemon.
-    pub fn why_disks_wait(&self) -> Option<String> {
+    pub fn disk_read_block_reason(&self) -> Option<String> {
         let lost = self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));
         let suspended = self.replicas.iter().flat_map(|r| &r.volumes).find(|volume| volume.waits());
         let device = lost.map(|disk| &disk.device).or(suspended.map(|volume| &volume.device))?;

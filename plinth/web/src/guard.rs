@@ -50,7 +50,7 @@ impl From<std::io::Error> for ApiError {
 }
 
 impl ApiError {
-    pub fn into_words(self) -> String {
+    pub fn into_error_message(self) -> String {
         match self {
             ApiError::Invalid(why)
             | ApiError::NotFound(why)
@@ -81,7 +81,8 @@ impl IntoResponse for ApiError {
             }
             ApiError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
         };
-        (status, headers, json(&api::Error { kind: kind.into(), message: self.into_words() })).into_response()
+        (status, headers, json(&api::Error { kind: kind.into(), message: self.into_error_message() }))
+            .into_response()
     }
 }
 

@@ -37,7 +37,7 @@ pub fn of(sights: &[HostSnapshot]) -> Overview {
         (all.cluster, all.machines, all.problems) = (Some(common.cluster), common.nodes, common.problems);
         (all.services, all.lock_waits) = (common.services, common.lock_waits);
     }
-    sights.iter().for_each(|sight| add_machine(&mut all, sight));
+    sights.iter().for_each(|sight| add_host_overview(&mut all, sight));
     let pending = sights
         .iter()
         .filter(|sight| sight.report.is_none() || sight.told().is_some_and(|report| report.is_behind));
@@ -53,7 +53,7 @@ pub fn of(sights: &[HostSnapshot]) -> Overview {
             .told()
             .iter()
             .flat_map(|report| &report.degraded)
-            .for_each(|line| add_line(&mut all, &sight.name, line));
+            .for_each(|line| add_host_problem(&mut all, &sight.name, line));
     }
     all.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
     if let Some(more) = all.problems.len().checked_sub(PROBLEMS_MAX).filter(|more| *more > 0) {
@@ -68,7 +68,7 @@ pub fn of(sights: &[HostSnapshot]) -> Overview {
     all
 }
 
-fn add_machine(all: &mut Overview, sight: &HostSnapshot) {
+fn add_host_overview(all: &mut Overview, sight: &HostSnapshot) {
     let name = &sight.name;
     let known = all.machines.iter().position(|machine| machine.name == *name);
     let at = known.unwrap_or_else(|| {
@@ -255,7 +255,7 @@ fn troubles(all: &Overview) -> Vec<Problem> {
 }
 
 /// Adds a host's problem, merging identical lines from several hosts.
-fn add_line(all: &mut Overview, machine: &str, line: &str) {
+fn add_host_problem(all: &mut Overview, machine: &str, line: &str) {
     match all.problems.iter_mut().find(|known| known.text == line) {
         Some(known) => known.machines.push(machine.to_owned()),
         None => all.problems.push(Problem {

@@ -155,7 +155,7 @@ pub async fn answer(
     question: PeerRequest,
 ) -> Result<Value, String> {
     station.wake(ViewerPresence::Elsewhere);
-    station.freshen().await;
+    station.wait_for_fresh_status().await;
     let own = Arc::clone(station);
     match question {
         PeerRequest::Report { called, clock_ms, mark } => {
@@ -187,7 +187,7 @@ fn tell(
     let mut traces = lock(&station.history).since(from_ms);
     let mut report = HostReport::of(station, called);
     if asker == Requester::Guest {
-        report = report.for_guests();
+        report = report.redact_for_guests();
         traces.retain(|trace| trace.kind == history::TARGET);
         events.iter_mut().for_each(|all| all.retain(|event| event.kind == EventKind::Daemon.word()));
     }

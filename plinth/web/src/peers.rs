@@ -137,7 +137,7 @@ impl Peers {
                 }
             }
         }
-        self.station.freshen().await;
+        self.station.wait_for_fresh_status().await;
         let is_due = |heard: &PeerData| {
             heard.report.is_none() && heard.followed.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
         };

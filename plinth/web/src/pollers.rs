@@ -192,8 +192,11 @@ fn services(station: &StatusCache, _: &mut PollerState) -> PollResult {
         && let Some(outline) = ask::<String>(station, op::OUTLINE)?
     {
         let draft = Draft::open(&outline).map_err(|problem| PollError::Failed(problem.to_string()))?;
-        let drained =
-            now.nodes.iter().map(|node| node.name.clone()).filter(|name| draft.is_node_in(name, "standby"));
+        let drained = now
+            .nodes
+            .iter()
+            .map(|node| node.name.clone())
+            .filter(|name| draft.is_node_in_mode(name, "standby"));
         let rm = ha_conf::rm::read(&outline).map(|reading| reading.rm).unwrap_or_default();
         let owner = |(at, resource): (usize, &ha_conf::rm::Resource)| {
             (resource.name.clone(), rm.service_of(at).name.clone())
@@ -280,7 +283,7 @@ fn volumes(station: &StatusCache, memory: &mut PollerState) -> PollResult {
     let waits = {
         let mut facts = lock(&station.facts);
         facts.active = active;
-        facts.why_disks_wait()
+        facts.disk_read_block_reason()
     };
     let is_due = memory.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
     if waits.is_none() && (is_due || (memory.basis != basis && memory.failures == 0)) {

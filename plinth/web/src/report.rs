@@ -52,7 +52,7 @@ pub fn topic(kind: TopicKind, machine: &str, name: &str) -> ExplainTopic {
 impl HostReport {
     /// Builds the report. `me` is the requester's name for this host.
     pub fn of(station: &StatusCache, me: &str) -> HostReport {
-        let silent = station.silent_parts().into_values().chain(station.timeline.problem());
+        let silent = station.unresponsive_subsystems().into_values().chain(station.timeline.problem());
         let is_behind = station.is_behind();
         let facts = lock(&station.facts);
         let common = facts.view.as_ref().map(|view| {
@@ -86,7 +86,7 @@ impl HostReport {
     }
 
     /// Reduces the report to what a node reveals to a cluster that it serves but does not belong to.
-    pub fn for_guests(self) -> HostReport {
+    pub fn redact_for_guests(self) -> HostReport {
         let HostReport { instance, version, uptime_s, engines, is_behind, targets, .. } = self;
         HostReport { instance, version, uptime_s, engines, is_behind, targets, ..HostReport::default() }
     }

@@ -80,7 +80,7 @@ pub fn router(site: Arc<AppState>) -> Router {
 }
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
-fn no_users(why: impl std::fmt::Display) -> ApiError {
+fn user_store_error(why: impl std::fmt::Display) -> ApiError {
     tracing::error!("web: nobody can log in: {why}");
     ApiError::Unavailable("the file of users cannot be read; the daemon's log says why".into())
 }
@@ -96,7 +96,9 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
         let who = token.and_then(|token| lock(&site.sessions).find(token, Instant::now()));
         let who = who.ok_or(ApiError::Login("log in first"))?;
         let root = site.station.options.root.clone();
-        if aside(move || users::read(&root)).await.map_err(no_users)?.get(&who.name) != Some(&who.user) {
+        if aside(move || users::read(&root)).await.map_err(user_store_error)?.get(&who.name)
+            != Some(&who.user)
+        {
             lock(&site.sessions).end(&who.token);
             return Err(ApiError::Login("the user was changed or removed; log in again"));
         }
@@ -137,12 +139,12 @@ async fn login(
         let _turn = turn;
         users::admit(&root, &asked, &password)
     };
-    let Some(user) = aside(admit).await.map_err(no_users)? else {
+    let Some(user) = aside(admit).await.map_err(user_store_error)? else {
         // Do not log the name, because it may be a password typed in the wrong field.
         tracing::warn!("web: a wrong login from {from}");
         return Err(ApiError::Login("the name or the password is wrong"));
     };
-    lock(&site.logins).was_right(from);
+    lock(&site.logins).record_login_success(from);
     let who = lock(&site.sessions).begin(&name, user, Instant::now())?;
     tracing::info!("web: {} has logged in from {from}", shown(&name));
     Ok((site.cookie(&headers).set(Some(&who.token)), site.session(who)).into_response())

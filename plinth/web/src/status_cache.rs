@@ -170,7 +170,7 @@ impl StatusCache {
     }
 
     /// Waits briefly for data that is newer than the last [`StatusCache::wake`].
-    pub async fn freshen(&self) {
+    pub async fn wait_for_fresh_status(&self) {
         let is_due = || {
             let watch = lock(&self.watch);
             watch.woken.is_some_and(|woken| woken.elapsed() < FRESH_DATA_TIMEOUT) && watch.is_behind()
@@ -203,7 +203,7 @@ impl StatusCache {
     }
 
     /// The subsystems that do not respond, each with a message.
-    pub fn silent_parts(&self) -> BTreeMap<&'static str, String> {
+    pub fn unresponsive_subsystems(&self) -> BTreeMap<&'static str, String> {
         let watch = lock(&self.watch);
         let why = |(&part, look): (&&'static str, &PollRecord)| {
             let stuck = look.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);

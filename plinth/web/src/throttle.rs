@@ -48,7 +48,7 @@ impl LoginThrottle {
 
     /// Takes back one attempt after a successful login. Earlier failures still count, so knowing one password gives no extra
     /// guesses at another.
-    pub fn was_right(&mut self, from: IpAddr) {
+    pub fn record_login_success(&mut self, from: IpAddr) {
         if let Some((wrong, _)) = self.0.get_mut(&caller(from)) {
             *wrong = wrong.saturating_sub(1);
         }
@@ -111,7 +111,7 @@ mod tests {
             logins.begin(from, now).unwrap();
         }
         logins.begin(ip("2001:db8:1::1"), now).unwrap();
-        logins.was_right(from);
+        logins.record_login_success(from);
         assert!(logins.begin(from, now).is_err(), "one right login does not undo the wrong ones");
         (0..FAILURES_BEFORE_DELAY).for_each(|_| logins.begin(from, now + FAILURE_EXPIRY).unwrap());
     }
@@ -121,7 +121,7 @@ mod tests {
         let (mut logins, now) = (LoginThrottle::default(), Instant::now());
         for _ in 0..50 {
             logins.begin(ip("::1"), now).unwrap();
-            logins.was_right(ip("::1"));
+            logins.record_login_success(ip("::1"));
         }
     }
 

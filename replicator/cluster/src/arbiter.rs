@@ -42,7 +42,7 @@ impl ReplicaArbiter {
     }
 
     /// When this node lost its lease, if it still has to demote for that reason.
-    fn retreats(&self) -> Option<Mono> {
+    fn demotion_pending_since(&self) -> Option<Mono> {
         self.suspended.filter(|_| !self.gave_up && !self.two_node)
     }
 
@@ -61,12 +61,12 @@ impl ReplicaArbiter {
     }
 
     /// Reports that a resource is waiting for a verdict.
-    pub fn is_apart(&mut self, now: Mono, resource: &str) -> Vec<ArbiterAction> {
+    pub fn report_peer_lost(&mut self, now: Mono, resource: &str) -> Vec<ArbiterAction> {
         if self.apart.is_empty() {
             self.looked = now;
         }
         self.apart.insert(resource.to_owned());
-        self.rules.is_apart(resource)
+        self.rules.report_peer_lost(resource)
     }
 
     /// Demotes all resources because this node is stopping. Other nodes may continue without it.
@@ -84,7 +84,7 @@ impl ReplicaArbiter {
 
     /// When to call [`ReplicaArbiter::tick`].
     pub fn due(&self) -> Mono {
-        let waits = !self.apart.is_empty() || self.retreats().is_some();
+        let waits = !self.apart.is_empty() || self.demotion_pending_since().is_some();
         if waits { self.looked + RESEND_DELAY } else { Mono::NEVER }
     }
 
@@ -92,11 +92,11 @@ impl ReplicaArbiter {
     pub fn tick(&mut self, now: Mono, waits: impl Fn(&str) -> bool) -> Vec<ArbiterAction> {
         self.looked = now;
         self.apart.retain(|resource| waits(resource));
-        if self.retreats().is_some_and(|since| now.since(since) > NO_QUORUM_TIMEOUT) {
+        if self.demotion_pending_since().is_some_and(|since| now.since(since) > NO_QUORUM_TIMEOUT) {
             self.gave_up = true;
             return self.rules.withdraw("this node may not act: its side of the cluster has no quorum");
         }
-        self.apart.iter().flat_map(|resource| self.rules.is_apart(resource)).collect()
+        self.apart.iter().flat_map(|resource| self.rules.report_peer_lost(resource)).collect()
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
         };
         referee.hear(at(0), &GroupEvent::Active { life, epoch: Epoch(1) });
         assert_eq!(
-            referee.is_apart(at(1), "r0"),
+            referee.report_peer_lost(at(1), "r0"),
             [ArbiterAction::Tell("r0".into(), ClusterVerdict::Harmless)]
         );
         assert_eq!((referee.due(), referee.tick(at(2), |_| true).len()), (at(2), 1));

@@ -51,7 +51,7 @@ pub struct ResourceGuard {
 impl ResourceGuard {
     /// Whether the nodes may connect. They may not while a verdict is pending, because both could be primary with different data.
     pub fn may_connect(&self, states: &[(u16, ReplicaState)]) -> bool {
-        self.may_connect && !waits_for_word(states)
+        self.may_connect && !awaits_cluster_verdict(states)
     }
 
     /// Whether the cluster knows that no other node uses the data.
@@ -122,12 +122,12 @@ impl ResourceGuard {
     }
 
     /// Takes the held replies, so that the caller can deliver or fail them.
-    pub fn take_held(&mut self) -> VecDeque<HeldReply> {
+    pub fn take_held_replies(&mut self) -> VecDeque<HeldReply> {
         std::mem::take(&mut self.held)
     }
 
     /// Sets whether to promote a volume as soon as that is allowed.
-    pub fn set_returns(&mut self, volume: u16, wanted: bool) {
+    pub fn set_repromote(&mut self, volume: u16, wanted: bool) {
         if wanted {
             self.returns.insert(volume);
         } else {
@@ -171,7 +171,7 @@ fn goes_on(states: &[(u16, ReplicaState)]) -> bool {
 }
 
 /// Whether a resource is waiting for a verdict and all its volumes are UpToDate.
-pub fn waits_for_word(states: &[(u16, ReplicaState)]) -> bool {
+pub fn awaits_cluster_verdict(states: &[(u16, ReplicaState)]) -> bool {
     states.iter().any(|(_, state)| state.suspended_fencing)
         && states.iter().all(|(_, state)| state.disk == DiskState::UpToDate)
 }
@@ -271,7 +271,7 @@ mod tests {
         // Queued behind the earlier reply.
         assert!(guard.answer(Request::flush(), Ok(()), true).is_none());
         assert!(guard.answer(Request::flush(), Err(block::IoErrorKind::Medium.into()), false).is_some());
-        assert_eq!(guard.take_held().len(), 2);
+        assert_eq!(guard.take_held_replies().len(), 2);
         assert!(guard.answer(Request::flush(), Ok(()), true).is_some());
     }
 }

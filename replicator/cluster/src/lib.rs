@@ -13,7 +13,7 @@ mod guard;
 mod rules;
 
 pub use arbiter::ReplicaArbiter;
-pub use guard::{GuardStep, ResourceGuard, waits_for_word};
+pub use guard::{GuardStep, ResourceGuard, awaits_cluster_verdict};
 pub use rules::ArbiterAction;
 
 /// The cluster's verdict for a resource.

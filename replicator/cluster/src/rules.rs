@@ -84,7 +84,7 @@ impl ArbitrationRules {
     }
 
     /// Handles a resource that is waiting for a verdict. If its peer is still a member, only the replication link has failed.
-    pub fn is_apart(&self, resource: &str) -> Vec<ArbiterAction> {
+    pub fn report_peer_lost(&self, resource: &str) -> Vec<ArbiterAction> {
         match self.resources.get(resource) {
             Some(known) if self.acts && self.members.contains(&known.peer) => {
                 vec![ArbiterAction::Say(message(MSG_PEER_LOST, resource))]
@@ -227,11 +227,11 @@ mod tests {
     fn resource_waits_until_the_failed_peer_is_fenced() {
         let [mut alice, _] = together();
         assert_eq!(alice.hear(&members(&[ALICE], &[], &[BOB], &[BOB])), [tell(ClusterVerdict::Apart)]);
-        assert_eq!(alice.is_apart("r0"), [tell(ClusterVerdict::Apart)]);
+        assert_eq!(alice.report_peer_lost("r0"), [tell(ClusterVerdict::Apart)]);
         assert_eq!(alice.hear(&GroupEvent::Harmless(life(BOB))), [tell(ClusterVerdict::Harmless)]);
         assert_eq!(alice.hear(&members(&[ALICE, BOB], &[BOB], &[], &[])), [tell(ClusterVerdict::Together)]);
         assert_eq!(alice.hear(&GroupEvent::Suspended), []);
-        assert_eq!(alice.is_apart("r0"), [], "who may not act says nothing");
+        assert_eq!(alice.report_peer_lost("r0"), [], "who may not act says nothing");
     }
 
     #[test]
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn exactly_one_member_continues_after_replication_link_fails() {
         let mut both = together();
-        let said = both.each_ref().map(|referee| referee.is_apart("r0"));
+        let said = both.each_ref().map(|referee| referee.report_peer_lost("r0"));
         let (mut queue, mut told) = (Vec::new(), [Vec::new(), Vec::new()]);
         // Both nodes report the failure, Bob first.
         for (from, acts) in [(BOB, said[1].clone()), (ALICE, said[0].clone())] {

@@ -31,7 +31,7 @@ impl LocalHost<'_> {
     pub fn is(&self, host: &HostSection) -> bool {
         match host.identity {
             HostIdentity::Address => (self.has_address)(&host.address.ip),
-            _ => host.is_called(self.name),
+            _ => host.matches_name(self.name),
         }
     }
 
@@ -60,7 +60,7 @@ impl LocalHost<'_> {
             ([one], _) => Ok(one),
             (_, None) => Err(PeerLookupError::Several(name())),
             (several, Some(wanted)) => {
-                let found = several.iter().find(|host| host.is_called(wanted)).copied();
+                let found = several.iter().find(|host| host.matches_name(wanted)).copied();
                 found.ok_or_else(|| PeerLookupError::Unknown(name(), wanted.to_owned()))
             }
         }

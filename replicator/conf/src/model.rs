@@ -107,7 +107,7 @@ impl OptionSections {
     }
 
     /// The options of a section, mutably.
-    pub(crate) fn of_mut(&mut self, section: OptionSection) -> &mut Settings {
+    pub(crate) fn section_options_mut(&mut self, section: OptionSection) -> &mut Settings {
         match section {
             OptionSection::Options => &mut self.options,
             OptionSection::Net => &mut self.net,

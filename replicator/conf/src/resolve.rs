@@ -40,7 +40,7 @@ impl Configuration {
         for setting in &mut settings {
             if let Some(name) = setting.value.strip_prefix("discard-node-") {
                 setting.value =
-                    if me.is_called(name) { "discard-local" } else { "discard-remote" }.to_owned();
+                    if me.matches_name(name) { "discard-local" } else { "discard-remote" }.to_owned();
             }
         }
         settings
@@ -134,7 +134,7 @@ fn apply<E>(settings: &[Setting], mut set: impl FnMut(&str, &str) -> Result<(), 
 
 impl HostSection {
     /// Whether one of its names is `name`.
-    pub fn is_called(&self, name: &str) -> bool {
+    pub fn matches_name(&self, name: &str) -> bool {
         match &self.identity {
             HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
                 names.iter().any(|own| own == name)

@@ -63,7 +63,7 @@ pub(crate) fn settle(
 }
 
 fn known(resource: &ResourceSection, node: &str) -> Option<LowerResource> {
-    let mine = resource.hosts.iter().find(|host| host.is_called(node));
+    let mine = resource.hosts.iter().find(|host| host.matches_name(node));
     let host: &HostSection = mine.or(resource.hosts.first())?;
     let names = resource.hosts.iter().flat_map(|host| match &host.identity {
         HostIdentity::Names(names) => names.clone(),

@@ -125,7 +125,7 @@ fn startup(configuration: &Configuration, resource: &ResourceSection, findings: 
         }
         return;
     }
-    for name in own.iter().filter(|name| !resource.hosts.iter().any(|host| host.is_called(name))) {
+    for name in own.iter().filter(|name| !resource.hosts.iter().any(|host| host.matches_name(name))) {
         let hint = findings.hint(name, names_of(resource).into_iter());
         findings.problem(
             &resource.place,
@@ -170,7 +170,7 @@ fn net(configuration: &Configuration, resource: &ResourceSection, findings: &mut
     }
     if let Some(after) = last("after-sb-0pri")
         && let Some(name) = after.value.strip_prefix("discard-node-")
-        && !resource.hosts.iter().any(|host| host.is_called(name))
+        && !resource.hosts.iter().any(|host| host.matches_name(name))
     {
         let hint = findings.hint(name, names_of(resource).into_iter());
         findings.problem(

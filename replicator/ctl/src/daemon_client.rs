@@ -47,7 +47,7 @@ impl From<CallError> for RequestFailure {
 }
 
 /// Whether the request succeeds if its object does not exist.
-fn may_be_missing(request: &ReplicatorRequest) -> bool {
+fn ignores_missing_object(request: &ReplicatorRequest) -> bool {
     matches!(
         request,
         ReplicatorRequest::Down { .. }
@@ -64,7 +64,7 @@ pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), Requ
     t.print(&answer.said);
     match answer.code {
         0 => Ok(()),
-        _ if answer.absent && may_be_missing(request) => Ok(()),
+        _ if answer.absent && ignores_missing_object(request) => Ok(()),
         code => Err(RequestFailure {
             stop: ExitError::new(code.into(), answer.complaint.trim_end()),
             by_node: true,
@@ -80,7 +80,7 @@ fn about<T: DeserializeOwned>(
     limit: Duration,
 ) -> Result<T, CallError> {
     // Users with read-only access may make these queries too.
-    control::ControlClient::connect_to_view(&t.root)?.call(op, body, limit)
+    control::ControlClient::connect_read_only(&t.root)?.call(op, body, limit)
 }
 
 /// All resources.
@@ -94,7 +94,7 @@ pub fn news(t: &Terminal<'_>) -> Result<api::EventBatch, CallError> {
 }
 
 /// Returns the events from `next` on. Waits for one for at most `limit`, and never longer than [`api::EVENTS_POLL_TIMEOUT`].
-pub fn news_since(
+pub fn poll_events_since(
     t: &Terminal<'_>,
     next: u64,
     limit: Option<Duration>,
@@ -117,12 +117,12 @@ pub fn find(
 }
 
 /// Records the size of a device's disk, so that its metadata can be found after the disk grows.
-pub fn note_size(minor: u32, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+pub fn record_device_size(minor: u32, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     let all = view(t)?;
     match &find(&all, minor)?.1.disk {
         // The remote server may not accept a second client, and the daemon records the size anyway.
         Some(disk) if remote::is_name(disk) => Ok(()),
-        Some(disk) => Ok(crate::drbdmeta::remember_size(minor, disk, t)?),
+        Some(disk) => Ok(crate::drbdmeta::save_last_known_size(minor, disk, t)?),
         None => Ok(()),
     }
 }

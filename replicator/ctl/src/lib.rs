@@ -18,7 +18,7 @@ pub mod handler {
 }
 
 pub use agent::in_process;
-pub use drbdadm::{main_file, own_hosts, peer_address, read_files};
+pub use drbdadm::{local_host_sections, main_file, peer_address, read_files};
 pub use drbdmeta::{contents, superblock_at};
 pub use replica::explain_resource;
 
@@ -38,15 +38,15 @@ pub fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<St
 ///
 /// # Errors
 /// The file is unreadable or invalid.
-pub fn own_disks(root: &Root) -> Result<Vec<String>, String> {
-    drbdadm::own_disks(root)
+pub fn local_backing_disks(root: &Root) -> Result<Vec<String>, String> {
+    drbdadm::local_backing_disks(root)
 }
 
 /// Records the size of a device's disk, so that `drbdmeta ... check-resize` can find the metadata after the disk grows.
 ///
 /// # Errors
 /// The record cannot be written.
-pub fn remember_size(root: &Root, minor: u32, disk: &str, bytes: u64) -> std::io::Result<()> {
+pub fn save_last_known_size(root: &Root, minor: u32, disk: &str, bytes: u64) -> std::io::Result<()> {
     drbdmeta::Minor::from(minor).keep(root, disk, bytes)
 }
 

@@ -67,7 +67,7 @@ impl PeerWaitOptions {
             if left == Some(Duration::ZERO) {
                 return Err(ExitError::said(EXIT_TIMEOUT).into());
             }
-            daemon_client::news_since(t, next, left)?;
+            daemon_client::poll_events_since(t, next, left)?;
         }
     }
 }

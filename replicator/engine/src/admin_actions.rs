@@ -72,11 +72,11 @@ impl ReplicationEngine {
     }
 
     /// Promotes a device again, once it is known that the peer did not take over.
-    pub fn return_as_primary(&mut self, minor: u32, peer: PeerConsultation) -> Result<(), RequestRefusal> {
-        self.look_at_the_clock();
+    pub fn schedule_repromotion(&mut self, minor: u32, peer: PeerConsultation) -> Result<(), RequestRefusal> {
+        self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
         if self.resources.get(key as usize).is_some_and(EngineResource::is_guarded) {
-            self.return_later(key, number, true);
+            self.set_deferred_promotion(key, number, true);
             return Ok(());
         }
         if let Some(volume) = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number)) {
@@ -96,7 +96,7 @@ impl ReplicationEngine {
 
     /// Handles the result of a promotion or another action. If the only obstacle is the peer's unknown state, runs `fence-peer`
     /// and then retries.
-    pub fn answer_or_fence(
+    pub fn complete_or_fence_peer(
         &mut self,
         key: u32,
         (number, minor): (u16, u32),
@@ -116,10 +116,10 @@ impl ReplicationEngine {
         let (may_fence, forces) = (std::mem::take(&mut volume.may_fence), volume.forces && !guarded);
         if answer.is_err() && !self.is_awaited(key, AwaitedResult::Wish(number)) {
             // A detach was refused, because the data needs this disk.
-            return self.answer_wish(key, AwaitedResult::Detached(number), minor, answer);
+            return self.complete_admin_action(key, AwaitedResult::Detached(number), minor, answer);
         }
         if !unknown || !may_fence {
-            return self.answer_wish(key, AwaitedResult::Wish(number), minor, answer);
+            return self.complete_admin_action(key, AwaitedResult::Wish(number), minor, answer);
         }
         self.outdate_peer(key, minor, move |engine, is_harmless| {
             if is_harmless {
@@ -127,7 +127,7 @@ impl ReplicationEngine {
             }
             if forces {
                 tracing::warn!("block drbd{minor}: Forced into split brain situation!");
-                engine.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
+                engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 return engine.machine(key, |m, cx| m.promote(cx, number, true));
             }
             let state = engine.resources.get(key as usize).and_then(|r| r.machine.state(number));
@@ -135,12 +135,12 @@ impl ReplicationEngine {
                 // The refusal follows once the metadata records that the disk is outdated.
                 return engine.machine(key, |m, cx| m.promote(cx, number, false));
             }
-            engine.answer_wish(key, AwaitedResult::Wish(number), minor, answer);
+            engine.complete_admin_action(key, AwaitedResult::Wish(number), minor, answer);
         });
     }
 
     /// Passes the state machine's result to the waiting callers.
-    pub fn answer_wish(
+    pub fn complete_admin_action(
         &mut self,
         key: u32,
         what: AwaitedResult,
@@ -178,7 +178,7 @@ impl ReplicationEngine {
 
     pub fn device(&mut self, minor: u32, action: &DeviceAction) -> Result<RequestOutcome, RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
-        if matches!(action, DeviceAction::Primary { .. }) && !self.hears_peer(key) {
+        if matches!(action, DeviceAction::Primary { .. }) && !self.has_peer_responded(key) {
             return Ok(RequestOutcome::Again);
         }
         let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
@@ -194,11 +194,13 @@ impl ReplicationEngine {
                 return Ok(RequestOutcome::Later(told));
             }
             DeviceAction::Primary { .. } if state.role == Role::Primary => return nothing,
-            DeviceAction::Primary { .. } if state.peer == Role::Primary && resource.is_loan_over() => {
+            DeviceAction::Primary { .. }
+                if state.peer == Role::Primary && resource.is_grant_in_grace_period() =>
+            {
                 return Err(state_refused(minor, StateChangeReply::TWO_PRIMARIES));
             }
             DeviceAction::Secondary if state.role == Role::Secondary => {
-                self.return_later(key, number, false);
+                self.set_deferred_promotion(key, number, false);
                 return nothing;
             }
             DeviceAction::Primary { force: false } if self.is_early(key, number) => {
@@ -245,7 +247,7 @@ impl ReplicationEngine {
             (volume.may_fence, volume.forces) = (promotes, force);
         }
         if matches!(action, DeviceAction::Secondary) {
-            self.return_later(key, number, false);
+            self.set_deferred_promotion(key, number, false);
         }
         if force {
             self.force(key);

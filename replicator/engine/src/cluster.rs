@@ -66,7 +66,7 @@ pub enum EncryptionMode {
 
 impl EncryptionMode {
     /// Whether the peer is a node of this node's cluster.
-    pub fn is_of_cluster(&self) -> bool {
+    pub fn is_cluster_peer(&self) -> bool {
         !matches!(self, EncryptionMode::Plain)
     }
 }
@@ -177,12 +177,12 @@ impl EngineResource {
     }
 
     /// A guarded device's I/O gate is open only while this node is primary.
-    fn may_open(&self, volume: u16) -> bool {
+    fn may_open_gate(&self, volume: u16) -> bool {
         !self.is_guarded() || self.machine.state(volume).is_some_and(|state| state.role == Role::Primary)
     }
 
-    fn has_door_to_open(&self) -> bool {
-        self.volumes.values().any(|volume| !volume.door.is_open() && self.may_open(volume.number))
+    fn has_gate_to_open(&self) -> bool {
+        self.volumes.values().any(|volume| !volume.door.is_open() && self.may_open_gate(volume.number))
     }
 
     pub fn is_primary(&self) -> bool {
@@ -212,19 +212,19 @@ impl ReplicationEngine {
             // The state from this node's last run may be stale.
             self.machine(key, replicator_peer::ReplicatedResource::give_up);
         }
-        self.set_doors(key);
+        self.update_io_gates(key);
     }
 
     /// Opens or closes a resource's I/O gates, and notifies their users.
-    pub fn set_doors(&mut self, key: u32) {
+    pub fn update_io_gates(&mut self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let guarded = resource.is_guarded();
         for volume in resource.volumes.values() {
-            let open = resource.may_open(volume.number);
+            let open = resource.may_open_gate(volume.number);
             // Without a connection, the device keeps its identity for initiators.
             let common = resource.common(volume.number).or_else(|| volume.door.common());
             volume.shortcut.set_guarded(guarded);
-            let is_new = volume.door.set_kind(common, guarded);
+            let is_new = volume.door.set_cluster_identity(common, guarded);
             let is_moved = volume.door.set_open(open);
             let device = volume.device.name().to_owned();
             match (is_moved, open) {
@@ -234,7 +234,7 @@ impl ReplicationEngine {
                 (false, _) => {}
             }
         }
-        if resource.has_door_to_open() {
+        if resource.has_gate_to_open() {
             self.due = self.due.min(self.now + CLUSTER_POLL_INTERVAL);
         }
     }
@@ -251,7 +251,7 @@ impl ReplicationEngine {
     }
 
     /// Completes an application request, or holds it until its result may be reported.
-    pub fn answer_user(&mut self, key: u32, request: Request, result: Result<(), IoError>) {
+    pub fn complete_user_request(&mut self, key: u32, request: Request, result: Result<(), IoError>) {
         let answer = match self.resources.get_mut(key as usize).filter(|r| r.is_guarded()) {
             Some(resource) => resource.guard.answer(request, result, self.cluster.may_act()),
             None => Some((request, result)),
@@ -263,9 +263,9 @@ impl ReplicationEngine {
     }
 
     /// Fails all held replies.
-    pub fn refuse_held(&mut self, key: u32, why: IoErrorKind) {
+    pub fn fail_held_replies(&mut self, key: u32, why: IoErrorKind) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        for (request, _) in resource.guard.take_held() {
+        for (request, _) in resource.guard.take_held_replies() {
             self.ring.completions().push(request, Err(why.into()));
         }
     }
@@ -279,16 +279,16 @@ impl ReplicationEngine {
         while let Some(resource) = self.resources.get_mut(key as usize) {
             let states = resource.states();
             match resource.guard.step(&states) {
-                Some(GuardStep::Separate(why)) => self.separate(key, &why),
+                Some(GuardStep::Separate(why)) => self.disconnect_until_allowed(key, &why),
                 Some(GuardStep::GoOn) => {
                     tracing::warn!("drbd {}: goes on without the peer, as the cluster says", resource.name);
-                    self.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
+                    self.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
                 Some(GuardStep::GiveUp(why)) => {
                     if states.iter().any(|(_, state)| state.role == Role::Primary) {
                         tracing::warn!("drbd {}: given up for now: {why}", resource.name);
                     }
-                    self.refuse_held(key, IoErrorKind::Fenced);
+                    self.fail_held_replies(key, IoErrorKind::Fenced);
                     self.machine(key, replicator_peer::ReplicatedResource::give_up);
                     self.settle(key);
                 }
@@ -298,10 +298,10 @@ impl ReplicationEngine {
     }
 
     /// Closes the connection or aborts the attempt. The next attempt waits for the cluster's permission.
-    fn separate(&mut self, key: u32, why: &str) {
+    fn disconnect_until_allowed(&mut self, key: u32, why: &str) {
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
-        self.end_introductions(key);
-        self.end_line(key, why, false);
+        self.close_auth_handshakes(key);
+        self.close_peer_link(key, why, false);
         let now = self.now;
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         if let Some(connection) = connection.filter(|c| c.listener.is_some()) {
@@ -314,15 +314,15 @@ impl ReplicationEngine {
     /// Lets an administrator force this node's data into use, if the cluster knows that the peer's copy is not in use.
     pub fn force(&mut self, key: u32) {
         if self.resources.get(key as usize).is_some_and(|r| r.is_guarded() && r.guard.is_harmless()) {
-            self.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
+            self.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
         }
     }
 
     /// Sets whether to promote a device as soon as that is allowed.
-    pub fn return_later(&mut self, key: u32, volume: u16, wanted: bool) {
+    pub fn set_deferred_promotion(&mut self, key: u32, volume: u16, wanted: bool) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let wanted = wanted && resource.is_guarded();
-        resource.guard.set_returns(volume, wanted);
+        resource.guard.set_repromote(volume, wanted);
         self.due = self.now;
     }
 
@@ -360,7 +360,7 @@ impl ReplicationEngine {
         if !reconnects {
             return ServiceFencing::On;
         }
-        self.separate(key, "reconnecting to enable the fencing of a cluster service");
+        self.disconnect_until_allowed(key, "reconnecting to enable the fencing of a cluster service");
         self.guard(key);
         ServiceFencing::Reconnecting
     }
@@ -376,7 +376,7 @@ impl ReplicationEngine {
             let writes_alone =
                 resource.guard.is_service && resource.is_primary() && !resource.machine.is_connected();
             let connection = resource.states().first().map(|(_, state)| state.connection);
-            self.look_at_the_clock();
+            self.refresh_now();
             self.guard(key);
             if let Some(connection) = connection.filter(|_| writes_alone) {
                 // Applies the new policy as if the link had just failed, so that the peer learns that it has missed writes.
@@ -388,21 +388,21 @@ impl ReplicationEngine {
     }
 
     /// Releases held replies, opens gates and promotes volumes as far as allowed. Returns the next deadline.
-    pub fn tend_guard(&mut self, key: u32) -> Mono {
+    pub fn poll_guard(&mut self, key: u32) -> Mono {
         let (now, may_act) = (self.now, self.cluster.may_act());
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let mut ready = Vec::new();
         if may_act {
-            for (request, result) in resource.guard.take_held() {
+            for (request, result) in resource.guard.take_held_replies() {
                 self.ring.completions().push(request, result);
             }
             let states = resource.states();
             ready = resource.guard.returning(&states);
         }
-        let opens = resource.has_door_to_open();
+        let opens = resource.has_gate_to_open();
         let waits = resource.guard.waits() || opens;
         if opens {
-            self.set_doors(key);
+            self.update_io_gates(key);
         }
         for number in ready {
             self.machine(key, |m, cx| m.promote(cx, number, false));
@@ -411,8 +411,8 @@ impl ReplicationEngine {
     }
 
     /// Whether a resource is waiting for a verdict and all its volumes are UpToDate.
-    pub fn waits_for_word(&self, name: &str) -> bool {
+    pub fn awaits_cluster_verdict(&self, name: &str) -> bool {
         let found = self.find(name).ok().and_then(|key| self.resources.get(key as usize));
-        found.is_some_and(|r| r.is_guarded() && replicator_cluster::waits_for_word(&r.states()))
+        found.is_some_and(|r| r.is_guarded() && replicator_cluster::awaits_cluster_verdict(&r.states()))
     }
 }

@@ -127,7 +127,7 @@ pub struct ConfigJournal {
 
 impl ConfigJournal {
     /// What `current` has changed since the last [`ConfigJournal::save`]. Does no I/O.
-    pub fn change_to(&self, current: &PersistedConfig) -> ConfigDelta {
+    pub fn changes_since_save(&self, current: &PersistedConfig) -> ConfigDelta {
         ConfigDelta::between(&self.saved, current)
     }
 
@@ -144,7 +144,7 @@ impl ConfigJournal {
             .collect()
     }
 
-    /// Saves the result of the last [`ConfigJournal::change_to`].
+    /// Saves the result of the last [`ConfigJournal::changes_since_save`].
     ///
     /// # Errors
     /// A file cannot be written. The next call then writes everything.
@@ -221,7 +221,7 @@ mod tests {
         for (step, request) in up.chain(later).enumerate() {
             kept.note(&request);
             kept.disk_bytes.insert(step as u32 / 3, step as u64);
-            journal.save(&root, &mut journal.change_to(&kept)).unwrap();
+            journal.save(&root, &mut journal.changes_since_save(&kept)).unwrap();
             rewrites += usize::from(step >= 120 && journal.journal_bytes == 0);
             if step % 20 == 0 || step >= 240 {
                 assert_eq!(PersistedConfig::load(&root).unwrap().as_ref(), Some(&kept), "step {step}");

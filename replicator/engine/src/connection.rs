@@ -207,7 +207,7 @@ impl PeerConnection {
             Protocol::C => options::Protocol::C,
         };
         net.allow_two_primaries = settings.two_primaries;
-        self.lend_as_peer(now, settings);
+        self.apply_peer_grant(now, settings);
     }
 
     pub fn settings(&self) -> Result<ProtocolSettings, RequestRefusal> {
@@ -304,11 +304,11 @@ impl ReplicationEngine {
             return;
         }
         connection.stage = ConnectionStage::Asking;
-        self.ask_for_manner(key);
+        self.request_encryption_mode(key);
     }
 
     /// Starts the handshake, now that it is known whether to encrypt.
-    pub fn begin_greeting(&mut self, key: u32) {
+    pub fn begin_peer_handshake(&mut self, key: u32) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
@@ -339,17 +339,17 @@ impl ReplicationEngine {
             call(handshake, now, &mut SystemEntropy);
         }
         while let Some(action) = self.handshake(key).and_then(Handshake::poll_action) {
-            self.greeting_wants(key, action);
+            self.run_handshake_action(key, action);
         }
-        self.arm_greeting(key);
-        self.unseal_greetings(key);
+        self.arm_handshake_recv(key);
+        self.deliver_buffered_plaintext(key);
         if let Some(handshake) = self.handshake(key) {
             let due = handshake.next_deadline();
             self.due = self.due.min(due);
         }
     }
 
-    pub fn is_greeting(&mut self, key: u32) -> bool {
+    pub fn is_handshake_active(&mut self, key: u32) -> bool {
         self.handshake(key).is_some()
     }
 
@@ -358,11 +358,11 @@ impl ReplicationEngine {
         if let ConnectionStage::Greeting(handshake) = &mut connection.stage { Some(handshake) } else { None }
     }
 
-    pub fn greeting_room(&mut self, key: u32, conn: SocketId) -> usize {
+    pub fn handshake_recv_capacity(&mut self, key: u32, conn: SocketId) -> usize {
         self.handshake(key).map_or(0, |handshake| handshake.room(conn))
     }
 
-    fn greeting_wants(&mut self, key: u32, action: HandshakeAction) {
+    fn run_handshake_action(&mut self, key: u32, action: HandshakeAction) {
         match action {
             HandshakeAction::Connect => {
                 let Some(connection) = self.resources.get(key as usize).and_then(|r| r.connection.as_ref())
@@ -379,23 +379,25 @@ impl ReplicationEngine {
             }
             HandshakeAction::Send(conn, bytes) => {
                 if let Some(socket) = self.socket(conn) {
-                    socket.writer.put_bytes(&bytes);
+                    socket.writer.queue_raw_bytes(&bytes);
                 }
                 self.transmit(conn);
                 self.arm(conn);
             }
             HandshakeAction::Close(conn) => self.finish(conn),
-            HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => self.line_up(key, &connected),
+            HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => {
+                self.handle_link_up(key, &connected)
+            }
             HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
-                self.no_line(key, reason, next);
+                self.handle_attempt_failed(key, reason, next);
             }
         }
     }
 
-    pub fn no_line(&mut self, key: u32, why: impl Into<Complaint>, next: AfterFailure) {
+    pub fn handle_attempt_failed(&mut self, key: u32, why: impl Into<Complaint>, next: AfterFailure) {
         let now = self.now;
         self.complain(key, why);
-        self.end_introductions(key);
+        self.close_auth_handshakes(key);
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         connection.stage = match next {
@@ -405,10 +407,10 @@ impl ReplicationEngine {
         self.due = now;
     }
 
-    fn line_up(&mut self, key: u32, connected: &NegotiatedSockets) {
+    fn handle_link_up(&mut self, key: u32, connected: &NegotiatedSockets) {
         let now = self.now;
         let NegotiatedSockets { data, meta, agreed, sends, receives, resolves_conflicts, peer } = connected;
-        self.end_introductions(key);
+        self.close_auth_handshakes(key);
         let seal = self.socket(*data).and_then(|socket| socket.seal.as_ref());
         let (cipher, node) = (seal.map(|seal| seal.cipher), seal.map(|seal| seal.peer.life.node));
         let sealed =
@@ -475,7 +477,7 @@ impl ReplicationEngine {
             self.say(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
         }
         if is_forgotten {
-            self.end_loan(key, "the peer does not have it any more");
+            self.end_dual_primary_grant(key, "the peer does not have it any more");
         }
         self.machine(key, |machine, cx| machine.connected(cx, agreement));
         // Later packets from the peer may already be buffered.
@@ -486,12 +488,12 @@ impl ReplicationEngine {
     }
 
     /// Handles a lost connection or a protocol error.
-    pub fn line_lost(&mut self, key: u32, why: impl Into<Complaint>) {
-        self.end_line(key, why, false);
+    pub fn handle_link_lost(&mut self, key: u32, why: impl Into<Complaint>) {
+        self.close_peer_link(key, why, false);
     }
 
     /// Closes both sockets. If `stays` is set, no new attempt is made until a command requests one.
-    pub fn end_line(&mut self, key: u32, why: impl Into<Complaint>, stays: bool) {
+    pub fn close_peer_link(&mut self, key: u32, why: impl Into<Complaint>, stays: bool) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
@@ -542,7 +544,7 @@ impl ReplicationEngine {
             DisconnectReason::Tentative if !self.is_tentative(key) => return,
             DisconnectReason::Tentative => ("it was a dry run".into(), true),
         };
-        self.end_line(key, complaint, stays);
+        self.close_peer_link(key, complaint, stays);
     }
 
     /// Applies a change that the peer's administrator made for both nodes.
@@ -553,7 +555,7 @@ impl ReplicationEngine {
             change(connection);
             resource.configure();
         }
-        self.agree_anew(key);
+        self.update_negotiated_params(key);
     }
 
     /// Processes the packets received on a socket.
@@ -567,8 +569,8 @@ impl ReplicationEngine {
                 Ok(Some((_, Packet::Data(DataPacket::ProtocolUpdate(settings), _)))) => {
                     let now = self.now;
                     self.follow(key, |connection| connection.follow(now, &settings));
-                    self.set_doors(key);
-                    self.keep_loan(key);
+                    self.update_io_gates(key);
+                    self.persist_dual_primary_grant(key);
                     self.due = now;
                 }
                 Ok(Some((_, Packet::Data(DataPacket::SyncParam(param), _)))) => {
@@ -584,7 +586,7 @@ impl ReplicationEngine {
                 Ok(Some((volume, Packet::Meta(packet)))) => self.answered(key, volume, &packet),
                 Err(why) => {
                     tracing::error!("drbd: {why}");
-                    return self.line_lost(key, why.to_string());
+                    return self.handle_link_lost(key, why.to_string());
                 }
             }
         }
@@ -592,7 +594,7 @@ impl ReplicationEngine {
 
     fn answered(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
         let now = self.now;
-        if let Some(line) = self.line_mut(key) {
+        if let Some(line) = self.established_link_mut(key) {
             line.heard = now;
             line.pinged = None;
         }
@@ -602,37 +604,37 @@ impl ReplicationEngine {
         }
     }
 
-    fn line_mut(&mut self, key: u32) -> Option<&mut EstablishedLink> {
+    fn established_link_mut(&mut self, key: u32) -> Option<&mut EstablishedLink> {
         let connection = self.resources.get_mut(key as usize)?.connection.as_mut()?;
         if let ConnectionStage::Talking(line) = &mut connection.stage { Some(line) } else { None }
     }
 
     /// Sends a packet on the data socket.
     pub fn say(&mut self, key: u32, volume: u16, packet: &DataPacket, payload: block::Bufs) {
-        let Some(line) = self.line_mut(key) else { return };
+        let Some(line) = self.established_link_mut(key) else { return };
         let (conn, dialect) = (line.data, line.sends);
         let Some(socket) = self.socket(conn) else { return };
         if let Err(why) = socket.writer.put(&dialect, volume, packet, payload) {
-            return self.line_lost(key, why.to_string());
+            return self.handle_link_lost(key, why.to_string());
         }
         self.unsent.push(conn);
     }
 
     /// Sends a packet on the meta socket.
     pub fn reply(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
-        let Some(line) = self.line_mut(key) else { return };
+        let Some(line) = self.established_link_mut(key) else { return };
         let (conn, dialect) = (line.meta, line.sends);
         let Some(socket) = self.socket(conn) else { return };
-        if let Err(why) = socket.writer.put_answer(&dialect, volume, packet) {
-            return self.line_lost(key, why.to_string());
+        if let Err(why) = socket.writer.queue_meta_packet(&dialect, volume, packet) {
+            return self.handle_link_lost(key, why.to_string());
         }
         self.unsent.push(conn);
     }
 
     /// Whether the peer has responded since this check started. A host that lost power looks connected until a timeout expires.
-    pub fn hears_peer(&mut self, key: u32) -> bool {
+    pub fn has_peer_responded(&mut self, key: u32) -> bool {
         let now = self.now;
-        let Some(line) = self.line_mut(key) else { return true };
+        let Some(line) = self.established_link_mut(key) else { return true };
         if let Some(asked) = line.asked.filter(|asked| now < *asked + LIVENESS_CHECK_TIMEOUT) {
             let is_heard = line.heard > asked;
             line.asked = line.asked.filter(|_| !is_heard);
@@ -646,7 +648,7 @@ impl ReplicationEngine {
     /// Pings the peer, unless a ping is outstanding.
     pub fn ping(&mut self, key: u32) {
         let now = self.now;
-        if let Some(line) = self.line_mut(key).filter(|line| line.pinged.is_none()) {
+        if let Some(line) = self.established_link_mut(key).filter(|line| line.pinged.is_none()) {
             line.pinged = Some(now);
             self.reply(key, 0, &MetaPacket::Ping);
             self.due = now;
@@ -672,14 +674,14 @@ impl ReplicationEngine {
             ConnectionStage::Greeting(handshake) => {
                 let at = handshake.next_deadline();
                 if at > now {
-                    return at.min(self.tend_introductions(key));
+                    return at.min(self.expire_auth_handshakes(key));
                 }
                 self.greeting(key, |handshake, now, entropy| handshake.handle_deadline(now, entropy));
                 now + Duration::from_millis(1)
             }
             ConnectionStage::Talking(line) => match line.pinged {
                 Some(since) if now >= since + ping_timeout => {
-                    self.line_lost(key, Complaint::inconclusive("PingAck did not arrive in time."));
+                    self.handle_link_lost(key, Complaint::inconclusive("PingAck did not arrive in time."));
                     now + Duration::from_millis(1)
                 }
                 Some(since) => since + ping_timeout,

@@ -123,7 +123,7 @@ impl ReplicationEngine {
         let (key, number) = self.find_minor(minor)?;
         let state = self.resources.get(key as usize).and_then(|r| r.machine.state(number));
         if state.is_some_and(|state| state.disk > DiskState::Failed) {
-            return Err(RequestRefusal::attached_already().at(minor));
+            return Err(RequestRefusal::already_attached_error().at(minor));
         }
         let is_detaching = self.volume(key, number).is_some_and(|volume| volume.disk.is_some());
         let is_busy =
@@ -175,7 +175,7 @@ impl ReplicationEngine {
                 self.machine(key, |m, cx| m.rewrite_superblock(cx, number));
             }
         } else if state.disk == DiskState::Diskless || state.disk == DiskState::Failed && peer_has_data {
-            self.let_go_of_disk(minor);
+            self.abandon_hung_disk(minor);
         } else if peer_has_data {
             if progress.timed_out_in.replace(round).is_none() {
                 tracing::error!(
@@ -189,7 +189,7 @@ impl ReplicationEngine {
     }
 
     /// Gives each disk that was written to a new revision.
-    pub fn revise_all(&mut self) {
+    pub fn bump_disk_revisions(&mut self) {
         let mut written = Vec::new();
         for (key, resource) in &self.resources {
             for volume in resource.volumes.values() {

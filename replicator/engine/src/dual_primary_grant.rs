@@ -106,7 +106,7 @@ impl PeerConnection {
     }
 
     /// Updates the allowance after the peer's administrator changed the options.
-    pub fn lend_as_peer(&mut self, now: Mono, settings: &ProtocolSettings) {
+    pub fn apply_peer_grant(&mut self, now: Mono, settings: &ProtocolSettings) {
         let knows = self.line().is_some_and(|line| line.lends);
         let is_lent = settings.flags.has(ConnectFlags::LENT);
         if !settings.two_primaries || knows && !is_lent {
@@ -130,7 +130,7 @@ impl EngineResource {
 
     /// Whether the allowance is in its grace period: a second promotion is refused, but a restarting node may still return as
     /// primary.
-    pub fn is_loan_over(&self) -> bool {
+    pub fn is_grant_in_grace_period(&self) -> bool {
         let loan = self.connection.as_ref().and_then(|connection| connection.loan.as_ref());
         loan.is_some_and(|loan| loan.over.is_some())
     }
@@ -138,7 +138,7 @@ impl EngineResource {
 
 impl ReplicationEngine {
     /// Ends the allowance if it is due, and returns the next deadline.
-    pub fn tend_loan(&mut self, key: u32) -> Mono {
+    pub fn poll_dual_primary_grant(&mut self, key: u32) -> Mono {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let roles = resource.roles();
@@ -149,18 +149,18 @@ impl ReplicationEngine {
         let why = loan.look(now, roles);
         let (due, is_changed) = (loan.due(), *loan != before);
         if let Some(why) = why {
-            self.end_loan(key, why);
+            self.end_dual_primary_grant(key, why);
             return Mono::NEVER;
         }
         if is_changed {
-            self.keep_loan(key);
+            self.persist_dual_primary_grant(key);
         }
         // An overdue allowance that cannot end yet is rechecked on each state change.
         if due > now { due } else { Mono::NEVER }
     }
 
     /// Ends the allowance, so that at most one node may be primary.
-    pub fn end_loan(&mut self, key: u32, why: &str) {
+    pub fn end_dual_primary_grant(&mut self, key: u32, why: &str) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         (connection.loan, connection.options.allow_two_primaries) = (None, false);
@@ -171,16 +171,16 @@ impl ReplicationEngine {
             "drbd {}: two primaries, which were allowed by net-options, are refused again: {why}",
             resource.name
         );
-        self.agree_anew(key);
-        self.set_doors(key);
+        self.update_negotiated_params(key);
+        self.update_io_gates(key);
         if let Some(settings) = settings {
             self.say(key, 0, &DataPacket::ProtocolUpdate(Box::new(settings)), block::Bufs::new());
         }
-        self.keep_loan(key);
+        self.persist_dual_primary_grant(key);
     }
 
     /// Persists the allowance for the next process.
-    pub fn keep_loan(&self, key: u32) {
+    pub fn persist_dual_primary_grant(&self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
         let loan = resource.connection.as_ref().and_then(|connection| connection.loan.clone());
         let all = &mut self.kept().loans;

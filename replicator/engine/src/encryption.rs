@@ -59,7 +59,7 @@ pub(crate) struct SocketCipher {
 
 impl ReplicationEngine {
     /// Asks the cluster who the peer is. This runs on another thread, because it may read files and resolve names.
-    pub fn ask_for_manner(&mut self, key: u32) {
+    pub fn request_encryption_mode(&mut self, key: u32) {
         let now = self.now;
         self.serial = self.serial.wrapping_add(1);
         let (number, cluster, me) = (self.serial, Arc::clone(&self.cluster), self.me.clone());
@@ -72,8 +72,8 @@ impl ReplicationEngine {
             let is_service = cluster.is_service(&name);
             // If the engine is gone, nothing is waiting for the result.
             let _ = me.tell(move |engine: &mut ReplicationEngine| {
-                engine.look_at_the_clock();
-                engine.know_manner(key, number, found, is_service);
+                engine.refresh_now();
+                engine.handle_encryption_mode(key, number, found, is_service);
             });
         };
         let asked = std::thread::Builder::new().name("replica-peer".into()).spawn(body);
@@ -82,7 +82,7 @@ impl ReplicationEngine {
         }
     }
 
-    fn know_manner(
+    fn handle_encryption_mode(
         &mut self,
         key: u32,
         number: u32,
@@ -97,15 +97,15 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = resource.connection.as_mut().filter(|c| c.asked == number) else { return };
         match (&connection.stage, found) {
-            (ConnectionStage::Greeting(_), found) => self.know_again(key, found),
+            (ConnectionStage::Greeting(_), found) => self.refresh_encryption_mode(key, found),
             (ConnectionStage::Asking, Err(why)) => {
                 connection.stage = ConnectionStage::Waiting(now + connection.pause());
                 self.complain(key, why);
             }
-            (ConnectionStage::Asking, Ok(manner)) if manner.is_of_cluster() != resource.guard.has_peer => {
+            (ConnectionStage::Asking, Ok(manner)) if manner.is_cluster_peer() != resource.guard.has_peer => {
                 // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
                 connection.stage = ConnectionStage::Waiting(now);
-                resource.guard.has_peer = manner.is_of_cluster();
+                resource.guard.has_peer = manner.is_cluster_peer();
                 resource.configure();
                 self.guard(key);
                 self.due = now;
@@ -119,7 +119,7 @@ impl ReplicationEngine {
                     EncryptionMode::PlainUntil(_) if !encrypts => None,
                     EncryptionMode::PlainUntil(terms) | EncryptionMode::Encrypted(terms) => Some(terms),
                 };
-                self.begin_greeting(key);
+                self.begin_peer_handshake(key);
             }
             _ => {}
         }
@@ -127,7 +127,7 @@ impl ReplicationEngine {
 
     /// Handles the cluster's answer after a failed connect. The cluster is asked again each time, because an attempt may last for
     /// days and its files may change.
-    fn know_again(&mut self, key: u32, found: Result<EncryptionMode, String>) {
+    fn refresh_encryption_mode(&mut self, key: u32, found: Result<EncryptionMode, String>) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         let pause = connection.pause();
@@ -143,7 +143,7 @@ impl ReplicationEngine {
             (Err(why), _) => (why, pause),
         };
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
-        self.no_line(key, why, AfterFailure::TryAgain(pause));
+        self.handle_attempt_failed(key, why, AfterFailure::TryAgain(pause));
     }
 
     /// The current encryption parameters for the peer; `None` for plain DRBD.
@@ -159,8 +159,8 @@ impl ReplicationEngine {
             self.greeting(key, |handshake, now, _| handshake.handle_accepted(now, conn));
             return self.arm(conn);
         };
-        let calls = self.introductions(key).filter(|(_, introduction)| introduction.calls).count();
-        let callers = self.introductions(key).count() - calls;
+        let calls = self.pending_auth_handshakes(key).filter(|(_, introduction)| introduction.calls).count();
+        let callers = self.pending_auth_handshakes(key).count() - calls;
         // If both nodes connect at the same time, the connection from the lower node ID wins.
         if callers >= INCOMING_SOCKETS_MAX || calls > 0 && terms.own.life.node < terms.peer.0 {
             return self.close(conn);
@@ -177,7 +177,7 @@ impl ReplicationEngine {
             }
             Some(terms) => {
                 let Some((meeting, first)) = StreamHandshake::call(&terms, &mut SystemEntropy) else {
-                    return self.not_called(key, conn);
+                    return self.handle_outgoing_failure(key, conn);
                 };
                 self.introduce(key, conn, meeting, true);
                 self.put(conn, &first);
@@ -187,15 +187,15 @@ impl ReplicationEngine {
     }
 
     /// Handles an outgoing connection that failed or was of no use.
-    pub fn not_called(&mut self, key: u32, conn: SocketId) {
+    pub fn handle_outgoing_failure(&mut self, key: u32, conn: SocketId) {
         self.close(conn);
-        self.call_failed(key);
+        self.fail_handshake_connect(key);
     }
 
-    fn call_failed(&mut self, key: u32) {
+    fn fail_handshake_connect(&mut self, key: u32) {
         self.greeting(key, |handshake, now, entropy| handshake.handle_connect_failed(now, entropy));
-        if self.is_greeting(key) {
-            self.ask_for_manner(key);
+        if self.is_handshake_active(key) {
+            self.request_encryption_mode(key);
         }
     }
 
@@ -210,12 +210,12 @@ impl ReplicationEngine {
 
     fn put(&mut self, conn: SocketId, bytes: &[u8]) {
         if let Some(socket) = self.socket(conn) {
-            socket.writer.put_bytes(bytes);
+            socket.writer.queue_raw_bytes(bytes);
         }
         self.transmit(conn);
     }
 
-    fn introductions(&self, key: u32) -> impl Iterator<Item = (SocketId, &AuthHandshake)> {
+    fn pending_auth_handshakes(&self, key: u32) -> impl Iterator<Item = (SocketId, &AuthHandshake)> {
         self.sockets.iter().filter_map(move |(place, socket)| match &socket.usage {
             SocketPurpose::Meeting(introduction) if socket.resource == key => {
                 Some((socket.conn(place), &**introduction))
@@ -225,18 +225,18 @@ impl ReplicationEngine {
     }
 
     /// Closes authentication handshakes that have timed out, and returns the next deadline.
-    pub fn tend_introductions(&mut self, key: u32) -> Mono {
+    pub fn expire_auth_handshakes(&mut self, key: u32) -> Mono {
         let now = self.now;
-        let late = self.introductions(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
+        let late = self.pending_auth_handshakes(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
         for conn in late.collect::<Vec<_>>() {
             self.gone(key, conn);
         }
-        self.introductions(key).map(|(_, i)| i.until).min().unwrap_or(Mono::NEVER)
+        self.pending_auth_handshakes(key).map(|(_, i)| i.until).min().unwrap_or(Mono::NEVER)
     }
 
     /// Closes all authentication handshakes at the end of an attempt.
-    pub fn end_introductions(&mut self, key: u32) {
-        let all: Vec<SocketId> = self.introductions(key).map(|(conn, _)| conn).collect();
+    pub fn close_auth_handshakes(&mut self, key: u32) {
+        let all: Vec<SocketId> = self.pending_auth_handshakes(key).map(|(conn, _)| conn).collect();
         all.into_iter().for_each(|conn| self.close(conn));
     }
 
@@ -262,7 +262,7 @@ impl ReplicationEngine {
                 if calls {
                     let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
                     connection.into_iter().for_each(|c| c.unanswered += 1);
-                    self.call_failed(key);
+                    self.fail_handshake_connect(key);
                 }
             }
         }
@@ -277,7 +277,7 @@ impl ReplicationEngine {
             socket.usage = SocketPurpose::Greeting;
             socket.seal = Some(Box::new(SocketCipher { sealer, opener, cipher, peer }));
         }
-        if !self.is_greeting(key) {
+        if !self.is_handshake_active(key) {
             return self.close(conn);
         }
         self.greeting(key, |handshake, now, entropy| {
@@ -292,7 +292,7 @@ impl ReplicationEngine {
 
     /// Handles a peer that closed the connection or stayed silent instead of authenticating. The first failure is not reported,
     /// because it may be transient.
-    pub fn not_introduced(&mut self, key: u32, conn: SocketId, calls: bool) {
+    pub fn handle_auth_aborted(&mut self, key: u32, conn: SocketId, calls: bool) {
         if !calls {
             return self.close(conn);
         }
@@ -306,13 +306,13 @@ impl ReplicationEngine {
                 self.complain(key, words);
             }
         }
-        self.not_called(key, conn);
+        self.handle_outgoing_failure(key, conn);
     }
 
     /// Decrypts received data and passes on as much as its consumer wants now.
     pub fn unseal(&mut self, key: u32, conn: SocketId) {
         loop {
-            let wanted = self.greeting_room(key, conn);
+            let wanted = self.handshake_recv_capacity(key, conn);
             let pool = self.ring.pool().clone();
             let Some(PeerSocket { usage, seal: Some(seal), .. }) = self.socket(conn) else { return };
             let mut words = vec![0; wanted];
@@ -341,7 +341,7 @@ impl ReplicationEngine {
                         Some(PeerSocket { usage: SocketPurpose::Talking(_), .. })
                     ) =>
                 {
-                    return self.line_lost(key, fault.to_string());
+                    return self.handle_link_lost(key, fault.to_string());
                 }
                 Err(fault) => {
                     self.complain(key, fault.to_string());
@@ -352,13 +352,13 @@ impl ReplicationEngine {
     }
 
     /// Delivers buffered data of encrypted connections that the handshake did not want until now.
-    pub fn unseal_greetings(&mut self, key: u32) {
+    pub fn deliver_buffered_plaintext(&mut self, key: u32) {
         let greets = |s: &PeerSocket| {
             s.resource == key && s.seal.is_some() && matches!(s.usage, SocketPurpose::Greeting)
         };
         let all = self.sockets.iter().filter(|(_, s)| greets(s)).map(|(place, s)| s.conn(place));
         for conn in all.collect::<Vec<_>>() {
-            if self.greeting_room(key, conn) > 0 {
+            if self.handshake_recv_capacity(key, conn) > 0 {
                 self.unseal(key, conn);
                 self.arm(conn);
             }
@@ -367,8 +367,8 @@ impl ReplicationEngine {
 
     /// Whether a plain connection starts like an encrypted one. If so, the attempt ends and both nodes know why. If plain
     /// connections were allowed only until the peer can encrypt, the next attempt is encrypted.
-    pub fn wants_no_plain(&mut self, key: u32, first: &[u8]) -> bool {
-        if !is_sealed(first) || self.terms(key).is_some() || !self.is_greeting(key) {
+    pub fn detect_encrypted_peer(&mut self, key: u32, first: &[u8]) -> bool {
+        if !is_sealed(first) || self.terms(key).is_some() || !self.is_handshake_active(key) {
             return false;
         }
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
@@ -380,7 +380,7 @@ impl ReplicationEngine {
         } else {
             (PEER_ENCRYPTS_MESSAGE, connection.pause())
         };
-        self.no_line(key, why, AfterFailure::TryAgain(pause));
+        self.handle_attempt_failed(key, why, AfterFailure::TryAgain(pause));
         true
     }
 

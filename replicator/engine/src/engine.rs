@@ -102,7 +102,7 @@ impl ReplicationEngine {
     ) -> ReplicationEngine {
         ReplicationEngine {
             lane,
-            me: context.resident_ref(lane),
+            me: context.handler_ref(lane),
             ring: Rc::clone(context.ring()),
             now: reactor::clock::now(),
             registry,
@@ -135,7 +135,7 @@ impl ReplicationEngine {
     }
 
     /// Updates `now` for a call between loop iterations, which would otherwise see the time of the last iteration.
-    pub fn look_at_the_clock(&mut self) {
+    pub fn refresh_now(&mut self) {
         self.now = reactor::clock::now();
         self.due = self.now;
     }
@@ -156,7 +156,7 @@ impl ReplicationEngine {
         }
     }
 
-    fn tend_all(&mut self) {
+    fn run_engine_timers(&mut self) {
         let keys: Vec<u32> = self.resources.iter().map(|(key, _)| key as u32).collect();
         for &key in &keys {
             let due = self.resources.get(key as usize).and_then(|r| r.machine.due());
@@ -165,13 +165,13 @@ impl ReplicationEngine {
             }
         }
         self.due = keys.into_iter().map(|key| self.next_due(key)).min().unwrap_or(Mono::NEVER);
-        self.note_all();
+        self.emit_state_changes();
     }
 
     /// Runs the due timers of a resource's guard and connection, and returns the resource's next deadline.
     fn next_due(&mut self, key: u32) -> Mono {
-        let around = self.tend_guard(key).min(self.tend(key));
-        let around = around.min(self.tend_suspensions(key)).min(self.tend_loan(key));
+        let around = self.poll_guard(key).min(self.tend(key));
+        let around = around.min(self.expire_suspensions(key)).min(self.poll_dual_primary_grant(key));
         let machine = self.resources.get(key as usize).and_then(|r| r.machine.due());
         around.min(machine.unwrap_or(Mono::NEVER))
     }
@@ -191,12 +191,12 @@ impl Handler for ReplicationEngine {
             self.socket_event(event);
         }
         any |= self.take_requests();
-        any |= self.take_answers();
+        any |= self.process_completions();
         if self.watch.due <= now {
             self.watch_disks();
         }
         if self.due <= now {
-            self.tend_all();
+            self.run_engine_timers();
         }
         while let Some(key) = self.called.pop() {
             any = true;
@@ -230,7 +230,7 @@ impl Drop for ReplicationEngine {
             }
         }
         let all: Vec<u32> = self.resources.iter().map(|(key, _)| key as u32).collect();
-        all.into_iter().for_each(|key| self.refuse_held(key, block::IoErrorKind::Gone));
+        all.into_iter().for_each(|key| self.fail_held_replies(key, block::IoErrorKind::Gone));
         let waiting = std::mem::take(&mut *self.inbox.requests.borrow_mut());
         for (_, request) in waiting {
             self.ring.completions().push(request, Err(block::IoErrorKind::Gone.into()));

@@ -34,9 +34,9 @@ impl ReplicationEngine {
                     volume.pace = None;
                 }
                 self.note(key);
-                self.alarm_of_state(minor, &old, &new);
+                self.run_state_change_handlers(minor, &old, &new);
                 if new.role != old.role {
-                    self.set_doors(key);
+                    self.update_io_gates(key);
                 }
                 if new.connection == ConnectionState::SyncSource {
                     self.expect_unfencing(key);
@@ -45,12 +45,12 @@ impl ReplicationEngine {
                 let disk = self.volume(key, number).and_then(|volume| volume.disk.as_ref());
                 let begins_to_detach = new.disk == DiskState::Failed && old.disk != new.disk;
                 if begins_to_detach && disk.is_some_and(|disk| disk.progress.has_timed_out()) {
-                    self.let_go_of_disk(minor);
+                    self.abandon_hung_disk(minor);
                 }
                 if new.connection >= ConnectionState::Connected {
                     self.answer(key, AwaitedResult::Connected, &over(ok(String::new())));
                 }
-                let due = self.tend_loan(key);
+                let due = self.poll_dual_primary_grant(key);
                 self.due = self.due.min(due);
             }
             VolumeEvent::Met(decision) => {
@@ -59,13 +59,13 @@ impl ReplicationEngine {
                     decision.comparison.rule,
                     decision.comparison.relation
                 );
-                self.went_apart(key, number, &decision);
-                self.alarm_of_meeting(key, minor, &decision);
+                self.handle_divergence(key, number, &decision);
+                self.run_handshake_handlers(key, minor, &decision);
             }
             VolumeEvent::WouldMeet(decision) => {
-                tracing::info!("block drbd{minor}: dry-run connect: {}", would_be(&decision));
+                tracing::info!("block drbd{minor}: dry-run connect: {}", describe_dry_run(&decision));
             }
-            VolumeEvent::Answered(answer) => self.answer_or_fence(key, (number, minor), answer),
+            VolumeEvent::Answered(answer) => self.complete_or_fence_peer(key, (number, minor), answer),
             VolumeEvent::Returned { as_primary: true } => tracing::info!("block drbd{minor}: primary again"),
             VolumeEvent::Returned { as_primary: false } => {
                 tracing::error!("block drbd{minor}: the peer was promoted meanwhile: this node is secondary");
@@ -77,7 +77,9 @@ impl ReplicationEngine {
                     connection.awaited_since = Some(self.now);
                 }
             }
-            VolumeEvent::Parted(refused) => self.answer_wish(key, AwaitedResult::Parted, minor, refused),
+            VolumeEvent::Parted(refused) => {
+                self.complete_admin_action(key, AwaitedResult::Parted, minor, refused)
+            }
             VolumeEvent::Grew { sectors } => {
                 tracing::info!("block drbd{minor}: size = {} KB ({sectors} sectors)", sectors / 2);
                 self.update_device(key, number);
@@ -95,7 +97,7 @@ impl ReplicationEngine {
                  or compared. `drbdadm verify {}` compares them",
                 resource.name
             ),
-            other => self.became_of_data(key, number, minor, &other),
+            other => self.handle_data_event(key, number, minor, &other),
         }
     }
 
@@ -121,7 +123,7 @@ impl ReplicationEngine {
     }
 
     /// Handles resync, verify and disk events.
-    fn became_of_data(&mut self, key: u32, number: u16, minor: u32, event: &VolumeEvent) {
+    fn handle_data_event(&mut self, key: u32, number: u16, minor: u32, event: &VolumeEvent) {
         let now = self.now;
         let volume = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number));
         let Some(volume) = volume else { return };
@@ -133,14 +135,14 @@ impl ReplicationEngine {
                     blocks * 4
                 );
                 if blocks * 4096 >= volume.device.geometry().size_bytes {
-                    self.machine(key, |m, cx| m.copies_all(cx, number));
+                    self.machine(key, |m, cx| m.record_full_sync(cx, number));
                 }
             }
             VolumeEvent::ResyncEnds { as_target } => {
                 volume.pace = None;
                 tracing::info!("block drbd{minor}: Resync done");
                 if *as_target {
-                    self.run_helper("after-resync-target", minor);
+                    self.spawn_handler("after-resync-target", minor);
                 }
             }
             VolumeEvent::ResyncFails { blocks, again: None } => {
@@ -163,7 +165,7 @@ impl ReplicationEngine {
                         "block drbd{minor}: Online verify found {differing} 4k block{} out of sync!",
                         if *differing == 1 { "" } else { "s" }
                     );
-                    self.run_helper("out-of-sync", minor);
+                    self.spawn_handler("out-of-sync", minor);
                 }
             }
             VolumeEvent::VerifyStops { unverified } => {
@@ -212,7 +214,7 @@ fn changes(old: &ReplicaState, new: &ReplicaState) -> String {
 }
 
 /// Describes the result of a dry-run connect as DRBD does.
-fn would_be(decision: &SyncDecision) -> String {
+fn describe_dry_run(decision: &SyncDecision) -> String {
     match decision.verdict {
         Err(refusal) => refusal.to_string(),
         Ok(SyncVerdict::Equal) => "No resync, would become Connected immediately.".to_owned(),

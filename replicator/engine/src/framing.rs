@@ -201,7 +201,7 @@ impl PacketWriter {
     }
 
     /// Queues raw bytes.
-    pub fn put_bytes(&mut self, bytes: &[u8]) {
+    pub fn queue_raw_bytes(&mut self, bytes: &[u8]) {
         self.open().put(bytes);
     }
 
@@ -232,14 +232,14 @@ impl PacketWriter {
         for buf in payload {
             let (index, len) = (batch.bufs.len() as u32, buf.len());
             batch.bufs.push(buf);
-            batch.put_piece(index, 0, len);
+            batch.append_buf_range(index, 0, len);
         }
         self.head = head;
         Ok(())
     }
 
     /// Queues a packet for the meta socket.
-    pub fn put_answer(
+    pub fn queue_meta_packet(
         &mut self,
         dialect: &WireFormat,
         volume: u16,

@@ -59,7 +59,7 @@ impl ReplicationEngine {
         if DiskPolicy::of(&volume.options).runs_error_handler
             && volume.disk.as_mut().is_some_and(|disk| !std::mem::replace(&mut disk.has_run_handler, true))
         {
-            self.run_helper("local-io-error", minor);
+            self.spawn_handler("local-io-error", minor);
         }
     }
 
@@ -86,7 +86,7 @@ impl ReplicationEngine {
             let Some(then) = base::lock(&then).take() else { return };
             // Nothing is waiting if the engine has stopped.
             let _ = me.tell(move |engine: &mut ReplicationEngine| {
-                engine.look_at_the_clock();
+                engine.refresh_now();
                 then(engine, code);
             });
         });
@@ -114,7 +114,7 @@ impl ReplicationEngine {
     }
 
     /// Runs a handler and ignores its result.
-    pub fn run_helper(&self, name: &'static str, minor: u32) {
+    pub fn spawn_handler(&self, name: &'static str, minor: u32) {
         self.help(name, minor, |_, _| ());
     }
 
@@ -173,10 +173,10 @@ impl ReplicationEngine {
             match fenced {
                 _ if !decides => {}
                 FencePeerResult::PeerIsInconsistent => {
-                    engine.machine(key, replicator_peer::ReplicatedResource::peer_is_inconsistent);
+                    engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_inconsistent);
                 }
                 FencePeerResult::PeerIsOutdated => {
-                    engine.machine(key, replicator_peer::ReplicatedResource::peer_is_harmless);
+                    engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
                 FencePeerResult::Unknown => tracing::warn!(
                     "drbd {name}: the peer is unreachable and may have newer data. If it will not come back, \
@@ -232,7 +232,7 @@ impl ReplicationEngine {
             let again = move || {
                 std::thread::sleep(HANDLER_RETRY_DELAY);
                 let _ = me.tell(move |engine: &mut ReplicationEngine| {
-                    engine.look_at_the_clock();
+                    engine.refresh_now();
                     engine.unfence_peer(key, minor);
                 });
             };
@@ -256,10 +256,14 @@ impl ReplicationEngine {
         self.help(name, minor, move |engine, code| {
             // As in DRBD, exit code 3 on the source means that the tools do not know this handler.
             if code == Some(0) || is_source && code == Some(3) {
-                return engine.machine(key, |m, cx| m.resync_may_begin(cx, volume));
+                return engine.machine(key, |m, cx| m.allow_resync_start(cx, volume));
             }
             let answer = code.map_or("nothing".to_owned(), |code| code.to_string());
-            engine.end_line(key, format!("{name} handler returned {answer}, dropping connection."), true);
+            engine.close_peer_link(
+                key,
+                format!("{name} handler returned {answer}, dropping connection."),
+                true,
+            );
         });
     }
 }

@@ -38,7 +38,7 @@ impl GatedVolume {
 
     /// Sets the volume's cluster-wide identity. If `guarded` is set, the gate closes while this node may not use the volume,
     /// instead of the volume becoming read-only. Returns whether anything changed.
-    pub fn set_kind(&self, common: Option<SharedDiskInfo>, guarded: bool) -> bool {
+    pub fn set_cluster_identity(&self, common: Option<SharedDiskInfo>, guarded: bool) -> bool {
         let mut known = self.common.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = *known != common;
         *known = common;
@@ -63,7 +63,7 @@ impl GatedVolume {
         if !open {
             self.has_stragglers.store(true, Ordering::Release);
             let has_stragglers = Arc::clone(&self.has_stragglers);
-            self.gate.when_settled(move || has_stragglers.store(false, Ordering::Release));
+            self.gate.when_drained(move || has_stragglers.store(false, Ordering::Release));
         }
         is_moved
     }

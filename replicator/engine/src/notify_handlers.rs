@@ -8,22 +8,22 @@ use crate::engine::ReplicationEngine;
 
 impl ReplicationEngine {
     /// Runs the handlers for the decision that a handshake reached.
-    pub fn alarm_of_meeting(&self, key: u32, minor: u32, decision: &SyncDecision) {
+    pub fn run_handshake_handlers(&self, key: u32, minor: u32, decision: &SyncDecision) {
         let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
         if let Some(connection) = connection {
-            self.one_by_one(minor, of_meeting(decision, &connection.options));
+            self.one_by_one(minor, handlers_for_decision(decision, &connection.options));
         }
     }
 
     /// Runs the handlers for a device's state change.
-    pub fn alarm_of_state(&self, minor: u32, old: &ReplicaState, new: &ReplicaState) {
+    pub fn run_state_change_handlers(&self, minor: u32, old: &ReplicaState, new: &ReplicaState) {
         let poor = |state: &ReplicaState| {
             state.role == Role::Primary
                 && state.disk < DiskState::UpToDate
                 && state.peer_disk < DiskState::UpToDate
         };
         if poor(new) && !poor(old) {
-            self.run_helper("pri-on-incon-degr", minor);
+            self.spawn_handler("pri-on-incon-degr", minor);
         }
     }
 
@@ -36,7 +36,7 @@ impl ReplicationEngine {
     }
 }
 
-fn of_meeting(decision: &SyncDecision, net: &NetOptions) -> Vec<&'static str> {
+fn handlers_for_decision(decision: &SyncDecision, net: &NetOptions) -> Vec<&'static str> {
     let mut names = Vec::new();
     let split = decision.solved.is_some() || decision.verdict == Err(ConnectRefusal::SplitBrain);
     if split {
@@ -70,7 +70,7 @@ mod tests {
     fn split_brain_outcome_selects_the_notify_handlers() {
         let comparison = GenerationComparison { relation: GenerationRelation::Split, rule: 100, own: None };
         let names = |verdict, solved, net: &NetOptions| {
-            of_meeting(&SyncDecision { comparison, verdict, solved }, net)
+            handlers_for_decision(&SyncDecision { comparison, verdict, solved }, net)
         };
         let (plain, solved) = (NetOptions::default(), Some(SplitBrainResolution::Automatically));
         assert_eq!(names(Ok(SyncVerdict::Equal), None, &plain), Vec::<&str>::new());

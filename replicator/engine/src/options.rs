@@ -70,7 +70,7 @@ pub(crate) fn volume_config(
     }
 }
 
-fn ordering_word(ordering: WriteOrdering) -> &'static str {
+fn write_ordering_name(ordering: WriteOrdering) -> &'static str {
     match ordering {
         WriteOrdering::Flush => "flush",
         WriteOrdering::Drain => "drain",
@@ -150,7 +150,7 @@ fn wrong(why: impl std::fmt::Display) -> RequestRefusal {
 
 impl ReplicationEngine {
     /// Logs once for each configured option that has no effect.
-    pub fn tell_idle(&mut self, whose: &str, set: Vec<(&'static OptionSpec, String)>) {
+    pub fn log_ineffective_options(&mut self, whose: &str, set: Vec<(&'static OptionSpec, String)>) {
         for (option, value) in set {
             if let Some(why) = idle(option)
                 && self.idle_options.insert((whose.to_owned(), option.name))
@@ -170,14 +170,14 @@ impl ReplicationEngine {
             }
             resource.configure();
         }
-        self.tell_idle(&format!("block drbd{minor}"), options.beside(&DiskOptions::default()));
+        self.log_ineffective_options(&format!("block drbd{minor}"), options.beside(&DiskOptions::default()));
         self.is_order_due = true;
         self.has_resync_order |= options.resync_after.is_some();
         self.called.push(key);
         Ok((key, number))
     }
 
-    pub fn change_disk(&mut self, minor: u32, changes: &OptionChanges) -> Result<(), RequestRefusal> {
+    pub fn change_disk_options(&mut self, minor: u32, changes: &OptionChanges) -> Result<(), RequestRefusal> {
         let (key, number) = self.find_minor(minor)?;
         let volume = self.resources.get(key as usize).and_then(|r| r.volumes.get(&number));
         let volume = volume.ok_or_else(RequestRefusal::minor)?;
@@ -202,18 +202,22 @@ impl ReplicationEngine {
         Ok(())
     }
 
-    pub fn change_resource(&mut self, name: &str, changes: &OptionChanges) -> Result<(), RequestRefusal> {
+    pub fn change_resource_options(
+        &mut self,
+        name: &str,
+        changes: &OptionChanges,
+    ) -> Result<(), RequestRefusal> {
         let key = self.find(name)?;
         let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
         resource.options.apply(changes).map_err(wrong)?;
         resource.configure();
         let set = resource.options.beside(&ResourceOptions::default());
-        self.tell_idle(&format!("drbd {name}"), set);
+        self.log_ineffective_options(&format!("drbd {name}"), set);
         Ok(())
     }
 
     /// Changes a connection's options, and notifies the peer if it is connected.
-    pub fn change_net(
+    pub fn change_net_options(
         &mut self,
         local: &HostAddress,
         peer: &HostAddress,
@@ -240,19 +244,19 @@ impl ReplicationEngine {
         let (name, set) =
             (format!("drbd {}", resource.name), connection.options.beside(&NetOptions::default()));
         resource.configure();
-        self.tell_idle(&name, set);
+        self.log_ineffective_options(&name, set);
         if talks {
             self.say(key, 0, &DataPacket::ProtocolUpdate(Box::new(settings)), block::Bufs::new());
             self.say(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
-            self.agree_anew(key);
+            self.update_negotiated_params(key);
         }
-        self.set_doors(key);
-        self.keep_loan(key);
+        self.update_io_gates(key);
+        self.persist_dual_primary_grant(key);
         Ok(())
     }
 
     /// Updates the negotiated parameters from the current options.
-    pub fn agree_anew(&mut self, key: u32) {
+    pub fn update_negotiated_params(&mut self, key: u32) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &resource.connection else { return };
         let (protocol, policies) = (connection.protocol(), connection.policies());
@@ -260,7 +264,7 @@ impl ReplicationEngine {
         let algorithm = |name: &str| Algorithm::from_name(name);
         let csums = algorithm(&connection.options.csums_alg);
         let verify = algorithm(&connection.options.verify_alg);
-        resource.machine.agree_anew(protocol, two_primaries, policies, (csums, verify));
+        resource.machine.update_negotiated_params(protocol, two_primaries, policies, (csums, verify));
     }
 }
 
@@ -269,14 +273,14 @@ impl EngineResource {
     pub fn configure(&mut self) {
         let guarded = self.is_guarded();
         let net = self.connection.as_ref().map(|c| &c.options);
-        self.machine.be_patient(net.and_then(request_timeout));
+        self.machine.set_peer_request_timeout(net.and_then(request_timeout));
         for volume in self.volumes.values_mut() {
             let mut config = volume_config(volume.number, &volume.options, &self.options, net);
             if guarded {
                 // Override drbd.conf. Otherwise, both nodes would continue and their data would diverge.
                 config.rules.fencing = FencingPolicy::ResourceAndStonith;
             }
-            volume.write_ordering = ordering_word(config.ordering);
+            volume.write_ordering = write_ordering_name(config.ordering);
             self.machine.configure(config);
         }
     }
@@ -303,9 +307,12 @@ mod tests {
         let config = connection.config().unwrap();
         let secret =
             config.secret.as_ref().map(|secret| Ok(secret) == SharedSecret::new("md5", "a").as_ref());
-        let of_volume = (volume_config(0, &disk, &resource, Some(&net)), DiskPolicy::of(&disk));
+        let dispatch_data_packet = (volume_config(0, &disk, &resource, Some(&net)), DiskPolicy::of(&disk));
         let timers = (request_timeout(&net), connection.ping_interval());
-        format!("{:?}", (of_volume, timers, secret, &config, connection.policies(), connection.sync_param()))
+        format!(
+            "{:?}",
+            (dispatch_data_packet, timers, secret, &config, connection.policies(), connection.sync_param())
+        )
     }
 
     /// Distinct sample values of an option.

@@ -15,7 +15,7 @@ impl ReplicationEngine {
             ReplicatorRequest::Status { resource: None } => Ok(self.status_of_all()),
             ReplicatorRequest::Status { resource: Some(name) } => self.status(name),
             ReplicatorRequest::Device { minor, action: DeviceAction::ShStatus } => {
-                Ok(self.for_shells(*minor))
+                Ok(self.format_sh_status(*minor))
             }
             ReplicatorRequest::Device { minor, action } => self.about(*minor, action).transpose()?,
             _ => return None,
@@ -28,14 +28,14 @@ impl ReplicationEngine {
     }
 
     fn status(&mut self, name: &str) -> Result<String, RequestRefusal> {
-        let key = self.find(name).map_err(|_| RequestRefusal::unknown_to_status(name))?;
-        let resource = self.view_of(key).ok_or_else(RequestRefusal::minor)?;
+        let key = self.find(name).map_err(|_| RequestRefusal::status_unknown_resource(name))?;
+        let resource = self.build_resource_status(key).ok_or_else(RequestRefusal::minor)?;
         Ok(show::status(&resource, StatusStyle::default()))
     }
 
-    fn for_shells(&mut self, minor: u32) -> String {
+    fn format_sh_status(&mut self, minor: u32) -> String {
         let found = self.find_minor(minor).ok().and_then(|(key, number)| {
-            let resource = self.view_of(key)?;
+            let resource = self.build_resource_status(key)?;
             let volume = resource.volumes.iter().find(|v| v.number == number)?;
             Some(show::shell(&resource.name, volume))
         });
@@ -73,7 +73,7 @@ impl ReplicationEngine {
             DeviceAction::Role => format!("{}/{}\n", state.role, state.peer),
             DeviceAction::ConnectionState => format!("{}\n", state.connection),
             DeviceAction::DiskState => format!("{}/{}\n", state.disk, state.peer_disk),
-            DeviceAction::ShowGi => show::generations_explained(&generations()?, &state),
+            DeviceAction::ShowGi => show::explain_generations(&generations()?, &state),
             _ => show::generations(&generations()?, &state),
         }))
     }

@@ -121,17 +121,17 @@ impl Replicator {
     ///
     /// # Errors
     /// The thread that writes the records cannot be started.
-    pub fn record_revisions_in(&self, directory: std::path::PathBuf) -> io::Result<()> {
+    pub fn set_revision_dir(&self, directory: std::path::PathBuf) -> io::Result<()> {
         self.revisions.start(directory)
     }
 
     /// Executes a request and waits for it to finish.
     pub fn call(&self, request: &ReplicatorRequest) -> ReplicatorReply {
-        self.call_by(request, &CallingProcess::default())
+        self.call_on_behalf_of(request, &CallingProcess::default())
     }
 
     /// Executes a request on behalf of `by`, which identifies the owner of an I/O suspension.
-    pub fn call_by(&self, request: &ReplicatorRequest, by: &CallingProcess) -> ReplicatorReply {
+    pub fn call_on_behalf_of(&self, request: &ReplicatorRequest, by: &CallingProcess) -> ReplicatorReply {
         let answer = match request {
             &ReplicatorRequest::Device { minor, action: DeviceAction::SuspendIo } => {
                 let by = by.clone();
@@ -162,11 +162,11 @@ impl Replicator {
                 minor,
                 action: DeviceAction::Resize { size_sectors, assume_peer_has_space, assume_clean },
             } => self.resize(minor, Some(size_sectors), assume_clean, assume_peer_has_space),
-            &ReplicatorRequest::Detach { minor, force: true } => self.force_off(minor),
+            &ReplicatorRequest::Detach { minor, force: true } => self.force_detach_disk(minor),
             other => self.ask(other),
         };
         if answer.code == 0 {
-            self.kept_mut().note(request);
+            self.persisted_config_mut().note(request);
         }
         // A rollback may follow immediately.
         if matches!(
@@ -196,7 +196,7 @@ impl Replicator {
             let call = call.clone();
             let asked = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| {
                 let outcome = call(engine);
-                engine.note_all();
+                engine.emit_state_changes();
                 outcome
             });
             let reply = match asked {
@@ -230,7 +230,7 @@ impl Replicator {
             }
             refused => return refused,
         }
-        let before = self.kept_mut().disk_bytes.get(&minor).copied();
+        let before = self.persisted_config_mut().disk_bytes.get(&minor).copied();
         let prepared = backing::prepare(&self.registry, disk, meta_disk).or_else(|refused| {
             // The disk may have grown while it was detached.
             let grown =
@@ -243,10 +243,10 @@ impl Replicator {
             self.revisions.check(minor, disk, &mut backing.attachment.superblock)?;
             let open_path = backing.file.as_ref().map(|_| self.paths.add(minor, disk)).transpose();
             backing.open_path = open_path.map_err(|e| RequestRefusal::new(104, format!("{disk}: {e}")))?;
-            self.meet_versions(disk, &mut backing.attachment.superblock);
-            self.kept_mut().disk_bytes.insert(minor, backing.disk.geometry().size_bytes);
+            self.check_snapshots_on_attach(disk, &mut backing.attachment.superblock);
+            self.persisted_config_mut().disk_bytes.insert(minor, backing.disk.geometry().size_bytes);
             let attach = move |engine: &mut ReplicationEngine| {
-                engine.look_at_the_clock();
+                engine.refresh_now();
                 let (key, volume) = engine.configure(minor, &options)?;
                 engine.attach(key, volume, path, &backing)
             };
@@ -258,7 +258,7 @@ impl Replicator {
     }
 
     /// Forcibly detaches a device's disk. The detach is orderly if the disk responds promptly.
-    fn force_off(&self, minor: u32) -> ReplicatorReply {
+    fn force_detach_disk(&self, minor: u32) -> ReplicatorReply {
         let forced = self.ask(&ReplicatorRequest::Detach { minor, force: true });
         let is_gone = || {
             let asked = ReplicatorRequest::Detach { minor, force: false };
@@ -270,8 +270,8 @@ impl Replicator {
         }
         // If the engine is gone, so is its use of the disk.
         let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
-            engine.look_at_the_clock();
-            engine.let_go_of_disk(minor);
+            engine.refresh_now();
+            engine.abandon_hung_disk(minor);
         });
         if is_gone() { forced } else { silent() }
     }
@@ -307,7 +307,7 @@ impl Replicator {
         }
         let forget = move |engine: &mut ReplicationEngine| {
             let done = engine.forget(&name);
-            engine.note_all();
+            engine.emit_state_changes();
             done
         };
         match self.engine.ask(ENGINE_CALL_TIMEOUT, forget) {
@@ -322,7 +322,7 @@ impl Replicator {
         let end = Instant::now() + limit;
         let names: Vec<String> = self.kept().resources().map(|(name, _)| name.to_owned()).collect();
         // If the engine does not reply, the calls below report that.
-        let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, ReplicationEngine::revise_all);
+        let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, ReplicationEngine::bump_disk_revisions);
         for name in names {
             let left = end.saturating_duration_since(Instant::now());
             let asked = name.clone();
@@ -340,7 +340,7 @@ impl Replicator {
     /// The state of all resources, or `None` if the engine does not reply in time.
     pub fn view(&self) -> Option<Vec<api::ResourceStatus>> {
         let view = |engine: &mut ReplicationEngine| {
-            engine.look_at_the_clock();
+            engine.refresh_now();
             engine.view()
         };
         self.engine.ask(ENGINE_CALL_TIMEOUT, view).ok()
@@ -352,10 +352,10 @@ impl Replicator {
     }
 
     /// The full current state as events, with the position of the events that follow.
-    pub fn begin_news(&self) -> Option<api::EventBatch> {
+    pub fn initial_state_events(&self) -> Option<api::EventBatch> {
         let begin = |engine: &mut ReplicationEngine| {
-            engine.look_at_the_clock();
-            engine.note_all();
+            engine.refresh_now();
+            engine.emit_state_changes();
             (engine.news.next(), engine.told.values().cloned().collect::<Vec<_>>())
         };
         let (next, all) = self.engine.ask(ENGINE_CALL_TIMEOUT, begin).ok()?;
@@ -366,23 +366,23 @@ impl Replicator {
 
     // The configuration that outlives this process.
 
-    pub(crate) fn kept_mut(&self) -> MutexGuard<'_, PersistedConfig> {
+    pub(crate) fn persisted_config_mut(&self) -> MutexGuard<'_, PersistedConfig> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A copy of the persisted configuration.
     pub fn kept(&self) -> PersistedConfig {
-        self.kept_mut().clone()
+        self.persisted_config_mut().clone()
     }
 
     /// Reads the persisted configuration without copying it. `read` must not block.
-    pub fn with_kept<T>(&self, read: impl FnOnce(&PersistedConfig) -> T) -> T {
-        read(&self.kept_mut())
+    pub fn with_persisted_config<T>(&self, read: impl FnOnce(&PersistedConfig) -> T) -> T {
+        read(&self.persisted_config_mut())
     }
 
     /// Prevents the next process from attaching a device's disk.
     pub fn forget_disk(&self, minor: u32) {
-        self.kept_mut().note(&ReplicatorRequest::Detach { minor, force: true });
+        self.persisted_config_mut().note(&ReplicatorRequest::Detach { minor, force: true });
     }
 
     /// Delivers a cluster verdict to a resource and waits until it has been applied. There is no timeout, because others rely on
@@ -390,7 +390,7 @@ impl Replicator {
     pub fn heed(&self, resource: &str, word: &ClusterVerdict) {
         let name = resource.to_owned();
         let heed = move |engine: &mut ReplicationEngine, word: ClusterVerdict| {
-            engine.look_at_the_clock();
+            engine.refresh_now();
             engine.find(&name).map(|key| engine.heed(key, word)).is_ok()
         };
         loop {
@@ -414,10 +414,10 @@ impl Replicator {
 
     /// Whether a resource is waiting for a cluster verdict and has the data to continue. There is no timeout, because either
     /// guess is harmful.
-    pub fn waits_for_word(&self, resource: &str) -> bool {
+    pub fn awaits_cluster_verdict(&self, resource: &str) -> bool {
         loop {
             let name = resource.to_owned();
-            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.waits_for_word(&name)) {
+            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.awaits_cluster_verdict(&name)) {
                 Ok(waits) => return waits,
                 Err(ReactorCallError::Gone) => return false,
                 Err(ReactorCallError::TimedOut) => {
@@ -428,7 +428,7 @@ impl Replicator {
     }
 
     /// Retries a failing request until `until`, because the previous process may still hold a disk or port.
-    fn call_until(&self, request: &ReplicatorRequest, until: Instant) -> ReplicatorReply {
+    fn retry_call_until(&self, request: &ReplicatorRequest, until: Instant) -> ReplicatorReply {
         loop {
             let answer = self.call(request);
             if answer.code == 0 || Instant::now() >= until {
@@ -445,14 +445,14 @@ impl Replicator {
         let kept = &self.with_unidentified_services_demoted(kept);
         let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
         {
-            let mut own = self.kept_mut();
+            let mut own = self.persisted_config_mut();
             own.disk_bytes.clone_from(&kept.disk_bytes);
             // The engine picks these up when it creates the device and the connection.
             own.suspensions.clone_from(&kept.suspensions);
             own.loans.clone_from(&kept.loans);
         }
         let returns = |minor: u32, peer| {
-            let call = move |engine: &mut ReplicationEngine| engine.return_as_primary(minor, peer);
+            let call = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
             self.engine.ask(ENGINE_CALL_TIMEOUT, call).map_or_else(
                 |_| silent(),
                 |done| done.map_or_else(|e| e.answer(), |()| crate::requests::ok(String::new())),
@@ -471,11 +471,11 @@ impl Replicator {
         };
         let again = |request: &ReplicatorRequest| match request {
             ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
-                self.kept_mut().note(request);
+                self.persisted_config_mut().note(request);
                 returns(*minor, PeerConsultation::IsToCome)
             }
             ReplicatorRequest::NewMinor { resource, minor, .. } => {
-                let answer = self.call_until(request, until);
+                let answer = self.retry_call_until(request, until);
                 if kept.is_primary(*minor) && !asks_cluster(resource) {
                     // Application requests resume as soon as the device has its disk, and must wait.
                     returns(*minor, PeerConsultation::IsToBeCalled);
@@ -489,13 +489,13 @@ impl Replicator {
                     }
                 }
                 let request = &without_unknown_digests(request);
-                let answer = self.call_until(request, until);
+                let answer = self.retry_call_until(request, until);
                 if answer.cause != Some(FailureCause::AddressUnavailable) {
                     return answer;
                 }
                 tracing::warn!("drbd {resource}: {}; it is tried again", answer.complaint.trim());
-                self.kept_mut().note(request);
-                self.call_later(
+                self.persisted_config_mut().note(request);
+                self.retry_in_background(
                     format!("{resource}: its address"),
                     request.clone(),
                     FailureCause::AddressUnavailable,
@@ -509,12 +509,12 @@ impl Replicator {
                 };
                 // The subsystems that provide such disks start after this one, so waiting here is pointless.
                 if disks.iter().any(|disk| remote::is_name(disk) || backing::is_volume(disk)) {
-                    self.attach_again(*minor, request)
+                    self.reattach_when_available(*minor, request)
                 } else {
-                    self.call_until(request, until)
+                    self.retry_call_until(request, until)
                 }
             }
-            other => self.call_until(other, until),
+            other => self.retry_call_until(other, until),
         };
         // Promote last, because a returning primary needs a connection to consult its peer.
         let promotes = |request: &&ReplicatorRequest| {
@@ -546,25 +546,29 @@ impl Replicator {
     }
 
     /// Attaches a remote disk or a logical volume, now or when it appears.
-    fn attach_again(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
+    fn reattach_when_available(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
         let answer = self.call(request);
         if answer.cause != Some(FailureCause::DiskUnavailable) {
             return answer;
         }
         tracing::warn!("drbd minor {minor}: {}; it is tried again", answer.complaint.trim());
-        self.kept_mut().note(request);
-        self.call_later(format!("minor {minor}: its disk"), request.clone(), FailureCause::DiskUnavailable);
+        self.persisted_config_mut().note(request);
+        self.retry_in_background(
+            format!("minor {minor}: its disk"),
+            request.clone(),
+            FailureCause::DiskUnavailable,
+        );
         crate::requests::ok(String::new())
     }
 
     /// Retries in the background while the request fails with `cause`, because networks and servers may come up after the daemon.
-    fn call_later(self: &Arc<Self>, what: String, request: ReplicatorRequest, cause: FailureCause) {
+    fn retry_in_background(self: &Arc<Self>, what: String, request: ReplicatorRequest, cause: FailureCause) {
         let me = Arc::downgrade(self);
         let body = move || {
             loop {
                 std::thread::sleep(UNAVAILABLE_RETRY_DELAY);
                 let Some(me) = me.upgrade() else { return };
-                if !me.kept_mut().requests.contains(&request) {
+                if !me.persisted_config_mut().requests.contains(&request) {
                     // The configuration has changed in the meantime.
                     return;
                 }

@@ -37,7 +37,7 @@ impl RequestRefusal {
         RequestRefusal::new(127, "Device minor not allocated".into())
     }
 
-    pub fn attached_already() -> RequestRefusal {
+    pub fn already_attached_error() -> RequestRefusal {
         RequestRefusal::new(124, "Device is attached to a disk (use detach first)".into())
     }
 
@@ -46,7 +46,7 @@ impl RequestRefusal {
     }
 
     /// The error that `status` reports for an unknown resource.
-    pub fn unknown_to_status(name: &str) -> RequestRefusal {
+    pub fn status_unknown_resource(name: &str) -> RequestRefusal {
         RequestRefusal { what: name.to_owned(), number: 0, exit: 10, words: "No such resource".into() }
     }
 
@@ -161,7 +161,7 @@ impl ReplicationEngine {
 
     /// Executes a request that does not need to open a disk.
     pub fn call(&mut self, request: &ReplicatorRequest) -> RequestOutcome {
-        self.look_at_the_clock();
+        self.refresh_now();
         if let Some(answer) = self.question(request) {
             return RequestOutcome::Done(answer);
         }
@@ -181,13 +181,13 @@ impl ReplicationEngine {
             ReplicatorRequest::Device { minor, action } => self.device(*minor, action).into(),
             ReplicatorRequest::Detach { minor, force } => self.detach(*minor, *force).into(),
             ReplicatorRequest::ResourceOptions { resource, changes } => {
-                self.change_resource(resource, changes).map(|()| String::new()).into()
+                self.change_resource_options(resource, changes).map(|()| String::new()).into()
             }
             ReplicatorRequest::DiskOptions { minor, changes } => {
-                self.change_disk(*minor, changes).map(|()| String::new()).into()
+                self.change_disk_options(*minor, changes).map(|()| String::new()).into()
             }
             ReplicatorRequest::NetOptions { local, peer, changes } => {
-                self.change_net(local, peer, changes).map(|()| String::new()).into()
+                self.change_net_options(local, peer, changes).map(|()| String::new()).into()
             }
             ReplicatorRequest::DelMinor { minor } => self.delete_minor(*minor).into(),
             ReplicatorRequest::DelResource { resource } => self.delete_resource(resource).into(),
@@ -256,7 +256,7 @@ impl ReplicationEngine {
         if let Some(resource) = self.resources.get_mut(key as usize) {
             resource.volumes.insert(number, volume);
         }
-        self.suspend_again(key, number);
+        self.restore_suspensions(key, number);
         Ok(String::new())
     }
 
@@ -273,7 +273,7 @@ impl ReplicationEngine {
         let now = self.now;
         check_protocol(options)?;
         check_algorithms(options, &NetOptions::default())?;
-        self.tell_idle(&format!("drbd {name}"), options.beside(&NetOptions::default()));
+        self.log_ineffective_options(&format!("drbd {name}"), options.beside(&NetOptions::default()));
         // An allowance for two primaries that the previous process had. A disconnect removes it.
         let loan = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);
         let Some(resource) = self.resources.get_mut(key as usize) else {

@@ -89,7 +89,7 @@ impl ReplicationEngine {
 impl Replicator {
     /// Grows a device on this node whenever its peer's disk has grown, for as long as the replicator exists. Calls `keep` each
     /// time, because [`Replicator::kept`] then has the new location of the metadata.
-    pub fn follow_peers(self: &Arc<Self>, keep: impl Fn() + Send + 'static) -> std::io::Result<()> {
+    pub fn follow_peer_resizes(self: &Arc<Self>, keep: impl Fn() + Send + 'static) -> std::io::Result<()> {
         let told = self.peers_grew.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(told) = told else { return Ok(()) };
         let me = Arc::downgrade(self);
@@ -132,10 +132,10 @@ impl Replicator {
             }
             self.limit(minor, sectors)
         };
-        self.use_growth(minor, ResizeParameters { limit, assume_clean, peer })
+        self.apply_resize(minor, ResizeParameters { limit, assume_clean, peer })
             .and_then(|()| limit.map_or(Ok(()), set_limit))
             .and_then(|()| match is_alone {
-                true => self.engine_wish(minor, AdminAction::PeerHasSpace),
+                true => self.submit_admin_action(minor, AdminAction::PeerHasSpace),
                 false => Ok(()),
             })
             .map_or_else(|refused| refused.at(minor).answer(), |()| ok(String::new()))
@@ -148,7 +148,7 @@ impl Replicator {
             .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 
-    fn use_growth(&self, minor: u32, growth: ResizeParameters) -> Result<(), RequestRefusal> {
+    fn apply_resize(&self, minor: u32, growth: ResizeParameters) -> Result<(), RequestRefusal> {
         let kept = self.kept();
         let of_it = |name: &str| kept.volumes(name).into_iter().find(|volume| volume.minor == minor);
         let found =
@@ -186,7 +186,7 @@ impl Replicator {
         Self::done(&self.ask(&ReplicatorRequest::Detach { minor, force: false }))?;
         let moved = move_to_end();
         // Restore the device even if the move failed.
-        self.kept_mut().loans.clone_from(&kept.loans);
+        self.persisted_config_mut().loans.clone_from(&kept.loans);
         let again = kept.requests.iter().filter(|request| match request {
             ReplicatorRequest::Attach { minor: of, .. } => *of == minor,
             ReplicatorRequest::Connect { resource, .. } => resource == name,
@@ -202,14 +202,14 @@ impl Replicator {
         }
         made.extend(connections.into_iter().map(|request| self.call(request)));
         if assume_clean {
-            self.engine_wish(minor, AdminAction::GrowthIsClean)?;
+            self.submit_admin_action(minor, AdminAction::GrowthIsClean)?;
         }
         for request in &kept.requests {
             if let ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } = *request
                 && kept.volumes(name).iter().any(|volume| volume.minor == minor)
             {
                 let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
-                    engine.return_as_primary(minor, peer)
+                    engine.schedule_repromotion(minor, peer)
                 });
             }
         }
@@ -246,7 +246,7 @@ impl Replicator {
             .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 
-    fn engine_wish(&self, minor: u32, wish: AdminAction) -> Result<(), RequestRefusal> {
+    fn submit_admin_action(&self, minor: u32, wish: AdminAction) -> Result<(), RequestRefusal> {
         let call = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor)?;
             engine.machine(key, |m, cx| m.wish(cx, number, wish));
@@ -259,7 +259,7 @@ impl Replicator {
 }
 
 /// Checks that a disk is large enough for the device, which cannot shrink, and for the data that the disk itself held.
-pub fn holds_all(device_sectors: u64, disk: &DiskAttachment) -> Result<(), String> {
+pub fn check_disk_capacity(device_sectors: u64, disk: &DiskAttachment) -> Result<(), String> {
     let has = disk.data_sectors;
     if has < device_sectors {
         return Err(format!(

@@ -226,7 +226,7 @@ impl ReplicationEngine {
         call(&mut resource.machine, &mut cx);
         // Update the read fast path before any output is executed.
         for volume in resource.volumes.values() {
-            volume.shortcut.allow(resource.machine.plainly_readable_bytes(volume.number));
+            volume.shortcut.allow(resource.machine.fast_path_readable_bytes(volume.number));
         }
         self.called.push(key);
     }
@@ -262,17 +262,22 @@ impl ReplicationEngine {
                         _ => {}
                     }
                 }
-                self.ask_disk((key, volume), DiskIoPurpose::Data(token), route, request);
+                self.submit_disk_request((key, volume), DiskIoPurpose::Data(token), route, request);
             }
             EngineAction::Metadata { volume, io } => {
-                self.count_metadata(key, volume, &io);
+                self.count_metadata_write(key, volume, &io);
                 let request = match io.kind {
                     MetadataIoKind::Read(len) => {
                         Request::read(io.offset, Bufs::from_iter([self.ring.pool().get(len as usize)]))
                     }
                     MetadataIoKind::Write(block) => durable(io.offset, &block[..]),
                 };
-                self.ask_disk((key, volume), DiskIoPurpose::Metadata(io.id), DiskRoute::Metadata, request);
+                self.submit_disk_request(
+                    (key, volume),
+                    DiskIoPurpose::Metadata(io.id),
+                    DiskRoute::Metadata,
+                    request,
+                );
             }
             EngineAction::Superblock { volume, number, superblock } => {
                 self.save(key, volume, number, &superblock);
@@ -284,7 +289,7 @@ impl ReplicationEngine {
             EngineAction::Meta { volume, packet } => self.reply(key, volume, &packet),
             EngineAction::Finish { volume, request, result } => {
                 self.volume(key, volume).inspect(|volume| volume.shortcut.ends(&request));
-                self.answer_user(key, request, result);
+                self.complete_user_request(key, request, result);
             }
             EngineAction::HangUp(why) => self.hang_up(key, &why),
             EngineAction::Event { volume, event } => self.happened(key, volume, event),
@@ -301,7 +306,7 @@ impl ReplicationEngine {
         }
     }
 
-    fn count_metadata(&mut self, key: u32, volume: u16, io: &MetadataIo) {
+    fn count_metadata_write(&mut self, key: u32, volume: u16, io: &MetadataIo) {
         let Some(volume) = self.volume(key, volume) else { return };
         let Some(layout) = volume.disk.as_ref().map(|disk| disk.layout) else { return };
         if matches!(io.kind, MetadataIoKind::Write(_)) {
@@ -322,7 +327,7 @@ impl ReplicationEngine {
         let revision = disk.revision;
         let request =
             durable(disk.layout.superblock, &Superblock { revision, ..*superblock }.encode(&disk.layout));
-        self.ask_disk(
+        self.submit_disk_request(
             (key, volume),
             DiskIoPurpose::Superblock { number, revision },
             DiskRoute::Metadata,
@@ -340,11 +345,11 @@ impl ReplicationEngine {
             return Ok(RequestOutcome::Again);
         }
         let (_, answer) = self.later(key, AwaitedResult::Flushed(number));
-        self.ask_disk((key, number), DiskIoPurpose::Flush, DiskRoute::Data, Request::flush());
+        self.submit_disk_request((key, number), DiskIoPurpose::Flush, DiskRoute::Data, Request::flush());
         Ok(RequestOutcome::Later(answer))
     }
 
-    fn ask_disk(
+    fn submit_disk_request(
         &mut self,
         (resource, volume): (u32, u16),
         purpose: DiskIoPurpose,
@@ -363,7 +368,7 @@ impl ReplicationEngine {
     }
 
     /// Logs a disk's first error with its sector, because later messages say only that an error occurred.
-    fn disk_erred(&mut self, key: u32, volume: u16, request: &Request, error: &IoError) {
+    fn log_first_disk_error(&mut self, key: u32, volume: u16, request: &Request, error: &IoError) {
         let Some(volume) = self.volume(key, volume) else { return };
         let minor = volume.minor;
         if let Some(disk) = volume.disk.as_mut()
@@ -375,7 +380,7 @@ impl ReplicationEngine {
     }
 
     /// Passes completed disk requests to the state machines. Returns whether there were any.
-    pub fn take_answers(&mut self) -> bool {
+    pub fn process_completions(&mut self) -> bool {
         let done = self.answers.take();
         let any = !done.is_empty();
         for (io, request) in done {
@@ -383,7 +388,7 @@ impl ReplicationEngine {
                 continue;
             };
             if let Err(error) = &request.result {
-                self.disk_erred(resource, volume, &request, error);
+                self.log_first_disk_error(resource, volume, &request, error);
             }
             match purpose {
                 DiskIoPurpose::Data(token) => {
@@ -441,14 +446,14 @@ impl ReplicationEngine {
         let device = device.map_or(0, |geometry| geometry.size_bytes / 512);
         let Some(entry) = self.volume(key, volume) else { return Err(RequestRefusal::minor()) };
         if entry.disk.is_some() {
-            return Err(RequestRefusal::attached_already());
+            return Err(RequestRefusal::already_attached_error());
         }
         let (data_sectors, wanted) = (backing.attachment.data_sectors, entry.options.size_sectors);
         if wanted > data_sectors {
             let words = format!("{path}: it has room for {data_sectors} sectors, and size says {wanted}");
             return Err(RequestRefusal::new(111, words));
         }
-        resize::holds_all(device, &backing.attachment)
+        resize::check_disk_capacity(device, &backing.attachment)
             .map_err(|why| RequestRefusal::new(111, format!("{path}: {why}")))?;
         let disk = DiskChannels {
             below: [Rc::downgrade(&data), Rc::downgrade(&metadata)],
@@ -470,7 +475,7 @@ impl ReplicationEngine {
         };
         disk.configure(DiskPolicy::of(&entry.options));
         if let Some(shelf) = shelf {
-            disk.go_on_keeping(entry.minor, backing.attachment.superblock.snapshot_uuid, &shelf, me)?;
+            disk.resume_copy_on_write(entry.minor, backing.attachment.superblock.snapshot_uuid, &shelf, me)?;
         }
         entry.disk = Some(disk);
         entry.shortcut.set_disk(Some(Arc::clone(&backing.disk)));

@@ -19,7 +19,7 @@ struct ResyncOrderEntry {
 
 impl ResyncOrderEntry {
     /// Whether the devices after this one must wait for it.
-    fn holds_up(&self) -> bool {
+    fn blocks_waiter(&self) -> bool {
         let resyncs = (Conn::SyncSource..=Conn::PausedSyncT).contains(&self.state.connection);
         resyncs || self.state.paused_after || self.state.paused_by_peer || self.state.paused_by_user
     }
@@ -31,7 +31,7 @@ fn waits(places: &BTreeMap<u32, ResyncOrderEntry>, minor: u32) -> bool {
     let chain: Vec<u32> = std::iter::successors(before(minor), |&m| before(m)).take(places.len()).collect();
     // In a cycle every device would wait forever, so none waits.
     !chain.contains(&minor)
-        && chain.iter().filter_map(|minor| places.get(minor)).any(ResyncOrderEntry::holds_up)
+        && chain.iter().filter_map(|minor| places.get(minor)).any(ResyncOrderEntry::blocks_waiter)
 }
 
 impl ReplicationEngine {
@@ -51,7 +51,7 @@ impl ReplicationEngine {
         for (&minor, place) in &places {
             let waits = place.after.is_some() && waits(&places, minor);
             if waits != place.state.paused_after {
-                self.machine(place.resource, |m, cx| m.pause_after(cx, place.volume, waits));
+                self.machine(place.resource, |m, cx| m.set_resync_after_paused(cx, place.volume, waits));
             }
         }
     }

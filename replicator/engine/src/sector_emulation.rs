@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn concurrent_writes_to_one_sector_all_arrive() {
         const SIZE: usize = 4 << 20;
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let disk = MemoryDevice::new(SIZE as u64, 4096).open(&context).unwrap();
         let (channel, answers) =
             (SectorEmulator::wrap(disk, 4096, &context), Rc::new(DiskCompletions::default()));

@@ -151,7 +151,7 @@ impl ReplicationEngine {
             return;
         }
         let conn = self.add_socket(resource, fd, SocketPurpose::Greeting);
-        if self.begin_with_caller(resource, conn) {
+        if self.start_attempt_on_accept(resource, conn) {
             return;
         }
         self.welcome(resource, conn);
@@ -159,7 +159,7 @@ impl ReplicationEngine {
 
     /// If the peer connects while no handshake is in progress, queues its connection and starts an attempt now. Returns whether
     /// it did so.
-    fn begin_with_caller(&mut self, resource: u32, conn: SocketId) -> bool {
+    fn start_attempt_on_accept(&mut self, resource: u32, conn: SocketId) -> bool {
         let now = self.now;
         let connection = self.resources.get_mut(resource as usize).and_then(|r| r.connection.as_mut());
         let begins = |c: &&mut PeerConnection| {
@@ -184,12 +184,12 @@ impl ReplicationEngine {
                 socket.usage = SocketPurpose::Greeting;
                 self.reached(resource, conn);
             }
-            Err(_) => self.not_called(resource, conn),
+            Err(_) => self.handle_outgoing_failure(resource, conn),
         }
     }
 
     /// Starts receiving on those of a resource's handshake sockets that were idle.
-    pub fn arm_greeting(&mut self, resource: u32) {
+    pub fn arm_handshake_recv(&mut self, resource: u32) {
         let greets = |s: &PeerSocket| {
             s.resource == resource && matches!(s.usage, SocketPurpose::Greeting) && !s.is_reading
         };
@@ -212,7 +212,7 @@ impl ReplicationEngine {
             return self.held.push(conn);
         }
         let greets = matches!(socket.usage, SocketPurpose::Greeting);
-        let room = if greets { self.greeting_room(resource, conn) } else { 0 };
+        let room = if greets { self.handshake_recv_capacity(resource, conn) } else { 0 };
         let Some(socket) = self.sockets.get_mut(place) else { return };
         if let Some(seal) = &mut socket.seal {
             // Buffered data must be consumed first. This function is called again afterwards.
@@ -256,11 +256,11 @@ impl ReplicationEngine {
         if matches!(looked, Ok((_, 0))) || looked.is_err_and(|e| e != rustix::io::Errno::AGAIN) {
             return self.gone(resource, conn);
         }
-        if looked.is_ok_and(|(_, count)| self.wants_no_plain(resource, &first[..count])) {
+        if looked.is_ok_and(|(_, count)| self.detect_encrypted_peer(resource, &first[..count])) {
             return;
         }
         // Data that is not wanted yet stays queued. The socket is checked again when it gets a consumer.
-        if self.greeting_room(resource, conn) > 0 {
+        if self.handshake_recv_capacity(resource, conn) > 0 {
             self.arm(conn);
         }
     }
@@ -286,7 +286,7 @@ impl ReplicationEngine {
             }
             _ if count > 0 => {
                 let bytes = batch.staging[..count].to_vec();
-                if self.wants_no_plain(resource, &bytes) {
+                if self.detect_encrypted_peer(resource, &bytes) {
                     return;
                 }
                 self.greeting(resource, |h, now, entropy| h.handle_received(now, entropy, conn, &bytes));
@@ -306,12 +306,12 @@ impl ReplicationEngine {
         let Some(socket) = self.socket(conn) else { return };
         if let SocketPurpose::Meeting(introduction) = &socket.usage {
             let calls = introduction.calls();
-            return self.not_introduced(resource, conn, calls);
+            return self.handle_auth_aborted(resource, conn, calls);
         }
         let talks = matches!(socket.usage, SocketPurpose::Talking(_));
         self.close(conn);
         if talks {
-            return self.line_lost(resource, Complaint::inconclusive("the connection ended"));
+            return self.handle_link_lost(resource, Complaint::inconclusive("the connection ended"));
         }
         self.greeting(resource, |handshake, now, entropy| handshake.handle_closed(now, entropy, conn));
     }

@@ -41,12 +41,12 @@ impl ReplicationEngine {
     pub fn view(&mut self) -> Vec<api::ResourceStatus> {
         let keys: Vec<u32> = self.resources.iter().map(|(key, _)| key as u32).collect();
         let mut all: Vec<api::ResourceStatus> =
-            keys.into_iter().filter_map(|key| self.view_of(key)).collect();
+            keys.into_iter().filter_map(|key| self.build_resource_status(key)).collect();
         all.sort_by(|a, b| a.name.cmp(&b.name));
         all
     }
 
-    pub fn view_of(&mut self, key: u32) -> Option<api::ResourceStatus> {
+    pub fn build_resource_status(&mut self, key: u32) -> Option<api::ResourceStatus> {
         let now = self.now;
         let lower = |number: u16| {
             self.ios.iter().filter(|(_, io)| (io.resource, io.volume) == (key, number)).count() as u64
@@ -101,7 +101,7 @@ impl ReplicationEngine {
     /// Reports a resource's changes since the last call. Uses the states that the state machine has reported, in order, although
     /// it may already be further ahead.
     pub fn note(&mut self, key: u32) {
-        let Some(mut new) = self.view_of(key) else { return };
+        let Some(mut new) = self.build_resource_status(key) else { return };
         if let Some(resource) = self.resources.get(key as usize) {
             for v in &mut new.volumes {
                 let told = resource.volumes.get(&v.number).map_or(UNCONFIGURED_STATE, |volume| volume.told);
@@ -114,14 +114,14 @@ impl ReplicationEngine {
     }
 
     /// Reports that a resource was deleted.
-    pub fn note_gone(&mut self, name: &str) {
+    pub fn emit_resource_deleted(&mut self, name: &str) {
         if let Some(old) = self.told.remove(name) {
             self.news.tell(show::changes(Some(&old), None, unix_us()));
         }
     }
 
     /// Reports new resources and changed connection states.
-    pub fn note_all(&mut self) {
+    pub fn emit_state_changes(&mut self) {
         let is_other = |resource: &EngineResource| {
             let state = resource.connection.as_ref().map(|c| c.state());
             self.told.get(&resource.name).is_none_or(|told| {

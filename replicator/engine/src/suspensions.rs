@@ -83,7 +83,7 @@ impl CallingProcess {
     }
 
     /// The number of ancestors that both callers share. More means more closely related.
-    fn nearness(&self, other: &CallingProcess) -> usize {
+    fn shared_ancestor_count(&self, other: &CallingProcess) -> usize {
         let (ours, theirs) = (self.kin.iter().rev(), other.kin.iter().rev());
         ours.zip(theirs).take_while(|(one, other)| (one.pid, one.born) == (other.pid, other.born)).count()
     }
@@ -196,8 +196,8 @@ impl Suspensions {
     /// Removes the suspension of `by`. Returns a broken suspension if it was, or may have been, that caller's.
     fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
         self.forget(now);
-        let nearest = self.0.iter().map(|one| one.by.nearness(by)).max()?;
-        let mut own = (0..self.0.len()).filter(|&at| self.0[at].by.nearness(by) == nearest);
+        let nearest = self.0.iter().map(|one| one.by.shared_ancestor_count(by)).max()?;
+        let mut own = (0..self.0.len()).filter(|&at| self.0[at].by.shared_ancestor_count(by) == nearest);
         let broken = own.clone().find(|&at| self.0[at].stage == SuspensionStage::Broken);
         let whole = own.find(|&at| self.0[at].stage != SuspensionStage::Broken);
         let told = broken.map(|at| self.0[at].clone());
@@ -217,7 +217,7 @@ impl Suspensions {
 impl ReplicationEngine {
     /// Suspends a device's I/O on behalf of `by`.
     pub fn suspend(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
-        self.look_at_the_clock();
+        self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
         if self.is_awaited(key, AwaitedResult::Wish(number)) {
             return Ok(RequestOutcome::Again);
@@ -235,7 +235,7 @@ impl ReplicationEngine {
                 SUSPENSION_TIMEOUT.as_secs()
             );
         }
-        self.keep_suspensions(key, number);
+        self.persist_suspensions(key, number);
         if waits {
             Ok(RequestOutcome::Done(ok(String::new())))
         } else {
@@ -245,19 +245,19 @@ impl ReplicationEngine {
 
     /// Ends the suspension of `by`. If it was the last one, I/O resumes, even if it was also suspended for another reason.
     pub fn resume(&mut self, minor: u32, by: &CallingProcess) -> Result<RequestOutcome, RequestRefusal> {
-        self.look_at_the_clock();
+        self.refresh_now();
         let (key, number) = self.find_minor(minor)?;
         if self.is_awaited(key, AwaitedResult::Wish(number)) {
             return Ok(RequestOutcome::Again);
         }
         // First expire whatever is due.
-        self.tend_suspensions(key);
+        self.expire_suspensions(key);
         let now = self.now;
         let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
         let held = volume.suspensions.hold();
         let broken = volume.suspensions.resume(now, by);
         let holds = volume.suspensions.hold();
-        self.keep_suspensions(key, number);
+        self.persist_suspensions(key, number);
         let outcome = if holds {
             tracing::info!("block drbd{minor}: resume-io by process {}; requests wait for others", by.pid);
             Ok(RequestOutcome::Done(ok(String::new())))
@@ -284,7 +284,7 @@ impl ReplicationEngine {
     }
 
     /// Expires suspensions whose callers have not resumed, and returns the next expiry time.
-    pub fn tend_suspensions(&mut self, key: u32) -> Mono {
+    pub fn expire_suspensions(&mut self, key: u32) -> Mono {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let mut ended = Vec::new();
@@ -303,7 +303,7 @@ impl ReplicationEngine {
             ended.push((volume.number, volume.suspensions.hold()));
         }
         for (number, holds) in ended {
-            self.keep_suspensions(key, number);
+            self.persist_suspensions(key, number);
             if !holds {
                 self.machine(key, |m, cx| m.hold(cx, number, false));
             }
@@ -313,19 +313,19 @@ impl ReplicationEngine {
     }
 
     /// Restores a recreated device's suspensions from the previous process.
-    pub fn suspend_again(&mut self, key: u32, number: u16) {
+    pub fn restore_suspensions(&mut self, key: u32, number: u16) {
         let Some(minor) = self.volume(key, number).map(|volume| volume.minor) else { return };
         let Some(before) = self.kept().suspensions.get(&minor).cloned() else { return };
         if let Some(volume) = self.volume(key, number) {
             volume.suspensions = before;
         }
-        self.tend_suspensions(key);
+        self.expire_suspensions(key);
         if self.volume(key, number).is_some_and(|volume| volume.suspensions.hold()) {
             self.machine(key, |m, cx| m.hold(cx, number, true));
         }
     }
 
-    fn keep_suspensions(&self, key: u32, number: u16) {
+    fn persist_suspensions(&self, key: u32, number: u16) {
         let volume = self.resources.get(key as usize).and_then(|resource| resource.volumes.get(&number));
         let Some(volume) = volume else { return };
         let all = &mut self.kept().suspensions;

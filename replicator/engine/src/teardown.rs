@@ -27,18 +27,18 @@ impl ReplicationEngine {
         force: bool,
     ) -> Result<RequestOutcome, RequestRefusal> {
         let key = self.find_connection((socket_address(local)?, socket_address(peer)?))?;
-        Ok(self.leave_peer(key, force))
+        Ok(self.disconnect_from_peer(key, force))
     }
 
     /// Disconnects a resource that is being taken down.
     pub fn leave(&mut self, name: &str) -> RequestOutcome {
-        self.look_at_the_clock();
-        self.find(name).map(|key| self.leave_peer(key, false)).into()
+        self.refresh_now();
+        self.find(name).map(|key| self.disconnect_from_peer(key, false)).into()
     }
 
     /// Disconnects a resource because the daemon is stopping. The next daemon restores it.
     pub fn stand_down(&mut self, name: &str) -> RequestOutcome {
-        self.look_at_the_clock();
+        self.refresh_now();
         let found = self.find(name);
         if let Ok(key) = found {
             self.machine(key, replicator_peer::ReplicatedResource::stand_down);
@@ -46,10 +46,10 @@ impl ReplicationEngine {
                 return RequestOutcome::Again;
             }
         }
-        found.map(|key| self.leave_peer(key, false)).into()
+        found.map(|key| self.disconnect_from_peer(key, false)).into()
     }
 
-    pub fn leave_peer(&mut self, key: u32, force: bool) -> RequestOutcome {
+    pub fn disconnect_from_peer(&mut self, key: u32, force: bool) -> RequestOutcome {
         let talks = self.resources.get(key as usize).is_some_and(|r| r.machine.is_connected());
         if force || !talks {
             self.part(key);
@@ -66,8 +66,8 @@ impl ReplicationEngine {
     /// Closes a resource's connection and aborts all connection attempts.
     pub fn part(&mut self, key: u32) {
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
-        self.end_introductions(key);
-        self.end_line(key, Complaint::requested(), true);
+        self.close_auth_handshakes(key);
+        self.close_peer_link(key, Complaint::requested(), true);
         self.machine(key, |m, cx| m.disconnected(cx, ConnectionState::StandAlone));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         if let Some(connection) = &resource.connection {
@@ -75,7 +75,7 @@ impl ReplicationEngine {
         }
         let sockets = resource.connection.take().map(|c| c.listener.into_iter().chain(c.callers));
         sockets.into_iter().flatten().for_each(|conn| self.close(conn));
-        self.keep_loan(key);
+        self.persist_dual_primary_grant(key);
         self.answer(key, AwaitedResult::Parted, &over(ok(String::new())));
     }
 
@@ -103,7 +103,7 @@ impl ReplicationEngine {
     }
 
     /// Abandons a disk that hangs. Its requests fail, and late completions are ignored.
-    pub fn let_go_of_disk(&mut self, minor: u32) {
+    pub fn abandon_hung_disk(&mut self, minor: u32) {
         let volume = self.find_minor(minor).ok().and_then(|(key, number)| self.volume(key, number));
         if let Some(disk) = volume.and_then(|volume| volume.disk.as_ref()) {
             tracing::error!(
@@ -126,12 +126,12 @@ impl ReplicationEngine {
         }
         resource.machine.remove(number);
         if let Some(volume) = resource.volumes.remove(&number) {
-            self.forget_device(&volume);
+            self.unregister_volume_device(&volume);
         }
         Ok(String::new())
     }
 
-    fn forget_device(&mut self, volume: &EngineVolume) {
+    fn unregister_volume_device(&mut self, volume: &EngineVolume) {
         volume.port.close();
         self.devices.try_remove(volume.place as usize);
         self.registry.remove(volume.device.name());
@@ -151,10 +151,10 @@ impl ReplicationEngine {
     pub fn forget(&mut self, name: &str) -> Result<(), RequestRefusal> {
         let key = self.find(name)?;
         self.part(key);
-        self.refuse_held(key, block::IoErrorKind::Gone);
+        self.fail_held_replies(key, block::IoErrorKind::Gone);
         let Some(resource) = self.resources.try_remove(key as usize) else { return Ok(()) };
-        resource.volumes.values().for_each(|volume| self.forget_device(volume));
-        self.note_gone(name);
+        resource.volumes.values().for_each(|volume| self.unregister_volume_device(volume));
+        self.emit_resource_deleted(name);
         Ok(())
     }
 

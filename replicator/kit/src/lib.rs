@@ -94,7 +94,7 @@ pub fn layout(disk: &FaultDevice) -> MetadataLayout {
 
 /// Executes a request synchronously on an otherwise idle disk.
 fn run(disk: &FaultDevice, mut request: Request) -> Request {
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let channel = disk.open(&context).unwrap();
     let collector = Rc::new(CompletionCollector::default());
     request.push_frame(collector.clone(), 0);
@@ -161,7 +161,7 @@ fn recover(disk: &FaultDevice) -> Superblock {
 impl<L: InjectedFaults> SimReplica<L> {
     /// Starts a node on a disk that has metadata.
     pub fn start(disk: FaultDevice, config: VolumeConfig, seed: u64, now: Mono) -> SimReplica<L> {
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let channel = disk.open(&context).unwrap();
         let mut machine = SimReplica {
             resource: ReplicatedResource::new(),
@@ -282,7 +282,7 @@ impl<L: InjectedFaults> SimReplica<L> {
     }
 
     /// Delivers the disk's completions up to `now`. Returns whether there were any.
-    pub fn take_answers(&mut self, now: Mono) -> bool {
+    pub fn process_completions(&mut self, now: Mono) -> bool {
         self.disk.advance(now);
         if self.resource.due().is_some_and(|due| due <= now) {
             self.call(now, |r, cx| r.tick(cx));

@@ -64,11 +64,11 @@ impl fmt::Display for ExplainedGeneration<'_> {
         for (&flag, what) in PRINTED_FLAGS.iter().zip(meanings) {
             writeln!(f, "{:>16}  {what}", u8::from(flags.has(flag)))?;
         }
-        writeln!(f, "\nflags: {}", in_words(*flags))
+        writeln!(f, "\nflags: {}", to_description(*flags))
     }
 }
 
-fn in_words(flags: SuperblockFlags) -> String {
+fn to_description(flags: SuperblockFlags) -> String {
     let role = match (flags.has(SuperblockFlags::CRASHED_PRIMARY), flags.has(SuperblockFlags::PRIMARY)) {
         (true, _) => "crashed Primary",
         (false, true) => "Primary",

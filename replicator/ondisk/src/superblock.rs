@@ -251,7 +251,7 @@ impl Superblock {
 
     /// Carries over the snapshot ID and the data's sector size from the disk's previous superblock, `before`.
     #[must_use]
-    pub fn of_same_disk(mut self, before: Option<Superblock>) -> Superblock {
+    pub fn inherit_disk_identity(mut self, before: Option<Superblock>) -> Superblock {
         if let (None, Some(bytes)) =
             (self.flags.sector_bytes(), before.and_then(|old| old.flags.sector_bytes()))
         {
@@ -367,7 +367,7 @@ mod tests {
     fn recreated_metadata_keeps_data_sector_size() {
         let new = Superblock::default();
         let old = Superblock { flags: new.flags.with_sector_bytes(Some(512)), ..new };
-        assert_eq!(new.of_same_disk(Some(old)).flags.sector_bytes(), Some(512));
+        assert_eq!(new.inherit_disk_identity(Some(old)).flags.sector_bytes(), Some(512));
     }
 
     #[test]
@@ -381,7 +381,7 @@ mod tests {
         let new = Superblock::default();
         let kept = Superblock { device_uuid: crashed.device_uuid, snapshot_uuid: 0xab, ..new };
         assert_eq!(
-            [None, Some(crashed), Some(read)].map(|before| new.of_same_disk(before)),
+            [None, Some(crashed), Some(read)].map(|before| new.inherit_disk_identity(before)),
             [new, new, kept]
         );
     }

@@ -45,7 +45,7 @@ pub struct VolumeConfig {
     /// The rate that a resync or verify maintains during application I/O, at the applications' expense if necessary. With `None`,
     /// it does not yield to them at all.
     pub resync_least_bytes_per_second: Option<u64>,
-    /// A resync waits for [`crate::ReplicatedResource::resync_may_begin`] after [`VolumeEvent::BeforeResync`].
+    /// A resync waits for [`crate::ReplicatedResource::allow_resync_start`] after [`VolumeEvent::BeforeResync`].
     pub asks_before_resync: bool,
     /// use-rle: bitmaps are sent as run lengths.
     pub compress_bitmap: bool,
@@ -243,7 +243,7 @@ pub enum VolumeEvent {
     Met(Box<SyncDecision>),
     /// A dry run reached this decision, which is not acted on.
     WouldMeet(Box<SyncDecision>),
-    /// The peer was lost and must be fenced. Call [`crate::ReplicatedResource::peer_is_harmless`] afterwards. I/O waits until then if the
+    /// The peer was lost and must be fenced. Call [`crate::ReplicatedResource::mark_peer_fenced`] afterwards. I/O waits until then if the
     /// fencing policy requires it.
     FencePeer,
     /// The result of an administrative action.

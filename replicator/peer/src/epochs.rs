@@ -108,11 +108,11 @@ impl SentEpochs {
             epoch.writes = epoch.writes.saturating_sub(1);
             epoch.is_mute |= is_mute;
         }
-        self.drop_settled();
+        self.drop_ackless_epochs();
     }
 
-    /// Whether to send a probe on the data socket now. Call [`SentEpochs::has_answered`] when its reply arrives.
-    pub fn wants_question(&mut self) -> bool {
+    /// Whether to send a probe on the data socket now. Call [`SentEpochs::handle_flush_probe_reply`] when its reply arrives.
+    pub fn needs_flush_probe(&mut self) -> bool {
         let closed = self.epochs.len().saturating_sub(1);
         let waits =
             |(n, epoch): (usize, &OutgoingEpoch)| epoch.is_mute && self.first + n as u64 >= self.passed;
@@ -124,10 +124,10 @@ impl SentEpochs {
     }
 
     /// Handles the reply to the probe. Returns false if none was outstanding.
-    pub fn has_answered(&mut self) -> bool {
+    pub fn handle_flush_probe_reply(&mut self) -> bool {
         let Some(passed) = self.asked.take() else { return false };
         self.passed = passed;
-        self.drop_settled();
+        self.drop_ackless_epochs();
         true
     }
 
@@ -140,7 +140,7 @@ impl SentEpochs {
         let bad = |expected| BadBarrierAck { barrier, writes, expected };
         // The peer flushed these unacknowledged epochs before it received the one that it acknowledges now.
         while self.epochs.len() > 2 && self.epochs[0].is_mute && WriteEpoch(self.first).barrier() != barrier {
-            self.drop_first();
+            self.pop_oldest_epoch();
         }
         // The last epoch is open, so no barrier was sent for it.
         let oldest = (self.epochs.len() > 1).then(|| self.epochs[0].writes).ok_or(bad(ExpectedAck::None))?;
@@ -148,8 +148,8 @@ impl SentEpochs {
         if (barrier, writes) != (id, oldest) {
             return Err(bad(ExpectedAck::Epoch(id, oldest)));
         }
-        self.drop_first();
-        self.drop_settled();
+        self.pop_oldest_epoch();
+        self.drop_ackless_epochs();
         Ok(())
     }
 
@@ -169,17 +169,17 @@ impl SentEpochs {
         Some(WriteEpoch(self.first + last as u64))
     }
 
-    fn drop_first(&mut self) {
+    fn pop_oldest_epoch(&mut self) {
         self.epochs.pop_front();
         self.first += 1;
     }
 
     /// Drops closed epochs that get no acknowledgement: empty ones, and mute ones for which the peer has since answered a probe.
-    fn drop_settled(&mut self) {
+    fn drop_ackless_epochs(&mut self) {
         while self.epochs.len() > 1
             && (self.epochs[0].writes == 0 || self.epochs[0].is_mute && self.first < self.passed)
         {
-            self.drop_first();
+            self.pop_oldest_epoch();
         }
     }
 }
@@ -372,14 +372,14 @@ mod tests {
         let before = sent.write(4096);
         sent.close().unwrap();
         let silent = mute(&mut sent);
-        assert!(sent.wants_question() && !sent.wants_question());
+        assert!(sent.needs_flush_probe() && !sent.needs_flush_probe());
         let later = mute(&mut sent);
-        assert!(sent.has_answered() && !sent.has_answered());
+        assert!(sent.handle_flush_probe_reply() && !sent.handle_flush_probe_reply());
         assert!(!sent.is_durable(before), "that one is answered for by its barrier");
         assert_eq!(sent.acked(ack(0, 1)), Ok(()));
         assert!(sent.is_durable(silent) && !sent.is_durable(later));
-        assert!(sent.wants_question() && sent.has_answered() && sent.is_durable(later));
-        assert!(!sent.wants_question());
+        assert!(sent.needs_flush_probe() && sent.handle_flush_probe_reply() && sent.is_durable(later));
+        assert!(!sent.needs_flush_probe());
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub struct GenerationComparison {
 /// What the start of a resync adds to the generation that it starts from.
 pub const RESYNC_STEP: u64 = 0x0001_0000_0000_0000;
 
-fn after_step(uuid: Uuid) -> Uuid {
+fn next_resync_uuid(uuid: Uuid) -> Uuid {
     Uuid((uuid.0 & !1).wrapping_add(RESYNC_STEP))
 }
 
@@ -88,7 +88,7 @@ fn after_resync(mut uuids: Uuids) -> Uuids {
 }
 
 /// Whether `source` missed the end of a resync that `target` has in its history.
-fn missed_end(source: &Uuids, target: &Uuids) -> bool {
+fn missed_resync_end(source: &Uuids, target: &Uuids) -> bool {
     source.bitmap.is_same(target.history[0]) && source.history[0].is_same(target.history[1])
 }
 
@@ -101,7 +101,7 @@ fn went_on(source: &Uuids, target: &Uuids) -> bool {
 }
 
 /// The generations of the node that continued, rebased on the current generation of `target`.
-fn counted_from(target: &Uuids, mut uuids: Uuids) -> Uuids {
+fn rebased_on(target: &Uuids, mut uuids: Uuids) -> Uuids {
     uuids.history = [uuids.bitmap, uuids.history[1]];
     uuids.bitmap = target.current;
     uuids
@@ -109,8 +109,8 @@ fn counted_from(target: &Uuids, mut uuids: Uuids) -> Uuids {
 
 /// If `target` missed the start of a resync, the index in the history of `source` of the generation from which it started. DRBD
 /// does not detect this if `source` has started another generation since.
-fn lost_start(source: &Uuids, target: &Uuids, rules: ComparisonRules) -> Option<usize> {
-    let is_it = |old: &Uuid| old.is_same(target.current) && after_step(*old).is_same(source.bitmap);
+fn missed_resync_start(source: &Uuids, target: &Uuids, rules: ComparisonRules) -> Option<usize> {
+    let is_it = |old: &Uuid| old.is_same(target.current) && next_resync_uuid(*old).is_same(source.bitmap);
     let known = if rules == ComparisonRules::Drbd { 1 } else { source.history.len() };
     source.history.iter().take(known).position(is_it)
 }
@@ -161,7 +161,7 @@ pub fn compare(
         (false, false) => {}
     }
     if a.current.is_same(b.current) {
-        return same_current(own, peer, rules);
+        return compare_same_current(own, peer, rules);
     }
     // If each node claims to have continued from the other's generation, neither is newer.
     let (from_a, from_b) = (a.current.is_same(b.bitmap), b.current.is_same(a.bitmap));
@@ -174,11 +174,11 @@ pub fn compare(
     if rules != ComparisonRules::Drbd {
         match (went_on(b, a), went_on(a, b)) {
             (true, false) => return is(older, 51),
-            (false, true) => return GenerationComparison { own: Some(counted_from(b, *a)), ..is(newer, 71) },
+            (false, true) => return GenerationComparison { own: Some(rebased_on(b, *a)), ..is(newer, 71) },
             _ => {}
         }
     }
-    match (lost_start(b, a, rules), lost_start(a, b, rules)) {
+    match (missed_resync_start(b, a, rules), missed_resync_start(a, b, rules)) {
         (Some(_), None) => return is(older, 51),
         (None, Some(from)) => {
             return GenerationComparison { own: Some(before_resync(*a, from)), ..is(newer, 71) };
@@ -196,7 +196,7 @@ pub fn compare(
         if a.bitmap.is_same(Uuid::JUST_CREATED) {
             return is(GenerationRelation::SplitLongAgo, 90);
         }
-        let unchanged = if rules == ComparisonRules::Drbd { None } else { one_unchanged(own, peer) };
+        let unchanged = if rules == ComparisonRules::Drbd { None } else { compare_one_unchanged(own, peer) };
         return is(unchanged.unwrap_or(GenerationRelation::Split), 90);
     }
     let shared = a.history.iter().any(|old| !old.is_none() && in_history(*old, b));
@@ -204,7 +204,7 @@ pub fn compare(
 }
 
 /// Compares nodes with the same current generation, as after an interrupted resync, a crash or a plain link failure.
-fn same_current(
+fn compare_same_current(
     own: &NodeGenerations,
     peer: &NodeGenerations,
     rules: ComparisonRules,
@@ -216,23 +216,25 @@ fn same_current(
     let is_marked = a.bits_set + b.bits_set > 0;
     let counts = rules == ComparisonRules::Drbd || is_marked && !own.crashed && !peer.crashed;
     match (a.bitmap.is_none(), b.bitmap.is_none()) {
-        (false, true) if missed_end(a, b) => {
+        (false, true) if missed_resync_end(a, b) => {
             // The resync had finished, so only what happened since then matters.
-            let relation = if counts { newer } else { same_data(own, peer, rules) };
+            let relation = if counts { newer } else { compare_common_ancestor(own, peer, rules) };
             GenerationComparison { own: Some(after_resync(*a)), ..is(relation, 34) }
         }
         (false, true) => is(newer, 36),
-        (true, false) if missed_end(b, a) => is(if counts { older } else { same_data(own, peer, rules) }, 35),
+        (true, false) if missed_resync_end(b, a) => {
+            is(if counts { older } else { compare_common_ancestor(own, peer, rules) }, 35)
+        }
         (true, false) => is(older, 37),
         _ => {
             let crashed_under_primary = (own.crashed || peer.crashed) && (own.primary || peer.primary);
-            is(same_data(own, peer, rules), if crashed_under_primary { 41 } else { 40 })
+            is(compare_common_ancestor(own, peer, rules), if crashed_under_primary { 41 } else { 40 })
         }
     }
 }
 
 /// Handles nodes that both started a new generation. If one wrote nothing, the data has not diverged.
-fn one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Option<GenerationRelation> {
+fn compare_one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Option<GenerationRelation> {
     let is_given_up = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA);
     if is_given_up(own) || is_given_up(peer) {
         // An administrator has chosen whose data survives.
@@ -249,7 +251,11 @@ fn one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Option<Genera
 }
 
 /// Compares nodes that had the same data when they were last connected.
-fn same_data(own: &NodeGenerations, peer: &NodeGenerations, rules: ComparisonRules) -> GenerationRelation {
+fn compare_common_ancestor(
+    own: &NodeGenerations,
+    peer: &NodeGenerations,
+    rules: ComparisonRules,
+) -> GenerationRelation {
     let source = |is_own| {
         if is_own {
             GenerationRelation::Newer { full: false }
@@ -458,7 +464,7 @@ mod tests {
         })
     }
 
-    fn any_side() -> impl Strategy<Value = NodeGenerations> {
+    fn any_node_generations() -> impl Strategy<Value = NodeGenerations> {
         let uuids = (any_uuid(), any_uuid(), [any_uuid(), any_uuid()]);
         (uuids, any::<bool>(), any::<bool>()).prop_map(|((current, bitmap, history), crashed, primary)| {
             NodeGenerations { crashed, primary, ..side(current, bitmap, history) }
@@ -469,7 +475,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(4000))]
 
         #[test]
-        fn uuid_comparison_is_symmetric(a in any_side(), b in any_side()) {
+        fn uuid_comparison_is_symmetric(a in any_node_generations(), b in any_node_generations()) {
             both(a, b);
         }
     }

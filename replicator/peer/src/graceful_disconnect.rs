@@ -37,71 +37,75 @@ impl ReplicatedResource {
     /// Disconnects with the peer's consent. [`VolumeEvent::Parted`] follows, and [`DisconnectReason::Asked`] if the peer agreed.
     pub fn part(&mut self, _: &mut CallContext<'_>) {
         if !self.is_connected() {
-            return self.tell_parted(Ok(()));
+            return self.emit_disconnect_result(Ok(()));
         }
-        if self.is_changing() {
-            return self.tell_parted(Err(StateChangeReply::IN_TRANSIENT_STATE));
+        if self.is_state_change_pending() {
+            return self.emit_disconnect_result(Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
         let plain = DisconnectTerms::default();
-        let parting = match self.may_part(plain) {
+        let parting = match self.check_disconnect_allowed(plain) {
             Ok(()) => plain,
             // A primary with a fencing policy must be sure that the peer will not continue with stale data.
             Err(StateChangeReply::PRIMARY_NOP) => DisconnectTerms { outdates_peer: true, ..plain },
-            Err(answer) => return self.tell_parted(Err(answer)),
+            Err(answer) => return self.emit_disconnect_result(Err(answer)),
         };
-        self.ask_to_part(parting);
+        self.send_disconnect_request(parting);
     }
 
-    fn ask_to_part(&mut self, parting: DisconnectTerms) {
-        if let Err(answer) = self.may_part(parting) {
-            return self.tell_parted(Err(answer));
+    fn send_disconnect_request(&mut self, parting: DisconnectTerms) {
+        if let Err(answer) = self.check_disconnect_allowed(parting) {
+            return self.emit_disconnect_result(Err(answer));
         }
         self.asked_to_part = Some(parting);
         // If no reply arrives, the peer may have agreed or may never have received the request. In that case, only this node's
         // data can be marked as outdated.
-        self.agree_to_part(DisconnectTerms { outdates_peer: false, ..parting });
+        self.commit_disconnect(DisconnectTerms { outdates_peer: false, ..parting });
         // Omit the role for a DRBD peer, which would take it as a promotion request.
-        let role = (self.is_returning() && !self.is_with_drbd()).then_some(Role::Primary);
-        self.ask_for_connection(StateChange { role, ..parting.change() });
+        let role = (self.is_returning() && !self.uses_drbd_rules()).then_some(Role::Primary);
+        self.send_conn_state_request(StateChange { role, ..parting.change() });
     }
 
     /// Old peers use the packets for a volume's state change, in both directions.
-    fn ask_for_connection(&mut self, change: StateChange) {
-        let packet = if self.names_connection() { DataPacket::ConnStChgReq } else { DataPacket::StateChgReq };
+    fn send_conn_state_request(&mut self, change: StateChange) {
+        let packet =
+            if self.has_conn_state_packets() { DataPacket::ConnStChgReq } else { DataPacket::StateChgReq };
         self.put(EngineAction::Data { volume: 0, packet: packet(change), payload: block::Bufs::new() });
     }
 
-    fn answer_for_connection(&mut self, answer: StateChangeReply) {
-        let packet =
-            if self.names_connection() { MetaPacket::ConnStChgReply } else { MetaPacket::StateChgReply };
+    fn send_conn_state_reply(&mut self, answer: StateChangeReply) {
+        let packet = if self.has_conn_state_packets() {
+            MetaPacket::ConnStChgReply
+        } else {
+            MetaPacket::StateChgReply
+        };
         self.put(EngineAction::Meta { volume: 0, packet: packet(answer) });
     }
 
     /// Whether a volume state change request from an old peer is really about disconnecting.
-    pub(crate) fn is_about_connection(&self, change: &StateChange) -> bool {
+    pub(crate) fn is_legacy_disconnect(&self, change: &StateChange) -> bool {
         let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting | Conn::Connected));
-        ends && !self.names_connection()
+        ends && !self.has_conn_state_packets()
     }
 
     /// Whether a volume state change reply from an old peer is really about disconnecting.
-    pub(crate) fn awaits_parting_answer(&self) -> bool {
-        (self.asked_to_part.is_some() || self.is_calling_off) && !self.names_connection()
+    pub(crate) fn awaits_disconnect_reply(&self) -> bool {
+        (self.asked_to_part.is_some() || self.is_calling_off) && !self.has_conn_state_packets()
     }
 
     /// Cancels a disconnect that the peer has granted but that is no longer possible.
-    fn call_off(&mut self) {
+    fn send_cancellation(&mut self) {
         self.stay();
         self.is_calling_off = true;
         let change = StateChange { connection: Some(Conn::Connected), ..StateChange::default() };
-        self.ask_for_connection(change);
+        self.send_conn_state_request(change);
     }
 
-    fn tell_parted(&mut self, answer: Result<(), StateChangeReply>) {
+    fn emit_disconnect_result(&mut self, answer: Result<(), StateChangeReply>) {
         self.put(EngineAction::Event { volume: 0, event: VolumeEvent::Parted(answer) });
     }
 
     /// Handles the peer's reply to a disconnect request.
-    pub(crate) fn take_parting_answer(&mut self, answer: StateChangeReply) {
+    pub(crate) fn handle_disconnect_reply(&mut self, answer: StateChangeReply) {
         if std::mem::take(&mut self.is_calling_off) {
             return;
         }
@@ -111,18 +115,18 @@ impl ReplicatedResource {
         };
         if answer.is_granted() {
             // Check again, because the state may have changed in the meantime.
-            return match self.may_part(parting) {
+            return match self.check_disconnect_allowed(parting) {
                 Ok(()) => {
-                    self.agree_to_part(parting);
-                    self.tell_parted(Ok(()));
+                    self.commit_disconnect(parting);
+                    self.emit_disconnect_result(Ok(()));
                     self.put(EngineAction::HangUp(DisconnectReason::Asked));
                 }
                 Err(StateChangeReply::PRIMARY_NOP) if !parting.outdates_peer => {
-                    self.ask_to_part(DisconnectTerms { outdates_peer: true, ..parting });
+                    self.send_disconnect_request(DisconnectTerms { outdates_peer: true, ..parting });
                 }
                 Err(answer) => {
-                    self.call_off();
-                    self.tell_parted(Err(answer));
+                    self.send_cancellation();
+                    self.emit_disconnect_result(Err(answer));
                 }
             };
         }
@@ -130,38 +134,38 @@ impl ReplicatedResource {
         let fences = matches!(answer, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
         if fences && parting == DisconnectTerms::default() {
             // The peer is a primary that must be sure that this node will not continue with stale data.
-            return self.ask_to_part(DisconnectTerms { outdates_own: true, ..parting });
+            return self.send_disconnect_request(DisconnectTerms { outdates_own: true, ..parting });
         }
         let cannot_outdate =
             fences || matches!(answer, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);
         if cannot_outdate && self.lacks_a_disk() {
             // As in DRBD, a diskless node leaves without consent, and the primary fences it like any lost peer.
-            self.tell_parted(Ok(()));
+            self.emit_disconnect_result(Ok(()));
             return self.put(EngineAction::HangUp(DisconnectReason::Asked));
         }
-        self.tell_parted(Err(answer));
+        self.emit_disconnect_result(Err(answer));
     }
 
     /// Handles the peer's disconnect request.
-    pub(crate) fn take_parting(&mut self, change: StateChange) {
+    pub(crate) fn handle_disconnect_request(&mut self, change: StateChange) {
         let change = change.mirrored();
         if change.connection == Some(Conn::Connected) {
             self.stay();
-            return self.answer_for_connection(StateChangeReply::GRANTED);
+            return self.send_conn_state_reply(StateChangeReply::GRANTED);
         }
         let parting = DisconnectTerms::of(change);
         let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting));
         let answer = match ends {
-            true if self.volumes_are_changing() => Err(StateChangeReply::IN_TRANSIENT_STATE),
-            true => self.may_part(parting),
+            true if self.has_volume_state_change() => Err(StateChangeReply::IN_TRANSIENT_STATE),
+            true => self.check_disconnect_allowed(parting),
             false => Err(StateChangeReply::NOT_SUPPORTED),
         };
         if answer.is_ok() {
-            self.agree_to_part(parting);
+            self.commit_disconnect(parting);
             if change.peer == Some(Role::Primary) {
                 self.put(EngineAction::Event { volume: 0, event: VolumeEvent::PeerReturns });
             }
         }
-        self.answer_for_connection(answer.err().unwrap_or(StateChangeReply::GRANTED));
+        self.send_conn_state_reply(answer.err().unwrap_or(StateChangeReply::GRANTED));
     }
 }

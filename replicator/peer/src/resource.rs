@@ -78,7 +78,7 @@ impl ReplicatedResource {
     }
 
     /// Sets how long a connected peer may leave all requests unanswered. `None` means no limit.
-    pub fn be_patient(&mut self, patience: Option<Duration>) {
+    pub fn set_peer_request_timeout(&mut self, patience: Option<Duration>) {
         self.patience = patience;
     }
 
@@ -87,7 +87,7 @@ impl ReplicatedResource {
     }
 
     /// Records a disconnect. No other state change is requested on this connection afterwards.
-    pub(crate) fn agree_to_part(&mut self, parting: DisconnectTerms) {
+    pub(crate) fn commit_disconnect(&mut self, parting: DisconnectTerms) {
         let before = self.parting.unwrap_or_default();
         self.parting = Some(DisconnectTerms {
             outdates_own: before.outdates_own || parting.outdates_own,
@@ -106,17 +106,17 @@ impl ReplicatedResource {
     }
 
     /// Whether a state change is being negotiated.
-    pub(crate) fn is_changing(&self) -> bool {
-        self.parting.is_some() || self.is_calling_off || self.volumes_are_changing()
+    pub(crate) fn is_state_change_pending(&self) -> bool {
+        self.parting.is_some() || self.is_calling_off || self.has_volume_state_change()
     }
 
-    pub(crate) fn volumes_are_changing(&self) -> bool {
-        self.volumes.values().any(ReplicatedVolume::is_changing)
+    pub(crate) fn has_volume_state_change(&self) -> bool {
+        self.volumes.values().any(ReplicatedVolume::is_state_change_pending)
     }
 
     /// Whether all volumes allow a disconnect on these terms.
-    pub(crate) fn may_part(&self, parting: DisconnectTerms) -> Result<(), StateChangeReply> {
-        self.volumes.values().try_for_each(|volume| volume.may_part(parting))
+    pub(crate) fn check_disconnect_allowed(&self, parting: DisconnectTerms) -> Result<(), StateChangeReply> {
+        self.volumes.values().try_for_each(|volume| volume.check_disconnect_allowed(parting))
     }
 
     /// Whether a volume has no disk that could be marked as outdated.
@@ -127,7 +127,7 @@ impl ReplicatedResource {
     // Queries.
 
     /// Whether the protocol has dedicated packets for connection state changes.
-    pub(crate) fn names_connection(&self) -> bool {
+    pub(crate) fn has_conn_state_packets(&self) -> bool {
         self.line.as_ref().is_none_or(|line| line.agreed.dialect.has_connection_changes())
     }
 
@@ -163,18 +163,18 @@ impl ReplicatedResource {
     }
 
     /// Returns the device UUID and snapshot ID from a volume's metadata, for a new snapshot. Assigns them if necessary.
-    pub fn name_snapshots(&mut self, cx: &mut CallContext<'_>, volume: u16) -> Option<[u64; 2]> {
-        self.with(cx, volume, ReplicatedVolume::name_snapshots).flatten()
+    pub fn ensure_snapshot_ids(&mut self, cx: &mut CallContext<'_>, volume: u16) -> Option<[u64; 2]> {
+        self.with(cx, volume, ReplicatedVolume::ensure_snapshot_ids).flatten()
     }
 
     /// Whether a volume's latest superblock is on stable storage.
     pub fn is_saved(&self, volume: u16) -> bool {
-        self.volumes.get(&volume).is_some_and(|v| !v.is_saving())
+        self.volumes.get(&volume).is_some_and(|v| !v.is_superblock_pending())
     }
 
     /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.
-    pub fn forget_snapshots(&mut self, cx: &mut CallContext<'_>, volume: u16, uuid: u64) {
-        self.with(cx, volume, |v, env| v.forget_snapshots(env, uuid));
+    pub fn clear_snapshot_id(&mut self, cx: &mut CallContext<'_>, volume: u16, uuid: u64) {
+        self.with(cx, volume, |v, env| v.clear_snapshot_id(env, uuid));
     }
 
     /// Whether a volume's disks were declared identical and have not been compared since.
@@ -205,13 +205,13 @@ impl ReplicatedResource {
 
     /// How many bytes of a volume may be read on the fast path. Apart from overlapping writes, the state machine would pass such
     /// reads straight to the disk, without side effects.
-    pub fn plainly_readable_bytes(&self, volume: u16) -> u64 {
-        self.volumes.get(&volume).map_or(0, ReplicatedVolume::plainly_readable_bytes)
+    pub fn fast_path_readable_bytes(&self, volume: u16) -> u64 {
+        self.volumes.get(&volume).map_or(0, ReplicatedVolume::fast_path_readable_bytes)
     }
 
     /// Whether a connection may start, because everything that the handshake reports is known.
     pub fn can_connect(&mut self) -> bool {
-        self.line.is_none() && self.volumes.values_mut().all(ReplicatedVolume::can_meet)
+        self.line.is_none() && self.volumes.values_mut().all(ReplicatedVolume::is_ready_for_handshake)
     }
 
     /// Whether writes arrive faster than the link can carry them.
@@ -239,7 +239,7 @@ impl ReplicatedResource {
         self.volumes.values().any(ReplicatedVolume::is_returning)
     }
 
-    pub(crate) fn is_with_drbd(&self) -> bool {
+    pub(crate) fn uses_drbd_rules(&self) -> bool {
         self.line.as_ref().is_none_or(|line| line.agreed.policies.rules == ComparisonRules::Drbd)
     }
 
@@ -283,7 +283,7 @@ impl ReplicatedResource {
     pub fn submit(&mut self, cx: &mut CallContext<'_>, volume: u16, request: Request) {
         self.with(cx, volume, |v, env| v.submit(env, request));
         // A flush closes an epoch.
-        self.ask_mute_peer();
+        self.send_flush_probe();
     }
 
     /// Promotes a volume. `forced` does so regardless of the state of its data. [`crate::VolumeEvent::Answered`] follows.
@@ -307,13 +307,13 @@ impl ReplicatedResource {
     }
 
     /// Records that all blocks of a volume are being copied, so it no longer matters whether the disks were identical.
-    pub fn copies_all(&mut self, cx: &mut CallContext<'_>, volume: u16) {
-        self.with(cx, volume, |v, env| v.has_compared(env));
+    pub fn record_full_sync(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with(cx, volume, |v, env| v.record_full_comparison(env));
     }
 
     /// resync-after: pauses a volume's resync while another device is resyncing.
-    pub fn pause_after(&mut self, cx: &mut CallContext<'_>, volume: u16, paused: bool) {
-        self.with(cx, volume, |v, env| v.pause_after(env, paused));
+    pub fn set_resync_after_paused(&mut self, cx: &mut CallContext<'_>, volume: u16, paused: bool) {
+        self.with(cx, volume, |v, env| v.set_resync_after_paused(env, paused));
     }
 
     /// Demotes this node while its daemon is down. Application requests wait for the next daemon.
@@ -323,17 +323,17 @@ impl ReplicatedResource {
 
     /// Runs the due timers.
     pub fn tick(&mut self, cx: &mut CallContext<'_>) {
-        self.look_at_silence(cx.now);
+        self.check_request_timeout(cx.now);
         self.each(cx, ReplicatedVolume::tick);
     }
 
     /// Lets a resync start after [`crate::VolumeEvent::BeforeResync`].
-    pub fn resync_may_begin(&mut self, cx: &mut CallContext<'_>, volume: u16) {
-        self.with(cx, volume, ReplicatedVolume::resync_may_begin);
+    pub fn allow_resync_start(&mut self, cx: &mut CallContext<'_>, volume: u16) {
+        self.with(cx, volume, ReplicatedVolume::allow_resync_start);
     }
 
     /// Updates the connection's negotiated parameters after an option change that applies to both nodes.
-    pub fn agree_anew(
+    pub fn update_negotiated_params(
         &mut self,
         protocol: Protocol,
         two_primaries: bool,
@@ -359,7 +359,7 @@ impl ReplicatedResource {
     /// The connection was lost, or never existed. `connection` is the next state: StandAlone, or another attempt.
     pub fn disconnected(&mut self, cx: &mut CallContext<'_>, connection: Conn) {
         let Some(line) = self.line.take() else {
-            return self.each(cx, |v, env| v.ends_trying(env, connection));
+            return self.each(cx, |v, env| v.set_unconnected_state(env, connection));
         };
         (self.asked_to_part, self.is_calling_off) = (None, false);
         let parting = self.parting.take().unwrap_or_default();
@@ -367,13 +367,13 @@ impl ReplicatedResource {
     }
 
     /// The absent peer is fenced, so I/O continues without it.
-    pub fn peer_is_harmless(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, ReplicatedVolume::peer_is_harmless);
+    pub fn mark_peer_fenced(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, ReplicatedVolume::mark_peer_fenced);
     }
 
-    /// The same as [`ReplicatedResource::peer_is_harmless`], for a peer whose disks are known to be inconsistent.
-    pub fn peer_is_inconsistent(&mut self, cx: &mut CallContext<'_>) {
-        self.each(cx, |v, env| v.peer_is_fenced(env, DiskState::Inconsistent));
+    /// The same as [`ReplicatedResource::mark_peer_fenced`], for a peer whose disks are known to be inconsistent.
+    pub fn mark_peer_inconsistent(&mut self, cx: &mut CallContext<'_>) {
+        self.each(cx, |v, env| v.handle_peer_fenced(env, DiskState::Inconsistent));
     }
 
     /// Marks this secondary's disks as outdated, because the unreachable peer is primary.
@@ -395,7 +395,7 @@ impl ReplicatedResource {
     /// Completes a disk request.
     pub fn disk_done(&mut self, cx: &mut CallContext<'_>, volume: u16, token: DiskToken, request: Request) {
         self.with(cx, volume, |v, env| v.disk_done(env, token, request));
-        self.end_epochs(cx);
+        self.flush_and_ack_epochs(cx);
     }
 
     /// Completes a metadata read or write. `None` means that it failed.
@@ -407,13 +407,13 @@ impl ReplicatedResource {
         bytes: Option<&[u8]>,
     ) {
         self.with(cx, volume, |v, env| v.metadata_done(env, id, bytes));
-        self.end_epochs(cx);
+        self.flush_and_ack_epochs(cx);
     }
 
     /// Completes a superblock write.
     pub fn superblock_saved(&mut self, cx: &mut CallContext<'_>, volume: u16, number: u64, ok: bool) {
         self.with(cx, volume, |v, env| v.superblock_saved(env, number, ok));
-        self.end_epochs(cx);
+        self.flush_and_ack_epochs(cx);
     }
 
     /// Handles a packet from the data socket, with its payload.
@@ -427,12 +427,14 @@ impl ReplicatedResource {
                     line.received.barrier(*id);
                 }
             }
-            DataPacket::DataReply(head) if head.id == EPOCH_PROBE_ID => self.question_answered(cx),
+            DataPacket::DataReply(head) if head.id == EPOCH_PROBE_ID => self.complete_flush_probe(cx),
             DataPacket::DataReply(head) if head.id == DISK_LOSS_PROBE_ID => {
-                self.with(cx, volume, ReplicatedVolume::has_heard);
+                self.with(cx, volume, ReplicatedVolume::handle_disk_loss_ack);
             }
-            DataPacket::ConnStChgReq(change) => self.take_parting(*change),
-            DataPacket::StateChgReq(change) if self.is_about_connection(change) => self.take_parting(*change),
+            DataPacket::ConnStChgReq(change) => self.handle_disconnect_request(*change),
+            DataPacket::StateChgReq(change) if self.is_legacy_disconnect(change) => {
+                self.handle_disconnect_request(*change)
+            }
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
             _ if !self.volumes.contains_key(&volume) => {
                 let why = format!("a packet for volume {volume}, which is not configured here");
@@ -442,14 +444,14 @@ impl ReplicatedResource {
                 if matches!(packet, DataPacket::DataReply(_)) {
                     self.hear(cx.now);
                 }
-                self.with(cx, volume, |v, env| of_volume(v, env, packet, payload));
+                self.with(cx, volume, |v, env| dispatch_data_packet(v, env, packet, payload));
                 let tentative = self.line.as_ref().is_some_and(|line| line.agreed.tentative);
                 if tentative && self.volumes.values().all(ReplicatedVolume::has_tried) {
                     self.out.push_back(EngineAction::HangUp(DisconnectReason::Tentative));
                 }
             }
         }
-        self.end_epochs(cx);
+        self.flush_and_ack_epochs(cx);
     }
 
     /// Handles a packet from the meta socket.
@@ -462,26 +464,26 @@ impl ReplicatedResource {
         }
         match packet {
             MetaPacket::BarrierAck(ack) => return self.epoch_acked(cx, *ack),
-            MetaPacket::PingAck => return self.each(cx, ReplicatedVolume::take_ping_ack),
-            MetaPacket::ConnStChgReply(answer) => return self.take_parting_answer(*answer),
-            MetaPacket::StateChgReply(answer) if self.awaits_parting_answer() => {
-                return self.take_parting_answer(*answer);
+            MetaPacket::PingAck => return self.each(cx, ReplicatedVolume::handle_ping_ack),
+            MetaPacket::ConnStChgReply(answer) => return self.handle_disconnect_reply(*answer),
+            MetaPacket::StateChgReply(answer) if self.awaits_disconnect_reply() => {
+                return self.handle_disconnect_reply(*answer);
             }
             MetaPacket::NegDreply(ack) if ack.id == EPOCH_PROBE_ID => {
-                self.with(cx, volume, |v, env| v.take_seq(env, ack.seq));
-                return self.question_answered(cx);
+                self.with(cx, volume, |v, env| v.record_ack_seq(env, ack.seq));
+                return self.complete_flush_probe(cx);
             }
             MetaPacket::NegDreply(ack) if ack.id == DISK_LOSS_PROBE_ID => {
                 self.with(cx, volume, |v, env| {
-                    v.take_seq(env, ack.seq);
-                    v.has_heard(env);
+                    v.record_ack_seq(env, ack.seq);
+                    v.handle_disk_loss_ack(env);
                 });
-                return self.end_epochs(cx);
+                return self.flush_and_ack_epochs(cx);
             }
             _ => {}
         }
-        self.with(cx, volume, |v, env| answer_for_volume(v, env, packet));
-        self.end_epochs(cx);
+        self.with(cx, volume, |v, env| dispatch_meta_packet(v, env, packet));
+        self.flush_and_ack_epochs(cx);
     }
 
     /// The next action for the engine.
@@ -504,7 +506,7 @@ impl ReplicatedResource {
     }
 
     /// Checks the request timeout. A peer whose disk hangs still answers pings, but blocks all I/O on this node.
-    fn look_at_silence(&mut self, now: Mono) {
+    fn check_request_timeout(&mut self, now: Mono) {
         if self.silent_at().is_none_or(|at| now < at) {
             return;
         }
@@ -548,7 +550,7 @@ impl ReplicatedResource {
     fn epoch_acked(&mut self, cx: &mut CallContext<'_>, ack: BarrierAck) {
         let Some(line) = &mut self.line else { return };
         match line.sent.acked(ack) {
-            Ok(()) => self.each(cx, ReplicatedVolume::peer_is_durable),
+            Ok(()) => self.each(cx, ReplicatedVolume::handle_peer_epoch_durable),
             Err(error) => {
                 self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(error.to_string())));
             }
@@ -556,9 +558,9 @@ impl ReplicatedResource {
     }
 
     /// Sends a probe read if only its reply can show that the peer has flushed.
-    fn ask_mute_peer(&mut self) {
+    fn send_flush_probe(&mut self) {
         let (Some(line), Some(&volume)) = (&mut self.line, self.volumes.keys().next()) else { return };
-        if line.sent.wants_question()
+        if line.sent.needs_flush_probe()
             && let Some(extent) = Extent::new(0, 4096)
         {
             let packet = DataPacket::DataRequest(BlockRequest { extent, id: EPOCH_PROBE_ID });
@@ -566,17 +568,17 @@ impl ReplicatedResource {
         }
     }
 
-    fn question_answered(&mut self, cx: &mut CallContext<'_>) {
-        if self.line.as_mut().is_some_and(|line| line.sent.has_answered()) {
-            return self.each(cx, ReplicatedVolume::peer_is_durable);
+    fn complete_flush_probe(&mut self, cx: &mut CallContext<'_>) {
+        if self.line.as_mut().is_some_and(|line| line.sent.handle_flush_probe_reply()) {
+            return self.each(cx, ReplicatedVolume::handle_peer_epoch_durable);
         }
         let why = "an answer to no question".to_owned();
         self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
     }
 
     /// Flushes the peer's epochs in order and acknowledges them.
-    fn end_epochs(&mut self, cx: &mut CallContext<'_>) {
-        self.ask_mute_peer();
+    fn flush_and_ack_epochs(&mut self, cx: &mut CallContext<'_>) {
+        self.send_flush_probe();
         while let Some(line) = &mut self.line {
             if line.received.wants_flush() {
                 self.each(cx, ReplicatedVolume::flush_for_peer);
@@ -603,7 +605,12 @@ impl Drop for ReplicatedResource {
     }
 }
 
-fn of_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: &DataPacket, payload: Bufs) {
+fn dispatch_data_packet(
+    v: &mut ReplicatedVolume,
+    env: &mut VolumeContext<'_, '_>,
+    packet: &DataPacket,
+    payload: Bufs,
+) {
     let covering = |w: &replicator_wire::packet::RangeWrite| DataHead {
         extent: w.extent,
         id: w.id,
@@ -611,15 +618,19 @@ fn of_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: 
         flags: w.flags,
     };
     match packet {
-        DataPacket::Data(head) => v.take_write(env, *head, PeerWriteOp::Write, payload),
-        DataPacket::Trim(write) => v.take_write(env, covering(write), PeerWriteOp::Discard, Bufs::new()),
-        DataPacket::Zeroes(write) => v.take_write(env, covering(write), PeerWriteOp::Zeroes, Bufs::new()),
+        DataPacket::Data(head) => v.handle_peer_write(env, *head, PeerWriteOp::Write, payload),
+        DataPacket::Trim(write) => {
+            v.handle_peer_write(env, covering(write), PeerWriteOp::Discard, Bufs::new())
+        }
+        DataPacket::Zeroes(write) => {
+            v.handle_peer_write(env, covering(write), PeerWriteOp::Zeroes, Bufs::new())
+        }
         DataPacket::DataReply(head) => {
-            v.data_came(env, head.extent, head.id, Some(&payload));
+            v.handle_read_reply(env, head.extent, head.id, Some(&payload));
             v.advance(env);
         }
-        DataPacket::RsDataReply(head) => v.take_resync_data(env, head.extent, head.id, Some(payload)),
-        DataPacket::DataRequest(asked) => v.take_read(env, *asked),
+        DataPacket::RsDataReply(head) => v.handle_resync_data(env, head.extent, head.id, Some(payload)),
+        DataPacket::DataRequest(asked) => v.handle_peer_read(env, *asked),
         DataPacket::RsDataRequest(asked) => v.serve(env, *asked, SourceRequestKind::Data),
         DataPacket::RsThinReq(asked) => v.serve(env, *asked, SourceRequestKind::ThinData),
         DataPacket::CsumRsRequest(asked) => {
@@ -628,23 +639,26 @@ fn of_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: 
             }
         }
         DataPacket::OvRequest(asked) => v.serve(env, *asked, SourceRequestKind::Digest),
-        DataPacket::OvReply(asked) => v.take_digest(env, *asked, &payload),
-        DataPacket::RsDeallocated(extent) => v.take_hole(env, *extent),
-        DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => v.take_bitmap(env, packet, &payload),
-        DataPacket::Sizes(sizes) => v.take_sizes(env, sizes),
-        DataPacket::Uuids(uuids) => v.take_uuids(env, uuids),
-        DataPacket::State(state) => v.take_state(env, state),
-        DataPacket::SyncUuid(uuid) => v.take_sync_uuid(env, *uuid),
+        DataPacket::OvReply(asked) => v.handle_verify_digest(env, *asked, &payload),
+        DataPacket::RsDeallocated(extent) => v.handle_zero_blocks(env, *extent),
+        DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => {
+            v.handle_bitmap_packet(env, packet, &payload)
+        }
+        DataPacket::Sizes(sizes) => v.apply_size_update(env, sizes),
+        DataPacket::Uuids(uuids) => v.handle_peer_uuids(env, uuids),
+        DataPacket::State(state) => v.handle_peer_state(env, state),
+        DataPacket::SyncUuid(uuid) => v.handle_sync_uuid(env, *uuid),
         DataPacket::StateChgReq(change) => v.take_request(env, *change),
-        DataPacket::OutOfSync(extent) => v.take_out_of_sync(env, *extent),
+        DataPacket::OutOfSync(extent) => v.handle_out_of_sync(env, *extent),
         other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
             "{other:?} is not expected now"
         )))),
     }
 }
 
-fn answer_for_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: &MetaPacket) {
-    let seq = |v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, seq: Seq| v.take_seq(env, seq);
+fn dispatch_meta_packet(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, packet: &MetaPacket) {
+    let seq =
+        |v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, seq: Seq| v.record_ack_seq(env, seq);
     match packet {
         MetaPacket::RecvAck(ack) | MetaPacket::WriteAck(ack) => {
             v.write_acked(env, ack, true);
@@ -655,7 +669,7 @@ fn answer_for_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, 
             seq(v, env, ack.seq);
         }
         MetaPacket::Superseded(ack) | MetaPacket::RetryWrite(ack) => {
-            v.write_yields(env, ack, matches!(packet, MetaPacket::RetryWrite(_)));
+            v.handle_write_superseded(env, ack, matches!(packet, MetaPacket::RetryWrite(_)));
             seq(v, env, ack.seq);
         }
         MetaPacket::RsWriteAck(ack) => {
@@ -663,26 +677,26 @@ fn answer_for_volume(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_>, 
             seq(v, env, ack.seq);
         }
         MetaPacket::RsIsInSync(ack) => {
-            v.take_same(env, ack.extent);
+            v.handle_blocks_in_sync(env, ack.extent);
             seq(v, env, ack.seq);
         }
         MetaPacket::NegRsDreply(ack) => {
-            v.take_unreadable(env, ack.extent);
+            v.handle_source_read_error(env, ack.extent);
             seq(v, env, ack.seq);
         }
         MetaPacket::RsCancel(ack) => {
-            v.take_cancelled(env, ack);
+            v.handle_resync_cancel(env, ack);
             seq(v, env, ack.seq);
         }
         MetaPacket::OvResult(result) => {
-            v.take_result(env, result);
+            v.handle_verify_result(env, result);
             seq(v, env, result.seq);
         }
         MetaPacket::NegDreply(ack) => {
-            v.data_came(env, ack.extent, ack.id, None);
+            v.handle_read_reply(env, ack.extent, ack.id, None);
             seq(v, env, ack.seq);
         }
-        MetaPacket::StateChgReply(answer) => v.take_answer(env, *answer),
+        MetaPacket::StateChgReply(answer) => v.handle_negotiation_reply(env, *answer),
         MetaPacket::Ping | MetaPacket::PingAck | MetaPacket::DelayProbe(_) => {}
         other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
             "{other:?} is not expected now"

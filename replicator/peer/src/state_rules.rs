@@ -193,7 +193,7 @@ pub fn check(state: &ReplicaState, rules: &StateRules) -> Result<(), StateChange
 ///
 /// # Errors
 /// DRBD's code for the reason.
-pub fn check_step(old: &ReplicaState, wanted: &ReplicaState) -> Result<(), StateChangeReply> {
+pub fn check_state_transition(old: &ReplicaState, wanted: &ReplicaState) -> Result<(), StateChangeReply> {
     let begins = wanted.connection != old.connection;
     let resync = matches!(wanted.connection, Conn::StartingSyncS | Conn::StartingSyncT) && begins;
     let verify = matches!(wanted.connection, Conn::VerifyS | Conn::VerifyT) && begins;
@@ -311,7 +311,7 @@ mod tests {
         );
         let diskless = ReplicaState { disk: Disk::Diskless, ..primary };
         let wanted = ReplicaState { connection: Conn::VerifyS, ..diskless };
-        assert_eq!(check_step(&diskless, &wanted), Err(StateChangeReply::NO_LOCAL_DISK));
+        assert_eq!(check_state_transition(&diskless, &wanted), Err(StateChangeReply::NO_LOCAL_DISK));
     }
 
     proptest! {

@@ -128,7 +128,7 @@ pub enum SplitBrainResolution {
 
 impl SyncDecision {
     /// Whether data that only this node has is discarded, because the nodes diverged and the peer's data wins.
-    pub fn discards_own(&self) -> bool {
+    pub fn discards_local_data(&self) -> bool {
         matches!(self.comparison.relation, GenerationRelation::Split | GenerationRelation::SplitLongAgo)
             && matches!(self.verdict, Ok(SyncVerdict::Resync { direction: ResyncDirection::Target, .. }))
     }
@@ -140,8 +140,9 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
     let done = |verdict, solved| SyncDecision { comparison, verdict, solved };
     let resync = |direction, full| Ok(SyncVerdict::Resync { direction, full });
     let mut solved = None;
-    let by_disks = by_disks(own.disk, peer.disk).or_else(|| by_age(own, peer, &comparison, policies));
-    let (direction, full) = match by_disks {
+    let decide_by_disk_state =
+        decide_by_disk_state(own.disk, peer.disk).or_else(|| by_age(own, peer, &comparison, policies));
+    let (direction, full) = match decide_by_disk_state {
         _ if comparison.relation == GenerationRelation::Unrelated => {
             return done(Err(ConnectRefusal::Unrelated), None);
         }
@@ -192,7 +193,7 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
 }
 
 /// If only one disk is consistent, it is the source regardless of the generations.
-fn by_disks(own: DiskState, peer: DiskState) -> Option<ResyncDirection> {
+fn decide_by_disk_state(own: DiskState, peer: DiskState) -> Option<ResyncDirection> {
     match (own > DiskState::Inconsistent, peer > DiskState::Inconsistent) {
         (true, false) if peer == DiskState::Inconsistent => Some(ResyncDirection::Source),
         (false, true) if own == DiskState::Inconsistent => Some(ResyncDirection::Target),
@@ -237,7 +238,7 @@ fn arbitrate(
     peer: &VolumeReport,
     policies: &SplitBrainPolicies,
 ) -> Option<ResyncDirection> {
-    let by_zero = || without_primary(own, peer, policies.no_primary);
+    let by_zero = || apply_after_sb_0pri(own, peer, policies.no_primary);
     match (own.side.primary, peer.side.primary) {
         (false, false) => by_zero(),
         (true, true) => match policies.two_primaries {
@@ -257,7 +258,11 @@ fn arbitrate(
     }
 }
 
-fn without_primary(own: &VolumeReport, peer: &VolumeReport, policy: AfterSb0pri) -> Option<ResyncDirection> {
+fn apply_after_sb_0pri(
+    own: &VolumeReport,
+    peer: &VolumeReport,
+    policy: AfterSb0pri,
+) -> Option<ResyncDirection> {
     use ResyncDirection::{Source, Target};
     let (a, b) = (&own.side.uuids, &peer.side.uuids);
     // On a tie, the deciding node discards its data, as in DRBD.
@@ -268,7 +273,7 @@ fn without_primary(own: &VolumeReport, peer: &VolumeReport, policy: AfterSb0pri)
         std::cmp::Ordering::Equal => toss(),
     };
     // The node that was already primary when the connection was lost has the role bit set in its bitmap UUID.
-    let was_primary = (a.bitmap.is_primarys(), b.bitmap.is_primarys());
+    let was_primary = (a.bitmap.has_primary_bit(), b.bitmap.has_primary_bit());
     let nothing = || match (a.bits_set, b.bits_set) {
         (0, 0) => Some(toss()),
         (_, 0) => Some(Source),
@@ -353,11 +358,14 @@ mod tests {
             both(VolumeReport { discard: true, ..a }, VolumeReport { discard: true, ..b }, &none).is_err()
         );
         let loser = VolumeReport { discard: true, ..b };
-        assert!(decide(&loser, &a, &none).discards_own() && !decide(&a, &loser, &none).discards_own());
+        assert!(
+            decide(&loser, &a, &none).discards_local_data()
+                && !decide(&a, &loser, &none).discards_local_data()
+        );
         // A manually invalidated disk, and a node that merely missed some writes.
         let invalid = VolumeReport { disk: DiskState::Inconsistent, ..b };
-        assert!(decide(&invalid, &a, &none).discards_own());
-        assert!(!decide(&party(0x1000, 0, 0), &party(0x3000, 0x1000, 3), &none).discards_own());
+        assert!(decide(&invalid, &a, &none).discards_local_data());
+        assert!(!decide(&party(0x1000, 0, 0), &party(0x3000, 0x1000, 3), &none).discards_local_data());
         let with = |no_primary| SplitBrainPolicies { no_primary, ..none };
         for (policy, direction) in [
             (AfterSb0pri::DiscardYoungerPrimary, Some(SOURCE)),
@@ -429,7 +437,7 @@ mod tests {
         assert_eq!(both(older, newer, &SplitBrainPolicies::default()), Err(ConnectRefusal::NoSource));
     }
 
-    fn any_party() -> impl Strategy<Value = VolumeReport> {
+    fn any_volume_report() -> impl Strategy<Value = VolumeReport> {
         let uuid = || prop_oneof![Just(0x1000u64), Just(0x1001), Just(0x2000), Just(0x3001), Just(0)];
         let disk = prop_oneof![
             Just(DiskState::Inconsistent),
@@ -450,8 +458,8 @@ mod tests {
 
         #[test]
         fn sync_decision_is_symmetric(
-            a in any_party(),
-            b in any_party(),
+            a in any_volume_report(),
+            b in any_volume_report(),
             policies in (0usize..7, 0usize..5, 0usize..3, any::<bool>(), any::<bool>(), any::<bool>()),
         ) {
             let policies = SplitBrainPolicies {

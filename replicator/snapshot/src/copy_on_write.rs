@@ -177,7 +177,7 @@ impl WaitingWrite {
 
 impl CowState {
     /// Removes and returns the writes that no longer need to wait.
-    fn take_settled(&mut self) -> Vec<Request> {
+    fn take_unblocked_writes(&mut self) -> Vec<Request> {
         let mut settled = Vec::new();
         for mut waiting in std::mem::take(&mut self.waiting) {
             if self.active.as_ref().is_none_or(|active| waiting.is_settled(&active.snapshot)) {
@@ -268,7 +268,7 @@ impl CowInner {
             if now.batch.is_some() {
                 return;
             }
-            let settled = now.take_settled();
+            let settled = now.take_unblocked_writes();
             if !settled.is_empty() {
                 drop(now);
                 settled.into_iter().for_each(|request| self.pass(request));
@@ -285,7 +285,7 @@ impl CowInner {
             let Some(next) = now.next.take() else { return };
             if let Some(next) = next {
                 if let Some(before) = &now.active {
-                    before.snapshot.lean_on(&next.snapshot);
+                    before.snapshot.chain_to_newer(&next.snapshot);
                 }
                 now.active = Some(next);
             }

@@ -101,7 +101,7 @@ impl Snapshot {
     }
 
     /// Makes this snapshot depend on a newer one of the same disk, which receives all copies from now on.
-    pub fn lean_on(&self, newer: &Arc<Snapshot>) {
+    pub fn chain_to_newer(&self, newer: &Arc<Snapshot>) {
         let mut state = self.state();
         // A reattached disk continues with the snapshot that it had.
         if !state.is_cut_off && !std::ptr::eq(self, Arc::as_ptr(newer)) {

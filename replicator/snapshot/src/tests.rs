@@ -67,7 +67,7 @@ impl SimHost {
     fn new(seed: u64, stores: usize) -> SimHost {
         let device = |n| FaultDevice::new(FaultConfig::harsh(header(1).layout().bytes, 512, seed * 16 + n));
         SimHost {
-            context: ChannelContext::hostless(),
+            context: ChannelContext::in_memory_only(),
             disk: FaultDevice::new(FaultConfig::harsh(SIZE, 512, seed * 16)),
             stores: (0..stores as u64).map(|n| device(n + 1)).collect(),
             ended: Rc::default(),

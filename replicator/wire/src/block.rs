@@ -151,7 +151,7 @@ flags! {
 impl DpFlags {
     /// The flags that a peer of `version` understands. Versions before 95 lack FUA and FLUSH, and order writes only by barriers.
     #[must_use]
-    pub fn known_by(self, version: ProtocolVersion) -> DpFlags {
+    pub fn supported_in_version(self, version: ProtocolVersion) -> DpFlags {
         match version.get() {
             crate::version::VOLUMES.. => self,
             crate::version::BIG_HEADER.. => {
@@ -164,7 +164,7 @@ impl DpFlags {
     /// Adds the flag for the required acknowledgement. Before version 100, a write does not carry it, and the connection's
     /// protocol decides.
     #[must_use]
-    pub fn with_answer(self, version: ProtocolVersion, protocol: Protocol) -> DpFlags {
+    pub fn with_ack_flag(self, version: ProtocolVersion, protocol: Protocol) -> DpFlags {
         match protocol {
             _ if version.get() >= crate::version::VOLUMES => self,
             Protocol::A => self,
@@ -200,11 +200,11 @@ mod tests {
     fn ack_type_comes_from_write_flags_or_protocol_by_version() {
         let (old, new) = (ProtocolVersion::new(99).unwrap(), ProtocolVersion::MAX);
         let wanted = DpFlags::SYNC | DpFlags::SEND_WRITE_ACK;
-        assert_eq!(wanted.known_by(new), wanted);
-        assert_eq!(wanted.known_by(old), DpFlags::SYNC);
-        assert_eq!(DpFlags::SYNC.with_answer(old, Protocol::C), wanted);
-        assert_eq!(DpFlags::SYNC.with_answer(new, Protocol::C), DpFlags::SYNC);
-        let oldest = (wanted | DpFlags::FUA).known_by(ProtocolVersion::MIN);
+        assert_eq!(wanted.supported_in_version(new), wanted);
+        assert_eq!(wanted.supported_in_version(old), DpFlags::SYNC);
+        assert_eq!(DpFlags::SYNC.with_ack_flag(old, Protocol::C), wanted);
+        assert_eq!(DpFlags::SYNC.with_ack_flag(new, Protocol::C), DpFlags::SYNC);
+        let oldest = (wanted | DpFlags::FUA).supported_in_version(ProtocolVersion::MIN);
         assert_eq!(oldest, DpFlags::SYNC);
     }
 }

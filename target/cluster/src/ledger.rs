@@ -234,12 +234,12 @@ impl Ledger {
     /// Decodes and validates a ledger that another node has sent.
     pub fn decode(bytes: &[u8]) -> Option<Ledger> {
         let ledger: Ledger = postcard::from_bytes(bytes).ok()?;
-        let is_sound = |(name, unit): (&String, &LedgerUnit)| {
+        let is_self_consistent = |(name, unit): (&String, &LedgerUnit)| {
             is_name(name)
                 && unit.record.check().is_ok()
                 && unit.locks.iter().all(|lock| lock.start < lock.end)
         };
-        (ledger.units.len() <= UNITS_MAX && ledger.units.iter().all(is_sound)).then_some(ledger)
+        (ledger.units.len() <= UNITS_MAX && ledger.units.iter().all(is_self_consistent)).then_some(ledger)
     }
 
     /// The state to persist.

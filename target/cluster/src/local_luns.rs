@@ -197,10 +197,10 @@ impl LocalLuns {
         }
         self.locals.insert(seat, local);
         // Send the request regardless of the ledger's current state: another node's Close may be ordered before it.
-        ledger.into_iter().for_each(|_| self.ask_to_serve(seat));
+        ledger.into_iter().for_each(|_| self.request_open(seat));
     }
 
-    fn ask_to_serve(&mut self, seat: LocalLunId) {
+    fn request_open(&mut self, seat: LocalLunId) {
         let Some(local) = self.locals.get_mut(&seat).filter(|_| !self.awaits_fences) else { return };
         let (name, path) = (local.name.clone(), local.path());
         (local.stage, local.said) = (LocalLunState::Asked(self.last_id + 1), Some(path.clone()));
@@ -358,7 +358,7 @@ impl LocalLuns {
                 Some(AbortScope::All)
             }
             UnitOperation::Clear if !is_own => {
-                local.unit.tasks_cleared_elsewhere();
+                local.unit.tasks_cleared_remotely();
                 Some(AbortScope::All)
             }
             UnitOperation::Lock { start, end, .. } if (*start..*end) == POLL_RANGE => {
@@ -382,7 +382,7 @@ impl LocalLuns {
     }
 
     /// Calls [`LocalLuns::follow`] for all LUNs.
-    pub fn follow_all(&mut self, ledger: &mut Ledger) {
+    pub fn reconcile_all_luns(&mut self, ledger: &mut Ledger) {
         let new = self.seats.keys().filter(|name| !ledger.units.contains_key(*name));
         let names: Vec<String> = ledger.units.keys().chain(new).cloned().collect();
         names.iter().for_each(|name| self.follow(ledger, name));
@@ -395,18 +395,18 @@ impl LocalLuns {
             return;
         }
         if let Some(&seat) = self.seats.get(name) {
-            self.follow_seat(seat, ledger, &over);
+            self.reconcile_local_lun(seat, ledger, &over);
         }
         over.iter().filter_map(|round| self.waiting.remove(round)).for_each(|asker| asker.tell(Ok(())));
     }
 
-    fn follow_seat(&mut self, seat: LocalLunId, ledger: &Ledger, over: &[u64]) {
+    fn reconcile_local_lun(&mut self, seat: LocalLunId, ledger: &Ledger, over: &[u64]) {
         let Some(local) = self.locals.get_mut(&seat) else { return };
         // If the opener still waits for a reply, send the request in any case, so that it gets the refusal.
         if local.stage == LocalLunState::Wanted
             && (local.told.is_some() || ledger.admits(&local.name, self.me, local.is_shared).is_ok())
         {
-            return self.ask_to_serve(seat);
+            return self.request_open(seat);
         }
         let Some(unit) = ledger.units.get(&local.name).filter(|_| local.is_server()) else { return };
         if local.number != unit.number {
@@ -430,7 +430,7 @@ impl LocalLuns {
     }
 
     /// Stops all LUNs from responding, because other nodes may take them over.
-    pub fn cut_all(&mut self) {
+    pub fn cut_off_all(&mut self) {
         for (&seat, local) in &mut self.locals {
             local.is_served.store(false, Ordering::Release);
             local.tell(Ok(()));

@@ -111,12 +111,12 @@ impl LedgerMachine {
         let locals = || self.servers.locals.values();
         let known = ledger.into_iter().flat_map(|ledger| ledger.units.keys());
         let names: BTreeSet<&String> = known.chain(locals().map(|local| &local.name)).collect();
-        let unknown = ledger.is_none().then(|| self.why_unknown());
+        let unknown = ledger.is_none().then(|| self.no_ledger_reason());
         let unit = |name: &String| {
             let known = ledger.and_then(|ledger| ledger.units.get(name));
             let local = locals().find(|local| local.name == *name && local.stage != LocalLunState::Served);
-            let waits =
-                local.and_then(|local| ledger.map(|l| self.why_waits(l, local)).or_else(|| unknown.clone()));
+            let waits = local
+                .and_then(|local| ledger.map(|l| self.lun_wait_reason(l, local)).or_else(|| unknown.clone()));
             let behind = ledger.zip(known).map(|(ledger, unit)| ledger.behind(unit)).unwrap_or_default();
             let unstored = behind.iter().map(|id| id.0).collect();
             let is_overdue = locals().any(|l| l.name == *name && l.unit.poll_delay() >= Some(POLL_OVERDUE));
@@ -149,7 +149,7 @@ impl LedgerMachine {
             .collect()
     }
 
-    fn why_unknown(&self) -> String {
+    fn no_ledger_reason(&self) -> String {
         let advice = "`plinth unit accept` continues without the reservations and fences that only that node has stored";
         match self.stay.finding() {
             _ if self.stay.members.is_none() => "this node is not in its cluster".into(),
@@ -169,7 +169,7 @@ impl LedgerMachine {
         }
     }
 
-    fn why_waits(&self, ledger: &Ledger, local: &LocalLun) -> String {
+    fn lun_wait_reason(&self, ledger: &Ledger, local: &LocalLun) -> String {
         let servers = ledger.units.get(&local.name).into_iter().flat_map(|unit| &unit.servers);
         let lost: Vec<&NodeId> = servers.filter(|(_, server)| server.is_lost).map(|(id, _)| id).collect();
         match (local.stage, ledger.admits(&local.name, self.me, local.is_shared)) {

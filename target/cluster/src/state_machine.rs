@@ -171,7 +171,7 @@ impl LedgerMachine {
             LedgerEvent::Enforced => {
                 self.fences.enforced();
                 self.servers.awaits_fences = !self.fences.is_enforced();
-                self.stay.ledger.iter_mut().for_each(|ledger| self.servers.follow_all(ledger));
+                self.stay.ledger.iter_mut().for_each(|ledger| self.servers.reconcile_all_luns(ledger));
             }
             LedgerEvent::News(news) => self.hear(news),
             LedgerEvent::Stored => {
@@ -206,7 +206,7 @@ impl LedgerMachine {
         self.stay = MembershipState::default();
         self.fences.left();
         self.outputs().retain(|output| !matches!(output, LedgerAction::Send(_)));
-        self.servers.cut_all();
+        self.servers.cut_off_all();
         if self.ending != Some(LedgerAction::Part) {
             self.ending = Some(then);
         }
@@ -233,10 +233,10 @@ impl LedgerMachine {
             GroupEvent::Message { bytes, .. } if is_fence_message(bytes) => return,
             GroupEvent::Message { .. } => {}
         }
-        if self.stay.ledger.is_some() { self.enter(&news) } else { self.hear_without_ledger(news) }
+        if self.stay.ledger.is_some() { self.enter(&news) } else { self.on_event_without_ledger(news) }
     }
 
-    fn hear_without_ledger(&mut self, news: GroupEvent) {
+    fn on_event_without_ledger(&mut self, news: GroupEvent) {
         let (me, stay) = (self.me, &mut self.stay);
         let now = stay.members.as_ref().map(|members| members.place);
         let mut weight = EVENT_BYTES_MIN;
@@ -281,7 +281,7 @@ impl LedgerMachine {
         let Some(ledger) = &mut self.stay.ledger else { return };
         ledger.informed(&newcomers);
         if ledger.keepers.contains_key(&self.me) {
-            self.servers.follow_all(ledger);
+            self.servers.reconcile_all_luns(ledger);
         } else {
             // The transfer was meant for an earlier membership of this node.
             self.stay.ledger = None;
@@ -295,7 +295,9 @@ impl LedgerMachine {
             GroupEvent::Members(members) => ledger.regroup(members),
             GroupEvent::Harmless(life) => ledger.harmless(life.node),
             GroupEvent::Message { from, bytes } => match decode(*from, bytes) {
-                Some(LedgerMessage::Unit { name, id, op }) => return self.enter_op(*from, &name, id, &op),
+                Some(LedgerMessage::Unit { name, id, op }) => {
+                    return self.apply_ledger_op(*from, &name, id, &op);
+                }
                 Some(LedgerMessage::Stored(stamp)) => ledger.stored(*from, stamp),
                 Some(LedgerMessage::Offer(to)) if *from == self.me && self.stay.is_offering => {
                     return self.hand_on(to);
@@ -308,10 +310,10 @@ impl LedgerMachine {
             },
             _ => return,
         }
-        self.servers.follow_all(ledger);
+        self.servers.reconcile_all_luns(ledger);
     }
 
-    fn enter_op(&mut self, from: NodeId, name: &str, id: u64, op: &UnitOperation) {
+    fn apply_ledger_op(&mut self, from: NodeId, name: &str, id: u64, op: &UnitOperation) {
         let Some(ledger) = &mut self.stay.ledger else { return };
         let applied = ledger.apply(from, name, op);
         self.servers.applied(ledger, (from, id), (name, op), applied);
@@ -396,7 +398,7 @@ impl LedgerMachine {
         // Using the cluster's epoch makes this ledger later than any file of a node that was not waited for.
         let ledger = stay.ledger.insert(Ledger::resume(kept, stay.epoch, self.me, members));
         stay.transfer = None;
-        self.servers.follow_all(ledger);
+        self.servers.reconcile_all_luns(ledger);
     }
 }
 

@@ -153,7 +153,7 @@ pub enum UnitOperation {
 }
 
 impl UnitOperation {
-    fn is_sound(&self) -> bool {
+    fn is_self_consistent(&self) -> bool {
         match self {
             UnitOperation::Open { path, .. } | UnitOperation::Path(path) => path.groups.len() <= GROUPS_MAX,
             UnitOperation::Change { registry, reserver, .. } => {
@@ -174,15 +174,15 @@ impl LedgerMessage {
     /// Returns `None` for anything that no node of this release would send.
     pub fn decode(bytes: &[u8]) -> Option<LedgerMessage> {
         let (message, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
-        let is_sound = match &message {
+        let is_self_consistent = match &message {
             LedgerMessage::Hello {
                 have: LedgerFileStatus::Missing(nodes) | LedgerFileStatus::Whole(_, nodes),
                 ..
             } => nodes.len() <= NODES_MAX,
             LedgerMessage::Offer(to) | LedgerMessage::Part { last: Some(to), .. } => to.len() <= NODES_MAX,
-            LedgerMessage::Unit { name, op, .. } => is_name(name) && op.is_sound(),
+            LedgerMessage::Unit { name, op, .. } => is_name(name) && op.is_self_consistent(),
             _ => true,
         };
-        (is_sound && rest.is_empty()).then_some(message)
+        (is_self_consistent && rest.is_empty()).then_some(message)
     }
 }

@@ -106,7 +106,7 @@ impl ControlState {
             Op::Delete => self.delete_account(user()?)?,
             Op::Bind => {
                 self.bind_account(request.tid, user()?, request.outgoing, AccountBindings::bind)?;
-                return Ok(self.same_secret(request.tid));
+                return Ok(self.same_secret_warning(request.tid));
             }
             Op::Unbind => {
                 self.bind_account(request.tid, user()?, request.outgoing, AccountBindings::unbind)?;
@@ -132,13 +132,13 @@ impl ControlState {
         }
         let account = Account { user: user.to_owned(), password: Secret(password.to_owned()) };
         self.conf.accounts.insert(0, Arc::new(account));
-        self.publish_anew_for(user)
+        self.republish_for_account(user)
     }
 
     /// Republishes the targets that restrict an initiator to this account, because they depend on whether it exists.
-    fn publish_anew_for(&mut self, user: &str) -> Result<(), MgmtError> {
+    fn republish_for_account(&mut self, user: &str) -> Result<(), MgmtError> {
         let names = |own: &InitiatorAccount| own.incoming == user || own.outgoing.as_deref() == Some(user);
-        let tied = self.conf.targets.values().filter(|t| t.params.own_accounts().iter().any(names));
+        let tied = self.conf.targets.values().filter(|t| t.params.per_initiator_accounts().iter().any(names));
         let tied: Vec<Tid> = tied.map(|t| t.tid).collect();
         tied.into_iter().try_for_each(|tid| self.target_mut(tid).map(drop))
     }
@@ -157,7 +157,7 @@ impl ControlState {
         for tid in bound {
             self.target_mut(tid)?.bindings.forget(user);
         }
-        self.publish_anew_for(user)
+        self.republish_for_account(user)
     }
 
     fn bind_account(
@@ -178,7 +178,7 @@ impl ControlState {
 
     /// Returns a warning if both directions use the same secret (RFC 7143 9.2.1). tgt allows that configuration, and the mistake
     /// only shows when logins fail.
-    fn same_secret(&self, tid: Tid) -> String {
+    fn same_secret_warning(&self, tid: Tid) -> String {
         let bindings = match self.conf.targets.get(&tid) {
             Some(target) => &target.bindings,
             None => &self.conf.discovery,

@@ -64,11 +64,11 @@ impl FencedNode {
 
     /// Whether this entry refuses an incarnation of its node.
     pub fn refuses(&self, life: &NodeIncarnation) -> bool {
-        self.closings().iter().any(|closing| closing.concerns(Some(life), ""))
+        self.fence_requests().iter().any(|closing| closing.concerns(Some(life), ""))
     }
 
     /// The fence requests that together match all sessions that this entry refuses.
-    pub fn closings(&self) -> Vec<FenceParams> {
+    pub fn fence_requests(&self) -> Vec<FenceParams> {
         let initiators = names(&self.initiators).unwrap_or_default();
         let known = self.last.iter().map(|&last| (last, false));
         let closing = |(last, any_start)| FenceParams {
@@ -150,7 +150,8 @@ impl FenceParams {
         match life {
             Some(life) => {
                 let any = NodeIncarnation { incarnation: UNKNOWN_INCARNATION, ..self.last.clone() };
-                life.is_within(&self.last) || (self.any_start && life.epoch.0 > 0 && life.is_within(&any))
+                life.is_covered_by(&self.last)
+                    || (self.any_start && life.epoch.0 > 0 && life.is_covered_by(&any))
             }
             None => self.initiators.iter().any(|name| same_name(name.as_str(), initiator)),
         }
@@ -253,11 +254,11 @@ impl AdmissionTable {
         let lasts = node.last.iter().copied().chain(any);
         let mut lasts =
             lasts.map(|(incarnation, epoch)| NodeIncarnation { incarnation, epoch, ..life.clone() });
-        lasts.find(|last| life.is_within(last))
+        lasts.find(|last| life.is_covered_by(last))
     }
 
     /// Records that an incarnation was admitted. Returns true if it is later than any seen before.
-    pub fn saw(&mut self, life: &NodeIncarnation) -> bool {
+    pub fn record_admitted(&mut self, life: &NodeIncarnation) -> bool {
         let key = (life.cluster.clone(), life.node);
         if !self.seen.contains_key(&key) && self.seen.len() >= FENCED_NODES_MAX {
             // Without a record of the node, a fence of an unknown incarnation covers all of its incarnations.
@@ -392,7 +393,11 @@ mod tests {
     #[test]
     fn start_seen_after_wildcard_fence_may_access_quorum_disk() {
         let mut t = AdmissionTable::default();
-        assert!(t.saw(&life("c/4/5/0")) && !t.saw(&life("c/4/5/9")) && !t.saw(&life("c/4/4/2")));
+        assert!(
+            t.record_admitted(&life("c/4/5/0"))
+                && !t.record_admitted(&life("c/4/5/9"))
+                && !t.record_admitted(&life("c/4/4/2"))
+        );
         let mut closing = FenceParams::new(&life("c/4/18446744073709551615/17"), &[]).unwrap();
         t.close(&mut closing).unwrap();
         for (asked, refused) in [

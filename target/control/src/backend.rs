@@ -85,7 +85,7 @@ impl StoreType {
     }
 
     /// Looks up a type by its name in tgtadm.
-    pub fn of_name(name: &str) -> Option<StoreType> {
+    pub fn from_tgtadm_name(name: &str) -> Option<StoreType> {
         StoreType::ALL.into_iter().find(|store| store.name() == name)
     }
 }
@@ -228,7 +228,7 @@ impl LunSpec {
     }
 
     /// The bsopts entries that apply to the LUN itself rather than to Ceph.
-    pub fn own_options(&self) -> impl Iterator<Item = &str> {
+    pub fn lun_bsopts(&self) -> impl Iterator<Item = &str> {
         self.options().filter(|(is_cephs, _)| !is_cephs).map(|(_, word)| word)
     }
 
@@ -238,7 +238,7 @@ impl LunSpec {
         let is_known = |word: &&str| {
             WORDS.contains(word) || matches!(word.split_once('='), Some(("cluster" | "shared", _)))
         };
-        self.own_options().filter(move |word| !is_known(word)).map(|word| match base::nearest(word, WORDS) {
+        self.lun_bsopts().filter(move |word| !is_known(word)).map(|word| match base::nearest(word, WORDS) {
             Some(meant) => format!("bsopts {word:?} is not known; is {meant} meant?"),
             None => format!("bsopts {word:?} is not known; {}, cluster=NAME and shared=NAME are, with colons between them", WORDS.join(", ")),
         })
@@ -459,7 +459,7 @@ pub struct TargetSnapshot {
 
 impl TargetSnapshot {
     /// The authentication requirements for `initiator`.
-    pub fn auth_of(&self, initiator: &str) -> &AuthSnapshot {
+    pub fn auth_for_initiator(&self, initiator: &str) -> &AuthSnapshot {
         self.own_auth.iter().find(|(name, _)| same_name(name, initiator)).map_or(&self.auth, |(_, auth)| auth)
     }
 
@@ -470,7 +470,7 @@ impl TargetSnapshot {
 
     /// The LUNs that `initiator` sees. If two have the same number, the one with a mapping wins, so that a disk can replace the
     /// controller.
-    pub fn units_of(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, MappedLun)> {
+    pub fn visible_luns(&self, initiator: &str) -> BTreeMap<u64, (LunHandle, MappedLun)> {
         let (mapped, plain): (Vec<_>, Vec<_>) =
             self.luns.iter().partition(|(lun, _)| self.mappings.contains_key(lun));
         let mut seen = BTreeMap::new();

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::ControlState;
 use super::backend::{AuthSnapshot, Backend, SessionView, TargetSnapshot};
 use super::error::{MgmtError, TgtError};
-use super::initiator_access::group_at;
+use super::initiator_access::portal_group_tag_for;
 use super::transaction::PersistFn;
 use crate::mgmt::{MgmtRequest, MgmtResponse, Mode, Op, verb};
 
@@ -220,7 +220,7 @@ impl ControlState {
             let old = old.map(|(_, old)| old).filter(|old| old.name == new.name);
             let portals = new.params.portals();
             let changed = old.is_some_and(|old| {
-                is_narrower(&old.auth, &new.auth)
+                revokes_credentials(&old.auth, &new.auth)
                     || old.own_auth != new.own_auth
                     || old.acl != new.acl
                     || old.params.portals() != portals
@@ -230,11 +230,15 @@ impl ControlState {
                 continue;
             }
             let may_stay = |s: &SessionView| {
-                !old.is_some_and(|old| is_narrower(old.auth_of(&s.initiator), new.auth_of(&s.initiator)))
-                    && !self.tolerated.contains(&(new.tid, s.sid))
+                !old.is_some_and(|old| {
+                    revokes_credentials(
+                        old.auth_for_initiator(&s.initiator),
+                        new.auth_for_initiator(&s.initiator),
+                    )
+                }) && !self.tolerated.contains(&(new.tid, s.sid))
                     && s.connections.iter().all(|c| new.acl.admits(&s.initiator, c.address))
                     && (portals.is_empty()
-                        || s.connections.iter().all(|c| group_at(portals, c.local).is_some()))
+                        || s.connections.iter().all(|c| portal_group_tag_for(portals, c.local).is_some()))
             };
             let sessions = backend.sessions(new.tid).into_iter().filter(|s| !may_stay(s));
             found.extend(sessions.map(|s| (Arc::clone(new), s)));
@@ -244,7 +248,7 @@ impl ControlState {
 }
 
 /// Whether credentials that were valid under `old` are invalid under `new`.
-fn is_narrower(old: &AuthSnapshot, new: &AuthSnapshot) -> bool {
+fn revokes_credentials(old: &AuthSnapshot, new: &AuthSnapshot) -> bool {
     !new.is_open() && (old.is_open() || old.incoming.iter().any(|account| !new.incoming.contains(account)))
 }
 

@@ -27,7 +27,7 @@ fn hex16(parts: &[&[u8]]) -> String {
 }
 
 /// The serial number of a disk that several nodes serve, so that multipath sees one disk without any configuration.
-pub(super) fn of_common(name: &str) -> String {
+pub(super) fn shared_disk_serial(name: &str) -> String {
     hex16(&[b"common", name.as_bytes()])
 }
 

@@ -34,7 +34,7 @@ pub(super) fn portals(text: &str) -> Option<Vec<Portal>> {
 }
 
 /// The tag of the portal in `portals` that accepts connections to `local`.
-pub fn group_at(portals: &[Portal], local: SocketAddr) -> Option<u16> {
+pub fn portal_group_tag_for(portals: &[Portal], local: SocketAddr) -> Option<u16> {
     portals.iter().find(|portal| covers(portal.address, local)).map(|portal| portal.tag)
 }
 

@@ -28,7 +28,8 @@ pub struct InspectReply {
 impl ControlState {
     /// Inspects the target `name`, or all targets if `name` is empty.
     pub(super) fn inspect(&self, name: &str, backend: &dyn Backend) -> MgmtResponse {
-        let state = self.conf.saved_with_units(ReadySelector::Now, |t| name.is_empty() || t.name == name);
+        let state =
+            self.conf.saved_state_with_luns(ReadySelector::Now, |t| name.is_empty() || t.name == name);
         let counts = backend.session_counts();
         let count = |t: &super::SavedTarget| Some((t.tid, *counts.get(&t.name)?));
         let inspected = InspectReply {

@@ -101,7 +101,7 @@ fn show_target(t: &Target, backend: &dyn Backend) -> Value {
         "nop_count": t.params.nop_count,
         "parameters": given,
         "portals": t.params.portals().iter().map(|p| json!({ "address": p.address, "tag": p.tag })).collect::<Value>(),
-        "initiator_accounts": t.params.own_accounts().iter()
+        "initiator_accounts": t.params.per_initiator_accounts().iter()
             .map(|own| json!({ "initiator": own.initiator, "incoming": own.incoming, "outgoing": own.outgoing }))
             .collect::<Value>(),
         "redirect": redirect,

@@ -206,7 +206,7 @@ impl ControlState {
     }
 
     /// Sets the daemon's process ID, which tools use to tell its open files from those of other processes.
-    pub fn runs_as(&mut self, pid: u32) {
+    pub fn set_daemon_pid(&mut self, pid: u32) {
         self.pid = pid;
     }
 
@@ -219,11 +219,11 @@ impl ControlState {
 
     /// Applies one request without persisting it.
     pub fn apply(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> RequestOutcome {
-        self.apply_and_keep(request, backend, &mut |_| Ok(()))
+        self.apply_and_persist(request, backend, &mut |_| Ok(()))
     }
 
     /// Applies one request. The change is passed to `keep` before it takes effect, and is rolled back if `keep` fails.
-    pub fn apply_and_keep(
+    pub fn apply_and_persist(
         &mut self,
         request: &MgmtRequest,
         backend: &mut dyn Backend,
@@ -309,8 +309,8 @@ impl ControlState {
     /// Returns the target for modification, copying it first if an earlier state still shares it.
     fn target_mut(&mut self, tid: Tid) -> Result<&mut Target, MgmtError> {
         let target = self.conf.targets.get_mut(&tid).ok_or_else(|| no_target(tid))?;
-        service_targets::check_own(target)?;
-        self.work.check_seen(target, self.revision)?;
+        service_targets::reject_service_target(target)?;
+        self.work.check_revision(target, self.revision)?;
         let target = Arc::make_mut(target);
         target.changed = self.revision + 1;
         Ok(target)
@@ -352,7 +352,7 @@ impl ControlState {
             ready: t.ready,
             params: t.params.clone(),
             auth: t.served.as_ref().map_or_else(|| self.auth(&t.bindings), |served| served.auth.clone()),
-            own_auth: t.params.own_accounts().iter().map(|own| self.own_auth(own)).collect(),
+            own_auth: t.params.per_initiator_accounts().iter().map(|own| self.own_auth(own)).collect(),
             mappings: t.luns.values().filter_map(|lun| Some((lun.spec.lun, lun.spec.mapping()?))).collect(),
             served: t.served.clone(),
             acl: Arc::new(t.acl.clone()),

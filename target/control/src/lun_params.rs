@@ -309,7 +309,7 @@ impl LunParameter {
     }
 
     /// Whether a stock tgtd reports the parameter.
-    pub fn is_told_by_tgt(&self) -> bool {
+    pub fn is_reported_by_tgt(&self) -> bool {
         matches!(self.origin, ParameterOrigin::Tgt(Some(_)))
     }
 

@@ -49,10 +49,10 @@ impl ControlState {
         let mut spec = parse_new(number, &request.payload)?;
         let name = target.name.clone();
         if let Some(common) = spec.path.as_deref().and_then(|path| backend.common_name(path)) {
-            spec.scsi_sn = identity::of_common(&common);
+            spec.scsi_sn = identity::shared_disk_serial(&common);
         }
         identity::complete(&mut spec, &self.instance, &name);
-        let handle = self.open_unit(request.tid, &name, &spec, backend)?;
+        let handle = self.open_logical_unit(request.tid, &name, &spec, backend)?;
         let lun = Lun { spec, handle, missing: false };
         self.target_mut(request.tid)?.luns.insert(number, Arc::new(lun));
         Ok(())
@@ -65,7 +65,7 @@ impl ControlState {
     ) -> Result<(), MgmtError> {
         let mut spec = LunSpec::new(0, DeviceType::Controller);
         identity::complete(&mut spec, &self.instance, &target.name);
-        let handle = self.open_unit(target.tid, &target.name, &spec, backend)?;
+        let handle = self.open_logical_unit(target.tid, &target.name, &spec, backend)?;
         target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));
         Ok(())
     }
@@ -82,14 +82,14 @@ impl ControlState {
             return Err(TgtError::LunActive.into());
         }
         self.target_mut(tid)?.luns.remove(&number);
-        self.close_unit_later(unit);
+        self.defer_close_unit(unit);
         Ok(())
     }
 
     fn update_lun(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> Result<(), MgmtError> {
         let number = request.lun;
         let target = self.target(request.tid)?;
-        super::service_targets::check_own(target)?;
+        super::service_targets::reject_service_target(target)?;
         let name = target.name.clone();
         let lun = target.luns.get(&number).cloned();
         let lun = lun.ok_or_else(|| MgmtError::new(TgtError::NoLun, format!("no LUN {number}")))?;
@@ -114,7 +114,8 @@ impl ControlState {
             change.apply(&mut spec);
             identity::complete(&mut spec, &self.instance, &name);
             steps.push((change, before, spec.clone()));
-            if let Some(serial) = common.map(|name| identity::of_common(&name)).filter(|s| *s != spec.scsi_sn)
+            if let Some(serial) =
+                common.map(|name| identity::shared_disk_serial(&name)).filter(|s| *s != spec.scsi_sn)
             {
                 let before = spec.clone();
                 spec.scsi_sn = serial;
@@ -125,7 +126,7 @@ impl ControlState {
         for (change, before, after) in &steps {
             self.update_unit(lun.handle, change, (before, after), backend)?;
             if *change == LunChange::Online(true) && !before.online {
-                self.accept_loss_later(lun.handle);
+                self.defer_accept_loss(lun.handle);
             }
         }
         let lun = Lun { spec, handle: lun.handle, missing };
@@ -212,7 +213,7 @@ pub(super) fn parse_new(lun: u64, payload: &str) -> Result<LunSpec, MgmtError> {
 fn parse_store(name: &str) -> Result<StoreType, MgmtError> {
     let [null, others @ ..] = StoreType::ALL.map(StoreType::name);
     let known = format!("there are {} and {null}", others.join(", "));
-    StoreType::of_name(name).ok_or_else(|| match name {
+    StoreType::from_tgtadm_name(name).ok_or_else(|| match name {
         "sheepdog" | "bsg" | "sg" | "ssc" | "smc" | "mmc" | "glfs" => {
             MgmtError::new(TgtError::Unsupported, format!("bstype {name} does not exist here; {known}"))
         }
@@ -312,7 +313,7 @@ mod tests {
     fn rbd_bsopts_before_first_colon_are_passed_to_ceph() {
         let read = |options: &str| {
             let spec = parse_new(1, &format!("path=pool/image,bstype=rbd,bsopts={options}")).unwrap();
-            (spec.medium().unwrap().into_owned(), spec.own_options().collect::<Vec<_>>().join(" "))
+            (spec.medium().unwrap().into_owned(), spec.lun_bsopts().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(read("conf=/c;cluster=far"), ("rbd:pool/image:conf=/c:cluster=far".into(), String::new()));
         assert_eq!(read("id=a:cluster=disk1"), ("rbd:pool/image:id=a".into(), "cluster=disk1".into()));

@@ -111,7 +111,7 @@ impl ControlState {
                 .position(same)
                 .ok_or_else(|| MgmtError::invalid(format!("no portal {host}:{port}")))?;
             let portal = self.conf.portals.remove(at);
-            self.close_portal_later(portal);
+            self.defer_close_portal(portal);
         }
         Ok(())
     }

@@ -330,11 +330,15 @@ pub(super) enum ReadySelector {
 
 impl ControlConfig {
     pub(super) fn saved(&self, moment: ReadySelector) -> SavedState {
-        self.saved_with_units(moment, |_| true)
+        self.saved_state_with_luns(moment, |_| true)
     }
 
     /// The saved state, with LUNs only for the targets that `of` selects.
-    pub(super) fn saved_with_units(&self, moment: ReadySelector, of: impl Fn(&Target) -> bool) -> SavedState {
+    pub(super) fn saved_state_with_luns(
+        &self,
+        moment: ReadySelector,
+        of: impl Fn(&Target) -> bool,
+    ) -> SavedState {
         let mut targets: Vec<_> = self.targets.values().filter(|t| t.served.is_none()).collect();
         targets.sort_by_key(|t| t.created);
         let all = |t: &&Arc<Target>| t.saved(moment, t.luns.values().filter(|_| of(t)));

@@ -50,13 +50,13 @@ impl ServiceTarget {
     }
 
     /// Whether a connection to the address `local` may log in.
-    pub fn is_reached_at(&self, local: SocketAddr) -> bool {
+    pub fn allows_local_address(&self, local: SocketAddr) -> bool {
         self.portals.is_empty() || self.portal_group(local).is_some()
     }
 
     /// The tag of the target's own portal that accepts connections to `local`.
     pub fn portal_group(&self, local: SocketAddr) -> Option<u16> {
-        initiator_access::group_at(&self.portals, local)
+        initiator_access::portal_group_tag_for(&self.portals, local)
     }
 
     fn shape(&self, target: &mut Target) -> Result<(), MgmtError> {
@@ -93,7 +93,7 @@ pub fn covers(portal: SocketAddr, address: SocketAddr) -> bool {
 }
 
 /// Builds a LUN of the target `target` from tgtadm's creation options (`path=...,bstype=...`) and parameters (`key=value`).
-pub fn served_unit(
+pub fn service_lun_spec(
     target: &str,
     lun: u64,
     options: &str,
@@ -128,7 +128,7 @@ pub enum ServiceTargetOp {
     Target(Box<ServiceTarget>),
     /// Ensures that the target does not exist and its backing stores are released.
     NoTarget,
-    /// Ensures that the target has this LUN, built by [`served_unit`].
+    /// Ensures that the target has this LUN, built by [`service_lun_spec`].
     Unit(Box<LunSpec>),
     /// Ensures that the target has no LUN of this number, and that its backing store is released.
     NoUnit(u64),
@@ -150,7 +150,7 @@ pub struct ServiceTargetView {
 }
 
 /// Refuses a management request for a target that is a cluster service.
-pub(super) fn check_own(target: &Target) -> Result<(), MgmtError> {
+pub(super) fn reject_service_target(target: &Target) -> Result<(), MgmtError> {
     if target.served.is_none() {
         return Ok(());
     }
@@ -190,8 +190,8 @@ impl ControlState {
                 Ok(())
             }
             (ServiceTargetOp::Target(wanted), before) => {
-                before.into_iter().for_each(|target| control.end_served(target));
-                control.make_served(wanted, backend)
+                before.into_iter().for_each(|target| control.remove_service_target(target));
+                control.create_service_target(wanted, backend)
             }
             (ServiceTargetOp::NoTarget | ServiceTargetOp::NoUnit(_) | ServiceTargetOp::Closed, None) => {
                 Ok(())
@@ -201,21 +201,21 @@ impl ControlState {
                 format!("the target {name} does not run on this node"),
             )),
             (ServiceTargetOp::NoTarget, Some(target)) => {
-                control.end_served(target);
+                control.remove_service_target(target);
                 Ok(())
             }
-            (ServiceTargetOp::Unit(spec), Some(target)) => control.add_served(target, spec, backend),
+            (ServiceTargetOp::Unit(spec), Some(target)) => control.add_service_lun(target, spec, backend),
             (ServiceTargetOp::NoUnit(number), Some(target)) => {
                 if let Some(lun) = target.luns.get(number).filter(|_| *number != 0) {
-                    control.close_unit_later(lun.handle);
-                    control.change_served(target.tid, |target| drop(target.luns.remove(number)));
+                    control.defer_close_unit(lun.handle);
+                    control.update_service_target(target.tid, |target| drop(target.luns.remove(number)));
                 }
                 Ok(())
             }
             (ServiceTargetOp::Open | ServiceTargetOp::Closed, Some(target)) => {
                 let ready = matches!(what, ServiceTargetOp::Open);
                 if target.ready != ready {
-                    control.change_served(target.tid, |t| (t.ready, t.ready_next) = (ready, ready));
+                    control.update_service_target(target.tid, |t| (t.ready, t.ready_next) = (ready, ready));
                 }
                 Ok(())
             }
@@ -226,20 +226,24 @@ impl ControlState {
         Ok(())
     }
 
-    fn change_served(&mut self, tid: Tid, change: impl FnOnce(&mut Target)) {
+    fn update_service_target(&mut self, tid: Tid, change: impl FnOnce(&mut Target)) {
         self.conf.targets.get_mut(&tid).map(Arc::make_mut).map(change);
     }
 
-    fn end_served(&mut self, target: &Target) {
+    fn remove_service_target(&mut self, target: &Target) {
         self.conf.targets.remove(&target.tid);
-        self.end_target_later(target);
+        self.defer_target_teardown(target);
     }
 
-    fn make_served(&mut self, wanted: &ServiceTarget, backend: &mut dyn Backend) -> Result<(), MgmtError> {
+    fn create_service_target(
+        &mut self,
+        wanted: &ServiceTarget,
+        backend: &mut dyn Backend,
+    ) -> Result<(), MgmtError> {
         wanted.check()?;
         let (name, all) = (&wanted.name, &self.conf.targets);
-        let in_the_way = |t: &&Arc<Target>| same_name(&t.name, name) || wanted.tid == Some(t.tid);
-        if let Some(other) = all.values().find(in_the_way) {
+        let blocking_entries = |t: &&Arc<Target>| same_name(&t.name, name) || wanted.tid == Some(t.tid);
+        if let Some(other) = all.values().find(blocking_entries) {
             let why =
                 format!("{name}: target {} of this node, {}, has that name or id", other.tid, other.name);
             return Err(MgmtError::new(TgtError::TargetExists, why));
@@ -254,13 +258,13 @@ impl ControlState {
         let mut target = self.empty_target(tid, name);
         wanted.shape(&mut target)?;
         let spec = of_service(LunSpec::new(0, DeviceType::Controller), name);
-        let handle = self.open_unit(tid, name, &spec, backend)?;
+        let handle = self.open_logical_unit(tid, name, &spec, backend)?;
         target.luns.insert(0, Arc::new(Lun { spec, handle, missing: false }));
         self.conf.targets.insert(tid, Arc::new(target));
         Ok(())
     }
 
-    fn add_served(
+    fn add_service_lun(
         &mut self,
         target: &Target,
         spec: &LunSpec,
@@ -275,9 +279,9 @@ impl ControlState {
             }
             None => {}
         }
-        let handle = self.open_unit(target.tid, &target.name, spec, backend)?;
+        let handle = self.open_logical_unit(target.tid, &target.name, spec, backend)?;
         let lun = Arc::new(Lun { spec: spec.clone(), handle, missing: false });
-        self.change_served(target.tid, |target| drop(target.luns.insert(spec.lun, lun)));
+        self.update_service_target(target.tid, |target| drop(target.luns.insert(spec.lun, lun)));
         Ok(())
     }
 }
@@ -299,7 +303,7 @@ mod tests {
     }
 
     fn unit(lun: u64, path: &str) -> ServiceTargetOp {
-        ServiceTargetOp::Unit(Box::new(served_unit(NAME, lun, &format!("path={path}"), &[]).unwrap()))
+        ServiceTargetOp::Unit(Box::new(service_lun_spec(NAME, lun, &format!("path={path}"), &[]).unwrap()))
     }
 
     fn node(instance: u8, steps: &[ServiceTargetOp]) -> (ControlState, FakeBackend) {

@@ -83,7 +83,7 @@ impl ControlState {
     }
 
     /// The LUNs backed by `path`, each as target name, target ID, LUN, and whether opening it failed.
-    pub fn units_on<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a str, Tid, u64, bool)> {
+    pub fn luns_backed_by<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a str, Tid, u64, bool)> {
         self.conf.targets.values().flat_map(move |target| {
             let on = target.luns.iter().filter(move |(_, lun)| lun.spec.medium().as_deref() == Some(path));
             on.map(|(&number, lun)| (target.name.as_str(), target.tid, number, lun.missing))

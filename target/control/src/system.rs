@@ -112,7 +112,7 @@ impl ControlState {
             return Err(TgtError::DriverActive.into());
         }
         for portal in std::mem::take(&mut self.conf.portals) {
-            self.close_portal_later(portal);
+            self.defer_close_portal(portal);
             self.conf.stopped_portals.push(portal);
         }
         self.conf.system.driver_ready = false;

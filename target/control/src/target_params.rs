@@ -119,7 +119,7 @@ impl TargetParams {
     }
 
     /// The initiators that must log in with their own account.
-    pub fn own_accounts(&self) -> &[InitiatorAccount] {
+    pub fn per_initiator_accounts(&self) -> &[InitiatorAccount] {
         &self.accounts.1
     }
 
@@ -129,7 +129,7 @@ impl TargetParams {
     }
 
     /// Whether the administrator set `key`. An unset key is printed with tgt's default, but the engine chooses its actual value.
-    pub fn is_given(&self, key: Key) -> bool {
+    pub fn is_explicitly_set(&self, key: Key) -> bool {
         self.given & (1 << key as usize) != 0
     }
 
@@ -164,17 +164,17 @@ impl TargetParams {
     }
 
     /// The keys that were set, with their values as [`Self::get`] returns them.
-    pub fn given_values(&self) -> impl Iterator<Item = (Key, u32)> + '_ {
-        DEFINITIONS.iter().filter(|d| self.is_given(d.key)).map(|d| (d.key, self.get(d.key)))
+    pub fn explicit_values(&self) -> impl Iterator<Item = (Key, u32)> + '_ {
+        DEFINITIONS.iter().filter(|d| self.is_explicitly_set(d.key)).map(|d| (d.key, self.get(d.key)))
     }
 
     /// The keys that were set, with their values as [`Self::set`] accepts them.
     pub fn given(&self) -> impl Iterator<Item = (&'static str, String)> + '_ {
         let portals = (!self.portals().is_empty())
             .then(|| (initiator_access::PORTALS_PARAMETER, self.portals.0.clone()));
-        let accounts = (!self.own_accounts().is_empty())
+        let accounts = (!self.per_initiator_accounts().is_empty())
             .then(|| (initiator_access::ACCOUNTS_PARAMETER, self.accounts.0.clone()));
-        let keys = DEFINITIONS.iter().filter(|d| self.is_given(d.key)).map(|d| {
+        let keys = DEFINITIONS.iter().filter(|d| self.is_explicitly_set(d.key)).map(|d| {
             let value = match d.kind {
                 KeyKind::Marker => self.get(d.key).to_string(),
                 KeyKind::Digest if self.get(d.key) == DIGEST_NONE | DIGEST_CRC32C => "CRC32C,None".to_owned(),
@@ -242,7 +242,7 @@ mod tests {
         let mut p = TargetParams::new(0, 0);
         assert!(p.set("maxburstlength", "0x1000"));
         assert_eq!(p.get(Key::MaxBurstLength), 4096);
-        assert!(p.is_given(Key::MaxBurstLength) && !p.is_given(Key::FirstBurstLength));
+        assert!(p.is_explicitly_set(Key::MaxBurstLength) && !p.is_explicitly_set(Key::FirstBurstLength));
         assert!(
             !p.set("MaxBurstLength", "511")
                 && !p.set("MaxBurstLength", "x")

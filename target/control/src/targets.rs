@@ -89,8 +89,8 @@ impl ControlState {
     }
 
     fn delete_target(&mut self, tid: Tid, force: bool, backend: &dyn Backend) -> Result<(), MgmtError> {
-        super::service_targets::check_own(self.target(tid)?)?;
-        self.work.check_seen(self.target(tid)?, self.revision)?;
+        super::service_targets::reject_service_target(self.target(tid)?)?;
+        self.work.check_revision(self.target(tid)?, self.revision)?;
         let sessions = backend.sessions(tid).len();
         if sessions > 0 && !force {
             return Err(MgmtError::new(
@@ -99,7 +99,7 @@ impl ControlState {
             ));
         }
         let target = self.conf.targets.remove(&tid).ok_or(TgtError::NoTarget)?;
-        self.end_target_later(&target);
+        self.defer_target_teardown(&target);
         self.conf.hosts.retain(|(_, bound)| *bound != tid);
         Ok(())
     }

@@ -404,7 +404,7 @@ proptest! {
         let mut followed = d.control.saved_for_next_start();
         for request in &requests {
             let before = d.control.saved();
-            let outcome = d.control.apply_and_keep(request, &mut d.backend, &mut |change| {
+            let outcome = d.control.apply_and_persist(request, &mut d.backend, &mut |change| {
                 change.delta().apply(&mut followed);
                 assert_eq!(followed, change.state(), "{request:?}");
                 Ok(())

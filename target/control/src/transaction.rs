@@ -79,7 +79,7 @@ struct Savepoint {
 
 impl ConfigTransaction {
     /// Refuses a request that was planned against an earlier state of the target.
-    pub fn check_seen(&self, target: &Target, revision: u64) -> Result<(), MgmtError> {
+    pub fn check_revision(&self, target: &Target, revision: u64) -> Result<(), MgmtError> {
         match self.seen {
             Some(seen) if target.changed > seen && target.changed <= revision => {
                 Err(MgmtError::invalid(format!("somebody changed target {} meanwhile", target.tid)))
@@ -129,7 +129,7 @@ impl ControlState {
                 Ok(done)
             }
             Err(refusal) => {
-                let reopened = self.back_to(mark, backend);
+                let reopened = self.roll_back_to(mark, backend);
                 // This was the outermost rollback, so nothing is left to undo.
                 self.work.done.clear();
                 self.work.later.clear();
@@ -150,7 +150,7 @@ impl ControlState {
         let mark = self.mark();
         let done = work(self, backend);
         if done.is_err() {
-            self.back_to(mark, backend);
+            self.roll_back_to(mark, backend);
         }
         done
     }
@@ -188,7 +188,7 @@ impl ControlState {
     }
 
     /// Rolls back to `mark`. Returns true if LUNs were reopened, which requires a new snapshot.
-    fn back_to(&mut self, mark: Savepoint, backend: &mut dyn Backend) -> bool {
+    fn roll_back_to(&mut self, mark: Savepoint, backend: &mut dyn Backend) -> bool {
         let undo = self.work.done.split_off(mark.done);
         self.work.later.truncate(mark.later);
         self.conf = mark.conf;
@@ -249,7 +249,7 @@ impl ControlState {
     }
 
     /// Opens a LUN. On failure, closes the backing stores that this change releases, and retries.
-    pub(super) fn open_unit(
+    pub(super) fn open_logical_unit(
         &mut self,
         tid: Tid,
         target: &str,
@@ -295,20 +295,20 @@ impl ControlState {
         Ok(())
     }
 
-    pub(super) fn close_unit_later(&mut self, unit: LunHandle) {
+    pub(super) fn defer_close_unit(&mut self, unit: LunHandle) {
         self.work.later.push(Some(DeferredStep::CloseUnit(unit)));
     }
 
-    pub(super) fn accept_loss_later(&mut self, unit: LunHandle) {
+    pub(super) fn defer_accept_loss(&mut self, unit: LunHandle) {
         self.work.later.push(Some(DeferredStep::AcceptLoss(unit)));
     }
 
-    pub(super) fn close_portal_later(&mut self, portal: Portal) {
+    pub(super) fn defer_close_portal(&mut self, portal: Portal) {
         self.work.later.push(Some(DeferredStep::ClosePortal(portal)));
     }
 
     /// Schedules the teardown of a target. The controller is closed last.
-    pub(super) fn end_target_later(&mut self, target: &Target) {
+    pub(super) fn defer_target_teardown(&mut self, target: &Target) {
         let units = target.luns.values().rev().map(|l| l.handle).collect();
         self.work.later.push(Some(DeferredStep::EndTarget(target.tid, units)));
     }

@@ -41,6 +41,6 @@ pub fn tgtimg(args: &[OsString]) -> i32 {
 /// Helpers for other crates that read or write tgt's output and files.
 pub mod texts {
     pub use crate::tgt_admin::config_files::SystemFiles;
-    pub use crate::tgt_admin::daemon_state::shown_targets;
+    pub use crate::tgt_admin::daemon_state::parse_target_show;
     pub use crate::tgt_admin::dump::quoted;
 }

@@ -55,7 +55,7 @@ pub trait LedgerCluster: Send + Sync {
     /// The name in cluster.conf.
     fn name(&self) -> Option<String>;
     /// Whether cluster.conf has a target that moves between nodes.
-    fn has_moving_target(&self) -> bool;
+    fn has_failover_target(&self) -> bool;
     /// This node's ID, and the IDs of all nodes in cluster.conf.
     fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String>;
     /// Joins a group. The membership ends when the result is dropped.
@@ -74,7 +74,7 @@ pub trait LedgerGroupMember: Send + Sync {
     fn acts_until(&self) -> Mono;
 }
 
-/// Receives the result of [`LedgerStore::share_fence`].
+/// Receives the result of [`LedgerStore::broadcast_fence`].
 pub(crate) type FenceConfirmation = Receiver<Result<(), LedgerError>>;
 
 /// An operation that the engine must perform on a LUN.
@@ -167,7 +167,7 @@ impl LedgerStore {
 
     /// Sends a change of the target's fences to the other members. If another member can take over a LUN of this target, returns
     /// a receiver for their confirmation.
-    pub(crate) fn share_fence(
+    pub(crate) fn broadcast_fence(
         self: &Arc<Self>,
         change: FenceChange,
     ) -> Result<Option<FenceConfirmation>, String> {
@@ -180,7 +180,7 @@ impl LedgerStore {
             // The group forms only after the cluster's startup fencing, which therefore cannot wait for it.
             self.is_used() && self.may_act()
         } else {
-            self.is_used() || self.cluster.has_moving_target()
+            self.is_used() || self.cluster.has_failover_target()
         };
         // The requester may have timed out.
         let told: ResultCallback = Box::new(move |result| tell.send(result).unwrap_or_default());
@@ -345,7 +345,7 @@ pub(crate) struct LunRegistration {
 
 impl LunRegistration {
     /// Whether a session's commands would be answered, now or in a moment.
-    pub fn takes_logins(&self) -> bool {
+    pub fn accepts_logins(&self) -> bool {
         self.link.is_served.load(Ordering::Acquire) && !self.link.keeper.is_shut.load(Ordering::Acquire)
     }
 }
@@ -447,7 +447,7 @@ impl LedgerDriver {
             DriverInput::Trouble(trouble) => self.trouble = trouble,
             DriverInput::FenceTrouble(trouble) => self.fence_trouble = trouble,
             DriverInput::TargetStarted => {
-                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.of_target()));
+                self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.filter_by_target()));
             }
             // The requester may have timed out.
             DriverInput::Report(tell) => {

@@ -289,10 +289,10 @@ impl TargetHandle {
     }
 
     /// The LUNs backed by the device called `name`, as target name and LUN.
-    pub fn units_on(&self, name: &str) -> Vec<(String, u64)> {
+    pub fn luns_backed_by(&self, name: &str) -> Vec<(String, u64)> {
         let Some(plane) = self.plane.upgrade() else { return Vec::new() };
         let plane = lock(&plane);
-        let there = plane.manager.control().units_on(name).filter(|(.., missing)| !missing);
+        let there = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| !missing);
         there.map(|(target, _, lun, _)| (target.to_owned(), lun)).collect()
     }
 
@@ -310,7 +310,7 @@ impl TargetHandle {
                 // Open it here, outside the control plane's lock, so that nobody waits for it.
                 let disk = (remote::is_name(&path) && !tried.contains(&path)).then(|| remote::open(&path));
                 if (matches!(disk, Some(Ok(_))) || Path::new(&path).exists()) && tried.insert(path.clone()) {
-                    self.device_came(&path);
+                    self.on_device_available(&path);
                 }
             }
             std::thread::sleep(MEDIA_POLL_INTERVAL);
@@ -328,18 +328,18 @@ impl TargetHandle {
         let Some(plane) = self.plane.upgrade() else { return };
         let mut guard = lock(&plane);
         let plane = &mut *guard;
-        let on = plane.manager.control().units_on(name).filter(|(.., missing)| !missing);
+        let on = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| !missing);
         let targets: BTreeSet<_> = on.map(|(_, tid, ..)| tid).collect();
         targets.into_iter().for_each(|tid| plane.backend.drop_sessions(tid, None));
         plane.backend.reopen(name);
     }
 
     /// Reports that the device called `name` is available again, and attaches it to the LUNs that found it missing.
-    pub fn device_came(&self, name: &str) {
+    pub fn on_device_available(&self, name: &str) {
         let Some(plane) = self.plane.upgrade() else { return };
         let mut guard = lock(&plane);
         let plane = &mut *guard;
-        let on = plane.manager.control().units_on(name).filter(|(.., missing)| *missing);
+        let on = plane.manager.control().luns_backed_by(name).filter(|(.., missing)| *missing);
         let missing: Vec<_> = on.map(|(_, tid, lun, _)| (tid, lun)).collect();
         for (tid, lun) in missing {
             let update = MgmtRequest {

@@ -60,7 +60,7 @@ mod tests {
         batch.put_data(b"hello", true);
         batch.put_header(&[2; 48], false);
         batch.bufs.push(Buf::copy_of(&[3; 100]));
-        batch.put_piece(0, 10, 61);
+        batch.append_buf_range(0, 10, 61);
         batch.end_data(61, None);
         let sent: Vec<u8> = batch.segments.iter().flat_map(|&s| batch.bytes(s).to_vec()).collect();
         let mut crc = Crc32c::new();

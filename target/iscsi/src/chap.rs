@@ -219,7 +219,7 @@ impl Challenge {
         Challenge { algorithm, identifier: identifier[0], bytes }
     }
 
-    fn is_answered(&self, secret: &[u8], response: &[u8]) -> Choice {
+    fn is_matching_response(&self, secret: &[u8], response: &[u8]) -> Choice {
         self.algorithm.response(self.identifier, secret, &self.bytes).ct_eq(response)
     }
 
@@ -414,7 +414,7 @@ impl TargetAuth {
                 secret = &account.secret;
             }
         }
-        let right = challenge.is_answered(secret, response);
+        let right = challenge.is_matching_response(secret, response);
         if bool::from(known & right) { Ok(secret) } else { Err(AuthError::Refused(user.to_owned())) }
     }
 }
@@ -479,7 +479,7 @@ impl InitiatorAuth {
         out: &mut TextWriter,
     ) -> Result<AuthProgress, AuthError> {
         let next = match std::mem::replace(&mut self.state, InitiatorAuthState::Failed) {
-            InitiatorAuthState::Method => self.take_method(keys, out)?,
+            InitiatorAuthState::Method => self.receive_auth_method(keys, out)?,
             InitiatorAuthState::Challenge => self.answer(keys, entropy, out)?,
             InitiatorAuthState::Proof(challenge) => self.check(&challenge, keys)?,
             _ => return Err(AuthError::Over),
@@ -492,7 +492,7 @@ impl InitiatorAuth {
         })
     }
 
-    fn take_method(
+    fn receive_auth_method(
         &self,
         keys: &[(Key, &str)],
         out: &mut TextWriter,
@@ -549,7 +549,7 @@ impl InitiatorAuth {
         let response = keys.binary(Key::ChapR)?;
         let target = self.target.as_ref().ok_or(AuthError::Over)?;
         let known = target.user.as_bytes().ct_eq(user.as_bytes());
-        if bool::from(known & challenge.is_answered(&target.secret, &response)) {
+        if bool::from(known & challenge.is_matching_response(&target.secret, &response)) {
             Ok(InitiatorAuthState::Done)
         } else {
             Err(AuthError::Refused(user.to_owned()))

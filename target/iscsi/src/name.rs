@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-use base::text::{folded, is_unseen, same_name};
+use base::text::{folded, is_nonprinting, same_name};
 
 /// Maximum length of a name, in bytes (RFC 7143 4.2.7.1).
 pub const NAME_BYTES_MAX: usize = 223;
@@ -35,7 +35,7 @@ impl IscsiName {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             return Err(NameError::Length(name.len()));
         }
-        match name.chars().find(|&c| is_unseen(c)) {
+        match name.chars().find(|&c| is_nonprinting(c)) {
             Some(c) => Err(NameError::Character(c)),
             None => Ok(IscsiName(name.into())),
         }

@@ -423,14 +423,14 @@ impl NegotiationSettings {
                 self.task_reporting = elements(text).ok_or_else(expected)?;
             }
             (Key::MaxRecvDataSegmentLength, _) => {
-                self.max_recv_len = ranged(text, LEN_MIN, LEN_MAX).map_err(bad)?;
+                self.max_recv_len = parse_in_range(text, LEN_MIN, LEN_MAX).map_err(bad)?;
             }
             (_, NegotiationRule::And | NegotiationRule::Or) => {
                 let on = value::boolean(text).ok_or_else(|| bad("Yes or No is right".into()))?;
                 self.session.set(key, on.into());
             }
             (_, NegotiationRule::Min(low, high) | NegotiationRule::Max(low, high)) => {
-                self.session.set(key, ranged(text, low, high).map_err(bad)?);
+                self.session.set(key, parse_in_range(text, low, high).map_err(bad)?);
             }
             _ => return Err(unknown()),
         }
@@ -456,7 +456,7 @@ fn digests() -> String {
     "None, CRC32C, or a list of both is right".into()
 }
 
-fn ranged(text: &str, low: u32, high: u32) -> Result<u32, String> {
+fn parse_in_range(text: &str, low: u32, high: u32) -> Result<u32, String> {
     match value::number(text).and_then(|n| u32::try_from(n).ok()) {
         Some(n) if (low..=high).contains(&n) => Ok(n),
         _ => Err(format!("a number from {low} to {high} is right")),

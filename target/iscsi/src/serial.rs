@@ -35,7 +35,7 @@ impl Serial {
     }
 
     /// Whether this number precedes or equals `other`.
-    pub const fn precedes_or_is(self, other: Serial) -> bool {
+    pub const fn precedes_or_equals(self, other: Serial) -> bool {
         self.0 == other.0 || self.precedes(other)
     }
 
@@ -61,7 +61,7 @@ mod tests {
     fn comparison_handles_wraparound() {
         assert!(Serial(0xffff_ffff).precedes(Serial(0)));
         assert!(!Serial(0).precedes(Serial(0xffff_ffff)));
-        assert!(Serial(5).precedes_or_is(Serial(5)));
+        assert!(Serial(5).precedes_or_equals(Serial(5)));
         assert_eq!(Serial(2).since(Serial(0xffff_fffe)), 4);
         assert_eq!(Serial(0xffff_ffff).next(), Serial(0));
         assert_eq!(Serial(1).minus(3), Serial(0xffff_fffe));

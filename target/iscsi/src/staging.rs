@@ -76,7 +76,7 @@ impl StagingBuffer {
         let room = buf.len();
         let n = n.min(room);
         if alone {
-            self.adapt(n, room);
+            self.adapt_to_receive_size(n, room);
         }
         buf.widen();
         self.end = (self.end + n).min(buf.len());
@@ -92,7 +92,7 @@ impl StagingBuffer {
         }
     }
 
-    fn adapt(&mut self, n: usize, room: usize) {
+    fn adapt_to_receive_size(&mut self, n: usize, room: usize) {
         if n == room {
             (self.busy, self.small) = (true, 0);
         } else if n < QUIET_BUFFER_BYTES / 2 {

@@ -257,7 +257,7 @@ impl LogicalUnit {
         self.moved();
     }
 
-    fn set_groups_for(&self, by: NexusId, list: &[u8]) -> Result<(), Sense> {
+    fn set_target_port_groups(&self, by: NexusId, list: &[u8]) -> Result<(), Sense> {
         let mut state = self.lock();
         if !state.alua.explicit {
             return Err(Sense::field_bit(1, 4));
@@ -319,7 +319,7 @@ fn set(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     if list.is_empty() {
         return Ok(HandlerOutcome::Good);
     }
-    call.unit().set_groups_for(call.at.nexus.id, &list)?;
+    call.unit().set_target_port_groups(call.at.nexus.id, &list)?;
     Ok(HandlerOutcome::Good)
 }
 

@@ -10,7 +10,7 @@ use crate::limits::ATOMIC_BLOCKS_MAX;
 use crate::logical_unit::AtomicWriteGuard;
 use crate::opcodes::{CommandEntry, MediumAccess, WRITES};
 use crate::range_lock::{ByteRange, RangeAccess};
-use crate::read_write::{LbaRange, asks_fua, no_protection, take_exactly, total, transfer_span};
+use crate::read_write::{LbaRange, check_no_protection, has_fua_bit, take_exactly, total, transfer_span};
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
 use crate::{IoOp, TaskInput, TaskStep};
@@ -58,8 +58,8 @@ pub(crate) const COMMANDS: &[CommandEntry] = &[
 /// SBC-3 5.2.
 fn compare_and_write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    no_protection(cdb)?;
-    let fua = asks_fua(cdb);
+    check_no_protection(cdb)?;
+    let fua = has_fua_bit(cdb);
     let span = LbaRange { lba: be64(cdb, 2), blocks: u64::from(u8_at(cdb, 13)) };
     span.check(call.unit())?;
     let range = span.bytes(call.unit());
@@ -79,8 +79,8 @@ fn compare_and_write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, Co
 
 /// SBC-3 5.10.
 fn or_write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    no_protection(call.cdb())?;
-    let fua = asks_fua(call.cdb());
+    check_no_protection(call.cdb())?;
+    let fua = has_fua_bit(call.cdb());
     let range = transfer_span(call)?.bytes(call.unit());
     let data = take_exactly(call, range.end - range.start)?;
     if data.is_empty() {
@@ -92,8 +92,8 @@ fn or_write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandErro
 /// SBC-4 5.48. The ATOMIC BOUNDARY field must be zero, because this LUN has no boundaries.
 fn write_atomic(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    no_protection(cdb)?;
-    let fua = asks_fua(cdb);
+    check_no_protection(cdb)?;
+    let fua = has_fua_bit(cdb);
     let span = LbaRange { lba: be64(cdb, 2), blocks: u64::from(be16(cdb, 12)) };
     span.check(call.unit())?;
     if span.blocks > u64::from(ATOMIC_BLOCKS_MAX) {

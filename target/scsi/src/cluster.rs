@@ -332,7 +332,7 @@ impl LogicalUnit {
         self.set_write_through(!state.config.write_cache);
         *state.reservations.activity_lock() =
             settings.interrupted.map_or(SanitizeState::Idle, SanitizeState::from);
-        state.reservations.lock().set_place(place);
+        state.reservations.lock().set_node_index(place);
         drop(state);
         self.renewed();
         self.moved();

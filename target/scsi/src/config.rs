@@ -233,7 +233,7 @@ impl LuConfig {
     }
 
     /// Whether other nodes write to the disk without sharing its locks and reservations.
-    pub(crate) fn is_out_of_touch(&self) -> bool {
+    pub(crate) fn has_uncoordinated_writers(&self) -> bool {
         self.at_once && !self.is_tied
     }
 

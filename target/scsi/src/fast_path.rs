@@ -10,7 +10,7 @@ use block::{Channel, FastRead};
 
 use crate::nexus::ItNexusLun;
 use crate::range_lock::ByteRange;
-use crate::read_write::{LbaRange, asks_fua, no_protection};
+use crate::read_write::{LbaRange, check_no_protection, has_fua_bit};
 use crate::task::check_cdb;
 
 /// Maximum transfer size on the fast path. Longer transfers would delay the thread's other sessions.
@@ -22,7 +22,7 @@ static FAST_PATH_OPCODES: LazyLock<[[(u8, u128); 3]; 2]> = LazyLock::new(|| {
         let is_refused = |bit: &u128| {
             let cdb = (bit | u128::from(opcode)).to_le_bytes();
             crate::opcodes::find(&cdb)
-                .is_none_or(|entry| check_cdb(entry, &cdb).and(no_protection(&cdb)).is_err())
+                .is_none_or(|entry| check_cdb(entry, &cdb).and(check_no_protection(&cdb)).is_err())
         };
         (opcode, (8..128).map(|at| 1 << at).filter(is_refused).sum())
     };
@@ -44,19 +44,19 @@ impl ItNexusLun {
             FAST_PATH_OPCODES[usize::from(write)].iter().find(|(opcode, _)| *opcode == cdb[0])?;
         // A clustered LUN must check with the cluster before each step, so it never takes the fast path.
         if u128::from_le_bytes(*cdb) & refused != 0
-            || !at.is_clear(write, unit.epoch())
+            || !at.checks_passed_at(write, unit.epoch())
             || unit.tie.get().is_some()
         {
             return None;
         }
         let span = LbaRange::of(cdb);
         span.check(unit).ok()?;
-        let is_all = span.blocks << unit.shift == u64::from(len);
-        (is_all && (1..=FAST_PATH_BYTES_MAX).contains(&len)).then(|| span.bytes(unit))
+        let has_only_device = span.blocks << unit.shift == u64::from(len);
+        (has_only_device && (1..=FAST_PATH_BYTES_MAX).contains(&len)).then(|| span.bytes(unit))
     }
 
     /// Tries a READ of `len` bytes from the LUN's `device` on the fast path. `lend` allows a zero-copy loan of pages.
-    pub fn read_at_once(
+    pub fn try_fast_read(
         &self,
         now: Mono,
         device: &dyn Channel,
@@ -70,14 +70,14 @@ impl ItNexusLun {
             return None;
         }
         let seen = unit.atomic_ended();
-        let found = device.read_now(range.start, len, lend && unit.lending().is_open_to(host))?;
+        let found = device.read_now(range.start, len, lend && unit.lending().can_lend_to(host))?;
         let may_go = !matches!(found, FastRead::Lent(_)) || unit.lending().lend(host, now);
         (may_go && unit.atomic_begun() == seen).then_some(found)
     }
 
     /// Tries a WRITE of `data` on the fast path. Returns whether it completed. Unless the nexus [is alone](ItNexusLun::is_alone), the
     /// write needs `is_alive` to confirm its initiator once the range is locked.
-    pub fn write_at_once(
+    pub fn try_fast_write(
         &self,
         device: &dyn Channel,
         cdb: &[u8; 16],
@@ -86,7 +86,7 @@ impl ItNexusLun {
     ) -> bool {
         let unit = &*self.attached.unit;
         let range = u32::try_from(data.len()).ok().and_then(|len| self.plain(true, cdb, len));
-        let Some(range) = range.filter(|_| !asks_fua(cdb)) else { return false };
+        let Some(range) = range.filter(|_| !has_fua_bit(cdb)) else { return false };
         let Some(ticket) = unit.ranges.try_write(range, self.attached.nexus.id) else { return false };
         let is_written =
             !unit.write_through() && (self.is_alone() || is_alive()) && device.write_now(range.start, data);

@@ -74,7 +74,7 @@ impl ReportedFlushErrors {
 
     /// Reports only the newest of `count` failures. It is a write's failure, which covers only that write's blocks, so unreported
     /// earlier failures stay unreported.
-    fn tell_of_one(&self, count: u64) {
+    fn report_newest_failure(&self, count: u64) {
         if self.told.load(Ordering::Acquire) == count - 1 {
             self.tell(count);
         }
@@ -133,7 +133,7 @@ impl DurableOperation {
     }
 
     /// Counts a failure that is not reported even to the operation's own nexus.
-    pub(crate) fn failed_unheard(self, at: &AttachedNexus) {
+    pub(crate) fn record_unreported_failure(self, at: &AttachedNexus) {
         at.unit.failures.add();
     }
 
@@ -148,7 +148,7 @@ impl DurableOperation {
                 Err(e)
             }
             (DurableOperation::Write, Err(e)) => {
-                at.told.tell_of_one(failures.add());
+                at.told.report_newest_failure(failures.add());
                 Err(e)
             }
             (DurableOperation::Flush { told }, Ok(())) => {

@@ -36,7 +36,7 @@ fn inquiry(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError
     let unit = call.unit();
     let mut state = unit.lock();
     let bytes = if evpd {
-        vital(unit, &state, &call.at.nexus.target, page).ok_or(Sense::field(2))?
+        build_vpd_page(unit, &state, &call.at.nexus.target, page).ok_or(Sense::field(2))?
     } else {
         // This reply carries the changed data, so the unit attention is no longer needed (SPC-4 6.6.1).
         if let Some(entry) = state.nexuses.get_mut(&call.at.nexus.id) {
@@ -107,7 +107,12 @@ fn pages(kind: LuKind) -> &'static [u8] {
 }
 
 /// A page of vital product data, or `None` if it does not exist.
-fn vital(unit: &LogicalUnit, state: &LogicalUnitState, port: &TargetPort, page: u8) -> Option<Vec<u8>> {
+fn build_vpd_page(
+    unit: &LogicalUnit,
+    state: &LogicalUnitState,
+    port: &TargetPort,
+    page: u8,
+) -> Option<Vec<u8>> {
     if !pages(unit.kind).contains(&page) {
         return None;
     }
@@ -207,7 +212,7 @@ fn block_limits(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterD
         n => n,
     };
     b.u8(u8::from(c.thin)); // WSNZ
-    b.u8(if c.is_out_of_touch() { 0 } else { COMPARE_AND_WRITE_BLOCKS_MAX });
+    b.u8(if c.has_uncoordinated_writers() { 0 } else { COMPARE_AND_WRITE_BLOCKS_MAX });
     b.u16(granularity);
     b.u32(transfer_max);
     b.u32(optimal.min(transfer_max));
@@ -221,7 +226,7 @@ fn block_limits(unit: &LogicalUnit, state: &LogicalUnitState, b: &mut ParameterD
         b.zeroes(16);
     }
     b.u64(WRITE_SAME_BLOCKS_MAX);
-    if c.is_out_of_touch() {
+    if c.has_uncoordinated_writers() {
         return b.zeroes(20);
     }
     b.u32(ATOMIC_BLOCKS_MAX);

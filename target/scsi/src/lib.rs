@@ -8,7 +8,7 @@
 //!
 //! A [`Task`] is a sans-IO state machine: it requests one operation at a time, and is resumed with the result. The engine owns
 //! the channels, buffers and threads. A plain READ or WRITE that its device completes synchronously needs no task. See
-//! [`ItNexusLun::read_at_once`].
+//! [`ItNexusLun::try_fast_read`].
 
 pub mod alua;
 mod api;

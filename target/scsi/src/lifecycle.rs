@@ -63,7 +63,7 @@ impl LogicalUnit {
     }
 
     /// Sets or clears write protection for one nexus.
-    pub fn protect_from(&self, nexus: NexusId, on: bool) {
+    pub fn set_nexus_write_protect(&self, nexus: NexusId, on: bool) {
         let mut state = self.lock();
         if let Some(entry) = state.nexuses.get_mut(&nexus).filter(|entry| entry.only_reads != on) {
             entry.only_reads = on;
@@ -180,7 +180,7 @@ impl LogicalUnit {
     }
 
     /// Raises a unit attention after another node has cleared the task set.
-    pub fn tasks_cleared_elsewhere(&self) {
+    pub fn tasks_cleared_remotely(&self) {
         self.lock().raise(Asc::COMMANDS_CLEARED, None);
         self.moved();
     }

@@ -155,7 +155,7 @@ impl LogicalUnit {
     }
 
     /// Records a loss of data that no nexus of this LUN has been told about. Each nexus's next flush fails.
-    pub fn lost_unheard(&self) {
+    pub fn record_unreported_loss(&self) {
         self.failures.add();
     }
 

@@ -246,9 +246,9 @@ enum ModeSelectStage {
 
 impl CommandJob for ModeSelectJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
-        let turns_off = self.change.write_cache == Some(false) && !call.unit().write_through();
+        let powers_node_off = self.change.write_cache == Some(false) && !call.unit().write_through();
         match (&self.stage, input) {
-            (ModeSelectStage::Hold, TaskInput::Start) if turns_off => {
+            (ModeSelectStage::Hold, TaskInput::Start) if powers_node_off => {
                 if !call.hold(ByteRange { start: 0, end: u64::MAX }, RangeAccess::Exclusive) {
                     return Ok(TaskStep::Wait);
                 }

@@ -59,12 +59,12 @@ impl AttachedNexus {
 
     /// Whether a command of this class passed every check at `epoch`.
     #[inline]
-    pub(crate) fn is_clear(&self, write: bool, epoch: u64) -> bool {
+    pub(crate) fn checks_passed_at(&self, write: bool, epoch: u64) -> bool {
         self.clear[usize::from(write)].load(Ordering::Relaxed) == epoch
     }
 
     /// Records that a command of this class passed every check at `epoch`.
-    pub(crate) fn set_clear(&self, write: bool, epoch: u64) {
+    pub(crate) fn mark_checks_passed(&self, write: bool, epoch: u64) {
         self.clear[usize::from(write)].store(epoch, Ordering::Relaxed);
     }
 }

@@ -84,14 +84,16 @@ impl CommandEntry {
         let needs = self.needs;
         (needs.any_kind || config.kind == LuKind::Disk)
             && (config.thin || !needs.thin)
-            && !self.is_for_one_node(config)
+            && !self.is_single_node_only(config)
     }
 
     /// Whether the command would create state that only this node knows, although other nodes must obey it.
-    fn is_for_one_node(&self, config: &LuConfig) -> bool {
+    fn is_single_node_only(&self, config: &LuConfig) -> bool {
         match (self.opcode, self.service_action) {
             // Reservations, and the exclusion of other writes.
-            (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f | 0x89 | 0x8b | 0x9c, _) => config.is_out_of_touch(),
+            (0x16 | 0x17 | 0x56 | 0x57 | 0x5e | 0x5f | 0x89 | 0x8b | 0x9c, _) => {
+                config.has_uncoordinated_writers()
+            }
             // Format state and mode parameters.
             (0x04 | 0x48 | 0x15 | 0x55, _) => config.at_once,
             // Port states.
@@ -130,8 +132,8 @@ static INDEX: LazyLock<Vec<Vec<&'static CommandEntry>>> = LazyLock::new(|| {
     for entry in crate::commands::TABLES.iter().flat_map(|t| t.iter()) {
         index[usize::from(entry.opcode)].push(entry);
     }
-    for of_code in &mut index {
-        of_code.sort_by_key(|e| e.service_action);
+    for from_refusal_code in &mut index {
+        from_refusal_code.sort_by_key(|e| e.service_action);
     }
     index
 });
@@ -143,8 +145,8 @@ pub(crate) fn table() -> impl Iterator<Item = &'static CommandEntry> {
 
 /// The entry for a CDB.
 pub(crate) fn find(cdb: &[u8]) -> Option<&'static CommandEntry> {
-    let of_code = &INDEX[usize::from(u8_at(cdb, 0))];
-    match of_code.as_slice() {
+    let from_refusal_code = &INDEX[usize::from(u8_at(cdb, 0))];
+    match from_refusal_code.as_slice() {
         [only] if only.service_action.is_none() => Some(only),
         several => {
             let action = Some(u16::from(u8_at(cdb, 1) & 0x1f));

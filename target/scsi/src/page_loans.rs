@@ -40,7 +40,7 @@ pub(crate) struct LoanState {
 
 impl LoanState {
     /// Records that `host` is about to write to the disk.
-    pub(crate) fn written_by(&self, host: InitiatorHostId) {
+    pub(crate) fn record_writer(&self, host: InitiatorHostId) {
         if self.writer.compare_exchange(NO_WRITER, host.0, SeqCst, SeqCst).is_err_and(|other| other != host.0)
         {
             self.writer.store(MULTIPLE_WRITERS, SeqCst);
@@ -49,14 +49,14 @@ impl LoanState {
 
     /// Whether `host` may be lent pages.
     #[inline]
-    pub(crate) fn is_open_to(&self, host: InitiatorHostId) -> bool {
+    pub(crate) fn can_lend_to(&self, host: InitiatorHostId) -> bool {
         [NO_WRITER, host.0].contains(&self.writer.load(SeqCst))
     }
 
     /// Records a loan. Returns false if the pages must not be sent after all.
     pub(crate) fn lend(&self, host: InitiatorHostId, now: Mono) -> bool {
         self.until.fetch_max((now + LOAN_TIME).as_nanos(), SeqCst);
-        self.is_open_to(host)
+        self.can_lend_to(host)
     }
 
     /// Stops lending. Returns the time until which a loan may be in flight, unless that has passed.

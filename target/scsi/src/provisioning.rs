@@ -12,7 +12,7 @@ use crate::limits::{
 };
 use crate::opcodes::{CommandEntry, MediumAccess, Preconditions, READS, WRITES};
 use crate::range_lock::{ByteRange, RangeAccess};
-use crate::read_write::{LbaRange, no_protection, take_exactly};
+use crate::read_write::{LbaRange, check_no_protection, take_exactly};
 use crate::sense::{Asc, CommandError, Sense};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
 use crate::{IoOp, TaskInput, TaskStep};
@@ -105,7 +105,7 @@ fn unmap(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
 /// SBC-3 5.44, 5.45.
 fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let cdb = call.cdb();
-    no_protection(cdb)?;
+    check_no_protection(cdb)?;
     let (anchor, unmap) = (flag(cdb, 1, 4), flag(cdb, 1, 3));
     let no_data = u8_at(cdb, 0) == 0x93 && flag(cdb, 1, 0);
     // ANC_SUP is 0.
@@ -122,12 +122,12 @@ fn write_same(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandEr
         // A count of 0 means to the end of the LUN. Thin LUNs refuse it (WSNZ is 1), because such a mistake could unmap
         // everything.
         if thin {
-            return Err(Sense::field(LbaRange::count_at(cdb)).into());
+            return Err(Sense::field(LbaRange::transfer_length_offset(cdb)).into());
         }
         span.blocks = call.unit().blocks() - span.lba;
     }
     if span.blocks > WRITE_SAME_BLOCKS_MAX {
-        return Err(Sense::field(LbaRange::count_at(cdb)).into());
+        return Err(Sense::field(LbaRange::transfer_length_offset(cdb)).into());
     }
     let block = take_exactly(call, if no_data { 0 } else { 1 << call.unit().shift })?;
     let block: Vec<u8> = block.iter().flat_map(|b| b.iter().copied()).collect();

@@ -79,7 +79,7 @@ impl LbaRange {
     }
 
     /// The offset of the block count in the CDB.
-    pub(crate) fn count_at(cdb: &[u8]) -> usize {
+    pub(crate) fn transfer_length_offset(cdb: &[u8]) -> usize {
         match u8_at(cdb, 0) >> 5 {
             0 => 4,
             4 => 10,
@@ -111,24 +111,24 @@ pub(crate) fn transfer_span(call: &CommandContext<'_>) -> Result<LbaRange, Sense
     let span = LbaRange::of(call.cdb());
     span.check(call.unit())?;
     if span.blocks > u64::from(TRANSFER_BYTES_MAX) >> call.unit().shift {
-        return Err(Sense::field(LbaRange::count_at(call.cdb())));
+        return Err(Sense::field(LbaRange::transfer_length_offset(call.cdb())));
     }
     Ok(span)
 }
 
 /// RDPROTECT, WRPROTECT, VRPROTECT and ORPROTECT: without protection information they must be zero (SBC-3 4.22).
-pub(crate) fn no_protection(cdb: &[u8]) -> Result<(), Sense> {
+pub(crate) fn check_no_protection(cdb: &[u8]) -> Result<(), Sense> {
     if u8_at(cdb, 1) & 0xe0 == 0 { Ok(()) } else { Err(Sense::field_bit(1, 7)) }
 }
 
 /// Whether the CDB sets FUA. A writer must also check [`LogicalUnit::write_through`] after locking its range, so that no cached
 /// write completes after the cache was turned off.
-pub(crate) fn asks_fua(cdb: &[u8]) -> bool {
-    !is_six(cdb) && flag(cdb, 1, 3)
+pub(crate) fn has_fua_bit(cdb: &[u8]) -> bool {
+    !is_six_byte_cdb(cdb) && flag(cdb, 1, 3)
 }
 
 /// The six-byte commands have neither FUA nor protection bits, because their byte 1 is part of the address.
-fn is_six(cdb: &[u8]) -> bool {
+fn is_six_byte_cdb(cdb: &[u8]) -> bool {
     u8_at(cdb, 0) < 0x20
 }
 
@@ -214,7 +214,7 @@ fn read(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
 fn write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let span = begin(call)?;
     let mut range = span.bytes(call.unit());
-    let fua = asks_fua(call.cdb());
+    let fua = has_fua_bit(call.cdb());
     let bufs = take_blocks(call, range.end - range.start)?;
     if bufs.is_empty() {
         return Ok(HandlerOutcome::Done(call.good()));
@@ -224,8 +224,8 @@ fn write(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> 
 }
 
 fn begin(call: &CommandContext<'_>) -> Result<LbaRange, Sense> {
-    if !is_six(call.cdb()) {
-        no_protection(call.cdb())?;
+    if !is_six_byte_cdb(call.cdb()) {
+        check_no_protection(call.cdb())?;
     }
     transfer_span(call)
 }

@@ -289,9 +289,9 @@ impl Task {
 
     /// Reports the result of the operation of an aborted task, which is not stepped any more. A failed flush still affects the
     /// other nexuses, which must be told.
-    pub fn ended_aborted(&mut self, result: Result<(), IoError>) {
+    pub fn aborted_io_completed(&mut self, result: Result<(), IoError>) {
         if let (Some(forcing), Err(_)) = (self.forcing.take(), &result) {
-            forcing.failed_unheard(&self.at);
+            forcing.record_unreported_failure(&self.at);
         }
     }
 
@@ -389,7 +389,7 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
     let unit = call.unit();
     let epoch = unit.epoch();
     let class = entry.and_then(CommandEntry::class);
-    if class.is_some_and(|write| call.at.is_clear(write, epoch)) {
+    if class.is_some_and(|write| call.at.checks_passed_at(write, epoch)) {
         return Ok(());
     }
     let needs = entry.map(|e| e.needs).unwrap_or_default();
@@ -429,10 +429,10 @@ fn admit(call: &mut CommandContext<'_>, entry: Option<&CommandEntry>) -> Result<
         state.writable(call.at.nexus.id)?;
     }
     if needs.writable {
-        unit.lending().written_by(call.at.host);
+        unit.lending().record_writer(call.at.host);
     }
     if let Some(write) = class {
-        call.at.set_clear(write, epoch);
+        call.at.mark_checks_passed(write, epoch);
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use crate::atomic::first_difference;
 use crate::cdb::u8_at;
 use crate::opcodes::{CommandEntry, MediumAccess, READS, WRITES};
 use crate::range_lock::{ByteRange, RangeAccess};
-use crate::read_write::{LbaRange, no_protection, take_blocks, take_exactly, total, transfer_span};
+use crate::read_write::{LbaRange, check_no_protection, take_blocks, take_exactly, total, transfer_span};
 use crate::sense::{Asc, CommandError, Sense, SenseKey};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
 use crate::{IoOp, TaskInput, TaskStep};
@@ -67,7 +67,7 @@ fn byte_check(cdb: &[u8]) -> u8 {
 }
 
 fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    no_protection(call.cdb())?;
+    check_no_protection(call.cdb())?;
     let (span, against) = match byte_check(call.cdb()) {
         // No data is transferred, so only the LUN's size limits the length.
         0 => {
@@ -103,7 +103,7 @@ fn verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError>
 }
 
 fn write_and_verify(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
-    no_protection(call.cdb())?;
+    check_no_protection(call.cdb())?;
     let check = byte_check(call.cdb());
     if check > 1 {
         return Err(Sense::field_bit(1, 2).into());

@@ -35,7 +35,7 @@ impl SessionMachine {
         if was == ConnectionPhase::Login {
             self.login_ended(id);
         }
-        self.no_stranger(id);
+        self.untrack_unauthenticated(id);
         if was != ConnectionPhase::Closing {
             self.detach(cx, id, ending);
         }
@@ -58,7 +58,7 @@ impl SessionMachine {
             if let Some(s) = self.sessions.get_mut(session) {
                 s.conns.retain(|c| *c != id);
             }
-            self.check_gone(cx, session);
+            self.free_session_if_drained(cx, session);
         }
     }
 
@@ -88,7 +88,7 @@ impl SessionMachine {
         }
         s.held_bytes -= freed;
         if keeps_tasks {
-            self.keep_orphans(id, session);
+            self.retain_orphans(id, session);
         } else {
             for task in self.tasks_of(session, |t| t.conn == id) {
                 self.abort_task(cx, task);
@@ -110,7 +110,7 @@ impl SessionMachine {
     }
 
     /// Takes a session down if the login that was to replace its last connection has failed.
-    pub(crate) fn check_deserted(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+    pub(crate) fn fail_session_if_no_conns(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let Some(s) =
             self.sessions.get(id).filter(|s| s.state == TargetSessionState::LoggedIn && s.expects == 0)
         else {
@@ -152,11 +152,11 @@ impl SessionMachine {
                 self.end_conn(cx, conn, CloseReason::Protocol("its session is over"));
             }
         }
-        self.check_gone(cx, id);
+        self.free_session_if_drained(cx, id);
     }
 
     /// Takes a session and its connections down immediately, discarding unsent data.
-    pub(crate) fn cut_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, why: &'static str) {
+    pub(crate) fn abort_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, why: &'static str) {
         for conn in self.sessions.get(id).map(|s| s.conns.clone()).unwrap_or_default() {
             self.end_conn(cx, conn, CloseReason::Dropped(why));
         }
@@ -164,7 +164,7 @@ impl SessionMachine {
     }
 
     /// Frees a session that is down, once it has no tasks or connections left.
-    pub(crate) fn check_gone(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+    pub(crate) fn free_session_if_drained(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let gone = |s: &&crate::session::Session| {
             s.state == TargetSessionState::Ending && s.tasks.is_empty() && s.conns.is_empty()
         };
@@ -186,14 +186,14 @@ impl SessionMachine {
             self.actions.push_back(TargetAction::SessionDown { session: id, logged_out: s.logged_out });
         }
         for conn in successors {
-            self.login_goes_on(cx, conn);
+            self.try_complete_login(cx, conn);
         }
     }
 
     /// Closes a session.
     pub fn close_session(&mut self, cx: &mut MachineContext<'_>, id: SessionId, how: CloseMode) {
         if how == CloseMode::Cut {
-            return self.cut_session(cx, id, "its session is cut");
+            return self.abort_session(cx, id, "its session is cut");
         }
         let Some(s) = self.sessions.get_mut(id).filter(|s| s.state != TargetSessionState::Ending) else {
             return;
@@ -268,7 +268,7 @@ impl SessionMachine {
             event,
             vendor_code: 0,
             lun,
-            sn: Conn::no_numbers(),
+            sn: Conn::placeholder_numbers(),
             parameter1: p.0,
             parameter2: p.1,
             parameter3: p.2,
@@ -285,11 +285,11 @@ impl SessionMachine {
         match conn.phase {
             ConnectionPhase::Login => conn.login_by.min(stalled),
             ConnectionPhase::Closing => conn.close_by.min(stalled),
-            ConnectionPhase::Full => stalled.min(self.ping_due(conn)),
+            ConnectionPhase::Full => stalled.min(self.next_ping_deadline(conn)),
         }
     }
 
-    fn ping_due(&self, conn: &Conn) -> Mono {
+    fn next_ping_deadline(&self, conn: &Conn) -> Mono {
         let target = conn.session.and_then(|s| self.sessions.get(s)).and_then(|s| s.target.as_ref());
         match target.map(|t| t.nop_interval) {
             None | Some(0) => Mono::NEVER,
@@ -333,12 +333,12 @@ impl SessionMachine {
     pub fn send_ping(&mut self, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Full) else { return };
         let ttt = conn.next_ping_tag();
-        let pdu = NopIn { lun: 0, itt: Tag::RESERVED, ttt, sn: Conn::no_numbers(), data_len: 0 };
+        let pdu = NopIn { lun: 0, itt: Tag::RESERVED, ttt, sn: Conn::placeholder_numbers(), data_len: 0 };
         self.tell(id, &ResponsePdu::NopIn(pdu), Payload::None);
     }
 
     /// Handles a session's expired deadlines.
-    pub(crate) fn session_due(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
+    pub(crate) fn on_session_timeout(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get_mut(id) else { return };
         if s.close_by.min(s.retain_until) <= cx.now {
             self.session_down(cx, id);
@@ -346,7 +346,9 @@ impl SessionMachine {
         }
         if s.recover_at <= cx.now {
             s.recover_at = Mono::NEVER;
-            for task in self.tasks_of(id, |t| t.state == TaskState::Gathering && t.write.waits_for_answer()) {
+            for task in
+                self.tasks_of(id, |t| t.state == TaskState::Gathering && t.write.has_outstanding_r2t())
+            {
                 let quiet = Duration::from_secs(RECOVERY_R2T_SECONDS);
                 let Some(t) = self.tasks.get_mut(task) else { continue };
                 if cx.now.since(t.last_data) >= quiet {
@@ -355,17 +357,18 @@ impl SessionMachine {
                     self.progress(cx, task);
                 }
             }
-            self.watch_data(cx, id);
+            self.arm_data_retry_timer(cx, id);
         }
     }
 
     /// Arms the timer that re-requests missing data (recovery levels above 0).
-    pub(crate) fn watch_data(&mut self, cx: &MachineContext<'_>, id: SessionId) {
+    pub(crate) fn arm_data_retry_timer(&mut self, cx: &MachineContext<'_>, id: SessionId) {
         let Some(s) = self.sessions.get(id) else { return };
         if s.recovery_level() == 0 || s.recover_at != Mono::NEVER || s.state != TargetSessionState::LoggedIn {
             return;
         }
-        let waits = s.tasks.values().any(|t| self.tasks.get(*t).is_some_and(|t| t.write.waits_for_answer()));
+        let waits =
+            s.tasks.values().any(|t| self.tasks.get(*t).is_some_and(|t| t.write.has_outstanding_r2t()));
         if let Some(s) = self.sessions.get_mut(id).filter(|_| waits) {
             s.recover_at = cx.now + Duration::from_secs(RECOVERY_R2T_SECONDS);
             self.arm_session(id);

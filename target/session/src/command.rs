@@ -146,7 +146,7 @@ impl SessionMachine {
                 None => break,
             }
         }
-        self.pass_barriers(cx, session);
+        self.run_due_tmfs(cx, session);
     }
 
     /// Starts a command whose CmdSN is due.
@@ -160,7 +160,7 @@ impl SessionMachine {
             self.enable_task(cx, id);
         } else {
             let session = task.session;
-            self.look_at_dormant(cx.now, session);
+            self.arm_dormant_timer(cx.now, session);
         }
     }
 
@@ -186,7 +186,7 @@ impl SessionMachine {
             s.write_bytes += task.budget;
             if task.waits_for_room {
                 let session = task.session;
-                self.want_room(cx, session);
+                self.request_buffer_credit(cx, session);
             }
         }
         self.progress(cx, id);
@@ -213,11 +213,11 @@ impl SessionMachine {
             });
             return;
         }
-        self.ask_for_data(cx, id);
+        self.send_r2ts(cx, id);
     }
 
     /// Sends the R2Ts that are currently allowed.
-    fn ask_for_data(&mut self, cx: &MachineContext<'_>, id: TaskId) {
+    fn send_r2ts(&mut self, cx: &MachineContext<'_>, id: TaskId) {
         let Some(task) = self.tasks.get_mut(id) else { return };
         let Some(s) = self.sessions.get(task.session) else { return };
         let p = &s.info.params;
@@ -235,7 +235,7 @@ impl SessionMachine {
         if asked {
             let (conn, session) = (task.conn, task.session);
             self.announce(conn);
-            self.watch_data(cx, session);
+            self.arm_data_retry_timer(cx, session);
         }
     }
 
@@ -368,7 +368,7 @@ impl SessionMachine {
                 status: reply.status as u8,
                 itt: task.itt,
                 snack_tag: 0,
-                sn: Conn::no_numbers(),
+                sn: Conn::placeholder_numbers(),
                 exp_data_sn: Serial(sent.wrapping_add(task.write.r2ts())),
                 bidi_residual: Residual::None,
                 residual,
@@ -457,12 +457,12 @@ impl SessionMachine {
         }
         let waits = !s.waiting.is_empty() && s.state == TargetSessionState::LoggedIn;
         if s.order.leave(&task) {
-            self.look_at_dormant(cx.now, task.session);
+            self.arm_dormant_timer(cx.now, task.session);
         }
         if waits || (task.room > 0 && self.room.is_wanted()) {
-            self.want_room(cx, task.session);
+            self.request_buffer_credit(cx, task.session);
         }
-        self.task_gone(cx, task.session, id);
+        self.on_task_ended(cx, task.session, id);
     }
 
     /// Rejects the current PDU and ends the connection.

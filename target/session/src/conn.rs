@@ -135,7 +135,7 @@ impl Conn {
     }
 
     /// Placeholder numbers for a PDU. ExpCmdSN and MaxCmdSN are filled in when it is sent.
-    pub fn no_numbers() -> TargetSequenceNumbers {
+    pub fn placeholder_numbers() -> TargetSequenceNumbers {
         TargetSequenceNumbers::default()
     }
 }

@@ -41,7 +41,7 @@ impl SessionMachine {
     }
 
     /// Drops the oldest retained responses that exceed the limits.
-    pub(crate) fn bound_unacked(&mut self, id: ConnId) {
+    pub(crate) fn trim_unacked(&mut self, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let acked = conn.acked;
         let mut freed = 0;
@@ -72,8 +72,8 @@ impl SessionMachine {
             return;
         }
         let done = match pdu.kind {
-            SnackType::Status => self.status_again(id, pdu),
-            SnackType::DataOrR2t => self.data_again(id, pdu) || self.r2t_again(id, pdu),
+            SnackType::Status => self.resend_status(id, pdu),
+            SnackType::DataOrR2t => self.resend_data_in(id, pdu) || self.resend_r2ts(id, pdu),
             // No Data-In of this target asks for a DataACK.
             SnackType::DataAck => {
                 self.reject(id, &bhs, RejectReason::InvalidDataAck);
@@ -87,7 +87,7 @@ impl SessionMachine {
     }
 
     /// Resends responses with their original numbers.
-    fn status_again(&mut self, id: ConnId, pdu: &Snack) -> bool {
+    fn resend_status(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let first = if pdu.begin == Serial(0) && pdu.run_len == 0 { conn.acked } else { pdu.begin };
         let last = if pdu.run_len == 0 { conn.stat_sn.minus(1) } else { first.plus(pdu.run_len - 1) };
@@ -118,7 +118,7 @@ impl SessionMachine {
     }
 
     /// Resends Data-In PDUs.
-    fn data_again(&mut self, id: ConnId, pdu: &Snack) -> bool {
+    fn resend_data_in(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(conn) = self.conns.get_mut(id) else { return false };
         let format = conn.format;
         let at =
@@ -140,7 +140,7 @@ impl SessionMachine {
     }
 
     /// Resends unanswered R2Ts.
-    fn r2t_again(&mut self, id: ConnId, pdu: &Snack) -> bool {
+    fn resend_r2ts(&mut self, id: ConnId, pdu: &Snack) -> bool {
         let Some(session) = self.conns.get(id).and_then(|c| c.session) else { return false };
         let task =
             self.sessions.get(session).and_then(|s| s.tasks.get(&pdu.itt.0)).and_then(|t| self.tasks.get(*t));
@@ -172,7 +172,7 @@ impl SessionMachine {
     ) {
         let Some(s) = self.sessions.get_mut(session) else { return };
         if s.recovery_level() < 2 {
-            self.answer_function(id, pdu.itt, TmfResponse::ReassignNotSupported);
+            self.send_tmf_response(id, pdu.itt, TmfResponse::ReassignNotSupported);
             return;
         }
         let Some(&task_id) = s.tasks.get(&pdu.ref_itt.0) else {
@@ -187,19 +187,19 @@ impl SessionMachine {
                 None => Vec::new(),
             };
             let found = if orphans.is_empty() { TmfResponse::NoTask } else { TmfResponse::Complete };
-            self.answer_function(id, pdu.itt, found);
-            self.send_orphans(id, orphans, pdu.exp_data_sn);
+            self.send_tmf_response(id, pdu.itt, found);
+            self.resend_orphans(id, orphans, pdu.exp_data_sn);
             return;
         };
         let Some(task) = self.tasks.get_mut(task_id) else { return };
         if self.conns.get(task.conn).is_some_and(|c| c.phase == ConnectionPhase::Full) {
-            self.answer_function(id, pdu.itt, TmfResponse::StillAllegiant);
+            self.send_tmf_response(id, pdu.itt, TmfResponse::StillAllegiant);
             return;
         }
         task.conn = id;
         let state = task.state;
         let reply = task.reply.take();
-        self.answer_function(id, pdu.itt, TmfResponse::Complete);
+        self.send_tmf_response(id, pdu.itt, TmfResponse::Complete);
         match (state, reply) {
             (TaskState::Replied, Some(reply)) => {
                 if let Some(task) = self.tasks.get_mut(task_id) {
@@ -220,7 +220,7 @@ impl SessionMachine {
 
     /// Resends what a lost connection had sent or queued for a command, with this connection's numbers. Data-In before
     /// `exp_data_sn` has arrived, provided that the segmentation is unchanged.
-    fn send_orphans(&mut self, id: ConnId, orphans: Vec<TxItem>, exp_data_sn: Serial) {
+    fn resend_orphans(&mut self, id: ConnId, orphans: Vec<TxItem>, exp_data_sn: Serial) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let format = conn.format;
         for mut out in orphans {
@@ -241,7 +241,7 @@ impl SessionMachine {
     }
 
     /// Retains a lost connection's responses for a later reassignment.
-    pub(crate) fn keep_orphans(&mut self, id: ConnId, session: SessionId) {
+    pub(crate) fn retain_orphans(&mut self, id: ConnId, session: SessionId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut outs: Vec<TxItem> = conn.unacked.drain(..).collect();
         conn.unacked_bytes = 0;
@@ -275,7 +275,7 @@ pub(crate) fn r2t(lun: u64, itt: Tag, ttt: Tag, ask: crate::write_data::R2tRange
         lun,
         itt,
         ttt,
-        sn: Conn::no_numbers(),
+        sn: Conn::placeholder_numbers(),
         r2t_sn: Serial(ask.r2t_sn),
         offset: ask.offset,
         desired_len: ask.len,

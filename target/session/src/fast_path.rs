@@ -62,7 +62,7 @@ enum FastPathOutcome {
 impl SessionMachine {
     /// Processes the received bytes, letting `units` complete what they can. Returns true if it stopped because `bytes_max`
     /// bytes, or a few large reads, are queued for sending. The caller must then call this method or [`SessionMachine::pump`] again.
-    pub fn pump_at_once(
+    pub fn pump_fast_path(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
@@ -73,7 +73,7 @@ impl SessionMachine {
         while declined < DECLINED_MAX {
             let Some(conn) = self.conns.get_mut(id) else { return false };
             let session = conn.session.and_then(|session| self.sessions.get_mut(session));
-            let Some(session) = session.filter(|session| is_calm(conn, session)) else { break };
+            let Some(session) = session.filter(|session| is_steady_state(conn, session)) else { break };
             let (next, any) = run(conn, session, cx.pool, units, bytes_max);
             if any {
                 declined = 0;
@@ -100,7 +100,7 @@ impl SessionMachine {
 }
 
 /// Whether a command would have nothing to wait for, and its reply need not be retained for recovery.
-fn is_calm(conn: &Conn, session: &Session) -> bool {
+fn is_steady_state(conn: &Conn, session: &Session) -> bool {
     (conn.phase, session.kind, session.state)
         == (ConnectionPhase::Full, SessionKind::Normal, TargetSessionState::LoggedIn)
         && !conn.rx.hold
@@ -122,7 +122,9 @@ fn run(
 ) -> (FastPathOutcome, bool) {
     if !conn.rx.is_between_pdus() {
         return match conn.rx.request {
-            Some(RequestPdu::ScsiCommand(pdu)) if is_plain(&pdu) => (left_write(conn, &pdu), false),
+            Some(RequestPdu::ScsiCommand(pdu)) if is_plain(&pdu) => {
+                (defer_write_to_slow_path(conn, &pdu), false)
+            }
             _ => (FastPathOutcome::Other, false),
         };
     }
@@ -181,11 +183,11 @@ fn answer(
             pdu.final_ && pdu.data_len == len && len <= most && len % 4 == 0 && params.immediate_data;
         // A write must not overtake earlier tasks.
         if !is_whole || format.data_digest || !session.tasks.is_empty() {
-            return left_write(conn, &pdu);
+            return defer_write_to_slow_path(conn, &pdu);
         }
         let Some(data) = bytes.get(head..head + len as usize) else { return FastPathOutcome::Missing };
         if !units.write(session.id, pdu.lun, &pdu.cdb, data) {
-            return left_write(conn, &pdu);
+            return defer_write_to_slow_path(conn, &pdu);
         }
         TxItem::whole(good(&pdu), Payload::None, conn.next_stat_sn())
     } else {
@@ -231,7 +233,7 @@ fn answer(
 }
 
 /// Leaves a write to the slow path, and records its blocks so that no read overtakes it.
-fn left_write(conn: &mut Conn, pdu: &ScsiCommand) -> FastPathOutcome {
+fn defer_write_to_slow_path(conn: &mut Conn, pdu: &ScsiCommand) -> FastPathOutcome {
     if conn.rx.unbegun.len() >= base::limits::COMMANDS_PER_SESSION_MAX as usize {
         return FastPathOutcome::Other;
     }
@@ -245,7 +247,7 @@ fn good(command: &ScsiCommand) -> iscsi::pdu::Bhs {
         status: Status::Good as u8,
         itt: command.itt,
         snack_tag: 0,
-        sn: Conn::no_numbers(),
+        sn: Conn::placeholder_numbers(),
         exp_data_sn: Serial(0),
         bidi_residual: Residual::None,
         residual: Residual::None,

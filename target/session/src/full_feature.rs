@@ -19,7 +19,7 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 
 impl SessionMachine {
     /// Handles a header, and decides where the data segment goes.
-    pub(crate) fn full_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
+    pub(crate) fn on_full_feature_header(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         if let Some(s) = conn.session.and_then(|s| self.sessions.get_mut(s)) {
             s.info.stats.pdus_in += 1;
@@ -60,7 +60,7 @@ impl SessionMachine {
     }
 
     /// Handles a complete PDU. `intact` says whether its data digest is correct.
-    pub(crate) fn full_pdu(
+    pub(crate) fn on_full_feature_pdu(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,
@@ -135,7 +135,7 @@ impl SessionMachine {
             lun: 0,
             itt: pdu.itt,
             ttt: Tag::RESERVED,
-            sn: Conn::no_numbers(),
+            sn: Conn::placeholder_numbers(),
             data_len: data.len() as u32,
         };
         self.reply(id, &ResponsePdu::NopIn(answer), data);
@@ -204,7 +204,7 @@ impl SessionMachine {
         let pdu = LogoutResponsePdu {
             response,
             itt,
-            sn: Conn::no_numbers(),
+            sn: Conn::placeholder_numbers(),
             time2wait: s.info.params.time2wait,
             time2retain: s.info.params.time2retain,
         };

@@ -16,10 +16,10 @@
 //! [`TargetAction::Execute`], and comes back in its [`scsi::ScsiReply`].
 //!
 //! An engine whose LUNs complete reads and writes synchronously uses the fast path: [`SessionMachine::rx_put`] and
-//! [`SessionMachine::pump_at_once`].
+//! [`SessionMachine::pump_fast_path`].
 //!
 //! Invariants:
-//! * Every accepted connection ends with exactly one [`TargetAction::Close`], or with [`SessionMachine::extract`] or [`SessionMachine::move_out`].
+//! * Every accepted connection ends with exactly one [`TargetAction::Close`], or with [`SessionMachine::extract`] or [`SessionMachine::migrate_out`].
 //! * Every session announced by [`TargetAction::SessionUp`] ends with exactly one [`TargetAction::SessionDown`], after its last task has
 //!   ended. That action comes from this state machine, or from the one that the session has moved to.
 //! * Every [`TargetAction::Execute`] is answered once, by `task_done` or (after [`TargetAction::AbortTask`]) by `task_aborted`. Only then is

@@ -319,7 +319,7 @@ impl SessionMachine {
             isid,
             tsih: if tsih != 0 { tsih } else { first_tsih },
             itt,
-            sn: Conn::no_numbers(),
+            sn: Conn::placeholder_numbers(),
             status,
             data_len: data.len() as u32,
         };
@@ -390,7 +390,7 @@ impl SessionMachine {
     }
 
     /// Marks the connection for handover to `thread`, which runs its session.
-    pub(crate) fn login_leaves(&mut self, id: ConnId, thread: u32) {
+    pub(crate) fn hand_over_login(&mut self, id: ConnId, thread: u32) {
         if let Some(conn) = self.conns.get_mut(id) {
             conn.login_mut().leaves = Some(thread);
         }

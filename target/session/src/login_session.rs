@@ -61,7 +61,7 @@ impl SessionMachine {
                     ));
                 }
                 let auth = cx.directory.discovery_auth();
-                self.set_identity(id, who, auth, bounded(NegotiationSettings::default(), 0));
+                self.set_identity(id, who, auth, restrict_settings(NegotiationSettings::default(), 0));
                 return Ok(());
             }
             Some(other) => {
@@ -86,7 +86,7 @@ impl SessionMachine {
         if !login.alias.is_empty() {
             out.pair("TargetAlias", &login.alias);
         }
-        let settings = bounded(login.params.clone(), 2);
+        let settings = restrict_settings(login.params.clone(), 2);
         self.set_identity(id, who, login.auth.clone(), settings);
         let joined = self.conns.get(id).and_then(|c| c.login.as_ref()).and_then(|l| l.joins);
         let params = joined.and_then(|s| self.sessions.get(s)).map(|s| s.info.params.clone());
@@ -138,7 +138,7 @@ impl SessionMachine {
         };
         // If the session is moving here, it arrives through the message queue, so this login must queue behind it.
         let Some(&session) = self.by_key.get(key).filter(|_| place.thread == self.config.thread) else {
-            self.login_leaves(id, place.thread);
+            self.hand_over_login(id, place.thread);
             return Ok(());
         };
         if pdu.tsih != 0 {
@@ -170,11 +170,11 @@ impl SessionMachine {
         if let Some(conn) = self.conns.get_mut(id) {
             conn.login_mut().last_text = data;
         }
-        self.login_goes_on(cx, id);
+        self.try_complete_login(cx, id);
     }
 
     /// Completes a login whose last request was processed, unless an old session or connection must end first.
-    pub(crate) fn login_goes_on(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
+    pub(crate) fn try_complete_login(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id).filter(|c| c.phase == ConnectionPhase::Login) else { return };
         let login = conn.login_mut();
         login.waits = false;
@@ -190,7 +190,7 @@ impl SessionMachine {
                 return self.refuse_fenced(cx, id, fenced);
             }
         }
-        if let Err((status, why)) = self.judge_again(cx, id) {
+        if let Err((status, why)) = self.recheck_admission(cx, id) {
             return self.refuse(cx, id, status, &why);
         }
         if self.conns.get(id).is_none_or(|c| c.phase != ConnectionPhase::Login) {
@@ -210,7 +210,7 @@ impl SessionMachine {
     }
 
     /// Rechecks the rules that admitted this login. Revoking access ends existing sessions, but does not find logins in progress.
-    fn judge_again(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Result<(), LoginRejection> {
+    fn recheck_admission(&mut self, cx: &mut MachineContext<'_>, id: ConnId) -> Result<(), LoginRejection> {
         let Some(login) = self.conns.get(id).and_then(|c| c.login.as_deref()) else { return Ok(()) };
         let Some(who) = &login.who else { return Ok(()) };
         let same = match &login.target {
@@ -224,7 +224,7 @@ impl SessionMachine {
         if same { Ok(()) } else { Err((LoginStatus::ServiceUnavailable, why.into())) }
     }
 
-    fn login_waits(&mut self, id: ConnId) {
+    fn suspend_login(&mut self, id: ConnId) {
         if let Some(conn) = self.conns.get_mut(id) {
             conn.login_mut().waits = true;
             conn.rx.hold = true;
@@ -257,7 +257,7 @@ impl SessionMachine {
             if let Some(s) = self.sessions.get_mut(old) {
                 s.successors.push(id);
             }
-            self.login_waits(id);
+            self.suspend_login(id);
             self.replace_session(cx, old);
             return Ok(None);
         }
@@ -318,7 +318,7 @@ impl SessionMachine {
 
     /// Takes an old session down immediately, because its initiator has reconnected and no longer knows it.
     fn replace_session(&mut self, cx: &mut MachineContext<'_>, old: SessionId) {
-        self.cut_session(cx, old, "its session is replaced");
+        self.abort_session(cx, old, "its session is replaced");
     }
 
     /// Adds a connection to a session, after any connection with the same CID has ended (RFC 7143 6.3.6).
@@ -344,7 +344,7 @@ impl SessionMachine {
                 2 => Vec::new(),
                 _ => self.tasks_of(session, |t| t.conn == old),
             };
-            self.login_waits(id);
+            self.suspend_login(id);
             // Keep the session alive while it has no connection.
             if let Some(s) = self.sessions.get_mut(session) {
                 s.expects += 1;
@@ -393,13 +393,13 @@ impl SessionMachine {
             self.actions.push_back(TargetAction::SessionUp { session });
         }
         if kind == SessionKind::Normal {
-            self.no_stranger(id);
+            self.untrack_unauthenticated(id);
         }
         self.arm_conn(id);
-        self.go_on_reading(cx, id);
+        self.resume_reading(cx, id);
     }
 
-    fn go_on_reading(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
+    fn resume_reading(&mut self, cx: &mut MachineContext<'_>, id: ConnId) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         if std::mem::take(&mut conn.rx.hold) {
             self.pump(cx, id);
@@ -409,7 +409,7 @@ impl SessionMachine {
 }
 
 /// Restricts a target's settings for a negotiation: bounded unsolicited data, in-order data, and a supported recovery level.
-fn bounded(mut settings: NegotiationSettings, recovery_level_max: u8) -> NegotiationSettings {
+fn restrict_settings(mut settings: NegotiationSettings, recovery_level_max: u8) -> NegotiationSettings {
     let s = &mut settings.session;
     s.first_burst_len = s.first_burst_len.min(FIRST_BURST_MAX);
     s.data_pdu_in_order = true;

@@ -53,7 +53,7 @@ impl SessionHandover {
 
 impl SessionMachine {
     /// The session's only connection, if the session is of a kind that can move.
-    pub fn movable(&self, id: SessionId) -> Option<ConnId> {
+    pub fn migratable_conn(&self, id: SessionId) -> Option<ConnId> {
         let s = self.sessions.get(id).filter(|s| s.kind == SessionKind::Normal && s.recovery_level() == 0)?;
         let [conn] = s.conns[..] else { return None };
         Some(conn)
@@ -61,7 +61,7 @@ impl SessionMachine {
 
     /// Whether the session can move ([`MigrationReadiness`]). The engine must have drained all actions first.
     pub fn leaving(&self, id: SessionId) -> MigrationReadiness {
-        let conn = self.movable(id).and_then(|conn| self.conns.get(conn));
+        let conn = self.migratable_conn(id).and_then(|conn| self.conns.get(conn));
         let (Some(s), Some(conn)) = (self.sessions.get(id), conn) else { return MigrationReadiness::No };
         let executes = |task| self.tasks.get(task).is_some_and(|task| task.state == TaskState::Executing);
         let is_quiet = (s.state, conn.phase, s.close_by)
@@ -81,8 +81,8 @@ impl SessionMachine {
 
     /// Removes a session that is ready to move ([`MigrationReadiness::Now`]). Its ID and its connection's ID become invalid. It stays
     /// registered, and the engine must update its location in the directory.
-    pub fn move_out(&mut self, id: SessionId) -> Option<SessionHandover> {
-        let conn = self.movable(id).filter(|_| self.leaving(id) == MigrationReadiness::Now)?;
+    pub fn migrate_out(&mut self, id: SessionId) -> Option<SessionHandover> {
+        let conn = self.migratable_conn(id).filter(|_| self.leaving(id) == MigrationReadiness::Now)?;
         let (s, conn) = (self.sessions.remove(id)?, self.conns.remove(conn)?);
         self.by_key.remove(&s.info.key);
         Some(SessionHandover {
@@ -103,7 +103,7 @@ impl SessionMachine {
 
     /// Adopts a moved session. This state machine's limits do not apply, because the session was counted where it logged in. No
     /// [`crate::TargetAction::SessionUp`] follows.
-    pub fn move_in(&mut self, cx: &mut MachineContext<'_>, moved: SessionHandover) -> (SessionId, ConnId) {
+    pub fn migrate_in(&mut self, cx: &mut MachineContext<'_>, moved: SessionHandover) -> (SessionId, ConnId) {
         let SessionHandover { mut info, target, exp_cmd_sn, queue_max, peer, unread, .. } = moved;
         let SessionHandover { cid, format, max_recv_segment, stat_sn, acked, ping_tag, .. } = moved;
         let new = Conn::new(peer, cx.now, Mono::NEVER);

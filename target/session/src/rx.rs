@@ -98,7 +98,7 @@ impl Rx {
     }
 
     /// The command, offset and length for receiving the current data segment in place, if that is worthwhile.
-    fn direct_at(&self) -> Option<(TaskId, u32, u32)> {
+    fn direct_receive_span(&self) -> Option<(TaskId, u32, u32)> {
         match (self.stage, self.sink) {
             (RxStage::Data, SegmentSink::Task { task, at }) if self.left >= DIRECT_MIN => {
                 Some((task, at, self.left))
@@ -125,7 +125,7 @@ impl SessionMachine {
             conn.rx.paused = true;
             return None;
         }
-        let direct = conn.rx.direct_at().and_then(|(task, at, left)| {
+        let direct = conn.rx.direct_receive_span().and_then(|(task, at, left)| {
             // At recovery level 2 a command outlives its connection, and so must its memory.
             let session = self.sessions.get(conn.session?)?;
             if session.recovery_level() >= 2 {
@@ -147,7 +147,7 @@ impl SessionMachine {
         self.pump(cx, id);
     }
 
-    /// Like `rx_done`, without processing the bytes. [`SessionMachine::pump_at_once`] or [`SessionMachine::pump`] must follow.
+    /// Like `rx_done`, without processing the bytes. [`SessionMachine::pump_fast_path`] or [`SessionMachine::pump`] must follow.
     pub fn rx_put(&mut self, cx: &mut MachineContext<'_>, id: ConnId, batch: RxBatch, n: usize) {
         let Some(conn) = self.conns.get_mut(id) else { return };
         let mut staged = n;
@@ -229,7 +229,7 @@ impl SessionMachine {
         }
         match conn.phase {
             ConnectionPhase::Login => self.login_header(cx, id),
-            ConnectionPhase::Full => self.full_header(cx, id),
+            ConnectionPhase::Full => self.on_full_feature_header(cx, id),
             ConnectionPhase::Closing => return false,
         }
         let Some(conn) = self.conns.get_mut(id) else { return false };
@@ -302,7 +302,7 @@ impl SessionMachine {
         }
         match self.conns.get(id).map(|c| c.phase) {
             Some(ConnectionPhase::Login) => self.login_pdu(cx, id, &request, &data),
-            Some(ConnectionPhase::Full) => self.full_pdu(cx, id, request, sink, data, intact),
+            Some(ConnectionPhase::Full) => self.on_full_feature_pdu(cx, id, request, sink, data, intact),
             _ => {}
         }
     }

@@ -145,7 +145,7 @@ impl SessionMachine {
         if conn.phase != ConnectionPhase::Login || !conn.login.as_ref().is_some_and(|l| l.leaves()) {
             return None;
         }
-        self.no_stranger(id);
+        self.untrack_unauthenticated(id);
         let conn = self.conns.remove(id)?;
         let mut login = conn.login?;
         let (mut bytes, responses_sent) = login.take_raw();
@@ -154,7 +154,7 @@ impl SessionMachine {
     }
 
     /// Stops counting a connection as unauthenticated, because it has logged in or ended.
-    pub(crate) fn no_stranger(&mut self, id: ConnId) {
+    pub(crate) fn untrack_unauthenticated(&mut self, id: ConnId) {
         if let Some(place) = self.conns.get_mut(id).and_then(|c| c.stranger.take()) {
             self.strangers.remove(place);
         }
@@ -219,7 +219,7 @@ impl SessionMachine {
         if conn.unacked.is_empty() {
             // The usual case: nothing is retained at recovery level 0.
         } else {
-            self.bound_unacked(id);
+            self.trim_unacked(id);
         }
         self.after_send(cx, id);
     }
@@ -262,7 +262,7 @@ impl SessionMachine {
     pub(crate) fn reject(&mut self, id: ConnId, bhs: &Bhs, reason: RejectReason) {
         let pdu = iscsi::pdu::Reject {
             reason,
-            sn: Conn::no_numbers(),
+            sn: Conn::placeholder_numbers(),
             data_sn: Serial(0),
             data_len: bhs.len() as u32,
         };
@@ -338,11 +338,11 @@ impl SessionMachine {
                 TimerKind::Session(id) => {
                     let Some(s) = self.sessions.get_mut(id).filter(|s| s.timer_at == at) else { continue };
                     s.timer_at = Mono::NEVER;
-                    self.session_due(cx, id);
+                    self.on_session_timeout(cx, id);
                     self.arm_session(id);
                 }
-                TimerKind::Order(id) => self.order_due(cx, id),
-                TimerKind::Room if self.room.look_at == at => self.room_due(cx),
+                TimerKind::Order(id) => self.enable_dormant_tasks(cx, id),
+                TimerKind::Room if self.room.look_at == at => self.on_stall_check_timer(cx),
                 TimerKind::Room => {}
             }
         }

@@ -56,7 +56,7 @@ impl TaskOrder {
 }
 
 impl SessionMachine {
-    pub(crate) fn look_at_dormant(&mut self, now: Mono, session: SessionId) {
+    pub(crate) fn arm_dormant_timer(&mut self, now: Mono, session: SessionId) {
         if self.sessions.get_mut(session).is_some_and(|s| !std::mem::replace(&mut s.order.has_timer, true)) {
             self.add_timer(now, TimerKind::Order(session));
         }
@@ -83,7 +83,7 @@ impl SessionMachine {
     }
 
     /// Enables the dormant commands that have nothing left to wait for.
-    pub(crate) fn order_due(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
+    pub(crate) fn enable_dormant_tasks(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
         let Some(s) = self.sessions.get_mut(session) else { return };
         s.order.has_timer = false;
         let mut ahead = LunBarriers::default();

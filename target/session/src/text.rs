@@ -63,7 +63,7 @@ impl SessionMachine {
                 self.text_response(id, pdu);
                 return;
             }
-            Ok(Some(text)) => self.answer_text(cx, id, &text),
+            Ok(Some(text)) => self.build_text_response(cx, id, &text),
             Err(error) => Err(error.to_string()),
         };
         match answer {
@@ -107,13 +107,13 @@ impl SessionMachine {
             lun: pdu.lun,
             itt: pdu.itt,
             ttt: if over { Tag::RESERVED } else { ttt },
-            sn: Conn::no_numbers(),
+            sn: Conn::placeholder_numbers(),
             data_len: data.len() as u32,
         };
         self.reply(id, &ResponsePdu::Text(response), data);
     }
 
-    fn answer_text(
+    fn build_text_response(
         &mut self,
         cx: &mut MachineContext<'_>,
         id: ConnId,

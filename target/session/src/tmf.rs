@@ -76,16 +76,18 @@ impl SessionMachine {
             | F::QueryTaskSet
             | F::ItNexusReset
             | F::QueryAsyncEvent
-            | F::Other(_) => self.answer_function(id, pdu.itt, pdu::TmfResponse::NotSupported),
+            | F::Other(_) => self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::NotSupported),
         }
     }
 
     /// Runs the waiting functions whose CmdSN is now due.
-    pub(crate) fn pass_barriers(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
+    pub(crate) fn run_due_tmfs(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
         loop {
             let Some(s) = self.sessions.get_mut(session) else { return };
             let exp = s.exp_cmd_sn;
-            let Some(at) = s.barriers.iter().position(|(_, p)| p.cmd_sn.precedes_or_is(exp)) else { return };
+            let Some(at) = s.barriers.iter().position(|(_, p)| p.cmd_sn.precedes_or_equals(exp)) else {
+                return;
+            };
             let (conn, pdu) = s.barriers.remove(at);
             self.abort_set(cx, conn, session, &pdu);
         }
@@ -105,9 +107,9 @@ impl SessionMachine {
         if found.is_none() && to_come {
             // The command is lost or late. Count its number as received, so that it is ignored as a duplicate if it arrives.
             self.consume(cx, session, sn, false, OutOfOrderItem::Gone);
-            self.answer_function(id, pdu.itt, pdu::TmfResponse::Complete);
+            self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::Complete);
         } else {
-            self.answer_function(id, pdu.itt, pdu::TmfResponse::NoTask);
+            self.send_tmf_response(id, pdu.itt, pdu::TmfResponse::NoTask);
         }
     }
 
@@ -156,7 +158,7 @@ impl SessionMachine {
     }
 
     /// Updates the session's jobs after a task has ended.
-    pub(crate) fn task_gone(&mut self, cx: &mut MachineContext<'_>, session: SessionId, task: TaskId) {
+    pub(crate) fn on_task_ended(&mut self, cx: &mut MachineContext<'_>, session: SessionId, task: TaskId) {
         let jobs = self.sessions.get(session).map(|s| s.jobs.clone()).unwrap_or_default();
         for job in jobs {
             if let Some(j) = self.jobs.get_mut(job) {
@@ -165,7 +167,7 @@ impl SessionMachine {
             }
         }
         if self.sessions.get(session).is_some_and(|s| s.state == TargetSessionState::Ending) {
-            self.check_gone(cx, session);
+            self.free_session_if_drained(cx, session);
         }
     }
 
@@ -179,7 +181,7 @@ impl SessionMachine {
         }
         match job.kind {
             TmfKind::Function { conn, itt, cold } => {
-                self.answer_function(conn, itt, job.response);
+                self.send_tmf_response(conn, itt, job.response);
                 if cold && job.response == pdu::TmfResponse::Complete {
                     self.session_down(cx, job.session);
                 }
@@ -190,15 +192,15 @@ impl SessionMachine {
                 if let Some(s) = self.sessions.get_mut(session) {
                     s.expects -= 1;
                 }
-                self.login_goes_on(cx, conn);
-                self.check_deserted(cx, session);
+                self.try_complete_login(cx, conn);
+                self.fail_session_if_no_conns(cx, session);
             }
         }
     }
 
-    pub(crate) fn answer_function(&mut self, id: ConnId, itt: Tag, response: pdu::TmfResponse) {
+    pub(crate) fn send_tmf_response(&mut self, id: ConnId, itt: Tag, response: pdu::TmfResponse) {
         if self.conns.get(id).is_some_and(|c| c.phase == ConnectionPhase::Full) {
-            let pdu = TmfResponsePdu { response, itt, sn: Conn::no_numbers() };
+            let pdu = TmfResponsePdu { response, itt, sn: Conn::placeholder_numbers() };
             self.reply(id, &ResponsePdu::Tmf(pdu), Payload::None);
         }
     }

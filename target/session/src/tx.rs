@@ -260,7 +260,7 @@ impl Tx {
                 }
                 Payload::Lent(loan, _) => {
                     batch.loans.extend(loan.take());
-                    batch.put_lent(len as usize);
+                    batch.append_borrowed(len as usize);
                     batch.end_data(len as usize, None);
                 }
                 Payload::None => {}
@@ -403,7 +403,7 @@ impl ReplyCursor {
                 if digest {
                     crc.update(&batch.bufs[index][self.offset..self.offset + n]);
                 }
-                batch.put_piece(index as u32, self.offset, n);
+                batch.append_buf_range(index as u32, self.offset, n);
             }
             self.offset += n;
             left -= n;

@@ -82,25 +82,25 @@ enum ReserveOutcome {
 
 impl SessionMachine {
     /// Queues a session whose commands wait for buffer space, and grants what is available.
-    pub(crate) fn want_room(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
+    pub(crate) fn request_buffer_credit(&mut self, cx: &mut MachineContext<'_>, session: SessionId) {
         if !self.room.waiting.contains(&session) {
             self.room.waiting.push(session);
         }
-        self.give_room(cx);
+        self.grant_buffer_credit(cx);
     }
 
-    fn give_room(&mut self, cx: &mut MachineContext<'_>) {
+    fn grant_buffer_credit(&mut self, cx: &mut MachineContext<'_>) {
         if std::mem::replace(&mut self.room.serving, true) {
             return;
         }
         loop {
             let held = |id: &SessionId| self.sessions.get(*id).map_or(0, |s| s.room);
             let Some(least) = self.room.waiting.iter().copied().min_by_key(held) else { break };
-            match self.promise_next(cx.now, least) {
+            match self.reserve_for_next_task(cx.now, least) {
                 ReserveOutcome::Promised(task) => self.progress(cx, task),
                 ReserveOutcome::None => self.room.waiting.retain(|id| *id != least),
                 ReserveOutcome::Waits => {
-                    self.look_later(cx.now);
+                    self.arm_stall_check(cx.now);
                     break;
                 }
             }
@@ -108,7 +108,7 @@ impl SessionMachine {
         self.room.serving = false;
     }
 
-    fn promise_next(&mut self, now: Mono, session: SessionId) -> ReserveOutcome {
+    fn reserve_for_next_task(&mut self, now: Mono, session: SessionId) -> ReserveOutcome {
         let Some(s) = self.sessions.get_mut(session).filter(|s| s.state == TargetSessionState::LoggedIn)
         else {
             return ReserveOutcome::None;
@@ -116,7 +116,7 @@ impl SessionMachine {
         let Some(&id) = s.waiting.front() else { return ReserveOutcome::None };
         let Some(task) = self.tasks.get_mut(id) else {
             s.waiting.pop_front();
-            return self.promise_next(now, session);
+            return self.reserve_for_next_task(now, session);
         };
         let len = task.write.len();
         let more = (len as usize).saturating_sub(task.budget);
@@ -137,7 +137,7 @@ impl SessionMachine {
         ReserveOutcome::Promised(id)
     }
 
-    fn look_later(&mut self, now: Mono) {
+    fn arm_stall_check(&mut self, now: Mono) {
         if self.room.look_at == Mono::NEVER {
             self.room.look_at = now + STALL_CHECK_INTERVAL;
             self.add_timer(self.room.look_at, TimerKind::Room);
@@ -145,29 +145,31 @@ impl SessionMachine {
     }
 
     /// Closes stalled sessions that hold buffer space while others wait.
-    pub(crate) fn room_due(&mut self, cx: &mut MachineContext<'_>) {
+    pub(crate) fn on_stall_check_timer(&mut self, cx: &mut MachineContext<'_>) {
         self.room.look_at = Mono::NEVER;
-        self.give_room(cx);
+        self.grant_buffer_credit(cx);
         while !self.room.waiting.is_empty() {
-            let Some((session, _)) = self.stalest(cx.now) else { return self.look_later(cx.now) };
-            self.cut_session(cx, session, "it holds room that others need, and nothing moves");
+            let Some((session, _)) = self.longest_stalled_session(cx.now) else {
+                return self.arm_stall_check(cx.now);
+            };
+            self.abort_session(cx, session, "it holds room that others need, and nothing moves");
         }
     }
 
     /// Frees `bytes` of the thread's buffers by closing sessions that hold buffers without making progress, longest stalled
     /// first.
-    pub fn relieve(&mut self, cx: &mut MachineContext<'_>, bytes: usize) {
+    pub fn reclaim_buffers(&mut self, cx: &mut MachineContext<'_>, bytes: usize) {
         let mut freed = 0;
         while freed < bytes
-            && let Some((session, held)) = self.stalest(cx.now)
+            && let Some((session, held)) = self.longest_stalled_session(cx.now)
         {
             freed += held;
-            self.cut_session(cx, session, "it holds buffers that others need, and nothing moves");
+            self.abort_session(cx, session, "it holds buffers that others need, and nothing moves");
         }
     }
 
     /// The session that has been stuck the longest, and the bytes that it holds.
-    fn stalest(&self, now: Mono) -> Option<(SessionId, usize)> {
+    fn longest_stalled_session(&self, now: Mono) -> Option<(SessionId, usize)> {
         let stuck = self
             .sessions
             .iter()
@@ -182,7 +184,7 @@ impl SessionMachine {
     /// If a session is not sending requested data or not reading its replies, returns since when, and the bytes that it holds.
     fn stuck(&self, s: &Session) -> Option<(Mono, SessionId, usize)> {
         let tasks = s.tasks.values().filter_map(|t| self.tasks.get(*t));
-        let silent = tasks.filter(|t| t.state == TaskState::Gathering && t.write.waits_for_data());
+        let silent = tasks.filter(|t| t.state == TaskState::Gathering && t.write.expects_data_out());
         let (mut since, mut held) = (None, 0);
         for task in silent {
             held += task.room;

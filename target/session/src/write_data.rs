@@ -134,12 +134,12 @@ impl WriteData {
     }
 
     /// Whether any R2T is still unanswered.
-    pub fn waits_for_answer(&self) -> bool {
+    pub fn has_outstanding_r2t(&self) -> bool {
         !self.asked.is_empty()
     }
 
     /// Whether the initiator still owes data, either announced as unsolicited or requested by an R2T.
-    pub fn waits_for_data(&self) -> bool {
+    pub fn expects_data_out(&self) -> bool {
         self.unsolicited.is_some() || !self.asked.is_empty()
     }
 

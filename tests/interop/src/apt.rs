@@ -118,8 +118,9 @@ pub fn unpacked(names: &[&str], works: impl Fn(&Path) -> Result<bool>) -> Result
 /// Returns the `LD_LIBRARY_PATH` for a directory from [`unpacked`].
 pub fn libraries(root: &Path) -> Result<OsString> {
     let folders = ["usr/lib", "lib"].map(|lib| root.join(lib));
-    let of_machine = folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
-    Ok(std::env::join_paths(folders.iter().chain(&of_machine))?)
+    let from_host_settings =
+        folders.clone().map(|lib| lib.join(format!("{}-linux-gnu", std::env::consts::ARCH)));
+    Ok(std::env::join_paths(folders.iter().chain(&from_host_settings))?)
 }
 
 fn download(names: &[&str], folder: &Path) -> Result<()> {

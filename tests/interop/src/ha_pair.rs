@@ -140,7 +140,7 @@ impl<'a> HaPair<'a> {
 
     /// Waits until both nodes are in sync and able to run the service. Returns the node that runs it.
     pub fn well(&self) -> Result<u8> {
-        let is_fit = |id: u8| {
+        let meets_min_score = |id: u8| {
             let score =
                 self.ask(id, "services.score", &json!({ "resource": "san-disk", "score": null })).ok();
             let replicas = self.ask(id, "replicator.view", &json!(null)).ok();
@@ -150,9 +150,9 @@ impl<'a> HaPair<'a> {
                     .is_some_and(|v| v["state"]["disk"] == v["state"]["peer_disk"] && v["progress"].is_null())
         };
         let owner = until(EVENT_TIMEOUT, "both nodes are well", || {
-            Ok(self
-                .owner_by(1, 2)
-                .filter(|owner| self.owner_by(2, 2) == Some(*owner) && is_fit(1) && is_fit(2)))
+            Ok(self.owner_by(1, 2).filter(|owner| {
+                self.owner_by(2, 2) == Some(*owner) && meets_min_score(1) && meets_min_score(2)
+            }))
         });
         owner.with_context(|| format!("{:?}\n{}", self.ask(1, "services.status", &json!({})), self.logs()))
     }

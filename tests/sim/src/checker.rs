@@ -353,7 +353,7 @@ impl CommandChecker {
         }
         let oracle = &mut self.oracles[unit as usize];
         match outcome {
-            Outcome::Refused => oracle.write_refused(token),
+            Outcome::Refused => oracle.write_rejected(token),
             o => oracle.write_done(token, o == Outcome::Good),
         }
         Ok(())

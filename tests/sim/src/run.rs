@@ -1,6 +1,6 @@
 //! Runs and replays seeds. A [`AnyScenario`] is a scenario of any simulation, and a [`AnyMutation`] is a mutation of any component.
 
-use world::caught;
+use world::catch_panic;
 
 use crate::Failure;
 use crate::cluster::Schedule;
@@ -184,7 +184,7 @@ pub fn scheduled(
     verbose: bool,
 ) -> Result<RunSummary, Box<FailedSeed>> {
     let failed = |failure, summary| Box::new(FailedSeed { seed, failure, summary });
-    match caught(|| world(plan, seed, wrong, schedule, verbose)) {
+    match catch_panic(|| world(plan, seed, wrong, schedule, verbose)) {
         Ok(Ok(summary)) => Ok(summary),
         Ok(Err((failure, summary))) => Err(failed(failure, summary)),
         Err(words) => Err(failed(Failure(format!("panic: {words}")), RunSummary::default())),

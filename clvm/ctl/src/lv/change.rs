@@ -83,7 +83,7 @@ fn change(
                 next = with;
                 changed.push(lv);
             }
-            Err(fail) => done = Err(session.say_fail(fail)),
+            Err(fail) => done = Err(session.print_failure(fail)),
         }
     }
     if !changed.is_empty() {

@@ -17,7 +17,7 @@ const HEAD_BYTES: u64 = 68 << 10;
 ///
 /// # Errors
 /// The contents are larger, their size is unknown, or the volume cannot be read.
-pub fn check_fits(
+pub fn check_contents_fit(
     world: &Inventory,
     group: &VolumeGroup,
     lv: &LogicalVolume,

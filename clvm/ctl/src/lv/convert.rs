@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
 use clvm_volume::convert::{
-    self, add_image, broken_images, has_image_on, merge_snapshot, remove_image_on, repair,
+    self, add_image, has_image_on, incomplete_images, merge_snapshot, remove_image_on, repair,
     with_current_images,
 };
-use clvm_volume::snapshot::of_store;
+use clvm_volume::snapshot::snapshot_of_cow_store;
 use clvm_volume::thin::replace_origin;
 
 use super::create::with_policy;
@@ -151,7 +151,7 @@ fn without_images(
         next.lv(image).is_some()
             || live.lv(image).map(|lv| &lv.segments) == next.lv(name).map(|lv| &lv.segments)
     };
-    let (images, broken) = (convert::images(&live, name), broken_images(&live, name));
+    let (images, broken) = (convert::images(&live, name), incomplete_images(&live, name));
     if (0..images.len()).all(|at| broken.contains(&at) || remains(images[at])) {
         return Ok(next);
     }
@@ -222,10 +222,10 @@ fn merge(session: &mut CommandSession<'_, '_>) -> CommandResult {
         for lv in lvs {
             let (locks, world) = session.begin(&[name])?;
             let group = session.group(&world, name)?;
-            merge_one(session, &world, group, lv)?;
+            merge_one_snapshot(session, &world, group, lv)?;
             // The daemon needs the locks to complete the merge.
             drop(locks);
-            let origin = of_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
+            let origin = snapshot_of_cow_store(group, lv).and_then(|snapshot| group.lv(&snapshot.origin));
             let is_watched = !session.given.has("background") && !session.is_test();
             if let Some(origin) = origin.filter(|origin| is_watched && world.states.active(origin).is_some())
             {
@@ -245,8 +245,9 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, store: &str, origin:
     loop {
         let world = session.look()?;
         let group = session.group(&world, group)?;
-        let Some(lv) =
-            group.lv(store).filter(|_| of_store(group, store).is_some_and(|snapshot| snapshot.is_merging))
+        let Some(lv) = group
+            .lv(store)
+            .filter(|_| snapshot_of_cow_store(group, store).is_some_and(|snapshot| snapshot.is_merging))
         else {
             session.say(&format!("{path}: Merged: 100.00%"));
             return Ok(());
@@ -269,7 +270,7 @@ fn watch(session: &mut CommandSession<'_, '_>, group: &str, store: &str, origin:
     }
 }
 
-fn merge_one(
+fn merge_one_snapshot(
     session: &mut CommandSession<'_, '_>,
     world: &Inventory,
     group: &VolumeGroup,
@@ -280,7 +281,8 @@ fn merge_one(
         return replace(session, world, group, name, thin.origin.as_deref().unwrap_or_default());
     }
     let next = merge_snapshot(group, name)?;
-    let origin = of_store(group, name).map(|snapshot| snapshot.origin.clone()).unwrap_or_default();
+    let origin =
+        snapshot_of_cow_store(group, name).map(|snapshot| snapshot.origin.clone()).unwrap_or_default();
     session.commit(world, Some(group), Some(&next))?;
     let is_active = group.lv(&origin).is_some_and(|lv| world.states.active(lv).is_some());
     let path = format!("{}/{name}", group.name);

@@ -103,7 +103,10 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let to_wipe = if can_be_zeroed { to_wipe(session, is_active)? } else { WipeOptions::default() };
     let is_made = is_active && !matches!(world.states.daemon, DaemonState::Unasked);
     let is_new = |lv: &&LogicalVolume| group.lv(&lv.name).is_none();
-    next.lvs.iter().filter(is_new).for_each(|lv| super::thin_messages::tell_limit(session, &next, &lv.name));
+    next.lvs
+        .iter()
+        .filter(is_new)
+        .for_each(|lv| super::thin_messages::print_max_pool_size(session, &next, &lv.name));
     session.commit(&world, Some(group), Some(&next))?;
     if is_made && !session.is_test() {
         let world = session.again(world);
@@ -112,7 +115,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if can_be_zeroed && !(is_made && to_wipe.start) && !session.is_test() {
         session.warn(&format!("WARNING: Logical volume {}/{name} not zeroed.", wish.group));
     }
-    super::thin_messages::tell_promises(session, &next, &name);
+    super::thin_messages::warn_overprovisioned(session, &next, &name);
     session.say(&format!("Logical volume \"{name}\" created."));
     Ok(())
 }
@@ -185,12 +188,12 @@ fn finish(
     let made = activate::change(session, world, group, &names, ActivateArg::Active);
     let made = made.and_then(|()| wipe(session, world, group, name, to_wipe));
     let Err(fail) = made else { return Ok(()) };
-    let fail = session.say_fail(fail);
+    let fail = session.print_failure(fail);
     let undone = activate::deactivate(session, world, group, &names)
         .and_then(|()| Ok(clvm_volume::remove::remove(group, name)?))
         .and_then(|next| session.commit(world, Some(group), Some(&next)));
     if let Err(left) = undone {
-        session.say_fail(left);
+        session.print_failure(left);
         session.warn(&format!("WARNING: Logical volume {}/{name} was made and is left.", group.name));
     }
     Err(fail)
@@ -199,7 +202,7 @@ fn finish(
 fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
     let given = &session.given;
     let operands = given.operands.clone();
-    let has_size = given.has_any(&["size", "extents"]);
+    let has_agreed_size = given.has_any(&["size", "extents"]);
     let Some(kind) = VolumeKind::of(given) else {
         let kind = given.value("type").unwrap_or_default().to_owned();
         if SEGMENT_TYPES.contains(&kind.as_str()) {
@@ -211,7 +214,7 @@ fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
         let why = format!("WARNING: Unrecognised segment type {kind}");
         return Err(session.bad_argument("type", &kind, Some(&why)));
     };
-    let is_whole = has_size || given.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
+    let is_whole = has_agreed_size || given.has("virtualsize") || kind == VolumeKind::ThinSnapshot;
     let name = given.value("name").map(str::to_owned);
     let named = name.as_deref().map(split).transpose()?;
     // The VG may be given as a prefix of the name or of the pool.

@@ -23,17 +23,17 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let has_hidden = session.given.has("all");
     let ResolvedOperands { found, done } = lvs(session, &views, has_hidden);
     for (view, lvs) in found {
-        session.tell_missing(view.group);
+        session.warn_missing_pvs(view.group);
         let row = ReportRow::of(&world, Some(view));
         let rows = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row }).collect();
         for row in report::chosen(session, ReportKind::Lvs, rows)? {
-            if session.given.has("colon") { colons(session, &row) } else { full(session, &row) }
+            if session.given.has("colon") { print_colon_format(session, &row) } else { full(session, &row) }
         }
     }
     done
 }
 
-fn colons(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
+fn print_colon_format(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let (Some(view), Some(lv)) = (row.view, row.lv()) else { return };
     let is_open = row.world.states.is_open(view.group, lv);
     let access = 1 + 2 * i32::from(lv.flags.has(&Flags::WRITE));
@@ -91,7 +91,7 @@ pub fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     let stores: Vec<&str> = snapshots.map(|snapshot| snapshot.store.as_str()).collect();
     if !stores.is_empty() {
         lines.push(format!("LV snapshot status     source of {}", stores.join(", ")));
-    } else if let Some(snapshot) = clvm_volume::snapshot::of_store(view.group, &lv.name) {
+    } else if let Some(snapshot) = clvm_volume::snapshot::snapshot_of_cow_store(view.group, &lv.name) {
         lines.push(format!("LV snapshot status     of {}", snapshot.origin));
     }
     let size = session.units.long(view.sectors(lv.extents().into()));

@@ -58,7 +58,7 @@ pub fn each(
     for (group, lvs) in names {
         session.selected = Some(SelectedObjects::Lvs(group.clone(), lvs.clone()));
         if let Err(fail) = change(session, &group, &lvs) {
-            done = Err(session.say_fail(fail));
+            done = Err(session.print_failure(fail));
         }
     }
     done
@@ -115,11 +115,11 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let world = session.look()?;
     for view in session.views(&world) {
         let group = view.group;
-        session.tell_missing(group);
+        session.warn_missing_pvs(group);
         if group.flags.has(&Flags::EXPORTED) {
             continue;
         }
-        for at in view.in_order((0..group.lvs.len()).collect()) {
+        for at in view.sort_in_lvm2_order((0..group.lvs.len()).collect()) {
             let (lv, is_visible) = (&group.lvs[at], view.visible[at]);
             let is_naming = lv.segments.first().is_some_and(|segment| segment.type_name() == "snapshot");
             if !is_visible && (is_naming || !session.given.has("all")) {
@@ -128,7 +128,7 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
             let state = if world.states.is_active(group, lv) { "ACTIVE  " } else { "inactive" };
             let role = if clvm_volume::snapshot::has_snapshots(group, &lv.name) {
                 "Original"
-            } else if clvm_volume::snapshot::of_store(group, &lv.name).is_some() {
+            } else if clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some() {
                 "Snapshot"
             } else {
                 "        "

@@ -7,7 +7,7 @@ use clvm_volume::remove::{dependents, remove};
 use crate::activate::deactivate;
 use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult, CommandSession};
-use crate::vg_commit::check_kernel;
+use crate::vg_commit::check_dm_extents_kept;
 
 /// A planned removal of LVs.
 pub struct RemovalPlan {
@@ -29,13 +29,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         for lv in lvs {
             match is_sure(session, &world, group, lv) {
                 Ok(()) => sure.push(lv.clone()),
-                Err(fail) => done = Err(session.say_fail(fail)),
+                Err(fail) => done = Err(session.print_failure(fail)),
             }
         }
         if sure.is_empty() {
             return done;
         }
-        let taken = take_all(session, &world, group, &sure)?;
+        let taken = plan_lv_removals(session, &world, group, &sure)?;
         // A volume that could not be removed was reported, and must also fail the command.
         if !sure.iter().all(|lv| taken.gone.contains(lv)) {
             done = Err(CommandError::said(5));
@@ -75,8 +75,9 @@ fn is_sure(
             active.users.join(", ")
         )));
     }
-    let is_snapshot =
-        |other: &&String| *other != name && clvm_volume::snapshot::of_store(group, other).is_some();
+    let is_snapshot = |other: &&String| {
+        *other != name && clvm_volume::snapshot::snapshot_of_cow_store(group, other).is_some()
+    };
     let snapshots = dependents.iter().filter(is_snapshot).count();
     if !is_pool && snapshots > 0 && world.states.active(lv).is_none() && !is_forced {
         let question = format!(
@@ -107,7 +108,7 @@ fn is_sure(
 ///
 /// # Errors
 /// Another program has activated one of the LVs.
-pub fn take_all(
+pub fn plan_lv_removals(
     session: &mut CommandSession<'_, '_>,
     world: &Inventory,
     group: &VolumeGroup,
@@ -120,7 +121,7 @@ pub fn take_all(
         }
         let all: Vec<String> = dependents(&taken.next, name).into_iter().chain([name.clone()]).collect();
         let known = all.iter().filter_map(|name| group.lv(name));
-        known.clone().try_for_each(|lv| check_kernel(world, group, lv))?;
+        known.clone().try_for_each(|lv| check_dm_extents_kept(world, group, lv))?;
         match remove(&taken.next, name) {
             Ok(next) => {
                 taken
@@ -132,7 +133,7 @@ pub fn take_all(
             Err(clvm_volume::VgChangeError::Locked(what, name)) => {
                 session.warn(&format!("Can't {what} locked logical volume {}/{name}.", group.name));
             }
-            Err(refusal) => drop(session.say_fail(refusal.into())),
+            Err(refusal) => drop(session.print_failure(refusal.into())),
         }
     }
     if taken.gone.is_empty() && !lvs.is_empty() { Err(CommandError::said(5)) } else { Ok(taken) }

@@ -96,7 +96,7 @@ fn run(session: &mut CommandSession<'_, '_>, way: ResizeDirection) -> CommandRes
     }
     let name = targets.first().map_or(&lv.name, |(name, _)| name);
     if !is_less {
-        super::thin_messages::tell_promises(session, &next, name);
+        super::thin_messages::warn_overprovisioned(session, &next, name);
     }
     session.say(&format!("Logical volume {}/{name} successfully resized.", group.name));
     file_system.filter(|_| !is_less).map_or(Ok(()), |file_system| file_system.grow(sectors))
@@ -122,7 +122,7 @@ impl FsPolicy {
             (Some("ignore"), _) => FsPolicy::Ignore,
             _ => FsPolicy::CheckSize,
         };
-        let is_store = clvm_volume::snapshot::of_store(group, &lv.name).is_some();
+        let is_store = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some();
         let kind = if is_store { "snapshot" } else { lv.segments.first().map_or("", Segment::type_name) };
         if !["snapshot", "thin-pool", "zero", "error"].contains(&kind) {
             return policy;
@@ -229,7 +229,7 @@ fn check_reduction(
     policy: FsPolicy,
 ) -> CommandResult {
     if policy == FsPolicy::CheckSize {
-        super::check_size::check_fits(world, group, lv, sectors * SECTOR_BYTES)?;
+        super::check_size::check_contents_fit(world, group, lv, sectors * SECTOR_BYTES)?;
     }
     if world.states.active(lv).is_none() || policy == FsPolicy::Resize || session.given.has("force") {
         return Ok(());
@@ -311,8 +311,8 @@ fn wish(
         let of_extents = |extents: u32| {
             SizeSpec::Extents(whole_extents(asked.sign, u64::from(extents) * u64::from(asked.number), 100))
         };
-        let origin =
-            clvm_volume::snapshot::of_store(group, &lv.name).and_then(|snapshot| group.lv(&snapshot.origin));
+        let origin = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name)
+            .and_then(|snapshot| group.lv(&snapshot.origin));
         let amount = match asked.percent_of {
             None => SizeSpec::Extents(asked.number),
             Some("FREE") => SizeSpec::PercentFree(asked.number),
@@ -355,7 +355,7 @@ fn less(
         }
         _ => extents - asked,
     };
-    crate::vg_commit::check_kernel(world, group, lv)?;
+    crate::vg_commit::check_dm_extents_kept(world, group, lv)?;
     let active = world.states.active(lv);
     let used = active.and_then(|active| active.held_bytes).map(|bytes| bytes.div_ceil(SECTOR_BYTES));
     Ok(shrink(group, &lv.name, new, used)?)

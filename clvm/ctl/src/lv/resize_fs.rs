@@ -216,7 +216,7 @@ impl ResizableFs {
     ///
     /// # Errors
     /// The file system is XFS, or is mounted.
-    pub fn check_shrinks(&self) -> CommandResult {
+    pub fn check_shrinkable(&self) -> CommandResult {
         match (self.kind, &self.mounted) {
             (FileSystemKind::Xfs, _) => {
                 Err(CommandError::failed(format!("{}: XFS cannot be made smaller.", self.name)))
@@ -237,7 +237,7 @@ impl ResizableFs {
     /// # Errors
     /// Its contents do not fit.
     pub fn shrink(&self, sectors: u64) -> CommandResult {
-        self.check_shrinks()?;
+        self.check_shrinkable()?;
         self.check()?;
         run("resize2fs", &[self.device(), &format!("{}K", sectors / 2)], &[0])
     }

@@ -3,7 +3,7 @@
 use clvm_engine::api::ClusterActivation;
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::vg::{Flags, SegmentKind};
-use clvm_store::zeroing::zero_starts;
+use clvm_store::zeroing::zero_stripe_starts;
 
 use crate::activate::{activate_as, deactivate};
 use crate::inventory::Inventory;
@@ -29,7 +29,7 @@ pub fn run(
             )));
         }
     };
-    clvm_volume::group::check_whole(group)?;
+    clvm_volume::group::check_no_missing_pvs(group)?;
     if !world
         .states
         .active(lv)
@@ -53,7 +53,7 @@ pub fn run(
     let logs: Vec<String> = raid.legs.iter().skip(1).filter_map(|leg| leg.metadata.clone()).collect();
     let logs = if session.is_test() { &[] } else { &logs[..] };
     let done = session.commit(world, Some(group), Some(&next)).and_then(|()| {
-        zero_starts(&world.looked, group, logs).map_err(|e| CommandError::failed(e.to_string()))
+        zero_stripe_starts(&world.looked, group, logs).map_err(|e| CommandError::failed(e.to_string()))
     });
     let again = activate_as(session, world, group, &names, ClusterActivation::Exclusive);
     done.and(again)

@@ -11,7 +11,7 @@ use crate::units::Units;
 const CHUNKS_MAX: u64 = 255 * ((1 << 14) - 64) * 4096 / 64;
 
 /// Prints the maximum size of a pool with this chunk size.
-pub fn tell_limit(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, pool: &str) {
+pub fn print_max_pool_size(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, pool: &str) {
     if let Some(SegmentKind::ThinPool(pool)) = kind(group, pool) {
         let units = Units::usual();
         let chunk = u64::from(pool.chunk_size);
@@ -21,7 +21,7 @@ pub fn tell_limit(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, poo
 }
 
 /// Warns about over-provisioning if `lv` is a thin volume or a pool.
-pub fn tell_promises(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &str) {
+pub fn warn_overprovisioned(session: &mut CommandSession<'_, '_>, group: &VolumeGroup, lv: &str) {
     let own = match kind(group, lv) {
         Some(SegmentKind::Thin(thin)) => thin.pool.as_str(),
         Some(SegmentKind::ThinPool(_)) => lv,

@@ -109,7 +109,8 @@ fn named(session: &mut CommandSession<'_, '_>, names: &[String], kind: &str) -> 
             text.push_str(&section(session, name, kind == "diff"));
         } else {
             done =
-                Err(session.say_fail(CommandError::failed(format!("Configuration node {name} not found"))));
+                Err(session
+                    .print_failure(CommandError::failed(format!("Configuration node {name} not found"))));
         }
     }
     output(session, &text).and(done)

@@ -75,7 +75,7 @@ fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<St
     if matches!(DaemonState::find(&t.root)?.0, DaemonState::Absent) {
         return Ok(None);
     }
-    let below: Option<Vec<String>> = control::ControlClient::connect_to_view(&t.root)?.call(
+    let below: Option<Vec<String>> = control::ControlClient::connect_read_only(&t.root)?.call(
         api::UNDERLYING_DEVICES,
         volume,
         tool::SHORT_REQUEST_TIMEOUT,

@@ -36,10 +36,10 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     };
     let own = session.conf.dir().join("lvm.conf");
     if real == own.canonicalize().unwrap_or(own) {
-        check_local(&session.conf.dir().join("lvmlocal.conf"), kind).map_err(|why| failed(&why))?;
+        check_local_override(&session.conf.dir().join("lvmlocal.conf"), kind).map_err(|why| failed(&why))?;
     }
     // Map each byte to one character, which preserves any encoding.
-    let new = with_type(&old.iter().copied().map(char::from).collect::<String>(), kind);
+    let new = with_locking_type(&old.iter().copied().map(char::from).collect::<String>(), kind);
     let new: Vec<u8> = new.map_err(|e| failed(&e))?.chars().map(|byte| byte as u8).collect();
     let mut conf = LvmConf::default();
     conf.add(&path.to_string_lossy(), &String::from_utf8_lossy(&new)).map_err(|e| failed(&e))?;
@@ -54,7 +54,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 /// Refuses a change to lvm.conf that would have no effect because lvmlocal.conf overrides it.
-fn check_local(path: &Path, kind: u8) -> Result<(), String> {
+fn check_local_override(path: &Path, kind: u8) -> Result<(), String> {
     let text = match std::fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(|e| format!("{}: {e}", path.display()))?,
@@ -83,7 +83,7 @@ fn replace(path: &Path, bytes: &[u8], before: Option<&Metadata>) -> io::Result<(
     std::fs::File::open(path.parent().unwrap_or(path))?.sync_all()
 }
 
-fn with_type(text: &str, kind: u8) -> Result<String, regex_lite::Error> {
+fn with_locking_type(text: &str, kind: u8) -> Result<String, regex_lite::Error> {
     let set = Regex::new(r#"(?m)^([^#\n]*\blocking_type\s*=\s*)"?\d+"?"#)?;
     let section = Regex::new(r"(?m)^[^#\n]*\bglobal\s*\{")?;
     let end = if text.contains("\r\n") { "\r\n" } else { "\n" };
@@ -113,7 +113,7 @@ mod tests {
             ),
             ("global { test=0 locking_type=\"1\" } # ours\n", "global { test=0 locking_type=3 } # ours\n"),
         ] {
-            assert_eq!(with_type(old, 3).unwrap(), new);
+            assert_eq!(with_locking_type(old, 3).unwrap(), new);
         }
     }
 }

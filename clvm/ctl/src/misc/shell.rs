@@ -63,7 +63,7 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
         ),
         "formats" => t.print("  lvm2\n"),
         "tags" => {
-            return crate::of_machine(words, t, |session| {
+            return crate::from_host_settings(words, t, |session| {
                 clvm_store::volume_lists::host_tags(&session.conf).join(",")
             });
         }
@@ -77,7 +77,7 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
         }
         "help" => return crate::run(&[words[1].clone(), "--help".to_owned()], t),
         "systemid" => {
-            return crate::of_machine(words, t, |session| {
+            return crate::from_host_settings(words, t, |session| {
                 format!("system ID: {}", session.system_id().unwrap_or_default())
             });
         }

@@ -48,9 +48,9 @@ pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
         ArgumentType::SignedSize => size(text, 'm').map(|_| ()).map_err(|why| vec![why]),
         ArgumentType::Extents => extents(text).map(|_| ()).map_err(|why| why.into_iter().collect()),
         ArgumentType::Tag => {
-            let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
+            let is_uuid_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
             let tag = text.strip_prefix('@').unwrap_or(text);
-            wrong(!tag.is_empty() && tag.bytes().all(is_letter) && !tag.starts_with('-'))
+            wrong(!tag.is_empty() && tag.bytes().all(is_uuid_char) && !tag.starts_with('-'))
         }
         ArgumentType::Policy => match text.parse::<Allocation>() {
             Ok(_) => Ok(()),

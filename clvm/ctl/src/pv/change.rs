@@ -41,7 +41,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
             Ok(false) => left += 1,
             Err(fail) => {
                 left += 1;
-                done = Err(session.say_fail(fail));
+                done = Err(session.print_failure(fail));
             }
         }
     }

@@ -11,7 +11,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut done = Ok(());
     for name in session.given.operands.clone() {
         if let Err(fail) = one(session, &name) {
-            done = Err(session.say_fail(fail));
+            done = Err(session.print_failure(fail));
         }
     }
     done
@@ -49,7 +49,7 @@ fn summary(session: &mut CommandSession<'_, '_>, name: &str, found: &FoundPv) ->
         session.say(&format!("Found text metadata area: offset={}, size={}", area.offset, area.bytes));
         let damage = header.as_ref().err().or(committed.as_ref().and_then(|copy| copy.as_ref().err()));
         if let Some(damage) = damage {
-            done = Err(session.say_fail(CommandError::failed(format!(
+            done = Err(session.print_failure(CommandError::failed(format!(
                 "{name}: the metadata area at {}: {damage}.",
                 area.offset
             ))));
@@ -137,7 +137,7 @@ fn headers(session: &mut CommandSession<'_, '_>, device: &dyn Device, found: &Fo
         }
         match (&found.header, &found.committed) {
             (Err(damage), _) | (_, Some(Err(damage))) => {
-                done = Err(session.say_fail(CommandError::failed(format!(
+                done = Err(session.print_failure(CommandError::failed(format!(
                     "CHECK: the metadata area at {offset}: {damage}"
                 ))));
             }

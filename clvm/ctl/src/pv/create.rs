@@ -89,7 +89,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         match check(session, &world, &name, &wish) {
             Ok(()) if names.contains(&name) => {}
             Ok(()) => names.push(name),
-            Err(fail) => done = Err(session.say_fail(fail)),
+            Err(fail) => done = Err(session.print_failure(fail)),
         }
     }
     // As in lvm2, create either all PVs or none.
@@ -318,7 +318,7 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut done = Ok(());
     for name in session.given.operands.clone() {
         if let Err(fail) = remove_one(session, &world, &name) {
-            done = Err(session.say_fail(fail));
+            done = Err(session.print_failure(fail));
         }
     }
     done

@@ -16,18 +16,18 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     let world = session.look()?;
     let views: Vec<VgView<'_>> = session.views(&world);
-    views.iter().for_each(|view| session.tell_missing(view.group));
+    views.iter().for_each(|view| session.warn_missing_pvs(view.group));
     let ResolvedOperands { found, done } = pvs(session, &world, &views, false);
     for row in report::chosen(session, ReportKind::Pvs, found)? {
         match (row.view, row.pv) {
-            (Some(view), Some(at)) => in_group(session, &row, view, at),
+            (Some(view), Some(at)) => display_pv_in_vg(session, &row, view, at),
             _ => alone(session, &row),
         }
     }
     done
 }
 
-fn in_group(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, view: &VgView<'_>, at: usize) {
+fn display_pv_in_vg(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>, view: &VgView<'_>, at: usize) {
     let pv = &view.group.pvs[at];
     let (name, group) = (&pv.device, &view.group.name);
     let (count, free) = (pv.pe_count, view.space.free_count(at));

@@ -26,16 +26,16 @@ pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let _lock = lock_all(session)?;
     let (mut done, mut resized, mut left) = (Ok(()), 0, 0);
     for name in session.given.operands.clone() {
-        match resize_one(session, &name) {
+        match resize_one_pv(session, &name) {
             Ok(ResizeOutcome::Resized) => resized += 1,
             // A device that does not exist counts as neither resized nor not resized.
             Ok(ResizeOutcome::DeviceNotFound) => {
                 let fail = CommandError::failed(format!("Cannot use {name}: device not found"));
-                done = Err(session.say_fail(fail));
+                done = Err(session.print_failure(fail));
             }
             Err(fail) => {
                 left += 1;
-                done = Err(session.say_fail(fail));
+                done = Err(session.print_failure(fail));
             }
         }
     }
@@ -51,7 +51,7 @@ enum ResizeOutcome {
     DeviceNotFound,
 }
 
-fn resize_one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult<ResizeOutcome> {
+fn resize_one_pv(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult<ResizeOutcome> {
     let world = session.look()?;
     let label = world.looked.device(name).and_then(|at| world.looked.label(at));
     let owner = label.and_then(|label| world.looked.owner(label.uuid)).map(|group| group.name.clone());
@@ -75,7 +75,7 @@ fn resize_one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult
         session
             .warn(&format!("WARNING: {name}: its second metadata area lay beyond its end, and is given up."));
         drop((world, locks));
-        return resize_one(session, name);
+        return resize_one_pv(session, name);
     }
     let asked = session.given.sectors("setphysicalvolumesize", 'm').map(|sectors| sectors * 512);
     let bytes = asked.unwrap_or(real);

@@ -6,7 +6,7 @@ use clvm_engine::api::ClusterActivation;
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_volume::pv_selection::parse_range;
-use clvm_volume::pvmove::{PvMoveRequest, abort, begin, finish, leftover, moves, tidy};
+use clvm_volume::pvmove::{PvMoveRequest, abort, begin, finish, leftover_pvmove_lv, moves, tidy};
 
 use crate::activate::{activate_as, deactivate};
 use crate::daemon::DaemonState;
@@ -88,7 +88,9 @@ fn above(group: &VolumeGroup, name: &str) -> Vec<String> {
         seen += 1;
         for lv in &group.lvs {
             let mut is_on = false;
-            lv.segments.iter().for_each(|segment| segment.for_each_below(|part| is_on |= part == below));
+            lv.segments
+                .iter()
+                .for_each(|segment| segment.for_each_underlying_lv(|part| is_on |= part == below));
             if is_on && !all.contains(&lv.name.as_str()) {
                 all.push(&lv.name);
             }
@@ -144,7 +146,7 @@ fn alone(
     group: &VolumeGroup,
     operands: &[String],
 ) -> CommandResult {
-    group.lvs.iter().try_for_each(|lv| crate::vg_commit::check_kernel(world, group, lv))?;
+    group.lvs.iter().try_for_each(|lv| crate::vg_commit::check_dm_extents_kept(world, group, lv))?;
     let next = planned(session, group, operands)?;
     let (device, _) = source(&operands[0], |name| group.pvs.iter().any(|pv| pv.device == name));
     if session.is_test() {
@@ -260,13 +262,13 @@ fn go_on(session: &mut CommandSession<'_, '_>, operands: &[String]) -> CommandRe
         all.map(|(group, one)| (group, one.name, device(one.from))).collect();
     let runs = world.states.daemon.runs();
     let groups = world.looked.survey.groups.iter().map(|found| &found.group);
-    let untidy = groups.filter(|group| operands.is_empty() && leftover(group).is_some());
+    let untidy = groups.filter(|group| operands.is_empty() && leftover_pvmove_lv(group).is_some());
     let untidy: Vec<String> = untidy.map(|group| group.name.clone()).collect();
     drop(world);
     for name in untidy {
         let (_locks, world) = session.begin(&[&name])?;
         let group = session.group(&world, &name)?;
-        if leftover(group).is_some() {
+        if leftover_pvmove_lv(group).is_some() {
             session.commit(&world, Some(group), Some(&tidy(group)?))?;
         }
     }

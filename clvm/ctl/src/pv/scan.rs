@@ -20,7 +20,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let mut lines: Vec<(String, String, String, u64, u64)> = Vec::new();
     for view in session.views(&world) {
         let group = view.group;
-        session.tell_missing(group);
+        session.warn_missing_pvs(group);
         if is_alone || (is_exported && !group.flags.has(&Flags::EXPORTED)) {
             continue;
         }
@@ -116,7 +116,7 @@ fn online(session: &mut CommandSession<'_, '_>) -> CommandResult {
         if is_meant && is_whole {
             session.meant = Some(group.uuid);
             if let Err(fail) = activate_group(session, &group.name, wanted) {
-                done = Err(session.say_fail(fail));
+                done = Err(session.print_failure(fail));
             }
         }
     }

@@ -32,7 +32,7 @@ pub fn rows<'v>(
         ReportKind::Vgs => {
             let ResolvedOperands { found, done } = groups(session, views);
             for view in found {
-                session.tell_missing(view.group);
+                session.warn_missing_pvs(view.group);
                 lines.extend(expand(ReportRow::of(world, Some(view)), kind, about));
             }
             done
@@ -40,7 +40,7 @@ pub fn rows<'v>(
         ReportKind::Lvs | ReportKind::Segs => {
             let ResolvedOperands { found, done } = lvs(session, views, has_all);
             for (view, lvs) in found {
-                session.tell_missing(view.group);
+                session.warn_missing_pvs(view.group);
                 lines.extend(of_group(world, view, about, lvs));
             }
             done
@@ -48,7 +48,7 @@ pub fn rows<'v>(
         ReportKind::Pvs | ReportKind::Pvsegs => {
             let ResolvedOperands { found, done } = pvs(session, world, views, has_all);
             for row in found {
-                row.group().into_iter().for_each(|group| session.tell_missing(group));
+                row.group().into_iter().for_each(|group| session.warn_missing_pvs(group));
                 lines.extend(expand(row, kind, about));
             }
             done
@@ -76,7 +76,7 @@ pub fn expand(row: ReportRow<'_>, kind: ReportKind, about: ObjectType) -> Vec<Re
     match (kind, row.view) {
         (ReportKind::Vgs, Some(view)) => {
             let lvs = (0..view.group.lvs.len()).filter(|at| view.visible[*at]).collect();
-            of_group(row.world, view, about, view.in_order(lvs))
+            of_group(row.world, view, about, view.sort_in_lvm2_order(lvs))
         }
         (ReportKind::Lvs | ReportKind::Segs, Some(view)) => {
             of_group(row.world, view, about, row.lv.into_iter().collect())

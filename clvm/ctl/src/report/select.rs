@@ -96,7 +96,7 @@ impl SelectExpr {
             return Ok(select);
         }
         let rest = reader.rest.trim_start();
-        Err(vec!["Expecting logical operator".to_owned(), wrong_at(rest), HELP.to_owned()])
+        Err(vec!["Expecting logical operator".to_owned(), syntax_error_at(rest), HELP.to_owned()])
     }
 
     /// Returns the fields that the selection refers to.
@@ -155,7 +155,7 @@ impl SelectExpr {
 
 const HELP: &str = "Use 'help' for selection to get more help.";
 
-fn wrong_at(rest: &str) -> String {
+fn syntax_error_at(rest: &str) -> String {
     format!("Selection syntax error at '{rest}'.")
 }
 
@@ -170,7 +170,7 @@ impl<'t> SelectParser<'t> {
     }
 
     fn wrong<T>(&self, what: impl Into<String>) -> SelectResult<T> {
-        Err(vec![what.into(), wrong_at(self.text), HELP.to_owned()])
+        Err(vec![what.into(), syntax_error_at(self.text), HELP.to_owned()])
     }
 
     fn any(&mut self) -> SelectResult<SelectExpr> {
@@ -211,8 +211,8 @@ impl<'t> SelectParser<'t> {
 
     fn condition(&mut self) -> SelectResult<SelectExpr> {
         let rest = self.rest.trim_start();
-        let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let end = rest.find(|c| !is_letter(c)).unwrap_or(rest.len());
+        let is_uuid_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+        let end = rest.find(|c| !is_uuid_char(c)).unwrap_or(rest.len());
         let (name, rest) = rest.split_at(end);
         let Some(field) = find(name, self.usual) else {
             return self.wrong(format!("Unrecognised selection field: {name}"));
@@ -258,7 +258,7 @@ impl<'t> SelectParser<'t> {
 
     fn list(&mut self, field: &ReportField, end: &str) -> SelectResult<SelectOperand> {
         self.rest = &self.rest[1..];
-        let (mut words, mut is_all) = (Vec::new(), true);
+        let (mut words, mut has_only_device) = (Vec::new(), true);
         while !self.takes(&[end]) {
             if !words.is_empty() {
                 let is_any = self.takes(&["||", "#"]);
@@ -268,16 +268,16 @@ impl<'t> SelectParser<'t> {
                         field.name
                     ));
                 }
-                if words.len() > 1 && is_all == is_any {
+                if words.len() > 1 && has_only_device == is_any {
                     return self
                         .wrong("Only one type of logical operator allowed in selection list at a time.");
                 }
-                is_all &= !is_any;
+                has_only_device &= !is_any;
             }
             words.push(self.word(field)?);
         }
         let may_have_others = end == "}" && !words.is_empty();
-        Ok(SelectOperand::List(words, is_all, may_have_others))
+        Ok(SelectOperand::List(words, has_only_device, may_have_others))
     }
 
     /// Reads a regular expression. An unquoted one includes any single `|` and any parenthesized parts.
@@ -415,10 +415,10 @@ fn compare(value: &FieldValue, operator: Operator, wanted: &SelectOperand) -> bo
             };
             return fits == (operator == Operator::Fits(true));
         }
-        SelectOperand::List(words, is_all, may_have_others) => {
+        SelectOperand::List(words, has_only_device, may_have_others) => {
             let FieldValue::List(has, _) = value else { return operator == Operator::Is(false) };
             let found = words.iter().filter(|word| has.contains(word)).count();
-            let is_so = if *is_all {
+            let is_so = if *has_only_device {
                 found == words.len() && (*may_have_others || has.len() == words.len())
             } else {
                 found > 0

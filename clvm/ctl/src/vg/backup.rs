@@ -39,8 +39,9 @@ pub fn backup(session: &mut CommandSession<'_, '_>) -> CommandResult {
         match written {
             Ok(()) => session.say(&format!("Volume group \"{name}\" successfully backed up.")),
             Err(e) => {
-                done = Err(session
-                    .say_fail(CommandError::failed(format!("Backup of volume group {name} failed: {e}"))));
+                done = Err(session.print_failure(CommandError::failed(format!(
+                    "Backup of volume group {name} failed: {e}"
+                ))));
             }
         }
     }
@@ -76,7 +77,7 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (_locks, world) = session.begin(&[&name])?;
     let old = match world.looked.group(next.uuid) {
         Some(found) => Some(&found.group),
-        None => made_anew(&world, &next)?,
+        None => find_recreated_vg(&world, &next)?,
     };
     if let Some(group) = old {
         if let Some(lv) = group.lvs.iter().find(|lv| world.states.is_active(group, lv)) {
@@ -126,7 +127,7 @@ pub fn restore(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 /// Finds a VG that has the name of `next` and shares PVs with it, which means that the VG was removed and recreated.
-fn made_anew<'w>(world: &'w Inventory, next: &VolumeGroup) -> CommandResult<Option<&'w VolumeGroup>> {
+fn find_recreated_vg<'w>(world: &'w Inventory, next: &VolumeGroup) -> CommandResult<Option<&'w VolumeGroup>> {
     let named: Vec<&'w VolumeGroup> = world
         .looked
         .survey

@@ -2,7 +2,9 @@
 
 use clvm_metadata::vg::Flags;
 use clvm_metadata::{Uuid, VolumeGroup};
-use clvm_volume::group::{check_whole, set_allocation, set_clustered, set_lock, set_system_id, tag_group};
+use clvm_volume::group::{
+    check_no_missing_pvs, set_allocation, set_clustered, set_lock, set_system_id, tag_group,
+};
 
 use crate::activate::{self, ActivateArg};
 use crate::inventory::Inventory;
@@ -62,7 +64,7 @@ fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     let is_given_away = next.system_id != group.system_id
         && next.system_id.is_some()
         && next.system_id != session.system_id();
-    if is_given_away || clvm_engine::is_recast(group, &next) {
+    if is_given_away || clvm_engine::alters_locks_or_export(group, &next) {
         check_inactive(&world, group, "its owner or its locks are changed")?;
     }
     session.commit(&world, Some(group), Some(&next))?;
@@ -143,7 +145,7 @@ fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
         _ => true,
     };
     if METADATA_OPTIONS.iter().filter(needs_all).any(|option| given.has(option)) {
-        check_whole(group)?;
+        check_no_missing_pvs(group)?;
     }
     let limits = [
         ("logicalvolume", "MaxLogicalVolume"),
@@ -231,7 +233,7 @@ fn changed(
         next.profile = None;
     }
     if let Some(id) = given.value("systemid") {
-        next = new_owner(session, group, &next, id)?;
+        next = change_system_id(session, group, &next, id)?;
     }
     if let Some(is_clustered) = given.is_yes("clustered") {
         next = set_clustered(&next, is_clustered)?;
@@ -246,7 +248,7 @@ fn changed(
     Ok(next)
 }
 
-fn new_owner(
+fn change_system_id(
     session: &mut CommandSession<'_, '_>,
     group: &VolumeGroup,
     next: &VolumeGroup,

@@ -20,13 +20,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let rows = found.into_iter().map(|view| ReportRow::of(&world, Some(view))).collect();
     for row in report::chosen(session, ReportKind::Vgs, rows)? {
         let Some(view) = row.view else { continue };
-        session.tell_missing(view.group);
+        session.warn_missing_pvs(view.group);
         let active = view.group.lvs.iter().filter(|lv| world.states.active(lv).is_some()).count();
         if session.given.has("activevolumegroups") && active == 0 {
             continue;
         }
         if session.given.has("colon") {
-            colons(session, view);
+            print_colon_format(session, view);
         } else if session.given.has("short") {
             let long = |extents: u64| session.units.long(view.sectors(extents));
             let (all, free) = (view.extents(), view.free());
@@ -45,7 +45,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     done
 }
 
-fn colons(session: &mut CommandSession<'_, '_>, view: &VgView<'_>) {
+fn print_colon_format(session: &mut CommandSession<'_, '_>, view: &VgView<'_>) {
     let group = view.group;
     let access = if group.flags.has(&Flags::WRITE) { "r/w" } else { "r" };
     let (lvs, pvs) = (view.visible.iter().filter(|v| **v).count(), group.pvs.len());
@@ -109,7 +109,7 @@ fn full(session: &mut CommandSession<'_, '_>, row: &ReportRow<'_>) {
     if !session.given.has("verbose") {
         return;
     }
-    for lv in view.in_order((0..group.lvs.len()).filter(|lv| view.visible[*lv]).collect()) {
+    for lv in view.sort_in_lvm2_order((0..group.lvs.len()).filter(|lv| view.visible[*lv]).collect()) {
         crate::lv::display::full(session, &ReportRow { lv: Some(lv), ..*row });
     }
     let mut lines = vec!["--- Physical volumes ---".to_owned()];

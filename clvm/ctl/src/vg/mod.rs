@@ -13,7 +13,7 @@ use clvm_volume::rename::rename_group;
 
 use crate::inaccessible_vgs;
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, SelectedObjects, groups, no_group, plain};
+use crate::operands::{ResolvedOperands, SelectedObjects, groups, plain, vg_not_found};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Resolves the operands and `--select` to VG names and UUIDs, in order. The second value is an error if an operand was not
@@ -59,7 +59,7 @@ pub fn each(
         session.meant = Some(uuid);
         session.selected = Some(SelectedObjects::Group(name.clone()));
         if let Err(fail) = change(session, &name) {
-            done = Err(session.say_fail(fail));
+            done = Err(session.print_failure(fail));
         }
     }
     done
@@ -89,7 +89,7 @@ pub fn rename(session: &mut CommandSession<'_, '_>) -> CommandResult {
     }
     // Other nodes and device-mapper would keep using the old name.
     let is_bound = |lv: &&LogicalVolume| {
-        world.states.is_in_kernel(group, lv)
+        world.states.is_active_in_dm(group, lv)
             || clvm_engine::is_clustered(group) && world.states.active(lv).is_some()
     };
     if let Some(lv) = group.lvs.iter().find(is_bound) {
@@ -122,7 +122,7 @@ pub fn check_name(session: &CommandSession<'_, '_>, name: &str) -> CommandResult
 pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let world = session.look()?;
     for view in session.views(&world) {
-        session.tell_missing(view.group);
+        session.warn_missing_pvs(view.group);
         let exported = if view.group.flags.has(&Flags::EXPORTED) { "exported " } else { "" };
         let name = &view.group.name;
         session.say(&format!("Found {exported}volume group \"{name}\" using metadata type lvm2"));
@@ -135,7 +135,7 @@ pub fn check(session: &mut CommandSession<'_, '_>) -> CommandResult {
     each(session, |session, name| {
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
-        let Some(found) = world.looked.group(group.uuid) else { return Err(no_group(session, name)) };
+        let Some(found) = world.looked.group(group.uuid) else { return Err(vg_not_found(session, name)) };
         if session.given.has("updatemetadata") && !session.is_test() {
             session.check_change(&world, Some(group), Some(group))?;
             let written = clvm_store::commit::repair(&world.looked, group.uuid);
@@ -204,12 +204,12 @@ pub fn import(session: &mut CommandSession<'_, '_>) -> CommandResult {
     if session.given.operands.is_empty() && !session.given.has_any(&["all", "select"]) {
         return Err(session.syntax());
     }
-    let is_all = session.given.has("all");
+    let has_only_device = session.given.has("all");
     each(session, |session, name| {
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
         if !group.flags.has(&Flags::EXPORTED) {
-            return if is_all {
+            return if has_only_device {
                 Ok(())
             } else {
                 Err(CommandError::failed(format!("Volume group \"{name}\" is not exported")))

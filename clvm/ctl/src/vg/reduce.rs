@@ -13,7 +13,7 @@ use crate::activate::deactivate;
 use crate::inventory::Inventory;
 use crate::operands::plain;
 use crate::session::{CommandError, CommandResult, CommandSession};
-use crate::vg_commit::check_kernel;
+use crate::vg_commit::check_dm_extents_kept;
 
 /// `vgreduce`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
@@ -47,9 +47,8 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let (mut next, mut gone, mut done) = (group.clone(), Vec::new(), Ok(()));
     for pv in pvs {
         if !group.pvs.iter().any(|known| known.device == pv) {
-            done =
-                Err(session
-                    .say_fail(CommandError::failed(format!("Failed to find physical volume \"{pv}\"."))));
+            done = Err(session
+                .print_failure(CommandError::failed(format!("Failed to find physical volume \"{pv}\"."))));
             continue;
         }
         match reduce_group(&next, &pv) {
@@ -57,13 +56,13 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
                 next = less;
                 gone.push(pv);
             }
-            Err(refusal) => done = Err(session.say_fail(refusal.into())),
+            Err(refusal) => done = Err(session.print_failure(refusal.into())),
         }
     }
     if !gone.is_empty() {
         let old = group.clone();
         session.check_change(&world, Some(group), Some(&next))?;
-        let world = with_area(session, world, &next)?;
+        let world = ensure_metadata_area(session, world, &next)?;
         session.commit(&world, Some(&old), Some(&next))?;
         gone.iter().for_each(|pv| session.say(&format!("Removed \"{pv}\" from volume group \"{name}\"")));
     }
@@ -94,7 +93,7 @@ fn without_missing(
         return Err(CommandError { code: 5, lines: lines.collect() });
     }
     session.check_change(world, Some(group), Some(&next))?;
-    take_out_of_use(session, world, group, &removed)?;
+    deactivate_for_removal(session, world, group, &removed)?;
     session.commit(world, Some(group), Some(&next))?;
     removed
         .iter()
@@ -108,20 +107,20 @@ fn visible(group: &VolumeGroup) -> impl Iterator<Item = &LogicalVolume> {
 }
 
 /// Deactivates volumes that are about to be removed.
-fn take_out_of_use(
+fn deactivate_for_removal(
     session: &mut CommandSession<'_, '_>,
     world: &Inventory,
     group: &VolumeGroup,
     lvs: &[&LogicalVolume],
 ) -> CommandResult {
-    lvs.iter().try_for_each(|lv| check_kernel(world, group, lv))?;
+    lvs.iter().try_for_each(|lv| check_dm_extents_kept(world, group, lv))?;
     let active: Vec<String> =
         lvs.iter().filter(|lv| world.states.active(lv).is_some()).map(|lv| lv.name.clone()).collect();
     deactivate(session, world, group, &active)
 }
 
 /// Re-enables ignored metadata areas if the last areas in use are about to leave the VG.
-fn with_area(
+fn ensure_metadata_area(
     session: &mut CommandSession<'_, '_>,
     world: Inventory,
     next: &VolumeGroup,
@@ -175,13 +174,13 @@ pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
             }
         }
         // Snapshots and thin volumes are removed before what they depend on.
-        let in_order =
+        let sort_in_lvm2_order =
             visible.iter().flat_map(|lv| dependents(group, &lv.name).into_iter().chain([lv.name.clone()]));
         let mut seen = BTreeSet::new();
-        let names: Vec<String> = in_order.filter(|name| seen.insert(name.clone())).collect();
+        let names: Vec<String> = sort_in_lvm2_order.filter(|name| seen.insert(name.clone())).collect();
         let lvs: Vec<&LogicalVolume> = names.iter().filter_map(|name| group.lv(name)).collect();
         session.check_change(&world, Some(group), None)?;
-        take_out_of_use(session, &world, group, &lvs)?;
+        deactivate_for_removal(session, &world, group, &lvs)?;
         session.commit(&world, Some(group), None)?;
         names.iter().for_each(|lv| session.say(&format!("Logical volume \"{lv}\" successfully removed.")));
         session.say(&format!("Volume group \"{name}\" successfully removed"));

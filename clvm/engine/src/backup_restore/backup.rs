@@ -12,7 +12,7 @@ use clvm_snapshot::clustered::{SavedChunkIndex, SnapshotLayout};
 use clvm_volume::extent_map::ExtentMap;
 use reactor::SystemEntropy;
 
-use super::lock::{CopyLock, RunLvmFn, STORE_TAG_PREFIX, room_of};
+use super::lock::{CopyLock, RunLvmFn, STORE_TAG_PREFIX, backup_source_uuid};
 use super::snapshot::{NodeArea, SnapshotHandles};
 use crate::api::{self, DeactivateRequest};
 use crate::error::VolumeError;
@@ -57,9 +57,9 @@ impl<'a> BackupCoordinator<'a> {
         (group, name): (&str, &str),
         lvm: &'a RunLvmFn<'a>,
     ) -> Result<BackupCoordinator<'a>, VolumeError> {
-        let text = volumes.text_named(group)?;
+        let text = volumes.read_vg_by_name(group)?;
         let turn = CopyLock::of(volumes, &text, name)?;
-        let (id, was_active) = (SystemEntropy.next_u64(), volumes.group_using(turn.lv).is_some());
+        let (id, was_active) = (SystemEntropy.next_u64(), volumes.vg_of_active_lv(turn.lv).is_some());
         Ok(BackupCoordinator { turn, lvm, text, name: name.to_owned(), id, was_active, reader: None })
     }
 
@@ -84,7 +84,7 @@ impl<'a> BackupCoordinator<'a> {
         }
         let device = volumes.devices.registry().get(&self.turn.device_name()?);
         let size_bytes = device.map_or(0, |device| device.geometry().size_bytes);
-        self.remove_rooms()?;
+        self.remove_snapshot_stores()?;
         let nodes = self.turn.others.as_ref().map_or_else(|| vec![0], |others| others.nodes().1);
         // Allow for the records, which take a sixteenth of the store.
         let each = (size_bytes / AREA_SIZE_DIVISOR).max(AREA_BYTES_MIN).min(size_bytes + size_bytes / 8);
@@ -113,7 +113,7 @@ impl<'a> BackupCoordinator<'a> {
 
     /// Creates the snapshot store and returns its name, or `None` if it would have no extents.
     fn make_room(&self, given: Option<u64>, usual: u64) -> Result<Option<String>, VolumeError> {
-        let text = self.turn.volumes.text_named(&self.text.name)?;
+        let text = self.turn.volumes.read_vg_by_name(&self.text.name)?;
         let (space, extent_bytes) = (ExtentMap::of(&text), u64::from(text.extent_size) * 512);
         let usable = text.pvs.iter().enumerate().filter(|(_, pv)| is_usable(pv));
         let free: u64 = usable.map(|(pv, _)| u64::from(space.free_count(pv))).sum();
@@ -134,14 +134,14 @@ impl<'a> BackupCoordinator<'a> {
     }
 
     /// Removes this volume's snapshot stores, and the stores that failed nodes left behind for other volumes of the VG.
-    fn remove_rooms(&self) -> Result<(), VolumeError> {
+    fn remove_snapshot_stores(&self) -> Result<(), VolumeError> {
         let volumes = self.turn.volumes;
-        let text = volumes.text_named(&self.text.name)?;
-        for (room, of) in text.lvs.iter().filter_map(|lv| Some((lv, room_of(lv)?))) {
+        let text = volumes.read_vg_by_name(&self.text.name)?;
+        for (room, of) in text.lvs.iter().filter_map(|lv| Some((lv, backup_source_uuid(lv)?))) {
             let other = (of != self.turn.lv).then(|| CopyLock::take(volumes, &text, of, Duration::ZERO));
             // The previous holder of the copy lock may have removed the store.
             if matches!(other, Some(Err(_)))
-                || other.is_some() && volumes.text_named(&text.name)?.lv(&room.name).is_none()
+                || other.is_some() && volumes.read_vg_by_name(&text.name)?.lv(&room.name).is_none()
             {
                 continue;
             }
@@ -151,7 +151,7 @@ impl<'a> BackupCoordinator<'a> {
                 ..DeactivateRequest::default()
             };
             if self.turn.others.is_some() {
-                volumes.deactivate_together(&wish)?;
+                volumes.deactivate_cluster_wide(&wish)?;
             }
             (self.lvm)(&["lvremove", "-f", "-An", &format!("{}/{}", text.name, room.name)])?;
         }
@@ -183,7 +183,7 @@ impl<'a> BackupCoordinator<'a> {
     /// # Errors
     /// The snapshot is invalid.
     pub fn read(&mut self, at: u64, len: usize) -> Result<Buf, VolumeError> {
-        self.check_here(at)?;
+        self.check_local_snapshot(at)?;
         let (known, ways) =
             self.reader.as_mut().ok_or_else(|| VolumeError::new("there is no snapshot yet"))?;
         let read = known.read(at, len, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
@@ -194,7 +194,7 @@ impl<'a> BackupCoordinator<'a> {
     ///
     /// # Errors
     /// This node's part is invalid.
-    pub fn check_here(&self, done: u64) -> Result<(), VolumeError> {
+    pub fn check_local_snapshot(&self, done: u64) -> Result<(), VolumeError> {
         self.turn.volumes.step(self.turn.lv, &BackupStep::Check { id: self.id, done })
     }
 
@@ -205,15 +205,16 @@ impl<'a> BackupCoordinator<'a> {
     pub fn check(&self, done: u64) -> Result<(), VolumeError> {
         let said = self.turn.everywhere(BackupStep::Check { id: self.id, done });
         // Check locally afterwards: a node that failed instead of replying has invalidated this node's part.
-        self.check_here(done).and(said)
+        self.check_local_snapshot(done).and(said)
     }
 
     /// Ends the backup and restores the previous state. Returns a warning for each step that failed.
     pub fn end(mut self) -> Vec<String> {
         self.reader = None;
         let ended = self.turn.everywhere(BackupStep::End(self.id));
-        let removed =
-            self.remove_rooms().map_err(|e| format!("the snapshot's room stays until the next backup: {e}"));
+        let removed = self
+            .remove_snapshot_stores()
+            .map_err(|e| format!("the snapshot's room stays until the next backup: {e}"));
         let left = if self.was_active { Ok(()) } else { self.turn.deactivate() };
         let left = left.map_err(|e| format!("the volume stays active on this node: {e}"));
         [ended.map_err(|e| e.words), removed, left].into_iter().filter_map(Result::err).collect()

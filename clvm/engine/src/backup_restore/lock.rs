@@ -23,7 +23,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub type RunLvmFn<'a> = dyn Fn(&[&str]) -> Result<(), VolumeError> + 'a;
 
 /// Returns the UUID of the source volume if `lv` is a backup's snapshot store.
-pub(crate) fn room_of(lv: &LogicalVolume) -> Option<Uuid> {
+pub(crate) fn backup_source_uuid(lv: &LogicalVolume) -> Option<Uuid> {
     lv.tags.iter().find_map(|tag| tag.strip_prefix(STORE_TAG_PREFIX)?.parse().ok())
 }
 
@@ -40,15 +40,16 @@ fn right(lv: Uuid) -> String {
 
 impl VolumeEngine {
     /// Reads a VG's metadata from its disks.
-    pub(super) fn text_named(&self, group: &str) -> Result<VolumeGroup, VolumeError> {
+    pub(super) fn read_vg_by_name(&self, group: &str) -> Result<VolumeGroup, VolumeError> {
         let known = lock(&self.groups).iter().find(|known| known.text.name == group).cloned();
-        let looked = known.as_ref().map_or_else(|| self.look_at_all(), |known| Ok(self.look_at(known)))?;
+        let looked =
+            known.as_ref().map_or_else(|| self.scan_all_devices(), |known| Ok(self.look_at(known)))?;
         if looked.named(group).next().is_none() {
             return Err(VolumeError::new(format!(
                 "Volume group \"{group}\" not found; `vgs` shows what there is"
             )));
         }
-        self.text_of(&looked, group, known.as_ref())
+        self.current_vg_metadata(&looked, group, known.as_ref())
     }
 }
 
@@ -60,7 +61,7 @@ impl<'a> CopyLock<'a> {
         name: &str,
     ) -> Result<CopyLock<'a>, VolumeError> {
         let lv = text.lv(name).ok_or_else(|| VgChangeError::NoLv(name.to_owned(), text.name.clone()))?;
-        if room_of(lv).is_some() {
+        if backup_source_uuid(lv).is_some() {
             return Err(VolumeError::new(format!("{}/{name} is the room of a backup's snapshot", text.name)));
         }
         CopyLock::take(volumes, text, lv.uuid, CLEANUP_TIMEOUT)
@@ -73,7 +74,8 @@ impl<'a> CopyLock<'a> {
         lv: Uuid,
         patience: Duration,
     ) -> Result<CopyLock<'a>, VolumeError> {
-        let (others, began) = (volumes.once_met(|| volumes.others_of(text))?, Instant::now());
+        let (others, began) =
+            (volumes.retry_after_join(|| volumes.peers_if_clustered(text))?, Instant::now());
         while !lock(&volumes.copies.own).insert(lv) {
             if began.elapsed() >= patience {
                 return Err(VolumeError::busy("a backup or a restore of it is under way on this node"));
@@ -111,13 +113,13 @@ impl<'a> CopyLock<'a> {
         lvm: &RunLvmFn<'_>,
     ) -> Result<(), VolumeError> {
         let volumes = self.volumes;
-        match volumes.as_active(self.lv) {
+        match volumes.reactivation_request(self.lv) {
             Some(wish) if is_clustered(text) => volumes.activate(&ActivateRequest { share, ..wish }),
             Some(_) => Ok(()),
             None if is_clustered(text) => volumes.activate(&ActivateRequest {
                 volumes: vec![name.to_owned()],
                 share,
-                ..here(&volumes.look_at_all()?, text)?
+                ..here(&volumes.scan_all_devices()?, text)?
             }),
             // Use lvchange, because it checks the VG's ownership.
             None => lvm(&["lvchange", "-ay", "-K", &format!("{}/{name}", text.name)]),
@@ -126,7 +128,7 @@ impl<'a> CopyLock<'a> {
 
     /// Returns the name of the volume's device, which must be in the registry.
     pub fn device_name(&self) -> Result<String, VolumeError> {
-        let name = self.volumes.group_using(self.lv).and_then(|group| group.device_name(self.lv));
+        let name = self.volumes.vg_of_active_lv(self.lv).and_then(|group| group.device_name(self.lv));
         name.filter(|name| self.volumes.devices.registry().get(name).is_some()).ok_or_else(|| {
             VolumeError::new("the volume has no device on this node: it is a pool, or lvm.conf's volume_list leaves it out")
         })
@@ -134,8 +136,8 @@ impl<'a> CopyLock<'a> {
 
     /// Deactivates the volume on this node.
     pub fn deactivate(&self) -> Result<(), VolumeError> {
-        let active = self.volumes.as_active(self.lv);
-        active.map_or(Ok(()), |wish| self.volumes.deactivate_here(&wish.group, &wish.volumes[0]))
+        let active = self.volumes.reactivation_request(self.lv);
+        active.map_or(Ok(()), |wish| self.volumes.deactivate_locally(&wish.group, &wish.volumes[0]))
     }
 }
 

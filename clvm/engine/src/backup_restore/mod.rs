@@ -22,6 +22,6 @@ mod snapshot;
 pub use backup::{BackupCoordinator, MountScope};
 pub use clvm_snapshot::clustered::is_zero;
 pub use lock::RunLvmFn;
-pub(crate) use lock::room_of;
+pub(crate) use lock::backup_source_uuid;
 pub(crate) use participant::BackupTable;
 pub use restore::RestoreCoordinator;

@@ -61,13 +61,13 @@ impl BackupTable {
         Ok(())
     }
 
-    pub fn spoil_all(&self, why: &str, only_clustered: bool) {
+    pub fn invalidate_snapshots(&self, why: &str, only_clustered: bool) {
         self.all().values().filter(|one| one.is_clustered || !only_clustered).for_each(|one| one.spoil(why));
     }
 
     /// Invalidates the snapshots whose store is among the `volumes` about to be suspended (empty means the whole VG). Writes that
     /// wait for a suspended store would never complete.
-    pub fn before_hold(&self, group: &ActiveGroup, volumes: &[Uuid]) {
+    pub fn invalidate_before_suspend(&self, group: &ActiveGroup, volumes: &[Uuid]) {
         for snapshot in self.all().values() {
             let Some((room, _)) = snapshot.share().and_then(|share| share.room) else { continue };
             if group.wanted.contains_key(&room) && (volumes.is_empty() || volumes.contains(&room)) {
@@ -77,7 +77,12 @@ impl BackupTable {
     }
 
     /// Invalidates the snapshots that a pending VG change affects, so that a backup never blocks a change.
-    pub fn before_turn(&self, group: &ActiveGroup, wish: &DesiredGroup, is_unused: &dyn Fn(&str) -> bool) {
+    pub fn invalidate_before_change(
+        &self,
+        group: &ActiveGroup,
+        wish: &DesiredGroup,
+        is_unused: &dyn Fn(&str) -> bool,
+    ) {
         for (lv, snapshot) in self.all() {
             let (was, is) = (group.wanted.contains_key(&lv), wish.wanted.contains_key(&lv));
             let extents = |text| by_uuid(text, lv).map(LogicalVolume::extents);
@@ -100,20 +105,20 @@ impl BackupTable {
 
 impl VolumeEngine {
     /// Returns the VG of an active LV.
-    pub(super) fn group_using(&self, lv: Uuid) -> Option<ActiveGroup> {
+    pub(super) fn vg_of_active_lv(&self, lv: Uuid) -> Option<ActiveGroup> {
         lock(&self.groups).iter().find(|group| group.wanted.contains_key(&lv)).cloned()
     }
 
     /// Invalidates the clustered snapshots after a node, possibly this one, has joined or left. That node may have overwritten
     /// data without saving it.
     pub fn members_changed(&self, why: &str) {
-        self.copies.spoil_all(why, true);
+        self.copies.invalidate_snapshots(why, true);
     }
 
     /// Returns a status line for each backup for which this node maintains a snapshot.
     pub fn copies(&self) -> Vec<String> {
         let line = |(lv, snapshot): (Uuid, Arc<BackupSnapshot>)| {
-            let name = snapshot.share().and(self.group_using(lv))?.device_name(lv)?;
+            let name = snapshot.share().and(self.vg_of_active_lv(lv))?.device_name(lv)?;
             let (done, fill) = snapshot.figures();
             Some(format!("{name}, {}% copied, this node's room is {}% full", done / 100, fill / 100))
         };
@@ -137,15 +142,15 @@ impl VolumeEngine {
                 Ok(())
             }
             BackupStep::Unused => {
-                let Some(name) = self.group_using(lv).and_then(|group| group.device_name(lv)) else {
+                let Some(name) = self.vg_of_active_lv(lv).and_then(|group| group.device_name(lv)) else {
                     return Ok(());
                 };
                 let used = |user| Err(VolumeError::busy(format!("Logical volume {name} is used by {user}.")));
                 self.users(&name).first().map_or(Ok(()), used)
             }
             BackupStep::Lend => {
-                let Some(wish) = self.as_active(lv) else { return Ok(()) };
-                self.deactivate_here(&wish.group, &wish.volumes[0])?;
+                let Some(wish) = self.reactivation_request(lv) else { return Ok(()) };
+                self.deactivate_locally(&wish.group, &wish.volumes[0])?;
                 lock(&self.copies.lent).insert(lv, wish);
                 Ok(())
             }
@@ -157,12 +162,12 @@ impl VolumeEngine {
     }
 
     /// Returns the request that would reactivate an LV in its current mode.
-    pub(super) fn as_active(&self, lv: Uuid) -> Option<ActivateRequest> {
-        let kept = PersistedGroup::of(&self.group_using(lv)?);
+    pub(super) fn reactivation_request(&self, lv: Uuid) -> Option<ActivateRequest> {
+        let kept = PersistedGroup::of(&self.vg_of_active_lv(lv)?);
         kept.volumes.iter().find(|volume| volume.uuid == lv.to_string()).map(|volume| kept.activate(volume))
     }
 
-    pub(super) fn deactivate_here(&self, group: &str, volume: &str) -> Result<(), VolumeError> {
+    pub(super) fn deactivate_locally(&self, group: &str, volume: &str) -> Result<(), VolumeError> {
         let (group, volumes) = (group.to_owned(), vec![volume.to_owned()]);
         self.deactivate(&DeactivateRequest { group, volumes, is_local: true, is_lost: false }).map(drop)
     }
@@ -176,7 +181,7 @@ impl VolumeEngine {
     ) -> Result<(), VolumeError> {
         // Under this lock, an activation either completes first or sees the snapshot.
         let alone = self.changes.lock();
-        let group = self.group_using(lv);
+        let group = self.vg_of_active_lv(lv);
         let snapshot = BackupSnapshot::new(id, group.as_ref().is_none_or(|group| is_clustered(&group.text)));
         self.copies.add(lv, &snapshot)?;
         drop(alone);
@@ -187,7 +192,7 @@ impl VolumeEngine {
                 "{name} has {mount}, which cannot be frozen from here: run the command where it is mounted, or with --no-freeze"
             )));
         }
-        let me = self.others_of(&group.text)?.map_or(0, |others| others.nodes().0);
+        let me = self.peers_if_clustered(&group.text)?.map_or(0, |others| others.nodes().0);
         let area = nodes.iter().position(|node| *node == me).filter(|_| nodes.len() <= base::NODES_MAX);
         let area = area.ok_or_else(|| VolumeError::new("it has joined the cluster just now"))? as u32;
         if let Some(room) = room {
@@ -197,7 +202,7 @@ impl VolumeEngine {
             })?;
         }
         let gone = || VolumeError::new("the volume was deactivated");
-        let group = self.group_using(lv).ok_or_else(gone)?;
+        let group = self.vg_of_active_lv(lv).ok_or_else(gone)?;
         let device = |lv: Uuid| group.parts.node(lv).map(|node| (lv, Arc::clone(&node.outer)));
         let room = room
             .map(|room| group.text.lv(room).and_then(|room| device(room.uuid)).ok_or_else(gone))

@@ -28,7 +28,7 @@ impl<'a> RestoreCoordinator<'a> {
     /// # Errors
     /// The VG does not exist.
     pub fn is_there(volumes: &VolumeEngine, (group, name): (&str, &str)) -> Result<bool, VolumeError> {
-        Ok(volumes.text_named(group)?.lv(name).is_some())
+        Ok(volumes.read_vg_by_name(group)?.lv(name).is_some())
     }
 
     /// Takes the volume's copy lock for a restore of `bytes` bytes. Nothing is changed yet.
@@ -40,10 +40,11 @@ impl<'a> RestoreCoordinator<'a> {
         (group, name): (&str, &str),
         bytes: u64,
     ) -> Result<RestoreCoordinator<'a>, VolumeError> {
-        let text = volumes.text_named(group)?;
+        let text = volumes.read_vg_by_name(group)?;
         let turn = CopyLock::of(volumes, &text, name)?;
         // A snapshot is as large as its origin.
-        let sized = clvm_volume::snapshot::of_store(&text, name).map_or(name, |snapshot| &snapshot.origin);
+        let sized = clvm_volume::snapshot::snapshot_of_cow_store(&text, name)
+            .map_or(name, |snapshot| &snapshot.origin);
         let extents = text.lv(sized).map_or(0, |lv| u64::from(lv.extents()));
         let size = extents * u64::from(text.extent_size) * 512;
         if size < bytes {
@@ -52,7 +53,7 @@ impl<'a> RestoreCoordinator<'a> {
             )));
         }
         turn.everywhere(BackupStep::Unused).map_err(|e| VolumeError::busy(e.words))?;
-        let before = volumes.as_active(turn.lv);
+        let before = volumes.reactivation_request(turn.lv);
         Ok(RestoreCoordinator { turn, text, name: name.to_owned(), before, hidden: None })
     }
 
@@ -66,7 +67,7 @@ impl<'a> RestoreCoordinator<'a> {
         self.turn.activate(&self.text, &self.name, ClusterActivation::Exclusive, lvm)?;
         let _alone = volumes.changes.lock();
         let (name, gone) = (self.turn.device_name()?, || VolumeError::new("the volume was deactivated"));
-        let group = volumes.group_using(lv).ok_or_else(gone)?;
+        let group = volumes.vg_of_active_lv(lv).ok_or_else(gone)?;
         volumes.check_unused(&group, &[lv])?;
         self.hidden = volumes.devices.registry().remove(&name);
         // Check again for a user that opened the device just before its removal.
@@ -78,7 +79,7 @@ impl<'a> RestoreCoordinator<'a> {
     pub fn end(self) -> Vec<String> {
         let (volumes, lv) = (self.turn.volumes, self.turn.lv);
         let alone = volumes.changes.lock();
-        let name = volumes.group_using(lv).and_then(|group| group.device_name(lv));
+        let name = volumes.vg_of_active_lv(lv).and_then(|group| group.device_name(lv));
         if let Some((name, device)) = name.zip(self.hidden) {
             // If the volume was renamed in the meantime, it is already in the registry.
             drop(volumes.devices.registry().insert(&name, device));

@@ -119,11 +119,11 @@ impl PeerNodes for MockPeer {
     }
 
     fn activate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        self.other().activate_too(group, volumes).err().map(|e| e.words).into_iter().collect()
+        self.other().activate_for_peer(group, volumes).err().map(|e| e.words).into_iter().collect()
     }
 
     fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String> {
-        self.other().deactivate_too(group, volumes).err().map(|e| e.words).into_iter().collect()
+        self.other().deactivate_for_peer(group, volumes).err().map(|e| e.words).into_iter().collect()
     }
 
     fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
@@ -165,7 +165,7 @@ impl NodePair {
         });
         for (own, other) in [(0, 1), (1, 0)] {
             *nodes[own].2.other.lock().unwrap() = Arc::downgrade(&nodes[other].1);
-            nodes[own].1.set_others(Some(Arc::clone(&nodes[own].2) as Arc<dyn PeerNodes>));
+            nodes[own].1.set_peer_nodes(Some(Arc::clone(&nodes[own].2) as Arc<dyn PeerNodes>));
         }
         let (uuid, device) = (Uuid::random(&mut random), SharedDisk(Arc::clone(&disk)));
         let label = clvm_store::pv::create(&device, uuid, None, &PvLayout::default()).unwrap();
@@ -280,7 +280,7 @@ fn change_is_refused_if_a_node_cannot_apply_it() {
     assert_eq!(pair.group, before);
     pair.change(0, |group, _| remove::remove(group, "one")).unwrap();
     // Outside a cluster, the node cannot know what the other nodes are doing.
-    pair.nodes[0].1.set_others(None);
+    pair.nodes[0].1.set_peer_nodes(None);
     let alone = pair.change(0, linear("three", 1)).unwrap_err().words;
     assert!(alone.contains("in no cluster"), "{alone}");
 }
@@ -290,9 +290,10 @@ fn commands_wait_for_node_to_join_cluster() {
     let mut pair = NodePair::new();
     let on_its_way = |pair: &NodePair| {
         let (_, volumes, line) = pair.nodes[0].clone();
-        volumes.set_others(None);
+        volumes.set_peer_nodes(None);
         *pair.around[0].absence.lock().unwrap() = Some("this node has no quorum".into());
-        *pair.around[0].meanwhile.lock().unwrap() = Some(Box::new(move || volumes.set_others(Some(line))));
+        *pair.around[0].meanwhile.lock().unwrap() =
+            Some(Box::new(move || volumes.set_peer_nodes(Some(line))));
     };
     let there = |pair: &NodePair| [0, 1].map(|node| pair.nodes[node].0.get("/dev/vg/one").is_some());
     on_its_way(&pair);
@@ -301,19 +302,19 @@ fn commands_wait_for_node_to_join_cluster() {
     let (group, volumes, devices) = ("vg".to_owned(), vec!["one".to_owned()], pair.devices());
     pair.nodes[0]
         .1
-        .activate_together(&ActivateRequest { group, volumes, devices, ..ActivateRequest::default() })
+        .activate_cluster_wide(&ActivateRequest { group, volumes, devices, ..ActivateRequest::default() })
         .unwrap();
     assert_eq!(there(&pair), [true; 2]);
     // A node that fails to join reports why, and does not claim to have notified the others.
-    pair.nodes[0].1.set_others(None);
+    pair.nodes[0].1.set_peer_nodes(None);
     let refused = pair.change(0, linear("two", 1)).unwrap_err();
     assert_eq!(refused.words, "VG vg: it is clustered, and this node has no quorum");
     let go = DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() };
-    let refused = pair.nodes[0].1.deactivate_together(&go).unwrap_err();
+    let refused = pair.nodes[0].1.deactivate_cluster_wide(&go).unwrap_err();
     assert_eq!(refused.words, "VG vg: its volumes stay active on other nodes: this node has no quorum");
     assert_eq!(there(&pair), [false, true]);
     on_its_way(&pair);
-    pair.nodes[0].1.deactivate_together(&go).unwrap();
+    pair.nodes[0].1.deactivate_cluster_wide(&go).unwrap();
     assert_eq!(there(&pair), [false; 2]);
 }
 
@@ -326,14 +327,14 @@ fn groups_autoactivate_once_per_boot_not_on_daemon_restart() {
     pair.change(0, linear("one", 4)).unwrap();
     pair.folders[1].put("/etc/lvm/lvm.conf", CLUSTER_LVM_CONF);
     let (registry, volumes, line) = pair.nodes[1].clone();
-    volumes.start_groups(&mut BootActivation::default());
+    volumes.run_boot_activation(&mut BootActivation::default());
     let left = volumes
         .deactivate(&DeactivateRequest { group: "vg".into(), ..DeactivateRequest::default() })
         .unwrap();
     assert_eq!(left, ["/dev/vg/one"]);
     let next = VolumeEngine::new(pair.folders[1].root().clone(), registry, Arc::<MockVolumeHost>::default());
-    next.set_others(Some(line));
-    next.start_groups(&mut BootActivation::default());
+    next.set_peer_nodes(Some(line));
+    next.run_boot_activation(&mut BootActivation::default());
     assert_eq!(next.list(), []);
 }
 
@@ -348,9 +349,9 @@ fn backing_disk_of_pending_replicated_device_is_not_activated() {
     {
         let is_known = promised.is_ok();
         *pair.around[1].promised.lock().unwrap() = Some(promised);
-        volumes.start_groups(&mut BootActivation::default());
+        volumes.run_boot_activation(&mut BootActivation::default());
         assert_eq!(volumes.list().len(), active);
-        assert_eq!(volumes.activate_too("vg", &["one".to_owned()]).is_ok(), is_known);
+        assert_eq!(volumes.activate_for_peer("vg", &["one".to_owned()]).is_ok(), is_known);
         assert_eq!(volumes.list().len(), active);
     }
 }
@@ -454,7 +455,7 @@ fn late_reload_does_not_resume_next_change() {
     // A suspend request that arrives after its change has finished.
     volumes.hold(group, &[], 103).unwrap();
     assert_eq!(volumes.held(), Vec::<String>::new());
-    volumes.has_held(106);
+    volumes.mark_holds_returned(106);
     volumes.hold(group, &[], 107).unwrap();
     assert_eq!(volumes.held(), ["vg"]);
 }
@@ -558,9 +559,9 @@ fn activation_mode_determines_nodes_where_volume_is_active() {
         (ClusterActivation::Exclusive, [true, false]),
         (ClusterActivation::Local, [true, false]),
     ] {
-        pair.nodes[0].1.activate_together(&wish(share)).unwrap();
+        pair.nodes[0].1.activate_cluster_wide(&wish(share)).unwrap();
         assert_eq!(there(), is_there, "{share:?}");
-        pair.nodes[0].1.deactivate_together(&go).unwrap();
+        pair.nodes[0].1.deactivate_cluster_wide(&go).unwrap();
         assert_eq!(there(), [false; 2], "{share:?}");
     }
 }

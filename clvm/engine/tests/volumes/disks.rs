@@ -140,7 +140,7 @@ fn volume_that_was_deactivated_without_a_daemon_stays_inactive() {
     node.change("vgx", linear("stopped", 1));
     let group = node.change("vgx", linear("running", 1));
     node.activate("vgx", &["stopped", "running"]).unwrap();
-    plinth_clvm_engine::forget_saved(node.folder.root(), &group, &["stopped".to_owned()]).unwrap();
+    plinth_clvm_engine::deactivate_persisted(node.folder.root(), &group, &["stopped".to_owned()]).unwrap();
     node.restart();
     assert_eq!(node.registry.names(), ["/dev/vgx/running"]);
 }

@@ -113,7 +113,7 @@ fn io_continues_while_volume_is_extended_and_moved() {
     });
     assert!(node.active("pvmove0").sync.is_some());
     // Start the background worker only now, because it ends the move as soon as the copy has finished.
-    node.employ();
+    node.start_background_worker();
     node.until("the move is over", |node| node.group("vgx").lv("pvmove0").is_none());
     let group = node.change("vgx", |group, _| rename::rename(group, "lin", "other"));
     let round = writer.end();
@@ -195,7 +195,7 @@ fn volumes_reactivate_after_restart_once_their_pvs_appear() {
     assert!(awaited.len() == 1 && awaited[0].0 == "/dev/vgx/two", "{awaited:?}");
     node.restart();
     std::fs::rename(&away, &path).unwrap();
-    node.employ();
+    node.start_background_worker();
     node.until("the second one is back", |node| node.registry.get("/dev/vgx/two").is_some());
     assert_eq!(node.open("/dev/vgx/two").read(0, 512).unwrap()[..], [2; 512]);
     node.deactivate("vgx").unwrap();

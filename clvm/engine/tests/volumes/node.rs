@@ -131,8 +131,8 @@ impl TestNode {
     }
 
     /// Starts the background worker.
-    pub fn employ(&mut self) {
-        self.clerk = Some(self.volumes.employ().unwrap());
+    pub fn start_background_worker(&mut self) {
+        self.clerk = Some(self.volumes.start_background_worker().unwrap());
     }
 
     fn end(&mut self) {

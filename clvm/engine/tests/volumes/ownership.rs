@@ -51,7 +51,7 @@ fn writes_stop_after_another_host_takes_over_group() {
     let owned = |group: &VolumeGroup, id| set_system_id(group, Some(id)).unwrap();
     node.change("vgx", |group, _| Ok(owned(group, "web1")));
     node.activate("vgx", &["one"]).unwrap();
-    node.employ();
+    node.start_background_worker();
     let user = node.open("/dev/vgx/one");
     user.write(0, &[7; 4096], true).unwrap();
     write_elsewhere(&node, &owned(&node.group("vgx"), "web2"));
@@ -64,7 +64,7 @@ fn writes_stop_after_another_host_takes_over_group() {
     node.restart();
     assert!(node.registry.names().is_empty() && node.volumes.awaited().len() == 1);
     write_elsewhere(&node, &owned(&node.group("vgx"), "web1"));
-    node.employ();
+    node.start_background_worker();
     node.until("the group is back", |node| !node.registry.names().is_empty());
     assert_eq!(node.open("/dev/vgx/one").read(0, 4096).unwrap()[..], [7; 4096]);
 }
@@ -185,7 +185,7 @@ fn thin_pool_autoextends_before_it_is_full() {
         create_thin(group, &CreateThin { name: Some("thin"), pool: "pool", content }, occasion)
     });
     node.activate("vgx", &["thin"]).unwrap();
-    node.employ();
+    node.start_background_worker();
     let user = node.open("/dev/vgx/thin");
     (0..14).for_each(|mib| user.write(mib * MIB, &vec![7; MIB as usize], false).unwrap());
     let extents = |node: &TestNode| node.group("vgx").lv("pool").unwrap().extents();

@@ -26,7 +26,7 @@ fn raid_survives_pv_loss_and_resyncs_on_return() {
     node.create("vgx");
     node.change("vgx", |group, occasion| create(group, &raid(group), occasion));
     node.activate("vgx", &["r1"]).unwrap();
-    node.employ();
+    node.start_background_worker();
     let writer = BackgroundWriter::start(&node, "/dev/vgx/r1");
     node.until("the images are the same", |node| node.active("r1").sync == Some(10_000));
     // Extend the volume while it is in use.
@@ -45,7 +45,7 @@ fn raid_survives_pv_loss_and_resyncs_on_return() {
     is_full_of(&node, "/dev/vgx/r1", 8 * MIB, round);
     node.open("/dev/vgx/r1").write(3 * MIB, &[99; 4096], true).unwrap();
     std::fs::rename(&away, &path).unwrap();
-    node.employ();
+    node.start_background_worker();
     node.until("the image is back", |node| {
         let active = node.active("r1");
         active.trouble.is_none() && active.sync == Some(10_000)
@@ -69,7 +69,7 @@ fn linear_volume_converts_to_raid1_online() {
         )
     });
     node.activate("vgx", &["lin"]).unwrap();
-    node.employ();
+    node.start_background_worker();
     let writer = BackgroundWriter::start(&node, "/dev/vgx/lin");
     node.change("vgx", |group, occasion| add_image(group, "lin", &PvSelection::all(group), occasion));
     let is_new = |lv: &clvm_metadata::LogicalVolume| lv.flags.has(&clvm_metadata::vg::Flags::REBUILD);
@@ -123,7 +123,7 @@ fn snapshot_preserves_point_in_time_and_merges_into_origin() {
     node.change("vgx", |group, _| merge_snapshot(group, "snap"));
     node.restart();
     assert_eq!(node.open("/dev/vgx/lin").read(0, 8192).unwrap()[..], [1; 8192]);
-    node.employ();
+    node.start_background_worker();
     node.until("the snapshot is merged", |node| node.group("vgx").lvs.len() == 1);
     assert_eq!(node.open("/dev/vgx/lin").read(1 << 20, 4096).unwrap()[..], [3; 4096]);
     assert_eq!(node.registry.names(), ["/dev/vgx/lin"]);
@@ -180,7 +180,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
         create_thin(group, &thin("one", ThinSource::New(SizeSpec::Extents(4))), occasion)
     });
     node.activate("vgx", &["one"]).unwrap();
-    node.employ();
+    node.start_background_worker();
     assert_eq!(node.registry.get("/dev/vgx/one").unwrap().geometry().size_bytes, 16 * MIB);
     node.open("/dev/vgx/one").write(10 * MIB, &vec![1; 65536], true).unwrap();
     node.until("the group knows what the pool did", |node| {
@@ -205,7 +205,7 @@ fn thin_volumes_allocate_on_write_and_support_snapshots() {
         })
         .unwrap();
     node.change("vgx", |group, _| remove::remove(group, "two"));
-    node.employ();
+    node.start_background_worker();
     node.until("the snapshot is gone", |node| {
         clvm_volume::thin::told(&node.group("vgx"), "pool").unwrap().lvs == node.group("vgx").lvs
     });

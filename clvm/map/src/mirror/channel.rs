@@ -68,7 +68,11 @@ impl Channel for MirrorChannel {
             _ if request.len == 0 && request.op != Op::Flush => completions.push(request, Ok(())),
             Op::Read | Op::Map => {
                 let readable = inner.shared.readable.load(Ordering::Acquire);
-                if readable == 0 { inner.begin(request) } else { inner.read_any(request, readable) }
+                if readable == 0 {
+                    inner.begin(request)
+                } else {
+                    inner.read_from_any_image(request, readable)
+                }
             }
             Op::Flush => {
                 let live = lock(&inner.shared.state).live();
@@ -91,7 +95,7 @@ impl Inner {
     }
 
     /// Reads from one of the `readable` images. Nearby offsets are read from the same image.
-    fn read_any(self: &Rc<Self>, request: Request, readable: ImageMask) {
+    fn read_from_any_image(self: &Rc<Self>, request: Request, readable: ImageMask) {
         let turn = (request.offset >> 20) as u32 % readable.count_ones().max(1);
         self.read(request, 0, images(readable).nth(turn as usize));
     }
@@ -116,7 +120,7 @@ impl Inner {
             (begin, begin == IoAdmission::Mark)
         });
         match begin {
-            IoAdmission::Go(readable) if is_read => self.read_any(request, readable),
+            IoAdmission::Go(readable) if is_read => self.read_from_any_image(request, readable),
             IoAdmission::Go(live) => self.write(request, place, live),
             IoAdmission::Refused(error) => self.context.completions.push(request, Err(error)),
             IoAdmission::Mark | IoAdmission::Wait => {
@@ -235,7 +239,7 @@ impl FanOut {
         let shared = &self.inner.shared;
         let end = shared.change(|state| {
             let end = state.end(&self.place, self.live, failed, error);
-            (end, failed != 0 || state.was_awaited())
+            (end, failed != 0 || state.has_write_waiter())
         });
         match end {
             WriteCompletion::Told(result) => self.inner.context.completions.push(whole, result),

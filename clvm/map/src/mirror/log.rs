@@ -91,7 +91,7 @@ impl ImageMetadata<'_> {
         u64_at(self.bytes, 16)
     }
 
-    fn says_failed(&self, number: u32) -> bool {
+    fn marks_image_failed(&self, number: u32) -> bool {
         number < 64 && u64_at(self.bytes, 24) >> number & 1 == 1
     }
 
@@ -157,7 +157,7 @@ pub(crate) fn begin(
     let there = found.iter().enumerate().filter_map(|(image, bytes)| Some((image, bytes.as_deref()?)));
     let said: Vec<ImageMetadata<'_>> =
         there.filter_map(|(image, bytes)| ImageMetadata::of(image, bytes)).collect();
-    let best = said.iter().filter(|one| !one.says_failed(one.number()) && !one.is_recovering());
+    let best = said.iter().filter(|one| !one.marks_image_failed(one.number()) && !one.is_recovering());
     let best = best.max_by_key(|one| (one.events(), std::cmp::Reverse(one.image)));
     if said.iter().any(ImageMetadata::is_reshaping) {
         return Err(RaidError::Reshaping);
@@ -197,7 +197,9 @@ pub(crate) fn begin(
         // Tolerate a difference of one event, because a crash may have come between the superblock writes.
         let is_behind = one.events() + 1 < best.events();
         is_all_stale |= one.events() < cleared || one.region_bytes() != Some(log.region_bytes);
-        let lacks = best.says_failed(one.number()) || one.says_failed(one.number()) || one.is_recovering();
+        let lacks = best.marks_image_failed(one.number())
+            || one.marks_image_failed(one.number())
+            || one.is_recovering();
         if is_behind || lacks { ImageState::Recovering } else { ImageState::Counts }
     };
     let standings = found.iter().enumerate().map(standing).collect();

@@ -253,7 +253,7 @@ impl ResyncWorker {
             quiet
         };
         quiet.into_iter().for_each(|region| self.copy(region, 0));
-        let copies = lock(&self.shared.state).to_flush();
+        let copies = lock(&self.shared.state).regions_to_flush();
         if !copies.is_empty() && !self.is_stuck.get() && !self.is_flushing.replace(true) {
             self.flush(move |keeper, is_done| {
                 if is_done {

@@ -224,7 +224,7 @@ impl MirrorState {
     }
 
     /// Whether a write or a copy is waiting for a write to finish.
-    pub fn was_awaited(&mut self) -> bool {
+    pub fn has_write_waiter(&mut self) -> bool {
         std::mem::take(&mut self.is_awaited) || !self.copying.is_empty()
     }
 
@@ -276,7 +276,7 @@ impl MirrorState {
     }
 
     /// Returns the copied regions if a flush is due: a read is waiting for one, there are many, or no more copies follow.
-    pub fn to_flush(&self) -> Vec<u32> {
+    pub fn regions_to_flush(&self) -> Vec<u32> {
         let is_urgent = self.unflushed.iter().any(|region| self.urgent.get(*region));
         let is_last = self.copying.is_empty() && self.next_copy().is_none();
         let is_due = is_urgent || self.unflushed.len() >= UNFLUSHED_MAX || is_last;

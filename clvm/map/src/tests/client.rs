@@ -29,7 +29,7 @@ pub struct TestClient {
 
 impl TestClient {
     pub fn of(device: &Arc<dyn BlockDevice>) -> TestClient {
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let channel = device.open(&context).unwrap();
         TestClient { context, channel, sink: Rc::default(), next: Default::default() }
     }

@@ -53,7 +53,7 @@ fn begin(images: &[MirrorImage], there: &[usize]) -> Result<MirrorDevice, RaidEr
 /// Writes to one region of the active array. If `is_end` is set, shuts the array down cleanly afterwards.
 fn use_it(copies: &MirrorDevice, offset: u64, is_end: bool) {
     let is_marked = copies.progress().stale == copies.progress().regions;
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let keeper = copies.keep(&context, || Mono::ZERO).unwrap();
     let turn = || {
         for _ in 0..10 {

@@ -98,7 +98,7 @@ impl RaidSimulation {
         let disk = |n| SimDisk::new(FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 8 + n)));
         let disks: Vec<Arc<SimDisk>> = (0..2 + dice.below(2)).map(disk).collect();
         let copies = make(&disks, &[]).unwrap();
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let keeper = copies.keep(&context, clock).unwrap();
         let device = Arc::new(copies.clone()) as Arc<dyn BlockDevice>;
         let users = (0..2).map(|_| TestClient::of(&device)).collect();
@@ -221,7 +221,7 @@ impl RaidSimulation {
         self.under_way.clear();
         self.copies = (self.make)(&self.disks, away).unwrap();
         let device = Arc::new(self.copies.clone()) as Arc<dyn BlockDevice>;
-        self.context = ChannelContext::hostless();
+        self.context = ChannelContext::in_memory_only();
         self.keeper = self.copies.keep(&self.context, clock).unwrap();
         // Discard the pending completions of the old contexts.
         contexts.iter().for_each(|context| context.completions.abandon());

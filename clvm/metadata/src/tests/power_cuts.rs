@@ -3,7 +3,7 @@
 
 use base::Entropy;
 use base::random::SeededRandom;
-use world::{each_seed, seeds::caught};
+use world::{each_seed, seeds::catch_panic};
 
 use super::disk::{SimDisk, UnflushedSector, apply, scan_all, sectors};
 use super::samples::{group, made};
@@ -194,7 +194,7 @@ fn simulator_detects_missing_flushes() {
         world.never_flushes = true;
         let next = world.change();
         let commit = world.commit(&next).unwrap();
-        caught(|| world.commit_with_cuts(&next, commit)).err()
+        catch_panic(|| world.commit_with_cuts(&next, commit)).err()
     });
     assert!(said.is_some_and(|said| said.contains("a text was overwritten")), "a header before its text");
 }

@@ -90,7 +90,7 @@ fn list(inside: &str) -> Option<(&str, Item<'_>)> {
 
 /// Whether the grammar gives the same result for whatever the fast path accepts.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn agrees(text: &str) -> bool {
+pub(crate) fn matches_grammar(text: &str) -> bool {
     head(text).is_none_or(|usual| super::grammar::head(text) == Ok(usual))
 }
 
@@ -114,7 +114,7 @@ mod tests {
             "stripes = [\n\"pv0\", 50\n]",
         ] {
             let text = format!("{entry}{MORE}");
-            assert!(head(&text).is_some_and(|(after, _)| after == MORE) && agrees(&text), "{entry}");
+            assert!(head(&text).is_some_and(|(after, _)| after == MORE) && matches_grammar(&text), "{entry}");
         }
         for entry in
             ["a = 010", "a = 1.5", "a = 9999999999999999999", "a = \"b\\\"\"", "a=1", "a = [1,\n2]", " = 1"]
@@ -129,7 +129,7 @@ mod tests {
             r#"[a+.]{0,2}( = | = | \{|=)(\[\n?)?((0|7|19|08|"a"|""|"\\"|"\u{e4}\u{a2}!"|-|\.)(, |,\n| |,)?){0,3}\n?\]?"#, 20)
         ) {
             for entry in entries {
-                prop_assert!(agrees(&(entry + MORE)));
+                prop_assert!(matches_grammar(&(entry + MORE)));
             }
         }
     }

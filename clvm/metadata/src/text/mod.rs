@@ -21,7 +21,7 @@ use std::borrow::Cow;
 use thiserror::Error;
 
 #[cfg(feature = "fuzzing")]
-pub(crate) use fast_path::agrees;
+pub(crate) use fast_path::matches_grammar;
 pub(crate) use printer::TextPrinter;
 pub use printer::{LocalTime, TextFormat};
 pub(crate) use reader::{ParseEvent, TextReader};
@@ -138,10 +138,10 @@ impl Section<'_> {
 
 impl Entry<'_> {
     /// Removes all nested comments. Those in a backup file annotate the values next to them, and do not belong on disk.
-    pub fn forget_comments(&mut self) {
+    pub fn strip_nested_comments(&mut self) {
         if let Item::Section(section) = &mut self.item {
             section.entries.retain(|entry| entry.key != COMMENT);
-            section.entries.iter_mut().for_each(Entry::forget_comments);
+            section.entries.iter_mut().for_each(Entry::strip_nested_comments);
         }
     }
 

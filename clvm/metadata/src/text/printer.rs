@@ -98,7 +98,7 @@ impl LocalTime {
 }
 
 /// Formats a size in sectors like lvm2's comments: at most six digits, in the largest unit that gives a value above one.
-fn size_words(sectors: u64) -> String {
+fn format_size_comment(sectors: u64) -> String {
     let units = ["Kilobytes", "Megabytes", "Gigabytes", "Terabytes", "Petabytes", "Exabytes"];
     let (mut size, mut unit) = (sectors as f64 / 2.0, 0);
     while size > 1024.0 && unit + 1 < units.len() {
@@ -271,8 +271,8 @@ impl<'u> TextPrinter<'u> {
     }
 
     /// Appends a comment that shows a size.
-    pub fn remark_size(&mut self, sectors: u64) {
-        self.remark(|_| size_words(sectors));
+    pub fn push_size_comment(&mut self, sectors: u64) {
+        self.remark(|_| format_size_comment(sectors));
     }
 
     /// Writes a line, or the rest of one, that is the same in both forms.
@@ -433,7 +433,7 @@ mod tests {
             (2_093_056, "1022 Megabytes"),
             (7_331_840, "3.49609 Gigabytes"),
         ] {
-            assert_eq!(size_words(sectors), words);
+            assert_eq!(format_size_comment(sectors), words);
         }
     }
 }

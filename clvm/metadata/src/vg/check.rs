@@ -83,9 +83,9 @@ pub enum VgInconsistency {
 /// # Errors
 /// The name is empty or too long, or has characters that are unsafe in a path.
 pub fn check_name(name: &str) -> Result<(), VgInconsistency> {
-    let is_letter = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
+    let is_uuid_char = |byte: u8| byte.is_ascii_alphanumeric() || b"+_.-".contains(&byte);
     let is_good = (1..=NAME_BYTES_MAX).contains(&name.len())
-        && name.bytes().all(is_letter)
+        && name.bytes().all(is_uuid_char)
         && !name.starts_with('-')
         && name != "."
         && name != "..";
@@ -212,7 +212,7 @@ impl StackDepths<'_> {
             return Err(too_many());
         }
         let mut below = Vec::new();
-        lv.segments.iter().for_each(|s| s.for_each_below(|name| below.extend(self.names.get(name))));
+        lv.segments.iter().for_each(|s| s.for_each_underlying_lv(|name| below.extend(self.names.get(name))));
         let mut layers = 1;
         for lower in below {
             layers = layers.max(1 + self.count(lower, above + 1)?);

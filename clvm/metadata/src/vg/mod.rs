@@ -236,7 +236,7 @@ impl VolumeGroup {
 
 impl VolumeGroup {
     /// Sorts the LVs into the order of the text: visible ones first, then hidden ones.
-    pub fn put_in_order(&mut self) {
+    pub fn sort_lvs_visible_first(&mut self) {
         let visible = self.visible();
         if visible.is_sorted_by(|one, next| one >= next) {
             return;

@@ -46,7 +46,7 @@ impl<'r, 't> SectionFields<'r, 't> {
     /// Keeps the last entry as an unrecognized one.
     pub fn keep(&mut self, found: ParseEvent<'t>) -> ReadResult<()> {
         if let Some(mut entry) = self.reader.entry(found)? {
-            entry.forget_comments();
+            entry.strip_nested_comments();
             self.unknown.push(UnknownEntry { at: self.count - 1, entry: entry.into_owned() });
         }
         Ok(())
@@ -266,7 +266,7 @@ fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup
             _ => fields.keep(ParseEvent::Field(key, item))?,
         }
     }
-    name_pvs(&mut group, &pv_names);
+    resolve_pv_references(&mut group, &pv_names);
     group.uuid = fields.need("id", uuid)?;
     group.seqno = fields.need("seqno", seqno)?;
     group.extent_size = fields.need("extent_size", extent_size)?;
@@ -275,7 +275,7 @@ fn read_group(reader: &mut TextReader<'_>, name: &str) -> ReadResult<VolumeGroup
 }
 
 /// Resolves PV references late. A hand-edited text may list the LVs first, in which case their PVs were parsed as LV names.
-fn name_pvs(group: &mut VolumeGroup, names: &[String]) {
+fn resolve_pv_references(group: &mut VolumeGroup, names: &[String]) {
     for part in group.lvs.iter_mut().flat_map(|lv| &mut lv.segments).flat_map(Segment::parts_mut) {
         if let SegmentArea::Lv { name, extent } = part
             && let Some(pv) = names.iter().position(|pv| pv == name)

@@ -124,7 +124,7 @@ fn known<'t>(
             }
             _ => return Ok(Some(item)),
         },
-        SegmentKind::Raid(raid) => return known_raid(fields, raid, key, item, counts),
+        SegmentKind::Raid(raid) => return read_known_raid_field(fields, raid, key, item, counts),
         SegmentKind::Snapshot(snapshot) => match key {
             "chunk_size" => snapshot.chunk_size = fields.number(key, &item)?,
             "origin" => snapshot.origin = fields.text(key, item)?,
@@ -166,7 +166,7 @@ fn known<'t>(
     Ok(None)
 }
 
-fn known_raid<'t>(
+fn read_known_raid_field<'t>(
     fields: &SectionFields<'_, 't>,
     raid: &mut Raid,
     key: &str,

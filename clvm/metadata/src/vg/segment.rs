@@ -255,7 +255,7 @@ impl Segment {
     }
 
     /// Calls `see` with the name of each LV that the segment is stacked on.
-    pub fn for_each_below<'s>(&'s self, mut see: impl FnMut(&'s str)) {
+    pub fn for_each_underlying_lv<'s>(&'s self, mut see: impl FnMut(&'s str)) {
         for part in self.parts() {
             if let SegmentArea::Lv { name, .. } = part {
                 see(name);
@@ -283,7 +283,7 @@ impl Segment {
 
     /// Calls `see` with every known reference to another LV.
     pub fn for_each_lv<'s>(&'s self, mut see: impl FnMut(&'s str)) {
-        self.for_each_below(&mut see);
+        self.for_each_underlying_lv(&mut see);
         match &self.kind {
             SegmentKind::ThinPool(pool) => {
                 for message in &pool.messages {

@@ -37,7 +37,7 @@ impl VolumeGroup {
             [("system_id", &self.system_id), ("lock_type", &self.lock_type), ("lock_args", &self.lock_args)];
         texts.into_iter().for_each(|(key, text)| optional(out, key, text));
         out.number("extent_size", self.extent_size);
-        out.remark_size(self.extent_size.into());
+        out.push_size_comment(self.extent_size.into());
         out.number("max_lv", self.max_lv);
         out.number("max_pv", self.max_pv);
         if let Some(policy) = self.allocation {
@@ -106,10 +106,10 @@ impl PhysicalVolume {
         flags(out, &self.flags, false);
         tags(out, &self.tags);
         out.number("dev_size", self.dev_size);
-        out.remark_size(self.dev_size);
+        out.push_size_comment(self.dev_size);
         out.number("pe_start", self.pe_start);
         out.number("pe_count", self.pe_count);
-        out.remark_size(u64::from(self.pe_count) * u64::from(extent_size));
+        out.push_size_comment(u64::from(self.pe_count) * u64::from(extent_size));
         out.end();
     }
 }
@@ -157,11 +157,11 @@ impl Segment {
         }
         out.number("start_extent", self.start_extent);
         out.number("extent_count", self.extent_count);
-        out.remark_size(sectors(self.extent_count));
+        out.push_size_comment(sectors(self.extent_count));
         out.space();
         if let Some(count) = self.reshape_count {
             out.number("reshape_count", count);
-            out.remark_size(sectors(count));
+            out.push_size_comment(sectors(count));
         }
         match &self.type_flags {
             Some(flags) => out.text("type", &format!("{}+{flags}", self.type_name())),
@@ -175,7 +175,7 @@ impl Segment {
                     out.remark(|_| "linear".to_owned());
                 } else {
                     out.number("stripe_size", striped.stripe_size);
-                    out.remark_size(striped.stripe_size.into());
+                    out.push_size_comment(striped.stripe_size.into());
                 }
                 out.lines("stripes", &striped.stripes, part);
             }
@@ -183,7 +183,7 @@ impl Segment {
                 out.number("mirror_count", mirror.images.len() as u64);
                 if let Some(count) = mirror.extents_moved {
                     out.number("extents_moved", count);
-                    out.remark_size(sectors(count));
+                    out.push_size_comment(sectors(count));
                 }
                 optional(out, "mirror_log", &mirror.log);
                 optional_number(out, "region_size", mirror.region_size);
@@ -257,7 +257,7 @@ impl ThinPool {
         out.text("pool", &self.data);
         out.number("transaction_id", self.transaction_id);
         out.number("chunk_size", self.chunk_size);
-        out.remark_size(self.chunk_size.into());
+        out.push_size_comment(self.chunk_size.into());
         out.text("discards", self.discards.name());
         if self.zero_new_blocks {
             out.number("zero_new_blocks", 1);

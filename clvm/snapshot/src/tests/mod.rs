@@ -45,7 +45,7 @@ impl SimHost {
         let disk =
             |(n, size): (usize, &u64)| FaultDevice::new(FaultConfig::harsh(*size, 512, seed * 16 + n as u64));
         SimHost {
-            context: ChannelContext::hostless(),
+            context: ChannelContext::in_memory_only(),
             disks: sizes.map(disk).collect(),
             ended: Rc::default(),
             now: Mono::ZERO,
@@ -132,7 +132,7 @@ impl SimHost {
         self.disks.iter().for_each(|disk| _ = disk.crash(InFlightPolicy::Die));
         self.context.completions.abandon();
         self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
-        self.context = ChannelContext::hostless();
+        self.context = ChannelContext::in_memory_only();
     }
 
     /// Fills the origin with random data, and returns that data.

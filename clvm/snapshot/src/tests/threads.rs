@@ -23,7 +23,7 @@ fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) ->
 #[test]
 fn concurrent_writes_to_same_chunk_share_one_copy() {
     let below = Arc::new(MemoryDevice::new(SIZE, 512));
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let channel = below.open(&context).unwrap();
     let before: Vec<u8> = (0..SIZE).map(|at| (at / 512) as u8).collect();
     ask(&context, &*channel, write(0, &before)).result.unwrap();
@@ -45,7 +45,7 @@ fn concurrent_writes_to_same_chunk_share_one_copy() {
         for thread in 0..4 {
             let (origin, start) = (&origin, &start);
             scope.spawn(move || {
-                let context = ChannelContext::hostless();
+                let context = ChannelContext::in_memory_only();
                 let channel = origin.open(&context).unwrap();
                 start.wait();
                 for block in 0..SIZE / 2048 {

@@ -155,9 +155,12 @@ pub fn array_member(
             _ => checks.firmware,
         };
         // A superblock within the PV's size is only the contents of its last volume.
-        let is_within =
+        let is_covered_by =
             |offset: u64| !is_at_start && offset < label.device_bytes && label.device_bytes <= size;
-        if is_checked && !magic.position.offset(size).is_none_or(is_within) && reader.find(magic)?.is_some() {
+        if is_checked
+            && !magic.position.offset(size).is_none_or(is_covered_by)
+            && reader.find(magic)?.is_some()
+        {
             return Ok(Some(magic.name));
         }
     }

@@ -214,7 +214,7 @@ fn pool_with_full_metadata_resumes_after_extension() {
     let map = |block: u64| {
         let place = pool.until_done(&mut io(&log), |pool| pool.reserve(1, block, &flights))?;
         let (place, phase) = place.unwrap();
-        pool.landed(&flights, phase);
+        pool.complete_in_flight(&flights, phase);
         pool.until_done(&mut io(&log), |pool| pool.write().map(&place))
     };
     let mut block = 0;

@@ -35,7 +35,7 @@ fn ask(context: &ChannelContext, channel: &dyn Channel, mut request: Request) ->
 
 /// Returns blocking I/O for the calling thread, on its own channels.
 fn waits(metadata: &MemoryDevice, data: &MemoryDevice) -> Box<PoolIoFn<'static>> {
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let (metadata, data) = (metadata.open(&context).unwrap(), data.open(&context).unwrap());
     Box::new(move |asked| {
         let (to, request) = match asked {
@@ -71,7 +71,7 @@ fn concurrent_threads_keep_pool_metadata_consistent() {
         for thread in 0..THREADS {
             let pool = &pool;
             scope.spawn(move || {
-                let context = ChannelContext::hostless();
+                let context = ChannelContext::in_memory_only();
                 let volumes = [0, 1]
                     .map(|volume| ThinVolume::new(Arc::clone(pool), volume, SIZE).open(&context).unwrap());
                 for round in 0..3 {
@@ -98,7 +98,7 @@ fn concurrent_threads_keep_pool_metadata_consistent() {
         }
     });
     pool.commit(&mut waits(&metadata, &data)).unwrap();
-    let context = ChannelContext::hostless();
+    let context = ChannelContext::in_memory_only();
     let read = Request::read(0, Bufs::from_iter([Buf::zeroed(2 << 20)]));
     let (_, mapped) = check::check(&ask(&context, &*metadata.open(&context).unwrap(), read).bufs[0]);
     assert_eq!(mapped as u64, 2 * (SIZE >> 16));

@@ -46,7 +46,7 @@ struct SimHost {
 impl SimHost {
     fn new(seed: u64, data_bytes: u64) -> SimHost {
         SimHost {
-            threads: [ChannelContext::hostless(), ChannelContext::hostless()],
+            threads: [ChannelContext::in_memory_only(), ChannelContext::in_memory_only()],
             metadata: FaultDevice::new(FaultConfig::harsh(1 << 20, 512, seed * 2)),
             data: FaultDevice::new(FaultConfig::harsh(data_bytes, 512, seed * 2 + 1)),
             ended: Rc::default(),
@@ -91,8 +91,10 @@ impl SimHost {
 
     /// Returns blocking I/O that keeps the other simulated threads running while it waits.
     fn io(&self) -> Box<PoolIoFn<'_>> {
-        let context =
-            ChannelContext { completions: self.threads[0].completions.clone(), ..ChannelContext::hostless() };
+        let context = ChannelContext {
+            completions: self.threads[0].completions.clone(),
+            ..ChannelContext::in_memory_only()
+        };
         let (metadata, data) = (self.metadata.open(&context).unwrap(), self.data.open(&context).unwrap());
         Box::new(move |ask| {
             let (to, request) = match ask {
@@ -125,7 +127,7 @@ impl SimHost {
         self.data.crash(InFlightPolicy::Die);
         self.threads.iter().for_each(|thread| thread.completions.abandon());
         self.ended.0.take().into_iter().for_each(|(_, request)| request.abandon());
-        self.threads = [ChannelContext::hostless(), ChannelContext::hostless()];
+        self.threads = [ChannelContext::in_memory_only(), ChannelContext::in_memory_only()];
     }
 
     /// Asserts that the metadata on stable storage is consistent.
@@ -407,7 +409,7 @@ fn metadata_read_error_fails_request_and_corruption_stops_writes() {
         .metadata
         .inject(Fault::everywhere(FaultScope::Reads, FaultEffect::Fail(IoErrorKind::Medium)).times(1));
     assert_eq!(machine.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
-    machine.metadata.rot(mappings * BLOCK, 512);
+    machine.metadata.inject_bit_rot(mappings * BLOCK, 512);
     assert_eq!(machine.ask(&*channel, read()).result.unwrap_err().kind, IoErrorKind::Medium);
     assert!(
         matches!(pool.figures().read_only, Some(ReadOnlyCause::Damaged(damage)) if damage.block == mappings)

@@ -9,7 +9,7 @@ use crate::create::{CreateLv, LvLayout, create};
 use crate::extent_map::ExtentMap;
 use crate::mapping::{AreaStart, MappingTarget, pvs, volume};
 use crate::pv_selection::PvSelection;
-use crate::pvmove::{PvMoveRequest, abort, begin, finish, leftover, moved, moves, tidy};
+use crate::pvmove::{PvMoveRequest, abort, begin, finish, leftover_pvmove_lv, moved, moves, tidy};
 use crate::remove::remove;
 
 fn all_of(group: &VolumeGroup, pv: usize) -> PvMoveRequest<'static> {
@@ -42,7 +42,10 @@ fn leftover_pvmove_volume_from_lvm2_is_removed() {
     let (mut left, mut used) = (over.clone(), under_way.clone());
     left.lvs.push(empty.clone());
     *used.lv_mut("pvmove0").unwrap() = empty;
-    assert_eq!([&left, &used, &under_way, &over].map(leftover), [Some("pvmove0"), None, None, None]);
+    assert_eq!(
+        [&left, &used, &under_way, &over].map(leftover_pvmove_lv),
+        [Some("pvmove0"), None, None, None]
+    );
     assert_eq!(tidy(&left).unwrap().lvs, over.lvs);
 }
 

@@ -5,7 +5,7 @@ use clvm_metadata::vg::{Allocation, Discards, Flags, SegmentKind, ThinMessage, T
 
 use super::{group, refusal, with};
 use crate::convert::{
-    add_image, broken_images, image_filled, merge_snapshot, remove_image, repair, snapshot_merged,
+    add_image, incomplete_images, mark_image_rebuilt, merge_snapshot, remove_image, repair, snapshot_merged,
     with_current_images,
 };
 use crate::create::{CreateLv, LvLayout, create};
@@ -108,9 +108,9 @@ fn raid_images_can_be_added_and_removed() {
     let again = remove_image(&remove_image(&three, "lv", Some(0)).unwrap(), "lv", Some(2)).unwrap();
     assert_eq!(again.lvs, before.lvs);
     // Only the original image has all data so far. If no image is named, an incomplete one is removed.
-    assert_eq!(broken_images(&two, "lv"), [1]);
+    assert_eq!(incomplete_images(&two, "lv"), [1]);
     assert!(matches!(remove_image(&two, "lv", Some(1)), Err(crate::VgChangeError::LastImage(_))));
-    let full = image_filled(&two, "lv_rimage_1").unwrap();
+    let full = mark_image_rebuilt(&two, "lv_rimage_1").unwrap();
     assert_eq!(with_current_images(&two, "lv", &[0, 1]).lvs, full.lvs);
     assert_eq!(pvs(&remove_image(&full, "lv", Some(1)).unwrap(), "lv"), [full.pvs[0].uuid]);
     let mut lost = full.clone();
@@ -127,7 +127,7 @@ fn raid_is_repaired_onto_another_pv() {
     let before = linear(&group(&[10, 10, 10]), "lv", 6, &["/dev/b"]);
     let choice = PvSelection::all(&before);
     let two = with(&before, |group, occasion| add_image(group, "lv", &choice, occasion)).unwrap();
-    let mut lost = image_filled(&two, "lv_rimage_1").unwrap();
+    let mut lost = mark_image_rebuilt(&two, "lv_rimage_1").unwrap();
     lost.pvs[1].flags.set(&Flags::MISSING, true);
     let mut count = 0;
     let repaired = with(&lost, |group, occasion| {
@@ -136,7 +136,7 @@ fn raid_is_repaired_onto_another_pv() {
         Ok(next)
     })
     .unwrap();
-    assert_eq!((count, broken_images(&repaired, "lv")), (1, vec![1]));
+    assert_eq!((count, incomplete_images(&repaired, "lv")), (1, vec![1]));
     assert!(!pvs(&repaired, "lv").contains(&lost.pvs[1].uuid));
     lost.pvs[0].flags.set(&Flags::MISSING, true);
     let none = with(&lost, |group, occasion| repair(group, "lv", &choice, occasion).map(|(next, _)| next));

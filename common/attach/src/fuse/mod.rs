@@ -120,7 +120,7 @@ impl LoopDevice {
         };
         if !self.record.resends {
             self.leave(Instant::now() + KERNEL_CALL_TIMEOUT);
-            self.serving = Some(self.serve(device, self.own_end()?, false)?);
+            self.serving = Some(self.serve(device, self.clone_private_fd()?, false)?);
         }
         self.loop_device(until)?;
         let resizes = Some(self.follow(device));
@@ -179,7 +179,7 @@ impl LoopDevice {
     }
 
     /// Clones the FUSE descriptor for this daemon only. Requests read from the clone fail when the daemon exits.
-    fn own_end(&self) -> Result<Arc<OwnedFd>, AttachError> {
+    fn clone_private_fd(&self) -> Result<Arc<OwnedFd>, AttachError> {
         let cloned = fuse::open().and_then(|end| {
             clone_fuse(end.as_fd(), self.mounted.fuse.as_fd())?;
             Ok(Arc::new(end))
@@ -203,7 +203,7 @@ impl LoopDevice {
                 file.map(|file| Rc::new(file) as Rc<dyn FileSystem>)
             })
         });
-        let opened = added.map_err(|e| home_failed(&e))?;
+        let opened = added.map_err(|e| reactor_call_error(&e))?;
         opened
             .map_err(|e| AttachError::system(&format!("open {}", self.record.name), io::Error::other(e)))?;
         Ok(FuseSession { fuse, ended, resizes: None })
@@ -255,7 +255,7 @@ impl AttachedDevice for LoopDevice {
 
     fn resume(&mut self, device: &Arc<dyn BlockDevice>) -> Result<(), AttachError> {
         let resends = self.record.resends;
-        let fuse = if resends { Arc::clone(&self.mounted.fuse) } else { self.own_end()? };
+        let fuse = if resends { Arc::clone(&self.mounted.fuse) } else { self.clone_private_fd()? };
         let mut serving = self.serve(device, fuse, resends)?;
         let resizes = self.follow(device);
         // The size may have changed while the attachment was waiting.
@@ -319,6 +319,6 @@ fn detach_loop(path: &Path, tag: &str, how: &str, limit: Duration) -> Result<(),
     job_runner::alone(&words, path, limit)
 }
 
-fn home_failed(error: &ReactorCallError) -> AttachError {
+fn reactor_call_error(error: &ReactorCallError) -> AttachError {
     AttachError::system("reach the engine that serves devices", io::Error::other(*error))
 }

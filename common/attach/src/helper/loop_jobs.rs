@@ -55,7 +55,7 @@ fn tell(mut talk: &UnixStream, done: &io::Result<JobOutput>) -> bool {
 fn attach(tag: &str, block: u32, read_only: bool) -> io::Result<JobOutput> {
     let access = if read_only { OFlags::RDONLY } else { OFlags::RDWR };
     let file = open("/proc/self/fd/0", access | OFlags::CLOEXEC, Mode::empty())?;
-    ask_size()?;
+    refresh_file_size()?;
     let control = open("/dev/loop-control", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
     let flags = LO_FLAGS_DIRECT_IO | LO_FLAGS_PARTSCAN | if read_only { LO_FLAGS_READ_ONLY } else { 0 };
     for _ in 0..TRIES_MAX {
@@ -89,7 +89,7 @@ fn make_node(name: &str, path: &str) -> io::Result<()> {
 }
 
 /// Forces the kernel to refresh the file's size, because the loop driver uses the cached value.
-fn ask_size() -> io::Result<()> {
+fn refresh_file_size() -> io::Result<()> {
     statx(std::io::stdin(), "", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::SIZE)?;
     Ok(())
 }
@@ -104,7 +104,7 @@ fn is_ours(device: &OwnedFd, tag: &str) -> io::Result<bool> {
 }
 
 fn resize(path: &str, tag: &str) -> io::Result<()> {
-    ask_size()?;
+    refresh_file_size()?;
     resize_loop(check(path, tag)?.as_fd())
 }
 

@@ -215,7 +215,7 @@ impl NbdServer {
         for (head, bufs) in output.replies.drain(..count) {
             batch.put(&head);
             for buf in bufs {
-                batch.put_piece(batch.bufs.len() as u32, 0, buf.len());
+                batch.append_buf_range(batch.bufs.len() as u32, 0, buf.len());
                 batch.bufs.push(buf);
             }
         }

@@ -172,7 +172,7 @@ impl Gate {
 
     /// Calls `done` once all requests that passed before the gate's last transition have completed. It runs either immediately,
     /// or on the thread that completes the last such request.
-    pub fn when_settled(&self, done: impl FnOnce() + Send + 'static) {
+    pub fn when_drained(&self, done: impl FnOnce() + Send + 'static) {
         let mut moves = self.moves();
         let count = moves.count;
         if moves.is_settled(count) {

@@ -76,7 +76,7 @@ impl Rig {
     fn new(reads: FencedReads) -> Rig {
         let held: Rc<HeldRequests> = Rc::default();
         let host: Rc<dyn Any> = Rc::clone(&held) as _;
-        let context = ChannelContext { host: Some(host), ..ChannelContext::hostless() };
+        let context = ChannelContext { host: Some(host), ..ChannelContext::in_memory_only() };
         let gate = Arc::new(Gate::new(reads));
         let device =
             GatedDevice::new(Arc::new(SlowDevice(MemoryDevice::new(64 * BLOCK, 512))), Arc::clone(&gate));
@@ -108,7 +108,7 @@ impl Rig {
     fn settled(&self) -> Arc<AtomicBool> {
         let flag: Arc<AtomicBool> = Arc::default();
         let told = Arc::clone(&flag);
-        self.gate.when_settled(move || told.store(true, Ordering::Relaxed));
+        self.gate.when_drained(move || told.store(true, Ordering::Relaxed));
         flag
     }
 }

@@ -45,7 +45,7 @@ impl Channel for LossGuard {
         let token = match request.op {
             Op::Read | Op::Map => return self.below.submit(request),
             Op::Flush => {
-                let begun = self.losses.flush_begins();
+                let begun = self.losses.on_flush_submitted();
                 self.turned.set(self.turned.get() || begun.turned);
                 begun.token()
             }
@@ -82,7 +82,7 @@ impl CompletionHandler for LossGuard {
             Op::Flush => {
                 let begun = FlushStart::of(token);
                 self.turned.set(self.turned.get() && !begun.turned);
-                result = self.losses.flush_ended(begun, result, news);
+                result = self.losses.on_flush_completed(begun, result, news);
             }
             Op::Write { fua } if fua || !self.volatile => {
                 result = self.losses.forced(token, (offset, len), result, news);
@@ -100,7 +100,7 @@ impl CompletionHandler for LossGuard {
 impl Drop for LossGuard {
     fn drop(&mut self) {
         if self.turned.get() {
-            self.losses.flush_dropped();
+            self.losses.on_flush_abandoned();
         }
     }
 }

@@ -100,9 +100,9 @@ impl WriteLossTracker {
         flush: impl FnOnce() -> Result<(), IoError>,
         news: impl FnOnce() -> Option<IoError>,
     ) -> Result<(), IoError> {
-        let begun = self.flush_begins();
+        let begun = self.on_flush_submitted();
         let result = flush();
-        self.flush_ended(begun, result, news)
+        self.on_flush_completed(begun, result, news)
     }
 
     fn lock(&self) -> MutexGuard<'_, LossState> {
@@ -159,7 +159,7 @@ impl WriteLossTracker {
         Ok(())
     }
 
-    fn flush_begins(&self) -> FlushStart {
+    fn on_flush_submitted(&self) -> FlushStart {
         let mut state = self.lock();
         let turned = !std::mem::replace(&mut state.flushing, true);
         if turned {
@@ -168,7 +168,7 @@ impl WriteLossTracker {
         FlushStart { epoch: self.epoch(), clean: state.lost.is_empty(), turned }
     }
 
-    fn flush_ended(
+    fn on_flush_completed(
         &self,
         begun: FlushStart,
         result: Result<(), IoError>,
@@ -190,7 +190,7 @@ impl WriteLossTracker {
     }
 
     /// Abandons a flush whose result will never be known.
-    fn flush_dropped(&self) {
+    fn on_flush_abandoned(&self) {
         self.lock().flushing = false;
     }
 

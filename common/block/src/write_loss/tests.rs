@@ -36,7 +36,7 @@ struct Rig {
 impl Rig {
     fn of(losses: &Arc<WriteLossTracker>) -> Rig {
         let bench = Rc::new(MockDevice {
-            completions: ChannelContext::hostless().completions,
+            completions: ChannelContext::in_memory_only().completions,
             ..MockDevice::default()
         });
         let asked = Rc::clone(&bench);
@@ -172,15 +172,15 @@ fn threads_never_miss_a_loss() {
                 let losses = &losses;
                 scope.spawn(move || (0..20).for_each(|i| losses.written(0, (n * 20 + i) * 1024, 512)));
             }
-            let begun = losses.flush_begins();
-            assert!(losses.flush_ended(begun, Ok(()), || Some(IoErrorKind::Medium.into())).is_err());
+            let begun = losses.on_flush_submitted();
+            assert!(losses.on_flush_completed(begun, Ok(()), || Some(IoErrorKind::Medium.into())).is_err());
         });
         for n in 0..40 {
             assert!(losses.pending().is_some(), "round {round}: a write is not missed");
             losses.discarded(1, (round + n) % 40 * 1024, 512);
         }
         assert_eq!(losses.pending(), None);
-        let begun = losses.flush_begins();
-        assert_eq!(losses.flush_ended(begun, Ok(()), || None), Ok(()));
+        let begun = losses.on_flush_submitted();
+        assert_eq!(losses.on_flush_completed(begun, Ok(()), || None), Ok(()));
     }
 }

@@ -32,7 +32,7 @@ impl OutHeader {
     }
 
     /// Invalidates a directory entry (FUSE_NOTIFY_INVAL_ENTRY).
-    pub(crate) fn forget_name(payload: usize) -> Self {
+    pub(crate) fn inval_entry(payload: usize) -> Self {
         OutHeader { error: 3, ..OutHeader::ok(0, payload) }
     }
 

@@ -396,12 +396,12 @@ fn operation(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operatio
             a.skip(8)?;
             Operation::ForgetAll(ForgetList(a.0))
         }
-        _ => return of_open(opcode, a, total),
+        _ => return parse_handle_op(opcode, a, total),
     })
 }
 
 /// Parses the operations on open files and directories.
-fn of_open(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operation<'_>> {
+fn parse_handle_op(opcode: u32, mut a: Arguments<'_>, total: usize) -> Option<Operation<'_>> {
     const DATA: u32 = 1;
     Some(match opcode {
         OPEN => Operation::Open { flags: a.u32()? },

@@ -207,7 +207,8 @@ impl NbdClient {
         if !self.is_connected || self.sent.len() >= COMMANDS_MAX {
             return None;
         }
-        let wants_flush = self.unflushed.is_much() || (now >= self.flush_at && !self.unflushed.is_empty());
+        let wants_flush =
+            self.unflushed.exceeds_flush_threshold() || (now >= self.flush_at && !self.unflushed.is_empty());
         if wants_flush && !self.is_flushing && self.replaying == 0 {
             (self.is_flushing, self.flush_at) = (true, Mono::NEVER);
             return Some(Command {
@@ -235,7 +236,7 @@ impl NbdClient {
     }
 
     /// Handles a lost connection. No more data may arrive from it.
-    pub fn broke(&mut self, now: Mono) {
+    pub fn on_connection_lost(&mut self, now: Mono) {
         (self.is_connected, self.is_flushing, self.replaying) = (false, false, 0);
         self.broken.get_or_insert(now);
         self.incoming = PartialReply::default();
@@ -280,7 +281,7 @@ impl NbdClient {
             return Err(format!("the server has not answered for {:?}", self.timeout / 2));
         } else if now >= self.patrol_at {
             self.patrol_at = Mono::NEVER;
-            self.patrol(now, 0);
+            self.scrub_in_doubt_range(now, 0);
         }
         Ok(())
     }
@@ -291,8 +292,8 @@ impl NbdClient {
     }
 
     /// Reads the next range that a stale write may have overwritten.
-    fn patrol(&mut self, now: Mono, from: u64) {
-        if let Some((start, end)) = self.doubts.next_watched(from, u64::from(self.export.payload)) {
+    fn scrub_in_doubt_range(&mut self, now: Mono, from: u64) {
+        if let Some((start, end)) = self.doubts.next_monitored_range(from, u64::from(self.export.payload)) {
             return self.queue.push_back(Command {
                 owner: CommandOrigin::Own,
                 what: CommandKind::Read,
@@ -339,7 +340,7 @@ impl NbdClient {
     }
 
     /// Returns, once, the reason why acknowledged writes may be lost. Call it before running completions.
-    pub fn take_loss(&mut self) -> Option<IoError> {
+    pub fn take_write_loss(&mut self) -> Option<IoError> {
         self.loss.take()
     }
 
@@ -349,7 +350,7 @@ impl NbdClient {
     }
 
     /// Accepts the current content of the sectors that stale writes have overwritten.
-    pub fn accept_overtaken(&mut self) {
+    pub fn accept_stale_overwrites(&mut self) {
         self.doubts.accept();
     }
 
@@ -369,7 +370,7 @@ impl NbdClient {
 
     /// Fails all requests. Nothing more is sent.
     pub fn end(&mut self, now: Mono) {
-        self.broke(now);
+        self.on_connection_lost(now);
         self.lose(IoErrorKind::Gone.into());
         self.fail(IoErrorKind::Gone, |_| true);
     }

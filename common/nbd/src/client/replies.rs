@@ -111,7 +111,7 @@ impl NbdClient {
     fn answered(&mut self, now: Mono, cookie: u64, mut result: Result<(), IoError>) {
         let Some((Command { owner, what, start, end }, _)) = self.sent.remove(&cookie) else { return };
         match (what, result) {
-            (CommandKind::Read, _) if owner == CommandOrigin::Own => self.patrol(now, end),
+            (CommandKind::Read, _) if owner == CommandOrigin::Own => self.scrub_in_doubt_range(now, end),
             (CommandKind::Read, _) => {}
             (CommandKind::Flush(mark), _) => {
                 self.is_flushing &= owner != CommandOrigin::Own;

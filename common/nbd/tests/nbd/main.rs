@@ -23,7 +23,7 @@ fn unflushed_writes_are_replayed_first_after_server_restart() {
     assert_eq!(w.read(0, 6).unwrap(), [1, 2, 1, 3, 3, 0]);
     w.run(Request::flush()).unwrap();
     assert_eq!(w.durable(0, 6), [1, 2, 1, 3, 3, 0]);
-    assert_eq!(w.client.take_loss(), None);
+    assert_eq!(w.client.take_write_loss(), None);
 }
 
 #[test]
@@ -43,10 +43,10 @@ fn requests_time_out_and_unflushed_writes_are_reported_lost() {
     w.crash();
     let flush = w.submit(Request::flush());
     w.pass(TIMEOUT - Duration::from_secs(1));
-    assert!(w.outcome(flush).is_none() && w.client.take_loss().is_none());
+    assert!(w.outcome(flush).is_none() && w.client.take_write_loss().is_none());
     w.pass(Duration::from_secs(1));
     assert_eq!(w.outcome(flush).unwrap().result.unwrap_err().kind, IoErrorKind::TimedOut);
-    assert!(w.client.take_loss().is_some());
+    assert!(w.client.take_write_loss().is_some());
     assert_eq!(w.read(0, 1).unwrap_err().kind, IoErrorKind::TimedOut, "at once");
     w.connect();
     assert_eq!(w.read(0, 1).unwrap(), [0], "nothing so old is written again");
@@ -58,7 +58,7 @@ fn failed_background_flush_is_reported_as_loss() {
     w.write(0, 1, 1, false).unwrap();
     w.fails = Some(NbdCommand::Flush);
     w.pass(Duration::from_secs(1));
-    assert_eq!(w.client.take_loss().unwrap().kind, IoErrorKind::Medium);
+    assert_eq!(w.client.take_write_loss().unwrap().kind, IoErrorKind::Medium);
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn stale_overwrite_is_detected_in_background() {
     let mut w = overtaken();
     w.pass(Duration::from_secs(10));
     assert_eq!(w.client.overtaken(), Some(3 * 512));
-    w.client.accept_overtaken();
+    w.client.accept_stale_overwrites();
     assert_eq!(w.read(3, 1).unwrap(), [1]);
     w.pass(Duration::from_secs(300));
     assert!(!w.client.is_busy());
@@ -197,7 +197,7 @@ proptest! {
             }
             prop_assert!(what != 2 || w.durable(at, len) == disk[range]);
         }
-        prop_assert_eq!((w.read(0, SECTORS), w.client.take_loss()), (Ok(disk), None));
+        prop_assert_eq!((w.read(0, SECTORS), w.client.take_write_loss()), (Ok(disk), None));
     }
 
     #[test]

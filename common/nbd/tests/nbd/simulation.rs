@@ -167,7 +167,7 @@ impl World {
 
     pub fn cut(&mut self) {
         self.heard.clear();
-        self.client.broke(self.now);
+        self.client.on_connection_lost(self.now);
     }
 
     pub fn crash(&mut self) {

@@ -37,7 +37,7 @@ impl FileChannel {
     pub fn new(ring: &Rc<Ring>, shared: Arc<FileShared>) -> Self {
         let handle = Handle::new(ring, Arc::clone(&shared.fd));
         if shared.options.direct {
-            ring.pool().draw_on(&crate::huge_pages::RESERVE);
+            ring.pool().use_reserve(&crate::huge_pages::RESERVE);
         }
         let file = Rc::new(ChannelFile { shared, handle });
         FileChannel { ring: Rc::downgrade(ring), file, window: ResidencyWindow::default() }

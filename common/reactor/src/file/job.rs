@@ -43,7 +43,7 @@ impl FileJob {
         let errors = if forces { self.file.disk.write_back.count() } else { 0 };
         let result = match self.op {
             Op::Read | Op::Write { .. } => self.transfer(),
-            Op::Flush => retried(|| rustix::fs::fdatasync(self.fd())).map_err(|e| self.error(e)),
+            Op::Flush => retry_on_eintr(|| rustix::fs::fdatasync(self.fd())).map_err(|e| self.error(e)),
             Op::Discard => self.discard(),
             Op::WriteZeroes { unmap } => self.zero(unmap),
             Op::Map => found(self.fd(), self.offset, self.len).map(|found| extents = found),
@@ -70,7 +70,7 @@ impl FileJob {
         let fits =
             |b: &[u8]| (b.as_ptr() as usize).is_multiple_of(alignment) && b.len().is_multiple_of(alignment);
         if alignment > 1 && !self.bufs.iter().all(|b| fits(b)) {
-            return self.transfer_by_copy();
+            return self.transfer_via_bounce();
         }
         while self.done < self.len {
             let moved = if self.op == Op::Read { self.read() } else { self.write() };
@@ -84,7 +84,7 @@ impl FileJob {
     }
 
     /// Transfers through a bounce buffer that is aligned for O_DIRECT.
-    fn transfer_by_copy(&mut self) -> Result<(), IoError> {
+    fn transfer_via_bounce(&mut self) -> Result<(), IoError> {
         let mut whole = Buf::zeroed(self.len as usize);
         if self.op != Op::Read {
             let bytes = self.bufs.iter().flat_map(|b| b.iter());
@@ -113,7 +113,7 @@ impl FileJob {
                 slices.push(IoSliceMut::new(&mut b[from..]));
             }
         }
-        retried(|| rustix::io::preadv(&*fd, &mut slices, offset))
+        retry_on_eintr(|| rustix::io::preadv(&*fd, &mut slices, offset))
     }
 
     fn write(&self) -> Result<usize, Errno> {
@@ -128,9 +128,11 @@ impl FileJob {
         }
         let offset = self.offset + self.done;
         if self.op == (Op::Write { fua: true }) {
-            return retried(|| rustix::io::pwritev2(self.fd(), &slices, offset, ReadWriteFlags::DSYNC));
+            return retry_on_eintr(|| {
+                rustix::io::pwritev2(self.fd(), &slices, offset, ReadWriteFlags::DSYNC)
+            });
         }
-        retried(|| match &slices[..] {
+        retry_on_eintr(|| match &slices[..] {
             [only] => rustix::io::pwrite(self.fd(), only, offset),
             many => rustix::io::pwritev(self.fd(), many, offset),
         })
@@ -158,7 +160,7 @@ impl FileJob {
 
     fn allocate(&self, how: FallocateFlags) -> Result<(), Errno> {
         let how = how | FallocateFlags::KEEP_SIZE;
-        retried(|| rustix::fs::fallocate(self.fd(), how, self.offset, self.len))
+        retry_on_eintr(|| rustix::fs::fallocate(self.fd(), how, self.offset, self.len))
     }
 
     fn zero(&mut self, unmap: bool) -> Result<(), IoError> {
@@ -175,7 +177,7 @@ impl FileJob {
                 done => return done.map_err(|e| self.error(e)),
             }
         }
-        self.zero_by_hand()
+        self.zero_by_writing()
     }
 
     /// Discards the range, then overwrites what still has data: a device ignores partial chunks, and may ignore all of it.
@@ -184,7 +186,7 @@ impl FileJob {
         let mut buffer = Buf::zeroed(ZEROES_BYTES.min(self.len as usize));
         while self.done < self.len {
             let (at, len) = (self.offset + self.done, buffer.len().min((self.len - self.done) as usize));
-            let read = retried(|| rustix::io::pread(self.fd(), &mut buffer[..len], at))
+            let read = retry_on_eintr(|| rustix::io::pread(self.fd(), &mut buffer[..len], at))
                 .map_err(|e| self.error(e))?;
             if read == 0 {
                 return Err(IoError::at(IoErrorKind::Medium, at));
@@ -194,7 +196,7 @@ impl FileJob {
             {
                 if *block != ZERO_BLOCK[..block.len()] {
                     block.fill(0);
-                    let written = retried(|| rustix::io::pwrite(self.fd(), block, start));
+                    let written = retry_on_eintr(|| rustix::io::pwrite(self.fd(), block, start));
                     if written.map_err(|e| self.error(e))? < block.len() {
                         return Err(IoError::at(IoErrorKind::Medium, start));
                     }
@@ -205,12 +207,12 @@ impl FileJob {
         Ok(())
     }
 
-    fn zero_by_hand(&mut self) -> Result<(), IoError> {
+    fn zero_by_writing(&mut self) -> Result<(), IoError> {
         let zeroes = Buf::zeroed(ZEROES_BYTES.min(self.len as usize));
         while self.done < self.len {
             let n = zeroes.len().min((self.len - self.done) as usize);
             let at = self.offset + self.done;
-            let moved = retried(|| rustix::io::pwrite(self.fd(), &zeroes[..n], at));
+            let moved = retry_on_eintr(|| rustix::io::pwrite(self.fd(), &zeroes[..n], at));
             self.done += moved.map_err(|e| self.error(e))? as u64;
         }
         Ok(())
@@ -220,7 +222,7 @@ impl FileJob {
 /// _IO(0x12, 119)
 const BLKDISCARD: libc::Ioctl = 0x1277;
 
-fn retried<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
+fn retry_on_eintr<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     loop {
         match call() {
             Err(Errno::INTR) => {}

@@ -21,7 +21,7 @@ pub(super) struct IoPaths {
 impl IoPaths {
     /// Selects the paths for O_DIRECT.
     pub fn direct(meta: &Metadata) -> IoPaths {
-        let way = if stands_on_a_process(device(meta)) { IoPath::Workers } else { IoPath::Ring };
+        let way = if is_userspace_backed(device(meta)) { IoPath::Workers } else { IoPath::Ring };
         IoPaths { reads: way, writes: way, splices: false }
     }
 
@@ -41,7 +41,7 @@ impl IoPaths {
             // SAFETY: no memory is passed. Reads are still correct if this fails.
             let _ = unsafe { libc::ioctl(file.as_raw_fd(), EXT4_IOC_PRECACHE_EXTENTS) };
         }
-        let reads = if reads_without_waiting(file) && !stands_on_a_process(device(meta)) {
+        let reads = if supports_nowait_reads(file) && !is_userspace_backed(device(meta)) {
             IoPath::Ring
         } else {
             IoPath::Workers
@@ -63,14 +63,14 @@ fn device(meta: &Metadata) -> u64 {
 const EXT4_IOC_PRECACHE_EXTENTS: libc::Ioctl = 0x6612;
 
 /// Whether the file supports non-blocking reads (RWF_NOWAIT).
-fn reads_without_waiting(file: &File) -> bool {
+fn supports_nowait_reads(file: &File) -> bool {
     let (mut byte, now) = ([0], ReadWriteFlags::NOWAIT);
     matches!(rustix::io::preadv2(file, &mut [IoSliceMut::new(&mut byte)], 0, now), Ok(_) | Err(Errno::AGAIN))
 }
 
 /// Whether a user-space process serves the block device, or a device below it. That may be this process, in which case even
 /// submitting a request could block forever.
-fn stands_on_a_process(device: u64) -> bool {
+fn is_userspace_backed(device: u64) -> bool {
     fn any(name: &str, below: u8) -> bool {
         if ["loop", "nbd", "ublkb"].iter().any(|kind| name.starts_with(kind)) {
             return true;

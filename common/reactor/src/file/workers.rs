@@ -59,7 +59,7 @@ impl FileQueue {
     }
 
     /// Records that a write is blocked.
-    pub fn slows(&self) {
+    pub fn mark_write_blocked(&self) {
         self.slow.store(u64::MAX, Ordering::Relaxed);
     }
 

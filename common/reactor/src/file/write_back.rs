@@ -72,7 +72,7 @@ impl WritebackMonitor {
 
     fn ask<T>(&self, then: impl FnOnce(&mut WritebackErrors) -> T) -> T {
         let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(error) = self.second.as_ref().and_then(error_of) {
+        if let Some(error) = self.second.as_ref().and_then(take_writeback_error) {
             heard.errors += 1;
             heard.news = Some(error);
         }
@@ -80,7 +80,7 @@ impl WritebackMonitor {
     }
 }
 
-fn error_of(file: &OwnedFd) -> Option<IoError> {
+fn take_writeback_error(file: &OwnedFd) -> Option<IoError> {
     // SAFETY: no memory is passed.
     let done = unsafe {
         libc::sync_file_range(file.as_raw_fd(), OFFSET_PAST_END, 4096, libc::SYNC_FILE_RANGE_WAIT_BEFORE)

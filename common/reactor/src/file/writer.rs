@@ -124,7 +124,7 @@ impl WriterThread {
             std::mem::swap(&mut state.done, done);
             std::mem::swap(&mut state.jobs, jobs);
             if let Some(lane) = &state.at {
-                lane.slows();
+                lane.mark_write_blocked();
                 state.alone = true;
             }
             return;

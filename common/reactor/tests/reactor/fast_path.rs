@@ -68,12 +68,12 @@ fn lent_pages_arrive_in_order_despite_short_sends_and_truncation() {
         batch.loans.push(loan(&*channel, offset));
         for piece in all[offset..offset + LEN].chunks(100_000) {
             batch.put(b"head");
-            batch.put_lent(piece.len());
+            batch.append_borrowed(piece.len());
             expected.extend([b"head", piece].concat());
         }
     }
-    batch.loans.push(ring.lend_zeroes(LEN + 512).unwrap());
-    batch.put_lent(LEN + 512);
+    batch.loans.push(ring.zero_copy_zeroes(LEN + 512).unwrap());
+    batch.append_borrowed(LEN + 512);
     batch.put_zeroes(70_000);
     expected.resize(batch.total, 0);
     file.as_file().set_len(0).unwrap();
@@ -92,7 +92,7 @@ fn peer_close_fails_send_and_leaks_no_data_to_next_socket() {
     let channel = open(&ring, &file, true);
     let batch_at = |offset| {
         let mut batch = TxBatch { loans: vec![loan(&*channel, offset)], ..TxBatch::default() };
-        batch.put_lent(LEN);
+        batch.append_borrowed(LEN);
         batch
     };
     let ((socket, peer), mut batch) = (connected(&ring), batch_at(0));

@@ -55,7 +55,7 @@ fn ring_accepts_and_does_scatter_gather_io() {
 
     let mut batch = TxBatch { bufs: vec![Buf::copy_of(b"abcdef")], ..TxBatch::default() };
     batch.put(b"<");
-    batch.put_piece(0, 1, 4);
+    batch.append_buf_range(0, 1, 4);
     batch.put(b">");
     ring.send(&socket, 3, batch);
     let Event::Sent { token: 3, result, .. } = next(&ring) else { panic!("nothing sent") };
@@ -369,7 +369,7 @@ fn aborted_connection_completes_pending_operations() {
     ring.receive(&handle, 1, RxBatch { direct: None, staging: Buf::zeroed(4096) });
     // More data than the socket buffers at both ends can hold.
     let mut batch = TxBatch { bufs: vec![Buf::zeroed(64 << 20)], ..TxBatch::default() };
-    batch.put_piece(0, 0, 64 << 20);
+    batch.append_buf_range(0, 0, 64 << 20);
     ring.send(&handle, 2, batch);
     let mut sent = false;
     let wait = clock::now() + Duration::from_millis(100);

@@ -123,7 +123,7 @@ impl FaultDevice {
     }
 
     /// Fails one request now, without executing it.
-    pub fn release_failed(&self, op: OpId, error: IoError) -> bool {
+    pub fn fail_request_now(&self, op: OpId, error: IoError) -> bool {
         let found = self.0.lock().finish(op, Some(error));
         self.poll();
         found
@@ -162,7 +162,7 @@ impl FaultDevice {
 
     /// Removes or restores the disk. While it is removed, requests in flight and new requests fail with `Gone`, but its cache
     /// stays powered.
-    pub fn set_gone(&self, gone: bool) {
+    pub fn set_unplugged(&self, gone: bool) {
         {
             let mut disk = self.0.lock();
             disk.gone = gone;
@@ -190,8 +190,8 @@ impl FaultDevice {
 
     /// Silently flips one bit in each logical block of a range on the medium. The offset and length must be multiples of the
     /// logical block size.
-    pub fn rot(&self, offset: u64, len: u64) {
-        self.0.lock().rot(offset, len);
+    pub fn inject_bit_rot(&self, offset: u64, len: u64) {
+        self.0.lock().inject_bit_rot(offset, len);
     }
 
     /// Resizes the disk and notifies its watchers. Shrinking discards the data beyond the new end.

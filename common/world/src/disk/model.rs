@@ -324,13 +324,13 @@ impl DiskModel {
         match p.plan {
             PlannedOutcome::Fail(e, _) | PlannedOutcome::FailForce(e) | PlannedOutcome::FailBack(e) => {
                 let all = self.cache.keys().copied().collect::<Vec<_>>();
-                self.force_failed(&all, e);
+                self.simulate_failed_flush(&all, e);
                 self.tell(p.plan, e)
             }
             PlannedOutcome::Lose => Ok(()),
             PlannedOutcome::Do | PlannedOutcome::Corrupt(..) => {
                 if !self.lie_on_flush {
-                    self.harden_all(p.covers);
+                    self.destage_all(p.covers);
                 }
                 Ok(())
             }
@@ -371,12 +371,12 @@ impl DiskModel {
         if result.is_ok() && (fua || !self.config.volatile_cache) && !self.lie_on_flush {
             let blocks: Vec<u64> = (p.offset / self.block()..to.div_ceil(self.block())).collect();
             if let PlannedOutcome::FailForce(e) | PlannedOutcome::FailBack(e) = p.plan {
-                self.force_failed(&blocks, e);
+                self.simulate_failed_flush(&blocks, e);
                 return self.tell(p.plan, e);
             }
             let early_end = (p.offset + early) / self.block();
             for b in blocks {
-                self.harden(b, if b < early_end { early_seq } else { seq.max(early_seq) });
+                self.destage_block(b, if b < early_end { early_seq } else { seq.max(early_seq) });
             }
         }
         result
@@ -408,12 +408,12 @@ impl DiskModel {
             None => self.visible.zero(offset, len),
         }
         if self.cache.len() >= CACHED_BLOCKS_MAX {
-            self.harden_all(u64::MAX);
+            self.destage_all(u64::MAX);
             let orphans: Vec<u64> = std::mem::take(&mut self.cache).into_keys().collect();
             orphans
                 .into_iter()
                 .filter(|b| !(offset..offset + len).contains(&(b * block)))
-                .for_each(|b| self.show_medium(b));
+                .for_each(|b| self.revert_to_medium(b));
         }
         for (i, b) in (offset / block..(offset + len) / block).enumerate() {
             let bytes = data.map(|(d, at)| (Arc::clone(d), at + i * block as usize));
@@ -423,14 +423,14 @@ impl DiskModel {
             versions.push(CachedVersion { seq, op, bytes, orphan: false });
             if versions.len() > VERSIONS_MAX {
                 let oldest = versions[0].seq;
-                self.harden(b, oldest);
+                self.destage_block(b, oldest);
             }
         }
         seq
     }
 
     /// Moves a block's newest version up to `seq` to the medium, and discards the older ones.
-    fn harden(&mut self, block: u64, seq: u64) {
+    fn destage_block(&mut self, block: u64, seq: u64) {
         let size = self.block();
         let Some(versions) = self.cache.get_mut(&block) else { return };
         let n = versions.partition_point(|v| v.seq <= seq);
@@ -446,16 +446,16 @@ impl DiskModel {
         }
     }
 
-    fn harden_all(&mut self, seq: u64) {
+    fn destage_all(&mut self, seq: u64) {
         let blocks: Vec<u64> = self.cache.keys().copied().collect();
         for b in blocks {
-            self.harden(b, seq);
+            self.destage_block(b, seq);
         }
     }
 
     /// Simulates a failed flush: each block either reaches the medium now or never will. Blocks with a write in flight are
     /// unchanged, because that write completes after this failure, so the next flush covers it.
-    fn force_failed(&mut self, blocks: &[u64], error: IoError) {
+    fn simulate_failed_flush(&mut self, blocks: &[u64], error: IoError) {
         self.news = Some(error);
         for &b in blocks {
             let busy = |v: &CachedVersion| self.pending.contains_key(&v.op);
@@ -464,10 +464,10 @@ impl DiskModel {
             }
             let newest = self.cache.get(&b).and_then(|v| v.last()).map_or(0, |v| v.seq);
             if self.random.below(2) == 0 {
-                self.harden(b, newest);
+                self.destage_block(b, newest);
             } else if self.config.evict_after_flush_error {
                 self.cache.remove(&b);
-                self.show_medium(b);
+                self.revert_to_medium(b);
             } else if let Some(versions) = self.cache.get_mut(&b) {
                 versions.iter_mut().for_each(|v| v.orphan = true);
             }
@@ -490,7 +490,7 @@ impl DiskModel {
     }
 
     /// Makes a block read as its content on the medium.
-    fn show_medium(&mut self, block: u64) {
+    fn revert_to_medium(&mut self, block: u64) {
         let size = self.block();
         let mut bytes = vec![0; size as usize];
         self.medium.read(block * size, &mut bytes);
@@ -508,7 +508,7 @@ impl DiskModel {
     }
 
     /// Flips one bit in each logical block of the range on the medium. Cached versions stay intact.
-    pub(super) fn rot(&mut self, offset: u64, len: u64) {
+    pub(super) fn inject_bit_rot(&mut self, offset: u64, len: u64) {
         let mut data = vec![0; len as usize];
         self.medium.read(offset, &mut data);
         self.flip(&mut data, offset, offset, offset + len);
@@ -516,7 +516,7 @@ impl DiskModel {
         let block = self.block();
         for b in offset / block..(offset + len) / block {
             if !self.cache.contains_key(&b) {
-                self.show_medium(b);
+                self.revert_to_medium(b);
             }
         }
     }

@@ -73,7 +73,7 @@ struct WriteRecord {
 impl WriteRecord {
     /// Records that a flush of this write's block, submitted at `asked`, has failed. A flush that succeeded in the meantime may
     /// have found nothing left to write.
-    fn cast_doubt(&mut self, asked: u64, strict: bool) {
+    fn mark_in_doubt(&mut self, asked: u64, strict: bool) {
         if self.hard.is_none_or(|since| since > asked && !strict) {
             self.hard = None;
             self.doubt = true;
@@ -240,7 +240,7 @@ impl Oracle {
                     w.hard = (ok && fua).then_some(0);
                     w.sure = w.hard.is_some() || (ok && !w.doubt);
                 } else if !ok && fua {
-                    w.cast_doubt(asked, self.strict);
+                    w.mark_in_doubt(asked, self.strict);
                 }
             }
             h.prune(oldest);
@@ -253,7 +253,7 @@ impl Oracle {
     }
 
     /// Records that a write was rejected without any effect, so its data must never appear.
-    pub fn write_refused(&mut self, token: WriteToken) {
+    pub fn write_rejected(&mut self, token: WriteToken) {
         let Some((blocks, ..)) = self.writes.remove(&token.0) else { return };
         for b in blocks {
             if let Some(h) = self.blocks.get_mut(&b) {
@@ -274,7 +274,7 @@ impl Oracle {
         let now = self.tick();
         for h in self.blocks.values_mut() {
             for w in &mut h.writes {
-                w.cast_doubt(now, false);
+                w.mark_in_doubt(now, false);
                 w.good &= w.hard.is_some();
             }
         }
@@ -301,7 +301,7 @@ impl Oracle {
                 {
                     (w.hard, w.sure, w.doubt) = (Some(now), true, false);
                 } else if !ok {
-                    w.cast_doubt(asked, strict);
+                    w.mark_in_doubt(asked, strict);
                 }
             }
             h.prune(oldest);

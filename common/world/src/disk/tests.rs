@@ -25,7 +25,7 @@ struct Node {
 
 impl Node {
     fn new(device: &FaultDevice) -> Self {
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let channel = device.open(&context).unwrap();
         Node { device: device.clone(), context, channel, sink: Rc::default() }
     }
@@ -130,7 +130,7 @@ fn held_requests_complete_in_release_order() {
     // The flush was submitted before either write completed, so it covers neither.
     assert!(d.release(held[2].id) && !d.release(held[2].id));
     assert!(d.release(held[1].id));
-    assert!(d.release_failed(held[0].id, IoErrorKind::Medium.into()));
+    assert!(d.fail_request_now(held[0].id, IoErrorKind::Medium.into()));
     assert_eq!(
         a.done().iter().map(|(t, r)| (*t, r.result.is_ok())).collect::<Vec<_>>(),
         [(30, true), (10, false)]
@@ -218,12 +218,12 @@ fn removed_disk_fails_all_requests_until_restored() {
     });
     let n = Node::new(&d);
     n.submit(1, Request::flush());
-    d.set_gone(true);
+    d.set_unplugged(true);
     n.submit(2, Request::flush());
     let kinds: Vec<_> = n.done().into_iter().map(|(t, r)| (t, r.result.map_err(|e| e.kind))).collect();
     assert_eq!(kinds, [(1, Err(IoErrorKind::Gone)), (2, Err(IoErrorKind::Gone))]);
-    assert!(d.open(&ChannelContext::hostless()).is_err());
-    d.set_gone(false);
+    assert!(d.open(&ChannelContext::in_memory_only()).is_err());
+    d.set_unplugged(false);
     n.submit(3, Request::flush());
     assert!(d.release_all() == 1 && n.done()[0].1.result.is_ok());
 }
@@ -233,7 +233,7 @@ fn silent_faults_corrupt_data_without_error() {
     let d = calm();
     let n = Node::new(&d);
     n.write(0, 1, true).unwrap();
-    d.rot(0, BLOCK_BYTES);
+    d.inject_bit_rot(0, BLOCK_BYTES);
     let r = n.run(Request::read(0, bufs(&[0; BLOCK_BYTES as usize])));
     assert!(r.result.is_ok());
     assert_eq!(r.bufs[0].iter().map(|b| (b ^ 1).count_ones()).sum::<u32>(), 1, "one bit");
@@ -548,7 +548,7 @@ fn oracle_detects_ignored_flushes_lost_writes_and_corruption() {
 fn oracle_flags_read_of_refused_write() {
     let mut o = Oracle::new(512);
     let (w, data) = o.write(0..1, false);
-    o.write_refused(w);
+    o.write_rejected(w);
     let r = o.read(0..1);
     assert_eq!(
         o.read_done(r, &data),

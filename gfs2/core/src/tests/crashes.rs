@@ -8,7 +8,7 @@ use base::random::SeededRandom;
 use block::IoError;
 use gfs2_ondisk::MetaType;
 use gfs2_ondisk::log::{Descriptor, REVOKES};
-use world::{caught, each_seed};
+use world::{catch_panic, each_seed};
 
 use super::model::{Model, compare, step};
 use super::*;
@@ -259,7 +259,7 @@ fn synced_data_survives_power_cut() {
 #[test]
 fn simulator_detects_every_mutation() {
     for mutation in [Mutation::Careless, Mutation::Reviving, Mutation::Hasty] {
-        let noticed = (0..200).find(|seed| caught(|| cut_off(*seed, mutation)).is_err());
+        let noticed = (0..200).find(|seed| catch_panic(|| cut_off(*seed, mutation)).is_err());
         assert!(noticed.is_some(), "{mutation:?}");
     }
 }

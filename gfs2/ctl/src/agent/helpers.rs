@@ -17,7 +17,7 @@ pub fn places() -> Result<Vec<MountEntry>, OcfError> {
     mounts::all().map_err(|e| generic(format!("/proc/self/mountinfo: {e}")))
 }
 
-pub fn hides_nothing(directory: &Path) -> Result<(), OcfError> {
+pub fn check_no_hidden_mounts(directory: &Path) -> Result<(), OcfError> {
     let Some(other) = places()?.into_iter().find(|place| place.at.starts_with(directory)) else {
         return Ok(());
     };
@@ -56,7 +56,7 @@ pub fn program(name: &str, command: &mut Command, bad: i32) -> Result<String, Oc
     Err(generic(if said.is_empty() { format!("{name}: {status}") } else { said }))
 }
 
-pub fn write_and_read(path: &Path) -> Result<(), OcfError> {
+pub fn check_write_and_read(path: &Path) -> Result<(), OcfError> {
     const TEXT: &[u8] = b"written by the monitor of ocf:plinth:Filesystem\n";
     let check = || {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;

@@ -42,15 +42,15 @@ impl UserTermination {
         }
     }
 
-    pub fn is_out_of_patience(&self) -> bool {
+    pub fn has_grace_period_expired(&self) -> bool {
         self.began.elapsed() > self.patience
     }
 
-    pub fn is_out_of_time(&self) -> bool {
+    pub fn has_deadline_passed(&self) -> bool {
         self.began.elapsed() > self.limit
     }
 
-    pub fn may_end(&self, user: &Process) -> bool {
+    pub fn may_kill(&self, user: &Process) -> bool {
         !self.spared.contains(user)
     }
 
@@ -60,7 +60,7 @@ impl UserTermination {
         let is_early = self.began.elapsed() < self.patience / 2;
         let (signal, name) = if is_early { (Signal::TERM, "TERM") } else { (Signal::KILL, "KILL") };
         for user in users {
-            if self.ends_users && self.may_end(user) && self.told.insert((*user, name)) {
+            if self.ends_users && self.may_kill(user) && self.told.insert((*user, name)) {
                 t.complain(&format!("{}: sending SIG{name} to process {user}\n", self.directory.display()));
                 user.signal(signal);
             }

@@ -18,7 +18,7 @@ use gfs2_fs::api::{self, MountState};
 use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError, generic};
 
-use self::helpers::{FSCK_UNCORRECTED, command, hides_nothing, places, write_and_read};
+use self::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, command, places};
 use self::parameters::{DESCRIPTION, Parameters};
 use crate::device::DeviceAccess;
 use crate::mounts::{MountEntry, TYPE};
@@ -61,7 +61,7 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
         return Ok(!p.is_bind() && ["gfs2", TYPE].contains(&p.kind.as_str()));
     }
     if let Some(place) = places()?.into_iter().find(|place| place.at == p.directory) {
-        return Ok(place.kind == TYPE || place_at(&p.directory)?.is_some());
+        return Ok(place.kind == TYPE || gfs2_mount_at(&p.directory)?.is_some());
     }
     if is_new {
         return Ok(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).is_ok());
@@ -73,15 +73,15 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
     })
 }
 
-fn place_at(directory: &Path) -> Result<Option<MountEntry>, OcfError> {
+fn gfs2_mount_at(directory: &Path) -> Result<Option<MountEntry>, OcfError> {
     Ok(places()?.into_iter().rfind(|place| place.at == directory && place.kind == TYPE))
 }
 
 fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
-    if let Some(place) = place_at(&p.directory)? {
+    if let Some(place) = gfs2_mount_at(&p.directory)? {
         return working(&place, t).map(|_| OcfCode::Success);
     }
-    hides_nothing(&p.directory)?;
+    check_no_hidden_mounts(&p.directory)?;
     tool::view::<Vec<api::MountStatus>>(&t.root, api::LIST).map_err(|e| generic(e.to_string()))?;
     let opened = OpenSuperblock::open(t, &p.device, DeviceAccess::Look);
     let superblock = opened.map_err(|why| OcfError(OcfCode::Installed, why.replace('\n', ": ")))?.superblock;
@@ -112,12 +112,12 @@ fn working(place: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, Ocf
 }
 
 fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<OcfCode, OcfError> {
-    let Some(place) = place_at(&p.directory)? else { return Ok(OcfCode::NotRunning) };
+    let Some(place) = gfs2_mount_at(&p.directory)? else { return Ok(OcfCode::NotRunning) };
     let mount = working(&place, t)?;
     match p.depth()? {
         10 => drop(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).map_err(generic)?),
         // A write would block until the thaw, and a freeze for a backup is not a failure.
-        20 if mount.mount_state() != Some(MountState::Frozen) => write_and_read(&p.status_file)?,
+        20 if mount.mount_state() != Some(MountState::Frozen) => check_write_and_read(&p.status_file)?,
         _ => {}
     }
     Ok(OcfCode::Success)

@@ -11,7 +11,7 @@ use tool::{POLL_INTERVAL, Terminal};
 
 use super::kill_users::UserTermination;
 use super::parameters::Parameters;
-use super::{TYPE, command, place_at, places};
+use super::{TYPE, command, gfs2_mount_at, places};
 use crate::mounts::MountEntry;
 
 /// How much of a directory's file system remains to be stopped.
@@ -36,7 +36,7 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
     let held = known
         .filter(|mount| mount.mount_state() != Some(MountState::Unmounting))
         .and_then(|mount| mount.number);
-    Ok(match (place_at(directory)?.map(|place| place.number).or(held), known, &listed) {
+    Ok(match (gfs2_mount_at(directory)?.map(|place| place.number).or(held), known, &listed) {
         (Some(number), ..) => StopProgress::Open { number, answers },
         (None, Some(mount), _) => {
             StopProgress::Closing(format!("{} is still {}", directory.display(), mount.state))
@@ -53,12 +53,12 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
         let _ = std::fs::remove_file(&p.status_file);
     }
     loop {
-        let is_late = eviction.is_out_of_patience();
+        let is_late = eviction.has_grace_period_expired();
         let why = match left(&p.directory, t)? {
             StopProgress::Nothing => return Ok(OcfCode::Success),
             StopProgress::Closing(why) => why,
             StopProgress::Open { number, .. } => {
-                let mounts = in_the_way(&p.directory, number)?;
+                let mounts = blocking_entries(&p.directory, number)?;
                 let done = unmount(&mounts, p.ends_users && is_late);
                 if !mounts.is_empty() && places()?.iter().all(|place| !mounts.contains(place)) {
                     // A withdrawn file system is unmounted even though closing it fails.
@@ -68,9 +68,9 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
                 let elsewhere =
                     || format!("{} is still mounted in another namespace.", p.directory.display());
                 let why = done.map_or_else(|OcfError(_, why)| why, |()| elsewhere());
-                let users = users::of_mounts(Some(number), &mounts);
+                let users = users::users_of_mounts(Some(number), &mounts);
                 let (are_gone, why) =
-                    (!users.iter().any(|user| eviction.may_end(user)), eviction.evict(&users, why, t));
+                    (!users.iter().any(|user| eviction.may_kill(user)), eviction.evict(&users, why, t));
                 if p.ends_users && mounts.is_empty() && (are_gone || is_late) {
                     // If this fails, the timeout reports the problem.
                     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", number.1), "1");
@@ -78,7 +78,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
                 why
             }
         };
-        if eviction.is_out_of_time() {
+        if eviction.has_deadline_passed() {
             return Err(generic(why));
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -86,7 +86,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 }
 
 /// All mounts of the file system and all mounts below its directory, newest first.
-fn in_the_way(directory: &Path, number: DeviceNumber) -> Result<Vec<MountEntry>, OcfError> {
+fn blocking_entries(directory: &Path, number: DeviceNumber) -> Result<Vec<MountEntry>, OcfError> {
     let all = places()?;
     let own = all.iter().position(|place| place.number == number && place.at == directory);
     let is_on_it = |index: usize, place: &MountEntry| {

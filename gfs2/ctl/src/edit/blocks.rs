@@ -77,7 +77,7 @@ fn fields(all: &[Field], bytes: &[u8]) -> String {
     all.iter().filter(|field| !HIDDEN_FIELDS.contains(&field.name)).map(one).collect()
 }
 
-fn headed(kind: MetaType, block: &[u8]) -> String {
+fn format_header_and_fields(kind: MetaType, block: &[u8]) -> String {
     fields(&HEADER, block) + &fields(fields_of(kind), block)
 }
 
@@ -230,7 +230,7 @@ fn quotas(
 
 fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) -> EditResult {
     let (dinode, inside) = (Dinode::read(block), &block[Dinode::BYTES..]);
-    target.say(&format!("Dinode:\n{}", headed(MetaType::Dinode, block)));
+    target.say(&format!("Dinode:\n{}", format_header_and_fields(MetaType::Dinode, block)));
     let mut tree = TreeWalk {
         height: dinode.height,
         visited: HashSet::new(),
@@ -268,7 +268,7 @@ fn inode(target: &mut InspectedFs<'_, '_>, at: u64, block: &[u8], role: &str) ->
 }
 
 fn plain(target: &InspectedFs<'_, '_>, at: u64, kind: MetaType, block: &[u8]) -> String {
-    let head = |title: &str| format!("{title}:\n{}", headed(kind, block));
+    let head = |title: &str| format!("{title}:\n{}", format_header_and_fields(kind, block));
     match kind {
         MetaType::Superblock => {
             let Superblock { root, master, .. } = target.superblock;
@@ -341,13 +341,16 @@ pub fn show(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
 
 pub fn group(target: &mut InspectedFs<'_, '_>, number: u64, at: u64) -> EditResult {
     let block = target.block(at)?;
-    target.say(&format!("RG #{number} located at: {at} ({at:#x})\n{}", headed(MetaType::Group, &block)));
+    target.say(&format!(
+        "RG #{number} located at: {at} ({at:#x})\n{}",
+        format_header_and_fields(MetaType::Group, &block)
+    ));
     Ok(())
 }
 
 pub fn groups(target: &mut InspectedFs<'_, '_>) -> EditResult {
     let (all, rindex) = (target.groups()?, target.named(target.superblock.master.addr, "rindex")?);
-    let dinode = headed(MetaType::Dinode, &target.block(rindex)?);
+    let dinode = format_header_and_fields(MetaType::Dinode, &target.block(rindex)?);
     let title = "------------------ RG List ----------------------";
     target.say(&format!("Block #RG List        of {0} ({0:#x}) \n{title}\nDinode:\n{dinode}", target.blocks));
     target.say(&format!("RG index entries found: {}.\n", all.len()));

@@ -35,7 +35,7 @@ const UNSUPPORTED_KEYWORDS: [&str; 8] =
 const QUERIES: [&str; 5] = ["blocktype", "blockalloc", "blockrg", "blockbits", "field"];
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = edit(&cli_common::with_letters(&args[1..]), t);
+    let done = edit(&cli_common::with_short_options(&args[1..]), t);
     cli_common::end(t, done.map(|()| 0))
 }
 
@@ -85,7 +85,7 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
                     group.unwrap_or(0)
                 ));
             }
-            ("rgflags", Some(_), _) => return Err(no_change()),
+            ("rgflags", Some(_), _) => return Err(edit_unsupported_error()),
             (_, Some(at), _) => blocks::show(&mut target, at)?,
             ("size", ..) => target.say(&format!("Device size: {} blocks\n", target.blocks)),
             ("rgcount", ..) => {
@@ -103,7 +103,7 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
     Ok(())
 }
 
-fn no_change() -> ExitError {
+fn edit_unsupported_error() -> ExitError {
     "gfs2_edit: this one takes no new values; tunegfs2 changes the superblock, and fsck.gfs2 repairs".into()
 }
 
@@ -113,7 +113,7 @@ fn ask(target: &mut InspectedFs<'_, '_>, at: u64, question: &str, more: &[&str])
         ("field", [name]) => field(&block, name)
             .ok_or_else(|| format!("block {at} has no field {name}; -p {at} lists its fields"))?,
         ("field", []) => return Err("gfs2_edit: field needs the name of one, such as di_size".into()),
-        (_, [_, ..]) => return Err(no_change()),
+        (_, [_, ..]) => return Err(edit_unsupported_error()),
         ("blocktype", _) => match MetaType::of(&block) {
             Some(kind) => {
                 format!("{0} (Block {at} is type {0}: {1})", kind as u32, BLOCK_TYPE_NAMES[kind as usize])

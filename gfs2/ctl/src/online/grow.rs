@@ -43,7 +43,7 @@ fn run(
     work: CommandFn,
     t: &mut Terminal<'_>,
 ) -> i32 {
-    let Some(given) = ParsedArgs::read(&cli_common::with_letters(args), &grammar, t) else { return 1 };
+    let Some(given) = ParsedArgs::read(&cli_common::with_short_options(args), &grammar, t) else { return 1 };
     if given.has('h') || given.has('V') {
         t.print(&if given.has('h') { help.to_owned() } else { cli_common::version(name) });
         return 0;
@@ -56,14 +56,14 @@ fn run(
 }
 
 pub fn grow(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    run(args, ("gfs2_grow", cli_common::without_json("DhKqTV"), GROW_USAGE), grow_one, t)
+    run(args, ("gfs2_grow", cli_common::without_json("DhKqTV"), GROW_USAGE), grow_file_system, t)
 }
 
 pub fn jadd(args: &[String], t: &mut Terminal<'_>) -> i32 {
     run(args, ("gfs2_jadd", cli_common::without_json("c:DhJ:j:qV"), JADD_USAGE), add, t)
 }
 
-fn grow_one(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (place, _) = Gfs2MountPoint::of(path)?;
     place.order::<()>(t, AdminCommand::Measure)?;
     let mount = place.mount(t)?;
@@ -80,8 +80,9 @@ fn grow_one(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), 
         true => (mount.end, if blocks >= mount.end + GROUP_MIN { blocks } else { mount.end }),
         false => {
             let bar = Progress::bytes(Some(blocks.saturating_sub(mount.end) * bytes), is_quiet);
-            let grown =
-                place.order_with(t, AdminCommand::Grow, |end| bar.at(end.saturating_sub(mount.end * bytes)));
+            let grown = place.request_with_progress(t, AdminCommand::Grow, |end| {
+                bar.at(end.saturating_sub(mount.end * bytes))
+            });
             bar.done();
             grown?
         }

@@ -48,7 +48,7 @@ pub fn failed(words: impl Into<String>) -> ExitError {
 
 pub fn mount(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) =
-        ParsedArgs::read(&cli_common::with_letters(args), &cli_common::without_json("hVfnrsvwo:t:"), t)
+        ParsedArgs::read(&cli_common::with_short_options(args), &cli_common::without_json("hVfnrsvwo:t:"), t)
     else {
         return USAGE;
     };
@@ -123,7 +123,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         Err(e) => return Err(failed(format!("mount point {at}: {e}; unmount what is there first"))),
     }
     let source = std::path::absolute(device).map_err(|e| failed(format!("{device}: {e}")))?;
-    let source = gfs2_fs::lent_file(&source).unwrap_or(source);
+    let source = gfs2_fs::autoclear_backing_file(&source).unwrap_or(source);
     let (flags, attributes) = (options.kernel_options(has_selinux()), options.attributes());
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let wish = MountRequest {

@@ -46,7 +46,7 @@ impl Gfs2MountPoint {
     }
 
     /// Sends a request for this mount to the daemon. `tell` receives progress reports.
-    pub fn order_with<T: DeserializeOwned>(
+    pub fn request_with_progress<T: DeserializeOwned>(
         &self,
         t: &Terminal<'_>,
         order: AdminCommand,
@@ -61,7 +61,7 @@ impl Gfs2MountPoint {
     }
 
     pub fn order<T: DeserializeOwned>(&self, t: &Terminal<'_>, order: AdminCommand) -> Result<T, ExitError> {
-        self.order_with(t, order, |_| ())
+        self.request_with_progress(t, order, |_| ())
     }
 
     /// The daemon's status of this mount.

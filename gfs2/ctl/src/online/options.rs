@@ -204,7 +204,7 @@ impl ParsedMountOptions {
     }
 
     /// The first option that differs from `old` and cannot change while the file system is mounted with device number `minor`.
-    pub fn fixed_difference(&self, old: &MountRequest, minor: u32) -> Option<&'static str> {
+    pub fn changed_immutable_option(&self, old: &MountRequest, minor: u32) -> Option<&'static str> {
         // No `..`: a new option does not compile until it is compared here, or a remount changes it.
         let MountRequest {
             device: _,
@@ -333,7 +333,7 @@ mod tests {
     fn remount_refuses_fixed_options_in_both_directions() {
         let difference = |mounted: &str, text: &str| {
             let old = read(mounted).unwrap().wish;
-            ParsedMountOptions::read(text, old.clone(), false).unwrap().fixed_difference(&old, 1)
+            ParsedMountOptions::read(text, old.clone(), false).unwrap().changed_immutable_option(&old, 1)
         };
         let pairs = [
             ("acl", "noacl"),

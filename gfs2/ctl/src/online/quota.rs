@@ -155,7 +155,7 @@ impl QuotaContext<'_> {
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) =
-        ParsedArgs::read(&cli_common::with_letters(args), &OptionSpec::short("bf:g:hkl:mnsu:V"), t)
+        ParsedArgs::read(&cli_common::with_short_options(args), &OptionSpec::short("bf:g:hkl:mnsu:V"), t)
     else {
         return 1;
     };

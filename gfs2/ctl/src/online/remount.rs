@@ -22,7 +22,7 @@ fn apply(
     let old = MountRequest { jid: mount.jid, ..mount.options };
     // The caller has reported unknown options.
     let new = ParsedMountOptions::read(text, old.clone(), true)?;
-    match new.fixed_difference(&old, place.number.1) {
+    match new.changed_immutable_option(&old, place.number.1) {
         Some(name) => Err(format!("{at}: {name} cannot change while it is mounted; unmount it first").into()),
         None => Ok((old, new)),
     }

@@ -85,7 +85,7 @@ fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             [] => t.print("No GFS2 is mounted on this node.\n"),
             all => t.print(&all.iter().map(text).collect::<Vec<_>>().join("\n")),
         }
-        if !given.has('w') || t.out.flush().is_err() || tool::output::is_unread() {
+        if !given.has('w') || t.out.flush().is_err() || tool::output::is_stdout_closed() {
             return Ok(());
         }
         std::thread::sleep(WATCH_INTERVAL);

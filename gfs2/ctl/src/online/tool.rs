@@ -31,7 +31,8 @@ const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let Some(given) = ParsedArgs::read(&cli_common::with_letters(args), &OptionSpec::short("cDhHkOVX"), t)
+    let Some(given) =
+        ParsedArgs::read(&cli_common::with_short_options(args), &OptionSpec::short("cDhHkOVX"), t)
     else {
         return 1;
     };

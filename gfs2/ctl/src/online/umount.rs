@@ -20,7 +20,7 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let Some(given) =
-        ParsedArgs::read(&cli_common::with_letters(args), &cli_common::without_json("hVflnrvt:"), t)
+        ParsedArgs::read(&cli_common::with_short_options(args), &cli_common::without_json("hVflnrvt:"), t)
     else {
         return USAGE;
     };
@@ -38,7 +38,7 @@ pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
-fn sync_briefly(place: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
+fn sync_with_timeout(place: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
     let (root, ordered) = (t.root.clone(), AdminRequest { number: place.number, order: AdminCommand::Sync });
     let (sender, finished) = sync_channel(1);
     let sync = move || {
@@ -54,7 +54,7 @@ fn sync_briefly(place: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
 fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let (place, _) = Gfs2MountPoint::of(at)?;
     let known = place.mount(t).ok();
-    if given.has('f') && known.is_some() && !sync_briefly(&place, t) {
+    if given.has('f') && known.is_some() && !sync_with_timeout(&place, t) {
         t.complain(&format!(
             "umount: warning: {at} does not respond; changes that were not synced may be lost\n"
         ));

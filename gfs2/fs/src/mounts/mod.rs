@@ -188,7 +188,7 @@ impl MountManager {
         let served = self.serve(around, &mounted, tell);
         if served.is_err() {
             mounted.close();
-            mounted.await_end(UNMOUNT_WAIT_TIMEOUT);
+            mounted.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
         }
         served
     }
@@ -301,10 +301,10 @@ impl MountManager {
         };
         for one in self.all().iter().filter(|one| is_in_the_way(one)) {
             // The kernel has ended the connection before umount returns; the mount's thread may not have seen that yet.
-            if one.await_end(Duration::from_millis(200)).is_none()
+            if one.wait_until_closed(Duration::from_millis(200)).is_none()
                 && one.state().phase == MountPhase::Unmounting
             {
-                one.await_end(UNMOUNT_WAIT_TIMEOUT);
+                one.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
             }
         }
         let same_device = self.all().into_iter().find(|one| names.contains(&one.wish.device));
@@ -375,7 +375,7 @@ impl MountManager {
                 );
             }
             one.close();
-            one.await_end(limit.saturating_sub(began.elapsed())).is_some()
+            one.wait_until_closed(limit.saturating_sub(began.elapsed())).is_some()
         };
         for one in all.iter().rev().filter(|one| !is_closed(one)) {
             tracing::error!("GFS2: {} is not closed in time; its journal will be replayed", one.wish.device);

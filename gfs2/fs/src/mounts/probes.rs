@@ -158,7 +158,8 @@ mod tests {
 
     #[test]
     fn disk_request_is_reported_pending_until_it_completes() {
-        let (probe, context) = (MountProbes::new(&MountRequest::default()).disk, ChannelContext::hostless());
+        let (probe, context) =
+            (MountProbes::new(&MountRequest::default()).disk, ChannelContext::in_memory_only());
         let channel = MemoryDevice::new(1 << 20, 512).open(&context).unwrap();
         ProbedChannel(channel, probe.clone()).submit(Request::flush());
         assert!(!probe.read(Instant::now() + 2 * STALL_TIMEOUT).is_healthy());

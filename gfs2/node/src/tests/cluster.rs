@@ -80,7 +80,7 @@ impl SimCluster {
             Timing::Timed(Latency { slow_one_in: random.pick(&[12, 100, 1000]), ..Latency::default() });
         let device =
             FaultDevice::new(FaultConfig { crash, timing, ..FaultConfig::harsh(image.0, sector, seed) });
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let channel = device.open(&context).unwrap();
         for (at, bytes) in &image.1 {
             channel.submit(Request::write(*at, std::iter::once(Buf::copy_of(bytes)).collect(), true));
@@ -95,7 +95,7 @@ impl SimCluster {
             oracle: RefCell::default(),
             frozen: Cell::new(None),
             writes: Cell::new(0),
-            trace: RefCell::new(Trace::as_asked()),
+            trace: RefCell::new(Trace::from_trace_env()),
             late_one_in: random.pick(&[5, 30, 1000]),
             random: RefCell::new(random),
             time: RefCell::default(),
@@ -333,7 +333,7 @@ impl SimCluster {
     }
 
     pub fn boot_with(self: &Rc<Self>, id: u32, settings: &NodeOptions) -> Rc<SimMount> {
-        let (context, who) = (ChannelContext::hostless(), self.lives.borrow().len());
+        let (context, who) = (ChannelContext::in_memory_only(), self.lives.borrow().len());
         let channel = self.device.open(&context).unwrap();
         let life = Rc::new(SimMount::new(Rc::downgrade(self), (who, NodeId(id)), context, channel));
         let system = FileSystem::find(&mut DeviceView(self.device.clone())).unwrap();

@@ -135,7 +135,8 @@ async fn append_in_pieces(life: &SimMount, file: FileId, tag: u8, has_flag: bool
         pause(life, DELAY).await;
         let mut how = WriteOptions { appends: has_flag, ..WriteOptions::default() };
         how.call = node.needs_write_call(file, (offset, len as u64), &how).then_some(call);
-        let written = node.write_asking(file, offset, bufs(&vec![tag; len]), how, async || Placement::End);
+        let written =
+            node.write_with_placement(file, offset, bufs(&vec![tag; len]), how, async || Placement::End);
         assert_eq!(written.await, Ok(len));
         offset += len as u64;
     }
@@ -171,7 +172,9 @@ fn write_of_unknown_placement_does_not_overwrite_at_stale_eof() {
     let write = || {
         world.on(&b, async move |life| {
             life.node()
-                .write_asking(file, 0, bufs(&[2]), WriteOptions::default(), async || Placement::Unknown)
+                .write_with_placement(file, 0, bufs(&[2]), WriteOptions::default(), async || {
+                    Placement::Unknown
+                })
                 .await
         })
     };
@@ -187,7 +190,9 @@ fn size_update_overtaking_write_does_not_hide_stale_offset() {
     let write = |offset| {
         world.on(&b, async move |life| {
             let placement = async || Placement::Unknown;
-            life.node().write_asking(file, offset, bufs(&[2]), WriteOptions::default(), placement).await
+            life.node()
+                .write_with_placement(file, offset, bufs(&[2]), WriteOptions::default(), placement)
+                .await
         })
     };
     for offset in [0, RECORD as u64] {
@@ -208,14 +213,14 @@ pub fn a_file_is_made_private(seed: u64) {
             life.node().set(file, &SetattrRequest { settings, ..SetattrRequest::default() }, &Root).await
         })
     };
-    let may_open = async move |life: &SimMount| {
+    let may_open_gate = async move |life: &SimMount| {
         let (_, mode) = life.update_attributes(file, 10 * DELAY).await.unwrap();
         mode & 0o004 != 0 && life.node().recheck_access(file, &TestCaller(None), AccessMask::READ).is_ok()
     };
     set(&a, 0o644).unwrap();
-    assert!(b.world().on(&b, may_open));
+    assert!(b.world().on(&b, may_open_gate));
     set(&a, 0o600).unwrap();
-    let opened = b.world().begin(&b, may_open);
+    let opened = b.world().begin(&b, may_open_gate);
     b.world().pass(DELAY);
     set(&a, 0o600).unwrap();
     assert!(!b.world().finish(&opened), "a user opens a file of mode 600");

@@ -23,7 +23,7 @@ pub fn bufs(bytes: &[u8]) -> Bufs {
 impl SimUser<'_> {
     async fn fetch(&self, file: FileId, (at, len): (usize, usize), is_cached: bool) -> UserResult<Vec<u8>> {
         let chunks = self.judge(self.node.read(file, at as u64, len as u64, is_cached).await, &[])?;
-        self.node.accessed(file);
+        self.node.touch_atime(file);
         Ok(chunks.iter().map(|chunk| &chunk[..]).collect::<Vec<_>>().concat())
     }
 

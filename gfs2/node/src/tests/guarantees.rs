@@ -101,7 +101,7 @@ fn freeze_folds_statfs_changes_of_all_nodes() {
         world.begin(&a, async |life| fill(life, "c", 2).await);
         world.begin(&b, async |life| fill(life, "d", 2).await);
         world.on(&a, async |life| life.node().freeze().await).unwrap();
-        assert_eq!([&a, &b].map(|life| life.node().fs.borrow().has_sums().0), [false; 2]);
+        assert_eq!([&a, &b].map(|life| life.node().fs.borrow().has_unmerged_changes().0), [false; 2]);
         super::image::checked(&world.device, false);
     });
 }
@@ -216,7 +216,7 @@ fn setattr_permission_uses_current_owner_and_group() {
 fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
     let (world, a, b) = pair(1);
     let (theirs, own) = (made(&a, "theirs", 1), made(&b, "own", 1));
-    let is_let_go = |file| {
+    let ends_udp_or_template = |file| {
         let (node, result) = (b.node(), Rc::new(RefCell::new(None)));
         let place = Rc::clone(&result);
         let write = async move {
@@ -229,14 +229,14 @@ fn killed_process_does_not_wait_for_fence_thaw_or_quorum() {
         assert_eq!(world.finish(&result), Err(NodeError::Interrupted));
     };
     world.on(&b, async |life| life.node().freeze().await).unwrap();
-    is_let_go(own);
+    ends_udp_or_template(own);
     b.node().thaw();
     b.has_lease.set(false);
-    is_let_go(own);
+    ends_udp_or_template(own);
     b.has_lease.set(true);
     world.on(&a, async move |life| life.node().set(theirs, &SetattrRequest::default(), &Root).await).unwrap();
     world.kill(&a, None);
-    is_let_go(theirs);
+    ends_udp_or_template(theirs);
     world.after(0, SimEvent::Fence(a.who));
     for file in [theirs, own] {
         assert_eq!(

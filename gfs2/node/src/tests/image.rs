@@ -7,7 +7,7 @@ use std::rc::Rc;
 use block::{BlockDevice, IoError, IoErrorKind, SparseBytes};
 use gfs2_check::CheckReport;
 use gfs2_core::{BlockingMount, FsOptions, Timestamp};
-use gfs2_journal::{JournalLocation, SystemFiles, bring_in};
+use gfs2_journal::{JournalLocation, SystemFiles, replay_without_statfs};
 use gfs2_make::MkfsPlan;
 use gfs2_ondisk::log::LogHeader;
 use gfs2_ondisk::{Disk, Overlay};
@@ -155,7 +155,7 @@ pub fn checked(device: &FaultDevice, replays: bool) -> CheckReport {
         let system = SystemFiles::find_for_replay(&mut disk).unwrap();
         for inum in &system.journals {
             let journal = JournalLocation::open(&mut disk, system.geometry, inum.addr).unwrap();
-            bring_in(&mut disk, &system, &journal, (0, 0)).unwrap();
+            replay_without_statfs(&mut disk, &system, &journal, (0, 0)).unwrap();
         }
     }
     let report = gfs2_check::check(&mut disk).unwrap();

@@ -95,7 +95,7 @@ fn simulator_detects_every_broken_safety_rule() {
         let (world, first) = witness(rule);
         BROKEN.set(Some(rule));
         // Any change to the node's code changes what a seed produces, so try the following seeds too.
-        let seed = (first..first + 300).find(|seed| world::caught(|| world(*seed)).is_err());
+        let seed = (first..first + 300).find(|seed| world::catch_panic(|| world(*seed)).is_err());
         BROKEN.set(None);
         world(seed.unwrap_or_else(|| panic!("no world misses {rule:?}")));
     }

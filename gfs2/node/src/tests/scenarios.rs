@@ -81,7 +81,8 @@ pub async fn remove(life: &SimMount, name: &str) -> Result<(), NodeError> {
 }
 
 pub fn free(life: &Rc<SimMount>) -> i64 {
-    let totals = async |life: &SimMount| life.node().fold_sums().await.and(life.node().statfs().await);
+    let totals =
+        async |life: &SimMount| life.node().merge_quota_and_statfs().await.and(life.node().statfs().await);
     life.world().on(life, totals).unwrap().free
 }
 
@@ -149,7 +150,7 @@ fn corruption_found_by_a_read_is_reported_without_a_withdrawal() {
     let (world, a, b) = pair(9);
     let file = world.on(&b, async |life| fill(life, "bad", 3).await).0.unwrap();
     world.unmount(&b);
-    let channel = world.device.open(&block::ChannelContext::hostless()).unwrap();
+    let channel = world.device.open(&block::ChannelContext::in_memory_only()).unwrap();
     let zeroes = std::iter::once(Buf::copy_of(&[0; BLOCK])).collect();
     channel.submit(Request::write(file.block() * BLOCK as u64, zeroes, true));
     world.pass(SECOND);
@@ -169,7 +170,7 @@ fn corrupt_block_count_withdraws_only_one_mount() {
     let (mut block, at) = (vec![0; BLOCK], file.block() * BLOCK as u64);
     world.device.visible(at, &mut block);
     Dinode { blocks: 9, ..Dinode::read(&block) }.write(&mut block);
-    let channel = world.device.open(&block::ChannelContext::hostless()).unwrap();
+    let channel = world.device.open(&block::ChannelContext::in_memory_only()).unwrap();
     channel.submit(Request::write(at, std::iter::once(Buf::copy_of(&block)).collect(), true));
     world.pass(SECOND);
     let b = world.mount(2);

@@ -126,10 +126,10 @@ fn is_up(life: &SimMount) -> bool {
 /// Waits until all activity ends, verifies the whole file system, unmounts, and checks that nothing has leaked.
 pub fn conclude(world: &Rc<SimCluster>) {
     world.running().iter().for_each(|life| life.errors.set(0));
-    let is_calm = |life: &Rc<SimMount>| {
+    let is_steady_state = |life: &Rc<SimMount>| {
         if life.is_over.get() { life.is_out.get() && life.is_dead.get() } else { life.users.get() == 0 }
     };
-    world.reach("what users do", || world.lives.borrow().iter().all(is_calm));
+    world.reach("what users do", || world.lives.borrow().iter().all(is_steady_state));
     if world.running().is_empty() {
         world.mount(1);
     }

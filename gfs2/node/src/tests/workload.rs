@@ -296,7 +296,7 @@ impl<'a> SimUser<'a> {
 
     pub async fn list(&mut self, at: FileId) -> UserResult<Vec<Vec<u8>>> {
         let mut listed = self.judge(self.node.list(at, 0, 1000, self.world.one_in(2)).await, &[at])?;
-        self.node.accessed(at);
+        self.node.touch_atime(at);
         listed.retain(|(named, _)| named.name[0] != b'.');
         let mut names = self.oracle()?.keys(at, false);
         names.extend(listed.iter().map(|(named, _)| named.name.clone()));

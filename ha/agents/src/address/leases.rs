@@ -35,7 +35,7 @@ pub struct HeldAddresses {
 }
 
 impl HeldAddress {
-    fn begin_anew(&mut self) {
+    fn restart_announcements(&mut self) {
         let now = Instant::now();
         self.due = self.wanted.announcements.iter().rev().map(|after| now + *after).collect();
     }
@@ -47,7 +47,7 @@ impl HeldAddress {
             return;
         }
         if carried != self.carrier_changes {
-            self.begin_anew();
+            self.restart_announcements();
         }
         let now = Instant::now();
         if self.due.last().is_some_and(|due| *due > now + ANNOUNCE_SLACK) {
@@ -112,7 +112,7 @@ impl HeldAddresses {
         let ip = wanted.ip;
         self.adopt(wanted, link);
         if let Some(one) = self.all.get_mut(&ip) {
-            one.begin_anew();
+            one.restart_announcements();
             one.announce_if_due(link, &mut self.announcer);
         }
     }
@@ -121,8 +121,8 @@ impl HeldAddresses {
         self.all.remove(&ip);
     }
 
-    pub fn begin_anew(&mut self) {
-        self.all.values_mut().for_each(HeldAddress::begin_anew);
+    pub fn restart_announcements(&mut self) {
+        self.all.values_mut().for_each(HeldAddress::restart_announcements);
     }
 
     /// Renews and announces the addresses while `may` returns true. A missing address is never added again, because its service

@@ -21,7 +21,7 @@ use interfaces::{Address, Link, RtnetlinkSocket, bits};
 
 use self::leases::HeldAddresses;
 use self::spec::AddressSpec;
-use crate::parameters::{StepResult, error, given, is_probe, no_roles, wrong};
+use crate::parameters::{StepResult, error, given, is_probe, roles_unsupported, wrong};
 
 /// How long a confirmation of the node's cluster lease remains valid.
 const LEASE_CONFIRMATION_TTL: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ impl AddressAgentState {
     fn tend(&self, told: Instant) -> io::Result<()> {
         let mut held = self.held();
         if self.is_healed.swap(false, Ordering::Relaxed) {
-            held.begin_anew();
+            held.restart_announcements();
         }
         held.tend(|| told.elapsed() < LEASE_CONFIRMATION_TTL)
     }
@@ -73,12 +73,12 @@ impl AddressAgent {
             // An invalid address can never have been started.
             Operation::Stop => spec::address(call)
                 .map_or(Ok(AgentOutcome::of(OcfCode::Ok)), |(ip, _)| self.stop(ip, given(call, "nic"))),
-            Operation::Promote | Operation::Demote => Ok(no_roles(call)),
+            Operation::Promote | Operation::Demote => Ok(roles_unsupported(call)),
         }
     }
 
     /// Starts the renewal thread if it is not running. The caller must hold the `held` lock.
-    fn have_tender(&self) -> StepResult<()> {
+    fn ensure_renewal_thread(&self) -> StepResult<()> {
         if self.tender.get().is_none() {
             let ((tell, told), shared) = (sync_channel(1), self.shared.clone());
             let work = move || {
@@ -107,9 +107,9 @@ impl AddressAgent {
         let found = seen.of(ip, wanted.nic.as_deref()).next().map(|(address, link)| (address.clone(), link));
         let (address, link) = found.map_or_else(|| seen.place(&wanted), Ok)?;
         carrier(&wanted, link)?;
-        self.have_tender()?;
+        self.ensure_renewal_thread()?;
         if ip.is_ipv4() && !seen.has_subnet(&address) {
-            keep_others(link)?;
+            enable_promote_secondaries(link)?;
         }
         let added = leases::put(&seen.kernel, &address, &wanted);
         added.map_err(|e| error(format!("{ip}/{} cannot be added to {}: {e}", address.prefix, link.name)))?;
@@ -127,7 +127,7 @@ impl AddressAgent {
         };
         let carries = carrier(&wanted, link);
         if !held.has(ip) {
-            self.have_tender()?;
+            self.ensure_renewal_thread()?;
             if wanted.is_leased {
                 leases::put(&seen.kernel, address, &wanted)
                     .map_err(|e| error(format!("the lease of {ip}: {e}")))?;
@@ -148,7 +148,7 @@ impl AddressAgent {
             // An address that was found rather than started may be the primary address of its subnet.
             if ip.is_ipv4()
                 && seen.has_subnet(address)
-                && let Err(failed) = keep_others(link)
+                && let Err(failed) = enable_promote_secondaries(link)
             {
                 tracing::warn!("other addresses may go with {ip}: {}", failed.reason);
             }
@@ -180,7 +180,7 @@ fn carrier(wanted: &AddressSpec, link: &Link) -> StepResult<()> {
 }
 
 /// Enables `promote_secondaries`. Otherwise, removing the first IPv4 address of a subnet would also remove all later ones.
-fn keep_others(link: &Link) -> StepResult<()> {
+fn enable_promote_secondaries(link: &Link) -> StepResult<()> {
     let path = format!("/proc/sys/net/ipv4/conf/{}/promote_secondaries", link.name);
     if std::fs::read(&path).is_ok_and(|value| value == b"1\n") {
         return Ok(());
@@ -223,8 +223,9 @@ impl InterfaceSnapshot {
 
     /// Whether the interface of `new` has another address in the same subnet.
     fn has_subnet(&self, new: &Address) -> bool {
-        let is_beside = |old: &&Address| old.link == new.link && old.prefix == new.prefix && old.ip != new.ip;
-        self.addresses.iter().filter(is_beside).any(|old| old.covers(new.ip))
+        let shares_server_with =
+            |old: &&Address| old.link == new.link && old.prefix == new.prefix && old.ip != new.ip;
+        self.addresses.iter().filter(shares_server_with).any(|old| old.covers(new.ip))
     }
 
     /// Chooses the interface for a new address: the one with the best matching subnet.

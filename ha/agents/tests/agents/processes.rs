@@ -111,7 +111,7 @@ fn stop_does_not_overtake_timed_out_start() {
 fn only_start_waits_for_pending_dependency() {
     let (node, looks) = (Node::new(), Arc::new(Mutex::new(0)));
     let counted = looks.clone();
-    let agents = Agents::new(&node.root, Vec::new()).waiting_while(move |_| {
+    let agents = Agents::new(&node.root, Vec::new()).with_start_delay(move |_| {
         let mut looks = counted.lock().unwrap();
         *looks += 1;
         *looks < 3

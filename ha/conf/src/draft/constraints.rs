@@ -13,7 +13,7 @@ pub fn is_constraint(element: &Element) -> bool {
 }
 
 /// Returns the resources that a constraint refers to.
-pub fn named_by(constraint: &Element) -> impl Iterator<Item = &str> {
+pub fn referenced_resources(constraint: &Element) -> impl Iterator<Item = &str> {
     REFERENCE_ATTRIBUTES.iter().filter_map(|name| constraint.get(name))
 }
 
@@ -73,7 +73,7 @@ impl Draft {
 
     pub(super) fn remove_constraints_of(&mut self, resources: &[String]) -> Vec<String> {
         self.remove_constraints(|_, constraint| {
-            named_by(constraint).any(|id| resources.iter().any(|gone| gone == id))
+            referenced_resources(constraint).any(|id| resources.iter().any(|gone| gone == id))
         })
     }
 

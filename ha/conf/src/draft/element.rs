@@ -239,7 +239,7 @@ impl Element {
     }
 
     /// Returns the first child for which `fits` is true. If there is none, appends `new` and returns that.
-    pub fn child_or(&mut self, fits: impl Fn(&Element) -> bool, new: Element) -> &mut Element {
+    pub fn child_or_insert(&mut self, fits: impl Fn(&Element) -> bool, new: Element) -> &mut Element {
         if !self.children().any(&fits) {
             self.push(new);
             let last = self.children().count() - 1;
@@ -250,7 +250,7 @@ impl Element {
 
     /// Returns the first child with the given tag, creating it if necessary.
     pub fn section(&mut self, tag: &str) -> &mut Element {
-        self.child_or(|child| child.tag == tag, Element::new(tag))
+        self.child_or_insert(|child| child.tag == tag, Element::new(tag))
     }
 
     /// Appends `child`.
@@ -275,7 +275,8 @@ impl Element {
         if matches!(lead, LeadingText::Written(text) if !text.contains('\n') && text.trim().is_empty()) {
             *lead = LeadingText::Line;
         }
-        let item = ChildItem { lead: LeadingText::Line, body: ItemBody::Element(child.loosened()) };
+        let item =
+            ChildItem { lead: LeadingText::Line, body: ItemBody::Element(child.without_indentation()) };
         self.items.insert(place.unwrap_or(self.items.len()), item);
     }
 
@@ -303,11 +304,11 @@ impl Element {
 
     /// Replaces this element with the result of passing it to `new`.
     pub fn replace(&mut self, new: impl FnOnce(Element) -> Element) {
-        *self = new(std::mem::replace(self, Element::new(""))).loosened();
+        *self = new(std::mem::replace(self, Element::new(""))).without_indentation();
     }
 
     /// Discards the original indentation, so that the element is reindented wherever it is written.
-    fn loosened(mut self) -> Element {
+    fn without_indentation(mut self) -> Element {
         self.loosen();
         self
     }
@@ -319,13 +320,13 @@ impl Element {
     }
 
     /// Returns the first attribute in this subtree that was set to a name or value that XML does not allow.
-    pub(super) fn unwritable(&self) -> Option<(&str, &str)> {
+    pub(super) fn find_invalid_attribute(&self) -> Option<(&str, &str)> {
         let is_bad = |a: &&Attribute| {
             let is_name = crate::xml::is_name(&a.name) && a.name != "xmlns";
             !crate::xml::is_text(&a.value) || (a.is_new && !is_name)
         };
         let own = self.attributes.iter().find(is_bad).map(|a| (a.name.as_str(), a.value.as_str()));
-        own.or_else(|| self.children().find_map(Element::unwritable))
+        own.or_else(|| self.children().find_map(Element::find_invalid_attribute))
     }
 }
 

@@ -18,14 +18,14 @@ fn methods(node: &Element) -> impl Iterator<Item = &Element> {
     node.named("fence").flat_map(|fence| fence.named("method"))
 }
 
-fn each_once<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+fn unique_names<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let mut seen = std::collections::BTreeSet::new();
     names.filter(|name| seen.insert(*name)).collect()
 }
 
 /// Returns every entry for `device` from the first method that uses it. Omitting an entry would leave one of the node's power
 /// supplies on.
-fn said_to<'a>(methods: impl Iterator<Item = &'a Element>, device: &str) -> Vec<Element> {
+fn device_entries<'a>(methods: impl Iterator<Item = &'a Element>, device: &str) -> Vec<Element> {
     let own =
         |method: &Element| method.children().filter(|child| uses(child, device)).cloned().collect::<Vec<_>>();
     methods.map(own).find(|own| !own.is_empty()).unwrap_or_default()
@@ -36,10 +36,10 @@ fn strip(element: &mut Element, device: &str) {
     fn has(element: &Element, device: &str) -> bool {
         uses(element, device) || element.children().any(|child| has(child, device))
     }
-    fn is_all(element: &Element, device: &str) -> bool {
-        has(element, device) && element.children().all(|child| is_all(child, device))
+    fn has_only_device(element: &Element, device: &str) -> bool {
+        has(element, device) && element.children().all(|child| has_only_device(child, device))
     }
-    element.take(|child| is_all(child, device));
+    element.take(|child| has_only_device(child, device));
     element.children_mut().for_each(|child| strip(child, device));
 }
 
@@ -61,7 +61,7 @@ impl Draft {
             self.cluster.insert(at.unwrap_or(usize::MAX), Element::new("fencedevices"));
         }
         let new = Element::new("fencedevice").with("name", name);
-        self.cluster.section("fencedevices").child_or(|device| device.text("name") == name, new)
+        self.cluster.section("fencedevices").child_or_insert(|device| device.text("name") == name, new)
     }
 
     /// Returns the nodes that a device fences, each with all its entries for the device. A node may use several of the device's
@@ -83,18 +83,21 @@ impl Draft {
 
     fn node_mut(&mut self, name: &str) -> &mut Element {
         let new = Element::new("clusternode").with("name", name);
-        self.cluster.section("clusternodes").child_or(|node| node.text("name") == name, new)
+        self.cluster.section("clusternodes").child_or_insert(|node| node.text("name") == name, new)
     }
 
     /// Configures a device to fence `node`, and also to unfence it if `unfences` is set. An empty value in `own` removes that
     /// parameter.
-    pub fn fence_by(&mut self, node: &str, device: &str, own: &[(&str, &str)], unfences: bool) {
+    pub fn set_node_fence_device(&mut self, node: &str, device: &str, own: &[(&str, &str)], unfences: bool) {
         let node = self.node_mut(node);
         let new = || Element::new("device").with("name", device);
         let fence = node.section("fence");
         if !fence.children().flat_map(Element::children).any(|child| uses(child, device)) {
             fence
-                .child_or(|method| method.text("name") == device, Element::new("method").with("name", device))
+                .child_or_insert(
+                    |method| method.text("name") == device,
+                    Element::new("method").with("name", device),
+                )
                 .push(new());
         }
         let tell = |used: &mut Element| own.iter().for_each(|(name, value)| used.assign(name, value));
@@ -104,7 +107,10 @@ impl Draft {
             .filter(|child| uses(child, device))
             .for_each(tell);
         if unfences {
-            tell(node.section("unfence").child_or(|child| uses(child, device), new().with("action", "on")));
+            tell(
+                node.section("unfence")
+                    .child_or_insert(|child| uses(child, device), new().with("action", "on")),
+            );
         }
     }
 
@@ -123,7 +129,11 @@ impl Draft {
     pub fn levels(&self) -> Vec<(&str, u32, Vec<&str>)> {
         let all = self.nodes().flat_map(|node| methods(node).map(move |method| (node.text("name"), method)));
         all.filter_map(|(node, method)| {
-            Some((node, level(method)?, each_once(method.named("device").map(|device| device.text("name")))))
+            Some((
+                node,
+                level(method)?,
+                unique_names(method.named("device").map(|device| device.text("name"))),
+            ))
         })
         .collect()
     }
@@ -132,8 +142,8 @@ impl Draft {
     pub fn add_level(&mut self, node: &str, number: u32, devices: &[&str]) {
         let fence = self.node_mut(node).section("fence");
         let mut new = Element::new("method").with("name", &number.to_string());
-        for device in each_once(devices.iter().copied()) {
-            let mut known = said_to(fence.children(), device);
+        for device in unique_names(devices.iter().copied()) {
+            let mut known = device_entries(fence.children(), device);
             if known.is_empty() {
                 known.push(Element::new("device").with("name", device));
             }
@@ -154,7 +164,7 @@ impl Draft {
         for name in gone.iter().flat_map(Element::children).map(|device| device.text("name")) {
             if !fence.children().flat_map(Element::children).any(|child| uses(child, name)) {
                 let method = Element::new("method").with("name", name);
-                fence.push(said_to(gone.iter(), name).into_iter().fold(method, Element::around));
+                fence.push(device_entries(gone.iter(), name).into_iter().fold(method, Element::around));
             }
         }
     }

@@ -63,11 +63,11 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> 
     if let Some(key) = olds.keys().find(is_lost) {
         return Err(conflict(&key.0));
     }
-    arrange(now, old, new)
+    merge_children(now, old, new)
 }
 
 /// Applies the additions, removals and reordering of child elements.
-fn arrange(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
+fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
     let (olds, news, mut nows) = (keys(old), keys(new), keys(now));
     let [was, wanted]: [BTreeSet<&SiblingKey>; 2] = [&olds, &news].map(|all| all.iter().collect());
     let common = |all: &[SiblingKey]| {

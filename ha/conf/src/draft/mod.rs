@@ -10,7 +10,7 @@ mod merge;
 mod redact;
 mod resources;
 
-pub use self::constraints::{constraint_id, is_constraint, named_by};
+pub use self::constraints::{constraint_id, is_constraint, referenced_resources};
 pub use self::element::Element;
 pub use self::resources::{GroupPosition, is_clone, is_clone_attribute, is_resource, within};
 use crate::Diagnostic;
@@ -44,7 +44,7 @@ impl Draft {
 
     /// Serializes the whole file.
     pub fn text(&self) -> Result<String, String> {
-        match self.cluster.unwritable() {
+        match self.cluster.find_invalid_attribute() {
             Some((name, value)) if crate::xml::is_text(value) => {
                 return Err(format!(
                     "{} cannot be a name: a letter or _, then letters, digits, _, - and dots, is right",
@@ -107,13 +107,13 @@ impl Draft {
     }
 
     /// Whether a node is in `mode`, which is `standby` or `maintenance`.
-    pub fn is_node_in(&self, name: &str, mode: &str) -> bool {
+    pub fn is_node_in_mode(&self, name: &str, mode: &str) -> bool {
         self.rm().named("node").any(|node| base::text::same_name(node.text("name"), name) && node.is_on(mode))
     }
 
     /// Turns a node's `standby` or `maintenance` mode on or off.
-    pub fn set_node(&mut self, name: &str, mode: &str, on: bool) {
-        if self.is_node_in(name, mode) == on {
+    pub fn set_node_mode(&mut self, name: &str, mode: &str, on: bool) {
+        if self.is_node_in_mode(name, mode) == on {
             return;
         }
         let is_it = |node: &Element| node.tag() == "node" && base::text::same_name(node.text("name"), name);

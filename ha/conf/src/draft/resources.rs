@@ -72,7 +72,7 @@ fn missing(id: &str) -> String {
 impl Draft {
     /// Returns the path from the outermost enclosing resource down to resource `id`. The path is empty if the resource does not
     /// exist.
-    pub fn way_to(&self, id: &str) -> Vec<&Element> {
+    pub fn path_to_resource(&self, id: &str) -> Vec<&Element> {
         let (mut way, mut at) = (Vec::new(), self.rm());
         while let Some(next) = at.children().find(|child| holds(child, id)) {
             way.push(next);
@@ -86,7 +86,7 @@ impl Draft {
 
     /// Looks up a primitive, group or clone.
     pub fn resource(&self, id: &str) -> Option<&Element> {
-        self.way_to(id).pop()
+        self.path_to_resource(id).pop()
     }
 
     /// Looks up a primitive, group or clone for editing.
@@ -97,16 +97,16 @@ impl Draft {
 
     /// Returns the group or clone that directly contains resource `id`.
     pub fn parent(&self, id: &str) -> Option<&Element> {
-        self.way_to(id).into_iter().nth_back(1)
+        self.path_to_resource(id).into_iter().nth_back(1)
     }
 
     /// Returns the clone that contains resource `id`, or the resource itself if it is a clone.
-    pub fn clone_of(&self, id: &str) -> Option<&Element> {
-        self.way_to(id).into_iter().find(|element| is_clone(element))
+    pub fn enclosing_clone(&self, id: &str) -> Option<&Element> {
+        self.path_to_resource(id).into_iter().find(|element| is_clone(element))
     }
 
     /// Whether an rgmanager service is called `name`, with or without its type prefix.
-    pub fn has_tree(&self, name: &str) -> bool {
+    pub fn has_rgmanager_service(&self, name: &str) -> bool {
         self.rm().children().filter(|child| matches!(child.tag(), "service" | "vm")).any(|tree| {
             let own = tree.get("name").unwrap_or(tree.text("ref"));
             name == own || name.split_once(':') == Some((tree.tag(), own))
@@ -116,13 +116,13 @@ impl Draft {
     /// Whether a resource, service, constraint or fence device has that name.
     pub fn is_used(&self, id: &str) -> bool {
         self.resource(id).is_some()
-            || self.has_tree(id)
+            || self.has_rgmanager_service(id)
             || self.device(id).is_some()
             || self.constraints().iter().any(|(own, _)| own == id)
     }
 
     /// Returns `wanted`, with a numeric suffix if that ID is already in use.
-    pub fn free_id(&self, wanted: &str) -> String {
+    pub fn unused_id(&self, wanted: &str) -> String {
         let mut all = std::iter::once(wanted.to_owned()).chain((1..).map(|n| format!("{wanted}-{n}")));
         all.find(|id| !self.is_used(id)).unwrap_or_default()
     }
@@ -172,7 +172,7 @@ impl Draft {
             GroupPosition::After(id) => place(id)? + 1,
         };
         taken.into_iter().enumerate().for_each(|(n, member)| element.insert(at + n, member));
-        if let Some(clone) = self.clone_of(group).map(|clone| clone.id().to_owned()) {
+        if let Some(clone) = self.enclosing_clone(group).map(|clone| clone.id().to_owned()) {
             members.iter().for_each(|id| self.retarget(id, &clone));
         }
         Ok(self.remove_constraints_of(&emptied))

@@ -100,7 +100,7 @@ pub(super) fn names(table: &[IgnoredAttributes]) -> impl Iterator<Item = &'stati
 /// others are errors.
 pub(super) fn only(reader: &mut RmReader, node: Xml, known: &[&[&str]], tables: &[&[IgnoredAttributes]]) {
     let others: Vec<&str> = tables.iter().flat_map(|table| names(table)).collect();
-    reader.only_or(node, known, &others);
+    reader.allow_only_attributes(node, known, &others);
     for idle in tables.iter().flat_map(|table| table.iter()) {
         for name in idle.names {
             let value = node.attribute(*name).unwrap_or_default().trim();

@@ -139,7 +139,7 @@ fn primitive(reader: &mut RmReader, node: Xml, children: &[Xml], meta: Meta, fir
     }
     ops::complete(reader, &mut ops);
     let agent = agent(reader, node).unwrap_or_default().to_owned();
-    if reader.has_room_for_resource(node, first) {
+    if reader.check_resource_limits(node, first) {
         let index = reader.rm.resources.len();
         reader.rm.resources.push(Resource {
             name: node.attribute("id").unwrap_or_default().to_owned(),

@@ -47,7 +47,7 @@ impl RmReader {
     }
 
     /// Checks the limits for adding a resource to the service whose first resource is `first`.
-    pub fn has_room_for_resource(&mut self, node: Xml, first: usize) -> bool {
+    pub fn check_resource_limits(&mut self, node: Xml, first: usize) -> bool {
         let have = self.rm.resources.len();
         self.has_room(node, have, RESOURCES_MAX, "resources")
             && self.has_room(node, have - first, SERVICE_RESOURCES_MAX, "resources in one service")
@@ -55,11 +55,11 @@ impl RmReader {
 
     /// Reports attributes that are not in `known` as errors.
     pub fn only(&mut self, node: Xml, known: &[&[&str]]) {
-        self.only_or(node, known, &[]);
+        self.allow_only_attributes(node, known, &[]);
     }
 
     /// Like `only`, but also accepts the attributes in `others`, which are not recommended.
-    pub fn only_or(&mut self, node: Xml, known: &[&[&str]], others: &[&str]) {
+    pub fn allow_only_attributes(&mut self, node: Xml, known: &[&[&str]], others: &[&str]) {
         let all = || known.iter().flat_map(|names| names.iter().copied());
         let accepted = || all().chain(others.iter().copied());
         for a in node.attributes().filter(|a| accepted().all(|name| name != a.name())) {
@@ -127,7 +127,7 @@ impl RmReader {
 
     /// Like [`Diagnostics::hint`], but for warnings, of which there may be many more than are reported.
     pub fn near<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
-        if self.found.has_room_for_warning() { self.found.hint(name, known) } else { String::new() }
+        if self.found.is_below_warning_limit() { self.found.hint(name, known) } else { String::new() }
     }
 
     /// Reads an optional attribute, and returns the index of its value in `words`.

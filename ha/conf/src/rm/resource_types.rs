@@ -39,7 +39,7 @@ impl ResourceType {
     }
 
     /// Returns the start and stop levels of a child type.
-    pub(super) fn levels_of(&self, child: &str) -> (u8, u8) {
+    pub(super) fn start_stop_levels(&self, child: &str) -> (u8, u8) {
         self.levels
             .iter()
             .find(|(name, ..)| *name == child)

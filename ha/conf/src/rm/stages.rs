@@ -29,7 +29,7 @@ pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Seque
     let mut stages: Vec<Vec<Branch>> = Vec::new();
     for branch in branches {
         match stages.last_mut() {
-            Some(stage) if stage.iter().all(|other| are_apart(resources, other, &branch)) => {
+            Some(stage) if stage.iter().all(|other| can_run_in_parallel(resources, other, &branch)) => {
                 stage.push(branch);
             }
             _ => stages.push(vec![branch]),
@@ -41,7 +41,7 @@ pub(super) fn staged(resources: &[Resource], branches: Vec<Branch>) -> Vec<Seque
         .collect()
 }
 
-fn are_apart(resources: &[Resource], a: &Branch, b: &Branch) -> bool {
+fn can_run_in_parallel(resources: &[Resource], a: &Branch, b: &Branch) -> bool {
     // A nested resource may depend on anything in an earlier branch.
     if !matches!((&a.sequence, &b.sequence), (Sequence::One(_), Sequence::One(_))) {
         return false;

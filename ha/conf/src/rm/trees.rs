@@ -103,7 +103,7 @@ fn grow<'a, 'i>(
 ) -> Option<ParsedSubtree> {
     let resource = reader.rm.resources.len();
     if !reader.has_room(node, above.len(), DEPTH_MAX, "resources in each other")
-        || !reader.has_room_for_resource(node, above.first().copied().unwrap_or(resource))
+        || !reader.check_resource_limits(node, above.first().copied().unwrap_or(resource))
     {
         return None;
     }
@@ -111,7 +111,7 @@ fn grow<'a, 'i>(
     add(reader, node, definition, above)?;
     let kind = reader.rm.definitions[definition].kind;
     let mut children: Vec<Xml> = elements(node).filter(|child| tag(*child) != "action").collect();
-    children.sort_by_key(|child| kind.levels_of(tag(*child)).0);
+    children.sort_by_key(|child| kind.start_stop_levels(tag(*child)).0);
     above.push(resource);
     let grown: Vec<ParsedSubtree> =
         children.into_iter().filter_map(|child| grow(reader, catalog, child, above)).collect();
@@ -128,7 +128,7 @@ fn grow<'a, 'i>(
         })
         .unzip();
     down.sort_by_key(|branch| {
-        (kind.levels_of(&resources[branch.resource].agent).1, Reverse(branch.resource))
+        (kind.start_stop_levels(&resources[branch.resource].agent).1, Reverse(branch.resource))
     });
     let (mut up, mut down) = (staged(resources, up), staged(resources, down));
     up.insert(0, own.clone());

@@ -249,7 +249,7 @@ fn parameters_are_checked_against_agent_metadata() {
     assert_eq!(told(&said), ["5: this device never fences: there is no fence_apc"]);
     let storage = pair("").replace("fence_apc", "fence_plinth").replace("ipaddr=", "host=");
     let said = check_agents(&storage, |p| {
-        FenceAgentMetadata::of_built_in(&p["agent"]).map_or(AgentProbe::Silent, AgentProbe::Told)
+        FenceAgentMetadata::built_in_metadata(&p["agent"]).map_or(AgentProbe::Silent, AgentProbe::Told)
     });
     assert!(told(&said).contains(&"4: fence_plinth needs ipaddr for web1".to_owned()), "{said:?}");
 }

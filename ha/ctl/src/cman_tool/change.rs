@@ -12,7 +12,7 @@ use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Terminal, ask};
 
 use super::{CmanOperation, CmanToolArgs, unreachable};
 use crate::ccs_tool;
-use crate::daemon_client::{cluster, is_absent, order};
+use crate::daemon_client::{cluster, is_not_in_cluster, order};
 
 /// cman_tool's exit code for a timeout.
 const EXIT_TIMED_OUT: i32 = 2;
@@ -48,7 +48,7 @@ pub fn run(operation: CmanOperation, line: &CmanToolArgs, t: &mut Terminal<'_>) 
 }
 
 fn failed(what: &str, e: &CallError) -> ExitError {
-    if is_absent(e) { unreachable(e) } else { format!("{what}: {e}").into() }
+    if is_not_in_cluster(e) { unreachable(e) } else { format!("{what}: {e}").into() }
 }
 
 fn join(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -74,7 +74,7 @@ fn join(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 }
 
 /// Polls `done` until it returns true or the `-t` timeout expires.
-fn keep_trying(
+fn poll_until_done(
     line: &CmanToolArgs,
     t: &mut Terminal<'_>,
     mut done: impl FnMut(&mut Terminal<'_>) -> Result<bool, ExitError>,
@@ -92,7 +92,7 @@ fn keep_trying(
 }
 
 fn wait(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    keep_trying(line, t, |t| {
+    poll_until_done(line, t, |t| {
         let now = cluster(&t.root).map_err(|e| unreachable(&e))?;
         Ok(now.way == MembershipState::Member && (now.quorum.quorate || !line.quorate))
     })
@@ -100,7 +100,7 @@ fn wait(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn leave(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let body = LeaveRequest { remove: line.remove, force: line.force };
-    keep_trying(line, t, |t| match order(&t.root, "cluster.leave", &body) {
+    poll_until_done(line, t, |t| match order(&t.root, "cluster.leave", &body) {
         Ok(()) => Ok(true),
         Err(CallError::Refused(failure)) if line.wait && failure.kind == Failure::BUSY => Ok(false),
         Err(e) => Err(failed("Error leaving cluster", &e)),
@@ -115,7 +115,7 @@ fn kill(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     for node in &line.nodes {
         match order(&t.root, "cluster.kill", &NodeRequest { node: node.clone() }) {
             Ok(()) => {}
-            Err(e) if is_absent(&e) => return Err(unreachable(&e)),
+            Err(e) if is_not_in_cluster(&e) => return Err(unreachable(&e)),
             Err(e) => {
                 t.complain(&format!("Can't kill node {node} : {e}\n"));
                 code = 1;

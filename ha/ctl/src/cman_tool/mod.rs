@@ -72,7 +72,7 @@ struct CmanToolArgs {
 /// The error message if the cluster cannot be reached.
 fn unreachable(e: &CallError) -> ExitError {
     match e {
-        _ if daemon_client::is_absent(e) => "Cannot open connection to cman, is it running ?".into(),
+        _ if daemon_client::is_not_in_cluster(e) => "Cannot open connection to cman, is it running ?".into(),
         CallError::NoDaemon { .. } => "Cannot open connection to cman, permission denied.".into(),
         other => other.to_string().into(),
     }

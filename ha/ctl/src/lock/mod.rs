@@ -213,7 +213,7 @@ fn words(command: &[String]) -> Vec<OsString> {
 }
 
 /// Passes the value that the last holder stored to the command's environment.
-fn tell_value(name: &str, held: &GrantedLock, command: &mut Command, t: &mut Terminal<'_>) {
+fn export_value_block(name: &str, held: &GrantedLock, command: &mut Command, t: &mut Terminal<'_>) {
     let text =
         held.value.as_ref().map(|value| String::from_utf8_lossy(value).trim_end_matches('\0').to_owned());
     match text {
@@ -237,7 +237,7 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let words = words(&a.command);
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).env(ENV_LOCK_PID, std::process::id().to_string());
-    tell_value(&a.name, &held, &mut command, t);
+    export_value_block(&a.name, &held, &mut command, t);
     let _ = t.out.flush();
     let gives = HeldLockRef { lockspace: a.lockspace.clone(), lock: held.lock, value: None };
     let running = match SupervisedCommand::start(&mut command, &t.root, &gives, heirs) {

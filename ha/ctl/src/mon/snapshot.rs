@@ -38,7 +38,7 @@ impl ServiceSnapshot {
     /// Queries the daemon. Fails with [`EXIT_NOT_CONNECTED`] if no daemon is running services.
     pub fn ask(root: &Root) -> Result<ServiceSnapshot, ExitError> {
         ServiceSnapshot::call(root).map_err(|e| {
-            let code = if daemon_client::is_absent(&e) { EXIT_NOT_CONNECTED } else { 1 };
+            let code = if daemon_client::is_not_in_cluster(&e) { EXIT_NOT_CONNECTED } else { 1 };
             ExitError::new(code, format!("Connection to cluster failed: {}", shown(&e.to_string())))
         })
     }

@@ -34,14 +34,14 @@ impl BulletList {
 
     fn names(&mut self, depth: usize, what: &str, mut names: Vec<&str>) {
         if !names.is_empty() {
-            names.sort_by_cached_key(|name| naturally(name));
+            names.sort_by_cached_key(|name| natural_sort_key(name));
             self.item(depth, &format!("{what}: [ {} ]", names.join(" ")));
         }
     }
 }
 
 /// A natural sort key, which orders `n9` before `n10`.
-fn naturally(name: &str) -> Vec<(usize, Vec<u8>)> {
+fn natural_sort_key(name: &str) -> Vec<(usize, Vec<u8>)> {
     let parts = name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit());
     let rank = |part: &[u8]| if part[0].is_ascii_digit() { b'0' } else { part[0].to_ascii_lowercase() };
     parts.map(|part| (usize::from(rank(part)) << 16 | part.len(), part.to_ascii_lowercase())).collect()
@@ -153,7 +153,7 @@ fn condition(seen: &ServiceSnapshot, all: &[ServiceListing], node: &NodeStatus) 
 
 fn by_name(seen: &ServiceSnapshot) -> Vec<&NodeStatus> {
     let mut all: Vec<&NodeStatus> = seen.status.nodes.iter().collect();
-    all.sort_by_cached_key(|node| naturally(&node.name));
+    all.sort_by_cached_key(|node| natural_sort_key(&node.name));
     all
 }
 

@@ -191,7 +191,12 @@ fn history(seen: &ServiceSnapshot, all: &[ServiceListing], node: &str) -> Option
                     .maybe("interval", (one.interval_ms > 0).then(|| format!("{}ms", one.interval_ms)))
                     .with("last-rc-change", time::ctime(one.unix))
             }))
-            .holding(running.clone().filter(|one| one.resource == name).filter_map(|one| ascent(seen, one)))
+            .holding(
+                running
+                    .clone()
+                    .filter(|one| one.resource == name)
+                    .filter_map(|one| role_operation(seen, one)),
+            )
     });
     Element::new("node").with("name", node).holding(resources).filled()
 }
@@ -208,7 +213,7 @@ fn operation(task: Operation, took_ms: u64, code: OcfCode) -> Element {
 
 /// The start or promotion that gave an instance its role. `None` if it was found running, or if a start cannot be distinguished
 /// from a demotion.
-fn ascent(seen: &ServiceSnapshot, one: &InstanceStatus) -> Option<Element> {
+fn role_operation(seen: &ServiceSnapshot, one: &InstanceStatus) -> Option<Element> {
     let clone = seen.rm.service_of(seen.rm.named(&one.resource)?.start).clone;
     let task = match one.role? {
         Role::Promoted => Operation::Promote,

@@ -20,22 +20,22 @@ use super::{
 use crate::LockStatus;
 use crate::mode::{Flags, Mode, ValueBlockEffect};
 
-fn is_middle(mode: Mode) -> bool {
+fn is_pr_or_cw(mode: Mode) -> bool {
     matches!(mode, Mode::Cw | Mode::Pr)
 }
 
 /// Whether a conversion may go from PR to CW or back. During such a conversion, the holder may have either mode.
-pub(crate) fn is_between(mode: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
-    let other = flags.other_mode(wanted);
-    let ends = [Some(wanted), other].into_iter().flatten().any(|end| is_middle(end) && mode != Some(end));
-    mode.is_some_and(is_middle) && ends
+pub(crate) fn is_middle_conversion(mode: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
+    let other = flags.alternate_mode(wanted);
+    let ends = [Some(wanted), other].into_iter().flatten().any(|end| is_pr_or_cw(end) && mode != Some(end));
+    mode.is_some_and(is_pr_or_cw) && ends
 }
 
 impl Lock {
     /// The alternate mode that the lock accepts. An up-conversion never ends in a weaker mode than the lock already holds.
-    fn other_mode(&self) -> Option<Mode> {
+    fn alternate_mode(&self) -> Option<Mode> {
         let is_less = |other: &Mode| self.mode.is_some_and(|held| held.gives_up(*other) && held != *other);
-        self.flags.other_mode(self.wanted).filter(|other| !is_less(other))
+        self.flags.alternate_mode(self.wanted).filter(|other| !is_less(other))
     }
 }
 
@@ -67,9 +67,9 @@ impl LockTable {
     }
 
     /// The mode that can be granted now: the requested mode, or else the alternate mode.
-    fn obtainable(&self, l: u32, is_new: bool) -> Option<Mode> {
+    fn grantable_mode(&self, l: u32, is_new: bool) -> Option<Mode> {
         let lock = self.lock(l);
-        let mut modes = [Some(lock.wanted), lock.other_mode()].into_iter().flatten();
+        let mut modes = [Some(lock.wanted), lock.alternate_mode()].into_iter().flatten();
         modes.find(|mode| self.may_have(l, *mode, is_new))
     }
 
@@ -77,13 +77,14 @@ impl LockTable {
     fn is_deadlock(&self, l: u32) -> bool {
         let Some(held) = self.lock(l).mode else { return false };
         let r = self.lock(l).resource;
-        self.queued(r, LockQueue::Converting).any(|other| other != l && self.holds_up(held, other))
+        self.queued(r, LockQueue::Converting).any(|other| other != l && self.blocks_waiter(held, other))
     }
 
     /// Whether another lock's mode `held` blocks lock `waits`, in both its requested and its alternate mode.
-    pub fn holds_up(&self, held: Mode, waits: u32) -> bool {
+    pub fn blocks_waiter(&self, held: Mode, waits: u32) -> bool {
         let lock = self.lock(waits);
-        !held.is_compatible(lock.wanted) && lock.other_mode().is_none_or(|other| !held.is_compatible(other))
+        !held.is_compatible(lock.wanted)
+            && lock.alternate_mode().is_none_or(|other| !held.is_compatible(other))
     }
 
     /// Completes a lock's request. The lock must already be in its final queue.
@@ -114,8 +115,8 @@ impl LockTable {
     pub fn grant(&mut self, now: Mono, l: u32, mode: Mode) {
         self.take(l);
         let lock = self.lock_mut(l);
-        let reads =
-            Mode::value_use(lock.mode, mode) == ValueBlockEffect::Read && lock.flags.has(Flags::VALBLK);
+        let reads = Mode::value_block_effect(lock.mode, mode) == ValueBlockEffect::Read
+            && lock.flags.has(Flags::VALBLK);
         if mode != lock.wanted {
             lock.marks |= ALTMODE;
         }
@@ -150,12 +151,12 @@ impl LockTable {
         }
         if self.door != GrantGate::Open {
             self.put_off(now, l, LockQueue::Waiting);
-        } else if let Some(mode) = self.obtainable(l, true) {
+        } else if let Some(mode) = self.grantable_mode(l, true) {
             self.grant(now, l, mode);
-            self.tell_holders(r);
+            self.notify_blocking_holders(r);
         } else {
             self.wait(now, l, LockQueue::Waiting);
-            self.tell_holders(r);
+            self.notify_blocking_holders(r);
         }
         self.rest(now, r);
     }
@@ -170,7 +171,7 @@ impl LockTable {
         if flags.has(Flags::NOQUEUEBAST) {
             // Queue the lock only briefly, so that the blocking holders are notified. It blocks nothing itself.
             self.queue(l, queue);
-            self.tell_holders(resource);
+            self.notify_blocking_holders(resource);
         }
         self.refuse(now, l, LockStatus::Again);
     }
@@ -190,7 +191,9 @@ impl LockTable {
     /// lock or may have it.
     pub fn is_refused(&self, l: u32) -> bool {
         let Lock { mode, wanted, flags, .. } = *self.lock(l);
-        flags.has(Flags::NOQUEUE) && self.door == GrantGate::Fenced && !is_between(mode, wanted, flags)
+        flags.has(Flags::NOQUEUE)
+            && self.door == GrantGate::Fenced
+            && !is_middle_conversion(mode, wanted, flags)
     }
 
     /// Marks a resource for reexamination once grants are allowed.
@@ -214,7 +217,7 @@ impl LockTable {
             self.grant(now, l, wanted);
         } else if self.door != GrantGate::Open {
             self.put_off(now, l, LockQueue::Converting);
-        } else if let Some(mode) = self.obtainable(l, true) {
+        } else if let Some(mode) = self.grantable_mode(l, true) {
             self.grant(now, l, mode);
         } else if !flags.has(Flags::NOQUEUE) && self.is_deadlock(l) {
             if !flags.has(Flags::CONVDEADLK) {
@@ -223,7 +226,7 @@ impl LockTable {
             }
             self.demote(l);
             self.grant_converting(now, r, false);
-            match self.obtainable(l, true) {
+            match self.grantable_mode(l, true) {
                 Some(mode) => self.grant(now, l, mode),
                 None => self.queue(l, LockQueue::Converting),
             }
@@ -265,7 +268,7 @@ impl LockTable {
     pub fn cancel(&mut self, now: Mono, l: u32, status: LockStatus) {
         let Lock { queue, resource: r, mode, wanted, flags, .. } = *self.lock(l);
         let is_rebuilt = matches!(self.door, GrantGate::Rebuilt | GrantGate::Fenced);
-        if queue == LockQueue::Converting && is_rebuilt && is_between(mode, wanted, flags) {
+        if queue == LockQueue::Converting && is_rebuilt && is_middle_conversion(mode, wanted, flags) {
             self.lock_mut(l).marks |= CANCELLED;
         } else if matches!(queue, LockQueue::Waiting | LockQueue::Converting) {
             self.refuse(now, l, status);
@@ -301,13 +304,13 @@ impl LockTable {
             return;
         }
         self.grant_queues(now, r, false);
-        self.tell_holders(r);
+        self.notify_blocking_holders(r);
     }
 
     fn grant_queues(&mut self, now: Mono, r: u32, rebuilt: bool) {
         self.grant_converting(now, r, rebuilt);
         for l in self.queued(r, LockQueue::Waiting).collect::<Vec<_>>() {
-            if let Some(mode) = self.obtainable(l, false) {
+            if let Some(mode) = self.grantable_mode(l, false) {
                 self.grant(now, l, mode);
             }
         }
@@ -320,7 +323,7 @@ impl LockTable {
             let free = |l: &u32| {
                 let lock = self.lock(*l);
                 let may = rebuilt && !self.is_blocked(lock, lock.wanted);
-                if may { Some(lock.wanted) } else { self.obtainable(*l, false) }
+                if may { Some(lock.wanted) } else { self.grantable_mode(*l, false) }
             };
             let next = self.queued(r, LockQueue::Converting).find_map(|l| free(&l).map(|mode| (l, mode)));
             let Some((l, mode)) = next else { return };
@@ -329,7 +332,7 @@ impl LockTable {
     }
 
     /// Notifies each holder once of the strongest mode that it blocks.
-    fn tell_holders(&mut self, r: u32) {
+    fn notify_blocking_holders(&mut self, r: u32) {
         let mut wanted = [0u32; 6];
         for queue in [LockQueue::Converting, LockQueue::Waiting] {
             self.queued(r, queue).for_each(|l| wanted[self.lock(l).wanted as usize] += 1);
@@ -342,12 +345,12 @@ impl LockTable {
             while next != super::NONE {
                 let l = next;
                 next = self.lock(l).next;
-                self.tell_holder(l, &wanted);
+                self.notify_holder(l, &wanted);
             }
         }
     }
 
-    fn tell_holder(&mut self, l: u32, wanted: &[u32; 6]) {
+    fn notify_holder(&mut self, l: u32, wanted: &[u32; 6]) {
         let family = self.resource(self.lock(l).resource).family;
         let lock = self.lock_mut(l);
         let Some(held) = lock.mode else { return };
@@ -364,22 +367,22 @@ impl LockTable {
     /// Finishes the rebuild of a resource after all holders have reported: resolves inconsistencies and resumes granting. Grants
     /// that their holders never received are lost. `moved` means that another node was master and knew the value.
     pub fn settle(&mut self, now: Mono, r: u32, moved: bool) {
-        self.settle_demoted(r);
-        self.settle_middle(now, r);
+        self.recover_demotions(r);
+        self.recover_middle_conversions(now, r);
         if moved {
-            self.settle_value(r);
+            self.recover_value_block(r);
         }
         self.sort(r, LockQueue::Converting);
         self.sort(r, LockQueue::Waiting);
         self.grant_queues(now, r, true);
-        self.end_put_off(now, r);
-        self.break_rebuilt(now, r);
-        self.tell_holders(r);
+        self.complete_deferred(now, r);
+        self.break_rebuilt_deadlocks(now, r);
+        self.notify_blocking_holders(r);
         self.rest(now, r);
     }
 
     /// Completes the cancelled and NOQUEUE requests that were queued only because grants were not allowed.
-    pub fn end_put_off(&mut self, now: Mono, r: u32) {
+    pub fn complete_deferred(&mut self, now: Mono, r: u32) {
         for queue in [LockQueue::Converting, LockQueue::Waiting] {
             for l in self.queued(r, queue).collect::<Vec<_>>() {
                 let Lock { marks, flags, .. } = *self.lock(l);
@@ -394,7 +397,7 @@ impl LockTable {
 
     /// Decides whether the value is still valid. A holder above CR excludes writers and has read the last value. If there is no
     /// such holder and the previous master has gone, a newer value may have been lost.
-    fn settle_value(&mut self, r: u32) {
+    fn recover_value_block(&mut self, r: u32) {
         let resource = self.resource_mut(r);
         let held = |mode: &Mode| resource.held[*mode as usize] > 0;
         let reads = Mode::ALL[Mode::Cw as usize..].iter().any(held);
@@ -404,7 +407,7 @@ impl LockTable {
 
     /// Demotes all CONVDEADLK conversions. The previous master may have demoted one and granted a conflicting mode, so its holder
     /// is told of a demotion even if none happened.
-    fn settle_demoted(&mut self, r: u32) {
+    fn recover_demotions(&mut self, r: u32) {
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
             let lock = self.lock(l);
             if lock.flags.has(Flags::CONVDEADLK) && lock.mode != Some(Mode::Nl) {
@@ -415,18 +418,18 @@ impl LockTable {
 
     /// PR and CW conflict, and each can be converted to the other. If both are held, the previous master had granted a conversion
     /// whose reply did not arrive, so it is granted again.
-    fn settle_middle(&mut self, now: Mono, r: u32) {
+    fn recover_middle_conversions(&mut self, now: Mono, r: u32) {
         let held = self.resource(r).held;
         if held[Mode::Cw as usize] == 0 || held[Mode::Pr as usize] == 0 {
             return;
         }
-        let middle = |mode: Option<Mode>| mode.filter(|mode| is_middle(*mode));
+        let middle = |mode: Option<Mode>| mode.filter(|mode| is_pr_or_cw(*mode));
         let firm = self.queued(r, LockQueue::Granted).find_map(|l| middle(self.lock(l).mode));
         let any = || self.queued(r, LockQueue::Converting).find_map(|l| middle(self.lock(l).mode));
         let Some(right) = firm.or_else(any) else { return };
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
             let Lock { mode, wanted, flags, .. } = *self.lock(l);
-            let becomes = wanted == right || flags.other_mode(wanted) == Some(right);
+            let becomes = wanted == right || flags.alternate_mode(wanted) == Some(right);
             if middle(mode).is_some_and(|mode| mode != right) && becomes {
                 self.grant(now, l, right);
             }
@@ -434,11 +437,11 @@ impl LockTable {
     }
 
     /// Breaks conversion deadlocks that appear only now because the queue order was lost. The later conversion is the victim.
-    fn break_rebuilt(&mut self, now: Mono, r: u32) {
+    fn break_rebuilt_deadlocks(&mut self, now: Mono, r: u32) {
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>().into_iter().rev() {
             let held = self.lock(l).mode.unwrap_or(Mode::Nl);
             let before = self.queued(r, LockQueue::Converting).take_while(|other| *other != l);
-            let is_free = !{ before }.any(|other| self.holds_up(held, other));
+            let is_free = !{ before }.any(|other| self.blocks_waiter(held, other));
             if self.lock(l).queue != LockQueue::Converting || is_free {
                 continue;
             }

@@ -57,7 +57,7 @@ impl LockList {
 }
 
 /// The index uses the upper half of the hash, because the lower half selects the shard.
-fn place_of(name: &[u8]) -> u32 {
+fn slot_index_of(name: &[u8]) -> u32 {
     (hash(name) >> 32) as u32
 }
 
@@ -269,14 +269,14 @@ impl LockTable {
 
     /// Finds a resource by name.
     pub fn find(&self, name: &[u8]) -> Option<u32> {
-        let hash = place_of(name);
+        let hash = slot_index_of(name);
         let is_it = |r: u32| self.resource(r).hash == hash && self.resource(r).name.as_bytes() == name;
         self.index.find(hash, is_it)
     }
 
     /// Finds a resource by name, or creates it.
-    pub fn find_or_make(&mut self, name: &ResourceName, family: u16) -> u32 {
-        let hash = place_of(name.as_bytes());
+    pub fn find_or_create_resource(&mut self, name: &ResourceName, family: u16) -> u32 {
+        let hash = slot_index_of(name.as_bytes());
         let is_it = |r: u32| self.resource(r).hash == hash && self.resource(r).name == *name;
         if let Some(r) = self.index.find(hash, is_it) {
             return r;
@@ -398,7 +398,7 @@ impl LockTable {
     }
 
     /// Creates a lock that is in no queue yet. This node's locks get their ID here, and other nodes' locks keep `id`.
-    pub fn make_lock(&mut self, r: u32, who: u8, id: u64) -> u32 {
+    pub fn create_lock(&mut self, r: u32, who: u8, id: u64) -> u32 {
         self.wake(r);
         let mut lock = Lock {
             resource: r,

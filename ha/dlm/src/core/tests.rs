@@ -15,12 +15,12 @@ use Mode::*;
 impl SingleResource {
     fn new() -> SingleResource {
         let mut core = LockTable::new();
-        let r = core.find_or_make(&ResourceName::new(b"r").unwrap(), 0);
+        let r = core.find_or_create_resource(&ResourceName::new(b"r").unwrap(), 0);
         SingleResource { core, r, now: Mono::from_nanos(1) }
     }
 
     fn ask(&mut self, mode: Mode, flags: Flags) -> u32 {
-        let l = self.core.make_lock(self.r, LOCAL_HOLDER, 0);
+        let l = self.core.create_lock(self.r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
         (lock.wanted, lock.flags, lock.since) = (mode, flags, self.now);
         self.core.request(self.now, l);
@@ -211,7 +211,8 @@ fn lock_and_resource_slots_are_reused() {
     let mut core = LockTable::new();
     let name = |n: u32| ResourceName::new(&n.to_le_bytes()).unwrap();
     for round in 0..3 {
-        let all: Vec<u32> = (0..1000).map(|n| core.find_or_make(&name(n), (n % 7) as u16)).collect();
+        let all: Vec<u32> =
+            (0..1000).map(|n| core.find_or_create_resource(&name(n), (n % 7) as u16)).collect();
         assert_eq!(core.resources.len(), 1000);
         for n in (0..1000).step_by(2 + round) {
             core.drop_resource(all[n as usize]);
@@ -221,12 +222,12 @@ fn lock_and_resource_slots_are_reused() {
         let listed: usize = (0..7).map(|family| core.of_family(family).len()).sum();
         assert_eq!(listed, core.resource_count);
     }
-    let r = core.find_or_make(&name(1), 0);
-    let old = core.make_lock(r, LOCAL_HOLDER, 0);
+    let r = core.find_or_create_resource(&name(1), 0);
+    let old = core.create_lock(r, LOCAL_HOLDER, 0);
     let id = core.lock(old).id;
     core.free(old);
     assert_eq!(
-        (core.make_lock(r, LOCAL_HOLDER, 0), core.own(id)),
+        (core.create_lock(r, LOCAL_HOLDER, 0), core.own(id)),
         (old, None),
         "who used the place before is not found"
     );

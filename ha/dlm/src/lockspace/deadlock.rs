@@ -58,21 +58,21 @@ pub(super) struct DeadlockSearch {
 
 impl Lockspace {
     fn first(&self) -> Option<NodeId> {
-        self.members.knowing().first().copied()
+        self.members.synced_members().first().copied()
     }
 
-    pub(super) fn look_for_long_waits(&mut self, now: Mono) {
+    pub(super) fn check_long_waits(&mut self, now: Mono) {
         if self.core.waiting_count == 0 {
             return;
         }
         let long = |l: u32| {
             let lock = self.core.lock(l);
             let waits = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
-            waits && now.since(lock.since) >= DEADLOCK_SEARCH_DELAY && may_wait(lock)
+            waits && now.since(lock.since) >= DEADLOCK_SEARCH_DELAY && is_deadlock_candidate(lock)
         };
         if self.core.all().any(long) {
             match self.first() {
-                Some(first) if first == self.me => self.suspect(now),
+                Some(first) if first == self.me => self.start_deadlock_search(now),
                 Some(first) => self.tell(first, &Message::Suspect),
                 None => {}
             }
@@ -80,11 +80,11 @@ impl Lockspace {
     }
 
     /// Starts a search, unless one is running.
-    pub(super) fn suspect(&mut self, now: Mono) {
+    pub(super) fn start_deadlock_search(&mut self, now: Mono) {
         while self.first() == Some(self.me) && self.search.asked.is_empty() && self.search.judges.is_none() {
             let number = self.search.number;
             self.search = DeadlockSearch { number, ..DeadlockSearch::default() };
-            self.ask_all(now);
+            self.run_request_batch(now);
             if !self.search.is_due {
                 return;
             }
@@ -92,27 +92,27 @@ impl Lockspace {
     }
 
     /// Starts the next search if one is due, because a member's reply may have ended the last one.
-    pub(super) fn search_on(&mut self, now: Mono) {
+    pub(super) fn continue_deadlock_search(&mut self, now: Mono) {
         if std::mem::take(&mut self.search.is_due) {
-            self.suspect(now);
+            self.start_deadlock_search(now);
         }
     }
 
-    fn ask_all(&mut self, now: Mono) {
+    fn run_request_batch(&mut self, now: Mono) {
         // Keep the numbers distinct from those of all earlier searches, including abandoned ones.
         self.search.number = (self.search.number + 1).max(self.epoch << 16);
         let number = self.search.number;
-        let all = self.members.knowing();
+        let all = self.members.synced_members();
         self.search.asked = all.iter().copied().collect();
         for node in all {
             // `tell` skips this node itself.
             self.tell(node, &Message::Search { number });
         }
         let answer = self.waits(now);
-        self.hear_waits(now, self.me, number, true, answer);
+        self.handle_wait_edges(now, self.me, number, true, answer);
     }
 
-    pub(super) fn tell_waits(&mut self, now: Mono, to: NodeId, number: u64) {
+    pub(super) fn send_wait_edges(&mut self, now: Mono, to: NodeId, number: u64) {
         let (waits, gone) = self.waits(now);
         for waits in waits.chunks(WAITS_PER_MESSAGE) {
             let waits = waits.to_vec();
@@ -136,12 +136,16 @@ impl Lockspace {
             }
             let resource = self.core.resource(lock.resource);
             let is_queued = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
-            if !is_queued || !may_wait(lock) || !self.is_master(resource.family) || waits.len() >= WAITS_MAX {
+            if !is_queued
+                || !is_deadlock_candidate(lock)
+                || !self.is_master(resource.family)
+                || waits.len() >= WAITS_MAX
+            {
                 continue;
             }
             let age_ms = now.since(lock.since).as_millis() as u64;
             let name = resource.name.as_bytes();
-            let claims = self.in_the_way(l).into_iter();
+            let claims = self.blocking_entries(l).into_iter();
             let wait = |holds| WaitEdge { waits: self.claim(lock), holds, name: name.to_vec(), age_ms };
             waits.extend(claims.map(wait).take(WAITS_MAX));
         }
@@ -156,9 +160,9 @@ impl Lockspace {
     }
 
     /// The locks that block a request: the holders that conflict with every mode it accepts, and the request queued before it.
-    fn in_the_way(&self, l: u32) -> Vec<LockVersion> {
+    fn blocking_entries(&self, l: u32) -> Vec<LockVersion> {
         let lock = self.core.lock(l);
-        let blocks = |o: &u32| self.core.lock(*o).mode.is_some_and(|held| self.core.holds_up(held, l));
+        let blocks = |o: &u32| self.core.lock(*o).mode.is_some_and(|held| self.core.blocks_waiter(held, l));
         let queues = [LockQueue::Granted, LockQueue::Converting].into_iter();
         let holders = queues.flat_map(|queue| self.core.queued(lock.resource, queue));
         let mut all: Vec<u32> = holders.filter(|o| *o != l).filter(blocks).collect();
@@ -172,7 +176,7 @@ impl Lockspace {
         all.into_iter().map(|o| self.core.lock(o)).filter(may_block).map(|o| self.claim(o)).collect()
     }
 
-    pub(super) fn hear_waits(
+    pub(super) fn handle_wait_edges(
         &mut self,
         now: Mono,
         from: NodeId,
@@ -202,7 +206,7 @@ impl Lockspace {
         search.round += 1;
         if search.round < SEARCH_ROUNDS && !heard.is_empty() {
             search.believed = Some(heard);
-            return self.ask_all(now);
+            return self.run_request_batch(now);
         }
         let gone = std::mem::take(&mut search.gone);
         heard.retain(|(_, holds), _| !gone.contains(&(holds.process.node, holds.id)));
@@ -222,14 +226,20 @@ impl Lockspace {
             self.judge(now, &name, waits);
             // A victim may have to stay until its shard is rebuilt. A lone node would find it again immediately, in an endless
             // loop.
-            self.search.is_due = self.core.waiting_count < waiting || self.members.knowing().len() > 1;
+            self.search.is_due = self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
         } else {
             self.search.judges = Some(master);
             self.tell(master, &Message::Victim { name: &name, waits });
         }
     }
 
-    pub(super) fn hear_victim(&mut self, now: Mono, from: NodeId, name: &[u8], waits: LockVersion) {
+    pub(super) fn handle_deadlock_victim(
+        &mut self,
+        now: Mono,
+        from: NodeId,
+        name: &[u8],
+        waits: LockVersion,
+    ) {
         if self.first() == Some(from) {
             self.judge(now, name, waits);
             self.tell(from, &Message::Judged);
@@ -248,7 +258,7 @@ impl Lockspace {
         let resource = self.core.resource(lock.resource);
         let family = resource.family;
         if lock.op == waits.op && resource.name.as_bytes() == name && self.is_master(family) {
-            self.face(now, family);
+            self.prepare_core_for_shard(now, family);
             self.core.cancel(now, l, LockStatus::Deadlock);
             self.carry_out(None);
         }
@@ -257,12 +267,12 @@ impl Lockspace {
     /// Handles the confirmation that the victim was cancelled, and searches for further deadlocks.
     pub(super) fn judged(&mut self, now: Mono, by: NodeId) {
         if self.search.judges.take_if(|judge| *judge == by).is_some() {
-            self.suspect(now);
+            self.start_deadlock_search(now);
         }
     }
 }
 
-fn may_wait(lock: &Lock) -> bool {
+fn is_deadlock_candidate(lock: &Lock) -> bool {
     lock.pid != 0 && !lock.flags.has(Flags::NODLCKWT)
 }
 

@@ -45,7 +45,7 @@ pub(super) struct PendingJoin {
 }
 
 impl PendingJoin {
-    fn is_answered(&self, me: NodeId, word: &LockspaceBroadcast) -> bool {
+    fn is_matching_response(&self, me: NodeId, word: &LockspaceBroadcast) -> bool {
         let asked = self.heard.as_ref().map(|(number, _)| *number);
         matches!(word, LockspaceBroadcast::State { to, number, .. } if *to == me && Some(*number) == asked)
     }
@@ -53,7 +53,7 @@ impl PendingJoin {
 
 impl Lockspace {
     /// Handles a group event.
-    pub fn handle_news(&mut self, now: Mono, news: &GroupEvent) {
+    pub fn handle_group_event(&mut self, now: Mono, news: &GroupEvent) {
         match news {
             GroupEvent::Active { .. } => {
                 self.is_active = true;
@@ -119,7 +119,7 @@ impl Lockspace {
         if !matches!(self.standing, JoinState::Out) {
             self.lose("this node came to its group anew");
         }
-        self.count_change(group);
+        self.record_membership_change(group);
         let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
         let (all, feared, place) = (group.all.clone(), group.feared.clone(), group.place);
         // A reply to an earlier join of this node may still arrive. It has another number, because each join has its own position
@@ -127,10 +127,10 @@ impl Lockspace {
         let asked = place << EVENT_COUNTER_BITS;
         self.standing =
             JoinState::Comes(PendingJoin { all, feared, place, before, asked, ..PendingJoin::default() });
-        self.ask_or_begin(now);
+        self.request_or_create_state(now);
     }
 
-    fn ask_or_begin(&mut self, now: Mono) {
+    fn request_or_create_state(&mut self, now: Mono) {
         let JoinState::Comes(comes) = &mut self.standing else { return };
         if comes.before.is_empty() {
             let PendingJoin { all, feared, place, has_met, .. } = std::mem::take(comes);
@@ -183,7 +183,7 @@ impl Lockspace {
         let JoinState::Comes(comes) = &mut self.standing else { return };
         match news {
             GroupEvent::Members(group) => {
-                self.count_change(group);
+                self.record_membership_change(group);
                 let JoinState::Comes(comes) = &mut self.standing else { return };
                 comes.all.clone_from(&group.all);
                 comes.feared.clone_from(&group.feared);
@@ -193,17 +193,19 @@ impl Lockspace {
                 });
                 if !group.left.is_empty() {
                     // Ask again, because the departed member may have been about to reply.
-                    self.ask_or_begin(now);
+                    self.request_or_create_state(now);
                 }
             }
-            GroupEvent::Harmless(life) => comes.feared.retain(|feared| !feared.is_within(life)),
+            GroupEvent::Harmless(life) => comes.feared.retain(|feared| !feared.is_covered_by(life)),
             GroupEvent::Message { from, bytes } => match LockspaceBroadcast::decode(bytes) {
                 Some(LockspaceBroadcast::Ask { number }) if *from == self.me => {
                     comes.heard = Some((number, comes.feared.clone()));
                     comes.later.clear();
                     return;
                 }
-                Some(word @ LockspaceBroadcast::State { .. }) if comes.is_answered(self.me, &word) => {
+                Some(word @ LockspaceBroadcast::State { .. })
+                    if comes.is_matching_response(self.me, &word) =>
+                {
                     self.know(now, &word, news);
                     return;
                 }
@@ -220,7 +222,7 @@ impl Lockspace {
         }
         if comes.later.len() > BACKLOG_MAX {
             (comes.heard, comes.later) = (None, Vec::new());
-            self.ask_or_begin(now);
+            self.request_or_create_state(now);
         }
     }
 
@@ -257,7 +259,7 @@ impl Lockspace {
             GroupEvent::Harmless(life) => self.release(now, life),
             GroupEvent::Message { from, bytes } => {
                 if let Some(word) = LockspaceBroadcast::decode(bytes) {
-                    self.hear_word(now, *from, &word);
+                    self.handle_broadcast(now, *from, &word);
                 }
             }
             _ => {}
@@ -265,30 +267,30 @@ impl Lockspace {
         self.progress(now);
     }
 
-    fn hear_word(&mut self, now: Mono, from: NodeId, word: &LockspaceBroadcast) {
+    fn handle_broadcast(&mut self, now: Mono, from: NodeId, word: &LockspaceBroadcast) {
         match word {
             LockspaceBroadcast::Ask { number } => {
                 let Some(member) = self.members.find_mut(from) else { return };
                 member.asked = *number;
-                if self.members.knowing().first() == Some(&self.me) {
-                    self.tell_state(from, *number);
+                if self.members.synced_members().first() == Some(&self.me) {
+                    self.broadcast_state(from, *number);
                 }
             }
             LockspaceBroadcast::State { to, number, .. } => self.greet(*to, *number),
             LockspaceBroadcast::Move { to, families } => {
-                let knows = self.members.knowing().contains(to);
+                let knows = self.members.synced_members().contains(to);
                 let is_its = |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
                 let moves: Vec<_> = families.iter().filter(is_its).map(|family| (*family, *to)).collect();
                 // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
                 // fenced.
                 if knows && *to != from && self.feared.is_empty() {
                     self.transfer(now, &moves, false);
-                    self.go_on_leaving(now);
+                    self.continue_retiring(now);
                 }
             }
             LockspaceBroadcast::Leave => {
                 self.members.find_mut(from).into_iter().for_each(|m| m.leaves = true);
-                self.go_on_leaving(now);
+                self.continue_retiring(now);
             }
             LockspaceBroadcast::Broken { peer, since } => {
                 let other = if from == self.me { *peer } else { from };
@@ -299,7 +301,7 @@ impl Lockspace {
         }
     }
 
-    fn tell_state(&mut self, to: NodeId, number: u64) {
+    fn broadcast_state(&mut self, to: NodeId, number: u64) {
         let mut masters: Vec<(NodeId, u16)> = Vec::new();
         for family in &self.families {
             match masters.last_mut() {
@@ -323,7 +325,7 @@ impl Lockspace {
             return;
         };
         member.knows = true;
-        let others = if to == self.me { self.members.knowing() } else { vec![to] };
+        let others = if to == self.me { self.members.synced_members() } else { vec![to] };
         for other in others.into_iter().filter(|id| *id != self.me) {
             self.members.link(other).open(self.epoch);
         }
@@ -346,7 +348,7 @@ impl Lockspace {
         for life in &group.joined {
             self.members.add(Member::new(life.node));
         }
-        self.count_change(group);
+        self.record_membership_change(group);
         let masters = self.members.lasting();
         let orphaned = |f: &(usize, &super::Shard)| group.left.contains(&f.1.master);
         let families = self.families.iter().enumerate().filter(orphaned).map(|(family, _)| family as u16);
@@ -354,7 +356,7 @@ impl Lockspace {
         if !moves.is_empty() {
             self.transfer(now, &moves, true);
         }
-        self.grant_again(now, touched);
+        self.grant_on_resources(now, touched);
     }
 
     /// Cancels the waiting requests of a failed node. Its granted locks remain.
@@ -372,13 +374,13 @@ impl Lockspace {
     }
 
     /// Grants whatever has become grantable on these resources.
-    fn grant_again(&mut self, now: Mono, mut touched: Vec<u32>) {
+    fn grant_on_resources(&mut self, now: Mono, mut touched: Vec<u32>) {
         touched.sort_unstable();
         touched.dedup();
         for r in touched {
             let family = self.core.resource(r).family;
             if self.is_master(family) {
-                self.face(now, family);
+                self.prepare_core_for_shard(now, family);
                 self.core.grant_waiting(now, r);
                 self.core.rest(now, r);
             }
@@ -388,16 +390,16 @@ impl Lockspace {
 
     /// Frees the locks of an incarnation that has been fenced or has left.
     fn release(&mut self, now: Mono, life: &NodeIncarnation) {
-        self.feared.retain(|feared| !feared.is_within(life));
+        self.feared.retain(|feared| !feared.is_covered_by(life));
         let is_it = |m: &Member| {
-            m.is_lost && m.node == life.node && m.life.as_ref().is_none_or(|lost| lost.is_within(life))
+            m.is_lost && m.node == life.node && m.life.as_ref().is_none_or(|lost| lost.is_covered_by(life))
         };
         let over: Vec<u8> = self.members.iter().filter(|(_, m)| is_it(m)).map(|(who, _)| who).collect();
         for who in over {
             let (touched, writers) = self.strike(who);
             self.members.all[usize::from(who)] = None;
-            self.bury_writer(who, writers);
-            self.grant_again(now, touched);
+            self.invalidate_writer_values(who, writers);
+            self.grant_on_resources(now, touched);
         }
     }
 
@@ -411,7 +413,7 @@ impl Lockspace {
         }
         link.open(self.epoch);
         let (touched, mut writers) = self.strike(who);
-        writers.extend(self.wait_no_more(who));
+        writers.extend(self.stop_awaiting_report(who));
         let (mut own, mut its) = (Vec::new(), Vec::new());
         for (family, known) in self.families.iter().enumerate() {
             if known.master == self.me {
@@ -420,11 +422,11 @@ impl Lockspace {
                 its.push(family as u16);
             }
         }
-        its.into_iter().for_each(|family| self.tell_family(now, family));
+        its.into_iter().for_each(|family| self.report_shard_locks(now, family));
         self.tell(other, &Message::Told { epoch: self.epoch });
         if !own.is_empty() {
             self.gather(now, own, 1 << who, writers);
         }
-        self.grant_again(now, touched);
+        self.grant_on_resources(now, touched);
     }
 }

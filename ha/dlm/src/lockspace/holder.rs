@@ -20,7 +20,7 @@ impl Lockspace {
         known.is_some_and(|known| known.master == node && known.since <= epoch)
     }
 
-    pub(super) fn hear_done(
+    pub(super) fn handle_completion(
         &mut self,
         now: Mono,
         from: MessageOrigin,
@@ -34,7 +34,7 @@ impl Lockspace {
             return;
         }
         if let Some(value) =
-            value.filter(|value| value.number < VALUE_SEQUENCE_MAX && !self.wrote_since(r, value))
+            value.filter(|value| value.number < VALUE_SEQUENCE_MAX && !self.has_newer_value(r, value))
         {
             self.core.resource_mut(r).value = value;
         }
@@ -44,7 +44,7 @@ impl Lockspace {
         let used = if pending == PendingOp::Release {
             ValueBlockEffect::Nothing
         } else {
-            Mode::value_use(held, wanted)
+            Mode::value_block_effect(held, wanted)
         };
         let reads =
             status == LockStatus::Granted && flags.has(Flags::VALBLK) && used == ValueBlockEffect::Read;
@@ -68,7 +68,7 @@ impl Lockspace {
 
     /// Whether this node has written a newer value that has not reached the master yet. If that message is lost, only this node
     /// has the value.
-    fn wrote_since(&self, r: u32, value: &ValueBlock) -> bool {
+    fn has_newer_value(&self, r: u32, value: &ValueBlock) -> bool {
         let is_on_its_way = |l: u32| {
             let lock = self.core.lock(l);
             lock.who == LOCAL_HOLDER && lock.pending != PendingOp::Nothing && lock.marks & WROTE != 0
@@ -77,7 +77,7 @@ impl Lockspace {
             && self.core.locks_of(r).into_iter().any(is_on_its_way)
     }
 
-    pub(super) fn hear_blocks(&mut self, from: MessageOrigin, family: u16, id: u64, mode: Mode) {
+    pub(super) fn handle_blocking_notice(&mut self, from: MessageOrigin, family: u16, id: u64, mode: Mode) {
         let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
         let lock = self.core.lock(l);
         if lock.mode.is_some_and(|held| !held.is_compatible(mode)) && lock.pending != PendingOp::Unlock {
@@ -85,7 +85,7 @@ impl Lockspace {
         }
     }
 
-    pub(super) fn hear_demoted(&mut self, from: MessageOrigin, family: u16, id: u64) {
+    pub(super) fn handle_demoted(&mut self, from: MessageOrigin, family: u16, id: u64) {
         let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
         if self.core.lock(l).pending == PendingOp::Convert {
             self.core.take(l);
@@ -96,7 +96,7 @@ impl Lockspace {
     }
 
     /// Reports one of this node's locks to its master: the granted mode and any request in flight.
-    pub(super) fn tell_lock(&mut self, now: Mono, l: u32) {
+    pub(super) fn report_lock_to_master(&mut self, now: Mono, l: u32) {
         let lock = self.core.lock(l);
         let Lock { id, op, mode, wanted, flags, pid, pending, marks, since, .. } = *lock;
         let resource = self.core.resource(lock.resource);

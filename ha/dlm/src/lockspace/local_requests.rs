@@ -21,7 +21,7 @@ use crate::wire::Message;
 const RETAINED_FLAGS: u32 = Flags::PERSISTENT.0;
 
 impl Lockspace {
-    fn may_ask(&self, now: Mono) -> Result<(), LockRefusal> {
+    fn check_request_allowed(&self, now: Mono) -> Result<(), LockRefusal> {
         match self.standing {
             JoinState::In if self.acts(now) => Ok(()),
             JoinState::In => Err(LockRefusal::NoQuorum),
@@ -31,7 +31,7 @@ impl Lockspace {
 
     /// Requests a new lock.
     pub fn lock(&mut self, now: Mono, request: &LockRequest<'_>) -> Result<LockReply, LockRefusal> {
-        self.may_ask(now)?;
+        self.check_request_allowed(now)?;
         if self.is_departing {
             return Err(LockRefusal::NoMember);
         }
@@ -45,19 +45,19 @@ impl Lockspace {
             return Err(LockRefusal::Full);
         }
         let family = family(request.name, self.tail);
-        let r = self.core.find_or_make(&name, family);
-        let l = self.core.make_lock(r, LOCAL_HOLDER, 0);
+        let r = self.core.find_or_create_resource(&name, family);
+        let l = self.core.create_lock(r, LOCAL_HOLDER, 0);
         let lock = self.core.lock_mut(l);
         (lock.wanted, lock.flags, lock.pid, lock.token) = (mode, flags, pid, token);
         (lock.since, lock.op, lock.pending) = (now, 1, PendingOp::Request);
         let id = lock.id;
         if self.is_master(family) {
-            self.face(now, family);
+            self.prepare_core_for_shard(now, family);
             self.vote(family, LOCAL_HOLDER);
             self.core.request(now, l);
         } else {
             self.core.put(l, LockQueue::Waiting, false);
-            self.tell_lock(now, l);
+            self.report_lock_to_master(now, l);
         }
         Ok(self.reply(id))
     }
@@ -112,10 +112,10 @@ impl Lockspace {
         let held = held.ok_or(LockRefusal::Busy)?;
         let gives_up = held.gives_up(mode);
         if !gives_up {
-            self.may_ask(now)?;
+            self.check_request_allowed(now)?;
         }
         check(flags, mode, false)?;
-        let writes = Mode::value_use(Some(held), mode) == ValueBlockEffect::Write;
+        let writes = Mode::value_block_effect(Some(held), mode) == ValueBlockEffect::Write;
         let written = if writes { self.write(r, flags, value) } else { None };
         let place = self.core.lock_mut(l);
         (place.token, place.wanted, place.op) = (token, mode, place.op.wrapping_add(1));
@@ -124,11 +124,11 @@ impl Lockspace {
         let op = place.op;
         let family = self.core.resource(r).family;
         if self.is_master(family) {
-            self.face(now, family);
+            self.prepare_core_for_shard(now, family);
             self.vote(family, LOCAL_HOLDER);
             self.core.convert(now, l);
         } else {
-            place_mark(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
+            set_mark_bit(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
             self.core.lock_mut(l).since = now;
             if gives_up {
                 self.core.take(l);
@@ -171,11 +171,11 @@ impl Lockspace {
         let op = place.op;
         let family = self.core.resource(r).family;
         if self.is_master(family) {
-            self.face(now, family);
+            self.prepare_core_for_shard(now, family);
             self.vote(family, LOCAL_HOLDER);
             self.core.unlock(now, l);
         } else {
-            place_mark(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
+            set_mark_bit(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
             let master = self.families[usize::from(family)].master;
             self.tell(master, &Message::Unlock { family, id: lock.0, op, value: written });
         }
@@ -192,7 +192,7 @@ impl Lockspace {
         }
         let family = self.core.resource(r).family;
         if self.is_master(family) {
-            self.face(now, family);
+            self.prepare_core_for_shard(now, family);
             self.core.cancel(now, l, LockStatus::Cancelled);
             self.carry_out(None);
         } else {
@@ -272,7 +272,7 @@ impl Lockspace {
     }
 }
 
-fn place_mark(marks: &mut u8, mark: u8, is_set: bool) {
+fn set_mark_bit(marks: &mut u8, mark: u8, is_set: bool) {
     *marks = if is_set { *marks | mark } else { *marks & !mark };
 }
 

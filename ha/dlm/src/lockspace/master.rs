@@ -33,32 +33,34 @@ impl Lockspace {
             Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value } => {
                 let since = Mono::from_nanos(now.as_nanos().saturating_sub(age_us.saturating_mul(1000)));
                 let told = ReportedLock { name, id, op, mode, wanted, flags, pid, since, value };
-                self.hear_lock(now, from, &told);
+                self.handle_lock(now, from, &told);
             }
             Message::Convert { family, id, op, wanted, flags, value } => {
-                self.hear_convert(now, from, (family, id, op), (wanted, flags), value);
+                self.handle_convert(now, from, (family, id, op), (wanted, flags), value);
             }
             Message::Unlock { family, id, op, value } => {
-                self.hear_unlock(now, from, (family, id, op), value);
+                self.handle_unlock(now, from, (family, id, op), value);
             }
-            Message::Gone { name, id, op, value } => self.hear_gone(now, from, name, (id, op), value),
-            Message::Cancel { family, id, op } => self.hear_cancel(now, from, (family, id, op)),
+            Message::Gone { name, id, op, value } => {
+                self.handle_resent_unlock(now, from, name, (id, op), value)
+            }
+            Message::Cancel { family, id, op } => self.handle_cancel(now, from, (family, id, op)),
             Message::Done { family, id, op, status, mode, marks, value } => {
-                self.hear_done(now, from, (family, id, op), (status, mode, marks), value);
+                self.handle_completion(now, from, (family, id, op), (status, mode, marks), value);
             }
-            Message::Blocks { family, id, mode } => self.hear_blocks(from, family, id, mode),
-            Message::Demoted { family, id } => self.hear_demoted(from, family, id),
-            Message::Value { name, value } => self.hear_value(from, name, value),
-            Message::Doubtful { family } => self.hear_doubtful(now, from, family),
-            Message::Told { epoch } => self.hear_told(now, from.0, epoch),
+            Message::Blocks { family, id, mode } => self.handle_blocking_notice(from, family, id, mode),
+            Message::Demoted { family, id } => self.handle_demoted(from, family, id),
+            Message::Value { name, value } => self.handle_value_block(from, name, value),
+            Message::Doubtful { family } => self.handle_shard_in_doubt(now, from, family),
+            Message::Told { epoch } => self.handle_locks_reported(now, from.0, epoch),
             Message::Purge { pid } => self.purge(now, self.me, pid),
-            Message::Suspect => self.suspect(now),
-            Message::Search { number } => self.tell_waits(now, from.1, number),
+            Message::Suspect => self.start_deadlock_search(now),
+            Message::Search { number } => self.send_wait_edges(now, from.1, number),
             Message::Waits { number, is_last, waits, gone } => {
-                self.hear_waits(now, from.1, number, is_last, (waits, gone));
-                self.search_on(now);
+                self.handle_wait_edges(now, from.1, number, is_last, (waits, gone));
+                self.continue_deadlock_search(now);
             }
-            Message::Victim { name, waits } => self.hear_victim(now, from.1, name, waits),
+            Message::Victim { name, waits } => self.handle_deadlock_victim(now, from.1, name, waits),
             Message::Judged => self.judged(now, from.1),
         }
     }
@@ -69,7 +71,7 @@ impl Lockspace {
         known.is_some_and(|known| known.master == self.me && known.since <= epoch)
     }
 
-    fn hear_lock(&mut self, now: Mono, from: MessageOrigin, told: &ReportedLock<'_>) {
+    fn handle_lock(&mut self, now: Mono, from: MessageOrigin, told: &ReportedLock<'_>) {
         let Some(name) = ResourceName::new(told.name) else { return };
         let family = family(told.name, self.tail);
         let who = from.0;
@@ -90,15 +92,15 @@ impl Lockspace {
             self.tell(from.1, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
             return;
         }
-        let r = self.core.find_or_make(&name, family);
+        let r = self.core.find_or_create_resource(&name, family);
         if let Some(value) = told.value.filter(|_| !is_new) {
             self.core.learn(r, value);
         }
-        let l = self.core.make_lock(r, who, told.id);
+        let l = self.core.create_lock(r, who, told.id);
         let lock = self.core.lock_mut(l);
         (lock.op, lock.pid, lock.flags, lock.since) = (told.op, told.pid, told.flags, told.since);
         (lock.mode, lock.wanted) = (told.mode, told.wanted.or(told.mode).unwrap_or(Mode::Nl));
-        self.face(now, family);
+        self.prepare_core_for_shard(now, family);
         if is_new {
             self.vote(family, who);
             self.core.request(now, l);
@@ -118,7 +120,7 @@ impl Lockspace {
         (self.core.resource(self.core.lock(l).resource).family == family).then_some(l)
     }
 
-    fn hear_convert(
+    fn handle_convert(
         &mut self,
         now: Mono,
         from: MessageOrigin,
@@ -136,13 +138,13 @@ impl Lockspace {
         }
         let lock = self.core.lock_mut(l);
         (lock.op, lock.wanted, lock.flags, lock.since) = (key.2, wanted, flags, now);
-        self.face(now, key.0);
+        self.prepare_core_for_shard(now, key.0);
         self.vote(key.0, from.0);
         self.core.convert(now, l);
         self.carry_out(None);
     }
 
-    fn hear_unlock(
+    fn handle_unlock(
         &mut self,
         now: Mono,
         from: MessageOrigin,
@@ -154,27 +156,27 @@ impl Lockspace {
         }
         let Some(l) = self.copy(from, key) else {
             // The request was refused while its holder was unlocking it.
-            self.unlocked(from.1, key);
+            self.send_unlock_reply(from.1, key);
             return;
         };
         if let Some(value) = value {
             self.core.learn(self.core.lock(l).resource, value);
         }
         self.core.lock_mut(l).op = key.2;
-        self.face(now, key.0);
+        self.prepare_core_for_shard(now, key.0);
         self.vote(key.0, from.0);
         self.core.unlock(now, l);
         self.carry_out(None);
     }
 
-    fn unlocked(&mut self, to: NodeId, (family, id, op): (u16, u64, u32)) {
+    fn send_unlock_reply(&mut self, to: NodeId, (family, id, op): (u16, u64, u32)) {
         let (status, mode) = (LockStatus::Unlocked, None);
         self.tell(to, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
     }
 
     /// Handles a resent unlock, which the previous master may or may not have received. Its value counts unless a newer one was
     /// written.
-    fn hear_gone(
+    fn handle_resent_unlock(
         &mut self,
         now: Mono,
         from: MessageOrigin,
@@ -188,33 +190,33 @@ impl Lockspace {
             return;
         }
         if let Some(value) = value {
-            let r = self.core.find_or_make(&whole, family);
+            let r = self.core.find_or_create_resource(&whole, family);
             self.core.learn(r, value);
             self.core.rest(now, r);
         }
-        self.unlocked(from.1, (family, id, op));
+        self.send_unlock_reply(from.1, (family, id, op));
     }
 
-    fn hear_cancel(&mut self, now: Mono, from: MessageOrigin, key: (u16, u64, u32)) {
+    fn handle_cancel(&mut self, now: Mono, from: MessageOrigin, key: (u16, u64, u32)) {
         let Some(l) = self.copy(from, key).filter(|l| self.core.lock(*l).op == key.2) else { return };
-        self.face(now, key.0);
+        self.prepare_core_for_shard(now, key.0);
         self.core.cancel(now, l, LockStatus::Cancelled);
         self.carry_out(None);
     }
 
     /// Handles the previous master's report of a value block.
-    fn hear_value(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
+    fn handle_value_block(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
         let Some(whole) = ResourceName::new(name) else { return };
         let family = family(name, self.tail);
         if !self.is_meant(from, family) || !self.is_awaited(family, from.0) {
             return;
         }
-        let r = self.core.find_or_make(&whole, family);
+        let r = self.core.find_or_create_resource(&whole, family);
         self.core.learn(r, value);
         self.core.resource_mut(r).known = true;
     }
 
-    fn hear_doubtful(&mut self, now: Mono, from: MessageOrigin, family: u16) {
+    fn handle_shard_in_doubt(&mut self, now: Mono, from: MessageOrigin, family: u16) {
         if self.is_meant(from, family) && self.is_awaited(family, from.0) {
             self.families[usize::from(family)].is_doubtful = true;
             self.doubtful_until = now + IDLE_RESOURCE_TTL;

@@ -197,11 +197,11 @@ impl Lockspace {
         self.go_on(now);
         self.bury(now);
         self.spread(now);
-        self.look_for_long_waits(now);
+        self.check_long_waits(now);
     }
 
     /// Handles the next frame from a member. After an error, the caller must close the connection and call
-    /// [`Lockspace::handle_end`].
+    /// [`Lockspace::handle_connection_closed`].
     pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), FrameError> {
         let epoch = wire::epoch(frame)?;
         if matches!(self.standing, JoinState::Out) {
@@ -219,7 +219,7 @@ impl Lockspace {
 
     /// Whether more frames from a node can be accepted. While the node is in a later epoch than this one, its connection is not
     /// read.
-    pub fn takes_frames(&self, from: NodeId) -> bool {
+    pub fn can_accept_frames(&self, from: NodeId) -> bool {
         !self.members.links.get(&from).is_some_and(crate::members::PeerChannel::is_ahead)
     }
 
@@ -238,7 +238,7 @@ impl Lockspace {
             while let Some(frame) = self.members.link(node).take_ahead(self.epoch) {
                 let epoch = wire::epoch(&frame).unwrap_or_default();
                 if self.read(now, node, epoch, &frame).is_err() {
-                    self.handle_end(now, node);
+                    self.handle_connection_closed(now, node);
                 }
             }
         }
@@ -246,7 +246,7 @@ impl Lockspace {
 
     /// Handles the end of the connection to a node, which may have lost frames in flight. Call it before anything is sent or
     /// received on the next connection.
-    pub fn handle_end(&mut self, _now: Mono, peer: NodeId) {
+    pub fn handle_connection_closed(&mut self, _now: Mono, peer: NodeId) {
         let link = self.members.link(peer);
         let (since, was_broken) = (link.since, link.is_broken);
         link.end();
@@ -261,7 +261,7 @@ impl Lockspace {
     }
 
     /// The next message to broadcast to the group.
-    pub fn poll_word(&mut self) -> Option<Vec<u8>> {
+    pub fn poll_broadcast(&mut self) -> Option<Vec<u8>> {
         self.words.pop_front()
     }
 
@@ -293,7 +293,7 @@ impl Lockspace {
     }
 
     /// Prepares the core to process a shard that this node masters.
-    fn face(&mut self, now: Mono, family: u16) {
+    fn prepare_core_for_shard(&mut self, now: Mono, family: u16) {
         self.core.door = self.door(now, family);
         self.core.is_doubtful = self.families[usize::from(family)].is_doubtful;
     }
@@ -307,10 +307,10 @@ impl Lockspace {
         for r in std::mem::take(&mut self.core.stalled) {
             let resource = self.core.resource_mut(r);
             if std::mem::take(&mut resource.stalled) && self.is_master(self.core.resource(r).family) {
-                self.face(now, self.core.resource(r).family);
+                self.prepare_core_for_shard(now, self.core.resource(r).family);
                 if self.core.door == GrantGate::Open {
                     self.core.grant_waiting(now, r);
-                    self.core.end_put_off(now, r);
+                    self.core.complete_deferred(now, r);
                 }
             }
         }
@@ -340,11 +340,11 @@ impl Lockspace {
                     self.events.push_back(LockEvent::Blocks { lock: LockId(id), token, mode });
                 }
                 HolderNotification::Blocks { who, id, family, mode, .. } => {
-                    self.tell_holder(who, &Message::Blocks { family, id, mode });
+                    self.notify_holder(who, &Message::Blocks { family, id, mode });
                 }
                 HolderNotification::Demoted { who: LOCAL_HOLDER, .. } => {}
                 HolderNotification::Demoted { who, id, family } => {
-                    self.tell_holder(who, &Message::Demoted { family, id });
+                    self.notify_holder(who, &Message::Demoted { family, id });
                 }
             }
         }
@@ -352,7 +352,7 @@ impl Lockspace {
         reply
     }
 
-    fn tell_holder(&mut self, who: u8, message: &Message<'_>) {
+    fn notify_holder(&mut self, who: u8, message: &Message<'_>) {
         if let Some(to) = self.members.get(who).filter(|m| !m.is_lost).map(|m| m.node) {
             self.tell(to, message);
         }
@@ -361,7 +361,7 @@ impl Lockspace {
     fn answer(&mut self, done: &RequestDone) {
         let RequestDone { family, id, op, status, mode, marks, .. } = *done;
         let value = Some(done.value).filter(|v| status == LockStatus::Granted && (v.number > 0 || !v.valid));
-        self.tell_holder(done.who, &Message::Done { family, id, op, status, mode, marks, value });
+        self.notify_holder(done.who, &Message::Done { family, id, op, status, mode, marks, value });
     }
 
     fn reply(&mut self, id: u64) -> LockReply {

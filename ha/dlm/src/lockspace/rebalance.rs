@@ -42,7 +42,7 @@ impl Lockspace {
         let others: Vec<NodeId> = masters.iter().copied().filter(|id| *id != self.me).collect();
         if others.is_empty() || masters.contains(&self.me) && self.retires {
             // Either no other member stays, or the group has not yet delivered this node's announcement that it is leaving.
-            return self.retired();
+            return self.finish_retiring_if_done();
         }
         let spreads = std::mem::take(&mut self.spreads);
         if !std::mem::take(&mut self.has_votes) && !spreads && !self.retires {
@@ -69,7 +69,7 @@ impl Lockspace {
             }
         }
         if moves.is_empty() {
-            self.retired();
+            self.finish_retiring_if_done();
         }
         for (to, families) in moves {
             self.say(&LockspaceBroadcast::Move { to, families });
@@ -98,7 +98,7 @@ impl Lockspace {
         self.spread(now);
     }
 
-    pub(super) fn go_on_leaving(&mut self, now: Mono) {
+    pub(super) fn continue_retiring(&mut self, now: Mono) {
         if self.retires {
             self.spread(now);
         }
@@ -108,12 +108,12 @@ impl Lockspace {
         self.members.get(LOCAL_HOLDER).is_some_and(|m| m.leaves)
     }
 
-    fn retired(&mut self) {
+    fn finish_retiring_if_done(&mut self) {
         if !self.retires {
             return;
         }
         let is_over = self.families.iter().all(|family| family.master != self.me);
-        let is_last = self.members.lasting() == self.members.knowing() && self.leaves();
+        let is_last = self.members.lasting() == self.members.synced_members() && self.leaves();
         if is_over || is_last {
             self.retires = false;
             self.events.push_back(LockEvent::Retired);

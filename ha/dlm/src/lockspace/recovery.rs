@@ -74,7 +74,7 @@ impl Lockspace {
             if to == self.me {
                 gained.push(family);
             } else {
-                self.tell_family(now, family);
+                self.report_shard_locks(now, family);
             }
         }
         masters.sort_unstable();
@@ -153,12 +153,12 @@ impl Lockspace {
     }
 
     /// Reports all of this node's locks in a shard to its master.
-    pub(super) fn tell_family(&mut self, now: Mono, family: u16) {
+    pub(super) fn report_shard_locks(&mut self, now: Mono, family: u16) {
         if self.core.is_unused(family) {
             return;
         }
         for r in self.core.of_family(family) {
-            self.core.locks_of(r).into_iter().for_each(|l| self.tell_lock(now, l));
+            self.core.locks_of(r).into_iter().for_each(|l| self.report_lock_to_master(now, l));
         }
     }
 
@@ -167,7 +167,7 @@ impl Lockspace {
         self.gathers.iter().any(|g| g.awaits & 1 << who != 0 && g.families.binary_search(&family).is_ok())
     }
 
-    pub(super) fn hear_told(&mut self, now: Mono, who: u8, epoch: u64) {
+    pub(super) fn handle_locks_reported(&mut self, now: Mono, who: u8, epoch: u64) {
         for gather in self.gathers.iter_mut().filter(|g| g.epoch == epoch) {
             gather.awaits &= !(1 << who);
         }
@@ -177,7 +177,7 @@ impl Lockspace {
     /// Stops waiting for an incarnation that will not report, or that will report again from the start. It may have been the
     /// previous master and known the values of idle resources. Returns the resources whose values it could write, as far as they
     /// are known.
-    pub(super) fn wait_no_more(&mut self, who: u8) -> Vec<(u8, ResourceName)> {
+    pub(super) fn stop_awaiting_report(&mut self, who: u8) -> Vec<(u8, ResourceName)> {
         let mut writers = Vec::new();
         for gather in self.gathers.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
             gather.awaits &= !(1 << who);
@@ -191,13 +191,13 @@ impl Lockspace {
 
     /// Invalidates the values that an ended incarnation could write. This includes those that it had yet to report, either again
     /// to this node or to a new master that knows none of its locks.
-    pub(super) fn bury_writer(&mut self, who: u8, mut writers: Vec<(u8, ResourceName)>) {
+    pub(super) fn invalidate_writer_values(&mut self, who: u8, mut writers: Vec<(u8, ResourceName)>) {
         for gather in self.gathers.iter().filter(|g| g.awaits & 1 << who != 0) {
             for family in &gather.families {
                 self.families[usize::from(*family)].is_short = true;
             }
         }
-        writers.extend(self.wait_no_more(who));
+        writers.extend(self.stop_awaiting_report(who));
         for (_, name) in writers {
             if let Some(r) = self.core.find(name.as_bytes()) {
                 self.core.invalidate(r);
@@ -215,9 +215,9 @@ impl Lockspace {
         }
         families.retain(|family| !self.core.is_unused(*family));
         for family in families {
-            self.face(now, family);
+            self.prepare_core_for_shard(now, family);
             if self.core.door == GrantGate::Fenced {
-                self.refuse_tries(now, family);
+                self.reject_noqueue_requests(now, family);
             }
         }
         self.carry_out(None);
@@ -225,7 +225,7 @@ impl Lockspace {
     }
 
     /// Refuses NOQUEUE requests, which must not wait for fencing.
-    fn refuse_tries(&mut self, now: Mono, family: u16) {
+    fn reject_noqueue_requests(&mut self, now: Mono, family: u16) {
         for r in self.core.of_family(family) {
             let queues = [LockQueue::Converting, LockQueue::Waiting];
             let all = queues.into_iter().flat_map(|queue| self.core.queued(r, queue));

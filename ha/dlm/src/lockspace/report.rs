@@ -93,7 +93,7 @@ impl Lockspace {
         change
     }
 
-    pub(super) fn count_change(&mut self, group: &Group) {
+    pub(super) fn record_membership_change(&mut self, group: &Group) {
         let failed = group.left.iter().filter(|id| group.feared.iter().any(|life| life.node == **id));
         self.change = MembershipChange {
             members: group.all.clone(),

@@ -37,7 +37,7 @@ impl Nodes {
         self.all.push(Some(Lockspace::new(LockspaceConfig { me: life(node).node, id: 1, tail })));
         self.members(vec![life(node)], &[]);
         let now = self.now;
-        self.node(node).handle_news(now, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
+        self.node(node).handle_group_event(now, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
         self.node(node).handle_lease(now, Mono::NEVER);
         self.carry();
         assert!(self.heard.contains(&(node, LockEvent::Joined)));
@@ -49,7 +49,7 @@ impl Nodes {
 
     fn hear(&mut self, news: &GroupEvent) {
         let now = self.now;
-        self.all.iter_mut().flatten().for_each(|machine| machine.handle_news(now, news));
+        self.all.iter_mut().flatten().for_each(|machine| machine.handle_group_event(now, news));
         self.carry();
     }
 
@@ -73,7 +73,7 @@ impl Nodes {
                 let now = self.now;
                 let Some(machine) = self.all[n].as_mut() else { continue };
                 let me = machine.me();
-                let (frame, word) = (machine.poll_frame(), machine.poll_word());
+                let (frame, word) = (machine.poll_frame(), machine.poll_broadcast());
                 self.heard.extend(std::iter::from_fn(|| machine.poll_event()).map(|event| (n, event)));
                 moved |= frame.is_some() || word.is_some();
                 if let Some((to, frame)) = frame {
@@ -84,7 +84,7 @@ impl Nodes {
                 }
                 if let Some(word) = word {
                     let news = GroupEvent::Message { from: me, bytes: word.into() };
-                    self.all.iter_mut().flatten().for_each(|m| m.handle_news(now, &news));
+                    self.all.iter_mut().flatten().for_each(|m| m.handle_group_event(now, &news));
                 }
             }
         }
@@ -221,8 +221,8 @@ fn undelivered_value_block_is_not_replaced_by_older_value() {
     nodes.node(1).unlock(now, writes, Flags::VALBLK, 8, Some(&[9; VALUE_BYTES])).unwrap();
     drop(nodes.node(1).poll_frame().unwrap());
     nodes.node(1).handle_frame(now, life(0).node, &answer).unwrap();
-    nodes.node(0).handle_end(now, life(1).node);
-    nodes.node(1).handle_end(now, life(0).node);
+    nodes.node(0).handle_connection_closed(now, life(1).node);
+    nodes.node(1).handle_connection_closed(now, life(0).node);
     let read = nodes.lock(0, &name, Mode::Pr, Flags::VALBLK).unwrap();
     assert_eq!((read.value, read.is_value_lost), (Some([9; VALUE_BYTES]), false));
 }
@@ -299,14 +299,14 @@ fn no_lock_is_granted_without_quorum() {
     let now = nodes.now;
     for way in [true, false] {
         match way {
-            true => nodes.node(0).handle_news(now, &GroupEvent::Suspended),
+            true => nodes.node(0).handle_group_event(now, &GroupEvent::Suspended),
             false => nodes.node(0).handle_lease(now, now),
         }
         let request = LockRequest { name: b"new", mode: Mode::Nl, flags: Flags::NONE, pid: 1, token: 1 };
         assert_eq!(nodes.node(0).lock(now, &request), Err(LockRefusal::NoQuorum));
         let why = nodes.node(0).why(now, name.as_bytes());
         assert_eq!(why.waits_for, [GrantBlocker::Quorum]);
-        nodes.node(0).handle_news(now, &GroupEvent::Active { life: life(0), epoch: Epoch(2) });
+        nodes.node(0).handle_group_event(now, &GroupEvent::Active { life: life(0), epoch: Epoch(2) });
     }
     nodes.heard.clear();
     assert_eq!(nodes.unlock(0, held, Flags::NONE, 0).unwrap().status, LockStatus::Unlocked);
@@ -327,11 +327,13 @@ fn suspended_master_does_not_refuse_free_lock() {
         nodes.lose(2);
         let now = nodes.now;
         let master = (0..2).find(|n| nodes.node(*n).master(name.as_bytes()) == life(*n).node).unwrap();
-        nodes.node(master).handle_news(now, &GroupEvent::Suspended);
+        nodes.node(master).handle_group_event(now, &GroupEvent::Suspended);
         nodes.hear(&GroupEvent::Harmless(life(2)));
         nodes.heard.clear();
         assert_eq!(nodes.lock(1 - master, &name, Mode::Ex, Flags::NOQUEUE), None);
-        nodes.node(master).handle_news(now, &GroupEvent::Active { life: life(master), epoch: Epoch(2) });
+        nodes
+            .node(master)
+            .handle_group_event(now, &GroupEvent::Active { life: life(master), epoch: Epoch(2) });
         nodes.carry();
         let ends = nodes.heard.iter().filter_map(|(node, event)| match event {
             LockEvent::Done(done) => Some((*node, done.status)),
@@ -397,7 +399,7 @@ fn evicted_node_is_notified_of_lost_locks() {
     assert_eq!(nodes.lock(1, &name, Mode::Ex, Flags::NONE), None);
     nodes.heard.clear();
     let now = nodes.now;
-    nodes.node(1).handle_news(now, &GroupEvent::Evicted { why: "it was fenced".into() });
+    nodes.node(1).handle_group_event(now, &GroupEvent::Evicted { why: "it was fenced".into() });
     nodes.carry();
     let Some((_, LockEvent::Done(done))) = nodes.heard.first() else { panic!("{:?}", nodes.heard) };
     assert_eq!((done.status, done.mode), (LockStatus::Lost, None));
@@ -430,8 +432,8 @@ fn node_evicted_before_joining_lockspace_is_notified() {
         GroupEvent::Members(GroupMembers { place: 1, all, joined: vec![life(1)], ..GroupMembers::default() });
     // The node never learns the masters. It cannot become a member again until all lockspaces have released their locks.
     for news in [None, Some(comes)] {
-        news.iter().for_each(|news| machine.handle_news(now, news));
-        machine.handle_news(now, &evicted);
+        news.iter().for_each(|news| machine.handle_group_event(now, news));
+        machine.handle_group_event(now, &evicted);
         assert_eq!(
             [machine.poll_event(), machine.poll_event()],
             [Some(LockEvent::Lost { why: why.clone() }), None]
@@ -456,7 +458,7 @@ fn node_failure_after_disconnect_invalidates_value_blocks() {
         if moves {
             nodes.node(0).retire(now);
         } else {
-            nodes.node(0).handle_end(now, life(1).node);
+            nodes.node(0).handle_connection_closed(now, life(1).node);
         }
         nodes.carry();
         let went = names.iter().filter(|name| nodes.node(2).master(name.as_bytes()) == life(2).node).count();

@@ -37,7 +37,7 @@ pub fn id(node: usize) -> NodeId {
     NodeId(node as u32 + 1)
 }
 
-pub fn place_of(id: NodeId) -> usize {
+pub fn slot_index_of(id: NodeId) -> usize {
     id.0 as usize - 1
 }
 
@@ -215,7 +215,10 @@ impl World {
         if is_it(self.cluster.feared.get(&node)) {
             say!(self, "{node} gives up what it had");
             self.call(node, |machine, now| {
-                machine.handle_news(now, &GroupEvent::Evicted { why: "others went on without it".into() });
+                machine.handle_group_event(
+                    now,
+                    &GroupEvent::Evicted { why: "others went on without it".into() },
+                );
             });
             self.make_harmless(node);
         }
@@ -223,7 +226,7 @@ impl World {
     }
 
     /// Assigns a broadcast its position in the total order and delivers it to the group.
-    pub fn hear_word(&mut self, node: usize, life: u64, word: Vec<u8>) {
+    pub fn handle_broadcast(&mut self, node: usize, life: u64, word: Vec<u8>) {
         let is_member = self.cluster.group.get(&node).is_some_and(|l| l.incarnation.0 == life);
         if !is_member || self.nodes[node].life != life {
             return;
@@ -249,7 +252,7 @@ impl World {
         }
         let Some(news) = self.cluster.inbox[node].pop_front() else { return };
         if let Some(news) = self.distort_news(node, news) {
-            self.call(node, |machine, now| machine.handle_news(now, &news));
+            self.call(node, |machine, now| machine.handle_group_event(now, &news));
         }
     }
 

@@ -35,7 +35,7 @@ mod simulation;
 mod users;
 
 use ::world::each_seed;
-use ::world::seeds::{caught, each_seed_and};
+use ::world::seeds::{catch_panic, each_seed_and};
 use invariants::Invariant;
 use simulation::{Modes, SimParameters, ms, run};
 
@@ -147,7 +147,7 @@ fn each_mutation_is_found_by_its_check() {
         };
         let mut said = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let why = caught(|| live(SimParameters { seed, ..plan })).err().unwrap_or_default();
+            let why = catch_panic(|| live(SimParameters { seed, ..plan })).err().unwrap_or_default();
             let is_it = why.starts_with(&format!("{check:?}: "));
             said.push(why.chars().take(100).collect::<String>());
             is_it

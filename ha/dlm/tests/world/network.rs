@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use base::Mono;
 use world::RandomExt;
 
-use crate::cluster::{id, place_of};
+use crate::cluster::{id, slot_index_of};
 use crate::simulation::{SimEvent, World, ms, say, us};
 
 #[derive(Default)]
@@ -124,7 +124,7 @@ impl World {
         let Some(wire) = self.wires.all.get_mut(&ends) else { return };
         if number != 0 && wire.sides[side] == number {
             wire.sides[side] = 0;
-            self.call(node, |machine, now| machine.handle_end(now, id(peer)));
+            self.call(node, |machine, now| machine.handle_connection_closed(now, id(peer)));
         }
         self.connect_soon(node, peer);
     }
@@ -192,8 +192,8 @@ impl World {
         loop {
             let Some(machine) = &mut self.nodes[node].machine else { return };
             if let Some((to, frame)) = machine.poll_frame() {
-                self.send(node, place_of(to), frame);
-            } else if let Some(word) = machine.poll_word() {
+                self.send(node, slot_index_of(to), frame);
+            } else if let Some(word) = machine.poll_broadcast() {
                 let life = self.nodes[node].life;
                 let at = self.nodes[node].words.max(self.time.now() + self.random.time(us(100), ms(5)));
                 self.nodes[node].words = at;

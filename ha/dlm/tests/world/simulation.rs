@@ -13,7 +13,7 @@ use crate::cluster::{Cluster, id};
 use crate::invariants::Invariant;
 use crate::mutation::Mutation;
 use crate::network::SimNetwork;
-use crate::users::{RequestKind, Users, is_between};
+use crate::users::{RequestKind, Users, is_middle_conversion};
 
 /// The lock modes that users request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,7 +69,7 @@ impl SimParameters {
     }
 
     /// Returns whether the plan has no failures or departures.
-    pub fn is_calm(&self) -> bool {
+    pub fn is_steady_state(&self) -> bool {
         self.crashes + self.cuts + self.pauses + self.flaps + self.leaves == 0
     }
 
@@ -189,7 +189,7 @@ impl World {
             wires: SimNetwork::default(),
             users: Users::default(),
             lies: None,
-            trace: Trace::as_asked(),
+            trace: Trace::from_trace_env(),
         }
     }
 
@@ -296,7 +296,7 @@ impl World {
         match event {
             SimEvent::Beat => self.beat(),
             SimEvent::Hear(node, life) => self.hear(node, life),
-            SimEvent::Word(node, life, word) => self.hear_word(node, life, word),
+            SimEvent::Word(node, life, word) => self.handle_broadcast(node, life, word),
             SimEvent::Frame(from, to, number) => self.arrive(from, to, number),
             SimEvent::Late(from, to, frame) => self.arrive_late(from, to, frame),
             SimEvent::Notice(node, peer, number) => self.notice(node, peer, number),
@@ -454,7 +454,8 @@ impl World {
     fn look_at_rest(&self) {
         let Some((token, own)) = self.users.locks.iter().find(|(_, o)| o.under.is_some()) else { return };
         let Some(under) = own.under else { return };
-        let middle = under.ask == RequestKind::Convert && is_between(own.held, under.mode, under.flags);
+        let middle =
+            under.ask == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
         let holders: Vec<_> = self.users.locks.values().filter(|o| o.resource == own.resource).collect();
         let untold = holders.iter().any(|o| o.under.is_none() && !o.told);
         let check = if self.plan.deadlocks {

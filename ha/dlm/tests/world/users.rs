@@ -87,7 +87,7 @@ pub struct Users {
 
 /// Returns whether this is a conversion between PR and CW. The two modes are incompatible, and each can be converted to the
 /// other.
-pub fn is_between(held: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
+pub fn is_middle_conversion(held: Option<Mode>, wanted: Mode, flags: Flags) -> bool {
     let middle = |mode: Mode| matches!(mode, Mode::Pr | Mode::Cw);
     let other = [(Flags::ALTPR, Mode::Pr), (Flags::ALTCW, Mode::Cw)];
     let other = other.into_iter().filter(|(flag, _)| flags.has(*flag)).map(|(_, mode)| mode);
@@ -103,7 +103,7 @@ impl UserLock {
             Some(InFlightRequest { ask: RequestKind::Unlock, .. }) => None,
             Some(InFlightRequest { flags, .. }) if flags.has(Flags::CONVDEADLK) => Some(Mode::Nl),
             Some(InFlightRequest { mode, .. }) if held.gives_up(mode) => Some(mode),
-            Some(InFlightRequest { mode, flags, .. }) if is_between(Some(held), mode, flags) => {
+            Some(InFlightRequest { mode, flags, .. }) if is_middle_conversion(Some(held), mode, flags) => {
                 Some(Mode::Cr)
             }
             Some(_) => Some(held),
@@ -174,7 +174,7 @@ impl World {
             if self.plan.cancels && self.phase == Phase::Busy && self.random.one_in(50) {
                 return self.exit(node, process);
             }
-            return self.lose_patience(node, token);
+            return self.abandon_stalled_request(node, token);
         }
         if self.phase == Phase::Drain {
             if let Some(token) = all.first() {
@@ -224,7 +224,7 @@ impl World {
     }
 
     /// Occasionally cancels a waiting request or force-unlocks its lock.
-    fn lose_patience(&mut self, node: usize, token: u64) {
+    fn abandon_stalled_request(&mut self, node: usize, token: u64) {
         let own = &self.users.locks[&token];
         let (Some(under), Some(id)) = (own.under, own.id) else { return };
         if !self.plan.cancels || under.ask == RequestKind::Unlock || self.phase != Phase::Busy {
@@ -482,13 +482,14 @@ impl World {
                 done.mode == own.held || done.is_demoted && done.mode == Some(Mode::Nl)
             }
         };
-        let is_middle = under.ask == RequestKind::Convert && is_between(own.held, under.mode, under.flags);
-        let check = if is_middle { Invariant::Middle } else { Invariant::Once };
+        let is_pr_or_cw =
+            under.ask == RequestKind::Convert && is_middle_conversion(own.held, under.mode, under.flags);
+        let check = if is_pr_or_cw { Invariant::Middle } else { Invariant::Once };
         check.demand(ended, || format!("{own:?} asked {under:?}, and got {done:?}"));
         if done.status == LockStatus::Deadlock {
             self.look_at_deadlock(token, &own, &under);
         }
-        if self.plan.cancels || !self.plan.is_calm() {
+        if self.plan.cancels || !self.plan.is_steady_state() {
             self.users.ended.push((self.time.now(), UserLock { under: Some(under), ..own.clone() }));
         }
         let written = self.users.values.entry(own.resource).or_default();
@@ -584,7 +585,7 @@ impl World {
     fn look_at_order(&self, token: u64, own: &UserLock, under: &InFlightRequest) {
         if self.plan.modes != Modes::Exclusive
             || self.plan.deadlocks
-            || !self.plan.is_calm()
+            || !self.plan.is_steady_state()
             || under.ask != RequestKind::New
         {
             return;
@@ -602,7 +603,7 @@ impl World {
         if !under.flags.has(Flags::NOQUEUE) {
             return;
         }
-        let most = if self.plan.is_calm() { ms(200) } else { Duration::from_secs(5) };
+        let most = if self.plan.is_steady_state() { ms(200) } else { Duration::from_secs(5) };
         let took = self.time.now().since(under.since.max(self.nodes[node].back));
         Invariant::NoWait.demand(took <= most, || format!("{token} of {node} took {took:?}: {under:?}"));
     }

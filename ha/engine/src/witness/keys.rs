@@ -22,7 +22,7 @@ pub fn is_configured(root: &Root) -> bool {
 
 fn key(path: &Path) -> Result<ClusterKey, String> {
     let bytes = std::fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
-    crate::warn_of_readers(path);
+    crate::warn_if_key_exposed(path);
     let length = bytes.len();
     <[u8; 32]>::try_from(bytes).map(ClusterKey).map_err(|_| {
         format!(

@@ -138,7 +138,7 @@ impl Server {
     }
 
     /// Calls `source` after a caller was refused, so that a replaced key works without a reload. Only the first source counts.
-    pub fn follow_keys(&self, source: impl Fn() -> ClusterKeys + Send + Sync + 'static) {
+    pub fn set_key_source(&self, source: impl Fn() -> ClusterKeys + Send + Sync + 'static) {
         self.shared.key_source.get_or_init(|| Arc::new(source));
     }
 

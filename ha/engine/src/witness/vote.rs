@@ -206,7 +206,7 @@ impl VoteWorker {
 
     /// Runs `work` on the cluster thread and waits for it. If the node has stopped, it is inactive anyway, which serves the same
     /// purpose.
-    fn put_and_wait(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
+    fn run_on_cluster_thread(&self, work: impl FnOnce(&mut Node, &mut Cx<'_>) + Send + 'static) {
         let (tell, told) = sync_channel(1);
         self.put(move |node, cx| {
             work(node, cx);
@@ -229,7 +229,7 @@ impl VoteWorker {
     fn question(&mut self) -> Result<(bool, WitnessReply), WitnessClientError> {
         self.channel()?;
         if let Some(until) = self.holder.shorten(clock::now()) {
-            self.put_and_wait(move |node, cx| node.set_device(cx, Some(until)));
+            self.run_on_cluster_thread(move |node, cx| node.set_device(cx, Some(until)));
         }
         // Build the claim after the handshake, because a restarted witness may trust only a claim that was true while it was
         // running.
@@ -240,7 +240,7 @@ impl VoteWorker {
     }
 
     /// Lets the vote expire, so that a healthy node can take it.
-    fn withhold(&mut self, problem: &str) {
+    fn let_vote_expire(&mut self, problem: &str) {
         let state = format!("this node does not ask for its vote: {problem}");
         if !std::mem::replace(&mut self.is_withheld, true) {
             tracing::error!("witness {}: {state}", self.server);
@@ -252,7 +252,7 @@ impl VoteWorker {
 
     fn ask(&mut self) {
         if let Some(problem) = self.liveness.problem() {
-            return self.withhold(&problem);
+            return self.let_vote_expire(&problem);
         }
         self.is_withheld = false;
         let kept = self.channel.is_some();
@@ -337,7 +337,7 @@ impl VoteWorker {
 
     /// Releases the vote. The node stops using it before the witness is told.
     fn let_go(&mut self, why: &str) {
-        self.put_and_wait(|node, cx| node.set_device(cx, None));
+        self.run_on_cluster_thread(|node, cx| node.set_device(cx, None));
         tracing::info!("witness {}: its vote is given back: {why}", self.server);
         self.give_back();
         self.holder.let_go();

@@ -46,7 +46,7 @@ impl Admission for MockStorage {
     }
     fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
         let closed = self.closed.lock().unwrap();
-        closed.iter().find(|last| life.is_within(last)).map(|last| format!("{last} was fenced"))
+        closed.iter().find(|last| life.is_covered_by(last)).map(|last| format!("{last} was fenced"))
     }
     fn check(&self) -> Result<(), String> {
         Ok(())
@@ -346,7 +346,7 @@ fn restarted_witness_keeps_state_and_renews_only_the_holder() {
 #[test]
 fn replaced_key_is_used_without_a_reload() {
     let world = world();
-    world.server.follow_keys(|| BTreeMap::from([("mycluster".into(), ClusterKey([1; 32]))]));
+    world.server.set_key_source(|| BTreeMap::from([("mycluster".into(), ClusterKey([1; 32]))]));
     let opens =
         |cluster, key| WitnessClient::open(&world.name(), cluster, &ClusterKey(key), TEST_TIMEOUT).is_ok();
     wait_for("the new key", || opens("mycluster", [1; 32]));

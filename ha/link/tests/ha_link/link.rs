@@ -335,18 +335,18 @@ fn one_way_failure_is_detected_by_both_ends_within_deadtime() {
 fn node_tracks_last_datagram_its_peer_received() {
     let mut net = Net::up(2);
     net.run(200 * MS);
-    let (sent, deadtime) = net.with(1, |l, _| l.heard_by(NodeId(2))).unwrap();
+    let (sent, deadtime) = net.with(1, |l, _| l.last_acked_by_peer(NodeId(2))).unwrap();
     assert!(deadtime == 500 * MS && net.now().since(sent) <= 101 * MS, "two keepalives and the way");
     // Node 1 still receives from node 2.
     net.cut.extend([(1, 0), (1, 1)]);
     let last = net.now();
     net.run(400 * MS);
-    let (sent, _) = net.with(1, |l, _| l.heard_by(NodeId(2))).unwrap();
+    let (sent, _) = net.with(1, |l, _| l.last_acked_by_peer(NodeId(2))).unwrap();
     assert!(sent <= last);
     net.run(200 * MS);
     let dead = net.events.iter().find(|e| e.1 == 2 && matches!(e.2, LinkEvent::Down { .. })).unwrap().0;
     assert!(dead >= sent + deadtime, "not before");
-    assert_eq!(net.with(1, |l, _| l.heard_by(NodeId(2))), None);
+    assert_eq!(net.with(1, |l, _| l.last_acked_by_peer(NodeId(2))), None);
 }
 
 #[test]

@@ -93,7 +93,7 @@ impl World {
             nodes: (1..=n).map(node).collect(),
             healed: Mono::ZERO,
             recorded: VecDeque::new(),
-            trace: Trace::as_asked(),
+            trace: Trace::from_trace_env(),
             delivered: 0,
             downs: 0,
         };

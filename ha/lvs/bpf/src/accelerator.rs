@@ -137,7 +137,7 @@ impl Accelerator {
             problem: None,
             is_closed: false,
         };
-        new.set_watched(false);
+        new.set_change_tracking(false);
         new.look_around(false)?;
         for slot in new.services.all.values().flat_map(|own| &own.list) {
             new.ways.follow(&new.maps, *slot, new.services.servers[*slot].1.ip());
@@ -173,10 +173,10 @@ impl Accelerator {
         self.ways.look_around(&self.maps, links)
     }
 
-    fn set_watched(&mut self, wanted: bool) {
+    fn set_change_tracking(&mut self, wanted: bool) {
         self.maps.board.store(0, GLOBAL_STATE.is_watched(), wanted.into());
         if !wanted {
-            self.maps.take_news();
+            self.maps.take_pending_events();
             self.maps.board.store(0, GLOBAL_STATE.has_overflowed(), 0);
         }
     }
@@ -265,7 +265,7 @@ impl Plane for Accelerator {
         Ok(self.services.all.values().map(|own| own.figures(&self.maps)).collect())
     }
 
-    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
+    fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
         self.settle().map_err(fault)?;
         Ok(self.services.all.get(service).map(|own| own.figures(&self.maps)))
     }
@@ -307,7 +307,7 @@ impl Plane for Accelerator {
     }
 
     fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
-        self.set_watched(wanted);
+        self.set_change_tracking(wanted);
         Ok(())
     }
 

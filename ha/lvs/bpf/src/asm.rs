@@ -298,7 +298,7 @@ macro_rules! arithmetic {
     ($($name:ident $class:ident $code:literal $about:literal,)*) => {$(
         #[doc = $about]
         pub fn $name(&mut self, to: impl Operand, with: impl Operand) -> &mut Asm {
-            self.compute($class | $code, to.value(), with.value())
+            self.emit_alu($class | $code, to.value(), with.value())
         }
     )*};
 }
@@ -339,7 +339,7 @@ impl Asm {
             (OperandValue::Reg(to), OperandValue::Memory(base, at, bytes)) => {
                 self.emit(LDX | size(bytes), to, base, at, 0)
             }
-            (to @ OperandValue::Reg(_), from) => self.compute(ALU | MOVE, to, from),
+            (to @ OperandValue::Reg(_), from) => self.emit_alu(ALU | MOVE, to, from),
             (OperandValue::Memory(base, at, bytes), OperandValue::Reg(from)) => {
                 self.emit(STX | size(bytes), base, from, at, 0)
             }
@@ -354,7 +354,7 @@ impl Asm {
         }
     }
 
-    fn compute(&mut self, code: u8, to: OperandValue, with: OperandValue) -> &mut Asm {
+    fn emit_alu(&mut self, code: u8, to: OperandValue, with: OperandValue) -> &mut Asm {
         match (to, with) {
             (OperandValue::Reg(to), OperandValue::Reg(with)) => {
                 self.emit(code | FROM_REGISTER, to, with, 0, 0)
@@ -362,11 +362,11 @@ impl Asm {
             (OperandValue::Reg(to), OperandValue::Number(n)) => self.emit(code, to, R0, 0, n),
             (OperandValue::Reg(_), _) => {
                 let with = self.direct(with, to);
-                self.compute(code, to, with)
+                self.emit_alu(code, to, with)
             }
             (OperandValue::Memory(base, ..), _) if base != R0 => {
                 let own = self.direct(to, with);
-                self.compute(code, own, with).set(to, own)
+                self.emit_alu(code, own, with).set(to, own)
             }
             _ => self.refuse("a result has no place"),
         }
@@ -438,7 +438,7 @@ impl Asm {
     }
 
     /// Jumps to `label` unless the first `bytes` bytes of `one` and `other` are equal. Clobbers R5.
-    pub fn go_unless_equal<T>(
+    pub fn jump_unless_equal<T>(
         &mut self,
         one: MemOperand<T>,
         other: MemOperand<T>,
@@ -446,7 +446,7 @@ impl Asm {
         label: Label,
     ) -> &mut Asm {
         let pairs = Asm::pieces(one, bytes).zip(Asm::pieces(other, bytes));
-        pairs.fold(self, |a, (one, other)| a.set(R5, one).go_if(R5.not(other), label))
+        pairs.fold(self, |a, (one, other)| a.set(R5, one).jump_if(R5.not(other), label))
     }
 
     /// Fills `place` with zeros.
@@ -482,7 +482,7 @@ impl Asm {
         self.emit(CALL, R0, R0, 0, helper as i32)
     }
 
-    fn refer(&mut self, label: Label) -> &mut Asm {
+    fn record_label_use(&mut self, label: Label) -> &mut Asm {
         if !self.is_dead {
             self.uses.push((self.code.len(), label));
             self.is_used[label.0] = true;
@@ -492,7 +492,7 @@ impl Asm {
 
     /// Calls a [`Self::function`].
     pub fn run(&mut self, function: Label) -> &mut Asm {
-        self.refer(function).emit(CALL, R0, R1, 0, 0)
+        self.record_label_use(function).emit(CALL, R0, R1, 0, 0)
     }
 
     /// Returns `value`.
@@ -545,12 +545,12 @@ impl Asm {
 
     /// Jumps to `label`.
     pub fn go(&mut self, label: Label) -> &mut Asm {
-        self.refer(label).emit(JUMP, R0, R0, 0, 0).is_dead = true;
+        self.record_label_use(label).emit(JUMP, R0, R0, 0, 0).is_dead = true;
         self
     }
 
     /// Jumps to `label` if `test` is true.
-    pub fn go_if(&mut self, test: JumpCondition, label: Label) -> &mut Asm {
+    pub fn jump_if(&mut self, test: JumpCondition, label: Label) -> &mut Asm {
         let JumpCondition(code, left, right) = test;
         if code == JNSET {
             return self.when(test, |a| a.go(label));
@@ -558,10 +558,10 @@ impl Asm {
         let left = self.direct(left, right);
         match (left, self.direct(right, left)) {
             (OperandValue::Reg(left), OperandValue::Reg(right)) => {
-                self.refer(label).emit(JUMP | code | FROM_REGISTER, left, right, 0, 0)
+                self.record_label_use(label).emit(JUMP | code | FROM_REGISTER, left, right, 0, 0)
             }
             (OperandValue::Reg(left), OperandValue::Number(n)) => {
-                self.refer(label).emit(JUMP | code, left, R0, 0, n)
+                self.record_label_use(label).emit(JUMP | code, left, R0, 0, n)
             }
             _ => self.refuse("a comparison begins with a number"),
         }
@@ -580,7 +580,7 @@ impl Asm {
 
     /// `if` with `&&`
     pub fn all(&mut self, tests: &[JumpCondition], then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
-        self.block(|a, end| then(tests.iter().fold(a, |a, test| a.go_if(test.opposite(), end))))
+        self.block(|a, end| then(tests.iter().fold(a, |a, test| a.jump_if(test.opposite(), end))))
     }
 
     /// `if` with `else`
@@ -623,7 +623,7 @@ impl Asm {
         count: usize,
         body: impl FnOnce(&mut Asm, Label) -> &mut Asm,
     ) -> &mut Asm {
-        self.set(counter, 0).repeat(|a, _, end| body(a, end).add(counter, 1).go_if(counter.ge(count), end))
+        self.set(counter, 0).repeat(|a, _, end| body(a, end).add(counter, 1).jump_if(counter.ge(count), end))
     }
 
     /// Emits `part` only if `is_wanted`, to build variants of a program.

@@ -58,7 +58,7 @@ pub(crate) struct ProgramAttachments {
 }
 
 fn load(maps: &Maps, kind: ProgramType, scheduling: Scheduling) -> io::Result<Program> {
-    let program = Program::load(kind, PROGRAM_NAME, &program::for_frames(maps, kind, scheduling)?)?;
+    let program = Program::load(kind, PROGRAM_NAME, &program::forwarding_program(maps, kind, scheduling)?)?;
     maps.all().try_for_each(|map| program.keep(map))?;
     Ok(program)
 }
@@ -273,13 +273,13 @@ impl ProgramAttachments {
     }
 
     fn serve(&mut self, maps: &Maps, place: &mut ServedInterface, link: &Link, device: &InterfaceInfo) {
-        let tc = self.serve_tc(link.index);
-        let xdp = self.serve_xdp(maps, place, link, device);
+        let tc = self.ensure_tc_attached(link.index);
+        let xdp = self.ensure_xdp_attached(maps, place, link, device);
         (place.has_tc, place.has_xdp) = (tc.is_ok(), xdp.is_ok());
         place.why = xdp.err().map(|why| tc.err().map_or(why.clone(), |too| format!("{why}; {too}")));
     }
 
-    fn serve_tc(&self, link: u32) -> Result<(), String> {
+    fn ensure_tc_attached(&self, link: u32) -> Result<(), String> {
         let failed = |e| format!("tc does not take the program: {e}");
         let id = self.hooks.tc(link).map_err(failed)?;
         if id == Some(self.tc.id) {
@@ -291,7 +291,7 @@ impl ProgramAttachments {
         }
     }
 
-    fn serve_xdp(
+    fn ensure_xdp_attached(
         &mut self,
         maps: &Maps,
         place: &mut ServedInterface,

@@ -53,12 +53,13 @@ impl ControlProgram {
             entries: 1,
             flags,
         })?;
-        let program = Program::load(ProgramType::Tc, "plinth_control", &program::for_control(maps, &map)?)?;
+        let program =
+            Program::load(ProgramType::Tc, "plinth_control", &program::control_program(maps, &map)?)?;
         Ok(ControlProgram { program, memory: map.share(0, value_bytes, true)? })
     }
 
     /// Runs all requests and fills in their results.
-    fn ask_all(&self, works: &mut [Work]) -> io::Result<()> {
+    fn run_request_batch(&self, works: &mut [Work]) -> io::Result<()> {
         let (next, count, places) =
             (&self.memory.words()[0], &self.memory.words()[1], &self.memory.words()[2..]);
         for works in works.chunks_mut(CONTROL_REQUESTS_MAX) {
@@ -78,7 +79,7 @@ impl ControlProgram {
 
     fn ask(&self, work: Work) -> io::Result<Work> {
         let mut works = [work];
-        self.ask_all(&mut works).map(|()| works[0])
+        self.run_request_batch(&mut works).map(|()| works[0])
     }
 }
 
@@ -110,7 +111,7 @@ fn work(request: u8, flow: Flow) -> Work {
 }
 
 /// Whether the program itself could have created this connection.
-fn is_sound(told: &Connection) -> bool {
+fn is_self_consistent(told: &Connection) -> bool {
     let family = Family::of(told.tuple.source.ip());
     let is_udp = told.tuple.protocol == Protocol::Udp && !told.is_template;
     let has_local = told.forward == ForwardMethod::FullNat && !told.is_template;
@@ -129,7 +130,7 @@ impl ConnectionAccess<'_> {
     fn delete(self, works: &mut [Work]) -> io::Result<()> {
         works
             .chunks_mut(CONTROL_REQUESTS_MAX)
-            .try_for_each(|works| self.maps.reclaim(|| self.desk.ask_all(works)))
+            .try_for_each(|works| self.maps.reclaim(|| self.desk.run_request_batch(works)))
     }
 
     /// Returns the record stored under `key`, of whatever kind.
@@ -148,7 +149,7 @@ impl ConnectionAccess<'_> {
     fn left_ms(self, flow: &Flow) -> io::Result<Option<u64>> {
         match flow.entry.expires_ms().saturating_sub(self.now_ms) {
             0 if flow.key.is_template() => {
-                let users = self.record(flow.key.of_users(flow.entry.serial))?;
+                let users = self.record(flow.key.refcount_key_for(flow.entry.serial))?;
                 Ok(users.filter(|users| users.entry.word > 0).map(|_| TEMPLATE_EXTENSION_MS))
             }
             left_ms => Ok((left_ms > 0).then_some(left_ms)),
@@ -354,7 +355,7 @@ impl ConnectionAccess<'_> {
     /// Returns the number of connections that did not fit. An entry that packets keep changing is in use locally, and is kept.
     pub fn adopt(self, services: &mut ServiceIndex, connections: &[Connection]) -> io::Result<usize> {
         let mut without_room = 0;
-        for told in connections.iter().filter(|told| is_sound(told)) {
+        for told in connections.iter().filter(|told| is_self_consistent(told)) {
             let Some(key) = Key::of(&told.tuple, told.is_template) else { continue };
             for _ in 0..RACE_ATTEMPTS_MAX {
                 match self.take(services, key, told)? {
@@ -371,7 +372,7 @@ impl ConnectionAccess<'_> {
     pub fn changes(self, services: &ServiceIndex) -> ConnectionChanges {
         let overflowed = self.maps.board.word(0, GLOBAL_STATE.has_overflowed()).swap(0, AcqRel) != 0;
         let (mut connections, mut places) = (Vec::new(), BTreeMap::new());
-        for flow in self.maps.take_news() {
+        for flow in self.maps.take_pending_events() {
             let is_ended = flow.entry.expires_ms() == 0;
             let left_ms =
                 if is_ended { 0 } else { flow.entry.expires_ms().saturating_sub(self.now_ms).max(1) };

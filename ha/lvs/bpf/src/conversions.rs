@@ -87,7 +87,7 @@ impl Key {
     }
 
     /// Returns the key of the reference count for this template, whose serial is `serial`.
-    pub fn of_users(&self, serial: u32) -> Key {
+    pub fn refcount_key_for(&self, serial: u32) -> Key {
         Key { ports: transmute!(serial), kind: kind::USERS | self.kind & kind::INET6, addresses: [0; 8] }
     }
 

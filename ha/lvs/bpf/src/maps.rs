@@ -280,7 +280,7 @@ impl Maps {
     }
 
     /// Drains the ring buffer.
-    pub fn take_news(&self) -> Vec<Flow> {
+    pub fn take_pending_events(&self) -> Vec<Flow> {
         const IS_BUSY: u32 = 1 << 31;
         let (taken, written) = (&self.ring[0].words()[0], self.ring[1].words());
         let data = &written[page_size() / 8..];

@@ -205,7 +205,7 @@ impl ServiceIndex {
         found.free_rows = (0..SERVICES_MAX).filter(|row| !rows.contains(row)).collect();
         let listed: BTreeSet<usize> = found.all.values().flat_map(|own| &own.list).copied().collect();
         (0..found.servers.len()).filter(|slot| !listed.contains(slot)).for_each(|slot| take_out(maps, slot));
-        found.count_marks(maps);
+        found.update_fwmark_counts(maps);
         Ok(found)
     }
 
@@ -222,7 +222,7 @@ impl ServiceIndex {
         self.all.keys().filter(|key| key.family() == family).map(address).collect()
     }
 
-    fn count_marks(&self, maps: &Maps) {
+    fn update_fwmark_counts(&self, maps: &Maps) {
         for family in FAMILIES {
             let marks = self.all.range(ServiceKey::Mark { mark: 0, family: Family::Inet }..);
             let count = marks.filter(|(key, _)| key.family() == family).count();
@@ -248,7 +248,7 @@ impl ServiceIndex {
         Ok(())
     }
 
-    fn name_plan(&mut self, maps: &Maps, row: usize, key: u32) {
+    fn swap_plan_key(&mut self, maps: &Maps, row: usize, key: u32) {
         let old = maps.services.word(row, SERVICE.plan()).swap(key.into(), AcqRel) as u32;
         self.old_plans.extend((old != 0).then(|| (old, Instant::now())));
     }
@@ -258,7 +258,7 @@ impl ServiceIndex {
         self.tend(maps)?;
         let key = serial(maps) as u32;
         maps.plans.put(key.as_bytes(), own.plan(maps).as_bytes())?;
-        self.name_plan(maps, own.row, key);
+        self.swap_plan_key(maps, own.row, key);
         self.all.insert(own.service.key, own.clone());
         Ok(())
     }
@@ -298,12 +298,12 @@ impl ServiceIndex {
         if done.is_err() {
             self.forget(maps, &own);
         }
-        self.count_marks(maps);
+        self.update_fwmark_counts(maps);
         done
     }
 
     fn forget(&mut self, maps: &Maps, own: &IndexedService) {
-        self.name_plan(maps, own.row, 0);
+        self.swap_plan_key(maps, own.row, 0);
         self.all.remove(&own.service.key);
         self.free_rows.push_back(own.row);
     }
@@ -313,7 +313,7 @@ impl ServiceIndex {
         let Some(own) = self.all.get(key).cloned() else { return Ok(Vec::new()) };
         maps.reclaim(|| maps.names.delete(Name::of(key).as_bytes()))?;
         self.forget(maps, &own);
-        self.count_marks(maps);
+        self.update_fwmark_counts(maps);
         own.list.iter().for_each(|slot| take_out(maps, *slot));
         own.zero(maps);
         Ok(own.list)

@@ -94,7 +94,7 @@ impl BpfAttr {
 }
 
 /// Maps success to `true` and the error number `expected` to `false`.
-fn unless(expected: i32, done: io::Result<i32>) -> io::Result<bool> {
+fn tolerate_errno(expected: i32, done: io::Result<i32>) -> io::Result<bool> {
     match done {
         Err(e) if e.raw_os_error() == Some(expected) => Ok(false),
         done => done.map(|_| true),
@@ -190,7 +190,7 @@ impl Map {
         let mut attr =
             self.attr(key.len(), value.len())?.pointer(8, key.as_ptr()).pointer(16, value.as_mut_ptr());
         // SAFETY: key and value have the map's sizes.
-        unless(libc::ENOENT, unsafe { attr.call(MAP_LOOKUP_ELEM) })
+        tolerate_errno(libc::ENOENT, unsafe { attr.call(MAP_LOOKUP_ELEM) })
     }
 
     /// Inserts or replaces an entry.
@@ -205,7 +205,7 @@ impl Map {
     pub fn delete(&self, key: &[u8]) -> io::Result<bool> {
         let mut attr = self.attr(key.len(), self.shape.value_bytes as usize)?.pointer(8, key.as_ptr());
         // SAFETY: the key has the map's size.
-        unless(libc::ENOENT, unsafe { attr.call(MAP_DELETE_ELEM) })
+        tolerate_errno(libc::ENOENT, unsafe { attr.call(MAP_DELETE_ELEM) })
     }
 
     /// Lists all keys. The map must not change during the call.
@@ -216,7 +216,7 @@ impl Map {
             let last = keys.last().map_or(std::ptr::null(), Vec::as_ptr);
             let mut attr = BpfAttr::new().with(0, &self.fd()).pointer(8, last).pointer(16, next.as_mut_ptr());
             // SAFETY: both keys have the map's key size. On the first call the previous key is null, which is allowed.
-            if !unless(libc::ENOENT, unsafe { attr.call(MAP_GET_NEXT_KEY) })? {
+            if !tolerate_errno(libc::ENOENT, unsafe { attr.call(MAP_GET_NEXT_KEY) })? {
                 break;
             }
             keys.push(next);
@@ -242,7 +242,7 @@ impl Map {
         let attr = attr.pointer(16, keys.as_mut_ptr()).pointer(24, values.as_mut_ptr());
         let mut attr = attr.with(32, &count).with(36, &self.fd());
         // SAFETY: the buffers hold `count` keys and values of the map's sizes, and a hash map's cursor is a u32.
-        let has_more = unless(libc::ENOENT, unsafe { attr.call(MAP_LOOKUP_BATCH) })?;
+        let has_more = tolerate_errno(libc::ENOENT, unsafe { attr.call(MAP_LOOKUP_BATCH) })?;
         let entries = keys.chunks(key_bytes).zip(values.chunks(value_bytes));
         entries.take(attr.u32(32) as usize).for_each(|(key, value)| each(key, value));
         Ok(has_more.then_some(next))

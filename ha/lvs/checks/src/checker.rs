@@ -101,7 +101,7 @@ async fn serve(shared: Arc<CheckerShared>) {
         let due = {
             let mut rhythm = shared.rhythm();
             tasks.retain(|id, task| {
-                let is_wanted = rhythm.is_under_way(*id);
+                let is_wanted = rhythm.is_run_in_flight(*id);
                 if !is_wanted {
                     task.abort();
                 }

@@ -108,7 +108,7 @@ impl CheckSchedule {
     }
 
     /// Whether the run is in flight and its result is still wanted.
-    pub fn is_under_way(&self, id: u64) -> bool {
+    pub fn is_run_in_flight(&self, id: u64) -> bool {
         self.under_way.contains(&id)
     }
 

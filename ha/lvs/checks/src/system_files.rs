@@ -24,7 +24,7 @@ pub struct SystemFiles {
 }
 
 /// Reads at most `bytes_max` bytes of a regular file. Does not block on a pipe.
-pub(crate) fn read_start(path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
+pub(crate) fn read_file_prefix(path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
     if !file.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
@@ -37,7 +37,7 @@ pub(crate) fn read_start(path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
 impl HostAccess for SystemFiles {
     fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, String> {
         self.seen.push(path.into());
-        match read_start(path, FILE_BYTES_MAX + 1) {
+        match read_file_prefix(path, FILE_BYTES_MAX + 1) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(reason(&error)),
@@ -103,7 +103,7 @@ impl HostAccess for SystemFiles {
         })
     }
 
-    fn is_exposed(&mut self, path: &str) -> bool {
+    fn is_non_root_writable(&mut self, path: &str) -> bool {
         fs::metadata(path).is_ok_and(|file| file.uid() != 0 || script::is_open(&file))
     }
 }

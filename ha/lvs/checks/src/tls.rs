@@ -15,7 +15,7 @@ use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootC
 
 use crate::failure::{ProbeFailure, ProbeResult, own};
 use crate::probe::aside;
-use crate::system_files::read_start;
+use crate::system_files::read_file_prefix;
 
 pub(crate) async fn client(settings: &Tls, server: IpAddr) -> ProbeResult<ClientConnection> {
     let config = if settings.authority.is_some() || settings.identity.is_some() {
@@ -37,7 +37,7 @@ fn unusable(what: &str, why: impl std::fmt::Display) -> ProbeFailure {
 }
 
 fn certificates(path: &str) -> ProbeResult<Vec<CertificateDer<'static>>> {
-    let text = read_start(path, FILE_BYTES_MAX).map_err(|e| own(path, e))?;
+    let text = read_file_prefix(path, FILE_BYTES_MAX).map_err(|e| own(path, e))?;
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
         _ => Err(unusable(path, "it has no certificates in PEM")),
@@ -56,7 +56,7 @@ fn config(settings: &Tls) -> ProbeResult<ClientConfig> {
         .with_custom_certificate_verifier(Arc::new(judge));
     let mut config = match &settings.identity {
         Some((chain, key)) => {
-            let text = read_start(key, FILE_BYTES_MAX).map_err(|e| own(key, e))?;
+            let text = read_file_prefix(key, FILE_BYTES_MAX).map_err(|e| own(key, e))?;
             let secret =
                 PrivateKeyDer::from_pem_slice(&text).map_err(|_| unusable(key, "it has no key in PEM"))?;
             builder.with_client_auth_cert(certificates(chain)?, secret).map_err(|e| unusable(key, e))?

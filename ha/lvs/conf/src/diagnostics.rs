@@ -74,8 +74,8 @@ impl Notices {
     }
 
     /// Warns if users other than root can write the file, because they could add a script to it.
-    pub fn if_exposed(&mut self, path: &str, files: &mut dyn HostAccess) {
-        if files.is_exposed(path) {
+    pub fn warn_if_non_root_writable(&mut self, path: &str, files: &mut dyn HostAccess) {
+        if files.is_non_root_writable(path) {
             self.say(
                 &SourceLocation::whole(path).at(1, 1),
                 format!("others than root may write {path}, and so run programs as root"),
@@ -84,7 +84,7 @@ impl Notices {
     }
 
     /// Reports a keyword that has no effect. Only the first keyword for each reason is reported.
-    pub fn no_effect(&mut self, place: &SourceLocation, word: &str, why: &str) {
+    pub fn warn_no_effect(&mut self, place: &SourceLocation, word: &str, why: &str) {
         if self.said.insert(why.into()) {
             self.say(place, format!("{word} has no effect: {why}"));
         }

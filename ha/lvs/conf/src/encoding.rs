@@ -39,7 +39,7 @@ pub(crate) fn check(line: &str, place: &SourceLocation) -> Result {
                 format!("{c} is a typographic quote: write \"")
             }
             '\t' | '\x0c' => continue,
-            c if base::text::is_unseen(c) || c == '\u{200b}' => {
+            c if base::text::is_nonprinting(c) || c == '\u{200b}' => {
                 format!("an invisible character, U+{:04X}: delete it", u32::from(c))
             }
             _ => continue,

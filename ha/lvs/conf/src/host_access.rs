@@ -27,7 +27,7 @@ pub trait HostAccess {
     /// Returns the problem with a script, if it has one.
     fn unfit(&mut self, script: &Script) -> Option<ScriptProblem>;
     /// Whether users other than root can write the file.
-    fn is_exposed(&mut self, path: &str) -> bool;
+    fn is_non_root_writable(&mut self, path: &str) -> bool;
 }
 
 /// A problem with a script, as reported by [`HostAccess::unfit`].
@@ -87,7 +87,7 @@ impl HostAccess for InMemoryHost {
         self.variables.get(name).cloned()
     }
 
-    fn is_exposed(&mut self, path: &str) -> bool {
+    fn is_non_root_writable(&mut self, path: &str) -> bool {
         self.exposed.contains(path)
     }
 

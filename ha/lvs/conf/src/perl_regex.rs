@@ -19,7 +19,7 @@ pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, String> {
         match c {
             '\\' => escape(&mut rest, &mut out, false)?,
             '[' => set(&mut rest, &mut out)?,
-            '{' if !out.is_empty() && is_count(rest) => out.push(c),
+            '{' if !out.is_empty() && is_repetition_count(rest) => out.push(c),
             '{' => out += r"\{",
             '$' if !is_multiline => out += END_ANCHOR,
             c => out.push(c),
@@ -41,7 +41,7 @@ fn take(rest: &mut &str) -> Option<char> {
 }
 
 /// Whether a `{` before `rest` starts a repetition count. In Perl, any other `{` is a literal.
-fn is_count(rest: &str) -> bool {
+fn is_repetition_count(rest: &str) -> bool {
     rest.split_once('}').is_some_and(|(count, _)| {
         count.starts_with(|c: char| c.is_ascii_digit())
             && count.chars().all(|c| c.is_ascii_digit() || c == ',')

@@ -57,7 +57,7 @@ impl ServiceCollector {
             return Err(place.error(format!("the local address {ip} is not of the family of {key}")));
         }
         if service.one_packet && matches!(key, ServiceKey::Port { protocol: Protocol::Tcp, .. }) {
-            notices.no_effect(place, "ops", "only UDP is scheduled packet by packet");
+            notices.warn_no_effect(place, "ops", "only UDP is scheduled packet by packet");
             service.one_packet = false;
         }
         report_inapplicable(&wanted, place, notices);
@@ -79,15 +79,15 @@ fn report_inapplicable(wanted: &DesiredService, place: &SourceLocation, notices:
         );
     }
     if (service.flags.fallback || service.flags.port) && !matches!(service.scheduler, Sh | Mh) {
-        notices.no_effect(place, "a scheduler flag", "fallback and port apply only to sh and mh");
+        notices.warn_no_effect(place, "a scheduler flag", "fallback and port apply only to sh and mh");
     }
     if wanted.slow_start_ms > 0 && !matches!(service.scheduler, Wrr | Wlc | Sed | Nq) {
-        notices.no_effect(place, "slow_start", "it applies only to wrr, wlc, sed and nq");
+        notices.warn_no_effect(place, "slow_start", "it applies only to wrr, wlc, sed and nq");
     }
     let mut servers = wanted.servers.iter().map(|one| &one.server).chain(&wanted.sorry);
     if !service.local_addresses.is_empty() && !servers.any(|server| server.forward == ForwardMethod::FullNat)
     {
-        notices.no_effect(place, "local_address", "no real server of the service uses full NAT");
+        notices.warn_no_effect(place, "local_address", "no real server of the service uses full NAT");
     }
 }
 

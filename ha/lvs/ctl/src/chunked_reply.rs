@@ -15,7 +15,7 @@ pub fn gather<T: DeserializeOwned, S: DeserializeOwned>(
     let mut pieces = Vec::new();
     let piece = |piece| pieces.push(serde_json::from_value::<Vec<S>>(piece));
     let mut whole: T =
-        ControlClient::connect_to_view(root)?.call_with(op, request, LONG_REQUEST_TIMEOUT, piece)?;
+        ControlClient::connect_read_only(root)?.call_with(op, request, LONG_REQUEST_TIMEOUT, piece)?;
     for piece in pieces {
         services(&mut whole)
             .extend(piece.map_err(|e| CallError::Broken { op: op.into(), source: e.into() })?);

@@ -137,7 +137,7 @@ impl Director {
 
     /// Replaces the complete set of files. On error, nothing changes.
     pub fn set_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), String> {
-        self.set_some_files(files)?;
+        self.set_partial_files(files)?;
         let wanted = &self.wanted;
         self.hand.retain(|key, hand| hand.over.is_none() || wanted.contains_key(key));
         self.kept.prints.retain(|path, _| files.iter().any(|file| file.path == *path));
@@ -146,7 +146,7 @@ impl Director {
     }
 
     /// Uses the files that could be read at the start. The last daemon's other services stay as they are until [`Self::set_files`].
-    pub fn set_some_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), String> {
+    pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), String> {
         let wanted = merged(files)?;
         let is_same = |path: &String| {
             files.iter().any(|file| file.path == *path && self.kept.prints.get(path) == Some(&file.print))

@@ -149,22 +149,22 @@ impl Director {
         let before = self.hand.get(key).cloned();
         let hand = self.changed(key, change)?;
         let (was_owned, was_there) = (self.kept.owned.contains(key), self.actual.contains_key(key));
-        self.set_hand(key, hand);
+        self.set_manual_changes(key, hand);
         let mut done = Ok(());
         if let TableChange::DeleteServer(_, address) = change {
             done = self.remove_server(key, *address, plane);
         }
-        let Err(fault) = done.and_then(|()| self.direct_service(key, plane, now)) else { return Ok(()) };
-        self.set_hand(key, before);
+        let Err(fault) = done.and_then(|()| self.reconcile_service(key, plane, now)) else { return Ok(()) };
+        self.set_manual_changes(key, before);
         if was_there && !was_owned {
             self.kept.owned.remove(key);
         }
         // If the rollback fails, the next round reports the fault.
-        let _ = self.direct_service(key, plane, now);
+        let _ = self.reconcile_service(key, plane, now);
         Err(failed(fault))
     }
 
-    fn set_hand(&mut self, key: &ServiceKey, hand: Option<ManualChanges>) {
+    fn set_manual_changes(&mut self, key: &ServiceKey, hand: Option<ManualChanges>) {
         match hand {
             Some(hand) => self.hand.insert(*key, hand),
             None => self.hand.remove(key),
@@ -173,7 +173,7 @@ impl Director {
 
     /// Returns the manual changes to a service. For a service that another program created, returns the changes that would adopt
     /// it.
-    fn hand_of(&self, key: &ServiceKey) -> ManualChanges {
+    fn manual_changes_of(&self, key: &ServiceKey) -> ManualChanges {
         let over = self.wanted.get(key).map(|(path, _)| path.clone());
         let stranger = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
         match (stranger, self.hand.get(key)) {
@@ -193,7 +193,7 @@ impl Director {
         key: &ServiceKey,
         change: &TableChange,
     ) -> Result<Option<ManualChanges>, TableChangeError> {
-        let mut hand = self.hand_of(key);
+        let mut hand = self.manual_changes_of(key);
         let file = self.wanted.get(key).map(|(_, file)| file).filter(|_| !hand.is_deleted);
         let old = hand.service.clone().or(file.map(|file| file.service.clone()));
         let new = match (change, old) {

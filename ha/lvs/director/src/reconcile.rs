@@ -24,7 +24,7 @@ impl Director {
         }
         let keys = self.kept.owned.iter().chain(self.wanted.keys()).chain(self.hand.keys());
         for key in keys.copied().collect::<BTreeSet<_>>() {
-            if let Err(fault) = self.direct_service(&key, plane, now) {
+            if let Err(fault) = self.reconcile_service(&key, plane, now) {
                 faults.insert(Some(key), format!("{key} is not as it should be: {fault}"));
             }
         }
@@ -34,7 +34,7 @@ impl Director {
     }
 
     /// Takes ownership of all services in the plane, regardless of who created them.
-    pub fn own_all(&mut self) {
+    pub fn adopt_all_services(&mut self) {
         let new = self.actual.keys().filter(|key| self.kept.owned.insert(**key));
         new.for_each(|key| self.held.iter_mut().for_each(|held| held.extend([*key])));
     }
@@ -109,7 +109,7 @@ impl Director {
         plan
     }
 
-    pub(crate) fn direct_service(
+    pub(crate) fn reconcile_service(
         &mut self,
         key: &ServiceKey,
         plane: &mut dyn Plane,
@@ -129,7 +129,8 @@ impl Director {
         let (Some(actual), Some(memory)) = (self.actual.get(key), self.memories.get_mut(key)) else {
             return Ok(());
         };
-        let (gone, old_flags) = (memory.keep_leaving(&mut plan, actual, now), actual.service.flags);
+        let (gone, old_flags) =
+            (memory.retain_draining_servers(&mut plan, actual, now), actual.service.flags);
         memory.trim(&plan);
         let old = self.plans.insert(*key, plan.clone());
         for (server, is_cut) in gone {
@@ -203,7 +204,7 @@ impl Director {
         plane: &mut dyn Plane,
     ) -> Result<(), PlaneError> {
         let key = &plan.service.key;
-        for planned in plan.servers.iter().filter(|planned| planned.standing.lets_go()) {
+        for planned in plan.servers.iter().filter(|planned| planned.standing.evicts_bound_clients()) {
             let address = planned.server.address;
             let was = old.and_then(|old| old.servers.iter().find(|old| old.server.address == address));
             if was.is_some_and(|was| was.standing == planned.standing) {

@@ -91,7 +91,7 @@ impl Director {
     }
 
     /// Whether [`Self::table`] has no service.
-    pub fn lists_nothing(&self) -> bool {
+    pub fn is_table_empty(&self) -> bool {
         !self.actual.keys().any(|key| self.is_listed(key))
     }
 

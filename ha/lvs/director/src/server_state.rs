@@ -72,7 +72,7 @@ impl RealServerState {
     }
 
     /// Whether clients that only the director binds to the server (through templates or UDP entries) move elsewhere immediately.
-    pub(crate) fn lets_go(self) -> bool {
+    pub(crate) fn evicts_bound_clients(self) -> bool {
         matches!(
             self,
             RealServerState::Down
@@ -206,9 +206,9 @@ impl ServiceHistory {
         if let Some(file) = agreed.file {
             self.drain = Some(Duration::from_millis(file.drain_ms.into()));
             has_quorum = self.count(file, &servers, effects);
-            self.start_slowly(agreed.service.scheduler, file.slow_start_ms, &mut servers, known.now);
+            self.apply_slow_start(agreed.service.scheduler, file.slow_start_ms, &mut servers, known.now);
             if let Some(sorry) = file.sorry {
-                place_sorry(sorry, has_quorum, file, &of_file, &mut servers);
+                plan_sorry_server(sorry, has_quorum, file, &of_file, &mut servers);
             }
         }
         ServicePlan { service: agreed.service.clone(), is_leaving: false, has_quorum, servers }
@@ -310,7 +310,7 @@ impl ServiceHistory {
         has
     }
 
-    fn start_slowly(
+    fn apply_slow_start(
         &mut self,
         scheduler: Scheduler,
         lasts_ms: u32,
@@ -347,7 +347,7 @@ impl ServiceHistory {
 
     /// Adds to `plan` the servers in `actual` that are no longer configured but keep their connections. Returns the other
     /// unconfigured servers, each with whether its drain timeout cuts off active connections.
-    pub fn keep_leaving(
+    pub fn retain_draining_servers(
         &mut self,
         plan: &mut ServicePlan,
         actual: &ServiceStats,
@@ -379,7 +379,7 @@ impl ServiceHistory {
     }
 }
 
-fn place_sorry(
+fn plan_sorry_server(
     sorry: Server,
     has_quorum: bool,
     file: &DesiredService,

@@ -13,7 +13,7 @@ fn require(is_so: bool, words: impl FnOnce() -> String) -> Result<(), TableChang
     if is_so { Ok(()) } else { Err(TableChangeError::Invalid(words())) }
 }
 
-fn is_of_one_machine(ip: IpAddr) -> bool {
+fn is_unicast_address(ip: IpAddr) -> bool {
     !ip.is_multicast() && !matches!(ip, IpAddr::V4(ip) if ip.is_broadcast())
 }
 
@@ -34,7 +34,7 @@ pub fn service(service: &Service) -> Result<(), TableChangeError> {
         format!("a service has {LOCAL_ADDRESSES_MAX} local addresses at most")
     })?;
     service.local_addresses.iter().try_for_each(|&ip| {
-        require(Family::of(ip) == family && is_of_one_machine(ip) && !ip.is_unspecified(), || {
+        require(Family::of(ip) == family && is_unicast_address(ip) && !ip.is_unspecified(), || {
             format!("{ip} cannot be the source of its packets; an address of this machine, of the service's family, is right")
         })
     })
@@ -42,7 +42,7 @@ pub fn service(service: &Service) -> Result<(), TableChangeError> {
 
 pub fn server(key: &ServiceKey, server: &Server) -> Result<(), TableChangeError> {
     let ip = server.address.ip();
-    require(is_of_one_machine(ip) && !ip.is_unspecified(), || format!("{ip} is no address of one machine"))?;
+    require(is_unicast_address(ip) && !ip.is_unspecified(), || format!("{ip} is no address of one machine"))?;
     require(!matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()), || {
         format!("{ip} is link-local, and names no link; a routed address is right")
     })?;

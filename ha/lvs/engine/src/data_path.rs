@@ -110,12 +110,12 @@ impl DataPath {
                 none.insert(Trap::start(Arc::clone(&self.plane), self.scheduling).map_err(|e| e.to_string())?)
             }
         };
-        trap.set_closed(closed);
+        trap.set_closing_services(closed);
         trap.set(services).map_err(|e| e.to_string())
     }
 
     /// Captures these services' packets in addition to the others. Returns false if [`Self::catch`] must be called first.
-    pub fn catch_more(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, String> {
+    pub fn extend_capture(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, String> {
         if let Some(table) = &self.table {
             let sources = sources(services)?;
             lock(table).add_sources(sources);
@@ -151,16 +151,16 @@ impl DataPath {
         let addresses: BTreeSet<IpAddr> = services.filter_map(address).collect();
         let kernel = interfaces::RtnetlinkSocket::open()
             .map_err(|e| format!("cannot look up the virtual addresses: {e}"))?;
-        let is_absent = |ip: &IpAddr| !kernel.route(*ip).is_ok_and(|route| route.is_local);
-        Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_absent).collect())
+        let is_not_in_cluster = |ip: &IpAddr| !kernel.route(*ip).is_ok_and(|route| route.is_local);
+        Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_not_in_cluster).collect())
     }
 
     /// Stops the daemon's forwarding. From now on, the rules drop the packets that the daemon would have received.
-    pub fn stand_still(&mut self) {
+    pub fn pause_processing(&mut self) {
         self.trap = None;
     }
 
-    pub fn tend_trap(&mut self) {
+    pub fn maintain_trap(&mut self) {
         self.trap.iter_mut().for_each(|trap| trap.tend());
     }
 
@@ -172,7 +172,7 @@ impl DataPath {
     /// Activates this data path's programs, and removes those of any earlier daemon.
     pub fn attach(&self) -> Result<(), String> {
         if self.table.is_some() || self.kernel.is_some() {
-            return withdraw_programs();
+            return detach_stale_programs();
         }
         lock(&self.plane).tend(reactor::clock::now()).map_err(|fault| fault.0)
     }
@@ -200,11 +200,11 @@ impl DataPath {
         }
         drop(self.trap.take());
         let closed = lock(&self.plane).close().map_err(|fault| fault.0);
-        closed.and(untrapped).and(if self.table.is_some() { withdraw_programs() } else { Ok(()) })
+        closed.and(untrapped).and(if self.table.is_some() { detach_stale_programs() } else { Ok(()) })
     }
 }
 
-fn withdraw_programs() -> Result<(), String> {
+fn detach_stale_programs() -> Result<(), String> {
     lvs_bpf::withdraw().map_err(|e| format!("the programs of an earlier daemon: {e}"))
 }
 

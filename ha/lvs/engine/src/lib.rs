@@ -168,7 +168,7 @@ impl Engine {
 
     /// Returns the status for the node's status and metrics, which must not block on a busy director. If the director stays busy,
     /// returns the previous status.
-    pub fn glance(&self) -> Arc<DirectorStatus> {
+    pub fn quick_status(&self) -> Arc<DirectorStatus> {
         let began = Instant::now();
         while began.elapsed() < STATUS_LOCK_TIMEOUT {
             let status = match self.running.try_lock() {
@@ -211,11 +211,11 @@ impl Engine {
     fn search(&self) {
         let has_plane = lock(&self.running).plane().is_some();
         let others = has_plane.then(|| connection_sync::SyncPeers::of(self.node.as_ref()));
-        lock(&self.running).set_others(others);
+        lock(&self.running).set_peer_nodes(others);
     }
 
     /// Adds a file to the director's configuration.
-    pub fn use_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
+    pub fn add_config_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
         let mut watched = lock(&self.watched);
         let link = config_files::link(&self.root, path)?;
         let read = config_files::listed(&self.root)
@@ -227,7 +227,7 @@ impl Engine {
     }
 
     /// Removes a file from the director's configuration.
-    pub fn forget_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
+    pub fn remove_config_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
         let mut watched = lock(&self.watched);
         config_files::unlink(&config_files::link_to(&self.root, path)?)?;
         self.load(&mut watched).map_err(|why| format!("it is forgotten, and its services stay: {why}"))

@@ -29,7 +29,7 @@ impl SharedFlags {
         let _ = self.wake.try_send(());
     }
 
-    pub fn tell_of_verdict(&self) {
+    pub fn notify_check_result(&self) {
         self.has_verdict.store(true, Ordering::Release);
         self.wake();
     }

@@ -123,14 +123,14 @@ pub(crate) fn key(key: &ServiceKey) -> Attributes {
     Attributes::new().nested(SERVICE, &key_fields(key))
 }
 
-fn no_full_nat() -> PlaneError {
+fn full_nat_unsupported() -> PlaneError {
     PlaneError("the kernel's ip_vs has no full NAT; `plinth lvs path --auto` has".into())
 }
 
 /// Encodes all attributes of a service.
 pub(crate) fn service(service: &Service) -> Result<Attributes, PlaneError> {
     if !service.local_addresses.is_empty() {
-        return Err(no_full_nat());
+        return Err(full_nat_unsupported());
     }
     let SchedulerFlags { fallback, port, third } = service.flags;
     let set = [service.persistence.is_some(), service.one_packet, fallback, port, third];
@@ -162,7 +162,7 @@ pub(crate) fn server_key(service: &ServiceKey, address: SocketAddr) -> Attribute
 /// Encodes all attributes of a server.
 pub(crate) fn server(service: &ServiceKey, server: &Server) -> Result<Attributes, PlaneError> {
     let (method, kind, port, flags) = match server.forward {
-        ForwardMethod::FullNat => return Err(no_full_nat()),
+        ForwardMethod::FullNat => return Err(full_nat_unsupported()),
         ForwardMethod::Nat => (MASQ, IPIP, 0, 0),
         ForwardMethod::Route => (DROUTE, IPIP, 0, 0),
         ForwardMethod::Tunnel(Tunnel::Ipip) => (TUNNEL, IPIP, 0, 0),

@@ -73,7 +73,7 @@ fn load() -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::NotFound, format!("this kernel has no ip_vs ({})", why.trim())))
 }
 
-fn no_handover() -> PlaneError {
+fn handover_unsupported() -> PlaneError {
     PlaneError(
         "the kernel's ip_vs shares connections by its own sync daemon: see `ipvsadm --start-daemon`".into(),
     )
@@ -299,15 +299,15 @@ impl Plane for Ipvs {
     }
 
     fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
-        if wanted { Err(no_handover()) } else { Ok(()) }
+        if wanted { Err(handover_unsupported()) } else { Ok(()) }
     }
 
     fn changes(&mut self, _: Mono) -> Result<ConnectionChanges, PlaneError> {
-        Err(no_handover())
+        Err(handover_unsupported())
     }
 
     fn adopt(&mut self, _: &[Connection], _: Mono) -> Result<usize, PlaneError> {
-        Err(no_handover())
+        Err(handover_unsupported())
     }
 
     fn tend(&mut self, _: Mono) -> Result<(), PlaneError> {

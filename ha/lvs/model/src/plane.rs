@@ -45,7 +45,7 @@ pub trait Plane: Send {
     /// examine them.
     fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError>;
     /// One service of [`Self::figures`].
-    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
+    fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
         Ok(self.figures()?.into_iter().find(|figures| figures.service.key == *service))
     }
     /// Zeroes the counters of one service and its servers, or of all services.

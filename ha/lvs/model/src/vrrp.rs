@@ -231,7 +231,7 @@ impl Instance {
     }
 
     /// The VRRP version of the instance's adverts.
-    pub fn spoken_version(&self) -> u8 {
+    pub fn advert_version(&self) -> u8 {
         if self.is_v6() { 3 } else { self.version }
     }
 
@@ -243,7 +243,7 @@ impl Instance {
     fn check(&self) -> Result<(), String> {
         let listed = self.addresses.iter().map(|address| address.ip);
         let mut all = listed.chain(self.peers.iter().copied()).chain(self.source).chain(self.group);
-        let (step, most) = if self.spoken_version() == 2 { (1000, 255_000) } else { (10, 40_950) };
+        let (step, most) = if self.advert_version() == 2 { (1000, 255_000) } else { (10, 40_950) };
         let why = if self.interface.is_empty() {
             "it needs an interface".into()
         } else if self.id == 0 {
@@ -272,13 +272,13 @@ impl Instance {
     }
 
     fn beside(&self, other: &Instance) -> Result<(), String> {
-        let are_apart = !self.peers.is_empty()
+        let can_run_in_parallel = !self.peers.is_empty()
             && !other.peers.is_empty()
             && !self.peers.iter().any(|peer| other.peers.contains(peer));
         let key = |one: &Instance| (one.interface.clone(), one.id, one.multicast_group());
         if self.name == other.name {
             Err(format!("{} has that name already", other.place))
-        } else if key(self) == key(other) && !are_apart {
+        } else if key(self) == key(other) && !can_run_in_parallel {
             let Instance { name, place, id, interface, .. } = other;
             Err(format!("{name} ({place}) has virtual_router_id {id} on {interface} already"))
         } else if let Some(vmac) = self.vmac.as_ref().filter(|_| self.vmac == other.vmac) {

@@ -12,7 +12,7 @@ use lvs_model::{
 
 use crate::build::{Header, icmp_sum, put, seal};
 use crate::fragments::{FragmentHistory, Reassembly, cut};
-use crate::icmp::{self, IcmpErrorKind, IcmpRateLimiter, ReceivedIcmpError, least_mtu};
+use crate::icmp::{self, IcmpErrorKind, IcmpRateLimiter, ReceivedIcmpError, family_min_mtu};
 use crate::parse::number;
 use crate::{
     ForwarderContext, ForwarderCounters, Headers, Ip, PacketEgress, PacketOrigin, RouteInfo, nat, tunnel,
@@ -41,7 +41,7 @@ impl Datagram<'_> {
 
     /// Whether the datagram may be fragmented. This host may always fragment its own UDP datagrams, and would have done so if it
     /// had known the route.
-    fn may_be_cut(&self) -> bool {
+    fn is_fragmentable(&self) -> bool {
         self.ip.may_fragment || self.arrival.is_own && self.ip.protocol == number::UDP
     }
 }
@@ -151,7 +151,7 @@ impl Forwarder {
                     found.direction == Direction::Inbound && found.course.forward == ForwardMethod::FullNat;
                 if is_hidden && tuple.protocol == Protocol::Tcp {
                     let tells = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
-                    nat::tell_client(packet, &headers, tells.then_some(tuple.source), mtu);
+                    nat::write_client_option(packet, &headers, tells.then_some(tuple.source), mtu);
                 }
             }),
         }
@@ -211,7 +211,7 @@ impl Forwarder {
         self.counts.forwarded += 1;
         let mut complaint = IcmpErrorKind::Host;
         if let Some(mtu) = error.mtu {
-            let mtu = mtu.max(least_mtu(server));
+            let mtu = mtu.max(family_min_mtu(server));
             // Ignore the error if the packet fits the reported MTU.
             if mtu >= error.about.bytes {
                 return Some(());
@@ -219,7 +219,7 @@ impl Forwarder {
             if self.narrows.len() < REDUCED_MTUS_MAX || self.narrows.contains_key(&server) {
                 self.narrows.insert(server, (mtu, cx.now + REDUCED_MTU_EXPIRY));
             }
-            let room = room_inside(mtu, kind, server, ip.source);
+            let room = tunnel_inner_mtu(mtu, kind, server, ip.source);
             if ip.may_fragment || ip.bytes <= room {
                 return Some(());
             }
@@ -243,10 +243,10 @@ impl Forwarder {
         // There are many clients, so the route to a client is looked up only if it may matter.
         let way = if is_inbound {
             cx.ways.to(next)
-        } else if datagram.largest() > least_mtu(next) {
+        } else if datagram.largest() > family_min_mtu(next) {
             cx.ways.back(ends.source.ip(), next)
         } else {
-            Some(RouteInfo { source: ends.source.ip(), mtu: least_mtu(next), is_local: false })
+            Some(RouteInfo { source: ends.source.ip(), mtu: family_min_mtu(next), is_local: false })
         };
         if way.is_some_and(|way| way.is_local) && !found.course.forward.translates() {
             return self.pass(cx, datagram);
@@ -324,9 +324,9 @@ impl Forwarder {
             if let ForwardMethod::Tunnel(tunnel) = found.course.forward { Some(tunnel) } else { None };
         let narrow = self.narrows.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
         let mtu = narrow.map_or(0xffff, |(mtu, _)| *mtu).min(way.mtu);
-        let room = tunnel.map_or(mtu, |tunnel| room_inside(mtu, tunnel, next, ip.source));
+        let room = tunnel.map_or(mtu, |tunnel| tunnel_inner_mtu(mtu, tunnel, next, ip.source));
         if largest > room {
-            if !datagram.may_be_cut() {
+            if !datagram.is_fragmentable() {
                 return Err(DropReason::Complain(IcmpErrorKind::TooBig(room)));
             }
             if ip.source.is_ipv4() {
@@ -360,7 +360,7 @@ impl Forwarder {
         ip: &Ip,
         packet: &[u8],
     ) {
-        if !icmp::may_complain(ip, packet) {
+        if !icmp::may_send_icmp_error(ip, packet) {
             return;
         }
         let is_size = matches!(complaint, IcmpErrorKind::TooBig(_));
@@ -375,7 +375,7 @@ impl Forwarder {
 
 /// The largest packet from `client` that fits into a tunnel. If that is below the minimum MTU of the client's address family, the
 /// outer packet is fragmented instead (RFC 2473 7.1).
-fn room_inside(mtu: usize, tunnel: Tunnel, server: IpAddr, client: IpAddr) -> usize {
-    let least = if client.is_ipv4() { MTU_MIN } else { least_mtu(client) };
+fn tunnel_inner_mtu(mtu: usize, tunnel: Tunnel, server: IpAddr, client: IpAddr) -> usize {
+    let least = if client.is_ipv4() { MTU_MIN } else { family_min_mtu(client) };
     mtu.saturating_sub(tunnel::tunnel_bytes(tunnel, server)).max(least)
 }

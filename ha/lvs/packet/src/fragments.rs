@@ -149,7 +149,7 @@ impl Reassembly {
 }
 
 /// Builds the IPv4 header for the fragments after the first, with only the options that must be copied.
-fn later_header(header: &[u8]) -> Vec<u8> {
+fn later_fragment_header(header: &[u8]) -> Vec<u8> {
     let (mut later, mut at) = (header.to_vec(), 20);
     while let Some(&kind @ 1..) = header.get(at) {
         let bytes = if kind == 1 { 1 } else { header.get(at + 1).map_or(1, |n| usize::from(*n).max(2)) };
@@ -177,7 +177,7 @@ pub(crate) fn cut(packet: &[u8], limit: usize, id: u32, each: &mut dyn FnMut(&[u
     let (head, data) = packet.split_at(if is_v4 { ip.header_bytes } else { ip.cut.0 });
     let room =
         Some(limit.checked_sub(head.len() + if is_v4 { 0 } else { 8 })? & !7).filter(|room| *room > 0)?;
-    let (flags, later) = (u16_at(head, 6)? & DONT_FRAGMENT, is_v4.then(|| later_header(head)));
+    let (flags, later) = (u16_at(head, 6)? & DONT_FRAGMENT, is_v4.then(|| later_fragment_header(head)));
     let mut fragment = Vec::with_capacity(limit);
     for (n, piece) in data.chunks(room).enumerate() {
         let (offset, has_more) = ((n * room) as u16, (n + 1) * room < data.len());

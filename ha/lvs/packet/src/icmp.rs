@@ -17,7 +17,7 @@ pub const ERROR_BURST_MAX: u32 = 50;
 const ERROR_RATE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The packet size that every IPv6 link carries (RFC 8200 5), or every IPv4 host accepts (RFC 791).
-pub(crate) fn least_mtu(ip: IpAddr) -> usize {
+pub(crate) fn family_min_mtu(ip: IpAddr) -> usize {
     if ip.is_ipv4() { 576 } else { 1280 }
 }
 
@@ -69,7 +69,7 @@ fn is_single(ip: IpAddr) -> bool {
 }
 
 /// Whether an error may be sent about this packet (RFC 1122 3.2.2, RFC 4443 2.4).
-pub(crate) fn may_complain(ip: &Ip, packet: &[u8]) -> bool {
+pub(crate) fn may_send_icmp_error(ip: &Ip, packet: &[u8]) -> bool {
     let is_first = ip.fragment.is_none_or(|fragment| fragment.offset == 0);
     is_first && is_single(ip.source) && is_single(ip.destination) && !is_error(ip, packet)
 }
@@ -83,7 +83,7 @@ pub(crate) fn make(from: IpAddr, complaint: IcmpErrorKind, ip: &Ip, packet: &[u8
         IcmpErrorKind::TooBig(mtu) => ([3, 4], [2, 0], mtu.min(0xffff) as u32),
     };
     let (kind, header_bytes) = if from.is_ipv4() { (v4, 20) } else { (v6, 40) };
-    let bytes = packet.len().min(least_mtu(from) - header_bytes - HEADER_BYTES);
+    let bytes = packet.len().min(family_min_mtu(from) - header_bytes - HEADER_BYTES);
     build::icmp(from, ip.source, kind, word, &packet[..bytes])
 }
 

@@ -69,7 +69,12 @@ fn blank(options: &mut [u8]) {
 
 /// Removes any client address option that the client sent from a TCP segment. Inserts ours if `client` is given and the packet
 /// stays within `limit`.
-pub(crate) fn tell_client(packet: &mut Vec<u8>, headers: &Headers, client: Option<SocketAddr>, limit: usize) {
+pub(crate) fn write_client_option(
+    packet: &mut Vec<u8>,
+    headers: &Headers,
+    client: Option<SocketAddr>,
+    limit: usize,
+) {
     let (at, mut end) = (headers.ip.header_bytes, headers.data_at);
     let sum = |packet: &[u8], end| OnesComplementSum::of(&packet[at..end]).word((packet.len() - at) as u16);
     let checksum = u16_at(packet, at + TCP_CHECKSUM).unwrap_or(0);

@@ -119,7 +119,7 @@ impl AddressManager {
     }
 
     /// Adds the static addresses and routes that are missing, and removes those that are no longer configured.
-    pub fn keep_statics(&mut self, setup: &VrrpConfig) {
+    pub fn reconcile_statics(&mut self, setup: &VrrpConfig) {
         let addresses = setup.static_addresses.iter().filter_map(|one| {
             Some(KernelObject::Address {
                 link: one.interface.clone()?,
@@ -136,7 +136,7 @@ impl AddressManager {
             }
         }
         for thing in wanted {
-            let failure = self.put_static(&thing).err();
+            let failure = self.ensure_static(&thing).err();
             if let Some(e) = failure.as_ref().filter(|_| before.get(&thing) != Some(&true)) {
                 tracing::warn!("vrrp: {thing} cannot be added, and is tried again: {e}");
             }
@@ -144,7 +144,7 @@ impl AddressManager {
         }
     }
 
-    fn put_static(&mut self, thing: &KernelObject) -> io::Result<()> {
+    fn ensure_static(&mut self, thing: &KernelObject) -> io::Result<()> {
         match thing {
             KernelObject::Address { link, address, .. } => {
                 let link = self.link(link)?.index;
@@ -183,7 +183,7 @@ impl AddressManager {
 
     /// Removes the objects that do not belong to `masters`, and adds those that are missing. With `renews`, it also renews the
     /// leases and restores the routes.
-    pub fn put_right<'a>(
+    pub fn reconcile_addresses<'a>(
         &mut self,
         masters: impl Iterator<Item = &'a Instance>,
         renews: bool,
@@ -285,7 +285,7 @@ impl AddressManager {
             }
             KernelObject::Macvlan { name, below, mac } => {
                 self.requests.add_macvlan(name, self.link(below)?.index, *mac)?;
-                keep_apart(name, below)?;
+                isolate_macvlan_arp(name, below)?;
                 self.requests.set_up(name)?;
                 self.look()
             }
@@ -346,7 +346,7 @@ impl AddressManager {
 
 /// Makes each of the two interfaces use ARP only for its own addresses, and makes the macvlan accept packets whose replies leave
 /// through the base interface.
-fn keep_apart(name: &str, below: &str) -> io::Result<()> {
+fn isolate_macvlan_arp(name: &str, below: &str) -> io::Result<()> {
     let settings = [
         ("ipv4", name, "arp_ignore", "1"),
         ("ipv4", name, "rp_filter", "2"),

@@ -128,7 +128,7 @@ impl VrrpEngine {
         if looks {
             match self.holder.look() {
                 Ok(()) => {
-                    self.holder.keep_statics(&self.setup);
+                    self.holder.reconcile_statics(&self.setup);
                     self.machine.set_links(self.holder.facts());
                 }
                 Err(e) => tracing::warn!("vrrp: the interfaces cannot be listed: {e}"),
@@ -138,12 +138,12 @@ impl VrrpEngine {
         if renews {
             self.renew_at = now + LEASE_RENEWAL_INTERVAL;
         }
-        self.machine.set_may_take((self.may_take)());
+        self.machine.set_may_become_master((self.may_take)());
         self.trackers.readings().for_each(|(what, reading)| self.machine.read(&what, reading, now));
         self.receive(now);
         let deadline = self.machine.tick(now);
         if looks || self.have_masters_changed() {
-            self.put_right(renews, now);
+            self.reconcile_addresses(renews, now);
         }
         let actions = self.machine.actions();
         let has_news =
@@ -170,7 +170,11 @@ impl VrrpEngine {
                 Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
                     let hint =
                         if e.kind() == io::ErrorKind::PermissionDenied { "; VRRP needs root" } else { "" };
-                    self.machine.break_down(&instance.name, format!("it cannot listen: {e}{hint}"), now);
+                    self.machine.report_address_failure(
+                        &instance.name,
+                        format!("it cannot listen: {e}{hint}"),
+                        now,
+                    );
                 }
                 _ => {}
             }
@@ -202,14 +206,14 @@ impl VrrpEngine {
 
     /// Reconciles the host's addresses with the current masters. The loop terminates because each further iteration has fewer
     /// masters.
-    fn put_right(&mut self, renews: bool, now: Mono) {
+    fn reconcile_addresses(&mut self, renews: bool, now: Mono) {
         loop {
             self.masters = self.machine.masters().map(|instance| instance.name.clone()).collect();
             for InstanceFailure { instance, why, is_fault } in
-                self.holder.put_right(self.machine.masters(), renews)
+                self.holder.reconcile_addresses(self.machine.masters(), renews)
             {
                 match is_fault {
-                    true => self.machine.break_down(&instance, why, now),
+                    true => self.machine.report_address_failure(&instance, why, now),
                     false => self.machine.complain(&instance, "kernel", why, now),
                 }
             }

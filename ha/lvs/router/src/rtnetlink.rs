@@ -34,7 +34,7 @@ fn link_header(index: u32, flags: u32) -> Vec<u8> {
     [0, index, flags, flags].map(u32::to_ne_bytes).concat()
 }
 
-fn unless(done: io::Result<Vec<netlink::Message>>, harmless: &[i32]) -> io::Result<()> {
+fn tolerate_errno(done: io::Result<Vec<netlink::Message>>, harmless: &[i32]) -> io::Result<()> {
     match done {
         Err(e) if e.raw_os_error().is_some_and(|code| harmless.contains(&code)) => Ok(()),
         done => done.map(drop),
@@ -71,17 +71,23 @@ impl RtnetlinkClient {
         }
         let header = [family(address.ip), address.prefix, 0, scope];
         let body = [&header, &address.link.to_ne_bytes(), more.as_bytes()].concat();
-        unless(self.0.ask(libc::RTM_NEWADDR, flag::CREATE, &body), &[libc::EEXIST])
+        tolerate_errno(self.0.ask(libc::RTM_NEWADDR, flag::CREATE, &body), &[libc::EEXIST])
     }
 
     /// Adds the route unless it exists.
     pub fn add_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
-        unless(self.0.ask(libc::RTM_NEWROUTE, flag::CREATE, &route_body(route, link)), &[libc::EEXIST])
+        tolerate_errno(
+            self.0.ask(libc::RTM_NEWROUTE, flag::CREATE, &route_body(route, link)),
+            &[libc::EEXIST],
+        )
     }
 
     /// Removes the route if it exists.
     pub fn remove_route(&self, route: &Route, link: Option<u32>) -> io::Result<()> {
-        unless(self.0.ask(libc::RTM_DELROUTE, 0, &route_body(route, link)), &[libc::ESRCH, libc::ENODEV])
+        tolerate_errno(
+            self.0.ask(libc::RTM_DELROUTE, 0, &route_body(route, link)),
+            &[libc::ESRCH, libc::ENODEV],
+        )
     }
 
     /// Creates a macvlan, which is initially down.
@@ -101,7 +107,7 @@ impl RtnetlinkClient {
     }
 
     pub fn remove_link(&self, index: u32) -> io::Result<()> {
-        unless(self.0.ask(libc::RTM_DELLINK, 0, &link_header(index, 0)), &[libc::ENODEV])
+        tolerate_errno(self.0.ask(libc::RTM_DELLINK, 0, &link_header(index, 0)), &[libc::ENODEV])
     }
 }
 

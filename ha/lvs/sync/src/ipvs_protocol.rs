@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use lvs_model::{Connection, Family, FlowState, ForwardMethod, Protocol, ServiceKey, Tunnel, Tuple};
 
 use crate::codec::DatagramReader;
-use crate::record::is_sound;
+use crate::record::is_self_consistent;
 use crate::services::ServiceCache;
 
 const FORWARD_METHOD_MASK: u32 = 7;
@@ -133,6 +133,6 @@ impl IpvsSyncEntry {
             is_template,
             is_adopted,
         })
-        .filter(is_sound)
+        .filter(is_self_consistent)
     }
 }

@@ -88,12 +88,12 @@ impl Peer {
         self.hears_at.is_some_and(|at| now.since(at) < PEER_SILENCE_TIMEOUT)
     }
 
-    pub fn takes_data(&self) -> bool {
+    pub fn accepts_sync_data(&self) -> bool {
         self.session.is_proven && !self.has_left
     }
 
     pub fn wants_walk(&self) -> bool {
-        self.takes_data() && self.session.walk.is_some() && self.session.outbound.is_hungry()
+        self.accepts_sync_data() && self.session.walk.is_some() && self.session.outbound.has_window_space()
     }
 
     /// Records that changes did not make it into the peer's stream, so that another walk is needed.

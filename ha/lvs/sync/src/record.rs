@@ -37,7 +37,7 @@ fn gue_port(forward: ForwardMethod) -> Option<u16> {
 }
 
 /// Whether a plane can hold this connection. No other connection is sent, or passed to a plane.
-pub(crate) fn is_sound(c: &Connection) -> bool {
+pub(crate) fn is_self_consistent(c: &Connection) -> bool {
     let Tuple { protocol, source, destination } = c.tuple;
     let is_served = match c.service {
         ServiceKey::Mark { mark, family } => mark != 0 && family == Family::of(source.ip()),
@@ -103,13 +103,13 @@ fn get(r: &mut DatagramReader<'_>) -> Option<Connection> {
     };
     let (state, is_template, is_adopted) = (FlowState::of(state)?, has(TEMPLATE), has(ADOPTED));
     let c = Connection { service, tuple, server, forward, local, state, expires_ms, is_template, is_adopted };
-    (flags < 128 && is_sound(&c)).then_some(c)
+    (flags < 128 && is_self_consistent(&c)).then_some(c)
 }
 
 /// Encodes connections into chunks of at most `bytes_max` bytes, each with its number of connections.
 pub(crate) fn pack(connections: &[Connection], bytes_max: usize) -> Vec<(Arc<[u8]>, usize)> {
     let (mut pieces, mut piece, mut count) = (Vec::new(), Vec::new(), 0);
-    for connection in connections.iter().filter(|c| is_sound(c)) {
+    for connection in connections.iter().filter(|c| is_self_consistent(c)) {
         let before = piece.len();
         put(&mut piece, connection);
         if piece.len() > bytes_max {

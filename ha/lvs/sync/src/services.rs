@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::Mono;
 use lvs_model::{Connection, FlowState, Plane, PlaneError, ServiceKey, ServiceStats, Timeouts};
 
-pub(crate) fn is_let_go(told: &Connection) -> bool {
+pub(crate) fn ends_udp_or_template(told: &Connection) -> bool {
     told.expires_ms == 0 && (told.is_template || told.state == FlowState::Udp)
 }
 
@@ -31,14 +31,15 @@ impl ServiceCache {
     /// Whether `told` ends a UDP connection or a template whose server still accepts clients here. Such an end reflects the other
     /// director's verdict on the server, and that director may be the one that is cut off. Its clients must find their server
     /// after the failover.
-    pub fn is_let_go_too_early(&self, told: &Connection) -> bool {
+    pub fn is_premature_expiry(&self, told: &Connection) -> bool {
         let mut servers = self.by_key.get(&told.service).into_iter().flat_map(|own| &own.servers);
-        is_let_go(told) && servers.any(|own| own.server.address == told.server && own.server.weight > 0)
+        ends_udp_or_template(told)
+            && servers.any(|own| own.server.address == told.server && own.server.weight > 0)
     }
 
     /// Gives a connection the lifetime that it would have if a packet had just arrived. Returns false if that is no longer than
     /// its current lifetime. Closing connections are left to expire.
-    pub fn prolong(&self, connection: &mut Connection) -> bool {
+    pub fn extend_expiry(&self, connection: &mut Connection) -> bool {
         let whole_s = match connection.state {
             _ if connection.is_template => {
                 let persistence =

@@ -46,7 +46,7 @@ impl Outbound {
     }
 
     /// Whether the queue is shorter than the window. A walk continues only then, so that changes never wait behind much of it.
-    pub fn is_hungry(&self) -> bool {
+    pub fn has_window_space(&self) -> bool {
         self.pieces.len() < WINDOW
     }
 
@@ -105,7 +105,7 @@ impl Outbound {
     }
 
     /// Retransmits everything immediately, because the peer is back.
-    pub fn hasten(&mut self) {
+    pub fn expedite(&mut self) {
         for piece in self.pieces.iter_mut().take(WINDOW).filter(|piece| piece.due != Mono::NEVER) {
             piece.due = Mono::ZERO;
         }

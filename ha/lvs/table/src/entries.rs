@@ -73,7 +73,7 @@ impl Entry {
         list(self.real as usize, self.is_template || self.tuple.protocol == Protocol::Udp)
     }
 
-    pub fn has_lapsed(&self, now_ms: u64) -> bool {
+    pub fn is_expired_and_unused(&self, now_ms: u64) -> bool {
         self.expires_ms <= now_ms && self.users == 0
     }
 }
@@ -217,7 +217,7 @@ impl EntryStore {
             self.heads[side][bucket] = EntryLink::to(number).0;
         }
         self.hang(number, tick);
-        self.enlist(number);
+        self.link_to_server_list(number);
         number
     }
 
@@ -233,12 +233,12 @@ impl EntryStore {
                 }
             }
         }
-        self.unhang(number);
-        self.delist(number);
+        self.unlink_from_wheel(number);
+        self.unlink_from_server_list(number);
         self.slots.remove(number).entry
     }
 
-    fn enlist(&mut self, number: usize) {
+    fn link_to_server_list(&mut self, number: usize) {
         let list = self[number].list();
         self.by_real.resize(self.by_real.len().max(list + 1), EntryLink::default());
         let older = std::mem::replace(&mut self.by_real[list], EntryLink::to(number));
@@ -248,7 +248,7 @@ impl EntryStore {
         self.slots[number].older = older;
     }
 
-    fn delist(&mut self, number: usize) {
+    fn unlink_from_server_list(&mut self, number: usize) {
         let (Slot { newer, older, .. }, list) = (&self.slots[number], self[number].list());
         let (newer, older) = (*newer, *older);
         match newer.get() {
@@ -262,14 +262,14 @@ impl EntryStore {
 
     /// Makes the entry due at `at_ms`, unless it is due earlier. A packet that only extends its connection therefore does not
     /// touch the wheel.
-    pub fn hasten(&mut self, number: usize, at_ms: u64) {
+    pub fn expedite(&mut self, number: usize, at_ms: u64) {
         if self.tick_of(at_ms) < self.slots[number].tick {
             self.postpone(number, at_ms);
         }
     }
 
     pub fn postpone(&mut self, number: usize, at_ms: u64) {
-        self.unhang(number);
+        self.unlink_from_wheel(number);
         self.hang(number, self.tick_of(at_ms));
     }
 
@@ -299,7 +299,7 @@ impl EntryStore {
         (slot.tick, slot.earlier, slot.later) = (tick, EntryLink::default(), later);
     }
 
-    fn unhang(&mut self, number: usize) {
+    fn unlink_from_wheel(&mut self, number: usize) {
         let Slot { tick, earlier, later, .. } = self.slots[number];
         match earlier.get() {
             Some(earlier) => self.slots[earlier].later = later,

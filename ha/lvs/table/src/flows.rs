@@ -27,9 +27,9 @@ impl Flows for Table {
         let now_ms = millis(now);
         let is_syn = seen.flags.has(TcpFlags::SYN) && !seen.flags.has(TcpFlags::RST);
         match self.look_up(&seen.tuple) {
-            Some((number, _)) if self.entries[number].has_lapsed(now_ms) => self.forget(number),
-            Some((number, Direction::Inbound)) if self.is_replaced(number, is_syn) => self.finish(number),
-            Some((number, _)) if self.real_of(number).service.is_none() => return PacketVerdict::Drop,
+            Some((number, _)) if self.entries[number].is_expired_and_unused(now_ms) => self.forget(number),
+            Some((number, Direction::Inbound)) if self.must_reschedule(number, is_syn) => self.finish(number),
+            Some((number, _)) if self.real_server_of(number).service.is_none() => return PacketVerdict::Drop,
             Some((number, direction)) => {
                 return PacketVerdict::Forward(self.step(number, direction, seen, now_ms));
             }
@@ -46,7 +46,7 @@ impl Flows for Table {
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
         let (number, direction) = self.look_up(tuple)?;
         let entry = &self.entries[number];
-        (!entry.has_lapsed(millis(now))).then(|| found(entry, direction))
+        (!entry.is_expired_and_unused(millis(now))).then(|| found(entry, direction))
     }
 }
 
@@ -107,8 +107,8 @@ impl Table {
     }
 
     /// Whether a client's packet must be rescheduled, although it matches this connection.
-    pub(crate) fn is_replaced(&self, number: usize, is_syn: bool) -> bool {
-        let (entry, real) = (&self.entries[number], self.real_of(number));
+    pub(crate) fn must_reschedule(&self, number: usize, is_syn: bool) -> bool {
+        let (entry, real) = (&self.entries[number], self.real_server_of(number));
         match entry.state {
             FlowState::Udp => real.service.is_none(),
             _ if !is_syn => false,
@@ -165,7 +165,7 @@ impl Table {
         let lacks_template = persistence.is_some()
             && self
                 .template(service, &seen.tuple)
-                .is_none_or(|template| self.entries[template].has_lapsed(now_ms));
+                .is_none_or(|template| self.entries[template].is_expired_and_unused(now_ms));
         if !self.has_room(usize::from(is_kept) + usize::from(lacks_template), now_ms) {
             self.dropped_full += 1;
             return Err(PacketVerdict::Drop);

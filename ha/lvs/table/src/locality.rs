@@ -50,7 +50,7 @@ impl Locality {
             }
             let open = set.places(pool).filter(|place| pool.weight(*place) > 0);
             let least = pool.least(open, |place| pool.overhead(place));
-            if least.is_some_and(|place| !should_share(pool, place)) {
+            if least.is_some_and(|place| !should_shed_load(pool, place)) {
                 return least;
             }
         }
@@ -102,7 +102,7 @@ impl DestinationServers {
 }
 
 /// Whether the server has more active connections than its weight, while another server has fewer than half of its own weight.
-fn should_share(pool: ServerPool<'_>, place: usize) -> bool {
+fn should_shed_load(pool: ServerPool<'_>, place: usize) -> bool {
     pool.at(place).active > pool.weight(place)
         && pool.open().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())
 }

@@ -43,7 +43,7 @@ impl RealServer {
     }
 
     /// Whether clients with a template are still sent to the server.
-    pub fn holds_templates(&self) -> bool {
+    pub fn honors_templates(&self) -> bool {
         self.service.is_some() && (self.figures.server.weight > 0 || self.figures.active > 0)
     }
 }

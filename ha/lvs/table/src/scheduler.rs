@@ -80,9 +80,9 @@ impl SchedulerState {
             }
             Scheduler::Lblc => self.locality.pick(pool, destination, false, now_ms),
             Scheduler::Lblcr => self.locality.pick(pool, destination, true, now_ms),
-            Scheduler::Dh => open_in(self.order(service, pool), pool, dh_bucket(destination)),
-            Scheduler::Sh => by_client(self.order(service, pool), sh_bucket, service, pool, tuple),
-            Scheduler::Mh => by_client(self.order(service, pool), mh_bucket, service, pool, tuple),
+            Scheduler::Dh => available_server_at(self.order(service, pool), pool, dh_bucket(destination)),
+            Scheduler::Sh => pick_by_client_hash(self.order(service, pool), sh_bucket, service, pool, tuple),
+            Scheduler::Mh => pick_by_client_hash(self.order(service, pool), mh_bucket, service, pool, tuple),
         }
     }
 
@@ -107,11 +107,11 @@ fn weights(pool: ServerPool<'_>) -> Vec<u32> {
     (0..pool.list.len()).map(|place| pool.at(place).server.weight).collect()
 }
 
-fn open_in(order: &[u16], pool: ServerPool<'_>, bucket: usize) -> Option<usize> {
+fn available_server_at(order: &[u16], pool: ServerPool<'_>, bucket: usize) -> Option<usize> {
     order.get(bucket).map(|place| usize::from(*place)).filter(|place| pool.weight(*place) > 0)
 }
 
-fn by_client(
+fn pick_by_client_hash(
     order: &[u16],
     bucket: fn(IpAddr, u16, usize) -> usize,
     service: &Service,
@@ -120,9 +120,10 @@ fn by_client(
 ) -> Option<usize> {
     let (client, port) = (tuple.source.ip(), if service.flags.port { tuple.source.port() } else { 0 });
     let first = bucket(client, port, 0);
-    open_in(order, pool, first).or_else(|| {
+    available_server_at(order, pool, first).or_else(|| {
         // If all servers are down, avoid computing thousands of hashes per client.
         pool.open().next().filter(|_| service.flags.fallback)?;
-        (0..order.len()).find_map(|n| open_in(order, pool, bucket(client, port, (first + n) % order.len())))
+        (0..order.len())
+            .find_map(|n| available_server_at(order, pool, bucket(client, port, (first + n) % order.len())))
     })
 }

@@ -54,7 +54,7 @@ impl Entry {
 }
 
 impl Table {
-    pub(crate) fn set_watched(&mut self, wanted: bool) {
+    pub(crate) fn set_change_tracking(&mut self, wanted: bool) {
         if wanted {
             self.news.get_or_insert_default();
         } else if let Some(news) = self.news.take() {
@@ -97,7 +97,7 @@ impl Table {
 
     pub(crate) fn set_timer(&mut self, number: usize, now_ms: u64) {
         let due_ms = self.share(number, now_ms);
-        self.entries.hasten(number, due_ms);
+        self.entries.expedite(number, due_ms);
     }
 
     /// Removes an entry before it expires, here and on the other directors.
@@ -118,7 +118,7 @@ impl Table {
         if self.entries[number].is_queued { self.finish(number) } else { self.remove(number) }
     }
 
-    pub(crate) fn take_news(&mut self, now_ms: u64) -> ConnectionChanges {
+    pub(crate) fn take_pending_events(&mut self, now_ms: u64) -> ConnectionChanges {
         let Some(news) = &mut self.news else { return ConnectionChanges::default() };
         let overflowed = std::mem::take(&mut news.overflowed);
         let (mut connections, mut changed) =
@@ -141,7 +141,7 @@ impl Table {
         let expires_ms = now_ms + u64::from(told.expires_ms);
         if let Some(number) = self.entries.find(&told.tuple, told.is_template) {
             let here = self.connection(number, now_ms);
-            if !self.entries[number].has_lapsed(now_ms) && stays(&here, told, &self.timeouts) {
+            if !self.entries[number].is_expired_and_unused(now_ms) && stays(&here, told, &self.timeouts) {
                 return true;
             }
             let way = |c: &Connection| (c.service, c.server, c.forward, c.local);
@@ -159,7 +159,7 @@ impl Table {
         if !self.has_room(1, now_ms) {
             return false;
         }
-        let real = self.real_for(told.service, Server::new(told.server, told.forward, 0));
+        let real = self.find_or_insert_real(told.service, Server::new(told.server, told.forward, 0));
         let number = self.insert(Entry::of(told, real, now_ms));
         self.adopted(number, now_ms);
         true

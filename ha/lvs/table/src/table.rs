@@ -84,12 +84,12 @@ impl Table {
         self.sources.extend(sources);
     }
 
-    pub(crate) fn real_of(&self, number: usize) -> &RealServer {
+    pub(crate) fn real_server_of(&self, number: usize) -> &RealServer {
         &self.reals[self.entries[number].real as usize]
     }
 
     /// Finds the server, or creates a placeholder that counts as removed.
-    pub(crate) fn real_for(&mut self, key: ServiceKey, server: Server) -> usize {
+    pub(crate) fn find_or_insert_real(&mut self, key: ServiceKey, server: Server) -> usize {
         let new = || self.reals.insert(RealServer::removed(key, server));
         *self.by_address.entry((key, server.address)).or_insert_with(new)
     }
@@ -141,7 +141,8 @@ impl Table {
         if entry.is_template || entry.template.is_some_and(|handle| self.entries.resolve(handle).is_some()) {
             return;
         }
-        let template = self.real_of(number).service.and_then(|service| self.template(service, &entry.tuple));
+        let template =
+            self.real_server_of(number).service.and_then(|service| self.template(service, &entry.tuple));
         if let Some(template) = template.filter(|template| self.entries[*template].real == entry.real) {
             self.entries[number].template = Some(self.entries.handle(template));
             self.entries[template].users += 1;
@@ -156,8 +157,10 @@ impl Table {
     }
 
     pub(crate) fn holds(&self, template: usize, service: usize, now_ms: u64) -> bool {
-        let real = self.real_of(template);
-        real.service == Some(service) && real.holds_templates() && !self.entries[template].has_lapsed(now_ms)
+        let real = self.real_server_of(template);
+        real.service == Some(service)
+            && real.honors_templates()
+            && !self.entries[template].is_expired_and_unused(now_ms)
     }
 
     /// Processes at most `timers` due timers.
@@ -165,7 +168,7 @@ impl Table {
         for _ in 0..timers {
             let Some(number) = self.entries.due(now_ms) else { return };
             let entry = &mut self.entries[number];
-            if entry.has_lapsed(now_ms) {
+            if entry.is_expired_and_unused(now_ms) {
                 self.forget(number);
                 continue;
             }
@@ -178,7 +181,7 @@ impl Table {
     }
 
     pub(crate) fn connection(&self, number: usize, now_ms: u64) -> Connection {
-        let (entry, real) = (&self.entries[number], self.real_of(number));
+        let (entry, real) = (&self.entries[number], self.real_server_of(number));
         // A remaining time of 0 would mean that the connection was ended.
         let left_ms = match entry.expires_ms.saturating_sub(now_ms) {
             0 if entry.users > 0 => TEMPLATE_EXTENSION_MS,
@@ -197,7 +200,7 @@ impl Table {
         }
     }
 
-    fn service_figures(&self, number: usize) -> ServiceStats {
+    fn collect_service_stats(&self, number: usize) -> ServiceStats {
         let own = &self.services[number];
         let servers = own.list.iter().map(|real| self.reals[*real].figures).collect();
         ServiceStats { service: own.service.clone(), counters: own.counters, servers }
@@ -237,7 +240,7 @@ impl Plane for Table {
 
     fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
         let number = self.service(service)?;
-        let index = self.real_for(*service, *server);
+        let index = self.find_or_insert_real(*service, *server);
         let (real, own) = (&mut self.reals[index], &mut self.services[number]);
         if real.service.is_none() {
             if own.list.len() >= SERVERS_MAX {
@@ -290,11 +293,11 @@ impl Plane for Table {
     }
 
     fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
-        Ok(self.by_key.values().map(|number| self.service_figures(*number)).collect())
+        Ok(self.by_key.values().map(|number| self.collect_service_stats(*number)).collect())
     }
 
-    fn figures_of(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
-        Ok(self.by_key.get(service).map(|number| self.service_figures(*number)))
+    fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
+        Ok(self.by_key.get(service).map(|number| self.collect_service_stats(*number)))
     }
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
@@ -325,7 +328,8 @@ impl Plane for Table {
     ) -> Result<PredictedServer, PlaneError> {
         let (number, now_ms) = (self.service(service)?, millis(now));
         let goes_on = |n: &usize| {
-            !self.entries[*n].has_lapsed(now_ms) && !self.is_replaced(*n, !is_active(self.entries[*n].state))
+            !self.entries[*n].is_expired_and_unused(now_ms)
+                && !self.must_reschedule(*n, !is_active(self.entries[*n].state))
         };
         if let Some(connection) = self.entries.find(tuple, false).filter(goes_on) {
             return Ok(PredictedServer::Connection(self.connection(connection, now_ms)));
@@ -358,12 +362,12 @@ impl Plane for Table {
     }
 
     fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
-        self.set_watched(wanted);
+        self.set_change_tracking(wanted);
         Ok(())
     }
 
     fn changes(&mut self, now: Mono) -> Result<ConnectionChanges, PlaneError> {
-        Ok(self.take_news(millis(now)))
+        Ok(self.take_pending_events(millis(now)))
     }
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {

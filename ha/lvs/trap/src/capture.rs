@@ -75,7 +75,7 @@ pub struct CaptureTracker {
 }
 
 impl CaptureTracker {
-    fn needed_for(&self, table: &[(Service, Vec<Server>)]) -> CaptureSet {
+    fn capture_set_for(&self, table: &[(Service, Vec<Server>)]) -> CaptureSet {
         let mut new = CaptureSet::default();
         for (service, servers) in table {
             new.families.insert(service.key.family());
@@ -103,7 +103,7 @@ impl CaptureTracker {
 
     /// Adds these services, and returns what was not captured before. The cost does not depend on the size of the table.
     pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> CaptureSet {
-        let mut new = self.needed_for(services);
+        let mut new = self.capture_set_for(services);
         self.services.add(&mut self.catch.services, &mut new.services);
         self.marks.add(&mut self.catch.marks, &mut new.marks);
         self.servers.add(&mut self.catch.servers, &mut new.servers);
@@ -113,7 +113,7 @@ impl CaptureTracker {
 
     /// Sets the whole table. Returns whether the set of captured packets has changed.
     pub fn set(&mut self, table: &[(Service, Vec<Server>)], now: Mono) -> bool {
-        let mut new = self.needed_for(table);
+        let mut new = self.capture_set_for(table);
         self.services.keep(&self.catch.services, &mut new.services, now);
         self.marks.keep(&self.catch.marks, &mut new.marks, now);
         self.servers.keep(&self.catch.servers, &mut new.servers, now);

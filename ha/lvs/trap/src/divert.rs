@@ -8,7 +8,7 @@ use std::io;
 use netlink::{Attributes, Message, Socket, flag};
 
 use crate::stamp::{CAPTURED, ETHERNET_BYTES, KIND_MASK};
-use crate::unless;
+use crate::tolerate_errno;
 
 pub const TCA_KIND: u16 = 1;
 pub const TCA_INGRESS_REDIR: u32 = 4;
@@ -65,7 +65,7 @@ pub fn install(socket: &Socket, tap: u32) -> io::Result<()> {
     }
     let new = flag::CREATE | flag::EXCL;
     let qdisc = request(CLSACT_HANDLE, CLSACT, 0, &Attributes::new().text(TCA_KIND, "clsact"));
-    unless(libc::EEXIST, socket.ask(libc::RTM_NEWQDISC, new, &qdisc))?;
+    tolerate_errno(libc::EEXIST, socket.ask(libc::RTM_NEWQDISC, new, &qdisc))?;
     remove(socket)?;
     let filter = redirect(-(ETHERNET_BYTES as i32), KIND_MASK, CAPTURED, TCA_EGRESS_REDIR, tap);
     socket.ask(libc::RTM_NEWTFILTER, new, &request(0, EGRESS, FILTER, &filter)).map(drop)
@@ -76,5 +76,8 @@ pub fn remove(socket: &Socket) -> io::Result<()> {
     if filters(socket)?.is_empty() {
         return Ok(());
     }
-    unless(libc::ENOENT, socket.ask(libc::RTM_DELTFILTER, 0, &request(0, EGRESS, FILTER, &Attributes::new())))
+    tolerate_errno(
+        libc::ENOENT,
+        socket.ask(libc::RTM_DELTFILTER, 0, &request(0, EGRESS, FILTER, &Attributes::new())),
+    )
 }

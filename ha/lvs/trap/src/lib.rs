@@ -71,7 +71,7 @@ fn about(what: &str) -> impl Fn(io::Error) -> io::Error {
 }
 
 /// Treats the error `number` as success.
-fn unless<T>(number: i32, result: io::Result<T>) -> io::Result<()> {
+fn tolerate_errno<T>(number: i32, result: io::Result<T>) -> io::Result<()> {
     result.map(drop).or_else(|e| if e.raw_os_error() == Some(number) { Ok(()) } else { Err(e) })
 }
 
@@ -176,7 +176,7 @@ impl Trap {
     }
 
     /// These services only finish their connections. A new connection to one of them goes to the host, and is not refused.
-    pub fn set_closed(&mut self, services: BTreeSet<ServiceKey>) {
+    pub fn set_closing_services(&mut self, services: BTreeSet<ServiceKey>) {
         *base::lock(&self.closed) = services;
     }
 
@@ -202,7 +202,7 @@ impl Trap {
             self.generation = None;
         }
         let problem =
-            match self.mend().and_then(|()| self.find_passed_chains()).and_then(|()| self.is_blocked()) {
+            match self.mend().and_then(|()| self.find_bypassed_chains()).and_then(|()| self.is_blocked()) {
                 Ok(is_blocked) => is_blocked.then(|| OUTPUT_BLOCKED_MESSAGE.to_owned()),
                 Err(e) => Some(e.to_string()),
             };
@@ -255,7 +255,7 @@ impl Trap {
         routed
     }
 
-    fn find_passed_chains(&mut self) -> io::Result<()> {
+    fn find_bypassed_chains(&mut self) -> io::Result<()> {
         let translates = self.catcher.as_ref().is_some_and(|catcher| !catcher.catch.servers.is_empty());
         let mut find = |is_relevant: bool, purpose| {
             if is_relevant {

@@ -32,7 +32,7 @@ const BUFFER_BYTES: usize = 4 * FRAME_BYTES_MAX;
 /// How often the route cache is cleared.
 const ROUTE_CACHE_EXPIRY: Duration = Duration::from_secs(1);
 
-/// The services that take no new connections; see [`crate::Trap::set_closed`].
+/// The services that take no new connections; see [`crate::Trap::set_closing_services`].
 pub type ClosedServices = Arc<Mutex<BTreeSet<ServiceKey>>>;
 
 /// A plane's connections, except that the host gets the packets that a closed service would refuse.

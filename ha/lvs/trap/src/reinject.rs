@@ -14,7 +14,7 @@ use netlink::{Attributes, Protocol, Socket, flag};
 use crate::divert::{TCA_INGRESS_REDIR, TCA_KIND, redirect};
 use crate::stamp::ETHERNET_BYTES;
 use crate::tap_device::TapDevice;
-use crate::{about, unless};
+use crate::{about, tolerate_errno};
 
 /// Maximum number of filters at a time. There is one per interface.
 const FILTERS_MAX: usize = 256;
@@ -68,8 +68,14 @@ impl Reinjector {
         let new = flag::CREATE | flag::EXCL;
         if now >= self.until || self.filters.len() >= FILTERS_MAX {
             let ingress = Attributes::new().text(TCA_KIND, "ingress");
-            unless(libc::EEXIST, self.ask(libc::RTM_NEWQDISC, new, [INGRESS, TC_H_INGRESS, 0], &ingress))?;
-            unless(libc::ENOENT, self.ask(libc::RTM_DELTFILTER, 0, [0, INGRESS, 0], &Attributes::new()))?;
+            tolerate_errno(
+                libc::EEXIST,
+                self.ask(libc::RTM_NEWQDISC, new, [INGRESS, TC_H_INGRESS, 0], &ingress),
+            )?;
+            tolerate_errno(
+                libc::ENOENT,
+                self.ask(libc::RTM_DELTFILTER, 0, [0, INGRESS, 0], &Attributes::new()),
+            )?;
             (self.filters, self.until) = (BTreeSet::new(), now + FILTER_REFRESH_INTERVAL);
         }
         if self.filters.contains(&link) {

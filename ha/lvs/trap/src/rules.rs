@@ -100,13 +100,13 @@ fn only_bridged(bridges: &Bridges) -> Option<String> {
     })
 }
 
-fn removal_of(family: &str) -> String {
+fn table_removal_commands(family: &str) -> String {
     format!("add table {family} {TABLE_NAME}\ndelete table {family} {TABLE_NAME}\n")
 }
 
 /// The commands that remove all of our tables.
 pub fn removal() -> String {
-    ["ip", "ip6", "netdev"].map(removal_of).concat()
+    ["ip", "ip6", "netdev"].map(table_removal_commands).concat()
 }
 
 /// The commands that set up the tables for `catch`. Frames addressed to `mac` are those that the daemon reinjects.
@@ -115,10 +115,10 @@ pub fn text(catch: &CaptureSet, mac: [u8; 6], bridges: &Bridges, scheduling: Sch
         if catch.families.contains(&family) {
             FamilyRules::new(family).text(mac, bridges, scheduling)
         } else {
-            removal_of(word(family))
+            table_removal_commands(word(family))
         }
     };
-    stamping() + &of(Family::Inet) + &of(Family::Inet6) + &elements(catch)
+    stamp_rules() + &of(Family::Inet) + &of(Family::Inet6) + &elements(catch)
 }
 
 /// Adds the members of `catch` to the sets of existing tables.
@@ -156,7 +156,7 @@ pub fn elements(catch: &CaptureSet) -> String {
 }
 
 /// nft cannot copy a number into a field of another type, so the stamp is copied bit by bit. A zero byte costs only one rule.
-fn stamping() -> String {
+fn stamp_rules() -> String {
     let mut table = NftTable::new("netdev");
     let mut rules = vec![format!("meta priority & {} != {} accept", class(KIND_MASK), class(CAPTURED))];
     rules.push("@ll,0,32 set 0 @ll,32,32 set 0 @ll,64,32 set 0".into());
@@ -213,7 +213,7 @@ impl FamilyRules {
         self.checkpoints(&address, scheduling);
         self.inbound_hooks(mac, bridges, scheduling);
         self.outbound_hooks();
-        self.handing_over();
+        self.add_handoff_chains();
         // Nothing jumps here. The rule's mere existence makes the kernel reassemble fragments, without tracking connections.
         self.table.chain("reassembly", "", &["meta l4proto udp tproxy to :1".into()]);
         self.table.text()
@@ -281,7 +281,7 @@ impl FamilyRules {
         vec![format!("{error} {quoted} @server_hosts goto {take}"), format!("{error} goto {copy}")]
     }
 
-    fn note_direct_flows(&self) -> Vec<String> {
+    fn direct_flow_rules(&self) -> Vec<String> {
         self.among('d', "servers", &format!("update @direct {{ {} }}", self.flow('d'))).to_vec()
     }
 
@@ -324,7 +324,7 @@ impl FamilyRules {
             self.errors("take_in", "copy_in"),
             established("goto take_in"),
             self.replies("goto take_reply"),
-            self.note_direct_flows(),
+            self.direct_flow_rules(),
         ];
         let mut input = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
         input.push(format!("{given_back} @ll,80,16 0 accept"));
@@ -362,13 +362,13 @@ impl FamilyRules {
         rules.push(format!("oif lo tcp flags & syn != 0 tcp option maxseg size set {LOOPBACK_MSS}"));
         rules.extend(self.errors("take_out", "copy_out"));
         rules.extend(
-            [self.requests("goto take_out"), self.replies("goto take_out"), self.note_direct_flows()]
+            [self.requests("goto take_out"), self.replies("goto take_out"), self.direct_flow_rules()]
                 .concat(),
         );
         self.table.chain("outgoing", &format!("type route hook output priority {PRIORITY_LATE}"), &rules);
     }
 
-    fn handing_over(&mut self) {
+    fn add_handoff_chains(&mut self) {
         let has = |mask: u32| format!("meta iif & {} != 0", mask | NO_INDEX);
         let bits = |range: std::ops::Range<u32>| {
             range.map(|bit| format!("{} {}", has(1 << bit), flag(1 << bit))).collect::<Vec<_>>()

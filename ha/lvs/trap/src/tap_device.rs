@@ -14,7 +14,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::bridges::Bridges;
 use crate::capture::CaptureSet;
-use crate::{about, divert, sys, unless};
+use crate::{about, divert, sys, tolerate_errno};
 
 /// The device through which packets come to the daemon.
 pub const NAME: &str = "plinth-lvs";
@@ -163,7 +163,7 @@ impl TapDevice {
             flag::CREATE | flag::EXCL,
             &[&header, all.as_bytes()].concat(),
         );
-        unless(libc::EEXIST, added).map_err(about(&format!("a route into {NAME}")))
+        tolerate_errno(libc::EEXIST, added).map_err(about(&format!("a route into {NAME}")))
     }
 
     fn set_rules(&self, sources: &BTreeSet<(Vec<u8>, u16)>) -> io::Result<()> {
@@ -182,7 +182,7 @@ impl TapDevice {
         // again.
         let stale: Vec<_> = rules.iter().filter(|rule| !sources.contains(&source_of(rule))).collect();
         for rule in &stale {
-            unless(libc::ENOENT, self.socket.ask(libc::RTM_DELRULE, 0, &rule.body))?;
+            tolerate_errno(libc::ENOENT, self.socket.ask(libc::RTM_DELRULE, 0, &rule.body))?;
         }
         (header[2], header[7]) = (32, FR_ACT_TO_TBL);
         for source in
@@ -196,7 +196,10 @@ impl TapDevice {
             let all =
                 if *port == 0 { all } else { all.bytes(FRA_SPORT_RANGE, &port.to_ne_bytes().repeat(2)) };
             let question = [&header, all.as_bytes()].concat();
-            unless(libc::EEXIST, self.socket.ask(libc::RTM_NEWRULE, flag::CREATE | flag::EXCL, &question))?;
+            tolerate_errno(
+                libc::EEXIST,
+                self.socket.ask(libc::RTM_NEWRULE, flag::CREATE | flag::EXCL, &question),
+            )?;
         }
         Ok(())
     }
@@ -205,6 +208,7 @@ impl TapDevice {
     pub fn remove(&self) -> io::Result<()> {
         self.set_rules(&BTreeSet::new())?;
         divert::remove(&self.socket).map_err(about("the tc filter on lo"))?;
-        unless(libc::ENODEV, self.change(libc::RTM_DELLINK, 0, &Attributes::new())).map_err(about(NAME))
+        tolerate_errno(libc::ENODEV, self.change(libc::RTM_DELLINK, 0, &Attributes::new()))
+            .map_err(about(NAME))
     }
 }

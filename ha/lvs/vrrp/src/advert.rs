@@ -67,7 +67,7 @@ fn checksum(packet: &VrrpPacket, with_pseudo_header: bool) -> u16 {
 
 /// Builds the advert of an instance.
 pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpAddr) -> VrrpPacket {
-    let version = instance.spoken_version();
+    let version = instance.advert_version();
     let mut bytes = vec![version << 4 | ADVERTISEMENT, instance.id, priority, instance.addresses.len() as u8];
     bytes.extend(match version {
         2 => [instance.password.is_some().into(), (instance.advert_ms / 1000) as u8],
@@ -87,11 +87,11 @@ pub fn write(instance: &Instance, priority: u8, source: IpAddr, destination: IpA
 
 /// Validates and decodes a packet that has the router ID of `instance` (RFC 9568 7.1).
 pub fn read(instance: &Instance, packet: &VrrpPacket) -> Result<Advert, AdvertError> {
-    check_way(instance, packet)?;
+    check_destination_and_ttl(instance, packet)?;
     let Some((&[first, _, priority, count, high, low, _, _], rest)) = packet.bytes.split_first_chunk() else {
         return refuse("length", format!("it has only {} bytes", packet.bytes.len()));
     };
-    let version = instance.spoken_version();
+    let version = instance.advert_version();
     if first >> 4 != version {
         return refuse("version", format!("it is of version {}, and this instance of {version}", first >> 4));
     }
@@ -128,7 +128,7 @@ pub fn read(instance: &Instance, packet: &VrrpPacket) -> Result<Advert, AdvertEr
     Ok(Advert { priority, interval_ms, addresses: addresses.chunks(width).filter_map(ip).collect() })
 }
 
-fn check_way(instance: &Instance, packet: &VrrpPacket) -> Result<(), AdvertError> {
+fn check_destination_and_ttl(instance: &Instance, packet: &VrrpPacket) -> Result<(), AdvertError> {
     let to = packet.destination;
     if instance.peers.is_empty() {
         if to != instance.multicast_group() {

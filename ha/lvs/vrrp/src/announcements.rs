@@ -33,7 +33,7 @@ impl AnnouncementSchedule {
     }
 
     /// Called when another master is heard and this router remains master.
-    pub fn outlast(&mut self, how: &GarpSettings, now: Mono) {
+    pub fn defend_mastership(&mut self, how: &GarpSettings, now: Mono) {
         // Rate-limit the bursts, so that many adverts cannot cause a storm.
         let at = self.answered.map_or(now, |(last, _)| now.max(last + CLAIM_REPLY_BACKOFF / 4));
         if self.first.is_none_or(|(first, _)| first > at) {

@@ -117,7 +117,7 @@ impl Router {
     }
 
     fn skew(&self) -> Duration {
-        let unit = if self.instance.spoken_version() == 2 { ms(1000) } else { self.master_interval };
+        let unit = if self.instance.advert_version() == 2 { ms(1000) } else { self.master_interval };
         unit * (256 - u32::from(self.standing.priority)) / 256
     }
 
@@ -252,17 +252,17 @@ impl Router {
 
     /// Why this router does not preempt a master with `priority`, or `None` if it does.
     pub fn patience(&self, priority: u8, may_take: bool, now: Mono) -> Option<NoPreemptReason> {
-        let is_eager = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
+        let commits_immediately = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
         if priority >= self.standing.priority {
             Some(NoPreemptReason::Outranked)
-        } else if !self.instance.preempts && !is_eager {
+        } else if !self.instance.preempts && !commits_immediately {
             Some(NoPreemptReason::Nopreempt)
         } else if !may_take {
             Some(NoPreemptReason::Fetching)
         } else if now < self.probation.until {
             Some(NoPreemptReason::Probation(self.probation.until))
         } else {
-            self.preempt_at.filter(|at| now < *at && !is_eager).map(NoPreemptReason::Delay)
+            self.preempt_at.filter(|at| now < *at && !commits_immediately).map(NoPreemptReason::Delay)
         }
     }
 
@@ -289,7 +289,7 @@ impl Router {
     }
 
     /// Handles an advert for a master that remains master.
-    pub fn outlast(&mut self, from: IpAddr, priority: u8, now: Mono, out: &mut Outbox) {
+    pub fn defend_mastership(&mut self, from: IpAddr, priority: u8, now: Mono, out: &mut Outbox) {
         if priority == 0 || self.instance.answers_lower {
             self.advertise(now, out);
         }

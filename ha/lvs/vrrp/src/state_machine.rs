@@ -121,14 +121,14 @@ impl VrrpStateMachine {
     }
 
     /// While this is false, no instance becomes master.
-    pub fn set_may_take(&mut self, may_take: bool) {
+    pub fn set_may_become_master(&mut self, may_take: bool) {
         self.may_take = may_take;
     }
 
     /// Reports a reading. Call this after each run of a script, and after each poll of a file or process.
     pub fn read(&mut self, what: &Tracked, reading: TrackerReading, now: Mono) {
         if self.facts.read(&self.setup, what, reading, now) {
-            self.assess(now);
+            self.reevaluate_tracking(now);
         }
     }
 
@@ -159,7 +159,7 @@ impl VrrpStateMachine {
 
     /// Reports that a master's addresses could not be configured. The instance enters FAULT for a while, and its pending actions
     /// are cancelled.
-    pub fn break_down(&mut self, name: &str, why: String, now: Mono) {
+    pub fn report_address_failure(&mut self, name: &str, why: String, now: Mono) {
         let is_it = |router: &Router| router.instance.name == name;
         let Some(team) = self.teams.iter_mut().find(|team| team.routers.iter().any(is_it)) else { return };
         let group = team.group.iter().map(|group| &group.name);
@@ -182,7 +182,7 @@ impl VrrpStateMachine {
         }
     }
 
-    fn assess(&mut self, now: Mono) {
+    fn reevaluate_tracking(&mut self, now: Mono) {
         self.is_stale = false;
         for router in self.teams.iter_mut().flat_map(|team| &mut team.routers) {
             let standing = self.facts.standing(&router.instance, &router.tracks);
@@ -203,7 +203,7 @@ impl VrrpStateMachine {
     /// Acts on all input so far and on due timers. Returns the time of the next tick.
     pub fn tick(&mut self, now: Mono) -> Mono {
         if self.is_stale {
-            self.assess(now);
+            self.reevaluate_tracking(now);
         }
         let mut deadline = Mono::NEVER;
         for team in &mut self.teams {
@@ -239,7 +239,7 @@ impl VrrpStateMachine {
 
 impl InstanceGroup {
     fn hear(&mut self, at: usize, packet: &VrrpPacket, may_take: bool, now: Mono, out: &mut Outbox) {
-        self.notice_stall(now, out);
+        self.detect_stall(now, out);
         let (router, from) = (&mut self.routers[at], packet.source);
         let Some(advert) = router.read(packet, now, out) else { return };
         if router.state != VrrpState::Master {
@@ -254,25 +254,26 @@ impl InstanceGroup {
             let cause = format!("{from} has priority {theirs} against {ours}{tie}");
             self.enter(VrrpState::Backup, Some(at), "outranked", &cause, now, out);
         } else {
-            router.outlast(from, advert.priority, now, out);
+            router.defend_mastership(from, advert.priority, now, out);
             // Announce even if the other master is stepping down, because it has held the addresses.
             for router in self.routers.iter_mut().filter(|router| router.state == VrrpState::Master) {
-                router.announcing.outlast(&router.instance.announcements, now);
+                router.announcing.defend_mastership(&router.instance.announcements, now);
             }
         }
     }
 
     /// If a master's address leases have expired, it listens first, like a starting router.
-    fn notice_stall(&mut self, now: Mono, out: &mut Outbox) {
-        let has_lapsed = |one: &Router| now > one.sent_at + ms(one.instance.advert_ms) + lease(&one.instance);
-        if self.routers.iter().any(|one| one.state == VrrpState::Master && has_lapsed(one)) {
+    fn detect_stall(&mut self, now: Mono, out: &mut Outbox) {
+        let is_expired_and_unused =
+            |one: &Router| now > one.sent_at + ms(one.instance.advert_ms) + lease(&one.instance);
+        if self.routers.iter().any(|one| one.state == VrrpState::Master && is_expired_and_unused(one)) {
             let cause = "this daemon stood still, and another router may have taken over";
             self.enter(VrrpState::Backup, None, "stalled", cause, now, out);
         }
     }
 
     fn settle(&mut self, may_take: bool, now: Mono, out: &mut Outbox) {
-        self.notice_stall(now, out);
+        self.detect_stall(now, out);
         for router in &mut self.routers {
             router.broken.take_if(|(_, until)| *until <= now);
         }
@@ -293,7 +294,14 @@ impl InstanceGroup {
             let cause = if any(self, VrrpState::Fault) { "its fault is over" } else { "it has started" };
             self.enter(VrrpState::Backup, None, "", cause, now, out);
             if may_take && self.routers.iter().all(|router| router.down_at <= now) {
-                self.enter(VrrpState::Master, None, "", &view::why_it_takes(&self.routers[0], now), now, out);
+                self.enter(
+                    VrrpState::Master,
+                    None,
+                    "",
+                    &view::takeover_reason(&self.routers[0], now),
+                    now,
+                    out,
+                );
             }
         }
     }

@@ -12,7 +12,7 @@ fn master(router: &Router, now: Mono) -> Option<LastAdvert> {
 }
 
 /// Explains why a backup whose timer has expired takes over.
-pub fn why_it_takes(router: &Router, now: Mono) -> String {
+pub fn takeover_reason(router: &Router, now: Mono) -> String {
     match (master(router, now), router.master) {
         (Some(LastAdvert { address, priority, .. }), _) => {
             format!("{address} had only priority {priority} against {}", router.standing.priority)
@@ -24,7 +24,7 @@ pub fn why_it_takes(router: &Router, now: Mono) -> String {
     }
 }
 
-fn why_it_listens(router: &Router, team: &[Router], may_take: bool, now: Mono) -> String {
+fn backup_reason(router: &Router, team: &[Router], may_take: bool, now: Mono) -> String {
     let left = |until: Mono| format!("{:.1} s", until.since(now).as_secs_f64());
     let ours = router.standing.priority;
     let Some(LastAdvert { address, priority, .. }) = master(router, now) else {
@@ -62,7 +62,7 @@ fn why(router: &Router, team: &[Router], may_take: bool, now: Mono) -> Vec<Strin
             let unknown = team.iter().flat_map(|one| &one.standing.unknown);
             unknown.map(|what| format!("it waits for the first verdict of the {what}")).collect()
         }
-        VrrpState::Backup => vec![why_it_listens(router, team, may_take, now)],
+        VrrpState::Backup => vec![backup_reason(router, team, may_take, now)],
         VrrpState::Master => vec![format!("it took the addresses because {}", router.cause)],
         VrrpState::Fault if !standing.faults.is_empty() => standing.faults.clone(),
         VrrpState::Fault | VrrpState::Stop => {
@@ -97,7 +97,7 @@ pub fn of(
         group: group.map(str::to_owned),
         interface: instance.interface.clone(),
         id: instance.id,
-        version: instance.spoken_version(),
+        version: instance.advert_version(),
         addresses: instance.addresses.iter().chain(&instance.excluded).map(|address| address.ip).collect(),
         state: router.state,
         since_ms: age_ms(router.since),

@@ -14,7 +14,7 @@ use crate::api::{
     AdminRefusal, AdminRequest, ExplainReply, ExplainRequest, FailoverPhases, ManagerStatus, NodeState,
 };
 use crate::catalog::Catalog;
-use crate::coordinator::travellers;
+use crate::coordinator::moving_services;
 use crate::planner_input::{NodeCondition, PlanSnapshot, PlannerInput};
 use crate::replicated_state::ReplicatedState;
 use crate::status::StatusBuilder;
@@ -35,8 +35,10 @@ impl Manager {
         let mut manager = Manager::new(now, setup);
         let all =
             signs.iter().filter(|(_, sign)| **sign == NodeCondition::Member).map(|(node, _)| *node).collect();
-        let mut agreed =
-            ReplicatedState::founded(&GroupMembers { all, ..GroupMembers::default() }, now.unix_ms);
+        let mut agreed = ReplicatedState::initial_group_state(
+            &GroupMembers { all, ..GroupMembers::default() },
+            now.unix_ms,
+        );
         let version = manager.catalog.version;
         agreed
             .members
@@ -81,7 +83,7 @@ impl Manager {
     }
 
     /// Whether this node or another member has just joined, so that queries will have better answers shortly.
-    pub fn is_arriving(&self) -> bool {
+    pub fn has_joining_member(&self) -> bool {
         match &self.seat {
             JoinState::Out | JoinState::New(_) => self.way == ShutdownState::Stays,
             JoinState::In(agreed) => {
@@ -95,7 +97,7 @@ impl Manager {
         let is_meant = |service| family.is_none_or(|family| self.catalog.family(service) == family);
         self.probed.is_some()
             && outlook.is_settled(family)
-            && !travellers(agreed, &self.catalog).any(is_meant)
+            && !moving_services(agreed, &self.catalog).any(is_meant)
     }
 
     /// Returns the status, with every field set except `configured_unix`.
@@ -185,7 +187,7 @@ impl Manager {
             .and_then(|name| self.catalog.service(name))
             .map(|service| self.catalog.family(service));
         let is_busy = |instance: &ha_services::Instance| {
-            family.is_none() || self.catalog.family_of(&instance.resource) == family
+            family.is_none() || self.catalog.constraint_group_of(&instance.resource) == family
         };
         if !is_heard || agreed.under_way.keys().any(is_busy) {
             return Ok(false);
@@ -193,7 +195,7 @@ impl Manager {
         let outlook = PlanSnapshot::of(agreed, &self.catalog, &self.signs, self.moment(now));
         let steps = || outlook.plan.steps.iter().map(|step| &step.action);
         let is_stuck = steps().any(|action| matches!(action, Action::Fence(_)))
-            && !outlook.can_go_on(&self.catalog, family);
+            && !outlook.has_ready_step(&self.catalog, family);
         Ok(is_stuck || self.is_settled_by(agreed, &outlook, family))
     }
 
@@ -235,7 +237,7 @@ impl Manager {
     fn took_ms(&self, agreed: &ReplicatedState, plan: &Plan, service: usize) -> Option<u64> {
         let of = |step: usize| match &plan.steps[step].action {
             Action::Agent(_, one)
-                if self.catalog.family_of(&one.resource) == Some(self.catalog.family(service)) =>
+                if self.catalog.constraint_group_of(&one.resource) == Some(self.catalog.family(service)) =>
             {
                 let notes = agreed.notes.iter().filter(|(other, _)| other.resource == one.resource);
                 Some(notes.map(|(_, note)| note.took_ms).max().unwrap_or_default())

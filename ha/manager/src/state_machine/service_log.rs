@@ -30,7 +30,7 @@ impl Manager {
         ))
     }
 
-    pub(super) fn tell_mistake(&mut self) {
+    pub(super) fn log_config_error(&mut self) {
         self.mistake().into_iter().for_each(|line| self.line(Level::Error, line));
     }
 
@@ -41,7 +41,7 @@ impl Manager {
         service.tree.map(|_| (service, resource == service.resources.start))
     }
 
-    pub(super) fn tell_doings(&mut self) {
+    pub(super) fn log_started_operations(&mut self) {
         for (key, operation) in std::mem::take(&mut self.worker.begun) {
             let Some((service, is_root)) = self.tree(&key) else { continue };
             let name = service.name.clone();
@@ -68,7 +68,7 @@ impl Manager {
         }
     }
 
-    pub(super) fn tell_end(&mut self, key: &InstanceKey, operation: Operation) {
+    pub(super) fn log_finished_operation(&mut self, key: &InstanceKey, operation: Operation) {
         let Some((service, is_root)) = self.tree(key) else { return };
         let (name, all) = (service.name.clone(), &self.catalog.rm.resources[service.resources.clone()]);
         let is_up = || {
@@ -83,7 +83,7 @@ impl Manager {
         self.line(Level::Info, line);
     }
 
-    pub(super) fn tell_if_twice(&mut self, key: &InstanceKey) {
+    pub(super) fn log_if_multiple_active(&mut self, key: &InstanceKey) {
         let JoinState::In(agreed) = &self.seat else { return };
         let has = |node: &NodeId| {
             agreed.state.running.get(&key.on(*node)).is_some_and(|run| run.flaw != Some(StopReason::LeftOver))
@@ -97,7 +97,7 @@ impl Manager {
         }
     }
 
-    pub(super) fn tell_what_stays(&mut self) {
+    pub(super) fn log_services_left_running(&mut self) {
         let services: BTreeSet<&str> =
             self.worker.entries().map(|(_, entry)| entry.job.service.as_str()).collect();
         let services = services.into_iter().collect::<Vec<_>>().join(", ");

@@ -71,7 +71,7 @@ impl Worker {
             None if run.is_void => {}
             None if self.is_patient(&key, &run, outcome, is_strained, around, out) => {}
             None if run.interval_ms == 0 => self.probed(&key, &run, outcome, around, out),
-            None => self.monitored(&key, &run, outcome, around, out),
+            None => self.handle_monitor_result(&key, &run, outcome, around, out),
         }
     }
 
@@ -190,13 +190,13 @@ impl Worker {
         let (what, catalog) = (trouble(run, outcome, around.now), around.catalog);
         let never_ran =
             slot.trouble.as_ref().is_some_and(|t| t.operation == Operation::Start && is_refusal(t.code));
-        let is_absent = outcome.code == OcfCode::NotRunning
+        let is_not_in_cluster = outcome.code == OcfCode::NotRunning
             || is_refusal(outcome.code) && (slot.entry.is_none() || never_ran);
         let is_outdated = catalog.digest(&key.resource).is_some_and(|new| new != run.job.digest);
-        slot.known = (!(is_absent && is_outdated))
+        slot.known = (!(is_not_in_cluster && is_outdated))
             .then_some((run.job.digest, catalog.is_unmanaged(&key.resource, self.me)));
         (slot.trouble, slot.due) = (None, Mono::ZERO);
-        if is_absent {
+        if is_not_in_cluster {
             if slot.entry.take().is_some() {
                 self.is_changed = true;
                 out.say(found(key, None));
@@ -229,7 +229,7 @@ impl Worker {
         }
     }
 
-    fn monitored(
+    fn handle_monitor_result(
         &mut self,
         key: &InstanceKey,
         run: &RunningAgent,

@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    fn tell_all(&mut self, news: &GroupEvent) {
+    fn notify_each(&mut self, news: &GroupEvent) {
         self.those(MemberState::In).into_iter().for_each(|node| self.tell(node, news.clone()));
     }
 
@@ -80,9 +80,9 @@ impl World {
             feared: self.those(MemberState::Victim).into_iter().map(life).collect(),
         };
         // Quorum is suspended during the view change.
-        self.tell_all(&GroupEvent::Suspended);
-        self.tell_all(&GroupEvent::Members(members));
-        self.tell_all(&GroupEvent::Active { life: life(0), epoch: Epoch(1) });
+        self.notify_each(&GroupEvent::Suspended);
+        self.notify_each(&GroupEvent::Members(members));
+        self.notify_each(&GroupEvent::Active { life: life(0), epoch: Epoch(1) });
     }
 
     /// Wakes all daemons after a change in node status.
@@ -109,7 +109,7 @@ impl World {
         let daemon = machine.daemon.as_mut().filter(|_| machine.cut.is_none());
         match (daemon.and_then(|daemon| daemon.outbox.pop_front()), machine.standing) {
             (Some(Some(bytes)), MemberState::In) => {
-                self.tell_all(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
+                self.notify_each(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
             }
             (Some(None), _) => {
                 self.note(node, "has given up what it had");
@@ -136,7 +136,7 @@ impl World {
         }
         self.group.fenced_at_start.remove(&node);
         if std::mem::replace(&mut self.machines[node].standing, MemberState::Outside) == MemberState::Victim {
-            self.tell_all(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(life(node)));
         }
         self.wake_all();
         self.soon(node, (0, 1), SimEvent::Configured);
@@ -158,7 +158,7 @@ impl World {
             self.regroup(None, Some(node));
         }
         if self.lie == Some(Mutation::FencedBeforeItIs) {
-            self.tell_all(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(life(node)));
         }
         self.wake_all();
     }
@@ -195,7 +195,7 @@ impl World {
             self.power_off(node);
             self.machines[node].standing = MemberState::Away;
             self.regroup(None, Some(node));
-            self.tell_all(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(life(node)));
             if self.is_storm {
                 self.soon(node, (1000, 30_000), SimEvent::Boots);
             }
@@ -225,7 +225,7 @@ impl World {
             self.note(node, "is switched off");
             self.power_off(node);
             self.machines[node].standing = MemberState::Away;
-            self.tell_all(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(life(node)));
             self.wake_all();
             if self.is_storm {
                 self.soon(node, (1000, 30_000), SimEvent::Boots);
@@ -259,11 +259,11 @@ impl World {
         self.end_daemon(node);
         if standing == MemberState::In && is_heard {
             for bytes in said.into_iter().flatten().flatten() {
-                self.tell_all(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
+                self.notify_each(&GroupEvent::Message { from: id(node), bytes: bytes.into() });
             }
             self.machines[node].standing = MemberState::Away;
             self.regroup(None, Some(node));
-            self.tell_all(&GroupEvent::Harmless(life(node)));
+            self.notify_each(&GroupEvent::Harmless(life(node)));
         } else {
             self.silence(node);
         }

@@ -18,7 +18,7 @@ mod group;
 mod oracle;
 mod world;
 
-use ::world::seeds::{caught, each_seed_and};
+use ::world::seeds::{catch_panic, each_seed_and};
 
 use crate::world::{Mutation, World};
 
@@ -40,7 +40,7 @@ fn each_mutation_violates_its_invariant() {
     ];
     for (lie, invariant) in lies {
         let is_found = |seed| {
-            let told = caught(|| World::random(seed, Some(lie)).story());
+            let told = catch_panic(|| World::random(seed, Some(lie)).story());
             told.is_err_and(|words| words.starts_with(&format!("{invariant}:")))
         };
         assert!((0..500).any(is_found), "{lie:?} is not found");

@@ -14,7 +14,7 @@ use crate::world::{World, id, ms};
 const QUEUE_DELAY_MAX: Duration = Duration::from_secs(130);
 
 /// Returns whether two adjacent resources are of a kind that starts and stops concurrently.
-fn are_apart(rm: &Rm, one: usize, other: usize) -> bool {
+fn can_run_in_parallel(rm: &Rm, one: usize, other: usize) -> bool {
     [one, other].iter().all(|&resource| rm.resources[resource].agent == "ocf:heartbeat:IPaddr2")
 }
 
@@ -89,7 +89,7 @@ impl World {
             (&rm.resources[resource].name, rm.hosts.iter().position(|host| host.id == id(node)).unwrap());
         if operation == Operation::Stop {
             let follows = |&other: &usize| {
-                rm.resources[other].needs == Some(resource) && !are_apart(rm, other, resource)
+                rm.resources[other].needs == Some(resource) && !can_run_in_parallel(rm, other, resource)
             };
             let left = (0..rm.resources.len()).filter(follows).find(|&other| here(other).is_some());
             // A failed probe makes the manager treat a stopped resource as running.
@@ -103,7 +103,9 @@ impl World {
             return;
         }
         let is_up = |real: &ActualResource| real.doing != Some(Operation::Start);
-        if let Some(needs) = rm.resources[resource].needs.filter(|&needs| !are_apart(rm, needs, resource)) {
+        if let Some(needs) =
+            rm.resources[resource].needs.filter(|&needs| !can_run_in_parallel(rm, needs, resource))
+        {
             assert!(here(needs).is_none_or(is_up), "I11: {name} rises on n{} before its parent", node + 1);
         }
         let is_banned = |l: &ha_conf::rm::Location| {
@@ -120,11 +122,12 @@ impl World {
             !domain.restricted || domain.members.iter().any(|(member, _)| *member == host)
         };
         assert!(domain.is_none_or(is_member), "I11: {name} rises outside of its domain");
-        let is_calm = self.upset.is_none_or(|at| at + QUEUE_DELAY_MAX < self.time.now()) && !self.is_storm;
+        let is_steady_state =
+            self.upset.is_none_or(|at| at + QUEUE_DELAY_MAX < self.time.now()) && !self.is_storm;
         let orders = rm.orders.iter().filter(|order| {
             order.kind == OrderKind::Mandatory && (order.then.start, order.then_role) == (resource, role)
         });
-        for order in orders.filter(|_| is_calm) {
+        for order in orders.filter(|_| is_steady_state) {
             let mut first = self.everywhere(&rm.resources[order.needed].name);
             assert!(
                 first.any(|(_, _, real)| real.role >= order.first_role && is_up(real)),
@@ -132,8 +135,9 @@ impl World {
                 order.line
             );
         }
-        if let Some(needs) =
-            rm.resources[resource].needs.filter(|&needs| is_calm && !are_apart(rm, needs, resource))
+        if let Some(needs) = rm.resources[resource]
+            .needs
+            .filter(|&needs| is_steady_state && !can_run_in_parallel(rm, needs, resource))
         {
             assert!(here(needs).is_some(), "I11: {name} rises on n{} without its parent", node + 1);
         }

@@ -97,11 +97,11 @@ fn view_is_not_installed_after_its_round_times_out() {
         let ballot = machine.promised;
         let promise = machine.own_promise(&cx);
         for id in 1..=3 {
-            machine.promised_by(&mut cx, NodeId(id), ballot, promise.clone());
+            machine.handle_view_promise(&mut cx, NodeId(id), ballot, promise.clone());
         }
         cx.now = cx.now + Duration::from_millis(if late { 1000 } else { 999 });
         for id in 1..=3 {
-            machine.accepted_by(&mut cx, NodeId(id), ballot);
+            machine.handle_view_accepted(&mut cx, NodeId(id), ballot);
         }
         assert_eq!(machine.view().map(|v| v.id) == Some(ballot), !late);
     }
@@ -116,7 +116,7 @@ fn view_is_invalidated_when_a_member_forfeits_it() {
     assert!(!machine.broken);
     let present = machine.view.as_ref().map(|v| v.id);
     let row = machine.rows[&NodeId(2)].clone();
-    machine.take_rows(NodeId(2), vec![StatusRow { version: row.version + 1, forfeits: present, ..row }]);
+    machine.merge_rows(NodeId(2), vec![StatusRow { version: row.version + 1, forfeits: present, ..row }]);
     machine.consider(&mut cx);
     assert!(machine.broken);
 }
@@ -144,7 +144,7 @@ fn link_wait_timer_is_suspended_during_view_change_and_shutdown() {
     let mut machine = member(1);
     let mut judge = NullJudge;
     let mut cx = Cx { now: Mono::ZERO + Duration::from_millis(500), judge: &mut judge };
-    machine.change_row(|row| row.waits = true);
+    machine.update_own_row(|row| row.waits = true);
     machine.meets = Some(Mono::ZERO);
     assert!(machine.next_deadline() <= cx.now);
     let ballot = ViewId { epoch: Epoch(5), proposer: 2 };
@@ -177,7 +177,7 @@ fn proposer_waits_for_slow_disk_member_while_it_is_reachable() {
         machine.propose(&mut cx, (1..=3).map(life).collect());
         let (ballot, promise) = (machine.promised, machine.own_promise(&cx));
         machine.persisted(&mut cx, 1);
-        machine.promised_by(&mut cx, NodeId(2), ballot, promise);
+        machine.handle_view_promise(&mut cx, NodeId(2), ballot, promise);
         machine
     };
     let proposes = |machine: &Membership| matches!(machine.phase, ViewChangePhase::Proposing(_));
@@ -204,7 +204,7 @@ fn node_that_cannot_persist_stays_out_until_its_write_completes() {
     let mut judge = NullJudge;
     let mut machine = member(2);
     let mut cx = Cx { now: Mono::ZERO, judge: &mut judge };
-    machine.say_row();
+    machine.publish_reachability();
     let others = vec![life(1), life(3)];
     let reaches = |machine: &Membership| machine.rows[&NodeId(2)].reaches.clone();
     assert_eq!(reaches(&machine), others);

@@ -98,7 +98,7 @@ impl Configuration {
             self.fetch.turn += 1;
         }
         let Some(version) =
-            self.wanted().filter(|v| self.fetch.asked.is_none() && self.being_written(*v).is_none())
+            self.wanted().filter(|v| self.fetch.asked.is_none() && self.conf_being_written(*v).is_none())
         else {
             return;
         };

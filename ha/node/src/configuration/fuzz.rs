@@ -111,7 +111,7 @@ impl World {
                         ConfOutput::Send { to, bytes } if to != FAULTY_NODE => {
                             self.links.push_back((h.id, to, bytes));
                         }
-                        ConfOutput::Consider(_) => h.machine.considered(None),
+                        ConfOutput::Consider(_) => h.machine.conf_offer_checked(None),
                         ConfOutput::Job(job) => h.work(self.now, job),
                         _ => {}
                     }

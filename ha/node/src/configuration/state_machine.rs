@@ -36,7 +36,7 @@ pub(crate) enum ConfOutput {
     Broadcast(Vec<u8>),
     /// Send over a link. The message may be lost.
     Send { to: NodeId, bytes: Vec<u8> },
-    /// Check the offered configuration for objections. [`Configuration::considered`] follows immediately.
+    /// Check the offered configuration for objections. [`Configuration::conf_offer_checked`] follows immediately.
     Consider(Box<ClusterConf>),
     /// Pass the job to the driver.
     Job(ConfigurationJob),
@@ -182,19 +182,20 @@ impl Configuration {
     }
 
     /// Whether the member's cluster.conf contradicts the cluster's. Such a member is not used until that is resolved.
-    pub fn is_odd(&self, node: NodeId) -> bool {
+    pub fn has_conflicting_conf(&self, node: NodeId) -> bool {
         let contradicts = |&(has, now): &(ConfVersion, ConfVersion)| has != now && has.number >= now.number;
         self.has.get(&node).copied().zip(self.current).as_ref().is_some_and(contradicts)
     }
 
     /// Whether this node's fence methods are known to be the cluster's, even if it has not been able to write the latest file.
     pub fn has_agreed_fencing(&self) -> bool {
-        self.current == Some(self.file) || self.incoming().is_some_and(|next| self.conf.fences_like(next))
+        self.current == Some(self.file)
+            || self.incoming().is_some_and(|next| self.conf.has_same_fencing(next))
     }
 
     /// Returns the cluster's configuration while this node is still writing it.
     pub fn incoming(&self) -> Option<&ClusterConf> {
-        self.being_written(self.current?)
+        self.conf_being_written(self.current?)
     }
 
     /// Returns the higher of this node's version and the cluster's.
@@ -241,7 +242,7 @@ impl Configuration {
                     until: now + VOTE_TIMEOUT,
                     stage: RequestStage::Waits,
                 });
-                self.offer_wish();
+                self.offer_requested_conf();
             }
             Err(why) => self.outputs.push_back(ConfOutput::Answer { ticket, result: Err(why) }),
         }
@@ -276,7 +277,7 @@ impl Configuration {
         self.heard.clear();
         self.offers.clear();
         match &seen {
-            Some(seen) if seen.continuing.contains(&self.me) => self.go_over(seen),
+            Some(seen) if seen.continuing.contains(&self.me) => self.carry_over_to_view(seen),
             Some(_) => self.forget(),
             // Messages from the previous quorate view may still be delivered.
             None => {}
@@ -293,7 +294,7 @@ impl Configuration {
     }
 
     /// Continues from one quorate view to the next. All continuing members have received all messages of the old view.
-    fn go_over(&mut self, seen: &QuorateView) {
+    fn carry_over_to_view(&mut self, seen: &QuorateView) {
         if self.round.take().is_some_and(|round| !round.again) {
             self.drop_prepared();
         }
@@ -444,7 +445,7 @@ impl Configuration {
             self.run(JobPurpose::Keep);
         }
         self.complain(current);
-        if let Some(said) = self.given_out().filter(|_| came) {
+        if let Some(said) = self.used_version_warning().filter(|_| came) {
             self.log(said);
         }
         if came && self.file.number > current.number && self.wish.is_none() {
@@ -463,11 +464,11 @@ impl Configuration {
         self.announce();
         self.seek(now);
         self.finish();
-        self.offer_wish();
+        self.offer_requested_conf();
     }
 
     /// Returns a warning if absent nodes may have a later cluster.conf than the cluster.
-    pub fn given_out(&self) -> Option<String> {
+    pub fn used_version_warning(&self) -> Option<String> {
         let (current, taken) = (self.current?.number, self.taken.number());
         (taken > current).then(|| {
             format!(
@@ -499,7 +500,7 @@ impl Configuration {
     }
 
     /// Offers the requested text once the cluster's version is known.
-    fn offer_wish(&mut self) {
+    fn offer_requested_conf(&mut self) {
         let Some(seen) = self.seen.as_ref().filter(|_| self.settled) else { return };
         let Some(wish) = self.wish.as_mut().filter(|w| w.stage == RequestStage::Waits) else { return };
         wish.stage = RequestStage::Offered(seen.members.clone());
@@ -555,7 +556,7 @@ impl Configuration {
     }
 
     /// Reports this node's objection to the offered text, if it has one.
-    pub fn considered(&mut self, objection: Option<String>) {
+    pub fn conf_offer_checked(&mut self, objection: Option<String>) {
         let Some(ballot) = self.round.as_ref().map(|r| r.ballot) else { return };
         match objection {
             None => self.run(JobPurpose::Vote(ballot)),
@@ -599,7 +600,7 @@ impl Configuration {
         if round.by == self.me {
             self.refuse(why);
         }
-        self.offer_wish();
+        self.offer_requested_conf();
     }
 
     /// Replies to the request once all members have written the file.
@@ -609,7 +610,7 @@ impl Configuration {
         if self.settled && self.seen.iter().flat_map(|s| &s.members).all(has) {
             let change = change.clone();
             self.answer(Ok(change));
-            self.offer_wish();
+            self.offer_requested_conf();
         }
     }
 
@@ -647,7 +648,7 @@ impl Configuration {
     }
 
     /// Returns the configuration with this version, if it is being written.
-    pub(super) fn being_written(&self, version: ConfVersion) -> Option<&ClusterConf> {
+    pub(super) fn conf_being_written(&self, version: ConfVersion) -> Option<&ClusterConf> {
         let delayed = self.again.iter().map(|(_, purpose)| purpose);
         self.jobs.values().chain(delayed).find_map(|purpose| match purpose {
             JobPurpose::Follow(new) | JobPurpose::Install(new, _) if new.version == version => {
@@ -711,11 +712,11 @@ impl Configuration {
         self.again = rest;
         let due: Vec<(Mono, JobPurpose)> = due;
         due.into_iter().for_each(|(_, purpose)| self.run(purpose));
-        self.lose_patience(now);
+        self.abandon_stalled_request(now);
         self.seek(now);
     }
 
-    fn lose_patience(&mut self, now: Mono) {
+    fn abandon_stalled_request(&mut self, now: Mono) {
         let Some(wish) = self.wish.as_mut().filter(|w| w.until <= now) else { return };
         match &wish.stage {
             RequestStage::Waits => {

@@ -111,7 +111,7 @@ impl World {
                 match output {
                     ConfOutput::Broadcast(bytes) => self.order.push_back((id, bytes)),
                     ConfOutput::Send { to, bytes } => self.links.push_back((id, to, bytes)),
-                    ConfOutput::Consider(_) => node.considered(self.against.get(&id).cloned()),
+                    ConfOutput::Consider(_) => node.conf_offer_checked(self.against.get(&id).cloned()),
                     ConfOutput::Job(job) => self.jobs.push_back((id, job)),
                     ConfOutput::Apply { .. } => {}
                     ConfOutput::Answer { result, .. } => self.answers.push(result),
@@ -236,12 +236,12 @@ fn manually_edited_configs_are_reconciled() {
     world.boot(NodeId(3), StoredConf { text: text(9, "mine"), record: ConfRecord::default() });
     world.against.insert(NodeId(2), "no".into());
     world.view(&[1, 2, 3], &[1, 2]);
-    assert!(world.node(1).is_odd(NodeId(3)) && !world.node(1).is_odd(NodeId(2)));
+    assert!(world.node(1).has_conflicting_conf(NodeId(3)) && !world.node(1).has_conflicting_conf(NodeId(2)));
     assert!(world.lines.iter().any(|l| l.starts_with("3: this node's cluster.conf has version 9")));
     world.against.clear();
     assert_eq!(world.ask(1, &text(10, "")).unwrap().from, 4);
     assert_eq!(world.texts(), [&text(10, ""); 3]);
-    assert!(!world.node(1).is_odd(NodeId(3)));
+    assert!(!world.node(1).has_conflicting_conf(NodeId(3)));
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn version_used_by_an_absent_node_is_not_reused() {
     world.node(2).taken = taken;
     world.view(&[1, 2], &[1, 2]);
     assert!(world.lines.iter().any(|l| l.contains("up to 3 may have been given out")), "{:?}", world.lines);
-    assert!(world.node(1).given_out().is_some_and(|said| said.contains("up to 3")));
+    assert!(world.node(1).used_version_warning().is_some_and(|said| said.contains("up to 3")));
     let why = |proposed| Err(UpdateError::NotNewer { current: 3, proposed }.into());
     assert_eq!(world.ask(1, &text(3, "another")), why(3));
     assert_eq!(world.ask(1, &text(2, "")), why(2));

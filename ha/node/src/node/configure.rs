@@ -58,8 +58,8 @@ impl Node {
     }
 
     /// Explains why the next cluster.conf may need a version higher than the current one plus one.
-    pub fn given_out(&self) -> Option<String> {
-        self.configuration.given_out()
+    pub fn used_version_warning(&self) -> Option<String> {
+        self.configuration.used_version_warning()
     }
 
     /// Returns the current text with one node's votes changed and with the next free version. The default node is the local one.
@@ -73,7 +73,7 @@ impl Node {
     }
 
     /// Executes an output of the configuration state machine.
-    pub(super) fn reconfigured(&mut self, cx: &mut Cx<'_>, output: Said) {
+    pub(super) fn handle_conf_output(&mut self, cx: &mut Cx<'_>, output: Said) {
         match output {
             Said::Broadcast(bytes) => self.said.push_back((super::CONFIGURATION_GROUP, bytes)),
             Said::Send { to, bytes } => {
@@ -85,7 +85,7 @@ impl Node {
                 // Persist the version first, because any partition that continues later must know that its number is taken.
                 self.keeping = objection.is_none().then(|| self.member(cx, |m, cx| m.keep(cx)));
                 if objection.is_some() {
-                    self.configuration.considered(objection);
+                    self.configuration.conf_offer_checked(objection);
                 }
             }
             Said::Job(job) => self.outputs.push_back(NodeOutput::Configure(job)),
@@ -114,7 +114,7 @@ impl Node {
         }
         if votes {
             self.arbiter.quorum.set_rules(rules(&self.conf));
-            self.member(cx, |m, cx| m.reconsider(cx));
+            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
 
@@ -153,15 +153,15 @@ impl Node {
         if own != self.conf.node(self.me).map(|n| &n.name) {
             return Some("this node has another name in it: that needs a start with it".into());
         }
-        self.lack_of_votes(conf, &members)
+        self.quorum_loss_objection(conf, &members)
     }
 
     /// A node whose `fence_scsi` key differs in `next`.
     fn node_with_changed_key(&self, cx: &Cx<'_>, next: &ClusterConf, members: &[NodeId]) -> Option<NodeId> {
         // No node has registered the keys of a file that contradicts the cluster's. The other members check the real ones.
         // If no member knows them, any key of a node that is not fenced yet may be wrong.
-        if self.configuration.is_odd(self.me) {
-            let is_unchecked = members.iter().all(|member| self.configuration.is_odd(*member));
+        if self.configuration.has_conflicting_conf(self.me) {
+            let is_unchecked = members.iter().all(|member| self.configuration.has_conflicting_conf(*member));
             let mut victims = self.fence.victims(fence_cx(cx)).into_iter().map(|victim| victim.node);
             return victims.find(|node| is_unchecked && next.reservation_keys(*node).is_some());
         }
@@ -169,13 +169,13 @@ impl Node {
         let differs = |node: &NodeId| {
             incoming
                 .and_then(|conf| conf.reservation_keys(*node))
-                .is_some_and(|keys| keys.differ_in(next, *node))
+                .is_some_and(|keys| keys.fence_key_differs(next, *node))
         };
         self.fence.node_with_changed_key(next).or_else(|| members.iter().copied().find(differs))
     }
 
     /// Returns an objection if the current members would lose quorum under `conf`.
-    fn lack_of_votes(&self, conf: &ClusterConf, members: &[NodeId]) -> Option<String> {
+    fn quorum_loss_objection(&self, conf: &ClusterConf, members: &[NodeId]) -> Option<String> {
         let next = rules(conf);
         if next == rules(&self.conf) {
             return None;

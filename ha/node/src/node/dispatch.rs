@@ -81,7 +81,7 @@ impl Node {
             MembershipOutput::Send { to, bytes } => self.send_to(cx, to, &bytes),
             MembershipOutput::Persist { number, stored } => {
                 if self.hold.until.is_some() {
-                    if self.arbiter.is_counted_on() {
+                    if self.arbiter.view_relies_on_device() {
                         // The other members wait `storing` for this write. Release the device while they are still waiting.
                         self.hold.wait(cx.now, self.timing.storing / 2, number);
                     }
@@ -100,7 +100,7 @@ impl Node {
                     self.fence.delivered(fence_cx(cx), from, &bytes);
                     // Do this here, so that all members of a group learn of it at the same position in the total order.
                     self.groups.fenced(&self.fence, place);
-                    self.pass_news();
+                    self.emit_group_events();
                 }
             }
             MembershipOutput::Deliver { group, from, bytes, .. } if group == CONFIGURATION_GROUP => {
@@ -119,14 +119,14 @@ impl Node {
             }
             MembershipOutput::Deliver { group, from, bytes, .. } => {
                 if !self.evicted {
-                    self.heard_in_group(&group, from, bytes);
-                    self.pass_news();
+                    self.handle_group_message(&group, from, bytes);
+                    self.emit_group_events();
                 }
             }
             MembershipOutput::Group { group, members, joined, left, place } => {
                 if !self.evicted {
                     self.groups.changed(&self.fence, place, &group, &members, (&joined, &left));
-                    self.pass_news();
+                    self.emit_group_events();
                 }
             }
             MembershipOutput::Log(text) => self.log(text),
@@ -148,7 +148,7 @@ impl Node {
                 self.fence.acts(id, until);
             }
         }
-        let seen = self.as_fencing_sees(&view);
+        let seen = self.view_for_fencing(&view);
         if self.arbiter.is_in_race() {
             let alone = self.arbiter.begins().then(|| self.alone());
             self.fence.race(fence_cx(cx), seen, alone);
@@ -157,21 +157,21 @@ impl Node {
         }
         if quorate {
             self.groups.fenced(&self.fence, place);
-            self.pass_news();
+            self.emit_group_events();
         }
-        self.keep_mark(&view, quorate);
+        self.update_startup_record(&view, quorate);
         (self.configuration.taken, self.keeping) = (self.arbiter.taken, None);
-        self.configuration.view(cx.now, quorate.then(|| self.who_takes_part(&view)));
+        self.configuration.view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
         self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
         self.tell(NodeEvent::View(view));
         let why = if gives_up { log_lines::stale(own).into() } else { self.arbiter.quorum.status().why };
-        self.tell_quorum(quorate, why);
+        self.notify_quorum_change(quorate, why);
         if gives_up {
             self.evict(log_lines::stale(own));
         }
         match self.way {
             LeaveStage::Asked(_) if !quorate => self.depart(cx),
-            LeaveStage::Resigns(_) => self.go_on_resigning(cx, quorate),
+            LeaveStage::Resigns(_) => self.continue_resigning(cx, quorate),
             _ => {}
         }
     }
@@ -184,7 +184,7 @@ impl Node {
     }
 
     /// Updates the mark that is persisted for the next start.
-    fn keep_mark(&mut self, view: &View, quorate: bool) {
+    fn update_startup_record(&mut self, view: &View, quorate: bool) {
         self.outputs.extend(self.start.met(view).map(NodeOutput::Mark));
         let alone = view.active().all(|id| id == self.me);
         let last = match (quorate, alone) {
@@ -199,7 +199,7 @@ impl Node {
     }
 
     /// Converts a view for the fencing layer, which runs in quorate views and in a fence race.
-    pub(super) fn as_fencing_sees(&self, view: &View) -> View {
+    pub(super) fn view_for_fencing(&self, view: &View) -> View {
         let mut seen = view.clone();
         seen.quorate |= self.arbiter.is_in_race();
         let loser = seen.members.iter_mut().find(|m| Some(m.id) == self.arbiter.loser());
@@ -215,11 +215,11 @@ impl Node {
         if self.arbiter.quorum.give_up(away) && first == Some(self.me) {
             let names: Vec<String> = away.iter().map(|&id| self.name(id)).collect();
             self.log(format!("[CMAN] last_man_standing: not expected any more: {}", names.join(", ")));
-            self.member(cx, |m, cx| m.reconsider(cx));
+            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
 
-    pub(super) fn who_takes_part(&self, view: &View) -> QuorateView {
+    pub(super) fn to_quorate_view(&self, view: &View) -> QuorateView {
         let loser = self.arbiter.loser();
         let members = view.active().filter(|&id| Some(id) != loser);
         let continues = |m: &&Member| m.standing == MemberStanding::Continuing && Some(m.id) != loser;
@@ -236,7 +236,7 @@ impl Node {
             self.configuration.forget();
             self.log(format!("[CMAN] {why}"));
             self.groups.evict(why);
-            self.pass_news();
+            self.emit_group_events();
             self.tell(NodeEvent::Evicted { why: why.into() });
         }
     }
@@ -286,7 +286,7 @@ impl Node {
                 let later = |l: &(NodeId, Incarnation)| l.0 == node && incarnation.is_some_and(|i| l.1 > i);
                 let survives = self.view().is_some_and(|v| v.left.iter().any(later));
                 if !survives && self.arbiter.fenced(node) && first == Some(self.me) {
-                    self.member(cx, |m, cx| m.reconsider(cx));
+                    self.member(cx, |m, cx| m.reevaluate_quorum(cx));
                 }
                 self.outputs.extend(self.start.fenced(node).map(NodeOutput::Mark));
                 self.tell(NodeEvent::Fenced { node, incarnation, epoch });

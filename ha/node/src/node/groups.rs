@@ -75,12 +75,12 @@ impl Node {
 
     /// Checks whether this node was paused beyond its lease while it was alone. No peer would tell it if other nodes have started
     /// without it in the meantime, so it acts again only in a later view.
-    pub(super) fn look_at_lease(&mut self, cx: &Cx<'_>) {
+    pub(super) fn check_lease_expiry(&mut self, cx: &Cx<'_>) {
         let over = self.lease.take_if(|lease| lease.until <= cx.now).is_some();
         if over && self.view().is_some_and(|v| v.active().all(|id| id == self.me)) {
             self.log("[CPG] this node was paused: its groups wait for the next view".into());
             self.lapsed = self.view().map(|v| v.id);
-            self.member(cx, |m, cx| m.reconsider(cx));
+            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
     }
 
@@ -97,17 +97,18 @@ impl Node {
                 // The groups that are still in use are rejoined once this node is admitted.
                 groups.iter().for_each(|group| m.leave(cx, group));
                 m.reset(cx);
-                m.reconsider(cx);
+                m.reevaluate_quorum(cx);
             });
         }
     }
 
     /// Passes the next pending group operation to the membership layer. Returns whether it passed one.
-    pub(super) fn go_on_with_groups(&mut self, cx: &Cx<'_>) -> bool {
+    pub(super) fn submit_next_group_op(&mut self, cx: &Cx<'_>) -> bool {
         if self.evicted {
             return false;
         }
-        let admitted = self.is_active() && self.fence.is_usable(self.me) && self.fence.is_begun();
+        let admitted =
+            self.is_active() && self.fence.is_usable(self.me) && self.fence.is_startup_fencing_done();
         let Some((group, wish)) = self.groups.wish(admitted) else { return false };
         match &wish {
             PendingGroupOp::Join => self.member(cx, |m, cx| m.join(cx, &group)),
@@ -123,7 +124,7 @@ impl Node {
         true
     }
 
-    pub(super) fn heard_in_group(&mut self, group: &str, from: NodeId, bytes: Vec<u8>) {
+    pub(super) fn handle_group_message(&mut self, group: &str, from: NodeId, bytes: Vec<u8>) {
         let version = bytes.first().copied().unwrap_or_default();
         if !self.groups.delivered(group, from, bytes) {
             let name = self.name(from);
@@ -134,7 +135,7 @@ impl Node {
     }
 
     /// Renews the lease and emits the resulting group events.
-    pub(super) fn tell_groups(&mut self, now: Mono) {
+    pub(super) fn renew_group_lease(&mut self, now: Mono) {
         if self.groups.is_empty() {
             self.lease = None;
             return;
@@ -145,27 +146,28 @@ impl Node {
         let mut groups = std::mem::replace(&mut self.groups, Groups::new(self.me));
         groups.act(view.map(|epoch| (since, epoch)), || self.life());
         self.groups = groups;
-        self.pass_news();
+        self.emit_group_events();
     }
 
     fn lease(&self, now: Mono) -> Option<GroupLease> {
         let view = self.view().filter(|v| self.lapsed != Some(v.id))?;
-        let is_member = self.takes_part() && self.membership.is_operational() && self.is_usable(self.me);
+        let is_member =
+            self.is_participating() && self.membership.is_operational() && self.is_usable(self.me);
         if !is_member || self.membership.is_behind() {
             return None;
         }
         let timers = self.timing.timers;
         let mut until = now + usable(timers.deadtime);
         for id in view.active().filter(|&id| id != self.me) {
-            let (heard, deadtime) = self.links.heard_by(id)?;
+            let (heard, deadtime) = self.links.last_acked_by_peer(id)?;
             until = until.min(heard + usable(deadtime));
         }
         let renew = until.min(now + timers.keepalive);
         (now < until).then_some(GroupLease { until, renew })
     }
 
-    pub(super) fn pass_news(&mut self) {
-        for (group, news) in self.groups.take_news() {
+    pub(super) fn emit_group_events(&mut self) {
+        for (group, news) in self.groups.take_pending_events() {
             self.tell(NodeEvent::News { group, news });
         }
     }

@@ -28,7 +28,7 @@ impl Node {
     }
 
     /// Whether this node is still a full member. A leaving node remains one until the users of its groups have left.
-    pub(super) fn takes_part(&self) -> bool {
+    pub(super) fn is_participating(&self) -> bool {
         matches!(self.way, LeaveStage::In | LeaveStage::Resigns(_) | LeaveStage::Parting) && !self.evicted
     }
 
@@ -62,7 +62,7 @@ impl Node {
 
     /// Whether `node` has been unfenced, is not being fenced, and has no cluster.conf that contradicts the cluster's.
     pub fn is_usable(&self, node: NodeId) -> bool {
-        self.fence.is_usable(node) && !self.configuration.is_odd(node)
+        self.fence.is_usable(node) && !self.configuration.has_conflicting_conf(node)
     }
 
     /// Returns the votes, and whether this node may continue. It may not if the other nodes continue without it.
@@ -156,7 +156,7 @@ impl Node {
     }
 
     /// Returns the progress of the fence drill, if one is running.
-    pub fn drilling(&self) -> Option<DrillProgress> {
-        self.fence.drilling().map(|(done, total)| DrillProgress { done, total })
+    pub fn drill_progress(&self) -> Option<DrillProgress> {
+        self.fence.drill_progress().map(|(done, total)| DrillProgress { done, total })
     }
 }

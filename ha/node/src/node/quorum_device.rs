@@ -16,7 +16,7 @@ impl Node {
             (None, Some(until)) => {
                 self.hold.until = Some(until);
                 self.arbiter.holds = true;
-                self.member(cx, |m, cx| m.reconsider(cx));
+                self.member(cx, |m, cx| m.reevaluate_quorum(cx));
             }
             (Some(_), None) => self.let_go(cx),
             (_, until) => self.hold.until = until,
@@ -27,7 +27,7 @@ impl Node {
     /// Adopts the quorum device's record. Call this before [`Node::set_device`] reports that this node holds the device.
     pub fn recall(&mut self, cx: &mut Cx<'_>, memory: &[u8]) {
         self.look(cx);
-        if let Some(stored) = device_lease::recalled(memory) {
+        if let Some(stored) = device_lease::decode_device_record(memory) {
             self.membership.recall(&stored);
             self.arbiter.recall(&stored.knowledge);
         }
@@ -50,7 +50,7 @@ impl Node {
             self.log(format!("this node stood still for {} ms", late.as_millis()));
             self.fence.stood_still(fence_cx(cx));
         }
-        self.look_at_lease(cx);
+        self.check_lease_expiry(cx);
         if self.hold.end() <= cx.now {
             self.log("[CMAN] lost contact with quorum device".into());
             self.let_go(cx);
@@ -61,11 +61,11 @@ impl Node {
     pub(super) fn let_go(&mut self, cx: &mut Cx<'_>) {
         let number = self.hold.let_go();
         self.arbiter.holds = false;
-        let stands = self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_go_on(false);
+        let stands = self.arbiter.holder() == Some(self.me) && !self.arbiter.quorum.would_stay_quorate(false);
         if stands || !self.membership.is_operational() {
-            self.member(cx, |m, cx| m.forfeit(cx));
+            self.member(cx, |m, cx| m.revoke_view_quorum(cx));
         } else {
-            self.member(cx, |m, cx| m.reconsider(cx));
+            self.member(cx, |m, cx| m.reevaluate_quorum(cx));
         }
         self.stored(cx, number);
     }
@@ -74,7 +74,7 @@ impl Node {
     /// suffice.
     pub fn side(&self) -> LocalPartition {
         let members = self.view().into_iter().flat_map(|v| v.members.iter().map(|m| (m.id, m.incarnation)));
-        let enough = self.takes_part() && self.arbiter.quorum.would_go_on(true);
+        let enough = self.is_participating() && self.arbiter.quorum.would_stay_quorate(true);
         // If peers were started with longer timers, those apply, and their heartbeats are less frequent too.
         let slowest = self.links().iter().filter_map(|l| l.deadtime).max().unwrap_or_default();
         let handover = self.timing.handover() + slowest.saturating_sub(self.timing.timers.deadtime) * 2;

@@ -1,6 +1,6 @@
 //! The `crm configure` commands that change or read existing objects.
 
-use ha_conf::draft::{Element, GroupPosition, is_constraint, is_resource, named_by};
+use ha_conf::draft::{Element, GroupPosition, is_constraint, is_resource, referenced_resources};
 use ha_conf::rm::{is_default, is_property};
 
 use super::define::{self, STATEMENT_KINDS, kind_of};
@@ -13,7 +13,7 @@ pub fn verify(work: &mut CommandAttempt, words: &[String]) -> Result {
 }
 
 pub fn property(work: &mut CommandAttempt, words: &[String]) -> Result {
-    let all = [work.settings(is_property), work.usual_properties()].concat();
+    let all = [work.settings(is_property), work.default_properties()].concat();
     for name in words {
         let value = value_of(&all, name).ok_or_else(|| format!("Property not set: {name}"))?;
         work.report.line(value);
@@ -63,11 +63,15 @@ pub fn modgroup(work: &mut CommandAttempt, words: &[String]) -> Result {
 
 /// The constraints that refer to a resource, as `kind:id`.
 fn naming(work: &CommandAttempt, resource: &str) -> Vec<String> {
-    let all = work.conf.constraints().into_iter().filter(|(_, own)| named_by(own).any(|id| id == resource));
+    let all = work
+        .conf
+        .constraints()
+        .into_iter()
+        .filter(|(_, own)| referenced_resources(own).any(|id| id == resource));
     all.map(|(id, own)| format!("{}:{id}", own.tag())).collect()
 }
 
-fn tell_retargeted(work: &mut CommandAttempt, old: &str, new: &str) {
+fn report_retargeted(work: &mut CommandAttempt, old: &str, new: &str) {
     naming(work, old)
         .iter()
         .for_each(|constraint| work.report.say(format!("modified {constraint} from {old} to {new}")));
@@ -99,7 +103,7 @@ pub fn rename(work: &mut CommandAttempt, words: &[String]) -> Result {
     }
     work.resource(id, missing(id))?;
     check_stopped(work, &work.family(id), "rename")?;
-    tell_retargeted(work, id, new);
+    report_retargeted(work, id, new);
     Ok(work.conf.rename(id, new)?)
 }
 
@@ -123,7 +127,7 @@ fn dissolve(work: &mut CommandAttempt, id: &str) -> Result {
     };
     let gone = work.conf.remove_constraints(|_, own| sides.iter().any(|side| promotes(own, side)));
     work.removed(gone);
-    tell_retargeted(work, id, first);
+    report_retargeted(work, id, first);
     work.conf.retarget(id, first);
     members.iter().try_for_each(|member| Ok(work.conf.release(member).map(drop)?))
 }
@@ -144,7 +148,7 @@ pub fn delete(work: &mut CommandAttempt, words: &[String]) -> Result {
             }
             Some(_) => dissolve(work, id)?,
             None if work.conf.device(id).is_some() => work.conf.delete_device(id),
-            None if work.conf.has_tree(id) => work.resource(id, "").map(drop)?,
+            None if work.conf.has_rgmanager_service(id) => work.resource(id, "").map(drop)?,
             None => drop(work.conf.remove_constraints(|own, _| own == id)),
         }
     }

@@ -1,9 +1,9 @@
 //! The `crm configure` statements that define objects.
 
-use ha_conf::draft::{Element, GroupPosition, is_clone, named_by};
+use ha_conf::draft::{Element, GroupPosition, is_clone, referenced_resources};
 use ha_conf::rm::Score;
 
-use crate::agents::objections;
+use crate::agents::parameter_errors;
 use crate::arguments::{
     NameValuePairs, assign, assign_meta, assign_parameters, check_id, meta, pairs, score, sections, strs,
     take,
@@ -42,7 +42,7 @@ pub fn kind_of(work: &CommandAttempt, id: &str) -> Option<String> {
     match work.conf.resource(id).or_else(constraint) {
         Some(own) => Some(own.tag().replace("master", "ms")),
         None if work.conf.device(id).is_some() => Some("primitive".into()),
-        None => work.conf.has_tree(id).then(|| "service".into()),
+        None => work.conf.has_rgmanager_service(id).then(|| "service".into()),
     }
 }
 
@@ -103,7 +103,9 @@ fn node(work: &mut CommandAttempt, words: &[String]) -> Result {
         return refuse(format!("invalid value '{value}' of {mode}: expected on or off"));
     }
     let name = name.trim_end_matches(":member");
-    ["standby", "maintenance"].iter().try_for_each(|mode| work.switch_node(name, mode, given.is_on(mode)))
+    ["standby", "maintenance"]
+        .iter()
+        .try_for_each(|mode| work.switch_node_mode(name, mode, given.is_on(mode)))
 }
 
 fn topology(work: &mut CommandAttempt, words: &[String]) -> Result {
@@ -192,7 +194,7 @@ fn primitive(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
 /// Validates the parameters against the agent's metadata.
 pub fn check(work: &mut CommandAttempt, id: &str, agent: &str, given: &NameValuePairs) -> Result {
     let found = match work.around.agent(agent) {
-        Ok(told) => objections(&work.conf, id, &told, given),
+        Ok(told) => parameter_errors(&work.conf, id, &told, given),
         Err(why) if work.force => {
             work.report.warn(format!("{agent}: no such resource agent: {why}"));
             return Ok(());
@@ -260,7 +262,7 @@ fn group(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
 }
 
 fn clone(work: &mut CommandAttempt, tag: &str, id: &str, words: &[String]) -> Result {
-    if words.first().is_some_and(|inner| work.passes_over(inner, "a clone")) {
+    if words.first().is_some_and(|inner| work.skip_if_fence_device(inner, "a clone")) {
         return Ok(());
     }
     let (members, given) = contents(work, tag, id, words)?;
@@ -282,7 +284,9 @@ fn put(work: &mut CommandAttempt, mut new: Element, options: &[String]) -> Resul
     let mut options = pairs(&options)?;
     take(&mut options, "id");
     assign(&mut new, &options, &["rsc", "with-rsc", "node", "first", "then", "score"])?;
-    if let Some(id) = named_by(&new).find(|id| work.conf.resource(id).is_none() && !work.conf.has_tree(id)) {
+    if let Some(id) = referenced_resources(&new)
+        .find(|id| work.conf.resource(id).is_none() && !work.conf.has_rgmanager_service(id))
+    {
         return refuse(format!("{}: resource {id} does not exist", new.id()));
     }
     work.conf.set_constraint(new);
@@ -315,7 +319,7 @@ fn location(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
         }
         _ => return Err(Error::Usage),
     };
-    if work.passes_over(resource, "a location") {
+    if work.skip_if_fence_device(resource, "a location") {
         return Ok(());
     }
     let new = Element::new("location").with("id", id).with("rsc", resource).with("node", &work.node(node)?);
@@ -324,7 +328,7 @@ fn location(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
 
 /// Sets the attribute `name` of `constraint` to the resource in `word`, and the attribute `more` to the part after its colon.
 fn side(work: &CommandAttempt, constraint: Element, word: &str, [name, more]: [&str; 2]) -> Element {
-    match word.rsplit_once(':').filter(|_| !work.conf.has_tree(word)) {
+    match word.rsplit_once(':').filter(|_| !work.conf.has_rgmanager_service(word)) {
         Some((id, how)) => constraint.with(name, id).with(more, how),
         None => constraint.with(name, word),
     }
@@ -380,7 +384,8 @@ fn order(work: &mut CommandAttempt, id: &str, words: &[String]) -> Result {
         let mut new = side(work, new, &two[1], ["then", "then-action"]);
         // In Pacemaker, the second action defaults to the first.
         if new.get("then-action").is_none() && new.get("first-action") == Some("promote") {
-            let is_promotable = work.conf.clone_of(new.text("then")).is_some_and(crate::moves::is_promotable);
+            let is_promotable =
+                work.conf.enclosing_clone(new.text("then")).is_some_and(crate::moves::is_promotable);
             new.set("then-action", if is_promotable { "promote" } else { "start" });
         }
         new.assign("kind", kind);

@@ -268,7 +268,7 @@ impl CrmShell<'_, '_> {
         match command.run {
             CrmHandler::Ask(ask) => return command.explained(ask(&mut self.session, words)),
             CrmHandler::Show(_) => {
-                let report = self.session.try_out(&both)?;
+                let report = self.session.run_without_commit(&both)?;
                 self.session.report.append(report);
             }
             CrmHandler::Change(_) if command.level != "configure" => {
@@ -280,7 +280,7 @@ impl CrmShell<'_, '_> {
             }
             CrmHandler::Change(_) => {
                 if typed {
-                    self.session.try_out(&both)?;
+                    self.session.run_without_commit(&both)?;
                 }
                 self.pending.extend(step);
             }

@@ -8,7 +8,7 @@ use crate::attempt::{CommandAttempt, ExpectedState};
 use crate::error::{Error, Result, refuse};
 use crate::host_info::LocalHost;
 use crate::moves::{MoveRequest, is_promotable};
-use crate::pcs::agent_catalog::{tell, tell_of};
+use crate::pcs::agent_catalog::{print_details_of, tell};
 use crate::session::Session;
 
 pub fn status(session: &mut Session, words: &[String]) -> Result {
@@ -21,7 +21,7 @@ pub fn status(session: &mut Session, words: &[String]) -> Result {
             _ => return Err(Error::Usage),
         }
     }
-    let (_, seen) = session.seen_or_idle()?;
+    let (_, seen) = session.snapshot_or_idle()?;
     session.report.line(mon::text(&seen, show).trim_end());
     session.report.tell("status", mon::json(&seen));
     Ok(())
@@ -59,11 +59,11 @@ pub fn switch(work: &mut CommandAttempt, words: &[String], name: &str, value: &s
 pub fn target(work: &mut CommandAttempt, words: &[String], role: &str) -> Result {
     switch(work, words, "target-role", role)?;
     for id in words {
-        if role.ends_with("romoted") && !work.conf.clone_of(id).is_some_and(is_promotable) {
+        if role.ends_with("romoted") && !work.conf.enclosing_clone(id).is_some_and(is_promotable) {
             return refuse(format!("{id} is not a promotable resource"));
         }
         if role != "Stopped" {
-            work.warn_of_others(id, "target-role", &["Stopped"]);
+            work.warn_of_blocking_relatives(id, "target-role", &["Stopped"]);
         }
         work.expect(id, if role == "Stopped" { ExpectedState::Stopped } else { ExpectedState::Running });
     }
@@ -95,23 +95,23 @@ fn order<'a>(work: &CommandAttempt, words: &'a [String]) -> Result<MoveRequest<'
     Ok(MoveRequest { id, node, promoted: false, lifetime: time.map(lifetime).transpose()? })
 }
 
-fn tell_left(work: &mut CommandAttempt, what: &str, id: &str, node: &str) {
+fn report_move_constraint(work: &mut CommandAttempt, what: &str, id: &str, node: &str) {
     work.report.say(format!("{what} constraint created for {id} to {node}"));
     work.report.say(format!("Use `crm resource clear {id}` to remove this constraint"));
 }
 
 pub fn pin(work: &mut CommandAttempt, words: &[String]) -> Result {
     let mut order = order(work, words)?;
-    order.promoted = work.conf.clone_of(order.id).is_some_and(is_promotable);
+    order.promoted = work.conf.enclosing_clone(order.id).is_some_and(is_promotable);
     match order.node {
-        Some(node) => work.prefer(order).map(|()| tell_left(work, "Move", order.id, node)),
-        None => work.ban(order).map(|(_, node)| tell_left(work, "Ban", order.id, &node)),
+        Some(node) => work.prefer(order).map(|()| report_move_constraint(work, "Move", order.id, node)),
+        None => work.ban(order).map(|(_, node)| report_move_constraint(work, "Ban", order.id, &node)),
     }
 }
 
 pub fn ban(work: &mut CommandAttempt, words: &[String]) -> Result {
     let order = order(work, words)?;
-    work.ban(order).map(|(_, node)| tell_left(work, "Ban", order.id, &node))
+    work.ban(order).map(|(_, node)| report_move_constraint(work, "Ban", order.id, &node))
 }
 
 pub fn clear(work: &mut CommandAttempt, words: &[String]) -> Result {
@@ -165,12 +165,12 @@ pub fn node(work: &mut CommandAttempt, words: &[String], mode: &str, on: bool) -
         _ if nodes.is_empty() => nodes.push(work.own_node()?),
         _ => {}
     }
-    nodes.iter().try_for_each(|node| work.switch_node(node, mode, on))
+    nodes.iter().try_for_each(|node| work.switch_node_mode(node, mode, on))
 }
 
 pub fn fence(session: &mut Session, words: &[String]) -> Result {
     let [node] = words else { return Err(Error::Usage) };
-    session.consent(&format!(
+    session.confirm_unless_forced(&format!(
         "Fencing {node} shuts it down, and moves its resources. Do you want to fence it?"
     ))?;
     session.fence(node)
@@ -216,7 +216,7 @@ pub fn providers(session: &mut Session, words: &[String]) -> Result {
 pub fn describe(session: &mut Session, words: &[String]) -> Result {
     let [name] = words else { return Err(Error::Usage) };
     match name.strip_prefix("stonith:") {
-        Some(name) => crate::pcs::agent_catalog::tell_of_fence_agent(session, name, false),
-        None => tell_of(session, &agent_name(&LocalHost::new(&session.t.root, false), name), false),
+        Some(name) => crate::pcs::agent_catalog::print_fence_agent_details(session, name, false),
+        None => print_details_of(session, &agent_name(&LocalHost::new(&session.t.root, false), name), false),
     }
 }

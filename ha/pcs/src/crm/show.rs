@@ -100,7 +100,8 @@ fn fencing(work: &CommandAttempt) -> Vec<Statement> {
 fn statements(work: &CommandAttempt) -> Vec<Statement> {
     let node = |node: &Element| {
         let name = node.text("name");
-        let modes = ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in(name, mode));
+        let modes =
+            ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in_mode(name, mode));
         let more = part("attributes", &modes.map(|mode| (mode.into(), "on".into())).collect());
         (
             "node",
@@ -134,7 +135,7 @@ pub fn show(work: &mut CommandAttempt, words: &[String]) -> Result {
             return refuse("there is no CIB: `pcs cluster cib` prints cluster.conf");
         }
         Some(word) => return refuse(format!("object {word} does not exist")),
-        None if words.is_empty() => work.mention_trees(),
+        None if words.is_empty() => work.note_rgmanager_services(),
         None => all.retain(|own| words.iter().any(|word| is(own, word))),
     }
     work.report.is_exact = true;

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::command_line::PcsCommandLine;
 use super::create::{agent_name, not_installed};
 use super::resource_config::{options, show_pairs};
-use crate::agents::advised_ops;
+use crate::agents::recommended_ops;
 use crate::attempt::CommandReport;
 use crate::error::{Error, Result, refuse};
 use crate::host_info::{HostInfo, LocalHost};
@@ -86,11 +86,11 @@ pub fn list(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> R
 pub fn describe(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     let [name] = words else { return Err(Error::Usage) };
     let name = agent_name(&LocalHost::new(&session.t.root, false), name, &mut session.report)?;
-    tell_of(session, &name, line.has("--full"))
+    print_details_of(session, &name, line.has("--full"))
 }
 
 /// Prints an agent's metadata. With `full`, includes its deprecated parameters.
-pub fn tell_of(session: &mut Session, name: &str, full: bool) -> Result {
+pub fn print_details_of(session: &mut Session, name: &str, full: bool) -> Result {
     let report = &mut session.report;
     let told = ha_agents::describe(&session.t.root, name).map_err(|why| not_installed(name, &why))?;
     report.line(format!("{}\n\n{}", title(name, &told.short), told.long.trim()));
@@ -107,7 +107,7 @@ pub fn tell_of(session: &mut Session, name: &str, full: bool) -> Result {
         ));
     }
     report.line("\nDefault operations:");
-    advised_ops(&told)
+    recommended_ops(&told)
         .iter()
         .for_each(|op| show_pairs(report, "  ", &format!("{}:", op.text("name")), &options(op)));
     report.tell("agent", json!(told));
@@ -137,10 +137,10 @@ pub fn fence_agents(session: &mut Session, line: &PcsCommandLine, words: &[Strin
 
 pub fn describe_fence_agent(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     let [name] = words else { return Err(Error::Usage) };
-    tell_of_fence_agent(session, name, line.has("--full"))
+    print_fence_agent_details(session, name, line.has("--full"))
 }
 
-pub fn tell_of_fence_agent(session: &mut Session, name: &str, full: bool) -> Result {
+pub fn print_fence_agent_details(session: &mut Session, name: &str, full: bool) -> Result {
     let told = match LocalHost::new(&session.t.root, false).fence_agent(name) {
         AgentProbe::Told(told) => told,
         AgentProbe::Silent => return refuse(not_installed(name, "it does not describe itself")),

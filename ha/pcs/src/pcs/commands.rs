@@ -203,7 +203,7 @@ pub static COMMANDS: &[PcsCommand] = &[
         "resource delete|remove",
         "ID...",
         "stops it, and takes it away with its constraints",
-        PcsHandler::Prepared(resources::stop_first, resources::delete),
+        PcsHandler::Prepared(resources::stop_before_delete, resources::delete),
     ),
     command("resource enable", "ID...", "lets it run", PcsHandler::Change(resources::enable)),
     command("resource disable", "ID...", "stops it", PcsHandler::Change(resources::disable)),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ha_conf::draft::{Element, named_by};
+use ha_conf::draft::{Element, referenced_resources};
 use ha_conf::rm::Score;
 use serde_json::{Map, Value, json};
 
@@ -41,7 +41,7 @@ pub fn line(constraint: &Element, id: Option<&str>) -> String {
 }
 
 /// Formats a constraint with the keys of `--output-format=json`.
-fn as_pcs_has_it(id: &str, own: &Element) -> Value {
+fn to_pcs_json(id: &str, own: &Element) -> Value {
     let (get, role) = (|name| own.get(name), |name| role(own.text(name)));
     match own.tag() {
         "location" => json!({
@@ -68,7 +68,7 @@ fn as_pcs_has_it(id: &str, own: &Element) -> Value {
 }
 
 /// Returns the constraints of one kind that should be shown, each with its text line, and adds them to the JSON output.
-fn of_kind(
+fn constraints_of_kind(
     work: &mut CommandAttempt,
     options: &PcsCommandLine,
     tag: &str,
@@ -82,7 +82,7 @@ fn of_kind(
         own.tag() == tag && counts(own) && (only.is_empty() || only.contains(&own.text("rsc")))
     });
     let object = |(id, constraint): &(String, &Element)| -> Value {
-        let mut object = as_pcs_has_it(id, constraint);
+        let mut object = to_pcs_json(id, constraint);
         let own = attributes(constraint, &["id"]).into_iter().chain([("id".to_owned(), id.clone())]);
         own.for_each(|(name, value)| object[name] = value.into());
         object
@@ -98,13 +98,19 @@ fn of_kind(
 pub fn locations(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]) -> Result {
     let words = strs(words);
     let ([] | ["resources", ..]) = words[..] else { return Err(Error::Usage) };
-    let mut by_resource = BTreeMap::<String, BTreeMap<bool, Vec<String>>>::new();
-    for (line, location) in of_kind(work, options, "location", words.get(1..).unwrap_or_default()) {
+    let mut parse_by_res_path = BTreeMap::<String, BTreeMap<bool, Vec<String>>>::new();
+    for (line, location) in constraints_of_kind(work, options, "location", words.get(1..).unwrap_or_default())
+    {
         let avoids = Score::parse(location.text("score")).is_some_and(|score| score < Score::ZERO);
-        by_resource.entry(location.text("rsc").into()).or_default().entry(avoids).or_default().push(line);
+        parse_by_res_path
+            .entry(location.text("rsc").into())
+            .or_default()
+            .entry(avoids)
+            .or_default()
+            .push(line);
     }
     work.report.line("Location Constraints:");
-    for (resource, sides) in by_resource {
+    for (resource, sides) in parse_by_res_path {
         work.report.line(format!("  Resource: {resource}"));
         for (avoids, lines) in sides {
             work.report.line(if avoids { "    Disabled on:" } else { "    Enabled on:" });
@@ -123,7 +129,9 @@ fn plain(
 ) -> Result {
     super::none(words)?;
     work.report.line(heading);
-    of_kind(work, options, tag, &[]).iter().for_each(|(line, _)| work.report.line(format!("  {line}")));
+    constraints_of_kind(work, options, tag, &[])
+        .iter()
+        .for_each(|(line, _)| work.report.line(format!("  {line}")));
     Ok(())
 }
 
@@ -146,9 +154,9 @@ pub fn all(work: &mut CommandAttempt, options: &PcsCommandLine, words: &[String]
 pub fn references(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let mut all = Map::new();
     for id in super::some(words)? {
-        let meant = [id.as_str(), work.conf.clone_of(id).map_or(id, Element::id)];
+        let meant = [id.as_str(), work.conf.enclosing_clone(id).map_or(id, Element::id)];
         let mut found = work.conf.constraints();
-        found.retain(|(_, constraint)| named_by(constraint).any(|own| meant.contains(&own)));
+        found.retain(|(_, constraint)| referenced_resources(constraint).any(|own| meant.contains(&own)));
         found.sort_by_key(|(_, constraint)| constraint.tag());
         work.report.line(format!("Resource: {id}"));
         found.iter().for_each(|(id, _)| work.report.line(format!("  {id}")));

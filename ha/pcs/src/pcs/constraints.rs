@@ -1,6 +1,6 @@
 //! Adds and removes constraints.
 
-use ha_conf::draft::{Element, constraint_id, named_by};
+use ha_conf::draft::{Element, constraint_id, referenced_resources};
 use ha_conf::rm::Score;
 
 use super::command_line::PcsCommandLine;
@@ -14,10 +14,10 @@ const ACTIONS: [&str; 4] = ["start", "stop", "promote", "demote"];
 const POSITIONAL_ATTRIBUTES: [&str; 5] = ["rsc", "with-rsc", "node", "first", "then"];
 
 fn check_resource(work: &CommandAttempt, id: &str) -> Result {
-    if work.conf.resource(id).is_none() && !work.conf.has_tree(id) {
+    if work.conf.resource(id).is_none() && !work.conf.has_rgmanager_service(id) {
         return refuse(format!("Resource '{id}' does not exist"));
     }
-    match work.conf.clone_of(id).filter(|clone| clone.id() != id) {
+    match work.conf.enclosing_clone(id).filter(|clone| clone.id() != id) {
         Some(clone) => refuse(format!(
             "{id} is a clone resource, you should use the clone id: {} when adding constraints.",
             clone.id()
@@ -27,7 +27,7 @@ fn check_resource(work: &CommandAttempt, id: &str) -> Result {
 }
 
 /// The attributes that make two constraints duplicates, regardless of their strength.
-fn essence(constraint: &Element) -> Vec<&str> {
+fn significant_attributes(constraint: &Element) -> Vec<&str> {
     let roles =
         ["role", "rsc-role", "with-rsc-role"].map(|name| role(constraint.text(name)).unwrap_or("Started"));
     let actions = ["first-action", "then-action"].map(|name| constraint.get(name).unwrap_or("start"));
@@ -45,23 +45,24 @@ fn add(work: &mut CommandAttempt, constraint: &Element, mut options: NameValuePa
             new.set(name, role);
         }
     }
-    named_by(&new).try_for_each(|id| check_resource(work, id))?;
-    let is_twin = |old: &Element| old.tag() == new.tag() && essence(old) == essence(&new);
+    referenced_resources(&new).try_for_each(|id| check_resource(work, id))?;
+    let has_same_name_and_interval =
+        |old: &Element| old.tag() == new.tag() && significant_attributes(old) == significant_attributes(&new);
     if new.tag() == "location" {
         // A later location for the same resource and node replaces the earlier one. Moves and bans are cleared separately.
         work.conf.remove_constraints(|id, old| {
-            (is_twin(old) && !id.starts_with("cli-"))
+            (has_same_name_and_interval(old) && !id.starts_with("cli-"))
                 || (old.tag() == "location" && wanted.as_deref() == Some(id))
         });
     } else if let Some((id, old)) =
-        work.conf.constraints().into_iter().find(|(_, old)| is_twin(old) && !work.force)
+        work.conf.constraints().into_iter().find(|(_, old)| has_same_name_and_interval(old) && !work.force)
     {
         return refuse(format!(
             "duplicate constraint already exists, use --force to override\n  {}",
             constraint_listing::line(old, Some(&id))
         ));
     }
-    let id = wanted.unwrap_or_else(|| work.conf.free_id(&constraint_id(&new)));
+    let id = wanted.unwrap_or_else(|| work.conf.unused_id(&constraint_id(&new)));
     check_id(&id, "constraint id")?;
     if work.conf.is_used(&id) {
         return refuse(format!("'{id}' already exists"));
@@ -73,7 +74,7 @@ fn add(work: &mut CommandAttempt, constraint: &Element, mut options: NameValuePa
 }
 
 fn locate(work: &mut CommandAttempt, id: &str, node: &str, score: Score, options: NameValuePairs) -> Result {
-    if work.passes_over(id, "a location") {
+    if work.skip_if_fence_device(id, "a location") {
         return Ok(());
     }
     let location = Element::new("location").with("rsc", id).with("node", &work.node(node)?);
@@ -256,7 +257,11 @@ pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
     refuse_all(missing.map(|id| format!("Unable to find constraint - '{id}'")).collect())
 }
 
-fn remove_some(work: &mut CommandAttempt, tag: &str, goes: impl Fn(&Element) -> bool) -> Result {
+fn remove_matching_constraints(
+    work: &mut CommandAttempt,
+    tag: &str,
+    goes: impl Fn(&Element) -> bool,
+) -> Result {
     match work.conf.remove_constraints(|_, constraint| constraint.tag() == tag && goes(constraint)).len() {
         0 => refuse("No matching resources found in ordering list"),
         _ => Ok(()),
@@ -265,10 +270,14 @@ fn remove_some(work: &mut CommandAttempt, tag: &str, goes: impl Fn(&Element) -> 
 
 pub fn remove_colocation(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [one, other] = words else { return Err(Error::Usage) };
-    remove_some(work, "colocation", |old| named_by(old).eq([one, other]) || named_by(old).eq([other, one]))
+    remove_matching_constraints(work, "colocation", |old| {
+        referenced_resources(old).eq([one, other]) || referenced_resources(old).eq([other, one])
+    })
 }
 
 pub fn remove_orders(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     super::some(words)?;
-    remove_some(work, "order", |old| named_by(old).any(|own| words.iter().any(|id| id == own)))
+    remove_matching_constraints(work, "order", |old| {
+        referenced_resources(old).any(|own| words.iter().any(|id| id == own))
+    })
 }

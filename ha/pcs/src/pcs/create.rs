@@ -5,7 +5,7 @@ use ha_conf::draft::{Element, is_clone_attribute};
 
 use super::command_line::PcsCommandLine;
 use super::{groups, ops};
-use crate::agents::{advised_ops, objections};
+use crate::agents::{parameter_errors, recommended_ops};
 use crate::arguments::{NameValuePairs, assign_meta, assign_parameters, check_id, pairs, sections, value_of};
 use crate::attempt::{CommandAttempt, CommandReport, ExpectedState};
 use crate::error::{Error, Result, plural, quoted, refuse, refuse_all};
@@ -97,7 +97,7 @@ fn check(
     given: &NameValuePairs,
     is_new: bool,
 ) -> Result {
-    let (mut found, mut errors) = (objections(&work.conf, id, agent, given), Vec::new());
+    let (mut found, mut errors) = (parameter_errors(&work.conf, id, agent, given), Vec::new());
     found.missing.retain(|name| is_new || value_of(given, name).is_some());
     if !found.unknown.is_empty() {
         let allowed = match agent.parameters.len() {
@@ -147,14 +147,14 @@ pub fn create(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]
     }
     let agent = agent_name(work.around, agent, &mut work.report)?;
     let told = ask(work, &agent)?;
-    let advised = advised_ops(&told.clone().unwrap_or_default());
+    let advised = recommended_ops(&told.clone().unwrap_or_default());
     let is_lacking = |op: &Element| {
         (op.text("name") == "monitor" || !line.has("--no-default-ops"))
             && ops.iter().all(|own| own.get("name") != op.get("name"))
     };
     ops.extend(advised.into_iter().filter(is_lacking).collect::<Vec<_>>());
     ops.sort_by(|one, other| one.text("name").cmp(other.text("name")));
-    ops::check_apart(&ops)?;
+    ops::check_no_duplicate_ops(&ops)?;
     let disabled = line.has("--disabled").then(|| ("target-role".to_owned(), "Stopped".to_owned()));
     match &mut clone {
         Some((_, own)) => {
@@ -178,8 +178,11 @@ pub fn create(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]
     if let Some((promotable, words)) = clone {
         groups::wrap(work, id, promotable, &words)?;
     }
-    let is_stopped =
-        work.conf.way_to(id).iter().any(|own| own.text("target-role").eq_ignore_ascii_case("Stopped"));
+    let is_stopped = work
+        .conf
+        .path_to_resource(id)
+        .iter()
+        .any(|own| own.text("target-role").eq_ignore_ascii_case("Stopped"));
     work.expected =
         vec![(id.clone(), if is_stopped { ExpectedState::Stopped } else { ExpectedState::Running })];
     Ok(())

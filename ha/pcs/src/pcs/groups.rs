@@ -83,7 +83,7 @@ pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
     }
     let before = members.len();
     members.retain(|id| named.is_empty() || named.contains(id));
-    if members.len() == before && work.conf.clone_of(group).is_some() {
+    if members.len() == before && work.conf.enclosing_clone(group).is_some() {
         return refuse(format!(
             "Cannot remove all resources from a cloned group; `pcs resource unclone {group}` comes first"
         ));
@@ -98,7 +98,7 @@ pub fn remove(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
 /// Wraps a resource in a clone. `words` holds the clone's optional ID and its attributes.
 pub fn wrap(work: &mut CommandAttempt, id: &str, promotable: bool, words: &[String]) -> Result {
     let own = work.resource(id, format!("unable to find group or resource: {id}"))?;
-    if work.conf.clone_of(id).is_some() {
+    if work.conf.enclosing_clone(id).is_some() {
         let what = if own.tag() == "group" {
             "cannot clone a group that has already been cloned".into()
         } else {
@@ -109,7 +109,7 @@ pub fn wrap(work: &mut CommandAttempt, id: &str, promotable: bool, words: &[Stri
     let mut words: Vec<String> = words.iter().filter(|word| *word != "meta").cloned().collect();
     let name = match words.first().filter(|word| !word.contains('=')) {
         Some(_) => words.remove(0),
-        None => work.conf.free_id(&format!("{id}-clone")),
+        None => work.conf.unused_id(&format!("{id}-clone")),
     };
     check_id(&name, "clone id")?;
     if work.conf.is_used(&name) {
@@ -145,7 +145,7 @@ pub fn promotable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String
 pub fn master(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let (name, id, rest) = match words {
         [name, id, rest @ ..] if !id.contains('=') && id != "meta" => (name.clone(), id, rest),
-        [id, rest @ ..] => (work.conf.free_id(&format!("{id}-master")), id, rest),
+        [id, rest @ ..] => (work.conf.unused_id(&format!("{id}-master")), id, rest),
         [] => return Err(Error::Usage),
     };
     wrap(work, id, true, &[&[name], rest].concat())
@@ -154,7 +154,7 @@ pub fn master(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
 pub fn unclone(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     let [id] = words else { return Err(Error::Usage) };
     work.resource(id, format!("could not find resource: {id}"))?;
-    let clone = work.conf.clone_of(id).ok_or_else(|| format!("'{id}' is not a clone resource"))?;
+    let clone = work.conf.enclosing_clone(id).ok_or_else(|| format!("'{id}' is not a clone resource"))?;
     let inner = clone.children().next().map_or("", Element::id).to_owned();
     // If the resource is one of several members, it leaves its group, and the others stay cloned.
     let is_one_of_many =

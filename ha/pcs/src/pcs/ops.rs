@@ -45,19 +45,21 @@ pub fn read(words: &[String]) -> Result<Vec<Element>> {
     Ok(all)
 }
 
-fn is_twin(one: &Element, other: &Element) -> bool {
+fn has_same_name_and_interval(one: &Element, other: &Element) -> bool {
     one.get("name") == other.get("name") && duration_ms(interval(one)) == duration_ms(interval(other))
 }
 
 /// Whether two ops have the same name and apply to the same instances.
-fn is_alike(one: &Element, other: &Element) -> bool {
+fn has_same_name_and_scope(one: &Element, other: &Element) -> bool {
     let is_promoted = |op: &Element| role(op.text("role")) == Some("Promoted");
     one.get("name") == other.get("name") && is_promoted(one) == is_promoted(other)
 }
 
-pub fn check_apart(ops: &[Element]) -> Result {
+pub fn check_no_duplicate_ops(ops: &[Element]) -> Result {
     let twice = |(at, op): &(usize, &Element)| {
-        ops[..*at].iter().any(|other| is_twin(op, other) && is_alike(op, other))
+        ops[..*at]
+            .iter()
+            .any(|other| has_same_name_and_interval(op, other) && has_same_name_and_scope(op, other))
     };
     match ops.iter().enumerate().find(twice) {
         Some((_, op)) => refuse(format!(
@@ -71,8 +73,8 @@ pub fn check_apart(ops: &[Element]) -> Result {
 
 /// Replaces the first op that has the same name and applies to the same instances with `new`.
 pub fn replace(primitive: &mut Element, new: Element) {
-    let fits = |op: &Element| op.tag() == "op" && is_alike(op, &new);
-    let old = primitive.child_or(fits, new.clone());
+    let fits = |op: &Element| op.tag() == "op" && has_same_name_and_scope(op, &new);
+    let old = primitive.child_or_insert(fits, new.clone());
     if *old != new {
         *old = new;
     }
@@ -96,14 +98,16 @@ pub fn add(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> R
             .collect();
         format!("{name} interval={}{others} ({})", interval(old), id(own, old))
     };
-    if let Some(old) = own.named("op").find(|old| is_twin(old, &op) && is_alike(old, &op)) {
+    if let Some(old) =
+        own.named("op").find(|old| has_same_name_and_interval(old, &op) && has_same_name_and_scope(old, &op))
+    {
         return refuse(format!(
             "operation {name} with interval {} already specified for {resource}:\n{}",
             interval(&op),
             shown(old)
         ));
     }
-    if let Some(old) = own.named("op").find(|old| is_alike(old, &op) && !work.force) {
+    if let Some(old) = own.named("op").find(|old| has_same_name_and_scope(old, &op) && !work.force) {
         return refuse(format!(
             "operation {name} already specified for {resource}, use --force to override:\n{}",
             shown(old)

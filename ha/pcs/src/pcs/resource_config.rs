@@ -169,7 +169,7 @@ fn report(
 
 pub fn resources(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     if words.is_empty() {
-        work.mention_trees();
+        work.note_rgmanager_services();
     }
     let outermost = work.conf.rm().children().filter(|child| is_resource(child)).cloned().collect();
     report(&mut work.report, &within(work.conf.rm()), outermost, words)

@@ -33,14 +33,14 @@ pub fn enable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -
         }
         work.expect(id, ExpectedState::Running);
     }
-    words.iter().for_each(|id| work.warn_of_others(id, "target-role", &["Stopped"]));
+    words.iter().for_each(|id| work.warn_of_blocking_relatives(id, "target-role", &["Stopped"]));
     Ok(())
 }
 
 pub fn disable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
     for id in named(work, words)? {
         work.conf.resource_mut(id)?.set("target-role", "Stopped");
-        work.warn_of_others(id, "is-managed", &["false", "0", "no", "off"]);
+        work.warn_of_blocking_relatives(id, "is-managed", &["false", "0", "no", "off"]);
         work.expect(id, ExpectedState::Stopped);
     }
     Ok(())
@@ -49,7 +49,7 @@ pub fn disable(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) 
 fn set_managed(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String], managed: bool) -> Result {
     for id in named(work, words)? {
         let around: Vec<String> =
-            work.conf.way_to(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
+            work.conf.path_to_resource(id).iter().filter(|_| managed).map(|own| own.id().into()).collect();
         for own in work.family(id).into_iter().chain(around) {
             let resource = work.conf.resource_mut(&own)?;
             if managed || resource.tag() == "primitive" {
@@ -80,18 +80,18 @@ pub fn unmanage(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[Strin
     set_managed(work, line, words, false)
 }
 
-fn deletable(work: &CommandAttempt, words: &[String]) -> Result {
+fn check_deletable(work: &CommandAttempt, words: &[String]) -> Result {
     super::some(words)?
         .iter()
         .try_for_each(|id| work.resource(id, format!("Resource '{id}' does not exist.")).map(drop))
 }
 
 /// Stops running resources before they are deleted, while the cluster still knows how to stop them and in which order.
-pub fn stop_first(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
+pub fn stop_before_delete(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Result {
     if session.mode.force || session.mode.dry_run {
         return Ok(());
     }
-    let Some(seen) = session.seen_if_live()? else { return Ok(()) };
+    let Some(seen) = session.snapshot_if_live()? else { return Ok(()) };
     let running: Vec<String> =
         words.iter().filter(|id| !instances(&seen.rm, &seen.status, id).is_empty()).cloned().collect();
     if running.is_empty() {
@@ -99,13 +99,14 @@ pub fn stop_first(session: &mut Session, line: &PcsCommandLine, words: &[String]
     }
     let wait = session.mode.wait;
     session.mode.wait = wait.or(Some(DEFAULT_WAIT_TIMEOUT));
-    let stopped = session.work(&|work| deletable(work, words).and_then(|()| disable(work, line, &running)));
+    let stopped =
+        session.work(&|work| check_deletable(work, words).and_then(|()| disable(work, line, &running)));
     session.mode.wait = wait;
     stopped.map_err(|error| error.and("nothing was deleted (re-run with --force to force deletion)"))
 }
 
 pub fn delete(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String]) -> Result {
-    deletable(work, words)?;
+    check_deletable(work, words)?;
     for id in words {
         // The resource may have been deleted together with one named earlier.
         let Some(own) = work.conf.resource(id) else { continue };

@@ -20,8 +20,11 @@ pub fn all_properties(work: &mut CommandAttempt, line: &PcsCommandLine, words: &
 pub fn properties(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
     let mut all = if line.has("--defaults") { NameValuePairs::new() } else { work.settings(is_property) };
     if line.has("--all") || line.has("--defaults") || !words.is_empty() {
-        let unset: NameValuePairs =
-            work.usual_properties().into_iter().filter(|(name, _)| value_of(&all, name).is_none()).collect();
+        let unset: NameValuePairs = work
+            .default_properties()
+            .into_iter()
+            .filter(|(name, _)| value_of(&all, name).is_none())
+            .collect();
         all.extend(unset);
     }
     all.retain(|(name, _)| words.is_empty() || words.contains(name));
@@ -108,7 +111,7 @@ fn switch(
         (false, []) => vec![work.own_node()?],
         (false, _) => words.to_vec(),
     };
-    nodes.iter().try_for_each(|node| work.switch_node(node, mode, on))
+    nodes.iter().try_for_each(|node| work.switch_node_mode(node, mode, on))
 }
 
 pub fn standby(work: &mut CommandAttempt, line: &PcsCommandLine, words: &[String]) -> Result {
@@ -145,7 +148,8 @@ pub fn attributes(work: &mut CommandAttempt, _: &PcsCommandLine, words: &[String
         .map(|node| node.text("name"))
         .filter(|node| only.as_ref().is_none_or(|only| only == node))
     {
-        let modes = ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in(node, mode));
+        let modes =
+            ["maintenance", "standby"].into_iter().filter(|mode| work.conf.is_node_in_mode(node, mode));
         let own: NameValuePairs = modes.map(|mode| (mode.into(), "on".into())).collect();
         if !own.is_empty() {
             work.report

@@ -16,7 +16,7 @@ pub fn all(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Re
         failcounts: line.has("--full"),
         by_node: false,
     };
-    let (name, seen) = session.seen_or_idle()?;
+    let (name, seen) = session.snapshot_or_idle()?;
     session.report.line(format!("Cluster name: {name}\n{}", mon::text(&seen, show).trim_end()));
     if session.mode.file.is_none() {
         session.report.line("\nDaemon Status:\n  plinthd: active");
@@ -28,7 +28,7 @@ pub fn all(session: &mut Session, line: &PcsCommandLine, words: &[String]) -> Re
 
 pub fn xml(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
-    let (_, seen) = session.seen_or_idle()?;
+    let (_, seen) = session.snapshot_or_idle()?;
     session
         .report
         .line(mon::xml(&seen, MonitorLayout { inactive: true, ..MonitorLayout::default() }).trim_end());
@@ -38,7 +38,7 @@ pub fn xml(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Resul
 
 pub fn cluster(session: &mut Session, _: &PcsCommandLine, words: &[String]) -> Result {
     super::none(words)?;
-    let (_, seen) = session.seen_or_idle()?;
+    let (_, seen) = session.snapshot_or_idle()?;
     session.report.line("Cluster Status:");
     mon::summary(&seen)
         .lines()

@@ -18,15 +18,15 @@ impl Qdisk {
     }
 
     /// Whether this node's score allows it to be the master.
-    pub(super) fn is_fit(&self) -> bool {
+    pub(super) fn meets_min_score(&self) -> bool {
         self.score >= self.score_needed()
     }
 
     /// Reports the total score of this node's heuristics.
-    pub fn scored(&mut self, cx: Cx, score: u32) {
-        let was_fit = self.is_fit();
+    pub fn set_heuristic_score(&mut self, cx: Cx, score: u32) {
+        let was_fit = self.meets_min_score();
         self.score = score;
-        let fit = self.is_fit();
+        let fit = self.meets_min_score();
         if fit != was_fit {
             let (max, needed) = (self.score_max(), self.score_needed());
             let (word, way) = if fit { ("sufficient", "upgrading") } else { ("insufficient", "downgrading") };
@@ -77,21 +77,21 @@ impl Qdisk {
             self.free_since = Some(cx.now);
         }
         match self.role {
-            ElectionRole::None => self.stand_by(cx, &claims, master),
+            ElectionRole::None => self.run_non_master_cycle(cx, &claims, master),
             ElectionRole::Bidding { since } => self.bid(cx, since, &claims, master),
             ElectionRole::Master { since } => {
                 // A fenced master sees this node's claim and releases the disk.
                 let harmless = |node| self.peers.iter().any(|p| p.node == node && p.is_harmless());
-                self.reign(cx, since, master.filter(|m| !harmless(*m)));
+                self.run_master_cycle(cx, since, master.filter(|m| !harmless(*m)));
             }
             ElectionRole::Leaving => {}
         }
     }
 
     /// Makes a bid, or votes on the bids of other nodes.
-    fn stand_by(&mut self, cx: Cx, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
+    fn run_non_master_cycle(&mut self, cx: Cx, claims: &[(NodeId, DiskClaim)], master: Option<NodeId>) {
         let rival = self.peers.iter().any(|p| p.node < self.config.me && p.is_candidate());
-        let ready = self.is_fit() && self.side.enough && cx.now >= self.wait_until;
+        let ready = self.meets_min_score() && self.side.enough && cx.now >= self.wait_until;
         if ready && claims.is_empty() && !rival {
             self.log("Making bid for master".into());
             self.bid = self.bid.wrapping_add(1);
@@ -120,7 +120,7 @@ impl Qdisk {
             agreed &= vote == Some(true);
         }
         let lower = claims.iter().any(|c| c.1 == DiskClaim::Bid && c.0 < me);
-        if refused || lower || master.is_some() || !self.is_fit() || !self.side.enough {
+        if refused || lower || master.is_some() || !self.meets_min_score() || !self.side.enough {
             self.step_down(cx);
             return;
         }
@@ -134,7 +134,7 @@ impl Qdisk {
         }
     }
 
-    fn reign(&mut self, cx: Cx, since: Mono, other: Option<NodeId>) {
+    fn run_master_cycle(&mut self, cx: Cx, since: Mono, other: Option<NodeId>) {
         if let Some(other) = other {
             self.log("Master conflict: abdicating".into());
             let why =
@@ -174,7 +174,7 @@ impl Qdisk {
             (ElectionRole::Master { .. }, _) => "this node is the master: its side has the votes".into(),
             (ElectionRole::Leaving, _) => "this node lets go".into(),
             (_, Some(node)) => format!("node {node} is the master: its side has the votes"),
-            _ if !self.is_fit() => {
+            _ if !self.meets_min_score() => {
                 format!("no master; this node's score is {}, {needed} is needed", self.score)
             }
             _ if !self.side.enough => "no master; with its votes there would be too few on this side".into(),

@@ -135,7 +135,7 @@ impl PeerSlot {
     }
 
     /// Records that an incarnation of the node is fenced. `None` means the one that wrote last.
-    pub fn prove_harmless(&mut self, life: Option<u64>) {
+    pub fn record_fenced(&mut self, life: Option<u64>) {
         let written = self.last.as_ref().map(|s| s.incarnation);
         if written.is_some_and(|written| life.is_none_or(|last| written <= last)) {
             self.fenced = Some(false);

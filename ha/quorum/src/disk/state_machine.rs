@@ -335,7 +335,7 @@ impl Qdisk {
     pub fn fenced(&mut self, cx: Cx, node: NodeId, life: Option<base::Incarnation>) {
         self.expire(cx);
         for peer in self.peers.iter_mut().filter(|p| p.node == node) {
-            peer.prove_harmless(life.map(|l| l.0));
+            peer.record_fenced(life.map(|l| l.0));
         }
         self.hurry(cx);
         self.go_on(cx);
@@ -374,7 +374,7 @@ impl Qdisk {
             self.began = cx.now;
             self.begin_read(cx);
         } else if let Some(node) = self.notices.pop() {
-            self.begin_notice(cx, node);
+            self.begin_eviction_notice(cx, node);
         } else {
             self.urgent = false;
             self.began = cx.now;
@@ -392,7 +392,7 @@ impl Qdisk {
         self.put(QdiskOutput::Read { offset, bytes: self.slots_bytes() });
     }
 
-    fn begin_notice(&mut self, cx: Cx, node: NodeId) {
+    fn begin_eviction_notice(&mut self, cx: Cx, node: NodeId) {
         let last = self.peers.iter().find(|p| p.node == node).and_then(|p| p.last.clone());
         let (Some(last), Some(offset)) = (last, self.config.layout.slot(node)) else { return };
         let status = StatusBlock {
@@ -426,7 +426,7 @@ impl Qdisk {
         match self.role {
             ElectionRole::Master { .. } | ElectionRole::Leaving => SlotState::Master,
             _ if self.ending => SlotState::None,
-            _ if self.is_fit() => SlotState::Running,
+            _ if self.meets_min_score() => SlotState::Running,
             _ => SlotState::Initializing,
         }
     }

@@ -70,7 +70,7 @@ fn last_of_four_nodes_is_quorate_with_a_quorum_disk() {
     assert_eq!((status.expected, status.device, status.total, status.quorum), (6, Some(2), 6, 4));
     for (left, dead) in [(&[2, 3, 4][..], 1), (&[3, 4], 2), (&[4], 3)] {
         assert!(!c.all(left), "the holder was lost: {:?}", c.0[&NodeId(4)].status());
-        assert!(c.0[&NodeId(4)].would_go_on(true));
+        assert!(c.0[&NodeId(4)].would_stay_quorate(true));
         c.1 = Some(NodeId(dead + 1));
         assert!(c.all(left), "{:?}", c.0[&NodeId(4)].status());
         c.fence(left, dead);
@@ -265,7 +265,7 @@ fn two_partitions_are_never_both_quorate() {
                 memory = c.0[&holder].knowledge();
             }
             for id in &members {
-                let stands = (quorate && whole && !c.0[id].would_go_on(false)).then_some(term);
+                let stands = (quorate && whole && !c.0[id].would_stay_quorate(false)).then_some(term);
                 by_device += u32::from(stands.is_some());
                 // A node that has promised to join another view has left its previous one.
                 place.insert(*id, (step, quorate && whole, stands));
@@ -334,7 +334,7 @@ fn node_that_left_first_is_told_that_the_witness_cannot_give_it_quorum() {
     assert!(why.contains("node 1 has no vote") && !why.contains("quorum device"), "{why}");
     // Apply the repair that `plinth cluster explain` suggests.
     first.set_expected(1).unwrap();
-    assert!(first.would_go_on(true));
+    assert!(first.would_stay_quorate(true));
     c.1 = Some(NodeId(1));
     assert!(c.view(&ids(&[1]), false, 1));
 }

@@ -114,14 +114,14 @@ fn master_that_cannot_write_steps_down_and_logs_why() {
 #[test]
 fn master_steps_down_on_low_score_or_if_it_cannot_use_the_votes() {
     let mut w = started(4, 4);
-    w.call(1, |d, cx| d.scored(cx, 0));
+    w.call(1, |d, cx| d.set_heuristic_score(cx, 0));
     assert_eq!(w.holders(), [0; 0]);
     w.master(2);
     let why = &w.all[&1].let_go[0];
     assert_eq!(why, "Score insufficient for master operation (0/1; required=1); downgrading");
     w.run(seconds(5));
     // Node 2 is alone, while nodes 1, 3 and 4 would be quorate with the disk.
-    w.call(1, |d, cx| d.scored(cx, 1));
+    w.call(1, |d, cx| d.set_heuristic_score(cx, 1));
     w.call(2, |d, cx| d.side(cx, LocalPartition::default()));
     w.master(1);
     // If no partition can use the disk's votes, the master stays the same.

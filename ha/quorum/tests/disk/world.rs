@@ -109,7 +109,7 @@ impl World {
         };
         m.disk = Some(Qdisk::new(cx, config));
         let side = m.side.clone();
-        self.call(id, |d, cx| d.scored(cx, 1));
+        self.call(id, |d, cx| d.set_heuristic_score(cx, 1));
         self.call(id, |d, cx| d.side(cx, side));
     }
 

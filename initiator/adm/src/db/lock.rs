@@ -57,7 +57,7 @@ pub enum LockError {
 impl DatabaseLock {
     /// Acquires the lock of `root`'s database, which is in the directory `database`.
     pub fn take(root: &Root, database: &Path) -> Result<DatabaseLock, LockError> {
-        DatabaseLock::take_within(&root.join(LOCK_DIR), database, LOCK_TIMEOUT, STALE_LINK_AGE)
+        DatabaseLock::acquire_with_timeout(&root.join(LOCK_DIR), database, LOCK_TIMEOUT, STALE_LINK_AGE)
     }
 
     /// Records that a directory was modified.
@@ -70,7 +70,7 @@ impl DatabaseLock {
         self.staged.borrow_mut()
     }
 
-    fn take_within(
+    fn acquire_with_timeout(
         dir: &Path,
         database: &Path,
         wait: Duration,
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn lock_is_exclusive_and_stale_link_expires() {
         let dir = tempfile::tempdir().unwrap();
-        let take = |stale| DatabaseLock::take_within(dir.path(), dir.path(), SHORT, stale);
+        let take = |stale| DatabaseLock::acquire_with_timeout(dir.path(), dir.path(), SHORT, stale);
         let held = take(STALE_LINK_AGE).unwrap();
         assert!(matches!(take(Duration::ZERO), Err(LockError::TimedOut { .. })), "a living holder keeps it");
         drop(held);

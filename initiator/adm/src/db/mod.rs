@@ -27,7 +27,7 @@ use initiator_records::{InitiatorName, IscsidConf, LineError};
 
 pub use iface::BUILT_IN;
 pub use lock::{DatabaseLock, LockError};
-pub use node::{NodeRecords, RecordLink, StoredNode, UnreadableRecord, distinct};
+pub use node::{NodeRecords, RecordLink, StoredNode, UnreadableRecord, drop_untagged_duplicates};
 
 /// The database's directory, below the configuration root.
 const DATABASE_DIR: &str = "/etc/iscsi";
@@ -153,7 +153,7 @@ impl Database {
 
     /// Returns a database directory's path for use as a link target. It omits the configuration root, so that the tree can be
     /// moved.
-    fn as_linked(&self, path: &Path) -> PathBuf {
+    fn link_target_path(&self, path: &Path) -> PathBuf {
         Path::new(DATABASE_DIR).join(path.strip_prefix(&self.dir).unwrap_or(path))
     }
 

@@ -113,7 +113,7 @@ impl Database {
 
     /// Returns the records that a discovery found, except those that `keep` accepts. They are located through the links next to
     /// the discovery record.
-    pub fn found_by(
+    pub fn nodes_discovered_by(
         &self,
         method: Method,
         address: &str,
@@ -256,7 +256,7 @@ impl Database {
 
     fn make_link(&self, lock: &DatabaseLock, node: &NodeRecord, path: &Path) -> Result<(), DbError> {
         let (Some(link), Some(portal)) = (self.link_of(node)?, path.parent()) else { return Ok(()) };
-        let to = self.as_linked(portal);
+        let to = self.link_target_path(portal);
         if std::fs::read_link(&link).is_ok_and(|old| old == to) {
             return Ok(());
         }
@@ -297,7 +297,7 @@ fn read_node(path: &Path) -> Result<StoredNode, DbError> {
     };
     let stored = |node, empty| StoredNode { path: path.to_owned(), node, empty };
     if text.trim_matches(|c: char| c == '\0' || c.is_whitespace()).is_empty()
-        && let Some(node) = by_place(path)
+        && let Some(node) = record_from_path(path)
     {
         return Ok(stored(node, true));
     }
@@ -311,7 +311,7 @@ fn read_node(path: &Path) -> Result<StoredNode, DbError> {
 }
 
 /// Derives a record from its path, which is `IQN/ADDRESS,PORT,TPGT/IFACE` or `IQN/ADDRESS,PORT`.
-fn by_place(path: &Path) -> Option<NodeRecord> {
+fn record_from_path(path: &Path) -> Option<NodeRecord> {
     let name = |path: &'_ Path| path.file_name().and_then(|n| n.to_str()).map(str::to_owned);
     let tagged = name(path.parent()?)?.contains(',');
     let (iface, portal) = if tagged { (name(path)?, path.parent()?) } else { (DEFAULT.to_owned(), path) };
@@ -327,7 +327,7 @@ fn by_place(path: &Path) -> Option<NodeRecord> {
 
 /// Drops each record without a portal group tag that has the same target, portal and interface as a tagged record. `-o new` after
 /// a discovery creates such a pair, which stands for one session.
-pub fn distinct(nodes: Vec<StoredNode>) -> Vec<NodeRecord> {
+pub fn drop_untagged_duplicates(nodes: Vec<StoredNode>) -> Vec<NodeRecord> {
     let (tagged, untagged): (Vec<NodeRecord>, Vec<NodeRecord>) =
         nodes.into_iter().map(|s| s.node).partition(|n| n.tpgt != GROUP_UNKNOWN);
     if untagged.is_empty() {

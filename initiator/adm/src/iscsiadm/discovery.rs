@@ -37,7 +37,7 @@ impl Iscsiadm<'_, '_> {
             None => {}
         }
         let Some((host, port)) = self.host_and_port(3260) else {
-            return if op.only_shows() {
+            return if op.is_show_only() {
                 self.list_discoveries()
             } else {
                 self.stop(AdmExitCode::Invalid, "Invalid operation.")
@@ -74,7 +74,7 @@ impl Iscsiadm<'_, '_> {
             }
             None => {
                 let text = match self.options.portal {
-                    None if op.only_shows() => return self.list_discoveries(),
+                    None if op.is_show_only() => return self.list_discoveries(),
                     None => "Invalid operation. Operation not supported.",
                     Some(_) if op == OperationSet::NONE => {
                         "Invalid command. Portal not needed or Possibly missing discovery --type."
@@ -165,7 +165,7 @@ impl Iscsiadm<'_, '_> {
     fn delete_discovery(&mut self, record: &DiscoveryRecord) -> AdmResult {
         let busy = RecordsInUse::of(&self.sessions()?);
         let lock = self.db.lock()?;
-        let its = self.db.found_by(record.method, &record.address, record.port, &|_| false)?;
+        let its = self.db.nodes_discovered_by(record.method, &record.address, record.port, &|_| false)?;
         if let Some(used) = its.iter().find(|s| busy.has(&s.node)) {
             self.in_use(&used.node);
             return self.stop(AdmExitCode::SessionExists, "Unable to delete record!");
@@ -228,7 +228,8 @@ impl Iscsiadm<'_, '_> {
         for iface in &ifaces {
             let connect = session_params::discovery(record, iface, &names)?;
             match ask::<Vec<DiscoveredTarget>>(&self.t.root, "iscsi.discover", &connect, patience(&connect)) {
-                Ok(all) => found.extend(all.iter().filter_map(|f| self.found_node(&begin, record, iface, f))),
+                Ok(all) => found
+                    .extend(all.iter().filter_map(|f| self.discovered_node_record(&begin, record, iface, f))),
                 Err(fault) => {
                     if fault.code == AdmExitCode::NoDaemon {
                         self.error("can not connect to iSCSI daemon (111)!");
@@ -248,7 +249,7 @@ impl Iscsiadm<'_, '_> {
             return self.stop(AdmExitCode::NothingFound, "No portals found");
         }
         let kept = if op.has(OperationSet::NONPERSISTENT) { Ok(()) } else { self.keep(record, &found, op) };
-        self.show_found(&found)?;
+        self.show_discovered(&found)?;
         kept?;
         if self.options.login {
             return self.login_nodes(&found, false).map_err(EarlyExit::Said);
@@ -292,7 +293,7 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Builds the node record for a discovered target. The names come from the target, so an invalid one is reported and skipped.
-    fn found_node(
+    fn discovered_node_record(
         &mut self,
         begin: &NodeRecord,
         from: &DiscoveryRecord,
@@ -334,7 +335,7 @@ impl Iscsiadm<'_, '_> {
                 |l: &RecordLink<'_>| (l.target.to_owned(), l.address.to_owned(), l.port, l.iface.to_owned());
             let there: HashSet<_> = found.iter().map(|node| place(&RecordLink::of(node))).collect();
             let stays = |link: &RecordLink<'_>| there.contains(&place(link));
-            for stored in &self.db.found_by(from.method, &from.address, from.port, &stays)? {
+            for stored in &self.db.nodes_discovered_by(from.method, &from.address, from.port, &stays)? {
                 if busy.has(&stored.node) {
                     self.in_use(&stored.node);
                 } else {
@@ -349,17 +350,17 @@ impl Iscsiadm<'_, '_> {
                 false => self.db.put_node(&lock, node),
             });
             if let Err(e) = put {
-                first = first.and(self.not_kept(node, e));
+                first = first.and(self.report_save_failure(node, e));
             }
         }
         self.db.settle(lock)?;
         first
     }
 
-    fn not_kept(&mut self, node: &NodeRecord, e: DbError) -> AdmResult {
+    fn report_save_failure(&mut self, node: &NodeRecord, e: DbError) -> AdmResult {
         let text = format!(
             "Could not add/update [{} {},{},{} {}]",
-            super::node::iface_words(&node.iface),
+            super::node::format_iface(&node.iface),
             node.conn.address,
             node.conn.port,
             node.tpgt,
@@ -369,7 +370,7 @@ impl Iscsiadm<'_, '_> {
         Err(e.into())
     }
 
-    fn show_found(&mut self, found: &[NodeRecord]) -> AdmResult {
+    fn show_discovered(&mut self, found: &[NodeRecord]) -> AdmResult {
         if self.options.json {
             return self.json(&found.iter().map(brief).collect::<Vec<_>>());
         }
@@ -384,7 +385,7 @@ impl Iscsiadm<'_, '_> {
 }
 
 /// Whether `node` was found by `record`.
-fn comes_from(node: &NodeRecord, record: &DiscoveryRecord) -> bool {
+fn was_discovered_by(node: &NodeRecord, record: &DiscoveryRecord) -> bool {
     let origin = match record.method {
         Method::SendTargets => Origin::SendTargets,
         Method::Isns => Origin::Isns,
@@ -408,7 +409,8 @@ fn discovery_tree(records: &[DiscoveryRecord], nodes: &[&NodeRecord]) -> (String
     for (title, method, origin) in parts {
         let mut part = String::new();
         for record in records.iter().filter(|r| Some(r.method) == method) {
-            let its: Vec<&NodeRecord> = nodes.iter().copied().filter(|n| comes_from(n, record)).collect();
+            let its: Vec<&NodeRecord> =
+                nodes.iter().copied().filter(|n| was_discovered_by(n, record)).collect();
             let tree = tree::discovered(&its);
             part.push_str(&format!("DiscoveryAddress: {},{}\n{tree}", record.address, record.port));
         }

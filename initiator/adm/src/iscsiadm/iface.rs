@@ -52,7 +52,7 @@ impl Iscsiadm<'_, '_> {
         }
     }
 
-    fn found_iface(&self, name: &str) -> Result<IfaceRecord, AdmError> {
+    fn require_iface(&self, name: &str) -> Result<IfaceRecord, AdmError> {
         let fault =
             || AdmError::new(AdmExitCode::Database, format!("There is no iface {name}; -o new makes one"));
         self.db.iface(name)?.ok_or_else(fault)
@@ -64,11 +64,11 @@ impl Iscsiadm<'_, '_> {
             return self.stop(AdmExitCode::Invalid, &format!("Invalid info level {level}. Try 0 - 1."));
         }
         let ifaces = match name {
-            Some(name) => vec![self.found_iface(name)?],
+            Some(name) => vec![self.require_iface(name)?],
             None => {
                 let mut names = self.db.iface_names()?;
                 names.extend(BUILT_IN.map(str::to_owned));
-                names.iter().map(|n| self.found_iface(n)).collect::<Result<_, _>>()?
+                names.iter().map(|n| self.require_iface(n)).collect::<Result<_, _>>()?
             }
         };
         if level == 1 {
@@ -102,7 +102,7 @@ impl Iscsiadm<'_, '_> {
                 self.t.print(&format!("Iface: {}\n{tree}", iface.name));
             }
         }
-        self.tell_broken(&nodes, &RecordFilter::default())
+        self.report_broken_records(&nodes, &RecordFilter::default())
     }
 
     fn new_iface(&mut self, name: &str) -> AdmResult {
@@ -112,7 +112,7 @@ impl Iscsiadm<'_, '_> {
             return self.stop(AdmExitCode::Invalid, &format!("Could not create new interface {name}."));
         }
         let bound = RecordFilter { iface: Some(name.to_owned()), ..RecordFilter::default() };
-        if self.sessions()?.iter().any(|s| bound.fits_session(s)) {
+        if self.sessions()?.iter().any(|s| bound.matches_session(s)) {
             return self.stop(AdmExitCode::SessionExists, &format!("Could not create new interface {name}."));
         }
         let name_text =
@@ -137,9 +137,11 @@ impl Iscsiadm<'_, '_> {
                     "Can not update iface.iscsi_ifacename. Delete it, and then create a new one.".to_owned(),
                 ),
                 "iface.net_ifacename" if given(&iface.hwaddress) => {
-                    Some(rebound("hwaddress", "net_ifacename"))
+                    Some(rebind_error_message("hwaddress", "net_ifacename"))
                 }
-                "iface.hwaddress" if given(&iface.device) => Some(rebound("net_ifacename", "hwaddress")),
+                "iface.hwaddress" if given(&iface.device) => {
+                    Some(rebind_error_message("net_ifacename", "hwaddress"))
+                }
                 "iface.transport_name" if value != TRANSPORT => {
                     Some(format!("Cannot modify {key}: Plinth has software iSCSI, {TRANSPORT}, alone"))
                 }
@@ -169,7 +171,7 @@ impl Iscsiadm<'_, '_> {
             return self.stop(AdmExitCode::Invalid, &text);
         }
         let bound = RecordFilter { iface: Some(name.to_owned()), ..RecordFilter::default() };
-        if self.sessions()?.iter().any(|s| bound.fits_session(s)) {
+        if self.sessions()?.iter().any(|s| bound.matches_session(s)) {
             self.error(
                 "Updating iface while iscsi sessions are using it. You must logout the running sessions then log back \
                  in for the new settings to take affect.",
@@ -179,13 +181,13 @@ impl Iscsiadm<'_, '_> {
         let lock = self.db.lock()?;
         self.db.put_iface(&lock, &iface)?;
         let nodes = self.db.nodes(None)?;
-        for mut stored in nodes.good.iter().filter(|s| bound.fits_node(&s.node)).cloned() {
+        for mut stored in nodes.good.iter().filter(|s| bound.matches_node(&s.node)).cloned() {
             stored.node.iface = iface.clone();
             self.db.update_node(&lock, &stored)?;
         }
         self.db.settle(lock)?;
         self.info(&format!("{name} updated."));
-        self.tell_broken(&nodes, &bound)
+        self.report_broken_records(&nodes, &bound)
     }
 
     fn delete_iface(&mut self, name: &str) -> AdmResult {
@@ -215,7 +217,7 @@ impl Iscsiadm<'_, '_> {
     }
 }
 
-fn rebound(from: &str, to: &str) -> String {
+fn rebind_error_message(from: &str, to: &str) -> String {
     format!(
         "Can not update interface binding from {from} to {to}. You must delete the interface and create a new one"
     )

@@ -11,7 +11,7 @@ use super::node::RecordFilter;
 use super::options::usage;
 use super::{AdmResult, EarlyExit, Iscsiadm};
 use crate::daemon_client::{ask, at_once, patience};
-use crate::db::distinct;
+use crate::db::drop_untagged_duplicates;
 use crate::exit_code::{AdmError, AdmExitCode};
 use crate::session_params;
 use crate::startup::LoginParams;
@@ -43,10 +43,10 @@ impl Iscsiadm<'_, '_> {
     /// Logs in to the matching records. With `more`, adds one session regardless of how many exist.
     pub(super) fn login_to(&mut self, pattern: &RecordFilter, more: bool) -> AdmResult {
         let nodes = self.nodes(pattern.target.as_deref())?;
-        let broken = self.tell_broken(&nodes, pattern);
-        self.tell_empty(&nodes, pattern);
+        let broken = self.report_broken_records(&nodes, pattern);
+        self.warn_empty_records(&nodes, pattern);
         let meant: Vec<NodeRecord> =
-            distinct(nodes.good).into_iter().filter(|n| pattern.fits_node(n)).collect();
+            drop_untagged_duplicates(nodes.good).into_iter().filter(|n| pattern.matches_node(n)).collect();
         if meant.is_empty() {
             broken?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
@@ -64,10 +64,12 @@ impl Iscsiadm<'_, '_> {
             return Err(EarlyExit::Said(usage(self.t)));
         };
         let nodes = self.nodes(None)?;
-        let broken = self.tell_broken(&nodes, &RecordFilter::default());
+        let broken = self.report_broken_records(&nodes, &RecordFilter::default());
         let asked = |n: &NodeRecord| startup.is_none_or(|s| n.starts(s));
-        let (leading, all): (Vec<NodeRecord>, Vec<NodeRecord>) =
-            distinct(nodes.good).into_iter().filter(asked).partition(|n| n.leading_login.on());
+        let (leading, all): (Vec<NodeRecord>, Vec<NodeRecord>) = drop_untagged_duplicates(nodes.good)
+            .into_iter()
+            .filter(asked)
+            .partition(|n| n.leading_login.on());
         if leading.is_empty() && all.is_empty() {
             broken?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
@@ -182,7 +184,7 @@ impl LoginJob {
 fn missing(node: &NodeRecord, sessions: &[SessionView], more: bool) -> Result<Vec<u16>, String> {
     let own = RecordFilter::of(node);
     let there: Vec<u16> =
-        sessions.iter().filter(|s| own.fits_session(s)).map(|s| s.connect.qualifier).collect();
+        sessions.iter().filter(|s| own.matches_session(s)).map(|s| s.connect.qualifier).collect();
     let wanted = usize::try_from(node.session.nr_sessions).unwrap_or(0);
     if !more && there.len() >= wanted {
         let s = if wanted == 1 { "" } else { "s" };

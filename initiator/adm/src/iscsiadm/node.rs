@@ -43,12 +43,12 @@ impl RecordFilter {
     }
 
     /// Whether the pattern matches this record.
-    pub fn fits_node(&self, node: &NodeRecord) -> bool {
+    pub fn matches_node(&self, node: &NodeRecord) -> bool {
         self.fits(&node.name, &node.conn.address, node.conn.port, &node.iface.name)
     }
 
     /// Whether the pattern matches this session.
-    pub fn fits_session(&self, s: &SessionView) -> bool {
+    pub fn matches_session(&self, s: &SessionView) -> bool {
         let target = s.connect.target.as_deref().unwrap_or_default();
         self.fits(target, &s.connect.host, i32::from(s.connect.port), &s.connect.iface)
     }
@@ -183,10 +183,10 @@ impl Iscsiadm<'_, '_> {
             return self.new_nodes(iface);
         }
         if self.options.rescan {
-            return self.rescan(&|s| pattern.fits_session(s));
+            return self.rescan(&|s| pattern.matches_session(s));
         }
         if self.options.stats {
-            return self.stats(&|s| pattern.fits_session(s));
+            return self.stats(&|s| pattern.matches_session(s));
         }
         if login && logout {
             return self.stop(AdmExitCode::Invalid, "Invalid parameters. Both login and logout passed in");
@@ -198,7 +198,7 @@ impl Iscsiadm<'_, '_> {
             return self.login_matching(pattern);
         }
         if logout {
-            return self.logout_matching(&|s| pattern.fits_session(s));
+            return self.logout_matching(&|s| pattern.matches_session(s));
         }
         if op == OperationSet::NONE && pattern.is_empty() {
             return self.list_nodes();
@@ -218,7 +218,7 @@ impl Iscsiadm<'_, '_> {
     }
 
     /// Reports the matching broken records, and fails if there are any.
-    pub(super) fn tell_broken(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) -> AdmResult {
+    pub(super) fn report_broken_records(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) -> AdmResult {
         let mut done = Ok(());
         for broken in nodes.broken.iter().filter(|b| b.fits(pattern)) {
             self.error(&broken.error.to_string());
@@ -229,8 +229,8 @@ impl Iscsiadm<'_, '_> {
 
     /// Warns about empty records, for operations in which their settings matter. A plain listing does not warn, because programs
     /// treat any output on standard error as a failure.
-    pub(super) fn tell_empty(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) {
-        for stored in nodes.good.iter().filter(|s| s.empty && pattern.fits_node(&s.node)) {
+    pub(super) fn warn_empty_records(&mut self, nodes: &NodeRecords, pattern: &RecordFilter) {
+        for stored in nodes.good.iter().filter(|s| s.empty && pattern.matches_node(&s.node)) {
             let path = stored.path.display();
             self.error(&format!(
                 "{path}: the record is empty: settings are as by default; -o new makes it anew"
@@ -258,17 +258,17 @@ impl Iscsiadm<'_, '_> {
             let text: String = records.iter().map(|n| flat(n, &n.tpgt.cast_unsigned().to_string())).collect();
             self.t.print(&text);
         }
-        self.tell_broken(&nodes, &RecordFilter::default())
+        self.report_broken_records(&nodes, &RecordFilter::default())
     }
 
     fn show_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
         let nodes = self.nodes(pattern.target.as_deref())?;
-        self.tell_empty(&nodes, pattern);
+        self.warn_empty_records(&nodes, pattern);
         let show = ShowOptions { secrets: self.options.secrets };
         let meant: Vec<&NodeRecord> =
-            nodes.good.iter().map(|s| &s.node).filter(|n| pattern.fits_node(n)).collect();
+            nodes.good.iter().map(|s| &s.node).filter(|n| pattern.matches_node(n)).collect();
         if meant.is_empty() {
-            self.tell_broken(&nodes, pattern)?;
+            self.report_broken_records(&nodes, pattern)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         if self.options.json {
@@ -277,7 +277,7 @@ impl Iscsiadm<'_, '_> {
             let text: String = meant.iter().map(|n| n.show(show)).collect();
             self.t.print(&text);
         }
-        self.tell_broken(&nodes, pattern)
+        self.report_broken_records(&nodes, pattern)
     }
 
     /// Creates a record. If the target or the portal is omitted, creates a record with this interface for each existing match.
@@ -296,7 +296,7 @@ impl Iscsiadm<'_, '_> {
         } else if target.is_some() || portal.is_some() {
             let meant = RecordFilter { target, host: portal.map(|p| p.host), port, iface: None };
             for StoredNode { node, .. } in
-                self.db.nodes(meant.target.as_deref())?.good.iter().filter(|s| meant.fits_node(&s.node))
+                self.db.nodes(meant.target.as_deref())?.good.iter().filter(|s| meant.matches_node(&s.node))
             {
                 let one = (node.name.to_string(), node.conn.address.to_string(), node.conn.port, node.tpgt);
                 if !wanted.contains(&one) {
@@ -317,7 +317,7 @@ impl Iscsiadm<'_, '_> {
             (node.conn.port, node.tpgt, node.iface) = (port, group, iface.clone());
             node.discovery_type = Origin::Static;
             self.db.put_node(&lock, &node)?;
-            let iface = iface_words(&iface);
+            let iface = format_iface(&iface);
             added.push_str(&format!("New iSCSI node [{iface} {host},{port},{group} {target}] added\n"));
         }
         self.db.settle(lock)?;
@@ -340,7 +340,7 @@ impl Iscsiadm<'_, '_> {
                 return self.stop(AdmExitCode::Invalid, &text);
             }
             if key == "iface.transport_name" {
-                if self.sessions()?.iter().any(|s| pattern.fits_session(s)) {
+                if self.sessions()?.iter().any(|s| pattern.matches_session(s)) {
                     let text = "Cannot modify node/iface transport name while a session is using it. Log out the \
                                 session then update record.";
                     return self.stop(AdmExitCode::SessionExists, text);
@@ -354,9 +354,9 @@ impl Iscsiadm<'_, '_> {
         let lock = self.db.lock()?;
         let nodes = self.db.nodes(pattern.target.as_deref())?;
         let mut meant: Vec<StoredNode> =
-            nodes.good.iter().filter(|s| pattern.fits_node(&s.node)).cloned().collect();
+            nodes.good.iter().filter(|s| pattern.matches_node(&s.node)).cloned().collect();
         if meant.is_empty() {
-            self.tell_broken(&nodes, pattern)?;
+            self.report_broken_records(&nodes, pattern)?;
             return self.stop(AdmExitCode::NothingFound, "No records found");
         }
         // Validate every change on every record first, so that an invalid change modifies nothing.
@@ -373,7 +373,7 @@ impl Iscsiadm<'_, '_> {
             self.db.update_node(&lock, stored)?;
         }
         self.db.settle(lock)?;
-        self.tell_broken(&nodes, pattern)
+        self.report_broken_records(&nodes, pattern)
     }
 
     fn delete_nodes(&mut self, pattern: &RecordFilter) -> AdmResult {
@@ -398,7 +398,7 @@ impl Iscsiadm<'_, '_> {
             deleted = DeleteOutcome::All;
         }
         let mut kept = false;
-        for stored in nodes.good.iter().filter(|s| pattern.fits_node(&s.node)) {
+        for stored in nodes.good.iter().filter(|s| pattern.matches_node(&s.node)) {
             if busy.has(&stored.node) {
                 self.in_use(&stored.node);
                 kept = true;
@@ -434,7 +434,7 @@ pub(super) fn flat(node: &NodeRecord, group: &str) -> String {
 }
 
 /// Formats an interface for messages.
-pub(super) fn iface_words(iface: &IfaceRecord) -> String {
+pub(super) fn format_iface(iface: &IfaceRecord) -> String {
     format!(
         "{}:[hw={},ip={},net_if={},iscsi_if={}]",
         iface.transport, iface.hwaddress, iface.ipaddress, iface.device, iface.name

@@ -122,7 +122,7 @@ impl OperationSet {
     }
 
     /// Whether the only operation, if any, is `show`.
-    pub fn only_shows(self) -> bool {
+    pub fn is_show_only(self) -> bool {
         self == OperationSet::NONE || self == OperationSet::SHOW
     }
 }
@@ -224,7 +224,7 @@ pub fn read(args: &[String], t: &mut Terminal<'_>) -> Result<IscsiadmOptions, Ad
         return Err(invalid(t, &format!("unrecognized character '{c}'")));
     }
     if let Some(priority) = kill {
-        return Err(refuse_to_kill(priority, t));
+        return Err(reject_killiscsid(priority, t));
     }
     o.mode = mode.ok_or_else(|| usage(t))?;
     Ok(o)
@@ -342,7 +342,7 @@ fn killed(argument: &str, t: &mut Terminal<'_>) -> Result<i32, AdmExitCode> {
 }
 
 /// Refuses `--killiscsid`. The daemon runs more than iSCSI sessions, so only its supervisor or administrator should stop it.
-fn refuse_to_kill(priority: i32, t: &mut Terminal<'_>) -> AdmExitCode {
+fn reject_killiscsid(priority: i32, t: &mut Terminal<'_>) -> AdmExitCode {
     if priority != 0 {
         t.complain(&format!("iscsiadm: Invalid iscsid priority {priority}. Priority must be 0.\n"));
         return AdmExitCode::Done;

@@ -118,7 +118,7 @@ impl Iscsiadm<'_, '_> {
             if level >= 2 {
                 timeouts(&mut text, session);
                 let record =
-                    records.iter().map(|s| &s.node).find(|n| RecordFilter::of(n).fits_session(session));
+                    records.iter().map(|s| &s.node).find(|n| RecordFilter::of(n).matches_session(session));
                 chap(&mut text, session, self.options.secrets, record);
                 negotiated(&mut text, session);
             }

@@ -9,7 +9,7 @@ use super::login::startup;
 use super::node::RecordFilter;
 use super::options::usage;
 use super::{AdmResult, EarlyExit, Iscsiadm};
-use crate::daemon_client::{ask, at_once, patience, patience_of_logout};
+use crate::daemon_client::{ask, at_once, logout_reply_timeout, patience};
 use crate::exit_code::AdmExitCode;
 
 type SessionFilter<'a> = &'a dyn Fn(&SessionView) -> bool;
@@ -36,7 +36,7 @@ impl Iscsiadm<'_, '_> {
         let goes = |n: &NodeRecord| n.startup != Startup::OnBoot && asked.is_none_or(|s| n.starts(s));
         let meant: Vec<RecordFilter> =
             nodes.good.iter().map(|s| &s.node).filter(|n| goes(n)).map(RecordFilter::of).collect();
-        self.logout_matching(&|s| meant.iter().any(|p| p.fits_session(s)))
+        self.logout_matching(&|s| meant.iter().any(|p| p.matches_session(s)))
     }
 
     /// `--logout`. Sessions are logged out sequentially, because several may share the same disks.
@@ -53,7 +53,7 @@ impl Iscsiadm<'_, '_> {
         let mut first = Ok(());
         for session in &sessions {
             let body = json!({ "sid": session.sid, "force": force });
-            let limit = patience_of_logout(&session.connect);
+            let limit = logout_reply_timeout(&session.connect);
             match ask::<Value>(&self.t.root, "iscsi.logout", &body, limit) {
                 Ok(_) => self.info(&format!("Logout of {} successful.", words(session))),
                 Err(fault) => {

@@ -48,7 +48,7 @@ impl Disk {
         if let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) {
             path.ended(cx.now, job.piece);
             if verdict == Disposition::Done {
-                path.went_well(cx.now.since(job.sent), job.queued, self.config.queue_depth);
+                path.record_success(cx.now.since(job.sent), job.queued, self.config.queue_depth);
             } else {
                 path.failed += 1;
             }
@@ -66,7 +66,7 @@ impl Disk {
         self.jobs[key].give_back(completed.bufs);
         self.settle(cx, key, verdict);
         if let Some(turn) = failed_flush {
-            self.repeat_passed(turn);
+            self.retry_overtaking_flushes(turn);
         }
         self.pump(cx);
     }
@@ -95,7 +95,7 @@ impl Disk {
             }
             self.kept.push(cx.pool, job.number, job.piece_span(), job.request.op, bufs);
             if self.kept.is_half_full(cx.pool) {
-                self.flush_itself();
+                self.start_internal_flush();
             }
         }
     }
@@ -135,11 +135,11 @@ impl Disk {
         if self.jobs[key].means == CommandKind::Sync && drops {
             // The LUN may have dropped the data that it could not write, and report success next time.
             if self.config.shared {
-                self.forget_kept();
+                self.discard_retained_writes();
                 // Only a user's flush reports the loss. A FUA write's error covers that write alone, and an internal flush has no
                 // user.
                 if self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User {
-                    self.doom_flushes();
+                    self.fail_pending_flushes();
                 }
             } else if holds(SafetyRule::LossByFlushError) {
                 self.cache_lost();
@@ -154,7 +154,7 @@ impl Disk {
         match verdict {
             Disposition::Done => self.piece_done(cx.now, key),
             Disposition::Lost { sent } => {
-                self.lost_on(cx, key, sent);
+                self.on_command_lost(cx, key, sent);
                 self.jobs[key].put_off = None;
                 self.retry(key, if sent { LOST_RETRY_COST } else { 0 }, IoErrorKind::TimedOut.into());
             }
@@ -178,7 +178,7 @@ impl Disk {
                 self.retry(key, ATTENTION_RETRY_COST, IoErrorKind::Other.into());
             }
             Disposition::Access(access) => {
-                self.refused_access(cx, path, access);
+                self.on_access_refused(cx, path, access);
                 self.put_off(cx, key);
             }
             Disposition::Reserved(e) | Disposition::Absent(e) => {
@@ -189,9 +189,9 @@ impl Disk {
                 };
                 // Other paths count even if they are paused because the node that takes over is busy, or if they are about to
                 // return.
-                let is_absent = matches!(verdict, Disposition::Absent(_));
+                let is_not_in_cluster = matches!(verdict, Disposition::Absent(_));
                 let comes_back =
-                    |p: &DiskPath| is_absent && matches!(p.link, PathState::Asking | PathState::Down);
+                    |p: &DiskPath| is_not_in_cluster && matches!(p.link, PathState::Asking | PathState::Down);
                 let leads = |p: &DiskPath| (p.is_usable() || comes_back(p)) && p.shut <= cx.now;
                 let others = self.paths.iter().any(|p| p.id != path && leads(p));
                 match self.paths.iter_mut().find(|p| p.id == path).filter(|_| others) {
@@ -205,7 +205,7 @@ impl Disk {
                 }
             }
             Disposition::NoUnit => {
-                self.no_unit(cx, path);
+                self.on_lun_missing(cx, path);
                 self.again(key);
             }
             Disposition::Deferred => {
@@ -228,7 +228,7 @@ impl Disk {
             }
             Disposition::Refused(e) => self.fail(key, e),
         }
-        self.ask_units(cx);
+        self.drive_probes(cx);
     }
 
     /// Handles a successful piece: sends the next piece or a flush, or finishes the request.
@@ -237,7 +237,7 @@ impl Disk {
         (job.tries, job.put_off) = (0, None);
         let stale = job.epoch != self.epoch;
         if job.means == CommandKind::Sync {
-            if holds(SafetyRule::FlushInOrder) && self.has_passed(key) {
+            if holds(SafetyRule::FlushInOrder) && self.overtook_earlier_flush(key) {
                 return self.passed.push(key);
             }
             return self.synced(now, key, stale);
@@ -266,7 +266,7 @@ impl Disk {
     }
 
     /// Whether a flush that was sent before this one is still in flight.
-    fn has_passed(&self, key: usize) -> bool {
+    fn overtook_earlier_flush(&self, key: usize) -> bool {
         let turn = self.jobs[key].turn;
         self.jobs
             .iter()
@@ -275,16 +275,16 @@ impl Disk {
 
     /// Repeats the flushes that overtook the failed flush with sequence number `turn`. They may have succeeded only because a LUN
     /// reports a failure once, and then has nothing left to write.
-    fn repeat_passed(&mut self, turn: u64) {
+    fn retry_overtaking_flushes(&mut self, turn: u64) {
         for key in std::mem::take(&mut self.passed) {
             if self.jobs[key].turn > turn { self.again(key) } else { self.passed.push(key) }
         }
     }
 
     /// Finishes the successful flushes for which no earlier flush is still in flight.
-    pub(super) fn end_passed(&mut self, now: Mono) {
+    pub(super) fn finish_overtaking_flushes(&mut self, now: Mono) {
         for key in std::mem::take(&mut self.passed) {
-            if self.has_passed(key) {
+            if self.overtook_earlier_flush(key) {
                 self.passed.push(key);
             } else {
                 self.synced(now, key, self.jobs[key].epoch != self.epoch);
@@ -310,7 +310,7 @@ impl Disk {
         self.settled = self.settled.max(covers);
         let lost = flush && (doomed || self.doubt) && holds(SafetyRule::FailInDoubt);
         if flush && self.doubt {
-            self.doom_flushes();
+            self.fail_pending_flushes();
         }
         self.finish(key, if lost { Err(IoErrorKind::Medium.into()) } else { Ok(()) });
         self.release_held();
@@ -350,7 +350,7 @@ impl Disk {
     }
 
     /// Handles a command that was lost on its path.
-    fn lost_on(&mut self, cx: &DiskContext<'_>, key: usize, sent: bool) {
+    fn on_command_lost(&mut self, cx: &DiskContext<'_>, key: usize, sent: bool) {
         let job = &self.jobs[key];
         let Some(path) = self.paths.iter_mut().find(|p| p.id == job.path) else { return };
         if path.link == PathState::Up {
@@ -368,7 +368,7 @@ impl Disk {
     fn attention(&mut self, cx: &DiskContext<'_>, path: PathId, turn: u64, asc: u16) {
         match asc {
             0x2900..=0x29ff => {
-                self.reset_seen();
+                self.on_reset_reported();
                 self.aborted_by_reset(path, turn);
             }
             // The ALUA access states changed, or a transition failed.
@@ -385,7 +385,7 @@ impl Disk {
     }
 
     /// Handles the LUN's report of a power-on or reset (SPC-4 annex F, 29h).
-    pub(super) fn reset_seen(&mut self) {
+    pub(super) fn on_reset_reported(&mut self) {
         if holds(SafetyRule::LossByReset) {
             self.cache_lost();
         }

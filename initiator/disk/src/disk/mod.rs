@@ -191,14 +191,14 @@ impl Disk {
     fn pump(&mut self, cx: &mut DiskContext<'_>) {
         loop {
             self.send_ready(cx);
-            if self.order.stale.is_empty() || !self.end_stale_writes(cx.now) {
+            if self.order.stale.is_empty() || !self.expire_stale_writes(cx.now) {
                 return;
             }
         }
     }
 
     fn send_ready(&mut self, cx: &mut DiskContext<'_>) {
-        self.end_passed(cx.now);
+        self.finish_overtaking_flushes(cx.now);
         loop {
             let queue = match self.mode {
                 RecoveryPhase::Serving => &self.ready,
@@ -234,7 +234,7 @@ impl Disk {
         let Some(chosen) = chosen else { return false };
         let waits = match replay {
             _ if number == 0 || means == CommandKind::Sync => false,
-            true => self.order.meets_stale_write(number, &span),
+            true => self.order.conflicts_with_stale_write(number, &span),
             false => self.order.overtaken(number, &span),
         };
         if waits {
@@ -345,7 +345,7 @@ impl Disk {
     /// Fails all requests that are not in flight, and discards the retained writes. Another host may have taken over the LUN by
     /// now, so no old data may be written to it.
     fn give_up(&mut self, kind: IoErrorKind) {
-        self.forget_kept();
+        self.discard_retained_writes();
         let mut told = false;
         for key in std::mem::take(&mut self.ready).into_iter().chain(std::mem::take(&mut self.held)) {
             told |= self.jobs[key].request.op == Op::Flush && self.jobs[key].role == JobOrigin::User;

@@ -147,7 +147,7 @@ impl DiskPath {
 
     /// Updates the estimates after a successful command that took `time` with `queued` bytes in flight. `max` limits the queue
     /// depth.
-    pub(super) fn went_well(&mut self, time: Duration, queued: u64, max: u32) {
+    pub(super) fn record_success(&mut self, time: Duration, queued: u64, max: u32) {
         self.busy = BUSY_BACKOFF.0;
         let sample = (time.as_nanos() as u64).saturating_mul(64 * 1024) / queued.max(4096);
         self.cost = if self.cost == 0 { sample } else { (self.cost * 15 + sample) / 16 };
@@ -230,7 +230,7 @@ mod tests {
             let (at, i, sent, queued) = out.remove(0);
             now = at;
             paths[i].ended(Mono::from_nanos(now), 4096);
-            paths[i].went_well(Duration::from_nanos(now - sent), queued, 32);
+            paths[i].record_success(Duration::from_nanos(now - sent), queued, 32);
         }
         paths.map(|p| p.done)
     }
@@ -253,7 +253,7 @@ mod tests {
         path.ended(now, 0);
         path.is_full(now);
         assert!(!path.has_room(now), "nine are what it takes");
-        (0..9 * QUEUE_RAMP_UP_COMMANDS).for_each(|_| path.went_well(Duration::from_micros(1), 0, 32));
+        (0..9 * QUEUE_RAMP_UP_COMMANDS).for_each(|_| path.record_success(Duration::from_micros(1), 0, 32));
         assert!(path.has_room(now), "one more is tried");
         (0..9).for_each(|_| path.ended(now, 0));
         path.is_full(now);

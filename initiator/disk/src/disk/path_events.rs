@@ -54,7 +54,7 @@ impl DiskPath {
 
 /// Whether the block size is unchanged. A different size means that the LUN was formatted, and counts as a different disk. A
 /// standby path reports no size.
-fn same_blocks(info: &UnitInfo, known: &Geometry) -> bool {
+fn same_block_size(info: &UnitInfo, known: &Geometry) -> bool {
     let unknown = info.geometry.size_bytes == 0 || known.size_bytes == 0;
     unknown || info.geometry.logical_block_bytes == known.logical_block_bytes
 }
@@ -66,7 +66,7 @@ impl Disk {
         let mut new = DiskPath::new(path, info.lun, info.access, self.config.queue_depth);
         new.is_protected = info.features.read_only;
         new.follow(cx.now);
-        if !same_blocks(&info, &self.info.geometry) {
+        if !same_block_size(&info, &self.info.geometry) {
             new.link = PathState::Absent;
             new.wants(cx.now + ABSENT_POLL, ProbeNeeded::All);
             return self.paths.push(new);
@@ -77,7 +77,7 @@ impl Disk {
         if holds(SafetyRule::LossByPath) {
             self.cache_lost();
         }
-        self.ask_units(cx);
+        self.drive_probes(cx);
         self.pump(cx);
     }
 
@@ -94,7 +94,7 @@ impl Disk {
             self.order.stale.retain(|g| g.path != path);
             self.release_held();
         }
-        self.ask_units(cx);
+        self.drive_probes(cx);
         self.pump(cx);
     }
 
@@ -112,20 +112,20 @@ impl Disk {
         let Some(p) = self.path_mut(path) else { return };
         p.link = link;
         p.probe = None;
-        self.give_up_where_unreachable();
+        self.fail_if_no_path();
         self.pump(cx);
     }
 
     /// Removes a path permanently, after its last command has completed.
     pub fn remove_path(&mut self, cx: &mut DiskContext<'_>, path: PathId) {
         self.paths.retain(|p| p.id != path);
-        self.give_up_where_unreachable();
+        self.fail_if_no_path();
         self.pump(cx);
     }
 
     /// If no path is left to wait for, fails the waiting requests. Also discards the retained writes, even if no request is
     /// waiting.
-    fn give_up_where_unreachable(&mut self) {
+    fn fail_if_no_path(&mut self) {
         if let Some(kind) = self.unreachable() {
             self.give_up(kind);
         }
@@ -134,8 +134,8 @@ impl Disk {
     /// Handles a power-on or reset that the LUN reported to another user of one of this disk's sessions. See
     /// [`crate::ScanResult::reset`].
     pub fn unit_reset(&mut self, cx: &mut DiskContext<'_>) {
-        self.reset_seen();
-        self.ask_units(cx);
+        self.on_reset_reported();
+        self.drive_probes(cx);
         self.pump(cx);
     }
 
@@ -145,7 +145,7 @@ impl Disk {
         if let Some(p) = best {
             p.wants(cx.now, ProbeNeeded::All);
         }
-        self.ask_units(cx);
+        self.drive_probes(cx);
     }
 
     /// Returns the LUN field that addresses the disk on a path.
@@ -174,7 +174,7 @@ impl Disk {
     }
 
     /// Starts probes that are due, and sends their next commands.
-    pub(super) fn ask_units(&mut self, cx: &mut DiskContext<'_>) {
+    pub(super) fn drive_probes(&mut self, cx: &mut DiskContext<'_>) {
         for p in &mut self.paths {
             if !p.is_asked() {
                 continue;
@@ -208,14 +208,14 @@ impl Disk {
         } else {
             p.probe = Some(probe);
         }
-        self.ask_units(cx);
+        self.drive_probes(cx);
         self.pump(cx);
     }
 
     /// Applies the results of a probe on a path.
     fn learn(&mut self, cx: &mut DiskContext<'_>, id: PathId, probe: &LunProbe) {
         let (designator, geometry) = (self.info.designator.clone(), self.info.geometry);
-        let same = |info: &UnitInfo| info.designator == designator && same_blocks(info, &geometry);
+        let same = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
         let Some(p) = self.path_mut(id) else { return };
         let (came_back, turn) = (p.link == PathState::Asking, p.probe_turn);
         let mut rescan = probe.seen().luns;
@@ -237,7 +237,7 @@ impl Disk {
                 Err(_) => p.wants(cx.now + PROBE_RETRY_DELAY, ProbeNeeded::All),
             }
         } else {
-            p.access = probe.found_access().unwrap_or(p.access);
+            p.access = probe.probed_access_state().unwrap_or(p.access);
         }
         p.follow(cx.now);
         let up = p.link == PathState::Up;
@@ -248,17 +248,17 @@ impl Disk {
             self.adopt(info);
         }
         if probe.seen().reset {
-            self.reset_seen();
+            self.on_reset_reported();
             self.aborted_by_reset(id, turn);
         }
         if came_back && up && holds(SafetyRule::LossByLogin) {
             self.cache_lost();
         }
-        self.give_up_where_unreachable();
+        self.fail_if_no_path();
     }
 
     /// Handles a path on which the LUN rejects media access because of its access state.
-    pub(super) fn refused_access(&mut self, cx: &DiskContext<'_>, path: PathId, access: PathAccessState) {
+    pub(super) fn on_access_refused(&mut self, cx: &DiskContext<'_>, path: PathId, access: PathAccessState) {
         if let Some(p) = self.path_mut(path) {
             p.access = access;
             p.wants(cx.now + TRANSITION_POLL, ProbeNeeded::Access);
@@ -266,7 +266,7 @@ impl Disk {
     }
 
     /// Handles a path on which the LUN no longer exists.
-    pub(super) fn no_unit(&mut self, cx: &DiskContext<'_>, path: PathId) {
+    pub(super) fn on_lun_missing(&mut self, cx: &DiskContext<'_>, path: PathId) {
         if let Some(p) = self.path_mut(path).filter(|p| p.link == PathState::Up) {
             p.link = PathState::Asking;
             p.wants(cx.now, ProbeNeeded::All);
@@ -275,7 +275,7 @@ impl Disk {
 
     /// Returns the latest time at which [`Disk::tick`] must be called.
     pub fn next_deadline(&self) -> Mono {
-        let mut at = self.flush_due();
+        let mut at = self.auto_flush_deadline();
         for p in &self.paths {
             if p.pause != Mono::ZERO {
                 at = at.min(p.pause);
@@ -290,7 +290,7 @@ impl Disk {
         if let Some(since) = self.starved.filter(|_| self.paths.iter().all(|p| p.link != PathState::Down)) {
             at = at.min(since.max(self.reached) + NOT_READY_TIMEOUT);
         }
-        at.min(self.stale_writes_due())
+        at.min(self.stale_writes_deadline())
     }
 
     /// Runs the timers that are due.
@@ -300,10 +300,10 @@ impl Disk {
                 p.pause = Mono::ZERO;
             }
         }
-        if self.flush_due() <= cx.now {
-            self.flush_itself();
+        if self.auto_flush_deadline() <= cx.now {
+            self.start_internal_flush();
         }
-        self.ask_units(cx);
+        self.drive_probes(cx);
         self.pump(cx);
     }
 }

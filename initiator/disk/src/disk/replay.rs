@@ -57,7 +57,7 @@ impl Disk {
         self.stop_replay();
         self.mode = RecoveryPhase::Draining;
         if self.losses > LOST_REPLAYS_MAX {
-            self.forget_kept();
+            self.discard_retained_writes();
         }
         // A reset aborts commands without a response. Probe each busy path, whose unit attention reveals whether a reset
         // happened.
@@ -85,7 +85,7 @@ impl Disk {
     }
 
     /// Discards the unflushed writes. If there were any, the next flush fails.
-    pub(super) fn forget_kept(&mut self) {
+    pub(super) fn discard_retained_writes(&mut self) {
         self.stop_replay();
         self.doubt |= self.settled != self.kept.newest();
         self.settled = self.kept.newest();
@@ -127,7 +127,7 @@ impl Disk {
             let number = if self.config.shared { 0 } else { entry.number };
             let key = self.jobs.insert(RequestJob::new(request, JobOrigin::Replay(part), number));
             if number != 0 {
-                self.order.begin_again(number, key, part.span);
+                self.order.begin_replay_write(number, key, part.span);
             }
             self.replays.push_back(key);
         }
@@ -155,18 +155,18 @@ impl Disk {
             Ok(()) if request.op == Op::Read => {
                 let found = request.bufs.first().map_or(&[][..], |b| b);
                 self.doubt |= self.kept.data(entry, &part.span) != Some(found)
-                    && !self.is_explained(entry, part.span.start, found);
+                    && !self.matches_expected_data(entry, part.span.start, found);
             }
             Ok(()) => {}
             // Another host holds the reservation, so no old data may be written to the LUN.
-            Err(IoError { kind: IoErrorKind::ReservationConflict, .. }) => self.forget_kept(),
+            Err(IoError { kind: IoErrorKind::ReservationConflict, .. }) => self.discard_retained_writes(),
             Err(_) => self.doubt = true,
         }
     }
 
     /// Whether each block that was read contains either the retained data, or the data of a newer write that was sent but has not
     /// finished. Such a write may already have been executed.
-    fn is_explained(&self, entry: &RetainedWrite, start: u64, found: &[u8]) -> bool {
+    fn matches_expected_data(&self, entry: &RetainedWrite, start: u64, found: &[u8]) -> bool {
         let block = self.info.geometry.logical_block_bytes as usize;
         let newer = |at, b: &[u8]| {
             let jobs = self.jobs.iter().map(|j| j.1);
@@ -194,18 +194,18 @@ impl Disk {
             return true;
         }
         if !self.kept.is_empty() {
-            self.flush_itself();
+            self.start_internal_flush();
         }
         false
     }
 
     /// Returns the latest time at which the disk flushes automatically.
-    pub(super) fn flush_due(&self) -> Mono {
+    pub(super) fn auto_flush_deadline(&self) -> Mono {
         if self.kept.is_empty() || self.flushing { Mono::NEVER } else { self.kept_since + AUTO_FLUSH_DELAY }
     }
 
     /// Starts an internal flush, unless one is in progress.
-    pub(super) fn flush_itself(&mut self) {
+    pub(super) fn start_internal_flush(&mut self) {
         if !std::mem::replace(&mut self.flushing, true) {
             let key = self.jobs.insert(RequestJob::new(Request::flush(), JobOrigin::Flush, 0));
             self.ready.push_front(key);
@@ -213,7 +213,7 @@ impl Disk {
     }
 
     /// Makes all other pending user flushes fail, because they also cover the lost writes.
-    pub(super) fn doom_flushes(&mut self) {
+    pub(super) fn fail_pending_flushes(&mut self) {
         for (_, job) in &mut self.jobs {
             job.doomed |= job.request.op == Op::Flush && job.role == JobOrigin::User;
         }

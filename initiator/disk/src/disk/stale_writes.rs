@@ -100,7 +100,7 @@ impl Disk {
 
     /// Drops expired stale writes, and resets the LUN if a request is waiting for a stale write. It is called after every step
     /// while any exist. Returns true if more commands can now be sent.
-    pub(super) fn end_stale_writes(&mut self, now: Mono) -> bool {
+    pub(super) fn expire_stale_writes(&mut self, now: Mono) -> bool {
         let before = self.order.stale.len();
         if self.resets.refused {
             self.order.stale.retain(|g| now < g.since + STALE_WRITE_EXPIRY);
@@ -112,23 +112,23 @@ impl Disk {
         if self.resets.out.is_some() {
             return over;
         }
-        match self.reset_due().filter(|at| *at <= now).and(self.reset_path()) {
+        match self.lun_reset_deadline().filter(|at| *at <= now).and(self.reset_path()) {
             Some(path) => {
-                self.approach_reset(now, path);
+                self.quiesce_for_reset(now, path);
                 over
             }
-            None => self.choose_for_reset(None) || over,
+            None => self.select_reset_path(None) || over,
         }
     }
 
     /// Suspends the other paths, and resets the LUN once their commands have finished or taken too long.
-    fn approach_reset(&mut self, now: Mono, path: PathId) {
+    fn quiesce_for_reset(&mut self, now: Mono, path: PathId) {
         let since = match self.resets.chosen {
             Some((chosen, since)) if chosen == path => since,
             _ => now,
         };
-        self.choose_for_reset(Some((path, since)));
-        if self.others_are_busy(path) && now < since + RESET_DRAIN_TIMEOUT {
+        self.select_reset_path(Some((path, since)));
+        if self.other_paths_busy(path) && now < since + RESET_DRAIN_TIMEOUT {
             return;
         }
         let Some(lun) = self.lun(path) else { return };
@@ -138,7 +138,7 @@ impl Disk {
     }
 
     /// Sets the path for the reset, and suspends the others. Returns true if this resumes suspended paths.
-    fn choose_for_reset(&mut self, chosen: Option<(PathId, Mono)>) -> bool {
+    fn select_reset_path(&mut self, chosen: Option<(PathId, Mono)>) -> bool {
         let before = std::mem::replace(&mut self.resets.chosen, chosen);
         self.paths.iter_mut().for_each(|p| p.rests = chosen.is_some_and(|c| c.0 != p.id));
         before.is_some() && chosen.is_none()
@@ -152,7 +152,7 @@ impl Disk {
         same.or_else(|| self.paths.iter().filter(works).min_by_key(|p| p.access)).map(|p| p.id)
     }
 
-    fn others_are_busy(&self, path: PathId) -> bool {
+    fn other_paths_busy(&self, path: PathId) -> bool {
         self.paths.iter().any(|p| p.id != path && p.is_usable() && p.commands > 0)
     }
 
@@ -162,13 +162,13 @@ impl Disk {
     }
 
     /// Returns when the LUN should be reset, if a request is waiting for a stale write.
-    fn reset_due(&self) -> Option<Mono> {
+    fn lun_reset_deadline(&self) -> Option<Mono> {
         if self.resets.out.is_some() || self.order.stale.is_empty() {
             return None;
         }
         let waits = |key: &usize| {
             let job = &self.jobs[*key];
-            job.number != 0 && self.order.meets_stale_write(job.number, &job.span())
+            job.number != 0 && self.order.conflicts_with_stale_write(job.number, &job.span())
         };
         if !self.held.iter().chain(&self.ready).chain(self.replays.front()).any(waits) {
             return None;
@@ -177,12 +177,12 @@ impl Disk {
         Some(arrived.max(self.resets.not_before))
     }
 
-    /// Returns the latest time at which [`Disk::end_stale_writes`] must run.
-    pub(super) fn stale_writes_due(&self) -> Mono {
+    /// Returns the latest time at which [`Disk::expire_stale_writes`] must run.
+    pub(super) fn stale_writes_deadline(&self) -> Mono {
         if self.order.stale.is_empty() {
             return Mono::NEVER;
         }
-        let mut at = match (self.reset_due(), self.resets.chosen) {
+        let mut at = match (self.lun_reset_deadline(), self.resets.chosen) {
             // The reset waits for a working path.
             (Some(_), _) if self.reset_path().is_none() => Mono::NEVER,
             (Some(due), Some((_, since))) => due.max(since + RESET_DRAIN_TIMEOUT),
@@ -202,7 +202,7 @@ impl Disk {
         }
         let Some(asked) = self.resets.out.take() else { return };
         let chosen = self.resets.chosen.map(|c| c.0);
-        self.choose_for_reset(None);
+        self.select_reset_path(None);
         self.resets.refused = end == ResetOutcome::Refused;
         self.resets.not_before = match end {
             ResetOutcome::Done => cx.now,

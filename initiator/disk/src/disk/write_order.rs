@@ -56,7 +56,7 @@ impl WriteOrder {
     }
 
     /// Records that job `key` replays write `number`.
-    pub(super) fn begin_again(&mut self, number: u64, key: usize, span: ByteSpan) {
+    pub(super) fn begin_replay_write(&mut self, number: u64, key: usize, span: ByteSpan) {
         self.begun.push(UnfinishedWrite { number, key, span, replay: true });
         self.replays += 1;
     }
@@ -71,17 +71,17 @@ impl WriteOrder {
     pub(super) fn excluded(&self, number: u64, span: &ByteSpan) -> bool {
         let earlier = |b: &UnfinishedWrite| b.number < number && b.span.overlaps(span);
         (holds(SafetyRule::OrderWrites) && self.begun.iter().any(earlier))
-            || self.meets_stale_write(number, span)
+            || self.conflicts_with_stale_write(number, span)
     }
 
     /// Whether this write must wait for a replay or stale write that appeared after it began.
     pub(super) fn overtaken(&self, number: u64, span: &ByteSpan) -> bool {
         (self.replays > 0 && holds(SafetyRule::WaitForReplays) && self.excluded(number, span))
-            || (!self.stale.is_empty() && self.meets_stale_write(number, span))
+            || (!self.stale.is_empty() && self.conflicts_with_stale_write(number, span))
     }
 
     /// Whether this write must wait for a stale write: either its own earlier attempt, or that of an earlier write.
-    pub(super) fn meets_stale_write(&self, number: u64, span: &ByteSpan) -> bool {
+    pub(super) fn conflicts_with_stale_write(&self, number: u64, span: &ByteSpan) -> bool {
         holds(SafetyRule::WaitForStaleWrites)
             && self.stale.iter().any(|g| g.number <= number && g.span.overlaps(span))
     }

@@ -79,7 +79,7 @@ pub(crate) struct MockTarget {
 impl MockTarget {
     pub(crate) fn new(config: LuConfig, device: FaultConfig) -> MockTarget {
         let device = FaultDevice::new(device);
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let unit = LogicalUnit::new(config, device.geometry(), device.features());
         unit.disable_write_order();
         MockTarget {
@@ -263,7 +263,7 @@ impl MockTarget {
                 running.on_disk = false;
                 if running.aborted {
                     if !running.forgotten {
-                        running.task.ended_aborted(request.result);
+                        running.task.aborted_io_completed(request.result);
                     }
                     self.tasks.remove(&key);
                     continue;

@@ -63,7 +63,7 @@ fn recorded_tgt_replies_are_parsed() {
     assert_eq!((&*info.serial, info.access), ("beaf11", None));
     assert_eq!((info.geometry.size_bytes, info.geometry.physical_block_bytes), (16 << 20, 4096));
     assert!(info.features.volatile_cache && info.fua && !info.features.discard && !info.features.read_only);
-    assert!(!info.is_worldwide());
+    assert!(!info.is_globally_unique());
 
     let thin = scanned(include_str!("answers/tgt-thin.txt"), 2);
     assert!(thin.features.discard && thin.write_same_unmaps && thin.features.maps);
@@ -80,5 +80,5 @@ fn recorded_lio_replies_are_parsed() {
     assert!(info.features.volatile_cache && info.fua && info.features.discard && !info.write_same_unmaps);
     assert!(!info.features.maps && info.unmap_bytes_max > 0);
     assert_eq!(info.access, Some((PathAccessState::Optimized, 0)));
-    assert!(info.is_worldwide());
+    assert!(info.is_globally_unique());
 }

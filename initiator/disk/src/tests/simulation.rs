@@ -328,10 +328,10 @@ impl Simulation {
 
     fn turn(&mut self) -> Result<(), String> {
         self.target.advance(self.time.now());
-        self.take_answers();
+        self.process_completions();
         while let Some(event) = self.time.take_due() {
             self.event(event)?;
-            self.take_answers();
+            self.process_completions();
             self.act()?;
         }
         if self.disk.next_deadline() <= self.time.now() {
@@ -340,7 +340,7 @@ impl Simulation {
         self.act()
     }
 
-    fn take_answers(&mut self) {
+    fn process_completions(&mut self) {
         for a in std::mem::take(&mut self.target.answers) {
             let delay = us(5 + self.random.below(50));
             let Some(path) = self.links.iter().position(|l| l.session == Some(a.session)) else { continue };

@@ -48,14 +48,14 @@ pub fn look_at(
         ["lsb" | "service" | "systemd", name]
             if TARGET_SERVICES.contains(&name.trim_end_matches(".service")) =>
         {
-            plan.ask_of_admin(format!("{id} still starts the old target ({name}); {instead}"));
+            plan.add_todo(format!("{id} still starts the old target ({name}); {instead}"));
         }
-        ["ocf", "heartbeat", "iSCSITarget"] if implementation != Some("tgt") => plan.ask_of_admin(format!(
+        ["ocf", "heartbeat", "iSCSITarget"] if implementation != Some("tgt") => plan.add_todo(format!(
             "{id} still drives the old target ({}); {instead}",
             implementation.unwrap_or("whichever is installed")
         )),
         ["ocf", "heartbeat", "iSCSITarget"] if !machine.root.join(TARGETS_CONF).exists() => {
-            plan.ask_of_admin(format!("{id} needs an {TARGETS_CONF} on all nodes, which may be empty"));
+            plan.add_todo(format!("{id} needs an {TARGETS_CONF} on all nodes, which may be empty"));
         }
         _ => {}
     }

@@ -133,7 +133,9 @@ impl<'a> ClusterConfBuilder<'a> {
 
     /// Marks a resource as stopped, because something that it depends on could not be imported.
     pub fn hold(&mut self, id: &str) {
-        let Some(top) = self.draft.way_to(id).first().map(|top| top.id().to_owned()) else { return };
+        let Some(top) = self.draft.path_to_resource(id).first().map(|top| top.id().to_owned()) else {
+            return;
+        };
         if let Some(resource) = self.draft.resource_mut(&top).ok().filter(|resource| is_resource(resource)) {
             resource.set("target-role", "Stopped");
             self.plan.lost(format!(

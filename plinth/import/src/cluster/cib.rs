@@ -68,7 +68,7 @@ pub fn section<'a>(document: &'a Document<'_>, name: &'static str) -> impl Itera
 }
 
 /// Resolves an `id-ref` to the element that it names. Any other element is returned unchanged.
-pub fn referred<'a>(node: Xml<'a, 'a>) -> Xml<'a, 'a> {
+pub fn resolve_id_ref<'a>(node: Xml<'a, 'a>) -> Xml<'a, 'a> {
     let Some(wanted) = node.attribute("id-ref") else { return node };
     node.document()
         .descendants()
@@ -83,7 +83,7 @@ pub fn value<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
 /// Merges the name/value pairs of `sets`; the first value of each name wins. Also returns whether a set was skipped because it
 /// has a rule.
 pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
-    let mut sets: Vec<Xml> = sets.map(referred).collect();
+    let mut sets: Vec<Xml> = sets.map(resolve_id_ref).collect();
     sets.sort_by_key(|set| {
         std::cmp::Reverse(set.attribute("score").and_then(ha_conf::rm::Score::parse).unwrap_or_default())
     });
@@ -93,9 +93,9 @@ pub fn pairs<'a>(sets: impl Iterator<Item = Xml<'a, 'a>>) -> (Pairs, bool) {
     for pair in
         plain.iter().flat_map(Xml::descendants).filter(|node| node.has_tag_name("nvpair")).take(ITEMS_MAX)
     {
-        let name = pair.attribute("name").or(referred(pair).attribute("name")).unwrap_or_default();
+        let name = pair.attribute("name").or(resolve_id_ref(pair).attribute("name")).unwrap_or_default();
         if value(&all, name).is_none() {
-            all.push((name.into(), referred(pair).attribute("value").unwrap_or_default().into()));
+            all.push((name.into(), resolve_id_ref(pair).attribute("value").unwrap_or_default().into()));
         }
     }
     (all, !ruled.is_empty())
@@ -258,7 +258,7 @@ impl<'a> CibReader<'a, '_> {
                 .into_iter()
                 .partition(|(name, _)| name == "standby" || name == "maintenance");
             modes.iter().for_each(|(mode, on)| {
-                self.builder.draft.set_node(&node, mode, is_on(Some(on)) == Some(true));
+                self.builder.draft.set_node_mode(&node, mode, is_on(Some(on)) == Some(true));
             });
             let what = format!("{node} has no attributes; rules count them as they are now");
             self.builder.plan.idle(&what, others.iter().map(|(name, _)| name));
@@ -413,7 +413,7 @@ impl<'a> CibReader<'a, '_> {
         }
         let ops = layers()
             .flat_map(|layer| named(layer, "operations"))
-            .map(referred)
+            .map(resolve_id_ref)
             .flat_map(|all| named(all, "op"));
         Some(ops.take(ha_conf::rm::OPS_MAX).fold(element, |element, op| self.with_op(element, op, around)))
     }

@@ -9,7 +9,7 @@ use ha_conf::rm::Score;
 use roxmltree::{Document, Node as Xml};
 
 use super::builder::{ClusterConfBuilder, ITEMS_MAX};
-use super::cib::{id, is_on, named, node_attributes, referred, section, tag, value};
+use super::cib::{id, is_on, named, node_attributes, resolve_id_ref, section, tag, value};
 
 /// The maximum nesting depth of rules.
 const RULE_DEPTH_MAX: usize = 8;
@@ -78,17 +78,17 @@ impl<'a> ConstraintReader<'a, '_> {
 
     /// Adds a constraint. If that fails, the resources in `held` are stopped, because they must not run without it.
     fn add(&mut self, node: Xml<'_, '_>, mut constraint: Element, held: &[&str]) {
-        if ha_conf::draft::named_by(&constraint).any(|name| self.needless.contains(name)) {
+        if ha_conf::draft::referenced_resources(&constraint).any(|name| self.needless.contains(name)) {
             return;
         }
         for name in ["rsc", "with-rsc", "first", "then"] {
             let clone = constraint
                 .get(name)
-                .and_then(|own| self.builder.draft.clone_of(own))
+                .and_then(|own| self.builder.draft.enclosing_clone(own))
                 .map(|clone| clone.id().to_owned());
             clone.into_iter().for_each(|clone| constraint.set(name, &clone));
         }
-        constraint.set("id", &self.builder.draft.free_id(id(node)));
+        constraint.set("id", &self.builder.draft.unused_id(id(node)));
         self.made += 1;
         let added = match self.made {
             0..=ITEMS_MAX => self.builder.change(|draft| draft.rm_mut().push(constraint)),
@@ -118,7 +118,7 @@ impl<'a> ConstraintReader<'a, '_> {
         }
         resources.retain(|own| !self.needless.contains(own));
         let of_set = named(node, "resource_set").find_map(|set| set.attribute("role"));
-        let rules: Vec<Xml> = named(node, "rule").map(referred).collect();
+        let rules: Vec<Xml> = named(node, "rule").map(resolve_id_ref).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
             let score = rule.attribute("score").unwrap_or_default();
             // Only a lost ban stops the resource. Losing a preference is safe, even if resources run only on nodes that a
@@ -257,7 +257,7 @@ impl<'a> ConstraintReader<'a, '_> {
         let mut pairs = self.sides(node, [("rsc", "rsc-role"), ("with-rsc", "with-rsc-role")]);
         let sets = self.sets(node, "role");
         // Within a set, each member is placed relative to those before it. A set is placed relative to the next set.
-        for (members, _) in sets.iter().filter(|(_, in_turn)| *in_turn) {
+        for (members, _) in sets.iter().filter(|(_, in_sequence)| *in_sequence) {
             for at in 1..members.len() {
                 pairs.extend(product(
                     &members[at..=at],
@@ -270,7 +270,8 @@ impl<'a> ConstraintReader<'a, '_> {
         }
         for [(resource, role), (with, with_role)] in pairs.into_iter().take(ITEMS_MAX + 1) {
             let held = &[resource][..usize::from(is_infinite(score))];
-            let top = |name: &str| self.builder.draft.way_to(name).first().map(|top| top.id().to_owned());
+            let top =
+                |name: &str| self.builder.draft.path_to_resource(name).first().map(|top| top.id().to_owned());
             if node.attribute("node-attribute").is_some_and(|name| name != "#uname") {
                 self.miss(node, "it goes by an attribute of nodes", held);
             } else if top(resource).is_some() && top(resource) == top(with) && !score.starts_with('-') {
@@ -301,7 +302,7 @@ impl<'a> ConstraintReader<'a, '_> {
         let mut pairs = self.sides(node, [("first", "first-action"), ("then", "then-action")]);
         pairs.iter_mut().for_each(|[first, then]| then.1 = then.1.or(first.1));
         let sets = self.sets(node, "action");
-        for (members, _) in sets.iter().filter(|(_, in_turn)| *in_turn) {
+        for (members, _) in sets.iter().filter(|(_, in_sequence)| *in_sequence) {
             pairs.extend(members.windows(2).map(|both| [both[0], both[1]]));
         }
         for both in sets.windows(2) {
@@ -328,7 +329,7 @@ impl<'a> ConstraintReader<'a, '_> {
             let mut new = Element::new("order").with("id", "").with("first", first.0).with("then", then.0);
             // A clone that is not promotable can only be started.
             let can_promote =
-                self.builder.draft.clone_of(then.0).is_some_and(|clone| clone.is_on("promotable"));
+                self.builder.draft.enclosing_clone(then.0).is_some_and(|clone| clone.is_on("promotable"));
             let then_action = then.1.filter(|action| *action != "promote" || can_promote);
             for (name, action) in [("first-action", first.1), ("then-action", then_action)] {
                 new.assign(name, action.filter(|action| *action != "start").unwrap_or_default());
@@ -342,10 +343,10 @@ impl<'a> ConstraintReader<'a, '_> {
 
 /// The members that relate to a neighboring set: the first or `last` member of a sequential set, otherwise all of them.
 fn end<'s, 'a>(
-    (members, in_turn): &'s (Vec<ConstraintOperand<'a>>, bool),
+    (members, in_sequence): &'s (Vec<ConstraintOperand<'a>>, bool),
     last: bool,
 ) -> &'s [ConstraintOperand<'a>] {
-    match (in_turn, last) {
+    match (in_sequence, last) {
         (false, _) => members,
         (true, true) => &members[members.len() - 1..],
         (true, false) => &members[..1],

@@ -107,7 +107,7 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics, S
             values.remove("quorum.device.net.algorithm").is_some_and(|algorithm| algorithm == "lms");
         let votes = values.remove("quorum.device.votes").or((!is_last_man).then(|| "1".into()));
         votes.into_iter().for_each(|votes| members.set("quorumd", "votes", votes));
-        plan.ask_of_admin("the quorum device is a witness: run plinthd there in the place of corosync-qnetd, with the cluster's key in /etc/cluster/keys");
+        plan.add_todo("the quorum device is a witness: run plinthd there in the place of corosync-qnetd, with the cluster's key in /etc/cluster/keys");
     } else if has_two && members.nodes.len() <= 2 {
         members.set_two_node();
         if !members.has("wait_for_all") {

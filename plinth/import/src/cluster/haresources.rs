@@ -139,7 +139,7 @@ fn group(
             let kind = agent.rsplit(':').next().unwrap_or_default();
             let about = parameters.iter().find(|(name, _)| ["ip", "directory", "vgname"].contains(name));
             let own = format!("{id}-{}", plain(about.map_or(kind, |(_, value)| value)));
-            let member = primitive(&builder.draft.free_id(&own), &agent, &parameters);
+            let member = primitive(&builder.draft.unused_id(&own), &agent, &parameters);
             builder.change(|draft| match draft.resource_mut(id) {
                 Ok(group) => group.push(member),
                 Err(_) => draft.add(Element::new("group").with("id", id).around(member)),
@@ -180,7 +180,7 @@ fn group(
 /// Adds a promotable clone for a DRBD resource, and returns its ID. Unlike `drbddisk`, which only changed the role, the clone
 /// also brings the resource up.
 fn replica(builder: &mut ClusterConfBuilder<'_>, resource: &str) -> Result<String, String> {
-    let id = builder.draft.free_id(&format!("drbd-{}", plain(resource)));
+    let id = builder.draft.unused_id(&format!("drbd-{}", plain(resource)));
     let monitor = |interval| Element::new("op").with("name", "monitor").with("interval", interval);
     // Give both nodes the same promotion score if both have the data, so that the group's location preference decides.
     let parameters = [("drbd_resource", resource.into()), ("adjust_master_score", "0 0 1000 10000".into())];

@@ -69,7 +69,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
         }
     }
     if let Some(input) = rhcs {
-        return of_rhcs(input, machine, plan);
+        return import_rhcs_config(input, machine, plan);
     }
     let document = cib.map(cib::open).transpose()?;
     let (mut members, old) = match (corosync, &heartbeat, &document, commands.or(haresources)) {
@@ -111,7 +111,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     conclude(draft, "the new cluster.conf", old, machine, plan)
 }
 
-fn of_rhcs(input: &InputFile, machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
+fn import_rhcs_config(input: &InputFile, machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
     let open = |text: &str| Draft::open(text).map_err(|problem| format!("{}: {problem}", input.name));
     let mut draft = open(&input.text)?;
     if draft.nodes().any(|node| node.get("nodeid").is_none()) {
@@ -172,19 +172,19 @@ fn conclude(
         .iter()
         .flatten()
         .for_each(|problem| plan.changed(placed(problem)));
-    plan.ask_of_admin(format!("stop the old cluster on ALL nodes, and disable it ({old}): two managers would start each service twice"));
+    plan.add_todo(format!("stop the old cluster on ALL nodes, and disable it ({old}): two managers would start each service twice"));
     let agents = ha_conf::check_agents(&text, |parameters| {
         machine.fence_agent(parameters.get("agent").map_or("", String::as_str))
     });
     file.warnings
         .iter()
         .chain(&agents)
-        .for_each(|problem| plan.ask_of_admin(format!("fencing: {}", problem.message)));
+        .for_each(|problem| plan.add_todo(format!("fencing: {}", problem.message)));
     resource_agents(&draft, &services.rm, machine, plan);
     let key =
         if machine.root.join("/etc/cluster/key").exists() { "" } else { "`plinth keygen` on one node; " };
-    plan.ask_of_admin(format!("{key}copy /etc/cluster/key and /etc/cluster/cluster.conf to all other nodes"));
-    plan.at_last("start plinthd on all nodes, and try `plinth fence --drill`");
+    plan.add_todo(format!("{key}copy /etc/cluster/key and /etc/cluster/cluster.conf to all other nodes"));
+    plan.add_final_todo("start plinthd on all nodes, and try `plinth fence --drill`");
     plan.write(path, text);
     Ok(())
 }
@@ -197,7 +197,7 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan
         .map(|definition| &definition.element)
         .filter(|element| !BUILT_IN.contains(&element.as_str()))
     {
-        plan.ask_of_admin(format!(
+        plan.add_todo(format!(
             "keep rgmanager's /usr/share/cluster/{element}.sh on all nodes: Plinth does not bring it"
         ));
     }
@@ -217,7 +217,7 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan
             _ => false,
         };
         if !is_there {
-            plan.ask_of_admin(format!("install the agent {agent} on all nodes: this one does not have it"));
+            plan.add_todo(format!("install the agent {agent} on all nodes: this one does not have it"));
         }
     }
 }
@@ -225,7 +225,11 @@ fn resource_agents(draft: &Draft, rm: &ha_conf::rm::Rm, machine: &HostInfo, plan
 impl HostInfo {
     /// Queries a fence agent's metadata. The name must start with `fence_`, because the query executes the program.
     fn fence_agent(&self, name: &str) -> ha_conf::AgentProbe {
-        let is_agent = name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_"));
-        if self.is_real && is_agent { ha_engine::describe_agent(name) } else { ha_conf::AgentProbe::Silent }
+        let is_valid_agent_name = name.rsplit('/').next().is_some_and(|file| file.starts_with("fence_"));
+        if self.is_real && is_valid_agent_name {
+            ha_engine::describe_agent(name)
+        } else {
+            ha_conf::AgentProbe::Silent
+        }
     }
 }

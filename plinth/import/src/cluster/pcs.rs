@@ -24,7 +24,7 @@ fn plain(mut words: Vec<String>) -> Vec<String> {
     words
 }
 
-fn with_own_agent(mut words: Vec<String>, plan: &mut ImportPlan) -> Vec<String> {
+fn substitute_builtin_agent(mut words: Vec<String>, plan: &mut ImportPlan) -> Vec<String> {
     let [_, noun, verb, id, agent, rest @ ..] = &words[..] else { return words };
     if noun != "resource" || verb != "create" {
         return words;
@@ -45,7 +45,8 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
     }
     let mut is_whole = true;
     for (line, words) in commands {
-        let (at, words) = (format!("{}:{line}", input.name), with_own_agent(plain(words), builder.plan));
+        let (at, words) =
+            (format!("{}:{line}", input.name), substitute_builtin_agent(plain(words), builder.plan));
         match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
             ["pcs", "cluster", "cib" | "cib-push", ..] | ["cp", ..] => {}
             ["pcs", "stonith", "create", id, agent, ref rest @ ..] => {

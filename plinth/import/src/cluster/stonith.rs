@@ -10,7 +10,7 @@ const NAME_BASED_AGENTS: [&str; 4] = ["fence_scsi", "fence_sbd", "fence_kdump", 
 const HOST_PARAMETERS: [&str; 2] = ["pcmk_host_list", "pcmk_host_map"];
 
 /// Translates the parameters of cluster-glue's IPMI plugin to those of the fence agent.
-fn of_ipmi(parameters: Pairs) -> Pairs {
+fn translate_ipmi_params(parameters: Pairs) -> Pairs {
     let one = |(name, value): (String, String)| {
         let (name, value) = match name.as_str() {
             "hostname" => ("pcmk_host_list", value),
@@ -26,13 +26,13 @@ fn of_ipmi(parameters: Pairs) -> Pairs {
 
 pub fn add(builder: &mut ClusterConfBuilder<'_>, id: &str, agent: &str, parameters: Pairs, unfences: bool) {
     let before = builder.draft.clone();
-    if let Err(why) = try_to_add(builder, id, agent, parameters, unfences) {
+    if let Err(why) = try_add_fence_device(builder, id, agent, parameters, unfences) {
         builder.draft = before;
         builder.plan.lost(format!("fence device {id}: {why}"));
     }
 }
 
-fn try_to_add(
+fn try_add_fence_device(
     builder: &mut ClusterConfBuilder<'_>,
     id: &str,
     agent: &str,
@@ -40,7 +40,7 @@ fn try_to_add(
     unfences: bool,
 ) -> Result<(), String> {
     let (agent, parameters) = match agent {
-        "external/ipmi" => ("fence_ipmilan", of_ipmi(parameters)),
+        "external/ipmi" => ("fence_ipmilan", translate_ipmi_params(parameters)),
         _ if agent.starts_with("fence_") => (agent, parameters),
         _ => {
             return Err(format!(
@@ -57,7 +57,7 @@ fn try_to_add(
         words.extend(["meta".into(), "provides=unfencing".into()]);
     }
     let warnings = builder.pcs(&words)?;
-    if !has_hosts && !finds_nodes(builder, id) {
+    if !has_hosts && !can_identify_nodes(builder, id) {
         return Err(format!(
             "pacemaker asked {agent} whom it can fence, and here that has to be said: give it pcmk_host_list or pcmk_host_map"
         ));
@@ -68,7 +68,7 @@ fn try_to_add(
 }
 
 /// Whether a device without a host list or map can distinguish the nodes.
-fn finds_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
+fn can_identify_nodes(builder: &ClusterConfBuilder<'_>, id: &str) -> bool {
     let uses = builder.draft.fenced_by(id);
     let has_ports = uses.iter().all(|(_, uses)| uses.iter().all(|used| used.get("port").is_some()));
     // An agent for a host's own controller (`port_as_ip`) uses its address as the port, and switches that host regardless of the

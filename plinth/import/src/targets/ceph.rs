@@ -16,7 +16,11 @@ fn key(option: &str) -> &str {
 }
 
 /// Converts a tcmu-runner LUN. `config` has the form `POOL/IMAGE[;OPTION=VALUE]...`.
-pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut ImportPlan) -> Result<LunSection, String> {
+pub(super) fn convert_tcmu_lun(
+    config: &str,
+    what: &str,
+    plan: &mut ImportPlan,
+) -> Result<LunSection, String> {
     let mut words = config.split(';');
     let image = words.next().unwrap_or_default();
     let is_image = image.split('/').map(str::is_empty).eq([false, false]) && !image.contains('@');
@@ -30,7 +34,7 @@ pub(super) fn of_tcmu(config: &str, what: &str, plan: &mut ImportPlan) -> Result
     set(&mut unit.options, "bs-type", "rbd");
     set(&mut unit.options, "thin_provisioning", "1");
     unit.options.extend((!own.is_empty()).then(|| ("bsopts".into(), own.join(";"))));
-    plan.ask_of_admin(
+    plan.add_todo(
         "stop LIO and then tcmu-runner on ALL gateways of these images: they take the lock by blocklisting who has it",
     );
     check(what, &mut unit, plan);
@@ -56,9 +60,9 @@ pub(super) fn find_in_dump(dump: &InputFile, name: &str, target: &mut TargetSect
 
 /// Removes options that would make the daemon reject the LUN, and reports what the image requires.
 pub(super) fn check(what: &str, unit: &mut LunSection, plan: &mut ImportPlan) {
-    plan.ask_of_admin("install librbd1, and keep Ceph's configuration and keyring where they are");
+    plan.add_todo("install librbd1, and keep Ceph's configuration and keyring where they are");
     let Some(options) = unit.options.remove("bsopts") else {
-        return plan.ask_of_admin(format!(
+        return plan.add_todo(format!(
             "{what} opens {} as client.admin of /etc/ceph/ceph.conf. If it had another client or cluster, by tgtadm's --bsopts (which tgtd does not show) or by CEPH_ARGS, give it `bsopts \"conf=PATH;id=ID\"`",
             unit.path
         ));

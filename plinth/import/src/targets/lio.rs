@@ -188,7 +188,7 @@ pub(super) fn convert(
     plan.idle("storage objects that no target has are left out", unused);
     plan.idle("LIO's tuning has no effect", idle(&saved));
     if !conf.targets.is_empty() {
-        plan.ask_of_admin("stop LIO, and keep it from coming back: `targetctl clear`, and `systemctl disable` its unit (target, rtslib-fb-targetctl). Let no stock tgt read the new file");
+        plan.add_todo("stop LIO, and keep it from coming back: `targetctl clear`, and `systemctl disable` its unit (target, rtslib-fb-targetctl). Let no stock tgt read the new file");
     }
     Ok(conf)
 }
@@ -287,7 +287,7 @@ impl StorageObject {
     /// Returns the LUN with its backing store, and LIO's product name for that kind of store.
     fn store(&self, what: &str, plan: &mut ImportPlan) -> Result<(LunSection, &'static str), String> {
         if let Some(config) = self.config.strip_prefix("rbd/").filter(|_| self.plugin == "user") {
-            return Ok((ceph::of_tcmu(config, what, plan)?, TCMU));
+            return Ok((ceph::convert_tcmu_lun(config, what, plan)?, TCMU));
         }
         let mut unit = LunSection { path: self.dev.clone(), ..LunSection::default() };
         let options = &mut unit.options;

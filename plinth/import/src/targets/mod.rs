@@ -105,7 +105,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     own_text.into_iter().for_each(|text| plan.write(own.clone(), text));
     plan.write(main, text);
     plan.changed("persistent reservations are not carried over: initiators have to register again");
-    plan.at_last("start plinthd; initiators that wait for the target go on, and others log in again");
+    plan.add_final_todo("start plinthd; initiators that wait for the target go on, and others log in again");
     Ok(())
 }
 
@@ -152,11 +152,11 @@ fn look_at(what: &str, path: &str, bytes: Option<u64>, machine: &HostInfo, plan:
         return;
     }
     match (std::fs::metadata(path), bytes) {
-        (Err(e), _) => plan.ask_of_admin(format!("{what} needs {path}, which cannot be used: {e}")),
-        (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.ask_of_admin(format!(
+        (Err(e), _) => plan.add_todo(format!("{what} needs {path}, which cannot be used: {e}")),
+        (Ok(file), Some(bytes)) if file.is_file() && file.len() < bytes => plan.add_todo(format!(
             "{what} had {bytes} bytes, and would have the {} of its file: `truncate -s {bytes} {}`",
             file.len(),
-            tool::output::for_shell(path)
+            tool::output::escape_for_shell(path)
         )),
         (Ok(file), Some(bytes)) if file.is_file() && file.len() > bytes => {
             plan.changed(format!("{what} had {bytes} bytes, and has all {} of its file", file.len()));

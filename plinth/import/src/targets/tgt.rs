@@ -7,7 +7,7 @@ use target_control::backend::{LunSpec, StoreType};
 use target_control::config::TargetsConf;
 use target_control::lun_params::LUN_PARAMETERS;
 use target_control::{SavedLun, SavedTarget, initiator_access};
-use target_ctl::texts::shown_targets;
+use target_ctl::texts::parse_target_show;
 
 use super::conf::{ChapUsers, LunSection, TargetSection, TargetsConfModel, logins, set};
 use super::{NO_PASSWORD, Overlay, ceph, look_at};
@@ -74,9 +74,9 @@ pub(super) fn convert(
     {
         return Err(unknown_discovery_password(&user));
     }
-    without_password("discovery", &mut conf.discovery, &conf.accounts, plan);
+    drop_passwordless_users("discovery", &mut conf.discovery, &conf.accounts, plan);
     for (name, target) in conf.targets.iter_mut().filter(|(name, _)| imported.contains(name)) {
-        if without_password(name, &mut target.users, &conf.accounts, plan) {
+        if drop_passwordless_users(name, &mut target.users, &conf.accounts, plan) {
             set(&mut target.options, "AuthMethod", "CHAP");
         }
         conclude(name, target, machine, plan);
@@ -94,9 +94,7 @@ pub(super) fn convert(
             "the new targets.conf is one file: it has what the old one includes, and none of its comments",
         );
     }
-    plan.ask_of_admin(
-        "stop tgt, which does not know all words of the new file: `systemctl disable --now tgt`",
-    );
+    plan.add_todo("stop tgt, which does not know all words of the new file: `systemctl disable --now tgt`");
     Ok(Some(conf))
 }
 
@@ -185,7 +183,7 @@ fn globals(
 }
 
 /// Removes the users whose password is unknown. Returns true if there were incoming users and none remain.
-fn without_password(
+fn drop_passwordless_users(
     what: &str,
     users: &mut ChapUsers,
     accounts: &super::conf::SingleOptions,
@@ -227,7 +225,7 @@ fn from_daemon(
         }
     }
     let mut names = Vec::new();
-    for (shown, strange) in shown_targets(&input.text) {
+    for (shown, strange) in parse_target_show(&input.text) {
         if shown.luns.is_empty() {
             return Err(format!(
                 "{}: {} has no LUN 0; the text is not whole, or has lost its indentation",
@@ -252,7 +250,7 @@ fn from_daemon(
             other.options.remove(TID);
         }
         let target = conf.targets.entry(shown.name.clone()).or_default();
-        as_shown(target, &shown, plan);
+        apply_live_target_state(target, &shown, plan);
         if !portals.is_empty() {
             set(&mut target.options, initiator_access::PORTALS_PARAMETER, portals.join(" "));
         }
@@ -261,7 +259,7 @@ fn from_daemon(
     Ok(names)
 }
 
-fn as_shown(target: &mut TargetSection, shown: &SavedTarget, plan: &mut ImportPlan) {
+fn apply_live_target_state(target: &mut TargetSection, shown: &SavedTarget, plan: &mut ImportPlan) {
     set(&mut target.options, TID, shown.tid.to_string());
     target.options.remove("state");
     target.options.extend((!shown.ready).then(|| ("state".into(), "offline".into())));
@@ -273,7 +271,7 @@ fn as_shown(target: &mut TargetSection, shown: &SavedTarget, plan: &mut ImportPl
         let path = spec.path.clone().unwrap_or_default();
         let mut unit = known.extract_if(.., |unit| unit.path == path).next().unwrap_or_default();
         unit.path = path;
-        unit_as_shown(&mut unit, spec);
+        apply_live_lun_state(&mut unit, spec);
         target.units.insert(spec.lun, unit);
     }
     for unit in known {
@@ -284,7 +282,7 @@ fn as_shown(target: &mut TargetSection, shown: &SavedTarget, plan: &mut ImportPl
     }
 }
 
-fn unit_as_shown(unit: &mut LunSection, spec: &LunSpec) {
+fn apply_live_lun_state(unit: &mut LunSection, spec: &LunSpec) {
     let plain = LunSpec::new(spec.lun, spec.device_type);
     let flags: Vec<&str> = [(spec.flags.sync, "sync"), (spec.flags.direct, "direct")]
         .iter()
@@ -296,7 +294,7 @@ fn unit_as_shown(unit: &mut LunSection, spec: &LunSpec) {
         ("bsoflags", (!flags.is_empty()).then(|| flags.join(":"))),
         ("block-size", (spec.block_size != plain.block_size).then(|| spec.block_size.to_string())),
     ];
-    let told = LUN_PARAMETERS.iter().filter(|parameter| parameter.is_told_by_tgt());
+    let told = LUN_PARAMETERS.iter().filter(|parameter| parameter.is_reported_by_tgt());
     let told = told.map(|parameter| {
         (parameter.name, parameter.text(spec).filter(|text| Some(text) != parameter.text(&plain).as_ref()))
     });

@@ -117,7 +117,7 @@ impl AttachmentManager {
             gone: Mutex::default(),
             identities: Mutex::default(),
         };
-        attached.keep_names();
+        attached.prune_device_links();
         for left in attached.list().into_iter().filter(|a| a.waiting) {
             // Resume only files, which are named by their canonical path. The initiator's disks return with their session.
             if std::fs::canonicalize(&left.name).is_ok_and(|path| path == Path::new(&left.name)) {
@@ -142,7 +142,7 @@ impl AttachmentManager {
             // A file is opened in the requested mode, whereas a disk may be inherently read-only.
             let by_itself = !self.files().contains(&there.name)
                 && self.registry.get(&there.name).is_some_and(|device| device.features().read_only);
-            refuse_other(&there, options, by_itself)?;
+            check_options_match(&there, options, by_itself)?;
         }
         self.attach_now(name, options)
     }
@@ -157,10 +157,14 @@ impl AttachmentManager {
     /// Attaches a disk that the node's configuration requires. An existing attachment is left unchanged. A failure is recorded
     /// until an attach succeeds or the disk is no longer wanted.
     pub fn provide(&self, name: &str) -> Result<Attachment, AttachmentError> {
-        self.attach_wanted(name, AttachOptions::default())
+        self.attach_or_record_failure(name, AttachOptions::default())
     }
 
-    fn attach_wanted(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
+    fn attach_or_record_failure(
+        &self,
+        name: &str,
+        options: AttachOptions,
+    ) -> Result<Attachment, AttachmentError> {
         let _turn = self.turns.take(&self.key(name));
         let attached = self.attach_now(name, options);
         if let Err(e) = &attached {
@@ -201,13 +205,13 @@ impl AttachmentManager {
 
     /// Updates the links of all block devices; a disk has one for each of its paths. Attachments that are waiting for their disk
     /// keep their links.
-    pub fn name_all(&self) {
+    pub fn update_device_links(&self) {
         self.list().iter().filter(|a| !a.waiting).for_each(|a| self.name(a));
     }
 
     /// Removes the links of block devices that no longer exist.
-    fn keep_names(&self) {
-        self.links.keep_only(&self.list().into_iter().map(|a| a.path).collect::<Vec<_>>());
+    fn prune_device_links(&self) {
+        self.links.remove_links_except(&self.list().into_iter().map(|a| a.path).collect::<Vec<_>>());
     }
 
     /// The links under /dev/disk that point to this block device.
@@ -313,7 +317,7 @@ impl AttachmentManager {
     /// Reconnects the attachment that is waiting for, or has lost, the device `name`, with its previous options. Returns `None`
     /// if none was resumed.
     pub fn came(&self, name: &str) -> Option<Attachment> {
-        self.name_all();
+        self.update_device_links();
         if lock(&self.gone).remove(name).is_some()
             && let Err(e) = self.attacher.suspend(name, REMOVAL_DRAIN_TIMEOUT)
         {
@@ -326,14 +330,14 @@ impl AttachmentManager {
     /// Reattaches a device that was just detached.
     pub fn restore(&self, gone: &Attachment) {
         let options = AttachOptions { backend: Some(gone.backend), read_only: gone.read_only };
-        if let Err(e) = self.attach_wanted(&gone.name, options) {
+        if let Err(e) = self.attach_or_record_failure(&gone.name, options) {
             tracing::error!("{} stays detached: {e}", gone.name);
         }
     }
 
     fn resume(&self, left: &Attachment) -> Option<Attachment> {
         let options = AttachOptions { backend: Some(left.backend), read_only: left.read_only };
-        let resumed = self.attach_wanted(&left.name, options);
+        let resumed = self.attach_or_record_failure(&left.name, options);
         resumed
             .inspect_err(|e| tracing::error!("{} still waits for its device: {e}", left.path.display()))
             .ok()
@@ -370,20 +374,20 @@ impl AttachmentManager {
 
     /// Force-detaches all attachments whose device was removed permanently, so that data still cached in the kernel is never
     /// written. Fails if any remain.
-    pub fn detach_lost(&self) -> Result<(), String> {
+    pub fn detach_removed_devices(&self) -> Result<(), String> {
         let gone = |a: &Attachment| !a.waiting && self.registry.get(&a.name).is_none();
-        self.force_all(&self.list().into_iter().filter(gone).collect::<Vec<_>>())
+        self.force_detach_all(&self.list().into_iter().filter(gone).collect::<Vec<_>>())
     }
 
     /// Force-detaches the attachments that are waiting for the previous daemon's disks. In a cluster, other nodes may have taken
     /// those disks over.
     pub fn detach_waiting(&self) -> Result<(), String> {
-        self.force_all(&self.list().into_iter().filter(|a| a.waiting).collect::<Vec<_>>())
+        self.force_detach_all(&self.list().into_iter().filter(|a| a.waiting).collect::<Vec<_>>())
     }
 
     /// Like [`AttachmentManager::stop`], but syncs first. Use it if the next daemon will force-detach the remaining attachments, so that
     /// no earlier write is lost.
-    pub fn stop_for_good(&self, limit: Duration) {
+    pub fn sync_and_stop(&self, limit: Duration) {
         let began = Instant::now();
         // Sync all of them, because mounts in other namespaces are not visible.
         for a in self.list().into_iter().filter(|a| !a.waiting) {
@@ -400,7 +404,7 @@ impl AttachmentManager {
         }
     }
 
-    fn force_all(&self, all: &[Attachment]) -> Result<(), String> {
+    fn force_detach_all(&self, all: &[Attachment]) -> Result<(), String> {
         let mut left = Ok(());
         for a in all {
             match self.detach(&a.name, true) {
@@ -458,13 +462,17 @@ impl AttachmentManager {
     /// Detaches the unused devices, and leaves the rest to the next daemon.
     pub fn stop(&self, limit: Duration) {
         self.attacher.stop(limit);
-        self.keep_names();
+        self.prune_device_links();
     }
 }
 
 /// Fails if an existing attachment does not match the requested options. `by_itself` means that the device is inherently
 /// read-only.
-fn refuse_other(there: &Attachment, wanted: AttachOptions, by_itself: bool) -> Result<(), AttachmentError> {
+fn check_options_match(
+    there: &Attachment,
+    wanted: AttachOptions,
+    by_itself: bool,
+) -> Result<(), AttachmentError> {
     let how = match wanted.backend {
         Some(backend) if backend != there.backend => "by another backend",
         _ if wanted.read_only && !there.read_only => "for writing",
@@ -495,7 +503,7 @@ mod tests {
             waiting: false,
         };
         let ask = |there_read_only, backend, read_only, by_itself| {
-            refuse_other(&there(there_read_only), AttachOptions { backend, read_only }, by_itself)
+            check_options_match(&there(there_read_only), AttachOptions { backend, read_only }, by_itself)
                 .map_err(|e| e.to_string())
         };
         assert!(ask(true, None, true, false).is_ok() && ask(false, None, false, false).is_ok());

@@ -154,7 +154,7 @@ impl Subsystem for Attachments {
     fn stop(&self, context: &NodeContext, limit: Duration) {
         match attached(context) {
             Some(attached) if super::membership::is_configured(&context.root) => {
-                attached.stop_for_good(limit);
+                attached.sync_and_stop(limit);
             }
             Some(attached) => attached.stop(limit),
             None => {}

@@ -42,7 +42,7 @@ fn work(membership: &Membership, context: &Weak<NodeContext>) {
             EvictionAction::TellRefused => context.state::<ClusterMember>().refused(),
             EvictionAction::GiveUp(life, pause) => give_up(membership, &context, &life, pause),
             EvictionAction::LogIn { all } => {
-                context.state::<initiator::RunningInitiator>().log_in_again(&context.root, all);
+                context.state::<initiator::RunningInitiator>().relogin_sessions(&context.root, all);
             }
         }
     }

@@ -47,7 +47,7 @@ fn reservations(
         let name = attached.map_or_else(|| name.to_owned(), |a| a.name);
         names_of(&context.registry, &name).into_iter().next().unwrap_or(name)
     };
-    if fence_scsi::is_for_the_kernel(run, |name| context.registry.get(&name_of(name)).is_some()) {
+    if fence_scsi::names_only_kernel_disks(run, |name| context.registry.get(&name_of(name)).is_some()) {
         return None;
     }
     let running = context.state::<initiator::RunningInitiator>();
@@ -55,7 +55,8 @@ fn reservations(
         Ok(initiator) => initiator,
         Err(why) => return Some(Err(why.into())),
     };
-    let (coming, is_incomplete) = (&|| running.is_coming_up(), &|| running.may_lack_disks(&context.root));
+    let (coming, is_incomplete) =
+        (&|| running.is_first_login_pending(), &|| running.may_lack_disks(&context.root));
     Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, coming, is_incomplete }.run(run))
 }
 

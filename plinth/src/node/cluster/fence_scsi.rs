@@ -130,7 +130,7 @@ impl ScsiFenceAgent<'_> {
         let (mut found, mut missing) = (Vec::new(), Vec::new());
         for name in names {
             let device = (self.name_of)(name);
-            let is_it = |d: &&DiskView| d.is_called(&device) || d.wwid == name;
+            let is_it = |d: &&DiskView| d.matches_name(&device) || d.wwid == name;
             match all.iter().find(is_it) {
                 Some(disk) => found.push(disk.clone()),
                 None => missing.push(name.to_owned()),
@@ -294,7 +294,7 @@ fn claim(paths: &[LunPath<'_>], own: &VictimKeys, keys: &[u64], aptpl: bool) -> 
 }
 
 /// Whether `devices` names only kernel disks, which Debian's agent of the same name handles.
-pub fn is_for_the_kernel(run: &FenceRun, is_ours: impl Fn(&str) -> bool) -> bool {
+pub fn names_only_kernel_disks(run: &FenceRun, is_ours: impl Fn(&str) -> bool) -> bool {
     let is_block = |name: &str| std::fs::metadata(name).is_ok_and(|m| m.file_type().is_block_device());
     let names = run.devices();
     !names.is_empty() && names.iter().all(|name| !is_ours(name) && is_block(name))

@@ -89,7 +89,7 @@ fn uses_iscsi(context: &Arc<NodeContext>) -> Arc<dyn Fn() -> bool + Send + Sync>
         let Some(context) = context.upgrade() else { return true };
         let running = context.state::<initiator::RunningInitiator>();
         let Ok(engine) = running.engine() else { return false };
-        running.is_coming_up() || !engine.sessions().is_ok_and(|sessions| sessions.is_empty())
+        running.is_first_login_pending() || !engine.sessions().is_ok_and(|sessions| sessions.is_empty())
     })
 }
 

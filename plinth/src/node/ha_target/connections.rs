@@ -163,7 +163,7 @@ fn usher(context: Weak<NodeContext>) -> SyncSender<Vec<ConnectionAddresses>> {
     to
 }
 
-fn hear_of_drain(usher: &SyncSender<Vec<ConnectionAddresses>>, bytes: &[u8]) {
+fn handle_drain_notice(usher: &SyncSender<Vec<ConnectionAddresses>>, bytes: &[u8]) {
     let said = serde_json::from_slice::<DrainNotice>(bytes).ok().filter(|said| said.version == VERSION);
     if let Some(Err(e)) = said.map(|said| usher.try_send(said.away)) {
         tracing::warn!("sessions are not asked to log out: {e}");
@@ -187,7 +187,7 @@ impl ConnectionTracker {
                 match news {
                     GroupEvent::Message { bytes, .. } => {
                         self.note(&bytes);
-                        hear_of_drain(&usher, &bytes);
+                        handle_drain_notice(&usher, &bytes);
                     }
                     GroupEvent::Members(members) if !members.joined.is_empty() => {
                         let mut lists = lock(&self.lists);
@@ -264,7 +264,7 @@ mod tests {
         let ends = |port| (SocketAddr::from(([10, 0, 0, 1], 3260)), SocketAddr::from(([10, 0, 0, 2], port)));
         for port in 0..1000 {
             let message = DrainNotice { version: VERSION, away: vec![ends(port)] };
-            hear_of_drain(&queue, &serde_json::to_vec(&message).unwrap());
+            handle_drain_notice(&queue, &serde_json::to_vec(&message).unwrap());
         }
         let queued: Vec<ConnectionAddresses> = busy_target.try_iter().flatten().collect();
         assert_eq!(queued, Vec::from_iter((0..DRAINS_MAX as u16).map(ends)));

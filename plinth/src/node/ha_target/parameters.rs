@@ -3,7 +3,7 @@
 use ha_manager::agent::AgentCall;
 use target_control::acl::is_address_rule;
 use target_control::backend::{Account, AuthSnapshot, LunSpec, Secret};
-use target_control::service_targets::{ServiceTarget, served_unit};
+use target_control::service_targets::{ServiceTarget, service_lun_spec};
 
 use super::portals;
 
@@ -166,7 +166,7 @@ pub fn unit(call: &AgentCall) -> Result<LunSpec, String> {
     let named = names.filter_map(|(name, parameter)| Some(format!("{parameter}={}", given(call, name)?)));
     let more = words(call, "additional_parameters").map(str::to_owned);
     let parameters: Vec<String> = named.chain(more).collect();
-    served_unit(required(call, "target_iqn")?, lun(call)?, &options, &parameters)
+    service_lun_spec(required(call, "target_iqn")?, lun(call)?, &options, &parameters)
         .map_err(|refusal| refusal.detail)
 }
 

@@ -52,7 +52,7 @@ pub fn is_here(mut address: SocketAddr) -> bool {
 }
 
 /// Splits a clone's portals into those of this node and those of other nodes.
-pub fn here_and_elsewhere(
+pub fn split_local_remote_portals(
     all: &[Portal],
     is_here: impl Fn(SocketAddr) -> bool,
 ) -> Result<(Vec<Portal>, Vec<Portal>), String> {
@@ -82,17 +82,17 @@ mod tests {
     }
 
     /// The local and remote tags, as seen from the node that has the addresses 10.0.N.1.
-    fn of_clone(text: &str) -> Result<[Vec<u16>; 2], String> {
+    fn clone_portal_tags(text: &str) -> Result<[Vec<u16>; 2], String> {
         let is_here = |address: SocketAddr| address.ip().to_string().rsplit('.').next() == Some("1");
-        let (here, elsewhere) = here_and_elsewhere(&read(text.split_whitespace(), true)?, is_here)?;
+        let (here, elsewhere) = split_local_remote_portals(&read(text.split_whitespace(), true)?, is_here)?;
         Ok([tags(&here), tags(&elsewhere)])
     }
 
     #[test]
     fn failover_target_has_one_portal_group_and_clone_one_per_portal() {
         assert_eq!(tags(&read("10.0.0.5 [fd00::5] fd00::6,3".split(' '), false).unwrap()), [1, 1, 3]);
-        assert_eq!(of_clone("10.0.0.2 10.0.0.1 10.0.1.1").unwrap(), [vec![2, 3], vec![1]]);
-        assert_eq!(of_clone("10.0.0.1:3261,7 10.0.1.1,7 10.0.0.2").unwrap(), [vec![7, 7], vec![3]]);
+        assert_eq!(clone_portal_tags("10.0.0.2 10.0.0.1 10.0.1.1").unwrap(), [vec![2, 3], vec![1]]);
+        assert_eq!(clone_portal_tags("10.0.0.1:3261,7 10.0.1.1,7 10.0.0.2").unwrap(), [vec![7, 7], vec![3]]);
     }
 
     #[test]
@@ -107,7 +107,7 @@ mod tests {
             ("10.0.0.1,0 10.0.0.2", "1 to 255"),
             ("10.0.0.1,10.0.0.2", "would be right"),
         ] {
-            let why = of_clone(text).unwrap_err();
+            let why = clone_portal_tags(text).unwrap_err();
             assert!(why.contains(words), "{text}: {why}");
         }
     }

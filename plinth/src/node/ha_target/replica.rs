@@ -108,7 +108,7 @@ pub fn run(context: &Arc<NodeContext>, call: &AgentCall) -> Result<AgentOutcome,
 }
 
 /// Parses a name from DRBD's udev rules into a resource and a volume number.
-fn by_resource(path: &str) -> Option<(&str, u16)> {
+fn parse_by_res_path(path: &str) -> Option<(&str, u16)> {
     let name = path.strip_prefix("/dev/drbd/by-res/")?;
     name.split_once('/').map_or(Some((name, 0)), |(name, number)| Some((name, number.parse().ok()?)))
 }
@@ -117,7 +117,7 @@ fn by_resource(path: &str) -> Option<(&str, u16)> {
 pub fn with_device(context: &NodeContext, call: &AgentCall) -> Result<AgentCall, AgentOutcome> {
     let mut call = call.clone();
     for (_, path) in call.parameters.iter_mut().filter(|(name, _)| name == "path") {
-        let Some((name, number)) = by_resource(path.trim()) else { continue };
+        let Some((name, number)) = parse_by_res_path(path.trim()) else { continue };
         let resources = replicas::replicator(context).and_then(|replicator| replicator.view());
         let volumes = resources.into_iter().flatten().filter(|r| r.name == name).flat_map(|r| r.volumes);
         let device = volumes.filter(|volume| volume.number == number).map(|volume| volume.device).next();
@@ -226,7 +226,7 @@ impl ReplicaAgent<'_> {
 
     /// Activates and attaches the backing disks that are logical volumes, because neither state survives a daemon restart. If
     /// that fails, `drbdadm adjust` reports the missing disk.
-    fn provide_volumes(&self) {
+    fn activate_backing_volumes(&self) {
         let plinth = |arguments: &[&str]| {
             let program = Program {
                 path: Path::new("/proc/self/exe"),
@@ -265,7 +265,7 @@ impl ReplicaAgent<'_> {
             while control::ControlClient::connect(&self.context.root).is_err() {
                 self.pause(RETRY_DELAY, "the daemon's control socket does not answer")?;
             }
-            self.provide_volumes();
+            self.activate_backing_volumes();
             self.replica.adjust().map_err(error)?;
         }
         let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();

@@ -57,7 +57,7 @@ pub fn run(
             let mut target = parameters::target(call).map_err(wrong)?;
             if parameters::is_clone(call) {
                 (target.portals, target.portals_elsewhere) =
-                    portals::here_and_elsewhere(&target.portals, portals::is_here).map_err(error)?;
+                    portals::split_local_remote_portals(&target.portals, portals::is_here).map_err(error)?;
             }
             Some(ServiceTargetOp::Target(Box::new(target)))
         }
@@ -77,7 +77,7 @@ pub fn run(
     };
     let served = ManagedTarget { context, daemon, name, configured: &configured };
     match (start, call.operation) {
-        (Some(what), _) => served.serve(&what).and_then(|()| served.open_if_whole())?,
+        (Some(what), _) => served.serve(&what).and_then(|()| served.open_if_all_luns_present())?,
         (None, Operation::Stop) if is_target => {
             served.close().and_then(|()| served.serve(&ServiceTargetOp::NoTarget))?;
         }
@@ -85,7 +85,7 @@ pub fn run(
         (None, _) if served.view().is_some_and(|view| is_target || view.units.contains_key(&lun)) => {
             // The LUN that the target was waiting for may have been removed from cluster.conf.
             if call.interval_ms > 0 {
-                served.open_if_whole()?;
+                served.open_if_all_luns_present()?;
             }
         }
         (None, _) => return Ok(AgentOutcome::of(OcfCode::NotRunning)),
@@ -102,7 +102,7 @@ impl ManagedTarget<'_> {
         self.daemon.serve(self.name, what).map_err(|refusal| error(refusal.detail))
     }
 
-    fn open_if_whole(&self) -> Result<(), AgentOutcome> {
+    fn open_if_all_luns_present(&self) -> Result<(), AgentOutcome> {
         let Some(view) = self.view().filter(|view| !view.is_open) else { return Ok(()) };
         let needed = self.configured.units(self.name);
         if needed.is_some_and(|needed| needed.iter().all(|lun| view.units.contains_key(lun))) {

@@ -58,7 +58,7 @@ impl RunningInitiator {
     }
 
     /// Whether any automatic session is still on its first login attempt.
-    pub fn is_coming_up(&self) -> bool {
+    pub fn is_first_login_pending(&self) -> bool {
         self.startup().is_some_and(AutoLogin::is_new)
     }
 
@@ -82,7 +82,7 @@ impl RunningInitiator {
     }
 
     /// Logs in as the node's new incarnation: to `all` automatic sessions, or only to those that are being retried.
-    pub fn log_in_again(&self, root: &Root, all: bool) {
+    pub fn relogin_sessions(&self, root: &Root, all: bool) {
         match self.startup() {
             Some(startup) if all => startup.want(self.automatic_sessions(root)),
             Some(startup) => startup.retry_now(),
@@ -176,7 +176,7 @@ impl Subsystem for Initiator {
     }
 
     fn read_files(&self, context: &NodeContext) {
-        context.state::<RunningInitiator>().log_in_again(&context.root, true);
+        context.state::<RunningInitiator>().relogin_sessions(&context.root, true);
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -222,19 +222,20 @@ impl Subsystem for Initiator {
         problems.missing.extend(lock(&running.problems).iter().cloned());
         problems.missing.extend(running.startup().map(AutoLogin::missing).unwrap_or_default());
         problems.missing.extend(running.sessions().and_then(SessionManager::forgotten));
-        status.sessions = sessions.iter().map(line_of).collect();
+        status.sessions = sessions.iter().map(summarize_session).collect();
         status.disks = disks;
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (sessions, disks) = context.state::<RunningInitiator>().views();
         let up = sessions.iter().map(|s| {
-            let SessionSummary { target, portal, sid, .. } = line_of(s);
+            let SessionSummary { target, portal, sid, .. } = summarize_session(s);
             let labels = vec![("target", target), ("portal", portal), ("session", sid.to_string())];
             (labels, i64::from(s.is_logged_in()))
         });
         gauge(&mut encoder, "initiator_session_up", "Whether a session is logged in", up)?;
-        let paths = || disks.iter().flat_map(|d| d.paths.iter().map(|p| (labels_of(&d.device, p), p)));
+        let paths =
+            || disks.iter().flat_map(|d| d.paths.iter().map(|p| (path_metric_labels(&d.device, p), p)));
         let up = paths().map(|(labels, p)| (labels, i64::from(p.is_usable())));
         gauge(&mut encoder, "initiator_path_up", "Whether a path of a disk works", up)?;
         let ended = paths().map(|(labels, p)| (labels, p.done));
@@ -261,11 +262,11 @@ impl Subsystem for Initiator {
     }
 }
 
-fn labels_of(device: &str, path: &PathView) -> Labels {
+fn path_metric_labels(device: &str, path: &PathView) -> Labels {
     vec![("device", device.to_owned()), ("portal", path.portal.clone()), ("session", path.sid.to_string())]
 }
 
-fn line_of(s: &SessionView) -> SessionSummary {
+fn summarize_session(s: &SessionView) -> SessionSummary {
     SessionSummary {
         sid: s.sid,
         target: s.connect.target.clone().unwrap_or_default(),

@@ -241,7 +241,7 @@ impl SessionManager {
         let mut last = self.disks_of(sid)?;
         last.retain(|d| d.paths.iter().all(|p| p.sid == sid));
         if !force {
-            self.refuse_used(&last)?;
+            self.check_disks_unused(&last)?;
         }
         let mut attached = self.attached.list();
         attached.retain(|a| last.iter().any(|d| d.device == a.name));
@@ -255,7 +255,7 @@ impl SessionManager {
             }
         }
         self.initiator.logout(sid)?;
-        self.attached.name_all();
+        self.attached.update_device_links();
         if let Some(session) = session {
             self.kept.remove(&session.connect);
             self.policies().remove(&key(&session.connect));
@@ -287,7 +287,7 @@ impl SessionManager {
         Ok(())
     }
 
-    fn refuse_used(&self, disks: &[DiskView]) -> Result<(), InitiatorError> {
+    fn check_disks_unused(&self, disks: &[DiskView]) -> Result<(), InitiatorError> {
         for device in disks.iter().map(|d| &d.device) {
             let names = names_of(&self.registry, device);
             let unit = self.target.users(&names).into_iter().chain(self.mounts.users(&names)).next();
@@ -305,8 +305,8 @@ impl SessionManager {
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
     pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), String> {
         self.kept.clear();
-        let ended = self.initiator.end_lives(last).map_err(|e| e.to_string())?;
-        self.attached.detach_lost()?;
+        let ended = self.initiator.end_incarnations(last).map_err(|e| e.to_string())?;
+        self.attached.detach_removed_devices()?;
         if ended { Ok(()) } else { Err("an iSCSI session of its last life has not ended".into()) }
     }
 
@@ -318,14 +318,14 @@ impl SessionManager {
     }
 
     fn change_policy(&self, sid: Sid, change: impl FnOnce(&mut DiskPolicy)) {
-        let connect = self.initiator.connect_of(sid).ok().flatten();
+        let connect = self.initiator.session_connect_params(sid).ok().flatten();
         let Some(connect) = connect else { return };
         if let Some(policy) = self.policies().get_mut(&key(&connect)) {
             change(policy);
         }
     }
 
-    fn follow_one(&self, change: DiskChange) {
+    fn handle_disk_change(&self, change: DiskChange) {
         match change {
             DiskChange::Came { device, sid } => {
                 if let Some(Err(e)) = self.offer(&device, sid) {
@@ -333,7 +333,7 @@ impl SessionManager {
                 }
             }
             // A failure is logged, and keeps the node from reporting that it has released everything.
-            DiskChange::Went { fenced: true, .. } => drop(self.attached.detach_lost()),
+            DiskChange::Went { fenced: true, .. } => drop(self.attached.detach_removed_devices()),
             DiskChange::Went { device, fenced: false } => {
                 // A different disk may appear under the same name.
                 for policy in self.policies().values_mut() {
@@ -392,7 +392,7 @@ fn follow(sessions: &Weak<SessionManager>, news: &Receiver<DiskChange>) {
     while let Ok(change) = news.recv() {
         let Some(sessions) = sessions.upgrade() else { return };
         if !sessions.stopping.load(Ordering::Acquire) {
-            sessions.follow_one(change);
+            sessions.handle_disk_change(change);
         }
     }
 }

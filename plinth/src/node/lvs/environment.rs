@@ -42,7 +42,7 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
         {
             return Ok(None);
         }
-        self.warned.call_once(|| ha_engine::warn_of_readers(&self.root.join(ha_engine::KEY_PATH)));
+        self.warned.call_once(|| ha_engine::warn_if_key_exposed(&self.root.join(ha_engine::KEY_PATH)));
         let key = ha_engine::read_key(&self.root).map_err(|e| e.to_string())?;
         Ok(Some(Sha256::new().chain_update("plinth lvs sync 1").chain_update(key.0).finalize().to_vec()))
     }

@@ -121,7 +121,7 @@ fn routers(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt:
 
 /// Writes the metrics under node_exporter's names. Does nothing for the kernel's ip_vs, because node_exporter already exports
 /// that and sums would count it twice.
-pub fn as_ipvs(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+pub fn write_ipvs_metrics(status: &DirectorStatus, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     if status.path.as_ref().is_none_or(|path| path.way == DataPathKind::Kernel) {
         return Ok(());
     }

@@ -115,8 +115,8 @@ impl Subsystem for Lvs {
             }
             op::EXPLAIN => answer(engine.explain(&question.body()?).map_err(refused)?),
             op::RELOAD => answer(engine.reload().map_err(refused)?),
-            op::USE => answer(engine.use_file(&question.body::<String>()?).map_err(refused)?),
-            op::FORGET => answer(engine.forget_file(&question.body::<String>()?).map_err(refused)?),
+            op::USE => answer(engine.add_config_file(&question.body::<String>()?).map_err(refused)?),
+            op::FORGET => answer(engine.remove_config_file(&question.body::<String>()?).map_err(refused)?),
             op::DRAIN => engine.drain(&question.body()?).map(|()| done()).map_err(refused),
             op::PATH => engine.set_path(question.body()?).map(|()| done()).map_err(refused),
             _ => Err(question.unknown()),
@@ -124,7 +124,7 @@ impl Subsystem for Lvs {
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
-        let Some(director) = engine(context).map(|engine| engine.glance()) else { return };
+        let Some(director) = engine(context).map(|engine| engine.quick_status()) else { return };
         problems
             .lost
             .extend(director.problems.iter().take(PROBLEMS_MAX).map(|problem| format!("lvs: {problem}")));
@@ -143,7 +143,7 @@ impl Subsystem for Lvs {
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        engine(context).map_or(Ok(()), |engine| metrics::own(&engine.glance(), &mut encoder))
+        engine(context).map_or(Ok(()), |engine| metrics::own(&engine.quick_status(), &mut encoder))
     }
 
     fn hand_over(&self, context: &NodeContext) {
@@ -173,7 +173,8 @@ impl Subsystem for IpvsCompatMetrics {
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        engine(context).map_or(Ok(()), |engine| metrics::as_ipvs(&engine.glance(), &mut encoder))
+        engine(context)
+            .map_or(Ok(()), |engine| metrics::write_ipvs_metrics(&engine.quick_status(), &mut encoder))
     }
 
     fn stop(&self, _: &NodeContext, _: Duration) {}

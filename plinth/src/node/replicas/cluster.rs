@@ -56,7 +56,7 @@ impl ReplicaClusterLink {
         let _ = lock(&self.inbox).send(input);
     }
 
-    pub fn is_of_cluster(&self, resource: &str, peer: &HostAddress) -> Result<bool, String> {
+    pub fn is_cluster_peer(&self, resource: &str, peer: &HostAddress) -> Result<bool, String> {
         Ok(self.peers.knows(resource, peer) || self.find(resource, peer)?.is_some())
     }
 
@@ -100,7 +100,7 @@ impl ClusterInterface for ReplicaClusterLink {
     ) -> Result<EncryptionMode, String> {
         let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Plain) };
         let terms = self.peers.terms(resource, local, node)?;
-        let allowed = self.peers.may_be_plain(&terms.peer.1);
+        let allowed = self.peers.allows_plaintext(&terms.peer.1);
         Ok(if allowed { EncryptionMode::PlainUntil(terms) } else { EncryptionMode::Encrypted(terms) })
     }
 
@@ -208,10 +208,10 @@ impl ClusterWorker {
                     acts
                 }
                 Ok(WorkerInput::Happened(happened)) => self.happened(happened),
-                Ok(WorkerInput::Claim(resource)) => self.referee.is_apart(now, &resource),
+                Ok(WorkerInput::Claim(resource)) => self.referee.report_peer_lost(now, &resource),
                 Ok(WorkerInput::Known(resource, peer)) => self.referee.know(now, &resource, peer),
                 Err(RecvTimeoutError::Timeout) if self.referee.due() <= now => {
-                    self.referee.tick(now, |resource| self.replicator.waits_for_word(resource))
+                    self.referee.tick(now, |resource| self.replicator.awaits_cluster_verdict(resource))
                 }
                 Err(RecvTimeoutError::Timeout) => Vec::new(),
                 Ok(WorkerInput::Stop) | Err(RecvTimeoutError::Disconnected) => {
@@ -258,8 +258,8 @@ impl ClusterWorker {
         match happened {
             ReplicaEvent::Encrypted { peer } => self.link.peers.encrypts(peer),
             ReplicaEvent::Apart { resource } => {
-                if self.replicator.waits_for_word(&resource) {
-                    return self.referee.is_apart(clock::now(), &resource);
+                if self.replicator.awaits_cluster_verdict(&resource) {
+                    return self.referee.report_peer_lost(clock::now(), &resource);
                 }
             }
             ReplicaEvent::DiskFailed { minor } => {

@@ -108,11 +108,12 @@ fn attached_minor(request: &ReplicatorRequest) -> Option<u32> {
 }
 
 fn minors_of(replicator: &Replicator, resource: &str) -> Vec<u32> {
-    replicator.with_kept(|kept| kept.volumes(resource).iter().map(|volume| volume.minor).collect())
+    replicator
+        .with_persisted_config(|kept| kept.volumes(resource).iter().map(|volume| volume.minor).collect())
 }
 
 /// Rejects a demotion if the device is still in use, after a short wait for transient users to close it.
-fn held_open(
+fn reject_demotion_if_open(
     context: &NodeContext,
     replicator: &Replicator,
     request: &ReplicatorRequest,
@@ -178,7 +179,7 @@ pub fn stacked(context: &NodeContext) -> Vec<ReplicatedDevice> {
         };
         ReplicatedDevice {
             name: format!("/dev/drbd{minor}"),
-            below: kept.below(minor).into_iter().flat_map(super::device_users::spellings).collect(),
+            below: kept.below(minor).into_iter().flat_map(super::device_users::device_name_aliases).collect(),
             passed_over,
         }
     };
@@ -199,7 +200,7 @@ fn let_go(context: &NodeContext, replicator: &Replicator, request: &ReplicatorRe
 
 /// Notifies the users that are waiting for a device that now has its disk, or for that disk's divergence snapshots.
 fn came(context: &NodeContext, replicator: &Replicator, minor: u32) {
-    let kept = replicator.kept_versions().map(|kept| kept.versions).unwrap_or_default();
+    let kept = replicator.list_divergence_snapshots().map(|kept| kept.versions).unwrap_or_default();
     let is_readable = |version: &api::DivergenceSnapshot| version.disk.is_some() || version.is_cut_off;
     let versions = kept.into_iter().filter(is_readable).map(|version| version.device);
     for name in iter::once(format!("/dev/drbd{minor}")).chain(versions) {
@@ -213,12 +214,12 @@ fn came(context: &NodeContext, replicator: &Replicator, minor: u32) {
 impl RunningReplicator {
     fn save(&mut self, root: &Root) {
         let Some(replicator) = &self.replicator else { return };
-        let mut change = replicator.with_kept(|kept| self.journal.change_to(kept));
+        let mut change = replicator.with_persisted_config(|kept| self.journal.changes_since_save(kept));
         if let Err(e) = self.journal.save(root, &mut change) {
             tracing::error!("{e}: a daemon that follows this one will not know of the replicated devices");
         }
         for (minor, disk, bytes) in self.journal.disks_of(&change) {
-            if let Err(e) = replicator_ctl::remember_size(root, minor, disk, bytes) {
+            if let Err(e) = replicator_ctl::save_last_known_size(root, minor, disk, bytes) {
                 tracing::error!(
                     "{e}: after {disk} has grown and this machine has crashed, its metadata will not be found"
                 );
@@ -243,14 +244,16 @@ pub fn call(
     let replicator =
         replicator(context).ok_or_else(|| Failure::new("replicator", "the replicator has ended"))?;
     // The state is not locked here, so other requests are served in the meantime.
-    let answered = held_open(context, &replicator, request).unwrap_or_else(|| {
+    let answered = reject_demotion_if_open(context, &replicator, request).unwrap_or_else(|| {
         let_go(context, &replicator, request);
         let suspends = matches!(
             request,
             ReplicatorRequest::Device { action: DeviceAction::SuspendIo | DeviceAction::ResumeIo, .. }
         );
-        replicator
-            .call_by(request, &if suspends { CallingProcess::of(pid) } else { CallingProcess::default() })
+        replicator.call_on_behalf_of(
+            request,
+            &if suspends { CallingProcess::of(pid) } else { CallingProcess::default() },
+        )
     });
     lock(&context.state::<ReplicasState>()).save(&context.root);
     if let Some(minor) = attached_minor(request).filter(|_| answered.code == 0) {
@@ -279,7 +282,8 @@ fn look(context: &NodeContext, question: &mut ControlRequest<'_>) -> Result<Valu
         }
         api::CONFIGURATION => answer(replicator.map(|r| r.kept()).unwrap_or_default()),
         api::LIST_SNAPSHOTS => {
-            let kept = replicator.map_or(Ok(api::DivergenceSnapshots::default()), |r| r.kept_versions());
+            let kept =
+                replicator.map_or(Ok(api::DivergenceSnapshots::default()), |r| r.list_divergence_snapshots());
             answer(kept.map_err(|why| Failure::new("replicator", why))?)
         }
         api::DIFF => {
@@ -296,7 +300,9 @@ fn look(context: &NodeContext, question: &mut ControlRequest<'_>) -> Result<Valu
             let EventsRequest { next, wait_ms } = question.body()?;
             let Some(next) = next else {
                 return answer(
-                    replicator.map_or(Some(EventBatch::default()), |r| r.begin_news()).ok_or_else(slow)?,
+                    replicator
+                        .map_or(Some(EventBatch::default()), |r| r.initial_state_events())
+                        .ok_or_else(slow)?,
                 );
             };
             // Keep only the event log, so that a waiting listener does not delay the replicator's shutdown.
@@ -314,11 +320,11 @@ fn look(context: &NodeContext, question: &mut ControlRequest<'_>) -> Result<Valu
 }
 
 /// Deletes a divergence snapshot, unless it is in use.
-fn drop_version(context: &NodeContext, id: u32) -> Result<Value, Failure> {
+fn delete_divergence_snapshot(context: &NodeContext, id: u32) -> Result<Value, Failure> {
     let wrong = |why| Failure::new("replicator", why);
     let replicator = lock(&context.state::<ReplicasState>()).replicator.clone();
     let replicator = replicator.ok_or_else(|| wrong("this node keeps no versions".to_owned()))?;
-    let versions = replicator.kept_versions().map_err(wrong)?.versions;
+    let versions = replicator.list_divergence_snapshots().map_err(wrong)?.versions;
     if let Some(version) = versions.iter().find(|version| version.id == id) {
         let name = &version.device;
         let attached = attachments::attached(context).map(|attached| attached.list()).unwrap_or_default();
@@ -332,7 +338,7 @@ fn drop_version(context: &NodeContext, id: u32) -> Result<Value, Failure> {
             return Err(Failure::new(Failure::BUSY, format!("{name} is used by {unit}")));
         }
     }
-    answer(replicator.drop_version(id).map_err(wrong)?)
+    answer(replicator.delete_divergence_snapshot(id).map_err(wrong)?)
 }
 
 /// A one-line summary of a resource.
@@ -392,9 +398,9 @@ impl Subsystem for Replicas {
         let replicator = Arc::new(replicator.context("the replicator cannot be started")?);
         watch.start(context, &replicator).context("nobody listens to the cluster")?;
         running.watch = Some(watch);
-        replicator.keep_in(context.root.join(DIVERGENCE_SNAPSHOT_DIR));
+        replicator.set_snapshot_dir(context.root.join(DIVERGENCE_SNAPSHOT_DIR));
         replicator
-            .record_revisions_in(context.root.join(REVISIONS_DIRECTORY))
+            .set_revision_dir(context.root.join(REVISIONS_DIRECTORY))
             .context("cannot start the thread that records revisions")?;
         match PersistedConfig::load(&context.root) {
             Ok(None) => {}
@@ -411,7 +417,7 @@ impl Subsystem for Replicas {
                 lock(&context.state::<ReplicasState>()).save(&context.root);
             }
         };
-        if let Err(e) = replicator.follow_peers(keep) {
+        if let Err(e) = replicator.follow_peer_resizes(keep) {
             tracing::error!("{e}: a device whose peer grows needs `drbdadm resize` on this node, too");
         }
         if let Err(e) = proc::keep(&context.root, &replicator) {
@@ -452,7 +458,7 @@ impl Subsystem for Replicas {
     ) -> Result<Value, Failure> {
         if question.op == api::DROP_SNAPSHOT {
             let api::DropSnapshotRequest { id } = question.body()?;
-            return drop_version(context, id);
+            return delete_divergence_snapshot(context, id);
         }
         if question.op != OPERATION {
             return look(context, question);

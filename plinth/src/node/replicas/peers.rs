@@ -52,12 +52,12 @@ impl PeerResolver {
             // Keep an earlier result as long as the files do not contradict it.
             None => match before.filter(|id| conf.nodes.iter().any(|node| node.id == *id)) {
                 Some(node) => Some(node),
-                None => at_address(&conf, peer)?,
+                None => find_node_by_address(&conf, peer)?,
             },
         };
         let Some(node) = found else {
             lock(&self.known).remove(resource);
-            self.is_stranger(resource, peer);
+            self.is_unknown_peer(resource, peer);
             return Ok(None);
         };
         lock(&self.strangers).remove(resource);
@@ -76,7 +76,7 @@ impl PeerResolver {
     }
 
     /// Warns once about a peer outside the cluster, because the administrator may have meant a cluster node.
-    fn is_stranger(&self, resource: &str, peer: &HostAddress) {
+    fn is_unknown_peer(&self, resource: &str, peer: &HostAddress) {
         if lock(&self.strangers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {
             return;
         }
@@ -114,7 +114,7 @@ impl PeerResolver {
             None => {
                 let found = self
                     .named(&conf, resource, local)
-                    .map_or_else(|| at_address(&conf, local), |id| Ok(Some(id)));
+                    .map_or_else(|| find_node_by_address(&conf, local), |id| Ok(Some(id)));
                 let node = found?.ok_or_else(|| {
                     format!("{local}: cluster.conf names the peer, and no node with this address: add this node to it")
                 })?;
@@ -135,12 +135,12 @@ impl PeerResolver {
             own: NodeIdentity { name: name(life.node), life },
             peer: (peer, name(peer)),
             ended: self.ended(peer),
-            ciphers: Cipher::of_this_machine().to_vec(),
+            ciphers: Cipher::preferred_on_this_host().to_vec(),
         })
     }
 
     /// Whether the administrator allows unencrypted connections to a node that cannot encrypt yet.
-    pub fn may_be_plain(&self, name: &str) -> bool {
+    pub fn allows_plaintext(&self, name: &str) -> bool {
         self.permission(name).is_some_and(|file| file.exists())
     }
 
@@ -194,7 +194,7 @@ impl PeerResolver {
 }
 
 /// Finds the node with a name that resolves to this address.
-fn at_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<NodeId>, String> {
+fn find_node_by_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<NodeId>, String> {
     let Ok(ip) = at.ip.parse::<IpAddr>() else { return Ok(None) };
     let mut unknown = None;
     for node in &conf.nodes {
@@ -273,14 +273,14 @@ mod tests {
         // The administrator's permission applies to one node, until that node encrypts.
         write(&root, "/etc/cluster/bob.plain", b"");
         assert!(
-            peers.may_be_plain("bob")
-                && !peers.may_be_plain("alice")
-                && !peers.may_be_plain("../cluster/bob")
+            peers.allows_plaintext("bob")
+                && !peers.allows_plaintext("alice")
+                && !peers.allows_plaintext("../cluster/bob")
         );
         peers.encrypts(NodeId(1));
-        assert!(peers.may_be_plain("bob"));
+        assert!(peers.allows_plaintext("bob"));
         peers.encrypts(NodeId(2));
-        assert!(!peers.may_be_plain("bob"));
+        assert!(!peers.allows_plaintext("bob"));
         peers.membership.end("c/1/4/9".parse().unwrap(), "others went on");
         assert!(peers.terms("r0", &local, NodeId(2)).is_err_and(|why| why.contains("evicted")));
         peers.membership.begin(&"c/1/4/12".parse().unwrap());

@@ -37,11 +37,12 @@ pub fn has_cluster_peer(context: &NodeContext, name: &str, drbd_conf: &str) -> R
     let (Some(replicator), Some(link)) = (super::replicator(context), super::link(context)) else {
         return Ok(false);
     };
-    let peer = match replicator.with_kept(|config| config.connection(name).map(|c| c.peer.clone())) {
-        Some(peer) => Some(peer),
-        None => replicator_ctl::peer_address(&context.root, drbd_conf, name)?,
-    };
-    peer.map_or(Ok(false), |peer| link.is_of_cluster(name, &peer))
+    let peer =
+        match replicator.with_persisted_config(|config| config.connection(name).map(|c| c.peer.clone())) {
+            Some(peer) => Some(peer),
+            None => replicator_ctl::peer_address(&context.root, drbd_conf, name)?,
+        };
+    peer.map_or(Ok(false), |peer| link.is_cluster_peer(name, &peer))
 }
 
 /// Enables the fencing of a service before `request` promotes it by hand. Does nothing for other requests.
@@ -50,7 +51,7 @@ pub(super) fn guard_promotion(context: &NodeContext, request: &ReplicatorRequest
         return Ok(());
     };
     let Some(replicator) = super::replicator(context) else { return Ok(()) };
-    let name = replicator.with_kept(|config| config.resource_of(minor).map(str::to_owned));
+    let name = replicator.with_persisted_config(|config| config.resource_of(minor).map(str::to_owned));
     let Some((drbd_conf, name)) = name.and_then(|name| Some((find(context, &name)?, name))) else {
         return Ok(());
     };

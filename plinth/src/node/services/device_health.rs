@@ -20,7 +20,7 @@ use crate::node::{attachments, replicas};
 /// How long a stall must outlast its probe's timeout before a monitor fails.
 const STALL_GRACE: Duration = Duration::from_secs(60);
 
-/// Returns the review function for [`ha_agents::Agents::reviewed_by`].
+/// Returns the review function for [`ha_agents::Agents::with_outcome_review`].
 pub fn review(
     context: &Arc<NodeContext>,
 ) -> impl Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send + Sync + use<> {

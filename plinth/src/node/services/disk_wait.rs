@@ -17,7 +17,7 @@ use crate::node::{attachments, initiator};
 const DISK_ARRIVAL_WINDOW: Duration = Duration::from_secs(30);
 
 /// Returns a check for whether a start must wait for a disk.
-pub fn are_coming(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> bool + Send + Sync + use<> {
+pub fn pending_disk_check(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> bool + Send + Sync + use<> {
     let came = Arc::new(Mutex::new(Instant::now()));
     let (told, node) = (Arc::clone(&came), Arc::downgrade(context));
     context.state::<Membership>().follow(move || *lock(&told) = Instant::now());
@@ -28,7 +28,7 @@ pub fn are_coming(context: &Arc<NodeContext>) -> impl Fn(&AgentCall) -> bool + S
 }
 
 fn lacks(context: &NodeContext, call: &AgentCall) -> bool {
-    let logs_in = context.state::<initiator::RunningInitiator>().is_coming_up();
+    let logs_in = context.state::<initiator::RunningInitiator>().is_first_login_pending();
     // If the node has no devices and no pending logins, no further device can appear.
     let may_come = logs_in || !context.registry.names().is_empty();
     let is_missing = |path: &String| {

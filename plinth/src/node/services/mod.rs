@@ -67,8 +67,8 @@ impl Subsystem for Services {
             let weak = Arc::downgrade(context);
             let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
             let agents = Agents::new(&context.root, built_in(context))
-                .waiting_while(disk_wait::are_coming(context))
-                .reviewed_by(device_health::review(context));
+                .with_start_delay(disk_wait::pending_disk_check(context))
+                .with_outcome_review(device_health::review(context));
             let runner = Runner::start(&context.root, cluster, agents, super::ha_target::check)
                 .map_err(anyhow::Error::msg)?;
             state.get_or_init(|| runner);
@@ -130,7 +130,8 @@ impl Subsystem for Services {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(runner) = runner(context) else { return };
         problems.lost.extend(runner.problem().map(|why| format!("services are not run: {why}")));
-        let Some(api::ManagerStatus { services, notices, problems: failed, .. }) = runner.glance() else {
+        let Some(api::ManagerStatus { services, notices, problems: failed, .. }) = runner.quick_status()
+        else {
             return;
         };
         problems.lost.extend(failed);
@@ -151,7 +152,7 @@ impl Subsystem for Services {
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let status = runner(context).and_then(|runner| runner.glance());
+        let status = runner(context).and_then(|runner| runner.quick_status());
         status.map_or(Ok(()), |status| metrics::encode(&status, &mut encoder))
     }
 

@@ -87,13 +87,13 @@ pub struct OptionSpec {
 }
 
 /// The current option for a keyword of the old `syncer` section.
-pub fn of_syncer(word: &str) -> Option<&'static OptionSpec> {
+pub fn from_syncer_keyword(word: &str) -> Option<&'static OptionSpec> {
     let (_, section, name) = SYNCER.iter().find(|(old, ..)| *old == word)?;
     section.option(name)
 }
 
 /// The keywords of the old `syncer` section.
-pub(crate) fn syncer_words() -> Vec<&'static str> {
+pub(crate) fn syncer_keywords() -> Vec<&'static str> {
     SYNCER.iter().map(|(word, ..)| *word).collect()
 }
 

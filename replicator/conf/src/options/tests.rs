@@ -15,7 +15,7 @@ fn option_table_is_consistent() {
             assert_eq!(later(Some(section), spec.name), None, "{}", spec.name);
         }
     }
-    assert!(SYNCER.iter().all(|(word, ..)| of_syncer(word).is_some()));
+    assert!(SYNCER.iter().all(|(word, ..)| from_syncer_keyword(word).is_some()));
     assert!(OLD_NAMES.iter().all(|(section, old, _)| section.option(old).is_some()));
     let sections = [OptionSection::Disk, OptionSection::Net];
     assert!(NEGATED.iter().all(|name| sections.iter().any(|s| negated(*s, &format!("no-{name}")).is_some())));

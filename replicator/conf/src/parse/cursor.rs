@@ -80,7 +80,7 @@ impl<'s> WordCursor<'s> {
     /// Consumes a required punctuation mark.
     pub fn mark(&mut self, mark: &str, what: &str) -> StatementResult<()> {
         match self.peek() {
-            Some(word) if word.is_mark(mark) => {
+            Some(word) if word.is_punctuation(mark) => {
                 self.next();
                 Ok(())
             }

@@ -1,7 +1,7 @@
 //! `on`, `floating` and `stacked-on-top-of`, and the volumes in them.
 
 use super::cursor::{StatementError, StatementResult, WordCursor};
-use super::{ConfigParser, block, no_block};
+use super::{ConfigParser, block, expect_no_block};
 use crate::diagnostics::{SourceLocation, shown};
 use crate::model::{DeviceSetting, HostAddress, HostIdentity, HostProxy, MetaDisk, OptionSections, Settings};
 use crate::options::{MINOR_MAX, OptionSection};
@@ -71,14 +71,14 @@ impl ConfigParser<'_, '_> {
             return Ok(host);
         }
         for part in block(statement)? {
-            if let Err(StatementError { line, message }) = self.host_part(part, &mut host) {
+            if let Err(StatementError { line, message }) = self.parse_host_statement(part, &mut host) {
                 self.problem(line, message);
             }
         }
         Ok(host)
     }
 
-    fn host_part(&mut self, statement: &Statement, host: &mut HostDraft) -> StatementResult<()> {
+    fn parse_host_statement(&mut self, statement: &Statement, host: &mut HostDraft) -> StatementResult<()> {
         let mut words = WordCursor::new(statement);
         let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
         match statement.name() {
@@ -86,7 +86,7 @@ impl ConfigParser<'_, '_> {
                 Err(words.wrong("floating has its address before the block"))
             }
             "address" | "alternate-link-address" => {
-                no_block(statement)?;
+                expect_no_block(statement)?;
                 let address = words.address()?;
                 words.end()?;
                 let slot = match statement.name() {
@@ -111,14 +111,14 @@ impl ConfigParser<'_, '_> {
                 Err(words.wrong(message))
             }
             "volume" | "device" | "disk" | "meta-disk" | "flexible-meta-disk" => {
-                self.volume_part(statement, &mut host.volumes)
+                self.parse_volume_statement(statement, &mut host.volumes)
             }
-            name => self.unknown_part(name, "a host", HOST_KEYWORDS, statement),
+            name => self.handle_unknown_keyword(name, "a host", HOST_KEYWORDS, statement),
         }
     }
 
     /// Parses `volume N { ... }`, or a statement of the implicit, unnumbered volume.
-    pub(super) fn volume_part(
+    pub(super) fn parse_volume_statement(
         &mut self,
         statement: &Statement,
         volumes: &mut Vec<VolumeDraft>,
@@ -139,7 +139,7 @@ impl ConfigParser<'_, '_> {
                 volumes.push(draft(0, false));
                 volumes.len() - 1
             });
-            return volumes.get_mut(at).map_or(Ok(()), |volume| self.volume_line(statement, volume));
+            return volumes.get_mut(at).map_or(Ok(()), |volume| self.parse_volume_setting(statement, volume));
         }
         let mut words = WordCursor::new(statement);
         let number = words.number("a volume's number", u32::from(u16::MAX))?;
@@ -149,7 +149,7 @@ impl ConfigParser<'_, '_> {
             return Err(words.wrong(format!("volume {number} is there twice")));
         }
         for line in block(statement)? {
-            if let Err(StatementError { line, message }) = self.volume_line(line, &mut volume) {
+            if let Err(StatementError { line, message }) = self.parse_volume_setting(line, &mut volume) {
                 self.problem(line, message);
             }
         }
@@ -157,7 +157,11 @@ impl ConfigParser<'_, '_> {
         Ok(())
     }
 
-    fn volume_line(&mut self, statement: &Statement, volume: &mut VolumeDraft) -> StatementResult<()> {
+    fn parse_volume_setting(
+        &mut self,
+        statement: &Statement,
+        volume: &mut VolumeDraft,
+    ) -> StatementResult<()> {
         let mut words = WordCursor::new(statement);
         let twice = |there: bool| {
             let wrong =
@@ -184,9 +188,9 @@ impl ConfigParser<'_, '_> {
                 twice(volume.meta_disk.is_some())?;
                 volume.meta_disk = Some(meta_disk(&mut words, statement.name() == "meta-disk")?);
             }
-            name => return self.unknown_part(name, "a volume", VOLUME_KEYWORDS, statement),
+            name => return self.handle_unknown_keyword(name, "a volume", VOLUME_KEYWORDS, statement),
         }
-        no_block(statement)?;
+        expect_no_block(statement)?;
         words.end()
     }
 
@@ -235,7 +239,7 @@ fn names(words: &mut WordCursor<'_>) -> StatementResult<Vec<String>> {
 fn path(words: &mut WordCursor<'_>, what: &str) -> StatementResult<String> {
     let at = words.clone();
     let path = words.text(what)?;
-    if path.is_empty() || path.contains(base::text::is_unseen) {
+    if path.is_empty() || path.contains(base::text::is_nonprinting) {
         return Err(at.wrong(format!("{} is no path of {what}", shown(path))));
     }
     Ok(path.to_owned())
@@ -275,7 +279,7 @@ fn meta_disk(words: &mut WordCursor<'_>, may_have_index: bool) -> StatementResul
     if disk == "internal" {
         return Ok(MetaDisk::Internal);
     }
-    if !may_have_index || !words.peek().is_some_and(|word| word.is_mark("[")) {
+    if !may_have_index || !words.peek().is_some_and(|word| word.is_punctuation("[")) {
         return Ok(MetaDisk::Whole(disk));
     }
     words.mark("[", "")?;

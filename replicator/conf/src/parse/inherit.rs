@@ -15,7 +15,7 @@ fn resource(draft: ResourceDraft, findings: &mut DiagnosticSink) -> ResourceSect
     let ResourceDraft { name, place, sections, hosts, volumes } = draft;
     let hosts: Vec<HostSection> =
         hosts.into_iter().filter_map(|h| host(h, &name, &volumes, findings)).collect();
-    same_volumes(&name, &hosts, findings);
+    check_same_volumes(&name, &hosts, findings);
     ResourceSection { name, place, sections, hosts }
 }
 
@@ -96,7 +96,7 @@ fn whole(
 }
 
 /// Checks that all hosts have the same volumes.
-fn same_volumes(resource: &str, hosts: &[HostSection], findings: &mut DiagnosticSink) {
+fn check_same_volumes(resource: &str, hosts: &[HostSection], findings: &mut DiagnosticSink) {
     let Some((first, others)) = hosts.split_first() else { return };
     let numbers = |host: &HostSection| host.volumes.iter().map(|volume| volume.number).collect::<Vec<_>>();
     let here = numbers(first);

@@ -241,7 +241,7 @@ impl ConfigParser<'_, '_> {
             "cmd-timeout-medium",
             "cmd-timeout-long",
         ];
-        no_block(statement)?;
+        expect_no_block(statement)?;
         let mut words = WordCursor::new(statement);
         let number = |words: &mut WordCursor<'_>, min: u32, max: u32| {
             let at = words.clone();
@@ -292,7 +292,7 @@ fn block(statement: &Statement) -> StatementResult<&[Statement]> {
 }
 
 /// Checks that the statement has no block.
-fn no_block(statement: &Statement) -> StatementResult<()> {
+fn expect_no_block(statement: &Statement) -> StatementResult<()> {
     if statement.block.is_none() {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use super::cursor::{StatementError, StatementResult, WordCursor};
 use super::host::{HostDraft, VolumeDraft};
-use super::{ConfigParser, block, no_block};
+use super::{ConfigParser, block, expect_no_block};
 use crate::diagnostics::{SourceLocation, shown};
 use crate::model::{OptionSections, Setting};
 use crate::options::{Drbd9Keyword, OptionSection, later};
@@ -49,7 +49,7 @@ impl ConfigParser<'_, '_> {
         inside: &[Statement],
     ) -> ResourceDraft {
         let place = self.place(statement.line());
-        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(base::text::is_unseen) {
+        if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(base::text::is_nonprinting) {
             let message = format!(
                 "a resource is called {}; 1 to {NAME_BYTES_MAX} bytes that can be seen are right",
                 shown(name)
@@ -146,7 +146,7 @@ impl ConfigParser<'_, '_> {
                 Ok(())
             }
             "ignore-on" => {
-                no_block(statement)?;
+                expect_no_block(statement)?;
                 self.warn(
                     statement.line(),
                     "ignore-on has no effect: who has no on section is no node of the resource",
@@ -154,14 +154,14 @@ impl ConfigParser<'_, '_> {
                 Ok(())
             }
             "volume" | "device" | "disk" | "meta-disk" | "flexible-meta-disk" => {
-                self.volume_part(statement, &mut draft.volumes)
+                self.parse_volume_statement(statement, &mut draft.volumes)
             }
-            name => self.unknown_part(name, "a resource", RESOURCE_KEYWORDS, statement),
+            name => self.handle_unknown_keyword(name, "a resource", RESOURCE_KEYWORDS, statement),
         }
     }
 
     /// Handles a keyword that is invalid in `of`: returns an error, or warns and ignores it.
-    pub(super) fn unknown_part(
+    pub(super) fn handle_unknown_keyword(
         &mut self,
         name: &str,
         of: &str,
@@ -174,7 +174,7 @@ impl ConfigParser<'_, '_> {
                 self.warn(statement.line(), format!("{name} is a word of DRBD 9 and has no effect: {why}"));
                 Ok(())
             }
-            _ if name == "connection-mesh" && is_pair(statement) => {
+            _ if name == "connection-mesh" && is_two_node_mesh(statement) => {
                 self.warn(
                     statement.line(),
                     "connection-mesh is a word of DRBD 9 and has no effect: two nodes are always connected",
@@ -198,7 +198,7 @@ impl ConfigParser<'_, '_> {
 }
 
 /// `connection-mesh { hosts a b; }` with two nodes and nothing else.
-fn is_pair(statement: &Statement) -> bool {
+fn is_two_node_mesh(statement: &Statement) -> bool {
     match statement.block.as_deref() {
         Some([hosts]) => hosts.name() == "hosts" && hosts.rest().len() <= 2,
         _ => false,

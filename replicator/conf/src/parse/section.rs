@@ -1,10 +1,12 @@
 //! Option sections, such as `net { ... }`.
 
 use super::cursor::{StatementError, StatementResult, WordCursor};
-use super::{ConfigParser, block, no_block};
+use super::{ConfigParser, block, expect_no_block};
 use crate::diagnostics::shown;
 use crate::model::{OptionSections, Setting};
-use crate::options::{Drbd9Keyword, OptionKind, OptionSection, OptionSpec, later, negated, of_syncer};
+use crate::options::{
+    Drbd9Keyword, OptionKind, OptionSection, OptionSpec, from_syncer_keyword, later, negated,
+};
 use crate::syntax::{Statement, WordKind};
 
 /// Keywords of `startup` that are not ordinary options.
@@ -23,12 +25,14 @@ impl ConfigParser<'_, '_> {
                 (OptionSection::Startup, "become-primary-on") => become_primary_on(statement, sections),
                 (OptionSection::Startup, "stacked-timeouts") => {
                     sections.stacked_timeouts = true;
-                    no_block(statement).and_then(|()| WordCursor::new(statement).end())
+                    expect_no_block(statement).and_then(|()| WordCursor::new(statement).end())
                 }
                 (OptionSection::Proxy, "plugin") => block(statement)
                     .and_then(|lines| lines.iter().map(plugin).collect::<StatementResult<Vec<_>>>())
                     .map(|lines| sections.plugins.extend(lines)),
-                _ => self.option(section, statement).map(|setting| sections.of_mut(section).extend(setting)),
+                _ => self
+                    .option(section, statement)
+                    .map(|setting| sections.section_options_mut(section).extend(setting)),
             };
             if let Err(StatementError { line, message }) = read {
                 self.problem(line, message);
@@ -39,12 +43,12 @@ impl ConfigParser<'_, '_> {
     /// Parses the old `syncer` section, whose options now belong to three other sections.
     pub(super) fn syncer(&mut self, inside: &[Statement], sections: &mut OptionSections) {
         for statement in inside {
-            let read = match of_syncer(statement.name()) {
+            let read = match from_syncer_keyword(statement.name()) {
                 Some(spec) => self.value(spec, statement),
                 None => Err(self.unknown_option("syncer", None, statement)),
             };
             match read {
-                Ok(setting) => sections.of_mut(setting.option.section).push(setting),
+                Ok(setting) => sections.section_options_mut(setting.option.section).push(setting),
                 Err(StatementError { line, message }) => self.problem(line, message),
             }
         }
@@ -61,7 +65,7 @@ impl ConfigParser<'_, '_> {
             return self.value(spec, statement).map(Some);
         }
         if let Some(option) = negated(section, name) {
-            no_block(statement)?;
+            expect_no_block(statement)?;
             WordCursor::new(statement).end()?;
             return Ok(Some(Setting { option, value: "no".into(), place: self.place(statement.line()) }));
         }
@@ -78,7 +82,7 @@ impl ConfigParser<'_, '_> {
     }
 
     fn value(&mut self, option: &'static OptionSpec, statement: &Statement) -> StatementResult<Setting> {
-        no_block(statement)?;
+        expect_no_block(statement)?;
         let mut words = WordCursor::new(statement);
         let value = match option.kind {
             OptionKind::Switch { .. } if words.peek().is_none() => "yes",
@@ -108,7 +112,7 @@ impl ConfigParser<'_, '_> {
             Some(*other) != section && *other != OptionSection::Proxy && other.option(name).is_some()
         });
         let words = || -> Vec<&str> {
-            let names = section.map_or_else(crate::options::syncer_words, |s| {
+            let names = section.map_or_else(crate::options::syncer_keywords, |s| {
                 s.options().iter().map(|spec| spec.name).collect()
             });
             names
@@ -134,7 +138,7 @@ impl ConfigParser<'_, '_> {
 }
 
 fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> StatementResult<()> {
-    no_block(statement)?;
+    expect_no_block(statement)?;
     let mut words = WordCursor::new(statement);
     let mut names = vec![words.text("the name of a node, or both,")?.to_owned()];
     // Validation quotes unknown node names, so a shared secret after a missing `;` must not become one.
@@ -149,7 +153,7 @@ fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> St
 /// Parses a `plugin` line without interpreting it.
 fn plugin(statement: &Statement) -> StatementResult<String> {
     let words = WordCursor::new(statement);
-    no_block(statement)?;
+    expect_no_block(statement)?;
     if statement.words.iter().any(|word| word.kind != WordKind::Plain) {
         return Err(words.wrong("a line of plugin has plain words, as in zlib level 9;"));
     }

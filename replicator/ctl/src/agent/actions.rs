@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tool::ocf::{self, OcfCode, OcfError, generic};
 use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 
-use super::pacemaker::{knows_another_primary, set_score};
+use super::pacemaker::{has_other_promoted_node, set_score};
 use super::parameters::AgentParameters;
 use super::score::{PromotionScore, score};
 use crate::wait::PeerWaitOptions;
@@ -114,7 +114,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     }
 
     /// Runs drbdadm and reports a failure. The caller retries.
-    fn try_to(&mut self, command: &[&str]) -> i32 {
+    fn run_adm_or_log(&mut self, command: &[&str]) -> i32 {
         let (code, said) = self.adm(command);
         if code != 0 {
             self.t.complain(&format!("drbdadm {} {}: {said}\n", command.join(" "), self.p.resource));
@@ -159,14 +159,14 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             && r.peer_role() == Role::Primary
             && r.volumes.iter().all(|v| v.state.peer_disk == DiskState::UpToDate);
         let yields = peer_is_primary
-            && (self.p.yields || (self.p.yields_to_unexpected && !knows_another_primary(self.t, &self.me)));
+            && (self.p.yields || (self.p.yields_to_unexpected && !has_other_promoted_node(self.t, &self.me)));
         let score = if yields { PromotionScore::None } else { score(r, self.p.scores) };
         set_score(self.t, score);
         let whole = |v: &replicator_engine::api::VolumeStatus| {
             v.state.disk == DiskState::UpToDate && v.state.peer_disk == DiskState::UpToDate
         };
         if self.p.unfences && r.role() == Role::Primary && r.volumes.iter().all(whole) {
-            self.try_to(&["unfence-peer"]);
+            self.run_adm_or_log(&["unfence-peer"]);
         }
     }
 
@@ -181,13 +181,14 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             match self.look()? {
                 Some(r) if r.role() == Role::Primary => {
                     self.t.complain(&format!("{} is primary already: it is demoted\n", self.p.resource));
-                    self.give_up_devices();
-                    self.try_to(&["secondary"]);
+                    self.detach_block_devices();
+                    self.run_adm_or_log(&["secondary"]);
                 }
                 Some(r) if r.volumes.iter().any(|v| v.disk.is_some()) => break,
                 _ => {
-                    let made = self.try_to(&["new-resource"]) == 0 && self.try_to(&["new-minor"]) == 0;
-                    if made && self.try_to(&["attach"]) == 0 {
+                    let made = self.run_adm_or_log(&["new-resource"]) == 0
+                        && self.run_adm_or_log(&["new-minor"]) == 0;
+                    if made && self.run_adm_or_log(&["attach"]) == 0 {
                         continue;
                     }
                     failures += 1;
@@ -224,7 +225,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 Some(peer) => vec!["--peer", peer, "adjust"],
                 None => vec!["adjust"],
             };
-            self.try_to(&command);
+            self.run_adm_or_log(&command);
         }
         let Some(seconds) = self.p.wait_seconds.filter(|seconds| *seconds > 0) else { return };
         let minors: Vec<u32> =
@@ -257,24 +258,24 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     pub fn stop(&mut self) -> Result<OcfCode, OcfError> {
         while let Some(r) = self.look()? {
             if r.role() == Role::Primary {
-                self.give_up_devices();
-                self.try_to(&["secondary"]);
+                self.detach_block_devices();
+                self.run_adm_or_log(&["secondary"]);
             }
-            if self.try_to(&["down"]) != 0 {
+            if self.run_adm_or_log(&["down"]) != 0 {
                 self.again("it did not stop")?;
             }
         }
         // The resource may still exist without devices.
         let _ = self.adm(&["down"]);
-        if self.p.stop_outdates && self.another_is_primary() {
-            self.try_to(&["outdate"]);
+        if self.p.stop_outdates && self.is_other_node_primary() {
+            self.run_adm_or_log(&["outdate"]);
         }
         set_score(self.t, PromotionScore::None);
         Ok(OcfCode::Success)
     }
 
     /// Whether another node is primary, according to Pacemaker's notification variables at the start of this action.
-    fn another_is_primary(&self) -> bool {
+    fn is_other_node_primary(&self) -> bool {
         let of = |list: &str| {
             self.t.variable(&format!("OCF_RESKEY_CRM_meta_notify_{list}_uname")).unwrap_or_default()
         };
@@ -294,12 +295,12 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 break;
             }
             let is_rejected =
-                tried && r.peer_role() == Role::Primary && !knows_another_primary(self.t, &self.me);
+                tried && r.peer_role() == Role::Primary && !has_other_promoted_node(self.t, &self.me);
             if is_rejected && self.p.promotes_once && self.p.primaries_max == 1 {
                 set_score(self.t, PromotionScore::None);
                 return Err(generic("the peer is primary, and Pacemaker does not know of it"));
             }
-            match self.try_to(&["primary"]) {
+            match self.run_adm_or_log(&["primary"]) {
                 0 => continue,
                 EXIT_NO_DATA => {
                     return Err(generic("no current data can be reached: this node is not promoted"));
@@ -336,7 +337,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     }
 
     /// Detaches the kernel block devices. Devices that are in use are reported and stay attached.
-    fn give_up_devices(&mut self) {
+    fn detach_block_devices(&mut self) {
         for device in self.devices.clone() {
             let gone = self.t.ask::<Value>(
                 "detach",
@@ -366,8 +367,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 None => return Err(generic(format!("{} was not started", self.p.resource))),
                 Some(r) if r.role() == Role::Secondary => return Ok(OcfCode::Success),
                 Some(_) => {
-                    self.give_up_devices();
-                    if self.try_to(&["secondary"]) != 0 {
+                    self.detach_block_devices();
+                    if self.run_adm_or_log(&["secondary"]) != 0 {
                         self.again("it was not demoted")?;
                     }
                 }
@@ -397,9 +398,12 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         {
             self.set_score(&r);
             let is_cut_off = r.volumes.iter().any(|v| v.state.peer_disk == DiskState::DUnknown);
-            if is_cut_off && self.p.stop_outdates && r.role() == Role::Secondary && self.another_is_primary()
+            if is_cut_off
+                && self.p.stop_outdates
+                && r.role() == Role::Secondary
+                && self.is_other_node_primary()
             {
-                self.try_to(&["outdate"]);
+                self.run_adm_or_log(&["outdate"]);
                 set_score(self.t, PromotionScore::None);
             }
         }
@@ -408,7 +412,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     pub fn reload(&mut self) -> Result<OcfCode, OcfError> {
         if let Some(r) = self.look()? {
-            self.try_to(&["adjust"]);
+            self.run_adm_or_log(&["adjust"]);
             self.set_score(&r);
         }
         Ok(OcfCode::Success)

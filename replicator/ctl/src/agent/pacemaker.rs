@@ -40,7 +40,7 @@ pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
 }
 
 /// Whether Pacemaker knows of another node on which the resource is promoted.
-pub(super) fn knows_another_primary(t: &Terminal<'_>, me: &str) -> bool {
+pub(super) fn has_other_promoted_node(t: &Terminal<'_>, me: &str) -> bool {
     let Some(instance) = t.variable("OCF_RESOURCE_INSTANCE") else { return false };
     let said = program(t, "crm_resource").args(["--resource", instance, "--locate"]).output();
     let said = said.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default();

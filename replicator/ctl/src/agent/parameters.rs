@@ -156,7 +156,7 @@ impl AgentParameters {
         let primaries_max =
             meta(t, &["promoted_max", "master_max"]).and_then(|n| n.parse().ok()).unwrap_or(1);
         if action != "stop" {
-            clone_is_right(t, primaries_max).map_err(wrong)?;
+            validate_clone_meta(t, primaries_max).map_err(wrong)?;
         }
         let is_quiet = matches!(action, "stop" | "monitor" | "status" | "validate-all");
         let hears = meta(t, &["notify"]).is_some_and(is_true) || meta(t, &["notify_start_uname"]).is_some();
@@ -190,7 +190,7 @@ impl AgentParameters {
 }
 
 /// Checks the clone's meta attributes. Replication supports at most two nodes.
-fn clone_is_right(t: &Terminal<'_>, primaries_max: u32) -> Result<(), String> {
+fn validate_clone_meta(t: &Terminal<'_>, primaries_max: u32) -> Result<(), String> {
     let number = |names: &[&str]| meta(t, names).and_then(|n| n.parse::<u32>().ok());
     let limits = [
         ("clone-node-max", number(&["clone_node_max"]), 1),

@@ -39,7 +39,7 @@ fn change(
 
 impl CurrentSetup {
     /// Reduces `steps`, which create everything from scratch, to the changes that are needed.
-    pub fn without_what_is_there(&self, steps: Vec<PlannedStep>) -> Vec<PlannedStep> {
+    pub fn drop_satisfied_steps(&self, steps: Vec<PlannedStep>) -> Vec<PlannedStep> {
         let mut left: Vec<PlannedStep> = Vec::new();
         for planned in steps {
             let CommandStep::Node(_, request) = &planned.step else {
@@ -90,12 +90,12 @@ impl CurrentSetup {
     fn disk(&self, minor: u32, wanted: &ReplicatorRequest) -> Option<Vec<PlannedStep>> {
         let ReplicatorRequest::Attach { disk, meta_disk, options, .. } = wanted else { return None };
         let number = minor.to_string();
-        let (own, own_meta, own_options) = self.kept.disk(minor)?;
+        let (own, own_meta, lun_bsopts) = self.kept.disk(minor)?;
         if (own, own_meta) != (disk.as_str(), meta_disk) {
             return Some(vec![node(&["detach", &number], ReplicatorRequest::Detach { minor, force: false })]);
         }
         let mut steps = Vec::new();
-        if own_options.size_sectors != options.size_sectors {
+        if lun_bsopts.size_sectors != options.size_sectors {
             let size = format!("--size={}", options.size_sectors);
             let action = DeviceAction::Resize {
                 size_sectors: options.size_sectors,
@@ -105,7 +105,7 @@ impl CurrentSetup {
             steps.push(node(&["resize", &number, &size], ReplicatorRequest::Device { minor, action }));
         }
         let counts = |(spec, _): &(&'static OptionSpec, String)| !ATTACH_ONLY_OPTIONS.contains(&spec.name);
-        if options.beside(own_options).iter().any(counts) {
+        if options.beside(lun_bsopts).iter().any(counts) {
             let settings = options.beside(&DiskOptions::default()).into_iter().filter(counts).collect();
             let request = |changes| ReplicatorRequest::DiskOptions { minor, changes };
             steps.push(change(&["disk-options", &number], settings, request));
@@ -124,7 +124,7 @@ impl CurrentSetup {
                 force: false,
             };
             // Disconnect, then connect with the new addresses.
-            let connect = CommandStep::ask(words_of(name, wanted), wanted.clone()).into();
+            let connect = CommandStep::ask(connect_command_args(name, wanted), wanted.clone()).into();
             return Some(vec![node(&["disconnect", &near, &far], request), connect]);
         }
         let running = self.running.iter().find(|resource| resource.name == name);
@@ -168,7 +168,7 @@ fn is_detach(planned: &PlannedStep) -> bool {
     matches!(&planned.step, CommandStep::Node(_, request) if matches!(**request, ReplicatorRequest::Detach { .. }))
 }
 
-fn words_of(name: &str, request: &ReplicatorRequest) -> Vec<String> {
+fn connect_command_args(name: &str, request: &ReplicatorRequest) -> Vec<String> {
     let ReplicatorRequest::Connect { local, peer, options, .. } = request else { return Vec::new() };
     let head = ["connect".to_owned(), name.to_owned(), end(local), end(peer)];
     let settings = options.beside(&NetOptions::default());

@@ -46,22 +46,22 @@ impl DrbdadmCommand {
     }
 }
 
-const fn people(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
+const fn admin_command(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
     DrbdadmCommand { name, group: CommandAudience::People, scope, section: None, flags: &[], about }
 }
 
 const fn scripts(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
-    DrbdadmCommand { group: CommandAudience::Scripts, ..people(name, scope, about) }
+    DrbdadmCommand { group: CommandAudience::Scripts, ..admin_command(name, scope, about) }
 }
 
-const fn experts(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
-    DrbdadmCommand { group: CommandAudience::Experts, ..people(name, scope, about) }
+const fn expert_command(name: &'static str, scope: CommandScope, about: &'static str) -> DrbdadmCommand {
+    DrbdadmCommand { group: CommandAudience::Experts, ..admin_command(name, scope, about) }
 }
 
 const fn handler(name: &'static str, scope: CommandScope) -> DrbdadmCommand {
     DrbdadmCommand {
         group: CommandAudience::Handlers,
-        ..people(name, scope, "Runs this handler as the node would")
+        ..admin_command(name, scope, "Runs this handler as the node would")
     }
 }
 
@@ -80,69 +80,73 @@ use CommandScope::{AnyResources, File, OneVolume, Resources, Volumes};
 
 /// All commands.
 pub(super) const COMMANDS: &[DrbdadmCommand] = &[
-    with(people("attach", Volumes, "Gives devices their disks"), Some(OptionSection::Disk), &[]),
+    with(admin_command("attach", Volumes, "Gives devices their disks"), Some(OptionSection::Disk), &[]),
     with(
-        people("status", AnyResources, "Says how resources are"),
+        admin_command("status", AnyResources, "Says how resources are"),
         None,
         &[("verbose", false), ("statistics", false)],
     ),
-    with(people("disk-options", Volumes, "Changes options of disks"), Some(OptionSection::Disk), DEFAULTS),
-    with(people("detach", Volumes, "Takes devices their disks"), None, FORCE),
     with(
-        people("connect", Resources, "Connects resources to their peers"),
+        admin_command("disk-options", Volumes, "Changes options of disks"),
+        Some(OptionSection::Disk),
+        DEFAULTS,
+    ),
+    with(admin_command("detach", Volumes, "Takes devices their disks"), None, FORCE),
+    with(
+        admin_command("connect", Resources, "Connects resources to their peers"),
         Some(OptionSection::Net),
         &[("discard-my-data", false), ("tentative", false)],
     ),
     with(
-        people("net-options", Resources, "Changes options of connections"),
+        admin_command("net-options", Resources, "Changes options of connections"),
         Some(OptionSection::Net),
         DEFAULTS,
     ),
-    with(people("disconnect", Resources, "Ends connections"), None, FORCE),
-    people("up", Volumes, "Makes resources, attaches and connects them"),
+    with(admin_command("disconnect", Resources, "Ends connections"), None, FORCE),
+    admin_command("up", Volumes, "Makes resources, attaches and connects them"),
     with(
-        people("resource-options", Resources, "Changes options of resources"),
+        admin_command("resource-options", Resources, "Changes options of resources"),
         Some(OptionSection::Options),
         DEFAULTS,
     ),
-    people("down", Resources, "Ends all of that"),
+    admin_command("down", Resources, "Ends all of that"),
     with(
-        people("primary", Volumes, "Makes devices writable here"),
+        admin_command("primary", Volumes, "Makes devices writable here"),
         None,
         &[("force", false), ("overwrite-data-of-peer", false)],
     ),
-    people("secondary", Volumes, "Leaves writing to the peer"),
-    people("invalidate", Volumes, "Copies all data from the peer"),
-    people("invalidate-remote", Volumes, "Copies all data to the peer"),
-    people("outdate", Volumes, "Says that the data here is outdated"),
+    admin_command("secondary", Volumes, "Leaves writing to the peer"),
+    admin_command("invalidate", Volumes, "Copies all data from the peer"),
+    admin_command("invalidate-remote", Volumes, "Copies all data to the peer"),
+    admin_command("outdate", Volumes, "Says that the data here is outdated"),
     with(
-        people("resize", Volumes, "Uses what disks have grown by"),
+        admin_command("resize", Volumes, "Uses what disks have grown by"),
         None,
         &[("size", true), ("assume-peer-has-space", false), ("assume-clean", false)],
     ),
     with(
-        people("verify", Volumes, "Compares the disks of both nodes"),
+        admin_command("verify", Volumes, "Compares the disks of both nodes"),
         None,
         &[("start", true), ("stop", true)],
     ),
-    people("pause-sync", Volumes, "Stops a resync for a while"),
-    people("resume-sync", Volumes, "Goes on with it"),
-    people("adjust", Volumes, "Brings the node to what the file says"),
-    people("adjust-with-progress", Volumes, "The same, for start scripts"),
-    people("wait-connect", Volumes, "Waits for the peer"),
-    people("wait-con-int", File, "Waits for all peers, for start scripts"),
-    people("role", Volumes, "Primary or Secondary, here and there"),
-    people("cstate", Volumes, "The connection's state"),
-    people("dstate", Volumes, "The disks' states"),
-    people("dump", AnyResources, "Prints what the file says, in one form"),
-    people("dump-xml", AnyResources, "The same as XML"),
-    with(people("create-md", Volumes, "Makes metadata on disks"), None, FORCE),
-    people("show-gi", Volumes, "The generations of the data, explained"),
-    people("get-gi", Volumes, "The same in one line"),
-    with(people("dump-md", Volumes, "Prints metadata as text"), None, FORCE),
-    with(people("wipe-md", Volumes, "Takes metadata from disks"), None, FORCE),
-    people("apply-al", Volumes, "Puts the activity log into the bitmap, after a crash"),
-    people("hidden-commands", File, "Lists all other commands"),
+    admin_command("pause-sync", Volumes, "Stops a resync for a while"),
+    admin_command("resume-sync", Volumes, "Goes on with it"),
+    admin_command("adjust", Volumes, "Brings the node to what the file says"),
+    admin_command("adjust-with-progress", Volumes, "The same, for start scripts"),
+    admin_command("wait-connect", Volumes, "Waits for the peer"),
+    admin_command("wait-con-int", File, "Waits for all peers, for start scripts"),
+    admin_command("role", Volumes, "Primary or Secondary, here and there"),
+    admin_command("cstate", Volumes, "The connection's state"),
+    admin_command("dstate", Volumes, "The disks' states"),
+    admin_command("dump", AnyResources, "Prints what the file says, in one form"),
+    admin_command("dump-xml", AnyResources, "The same as XML"),
+    with(admin_command("create-md", Volumes, "Makes metadata on disks"), None, FORCE),
+    admin_command("show-gi", Volumes, "The generations of the data, explained"),
+    admin_command("get-gi", Volumes, "The same in one line"),
+    with(admin_command("dump-md", Volumes, "Prints metadata as text"), None, FORCE),
+    with(admin_command("wipe-md", Volumes, "Takes metadata from disks"), None, FORCE),
+    admin_command("apply-al", Volumes, "Puts the activity log into the bitmap, after a crash"),
+    admin_command("hidden-commands", File, "Lists all other commands"),
     scripts("sh-nop", File, "Reads the file, and says whether it is right"),
     scripts("sh-resources", File, "Names of resources in one line"),
     scripts("sh-resource", Resources, "Names of resources, a line each"),
@@ -172,17 +176,17 @@ pub(super) const COMMANDS: &[DrbdadmCommand] = &[
     handler("initial-split-brain", OneVolume),
     handler("split-brain", OneVolume),
     handler("out-of-sync", OneVolume),
-    experts("sh-new-minor", Volumes, "Makes devices of a resource"),
-    experts("new-minor", Volumes, "Makes devices of a resource"),
-    experts("suspend-io", Volumes, "Keeps requests waiting"),
-    experts("resume-io", Volumes, "Goes on with them"),
-    experts("set-gi", OneVolume, "Sets the generations of the data"),
+    expert_command("sh-new-minor", Volumes, "Makes devices of a resource"),
+    expert_command("new-minor", Volumes, "Makes devices of a resource"),
+    expert_command("suspend-io", Volumes, "Keeps requests waiting"),
+    expert_command("resume-io", Volumes, "Goes on with them"),
+    expert_command("set-gi", OneVolume, "Sets the generations of the data"),
     with(
-        experts("new-current-uuid", Volumes, "Begins a new generation of the data"),
+        expert_command("new-current-uuid", Volumes, "Begins a new generation of the data"),
         None,
         &[("clear-bitmap", false)],
     ),
-    experts("check-resize", Volumes, "Finds out whether disks have grown while they were detached"),
+    expert_command("check-resize", Volumes, "Finds out whether disks have grown while they were detached"),
 ];
 
 /// Looks up a command by name.

@@ -63,7 +63,7 @@ pub(super) fn is_there(root: &Root) -> bool {
 }
 
 /// Records the configuration file from which a device is created, as drbd-utils does. Handlers are looked up in that file.
-pub(super) fn note_device(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
+pub(super) fn record_device_config(root: &Root, minor: u32, named: Option<&str>) -> std::io::Result<()> {
     let link = link(root, minor);
     match std::fs::remove_file(&link) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(e),

@@ -52,15 +52,15 @@ pub(crate) fn host_names(root: &Root, resource: &str, address: &HostAddress) -> 
     [there, elsewhere].map(|hosts| hosts.into_iter().flat_map(handler::names).collect())
 }
 
-/// See [`crate::own_disks`].
-pub(crate) fn own_disks(root: &Root) -> Result<Vec<String>, String> {
+/// See [`crate::local_backing_disks`].
+pub(crate) fn local_backing_disks(root: &Root) -> Result<Vec<String>, String> {
     if !config_files::is_there(root) {
         return Ok(Vec::new());
     }
     let reading = config_files::read(root, None, &[]).map_err(|stop| stop.message)?;
     let reading =
         reading.map_err(|problems| problems.first().map(ToString::to_string).unwrap_or_default())?;
-    let hosts = own_hosts(reading.configuration, std::env::var(NODE_VARIABLE).ok())?;
+    let hosts = local_host_sections(reading.configuration, std::env::var(NODE_VARIABLE).ok())?;
     Ok(hosts.into_iter().flat_map(|(_, host)| host.volumes).map(|volume| volume.disk).collect())
 }
 
@@ -72,7 +72,7 @@ pub fn peer_address(root: &Root, file: &str, resource: &str) -> Result<Option<Ho
     let path = root.join(file).to_string_lossy().into_owned();
     let configuration = read_files(root, &[path]).map_err(|all| all.join("; "))?.configuration;
     let hosts = configuration.resource(resource).map(|r| r.hosts.clone()).unwrap_or_default();
-    let (_, own) = own_hosts(configuration, std::env::var(NODE_VARIABLE).ok())?
+    let (_, own) = local_host_sections(configuration, std::env::var(NODE_VARIABLE).ok())?
         .into_iter()
         .find(|(name, _)| name == resource)
         .ok_or_else(|| format!("{file} has no resource {resource} for this host"))?;
@@ -83,7 +83,7 @@ pub fn peer_address(root: &Root, file: &str, resource: &str) -> Result<Option<Ho
 ///
 /// # Errors
 /// The host name cannot be determined.
-pub fn own_hosts(
+pub fn local_host_sections(
     configuration: replicator_conf::Configuration,
     name: Option<String>,
 ) -> Result<Vec<(String, replicator_conf::HostSection)>, String> {

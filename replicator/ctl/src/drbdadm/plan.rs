@@ -36,7 +36,7 @@ impl CommandStep {
 
 impl CommandStep {
     /// Whether no other step depends on this one, which holds for queries and for `down`.
-    pub fn stands_alone(&self) -> bool {
+    pub fn is_independent_step(&self) -> bool {
         let CommandStep::Node(_, request) = self else { return false };
         match &**request {
             ReplicatorRequest::Status { .. } | ReplicatorRequest::Down { .. } => true,
@@ -230,7 +230,8 @@ impl DrbdadmContext<'_> {
                 };
                 let minor = volume.device.minor;
                 let check = vec!["check-resize".to_owned(), minor.to_string()];
-                let words = ["resize".to_owned(), minor.to_string()].into_iter().chain(as_words(&of_file));
+                let words =
+                    ["resize".to_owned(), minor.to_string()].into_iter().chain(settings_to_args(&of_file));
                 vec![
                     CommandStep::ask(self.words(words), ReplicatorRequest::Device { minor, action: resize })
                         .into(),
@@ -320,7 +321,7 @@ impl DrbdadmContext<'_> {
         let mut options = self.configuration.resource_options(resource);
         set(&self.changes(OptionSection::Options)?.settings, |name, value| options.set(name, value))?;
         let head = ["new-resource".to_owned(), resource.name.clone()];
-        let words = self.words(head.into_iter().chain(as_words(&settings)));
+        let words = self.words(head.into_iter().chain(settings_to_args(&settings)));
         Ok(CommandStep::ask(
             words,
             ReplicatorRequest::NewResource { resource: resource.name.clone(), options },
@@ -342,7 +343,7 @@ impl DrbdadmContext<'_> {
                 MetaDisk::Indexed(disk, index) => (disk, index.to_string()),
             };
             let head = ["attach".to_owned(), minor.to_string(), disk.clone(), meta.clone(), index];
-            let words = self.words(head.into_iter().chain(as_words(&settings)));
+            let words = self.words(head.into_iter().chain(settings_to_args(&settings)));
             let request = ReplicatorRequest::Attach {
                 minor,
                 disk: disk.clone(),
@@ -394,7 +395,7 @@ impl DrbdadmContext<'_> {
                 let settings = self.configuration.net_settings(one.resource, one.me);
                 let mut options = self.configuration.net_options(one.resource, one.me);
                 set(&self.changes(OptionSection::Net)?.settings, |name, value| options.set(name, value))?;
-                let words = head(&["connect", &resource]).into_iter().chain(as_words(&settings));
+                let words = head(&["connect", &resource]).into_iter().chain(settings_to_args(&settings));
                 let (discard_my_data, tentative) = (self.has("discard-my-data"), self.has("tentative"));
                 let request =
                     ReplicatorRequest::Connect { resource, local, peer, options, discard_my_data, tentative };
@@ -417,14 +418,14 @@ impl DrbdadmContext<'_> {
             after_split_brain: options.wait_after_sb,
         };
         let head = ["wait-connect".to_owned(), minor.to_string()];
-        Ok(CommandStep::Wait(self.words(head.into_iter().chain(as_words(&settings))), wait))
+        Ok(CommandStep::Wait(self.words(head.into_iter().chain(settings_to_args(&settings))), wait))
     }
 
     fn becomes_primary(&self, one: &SelectedResource<'_>) -> bool {
         let common = self.configuration.common.as_ref().map(|common| &common.become_primary_on);
         let own = &one.resource.sections.become_primary_on;
         let names = if own.is_empty() { common.unwrap_or(own) } else { own };
-        names.iter().any(|name| name == "both" || one.me.is_called(name))
+        names.iter().any(|name| name == "both" || one.me.matches_name(name))
     }
 
     fn sh_status(&self, one: &SelectedResource<'_>) -> Vec<PlannedStep> {
@@ -468,7 +469,7 @@ pub(super) fn end(address: &HostAddress) -> String {
     }
 }
 
-fn as_words(settings: &Settings) -> impl Iterator<Item = String> + '_ {
+fn settings_to_args(settings: &Settings) -> impl Iterator<Item = String> + '_ {
     settings.iter().map(|Setting { option, value, .. }| format!("--{}={value}", option.name))
 }
 

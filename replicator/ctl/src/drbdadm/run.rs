@@ -32,7 +32,7 @@ pub(super) fn job(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32,
     if job.command.name.starts_with("adjust") {
         let present = present(job, t)?;
         let too_many: Vec<PlannedStep> = chosen.iter().flat_map(|one| present.too_many(job, one)).collect();
-        steps = too_many.into_iter().chain(present.without_what_is_there(steps)).collect();
+        steps = too_many.into_iter().chain(present.drop_satisfied_steps(steps)).collect();
     }
     if matches!(job.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
         job.verify_addresses(&chosen, t)?;
@@ -106,7 +106,7 @@ fn carry_out(
                 t.complain(&format!(
                     "{message}\nCommand 'drbdsetup {words}' terminated with exit code {ended}\n"
                 ));
-                if !brings_up && !step.stands_alone() {
+                if !brings_up && !step.is_independent_step() {
                     return Ok(ended);
                 }
                 ended
@@ -140,7 +140,7 @@ fn present(job: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, E
 impl DrbdadmContext<'_> {
     /// Strips the backend options if the command attaches disks. They are meant for the node, although they are also printed with
     /// `apply-al`.
-    pub(super) fn words_for_drbdmeta<'w>(&self, words: &'w [String]) -> &'w [String] {
+    pub(super) fn drbdmeta_args<'w>(&self, words: &'w [String]) -> &'w [String] {
         let attaches = matches!(self.command.name, "attach" | "up" | "adjust" | "adjust-with-progress");
         &words[..words.len().saturating_sub(if attaches { self.arguments.backend.len() } else { 0 })]
     }
@@ -175,8 +175,11 @@ impl DrbdadmContext<'_> {
             CommandStep::Node(_, request) => {
                 daemon_client::ask(request, t)?;
                 if let ReplicatorRequest::NewMinor { minor, .. } = &**request
-                    && let Err(e) =
-                        config_files::note_device(&t.root, *minor, arguments.configuration.as_deref())
+                    && let Err(e) = config_files::record_device_config(
+                        &t.root,
+                        *minor,
+                        arguments.configuration.as_deref(),
+                    )
                 {
                     t.complain(&format!(
                         "drbdadm: handlers will not find the configuration of minor {minor}: {e}\n"
@@ -185,8 +188,8 @@ impl DrbdadmContext<'_> {
                 Ok(())
             }
             CommandStep::Wait(_, wait) => wait.run(t),
-            CommandStep::NoteSize(_, minor) => daemon_client::note_size(*minor, t),
-            _ => match meta::run(arguments.drbdmeta.as_deref(), self.words_for_drbdmeta(words), t)? {
+            CommandStep::NoteSize(_, minor) => daemon_client::record_device_size(*minor, t),
+            _ => match meta::run(arguments.drbdmeta.as_deref(), self.drbdmeta_args(words), t)? {
                 0 => Ok(()),
                 code => Err(ExitError::said(code).into()),
             },

@@ -39,12 +39,12 @@ impl<'j> DrbdadmContext<'j> {
             return Err(format!("{} needs the name of a resource, or all", self.command.name).into());
         }
         if names.iter().any(|name| name == "all") {
-            return self.all_or_why_not();
+            return self.select_all_or_error();
         }
         names.iter().map(|name| self.named(name)).collect()
     }
 
-    fn all_or_why_not(&self) -> Result<Vec<SelectedResource<'j>>, ExitError> {
+    fn select_all_or_error(&self) -> Result<Vec<SelectedResource<'j>>, ExitError> {
         let all = self.all();
         if !all.is_empty() {
             return Ok(all);

@@ -192,7 +192,7 @@ fn adjust_applies_only_differences() {
     let steps: Vec<PlannedStep> =
         all.iter().map(|request| CommandStep::ask(Vec::new(), request.clone()).into()).collect();
     let left: Vec<Vec<String>> =
-        present.without_what_is_there(steps).iter().map(|planned| planned.step.words().to_vec()).collect();
+        present.drop_satisfied_steps(steps).iter().map(|planned| planned.step.words().to_vec()).collect();
     let change = ["net-options", "ipv4:10.0.0.1:1", "ipv4:10.0.0.2:1", "--set-defaults", "--protocol=B"];
     assert_eq!(left, [change.map(str::to_owned).to_vec()]);
     // Add a device that is no longer in the file, a different disk, and a changed option.
@@ -296,9 +296,9 @@ fn handler_receives_its_event_and_returns_its_exit_code() {
     // A device that was created from another configuration file.
     folder.put("etc/other.conf", FILE);
     let other = folder.root().join("etc/other.conf");
-    super::config_files::note_device(folder.root(), 1, other.to_str()).unwrap();
+    super::config_files::record_device_config(folder.root(), 1, other.to_str()).unwrap();
     assert_eq!(node_asks(&folder, "drbdadm fence-peer minor-1").0, 4);
-    super::config_files::note_device(folder.root(), 1, None).unwrap();
+    super::config_files::record_device_config(folder.root(), 1, None).unwrap();
     assert_eq!(node_asks(&folder, "drbdadm fence-peer minor-1").0, handler::EXIT_HANDLER_NOT_RUN);
 }
 
@@ -363,7 +363,7 @@ fn each_accepted_option_changes_what_is_done() {
             CommandStep::Node(words, _) if command.name == "status" => words.join(" "),
             CommandStep::Node(_, request) => format!("{request:?}"),
             CommandStep::Wait(_, wait) => format!("{wait:?}"),
-            CommandStep::Meta(words) => job.words_for_drbdmeta(&words).join(" "),
+            CommandStep::Meta(words) => job.drbdmeta_args(&words).join(" "),
             _ => String::new(),
         };
         steps.into_iter().map(effect).collect::<Vec<_>>()

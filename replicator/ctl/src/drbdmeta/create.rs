@@ -36,7 +36,7 @@ pub fn create(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     }
     let layout = layout(work, stripes)?;
     let found = work.find_in(work.device.bytes).ok();
-    let moved = if found.is_none() { work.find_moved() } else { None };
+    let moved = if found.is_none() { work.find_metadata_at_old_end() } else { None };
     if let Some(found) = &found {
         replace(work, found, stripes)?;
     } else if moved.is_some() {
@@ -47,12 +47,13 @@ pub fn create(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     } else {
         confirm_unusable(work, &layout)?;
     }
-    spare_data(work, &layout)?;
+    confirm_data_overwrite(work, &layout)?;
     let sectors = work.device.bytes / SECTOR_BYTES;
     let kib = layout.bitmap_bytes_of(sectors) / 1024;
     work.t.complain(&format!("initializing bitmap ({}) to all zero\n", size::text(kib)));
     let superblock = Superblock { peer_request_bytes: peer as u32, ..Superblock::default() };
-    let superblock = superblock.of_same_disk(found.or(moved.map(|(found, _)| found)).map(|f| f.superblock));
+    let superblock =
+        superblock.inherit_disk_identity(found.or(moved.map(|(found, _)| found)).map(|f| f.superblock));
     work.t.print("initializing activity log\nWriting meta data...\n");
     work.device.change(&change::create(&superblock, &layout, sectors))?;
     work.remember(&superblock);
@@ -97,7 +98,10 @@ fn replace(
 }
 
 /// Asks for confirmation before overwriting what looks like data, and refuses if data would certainly be lost.
-pub fn spare_data(work: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayout) -> Result<(), ExitError> {
+pub fn confirm_data_overwrite(
+    work: &mut DrbdmetaContext<'_, '_>,
+    layout: &MetadataLayout,
+) -> Result<(), ExitError> {
     let contents = look(&work.device.read(0, PROBE_BYTES)?);
     let MetadataLayout { superblock, log, bitmap, .. } = *layout;
     if contents != DeviceContents::Nothing {

@@ -11,10 +11,11 @@ const READ_BYTES: u64 = 1 << 20;
 
 /// Prints the metadata. If the device has grown, reads it from the former location.
 pub fn dump(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
-    let (found, remark) = match work.find_moved().filter(|_| work.find_in(work.device.bytes).is_err()) {
-        Some((found, bytes)) => (found, remark(work, bytes)),
-        None => (work.find()?, String::new()),
-    };
+    let (found, remark) =
+        match work.find_metadata_at_old_end().filter(|_| work.find_in(work.device.bytes).is_err()) {
+            Some((found, bytes)) => (found, remark(work, bytes)),
+            None => (work.find()?, String::new()),
+        };
     if found.superblock.needs_recovery() {
         work.t.complain("Found meta data is \"unclean\", please apply-al first\n");
     }

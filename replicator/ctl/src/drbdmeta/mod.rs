@@ -140,7 +140,7 @@ static COMMANDS: &[DrbdmetaCommand] = &[
 ];
 
 /// Records the size of a device's disk, so that internal metadata can be found after the disk grows. The disk may be in use.
-pub fn remember_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+pub fn save_last_known_size(minor: u32, disk: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let device = MetadataDevice::look_at(disk)?;
     let layout = MetadataLayout::new(MetadataLocation::Internal, device.bytes, LogStripes::default());
     let block = layout.ok().and_then(|layout| device.read(layout.superblock, 4096).ok());
@@ -179,8 +179,9 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
     }
     let minor: Minor = minor.parse().map_err(usage)?;
     let place: MetadataLocation = place.parse().map_err(|e| usage(format!("{e}")))?;
-    let of_text = name == "verify-dump";
-    let Some(command) = COMMANDS.iter().find(|c| c.name == name).or(COMMANDS.first().filter(|_| of_text))
+    let find_pool_in_vg = name == "verify-dump";
+    let Some(command) =
+        COMMANDS.iter().find(|c| c.name == name).or(COMMANDS.first().filter(|_| find_pool_in_vg))
     else {
         let names = COMMANDS.iter().map(|c| c.name).chain(["verify-dump"]);
         let hint = base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean {near}?"));
@@ -198,14 +199,14 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
     if given.has('p') && name != "create-md" {
         return Err(usage(format!("{name} takes no --peer-max-bio-size")));
     }
-    let takes = usize::from(command.operand || of_text);
+    let takes = usize::from(command.operand || find_pool_in_vg);
     if rest.len() < takes {
         return Err(ExitError::new(code::VALUE, format!("{name} needs an argument")));
     }
     if rest.len() > takes {
         t.complain("Ignoring additional arguments\n");
     }
-    if of_text {
+    if find_pool_in_vg {
         return restore::verify(&rest[0], t);
     }
     let device = MetadataDevice::open(device, place, command.writes)?;
@@ -217,7 +218,7 @@ impl DrbdmetaContext<'_, '_> {
     fn find(&self) -> Result<ExistingMetadata, ExitError> {
         create::layout(self, LogStripes::default())?;
         self.find_in(self.device.bytes).map_err(|why| {
-            let hint = match self.find_moved() {
+            let hint = match self.find_metadata_at_old_end() {
                 Some(_) => ". The device has grown since; check-resize moves them to its new end",
                 None => "",
             };
@@ -237,7 +238,7 @@ impl DrbdmetaContext<'_, '_> {
     }
 
     /// Looks for internal metadata at the end of the device's last recorded size.
-    fn find_moved(&self) -> Option<(ExistingMetadata, u64)> {
+    fn find_metadata_at_old_end(&self) -> Option<(ExistingMetadata, u64)> {
         if self.place != MetadataLocation::Internal {
             return None;
         }

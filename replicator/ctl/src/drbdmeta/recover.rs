@@ -14,7 +14,7 @@ pub fn apply(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
         work.remember(&clean.superblock);
         return Ok(0);
     }
-    match work.find_moved() {
+    match work.find_metadata_at_old_end() {
         Some((found, _)) => move_to_end(work, &found),
         None => Err(work.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
     }
@@ -56,7 +56,7 @@ pub fn check_resize(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError
         work.remember(&found.superblock);
         return Ok(0);
     }
-    match work.find_moved() {
+    match work.find_metadata_at_old_end() {
         Some((found, _)) => move_to_end(work, &found),
         None => Err(work.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
     }

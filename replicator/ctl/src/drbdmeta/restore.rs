@@ -83,7 +83,7 @@ pub fn restore(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
         work.confirm("Valid meta-data in place, overwrite?")?;
     }
     if found.is_none_or(|found| found.layout != layout) {
-        create::spare_data(work, &layout)?;
+        create::confirm_data_overwrite(work, &layout)?;
     }
     let (asked, most) = (dump.superblock.size_sectors, layout.data_sectors_max());
     if asked > most {
@@ -94,7 +94,7 @@ pub fn restore(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
         ))?;
     }
     let superblock = Superblock { size_sectors: asked.min(most), ..dump.superblock };
-    let superblock = superblock.of_same_disk(found.map(|found| found.superblock));
+    let superblock = superblock.inherit_disk_identity(found.map(|found| found.superblock));
     work.device.change(&change::begin(&layout))?;
     let mut bitmap = BitmapWriter::new(&work.device, &layout, &superblock);
     while let Some((count, word)) = dump.next_words().map_err(bad)? {
@@ -144,13 +144,13 @@ impl<'a> BitmapWriter<'a> {
             let now = count.min(WORDS_PER_BLOCK - self.words.len() as u64);
             self.words.extend(std::iter::repeat_n(word, now as usize));
             count -= now;
-            self.write_full()?;
+            self.write_block_if_full()?;
         }
         self.is_cut |= count > 0;
         Ok(())
     }
 
-    fn write_full(&mut self) -> Result<(), ExitError> {
+    fn write_block_if_full(&mut self) -> Result<(), ExitError> {
         if self.words.len() as u64 == WORDS_PER_BLOCK {
             let bytes: Vec<u8> = self.words.drain(..).flat_map(u64::to_le_bytes).collect();
             self.device.write(self.at, &bytes)?;
@@ -163,7 +163,7 @@ impl<'a> BitmapWriter<'a> {
     fn finish(mut self) -> Result<bool, ExitError> {
         if !self.words.is_empty() {
             self.words.resize(WORDS_PER_BLOCK as usize, 0);
-            self.write_full()?;
+            self.write_block_if_full()?;
         }
         self.device.change(&[MetadataStep::Zero { offset: self.at, len: self.end - self.at }])?;
         Ok(self.is_cut)

@@ -169,7 +169,7 @@ fn metadata_of_a_grown_file_is_found_by_size_the_daemon_recorded() {
     fs::remove_file(bench.dir.path().join("var/lib/drbd/drbd-minor-0.lkbd")).unwrap();
     File::options().write(true).open(disk).unwrap().set_len(96 << 20).unwrap();
     assert_eq!(bench.run("get-gi").0, 1);
-    crate::remember_size(&Root::new(bench.dir.path()), 0, disk, 64 << 20).unwrap();
+    crate::save_last_known_size(&Root::new(bench.dir.path()), 0, disk, 64 << 20).unwrap();
     assert_eq!(bench.said("check-resize"), "Internal drbd meta data successfully moved.\n");
     assert!(bench.said("get-gi").contains(':'));
 }

@@ -73,12 +73,12 @@ fn listen(
     loop {
         heard(t, &news)?;
         let _ = t.out.flush();
-        if once || output::is_unread() {
+        if once || output::is_stdout_closed() {
             return Ok(());
         }
         let next = news.next;
         news = loop {
-            let found = daemon_client::news_since(t, next, None)
+            let found = daemon_client::poll_events_since(t, next, None)
                 .and_then(|n| if n.anew { daemon_client::news(t) } else { Ok(n) });
             match found {
                 Ok(news) => break news,
@@ -96,7 +96,10 @@ fn listen(
 }
 
 /// `events`
-pub(super) fn run_old(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+pub(super) fn run_legacy_events(
+    given: &DrbdsetupArguments,
+    t: &mut Terminal<'_>,
+) -> Result<(), RequestFailure> {
     let name = given.arguments.first().filter(|name| *name != "all");
     let is_meant = |r: &ResourceStatus, v: &VolumeStatus| {
         name.is_none_or(|name| r.name == *name || minor(name).is_some_and(|minor| minor == v.minor))
@@ -110,7 +113,7 @@ pub(super) fn run_old(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Resul
                 states.push((v.minor, v.state));
                 if !known.contains(&(v.minor, v.state)) {
                     count = count.wrapping_add(1);
-                    t.print(&old_line(count, &resource.name, v));
+                    t.print(&legacy_event_line(count, &resource.name, v));
                 }
             }
         }
@@ -120,7 +123,7 @@ pub(super) fn run_old(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Resul
 }
 
 /// `1 ST 0,r0[0] { cs:Connected ro:Primary/Secondary ds:UpToDate/UpToDate r--- }`
-fn old_line(count: u32, resource: &str, v: &VolumeStatus) -> String {
+fn legacy_event_line(count: u32, resource: &str, v: &VolumeStatus) -> String {
     let ReplicaState { role, peer, connection, disk, peer_disk, .. } = v.state;
     let letter = |yes: bool, letter: char| if yes { letter } else { '-' };
     format!(

@@ -59,12 +59,12 @@ fn usage(why: String) -> RequestFailure {
 fn work(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
     match given.command.name {
         "status" => query::status(given, t),
-        "sh-status" => query::for_shells(given, t),
+        "sh-status" => query::format_sh_status(given, t),
         "show" => query::configuration(given, t),
         "udev" => query::links(given, t),
-        "check-resize" => crate::daemon_client::note_size(given.minor(0).map_err(usage)?, t),
+        "check-resize" => crate::daemon_client::record_device_size(given.minor(0).map_err(usage)?, t),
         "events2" => events::run(given, t),
-        "events" => events::run_old(given, t),
+        "events" => events::run_legacy_events(given, t),
         "wait-connect" | "wait-sync" => wait(given)?.run(t),
         _ => crate::daemon_client::ask(&build_request::request(given, t).map_err(usage)?, t),
     }

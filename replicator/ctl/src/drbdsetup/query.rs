@@ -68,7 +68,10 @@ fn colored(text: &str) -> String {
 }
 
 /// `sh-status`
-pub(super) fn for_shells(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
+pub(super) fn format_sh_status(
+    given: &DrbdsetupArguments,
+    t: &mut Terminal<'_>,
+) -> Result<(), RequestFailure> {
     let name = given.arguments.first().filter(|name| *name != "all");
     let all = daemon_client::view(t)?;
     if let Some(number) =

@@ -72,7 +72,7 @@ pub(super) fn run(
     t: &mut Terminal<'_>,
 ) -> Result<i32, ExitError> {
     let own: Vec<DivergedWrites> =
-        control::ControlClient::connect_to_view(&t.root)?.call(DIFF, wanted, LONG_REQUEST_TIMEOUT)?;
+        control::ControlClient::connect_read_only(&t.root)?.call(DIFF, wanted, LONG_REQUEST_TIMEOUT)?;
     let Some(with) = with else {
         if json {
             t.json(&own)?;

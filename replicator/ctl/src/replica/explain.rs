@@ -18,7 +18,7 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
             || "is not encrypted: the peer is no node of a cluster with this one".to_owned(),
             |cipher| format!("is encrypted with {cipher}"),
         );
-        let same = if uncompared(r).next().is_some() {
+        let same = if explain_skipped_sync(r).next().is_some() {
             "count as having the same data"
         } else {
             "have the same data"
@@ -32,18 +32,18 @@ pub fn explain(r: &ResourceStatus) -> Vec<String> {
             ));
         }
         said.extend(lent(r));
-        said.extend(uncompared(r));
+        said.extend(explain_skipped_sync(r));
         return said;
     }
     let mut said = vec![connection(r)];
     said.extend(lent(r));
     said.extend(r.volumes.iter().flat_map(|v| device(r, v)));
-    said.extend(uncompared(r));
+    said.extend(explain_skipped_sync(r));
     said
 }
 
 /// Explains the devices whose initial sync was skipped.
-fn uncompared(r: &ResourceStatus) -> impl Iterator<Item = String> {
+fn explain_skipped_sync(r: &ResourceStatus) -> impl Iterator<Item = String> {
     r.volumes.iter().filter(|v| v.is_uncompared).map(|v| {
         format!(
             "{}: Both disks were taken as equal without a comparison (new-current-uuid --clear-bitmap). Where they were not, the nodes read \

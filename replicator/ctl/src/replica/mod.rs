@@ -124,10 +124,10 @@ fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, Ex
             t.print(&table::table(&all));
         }
         let _ = t.out.flush();
-        if output::is_unread() {
+        if output::is_stdout_closed() {
             return Ok(code(&all));
         }
-        daemon_client::news_since(t, next, Some(Duration::from_secs(1)))
+        daemon_client::poll_events_since(t, next, Some(Duration::from_secs(1)))
             .map_err(|e| RequestFailure::from(e).stop)?;
     }
 }

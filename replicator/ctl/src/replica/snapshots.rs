@@ -24,7 +24,11 @@ pub(super) enum SnapshotCommand {
 
 /// This node's snapshots.
 pub(super) fn all(t: &Terminal<'_>) -> Result<DivergenceSnapshots, ExitError> {
-    Ok(control::ControlClient::connect_to_view(&t.root)?.call(LIST_SNAPSHOTS, &(), SHORT_REQUEST_TIMEOUT)?)
+    Ok(control::ControlClient::connect_read_only(&t.root)?.call(
+        LIST_SNAPSHOTS,
+        &(),
+        SHORT_REQUEST_TIMEOUT,
+    )?)
 }
 
 /// Runs the command.

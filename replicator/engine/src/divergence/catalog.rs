@@ -112,7 +112,7 @@ impl SnapshotCatalog {
         };
         unread.into_iter().for_each(|why| shelf.complain(why));
         let leaning: Vec<(u32, u32)> =
-            ids.into_iter().filter_map(|id| Some((id, shelf.load_or_say(id)?))).collect();
+            ids.into_iter().filter_map(|id| Some((id, shelf.load_snapshot_or_log(id)?))).collect();
         for (id, newer) in leaning {
             let Some(entry) = shelf.find(id).filter(|_| newer != 0 && shelf.find(newer).is_none()) else {
                 continue;
@@ -127,7 +127,7 @@ impl SnapshotCatalog {
     }
 
     /// Loads a snapshot or reports the failure. Returns the number of the newer snapshot that it depends on, or 0.
-    fn load_or_say(&self, id: u32) -> Option<u32> {
+    fn load_snapshot_or_log(&self, id: u32) -> Option<u32> {
         let why = match self.load(id) {
             Ok(newer) => return Some(newer),
             Err(why) => why,
@@ -200,7 +200,7 @@ impl SnapshotCatalog {
         let before = self.newest(header.about.snapshot_uuid);
         let snapshot = self.add(header, (map, is_cut_off), store, OriginDisk::Unseen);
         if let Some(before) = before {
-            before.lean_on(&snapshot);
+            before.chain_to_newer(&snapshot);
         }
         Ok(newer)
     }
@@ -253,7 +253,7 @@ impl SnapshotCatalog {
         let (path, disk) = (self.path(*last), about.disk.clone());
         let header = StoreHeader::new(SnapshotOrigin { id: *last, ..about }, size_bytes, block_bytes);
         let wrong = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
-        self.write_new(&path, &header).map_err(|e| wrong(&e))?;
+        self.create_snapshot_file(&path, &header).map_err(|e| wrong(&e))?;
         let store = FileDevice::open(&path, FileOptions::default()).map_err(|e| wrong(&e))?;
         if let Some(before) = self.newest(header.about.snapshot_uuid)
             && let Err(e) = mark(&before, before.layout.newer, &last.to_be_bytes())
@@ -267,7 +267,7 @@ impl SnapshotCatalog {
     }
 
     /// Creates the file with its map fully allocated, so that map updates never run out of space.
-    fn write_new(&self, path: &Path, header: &StoreHeader) -> io::Result<()> {
+    fn create_snapshot_file(&self, path: &Path, header: &StoreHeader) -> io::Result<()> {
         state::make_dir(&self.folder)?;
         let new = path.with_extension(&NEW_STORE_SUFFIX[1..]);
         let write = || {
@@ -367,12 +367,12 @@ impl SnapshotCatalog {
     }
 
     /// Whether no snapshot with the ID `uuid` remains.
-    pub fn has_none(&self, uuid: u64) -> bool {
-        let has_none = self.newest(uuid).is_none();
-        if has_none {
+    pub fn has_no_snapshot(&self, uuid: u64) -> bool {
+        let has_no_snapshot = self.newest(uuid).is_none();
+        if has_no_snapshot {
             lock(&self.deleted).insert(uuid);
         }
-        has_none
+        has_no_snapshot
     }
 
     /// Deletes the device and the file of a snapshot that has been removed from the list.

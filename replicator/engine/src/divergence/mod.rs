@@ -48,9 +48,9 @@ const fn by(solved: Option<SplitBrainResolution>) -> &'static str {
 
 impl ReplicationEngine {
     /// Handles a handshake decision, which may show that both nodes have data that the other lacks.
-    pub fn went_apart(&mut self, key: u32, number: u16, decision: &SyncDecision) {
-        if decision.discards_own() {
-            return self.give_up_data(key, number, decision.solved);
+    pub fn handle_divergence(&mut self, key: u32, number: u16, decision: &SyncDecision) {
+        if decision.discards_local_data() {
+            return self.snapshot_before_discard(key, number, decision.solved);
         }
         let Some(resource) = self.resources.get(key as usize) else { return };
         let (name, minor) = (&resource.name, resource.volumes.get(&number).map_or(0, |v| v.minor));
@@ -69,9 +69,9 @@ impl ReplicationEngine {
     }
 
     /// Takes a snapshot, because the peer's data is about to replace data that only this node has.
-    fn give_up_data(&mut self, key: u32, number: u16, solved: Option<SplitBrainResolution>) {
+    fn snapshot_before_discard(&mut self, key: u32, number: u16, solved: Option<SplitBrainResolution>) {
         let mut uuids = None;
-        self.machine(key, |m, cx| uuids = m.name_snapshots(cx, number));
+        self.machine(key, |m, cx| uuids = m.ensure_snapshot_ids(cx, number));
         let Some([device_uuid, snapshot_uuid]) = uuids else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let generation = resource.machine.uuids(number).map_or(0, |uuids| uuids.current.0);
@@ -113,24 +113,24 @@ impl ReplicationEngine {
         };
         let (me, size, block) = (self.me.clone(), disk.data_sectors * 512, disk.block_bytes);
         let body = move || {
-            let made = wait_for_names(&me, key, number).and_then(|()| shelf.make(about, size, block));
-            let forgets = made.is_err() && shelf.has_none(snapshot_uuid);
+            let made = wait_for_snapshot_id(&me, key, number).and_then(|()| shelf.make(about, size, block));
+            let forgets = made.is_err() && shelf.has_no_snapshot(snapshot_uuid);
             // If the engine is gone, nothing writes to the disk any more.
             let _ = me.tell(move |engine: &mut ReplicationEngine| {
-                engine.look_at_the_clock();
-                engine.store_made(key, number, made);
+                engine.refresh_now();
+                engine.handle_store_created(key, number, made);
                 if forgets {
-                    engine.forget_snapshots(snapshot_uuid);
+                    engine.clear_snapshot_id(snapshot_uuid);
                 }
             });
         };
         if let Err(e) = std::thread::Builder::new().name("replica-keep".into()).spawn(body) {
-            self.store_made(key, number, Err(e.to_string()));
+            self.handle_store_created(key, number, Err(e.to_string()));
         }
     }
 
     /// Resumes writes. The resync proceeds even without a store, because an administrator or a policy chose to discard this data.
-    fn store_made(&mut self, key: u32, number: u16, made: Result<Arc<Snapshot>, String>) {
+    fn handle_store_created(&mut self, key: u32, number: u16, made: Result<Arc<Snapshot>, String>) {
         let (Some(shelf), me) = (self.shelf.clone(), self.me.clone()) else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let name = format!("{}/{number}", resource.name);
@@ -161,7 +161,7 @@ impl ReplicationEngine {
                 }
             }
         }
-        unkept.into_iter().for_each(|uuid| self.forget_snapshots(uuid));
+        unkept.into_iter().for_each(|uuid| self.clear_snapshot_id(uuid));
         if making == StoreCreation::Awaited {
             self.before_resync(key, number, minor);
         }
@@ -170,7 +170,7 @@ impl ReplicationEngine {
 
 /// Waits until the snapshot ID is in the disk's metadata. A snapshot that its disk does not refer to is assumed to have missed
 /// writes.
-fn wait_for_names(engine: &HandlerRef<ReplicationEngine>, key: u32, number: u16) -> Result<(), String> {
+fn wait_for_snapshot_id(engine: &HandlerRef<ReplicationEngine>, key: u32, number: u16) -> Result<(), String> {
     let end = Instant::now() + ENGINE_CALL_TIMEOUT;
     while Instant::now() < end {
         let is_saved = move |engine: &mut ReplicationEngine| {
@@ -186,7 +186,7 @@ fn wait_for_names(engine: &HandlerRef<ReplicationEngine>, key: u32, number: u16)
 
 impl DiskChannels {
     /// Resumes copy-on-write after an attach, for the existing snapshots with the ID `uuid`.
-    pub fn go_on_keeping(
+    pub fn resume_copy_on_write(
         &self,
         minor: u32,
         uuid: u64,
@@ -227,7 +227,7 @@ impl DiskChannels {
                     "block drbd{minor}: kept version {id} ends: {why}. Only what was copied before is left of it"
                 );
                 // The snapshot's file cannot record that it ended, so record that in the disk's metadata.
-                if !is_noted && !engine.tell(move |engine: &mut ReplicationEngine| engine.forget_snapshots(uuid)) {
+                if !is_noted && !engine.tell(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
                     tracing::error!("block drbd{minor}: after a restart, kept version {id} has newer data in it");
                 }
             }

@@ -24,7 +24,7 @@ const TIMEOUT_MESSAGE: &str = "the replicator does not answer in time";
 
 impl Replicator {
     /// Stores divergence snapshots in the directory `folder`. Call this before creating resources.
-    pub fn keep_in(&self, folder: PathBuf) {
+    pub fn set_snapshot_dir(&self, folder: PathBuf) {
         let shelf = Arc::new(SnapshotCatalog::open(folder, &self.registry));
         if self
             .engine
@@ -42,7 +42,7 @@ impl Replicator {
     }
 
     /// Checks, before a disk is attached, whether it was written to without its snapshots.
-    pub(crate) fn meet_versions(&self, disk: &str, superblock: &mut Superblock) {
+    pub(crate) fn check_snapshots_on_attach(&self, disk: &str, superblock: &mut Superblock) {
         match self.shelf() {
             Ok(shelf) => shelf.meet(disk, superblock),
             // No copy-on-write will take place.
@@ -54,7 +54,7 @@ impl Replicator {
     ///
     /// # Errors
     /// The engine does not reply in time.
-    pub fn kept_versions(&self) -> Result<DivergenceSnapshots, String> {
+    pub fn list_divergence_snapshots(&self) -> Result<DivergenceSnapshots, String> {
         let (versions, problems) = self.shelf()?.list();
         Ok(DivergenceSnapshots { versions, problems })
     }
@@ -63,15 +63,15 @@ impl Replicator {
     ///
     /// # Errors
     /// The reason why it cannot be deleted.
-    pub fn drop_version(&self, id: u32) -> Result<(), String> {
+    pub fn delete_divergence_snapshot(&self, id: u32) -> Result<(), String> {
         let shelf = self.shelf()?;
         let snapshot = shelf.take(id)?;
         let forgotten = Arc::clone(&snapshot);
-        let none_left = Some(snapshot.header.about.snapshot_uuid).filter(|uuid| shelf.has_none(*uuid));
+        let none_left = Some(snapshot.header.about.snapshot_uuid).filter(|uuid| shelf.has_no_snapshot(*uuid));
         let forget = move |engine: &mut ReplicationEngine| {
             let volumes = engine.resources.iter().flat_map(|(_, resource)| resource.volumes.values());
             volumes.filter_map(|v| v.disk.as_ref()).for_each(|disk| disk.keeper.forget(&forgotten));
-            none_left.into_iter().for_each(|uuid| engine.forget_snapshots(uuid));
+            none_left.into_iter().for_each(|uuid| engine.clear_snapshot_id(uuid));
         };
         // If this fails, copying continues into the unlinked file until the disk is detached.
         let told = self.engine.ask(ENGINE_CALL_TIMEOUT, forget).map_err(|_| TIMEOUT_MESSAGE.to_owned());
@@ -94,10 +94,14 @@ impl Replicator {
             let there: Vec<String> = found.volumes.iter().map(|v| v.number.to_string()).collect();
             return Err(format!("{name} has no such volume; it has {}", there.join(", ")));
         }
-        volumes.into_iter().map(|v| self.written_to(name, v)).collect()
+        volumes.into_iter().map(|v| self.diverged_writes(name, v)).collect()
     }
 
-    fn written_to(&self, name: &str, volume: &crate::api::VolumeStatus) -> Result<DivergedWrites, String> {
+    fn diverged_writes(
+        &self,
+        name: &str,
+        volume: &crate::api::VolumeStatus,
+    ) -> Result<DivergedWrites, String> {
         let (end, number) = (Instant::now() + BITMAP_READ_TIMEOUT, volume.number);
         let mut written = DivergedWrites {
             resource: name.to_owned(),
@@ -150,14 +154,14 @@ impl Replicator {
 
 impl ReplicationEngine {
     /// Clears the snapshot ID `uuid` from the metadata of the disk that has it.
-    pub fn forget_snapshots(&mut self, uuid: u64) {
-        self.look_at_the_clock();
+    pub fn clear_snapshot_id(&mut self, uuid: u64) {
+        self.refresh_now();
         let volumes = |(key, resource): (usize, &EngineResource)| {
             resource.volumes.keys().map(|number| (key as u32, *number)).collect::<Vec<_>>()
         };
         let all: Vec<(u32, u16)> = self.resources.iter().flat_map(volumes).collect();
         for (key, number) in all {
-            self.machine(key, |m, cx| m.forget_snapshots(cx, number, uuid));
+            self.machine(key, |m, cx| m.clear_snapshot_id(cx, number, uuid));
         }
     }
 
@@ -170,7 +174,7 @@ impl ReplicationEngine {
         from: u64,
         most: usize,
     ) -> Option<(OutOfSyncBatch, [u64; 2], u64)> {
-        self.look_at_the_clock();
+        self.refresh_now();
         let key = self.find(name).ok()?;
         let mut found = None;
         self.machine(key, |m, cx| found = m.differing(cx, number, from, most));

@@ -26,6 +26,6 @@ pub fn generations(uuids: &Uuids, state: &ReplicaState) -> String {
 }
 
 /// Formats the generation identifiers with explanations.
-pub fn generations_explained(uuids: &Uuids, state: &ReplicaState) -> String {
+pub fn explain_generations(uuids: &Uuids, state: &ReplicaState) -> String {
     superblock(uuids, state).explained().to_string()
 }

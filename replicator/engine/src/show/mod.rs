@@ -21,7 +21,7 @@ use replicator_wire::{ConnectionState as Conn, ReplicaState};
 pub use configuration::{RESOURCE_UNKNOWN, configuration};
 pub(crate) use events::{call, response};
 pub use events::{changes, exists};
-pub use generations::{generations, generations_explained};
+pub use generations::{explain_generations, generations};
 pub use proc::{VERSION_LINE, proc};
 pub use shell::{shell, shell_unconfigured};
 pub use status::{StatusStyle, status};

@@ -92,7 +92,7 @@ fn bar(out: &mut String, progress: &SyncProgress, state: Conn) {
         progress.total_bytes >> shift,
     );
     let left = progress.seconds_left().unwrap_or(0.0) as u64;
-    let kib = |bytes: f64| grouped(bytes as u64 / 1024);
+    let kib = |bytes: f64| with_thousands_separators(bytes as u64 / 1024);
     let _ = writeln!(
         out,
         "\tfinish: {}:{:02}:{:02} speed: {} ({}) K/sec",
@@ -105,7 +105,7 @@ fn bar(out: &mut String, progress: &SyncProgress, state: Conn) {
 }
 
 /// `1,234,567`
-fn grouped(number: u64) -> String {
+fn with_thousands_separators(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {

@@ -22,7 +22,7 @@ fn callers() -> (CallingProcess, CallingProcess) {
 }
 
 fn ask_by(node: &TestNode, action: DeviceAction, by: &CallingProcess) -> ReplicatorReply {
-    node.replicator.call_by(&ReplicatorRequest::Device { minor: node.minor, action }, by)
+    node.replicator.call_on_behalf_of(&ReplicatorRequest::Device { minor: node.minor, action }, by)
 }
 
 /// Writes on a separate thread, which reports the result on the returned channel.

@@ -153,7 +153,7 @@ fn secondary_with_a_failed_disk_runs_its_handler_and_can_be_taken_down() {
 fn rolled_back_disk_is_refused_until_it_has_new_metadata() {
     let directory = tempfile::tempdir().unwrap();
     let a = TestNode::without_resources(directory.path(), 0);
-    a.replicator.record_revisions_in(directory.path().join("revisions")).unwrap();
+    a.replicator.set_revision_dir(directory.path().join("revisions")).unwrap();
     let (a, b) = (a.attached(DiskOptions::default()), TestNode::start(directory.path(), 1));
     join(&a, &b);
     let (disk, snapshot) = (a.disk.display().to_string(), directory.path().join("snapshot"));

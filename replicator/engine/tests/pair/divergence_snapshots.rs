@@ -49,7 +49,7 @@ impl TestNode {
     }
 
     fn versions(&self) -> Vec<DivergenceSnapshot> {
-        self.replicator.kept_versions().unwrap().versions
+        self.replicator.list_divergence_snapshots().unwrap().versions
     }
 
     fn kept(&self, version: &DivergenceSnapshot) -> Vec<u8> {
@@ -138,13 +138,13 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
     }
     assert!(before == expected && b.kept(&all[0]) == expected);
 
-    b.replicator.drop_version(1).unwrap();
+    b.replicator.delete_divergence_snapshot(1).unwrap();
     assert!(
         b.versions().is_empty()
             && b.registry.get(&version.device).is_none()
             && !Path::new(&version.file).exists()
     );
-    assert!(b.replicator.drop_version(1).unwrap_err().contains("no kept version 1"));
+    assert!(b.replicator.delete_divergence_snapshot(1).unwrap_err().contains("no kept version 1"));
     a.writes(&[(0, MIB)], 4);
     assert_eq!(b.bytes(0, 4096), [4; 4096]);
     a.stop();
@@ -167,7 +167,7 @@ fn snapshot_that_missed_disk_writes_never_returns_newer_data() {
     let (kept, away) = (folder.path().join("kept1"), folder.path().join("away"));
     std::fs::rename(&kept, &away).unwrap();
     let b = TestNode::start(folder.path(), 1);
-    let problems = b.replicator.kept_versions().unwrap().problems;
+    let problems = b.replicator.list_divergence_snapshots().unwrap().problems;
     assert!(problems.len() == 1 && problems[0].contains("this disk has kept versions"), "{problems:?}");
     b.connect_so([two, one], false, least);
     b.wait_for("the connection", synced);
@@ -202,7 +202,7 @@ fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
         a.disconnect([one, two]);
         b.disconnect([two, one]);
     }
-    assert!(b.replicator.drop_version(2).unwrap_err().contains("drop 1` comes first"));
+    assert!(b.replicator.delete_divergence_snapshot(2).unwrap_err().contains("drop 1` comes first"));
     let before = b.kept(&b.versions()[0]);
     for is_there in [true, false] {
         b.stop();
@@ -245,7 +245,7 @@ fn auto_recovery_takes_a_snapshot_and_resyncs_even_if_that_fails() {
     b.connect_so([two, one], false, least);
     a.wait_for("the resync", synced);
     assert_eq!(a.bytes(0, 4096), [4; 4096]);
-    let kept = a.replicator.kept_versions().unwrap();
+    let kept = a.replicator.list_divergence_snapshots().unwrap();
     assert!(kept.versions.is_empty() && kept.problems[0].contains("are NOT kept"), "{kept:?}");
     assert!(b.kept(&all[0])[..8192] == [[2; 4096], [9; 4096]].concat());
     a.stop();

@@ -64,7 +64,7 @@ impl ClusterInterface for MockCluster {
             own: NodeIdentity { life, name: format!("node{}", self.me) },
             peer: (NodeId(3 - self.me), format!("node{}", 3 - self.me)),
             ended: None,
-            ciphers: Cipher::of_this_machine().to_vec(),
+            ciphers: Cipher::preferred_on_this_host().to_vec(),
         };
         let plain = self.plain.load(Ordering::Acquire);
         Ok(if plain { EncryptionMode::PlainUntil(terms) } else { EncryptionMode::Encrypted(terms) })
@@ -126,7 +126,7 @@ fn cluster_verdict_decides_which_of_two_primaries_continues() {
     courts.iter().for_each(|court| court.waits_for(&ReplicaEvent::Apart { resource: "r0".into() }));
     // An engine that stalls for longer than a call's timeout still gives the right answer.
     assert!(a.home.run(|_| std::thread::sleep(Duration::from_secs(6))));
-    assert!(a.replicator.waits_for_word("r0"));
+    assert!(a.replicator.awaits_cluster_verdict("r0"));
     let apart = AtomicBool::new(true);
     std::thread::scope(|scope| {
         let goes_on = scope.spawn(|| {

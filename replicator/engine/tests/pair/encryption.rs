@@ -34,7 +34,7 @@ fn address(port: u16) -> HostAddress {
 }
 
 fn both_encrypted(nodes: [&TestNode; 2]) {
-    let cipher = Cipher::of_this_machine()[0].to_string();
+    let cipher = Cipher::preferred_on_this_host()[0].to_string();
     for node in nodes {
         node.connection("it is encrypted", |with, _| with == Some(&*cipher));
     }

@@ -133,8 +133,8 @@ impl TestNode {
         let registry = Arc::new(Registry::default());
         let replicator = Replicator::start(&home, &registry, handler, cluster);
         let replicator = Arc::new(replicator.unwrap());
-        replicator.follow_peers(|| ()).unwrap();
-        replicator.keep_in(folder.join(format!("kept{minor}")));
+        replicator.follow_peer_resizes(|| ()).unwrap();
+        replicator.set_snapshot_dir(folder.join(format!("kept{minor}")));
         TestNode { home, registry, replicator, disk, minor }
     }
 

@@ -68,7 +68,7 @@ fn assert_primary_waits([primary, secondary]: [TestNode; 2], cluster: &MockClust
     cluster.heard.lock().unwrap().clear();
     secondary.stop();
     cluster.waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
-    assert!(primary.replicator.waits_for_word("r0"));
+    assert!(primary.replicator.awaits_cluster_verdict("r0"));
     primary.stop();
 }
 
@@ -164,7 +164,7 @@ fn primary_that_was_writing_alone_asks_the_cluster_when_it_becomes_a_service() {
     a.open().write(0, &[1; 4096], false).unwrap();
     assert_eq!(a.replicator.mark_as_service("r0", true), Some(ServiceFencing::On));
     clusters[0].waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
-    assert!(a.replicator.waits_for_word("r0"));
+    assert!(a.replicator.awaits_cluster_verdict("r0"));
     a.stop();
 }
 

@@ -213,7 +213,7 @@ impl ActivityLog {
             return Err(LogError::TooLarge { count, most });
         }
         if !self.is_starving && self.are_logged(extents) {
-            extents.iter().for_each(|e| self.use_present(e));
+            extents.iter().for_each(|e| self.pin_active_extent(e));
             return Ok(BeginResult::Go);
         }
         self.waiting.push_back((id, extents));
@@ -312,7 +312,7 @@ impl ActivityLog {
         extents.iter().all(|e| self.by_extent.get(&e).is_some_and(is_logged))
     }
 
-    fn use_present(&mut self, extent: u32) {
+    fn pin_active_extent(&mut self, extent: u32) {
         if let Some(&slot) = self.by_extent.get(&extent) {
             self.idle.remove(slot);
             self.slots[usize::from(slot)].users += 1;
@@ -345,7 +345,7 @@ impl ActivityLog {
 
     fn admit(&mut self, extents: ExtentRange, pending: &mut PendingTransaction) -> Admission {
         if self.are_logged(extents) {
-            extents.iter().for_each(|e| self.use_present(e));
+            extents.iter().for_each(|e| self.pin_active_extent(e));
             return Admission::Logged;
         }
         let present = extents.iter().filter_map(|e| self.by_extent.get(&e));
@@ -359,7 +359,7 @@ impl ActivityLog {
             return Admission::NoSlots;
         }
         // Pin the extents that are present first, so that they are not evicted.
-        extents.iter().for_each(|e| self.use_present(e));
+        extents.iter().for_each(|e| self.pin_active_extent(e));
         for extent in extents.iter() {
             if self.by_extent.contains_key(&extent) {
                 continue;

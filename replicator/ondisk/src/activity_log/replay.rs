@@ -19,7 +19,7 @@ pub struct LogReplay {
 
 impl LogReplay {
     /// Whether no block is a valid log block.
-    pub fn is_no_log(&self) -> bool {
+    pub fn has_no_valid_blocks(&self) -> bool {
         self.transactions + self.blank == 0
     }
 }
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn zeroed_blocks_are_not_a_log_but_blank_blocks_are_an_empty_log() {
-        assert!(replay([&[0; 4096][..]; 8]).is_no_log());
+        assert!(replay([&[0; 4096][..]; 8]).has_no_valid_blocks());
         let empty = replay([&blank()[..]; 8]);
-        assert!(!empty.is_no_log() && empty.extents.is_empty());
+        assert!(!empty.has_no_valid_blocks() && empty.extents.is_empty());
     }
 }

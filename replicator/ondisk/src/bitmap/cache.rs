@@ -80,7 +80,7 @@ struct CachedPage {
 }
 
 impl CachedPage {
-    fn can_go(&self) -> bool {
+    fn is_page_evictable(&self) -> bool {
         self.bits.is_some() && !self.is_changed && self.saving.is_none()
     }
 }
@@ -150,7 +150,7 @@ impl Bitmap {
     }
 
     /// Starts counting all pages.
-    pub fn count_all(&mut self) {
+    pub fn start_bit_count(&mut self) {
         self.survey.get_or_insert(0);
     }
 
@@ -210,15 +210,17 @@ impl Bitmap {
         if self.pages.len() < self.pages_max {
             return Ok(());
         }
-        let free =
-            self.idle.iter().find(|(_, number)| self.pages.get(number).is_some_and(CachedPage::can_go));
+        let free = self
+            .idle
+            .iter()
+            .find(|(_, number)| self.pages.get(number).is_some_and(CachedPage::is_page_evictable));
         if let Some((&since, &number)) = free {
             self.idle.remove(&since);
             self.pages.remove(&number);
             return Ok(());
         }
         let oldest: Vec<u32> = self.idle.values().take(EVICTION_BATCH_PAGES).copied().collect();
-        oldest.into_iter().for_each(|number| self.save_soon(number));
+        oldest.into_iter().for_each(|number| self.queue_page_save(number));
         Err(BitmapError::NoRoom)
     }
 
@@ -287,7 +289,7 @@ impl Bitmap {
         let Some(page) = self.pages.get(&number) else { return BitmapVersion::default() };
         let version = page.version;
         if page.saved < version && page.saving.is_none_or(|saving| saving < version) {
-            self.save_soon(number);
+            self.queue_page_save(number);
         }
         version
     }
@@ -298,7 +300,7 @@ impl Bitmap {
     }
 
     /// Starts writing every page that has unsaved set bits, and returns the pages with their versions.
-    pub fn write_sets(&mut self) -> Vec<(u32, BitmapVersion)> {
+    pub fn save_pages_with_set_bits(&mut self) -> Vec<(u32, BitmapVersion)> {
         let is_behind = |page: &CachedPage| page.bits.is_some() && page.saved < page.version;
         let behind: Vec<u32> = self.pages.iter().filter(|(_, p)| is_behind(p)).map(|(&n, _)| n).collect();
         behind.into_iter().map(|number| (number, self.write_back(number))).collect()
@@ -309,7 +311,7 @@ impl Bitmap {
         let mut changed: Vec<u32> =
             self.pages.iter().filter(|(_, p)| p.is_changed).map(|(&n, _)| n).collect();
         changed.sort_unstable();
-        changed.into_iter().for_each(|number| self.save_soon(number));
+        changed.into_iter().for_each(|number| self.queue_page_save(number));
     }
 
     /// Whether all changes are on stable storage.
@@ -317,7 +319,7 @@ impl Bitmap {
         self.pages.values().all(|p| !p.is_changed && p.saving.is_none())
     }
 
-    fn save_soon(&mut self, number: u32) {
+    fn queue_page_save(&mut self, number: u32) {
         if let Some(page) = self.pages.get_mut(&number)
             && page.is_changed
             && !page.is_queued
@@ -344,10 +346,10 @@ impl Bitmap {
             (page.is_queued, page.is_changed, page.saving) = (false, false, Some(page.version));
             return Some(PageIo::Save(number, bits.encode()));
         }
-        self.next_survey()
+        self.next_count_read()
     }
 
-    fn next_survey(&mut self) -> Option<PageIo> {
+    fn next_count_read(&mut self) -> Option<PageIo> {
         let from = self.survey.filter(|_| !self.is_surveying)?;
         let all = self.counts.len() as u32;
         let unknown = |page: &u32| self.counts.get(*page as usize) == Some(&UNKNOWN_BIT_COUNT);

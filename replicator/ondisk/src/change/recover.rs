@@ -34,7 +34,7 @@ pub fn recover(
     log: &LogReplay,
 ) -> Result<LogRecovery, UnreadableLog> {
     let was_primary = found.flags.has(SuperblockFlags::PRIMARY);
-    if was_primary && found.needs_recovery() && log.is_no_log() {
+    if was_primary && found.needs_recovery() && log.has_no_valid_blocks() {
         return Err(UnreadableLog);
     }
     let clean = Superblock {

@@ -44,8 +44,8 @@ pub fn relocate(
         return Ok((new, Vec::new()));
     }
     let mut steps = Vec::new();
-    let is_apart = new.bitmap > old.superblock;
-    if !is_apart {
+    let report_peer_lost = new.bitmap > old.superblock;
+    if !report_peer_lost {
         let unsure = Superblock { flags: found.flags.with(SuperblockFlags::FULL_SYNC, true), ..*found };
         steps.extend([superblock(&unsure, old), MetadataStep::Flush]);
         let covers_old = |step: &MetadataStep| matches!(step, MetadataStep::Write { offset, .. } if *offset == old.superblock);
@@ -57,11 +57,11 @@ pub fn relocate(
     let len = old.bitmap_bytes.min(new.bitmap_bytes);
     steps.extend(copy(old.bitmap, new.bitmap, len));
     steps.push(MetadataStep::Zero { offset: new.bitmap + len, len: new.bitmap_bytes - len });
-    if is_apart {
+    if report_peer_lost {
         steps.extend(blank_log(&new));
     }
     steps.extend([MetadataStep::Flush, superblock(found, &new), MetadataStep::Flush]);
-    if is_apart {
+    if report_peer_lost {
         steps.extend([MetadataStep::Zero { offset: old.superblock, len: BLOCK_BYTES }, MetadataStep::Flush]);
     }
     Ok((new, steps))

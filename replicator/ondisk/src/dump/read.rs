@@ -91,7 +91,7 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
         dump.keyword("device-uuid")?;
         dump.superblock.device_uuid = dump.hex64()?;
         dump.sign(';')?;
-        dump.since_8_4()?;
+        dump.parse_8_4_fields()?;
         dump.sign('{')?;
         Ok(dump)
     }
@@ -129,7 +129,7 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
     }
 
     /// Parses the fields up to and including the `bm` keyword. Dumps from 8.3 lack these fields.
-    fn since_8_4(&mut self) -> Result<(), DumpError> {
+    fn parse_8_4_fields(&mut self) -> Result<(), DumpError> {
         let is_word = |token: &Token, name: &str| matches!(token, Token::Word(word) if word == name);
         let next = self.lexer.next();
         if is_word(&next, "bm") {
@@ -138,11 +138,11 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
         if !is_word(&next, "la-peer-max-bio-size") {
             return self.unexpected("keyword 'la-peer-max-bio-size' or 'bm'", &next);
         }
-        self.superblock.peer_request_bytes = self.small_value()?;
+        self.superblock.peer_request_bytes = self.parse_u32_value()?;
         self.keyword("al-stripes")?;
-        let count = self.small_value()?;
+        let count = self.parse_u32_value()?;
         self.keyword("al-stripe-size-4k")?;
-        let blocks = self.small_value()?;
+        let blocks = self.parse_u32_value()?;
         let line = self.lexer.line;
         self.stripes =
             LogStripes::new(count, blocks).map_err(|source| DumpError::Stripes { line, source })?;
@@ -204,7 +204,7 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
         self.value(u64::MAX)
     }
 
-    fn small_value(&mut self) -> Result<u32, DumpError> {
+    fn parse_u32_value(&mut self) -> Result<u32, DumpError> {
         self.value(u32::MAX.into()).map(|value| value as u32)
     }
 

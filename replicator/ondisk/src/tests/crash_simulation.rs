@@ -228,7 +228,7 @@ fn simulation_detects_lost_log_or_bitmap_writes() {
                 (0..1500).for_each(|_| world.step());
                 world.crash();
             };
-            world::seeds::caught(life).err()
+            world::seeds::catch_panic(life).err()
         });
         assert!(
             said.is_some_and(|said| said.ends_with("nothing on the medium says so")),

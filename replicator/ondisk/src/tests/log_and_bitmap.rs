@@ -177,7 +177,7 @@ fn bits_set_during_page_writeback_are_written_again() {
 #[test]
 fn cursor_skips_empty_pages() {
     let mut bitmap = Bitmap::new(1000 * PAGE_BITS - 7, 4);
-    bitmap.count_all();
+    bitmap.start_bit_count();
     serve(&mut bitmap);
     assert_eq!(bitmap.total(), (0, 0));
     let end = bitmap.blocks();
@@ -207,7 +207,7 @@ fn cursor_skips_empty_pages() {
 #[test]
 fn resize_preserves_bits_within_new_size() {
     let mut bitmap = Bitmap::new(2 * PAGE_BITS, 4);
-    bitmap.count_all();
+    bitmap.start_bit_count();
     (0..2).for_each(|page| assert_eq!(bitmap.hold(page), Ok(PinResult::Loading)));
     serve(&mut bitmap);
     bitmap.set(10..2 * PAGE_BITS).unwrap();

@@ -86,7 +86,7 @@ impl Negotiation {
                 let dialect = dialect(agreed);
                 let (header, head) = self.bytes.split_at(dialect.header_len());
                 let frame = Frame::decode(&dialect, SocketKind::Data, header)?;
-                self.in_turn(frame.command)?;
+                self.in_sequence(frame.command)?;
                 if head.len() < frame.head_len() {
                     self.wanted = dialect.header_len() + frame.head_len();
                     return Ok(NegotiationStep::More);
@@ -126,7 +126,7 @@ impl Negotiation {
     }
 
     /// Rejects an unexpected packet by its header, without waiting for the rest.
-    fn in_turn(&self, found: Command) -> Result<(), HandshakeFailure> {
+    fn in_sequence(&self, found: Command) -> Result<(), HandshakeFailure> {
         match (&self.turn, found) {
             (NegotiationStage::Challenge(..), Command::AuthChallenge)
             | (NegotiationStage::Response(..), Command::AuthResponse)

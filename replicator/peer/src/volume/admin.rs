@@ -61,11 +61,11 @@ impl ReplicatedVolume {
             AdminAction::SuspendIo(suspended) => {
                 if !suspended && self.state.suspended_fencing {
                     // By resuming, the administrator asserts that the peer is fenced.
-                    self.peer_is_harmless(env);
+                    self.mark_peer_fenced(env);
                 }
                 self.errs_without_data |= !suspended && self.state.suspended_no_data;
                 if !suspended {
-                    self.give_up_hope();
+                    self.cancel_grace_timer();
                 }
                 self.before_resuming(env, suspended);
                 self.set(env, ReplicaState { suspended, ..self.state });
@@ -73,22 +73,22 @@ impl ReplicatedVolume {
             AdminAction::NewGeneration { clear_bitmap } => {
                 let answer = if self.disk.is_some() { Ok(()) } else { Err(StateChangeReply::IS_DISKLESS) };
                 if answer.is_ok() {
-                    self.count_from_now(env);
+                    self.rotate_and_rebase_bitmap(env);
                     if clear_bitmap {
                         self.clear_all();
                     }
                 }
-                self.answer_admin(env, answer);
+                self.queue_admin_reply(env, answer);
                 self.advance(env);
             }
             AdminAction::GrowthIsClean => {
-                self.growth_is_clean();
-                self.answer_admin(env, Ok(()));
+                self.assume_growth_clean();
+                self.queue_admin_reply(env, Ok(()));
             }
-            AdminAction::PeerHasSpace => self.grow_alone(env),
+            AdminAction::PeerHasSpace => self.grow_without_peer(env),
             AdminAction::LimitSize => self.limit_size(env),
-            AdminAction::Return(due) => self.return_as_primary(env, due),
-            AdminAction::DisksAreEqual => self.take_disks_as_equal(env),
+            AdminAction::Return(due) => self.schedule_repromotion(env, due),
+            AdminAction::DisksAreEqual => self.declare_disks_identical(env),
         }
     }
 
@@ -117,14 +117,14 @@ impl ReplicatedVolume {
     }
 
     /// Pauses a resync for another device's resync, or resumes it.
-    pub fn pause_after(&mut self, env: &mut VolumeContext<'_, '_>, paused: bool) {
+    pub fn set_resync_after_paused(&mut self, env: &mut VolumeContext<'_, '_>, paused: bool) {
         self.change(env, ReplicaState { paused_after: paused, ..self.state });
         self.advance(env);
     }
 
     fn set(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
         self.change(env, new);
-        self.answer_admin(env, Ok(()));
+        self.queue_admin_reply(env, Ok(()));
         self.thaw(env);
         self.advance(env);
     }
@@ -132,30 +132,30 @@ impl ReplicatedVolume {
     fn invalidate(&mut self, env: &mut VolumeContext<'_, '_>) {
         let alone = self.state.connection == Conn::StandAlone && self.state.role == Role::Secondary;
         if !alone || self.disk.is_none() {
-            return self.ask_for_resync(env, Conn::StartingSyncT);
+            return self.request_full_resync(env, Conn::StartingSyncT);
         }
-        self.mark_all();
+        self.mark_all_out_of_sync();
         self.set(env, ReplicaState { disk: DiskState::Inconsistent, ..self.state });
     }
 
     fn invalidate_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
         let alone = self.state.connection == Conn::StandAlone && self.state.role == Role::Primary;
         if !alone || self.disk.is_none() {
-            return self.ask_for_resync(env, Conn::StartingSyncS);
+            return self.request_full_resync(env, Conn::StartingSyncS);
         }
-        self.mark_all();
+        self.mark_all_out_of_sync();
         self.set(env, ReplicaState { peer_disk: DiskState::Inconsistent, ..self.state });
     }
 
-    fn take_disks_as_equal(&mut self, env: &mut VolumeContext<'_, '_>) {
+    fn declare_disks_identical(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.disk.is_none() {
-            return self.answer_admin(env, Err(StateChangeReply::IS_DISKLESS));
+            return self.queue_admin_reply(env, Err(StateChangeReply::IS_DISKLESS));
         }
         let uuid = Uuid(env.cx.entropy.next_u64() | 1 << 63);
-        self.take_uncompared(env);
+        self.record_sync_skipped(env);
         self.save(env, |own| *own = Uuids { current: uuid, ..Uuids::default() });
         self.clear_all();
-        let uuids = self.own_uuids(false);
+        let uuids = self.local_uuids(false);
         if let Some(mut uuids) = uuids {
             uuids.bitmap = Uuid::JUST_CREATED;
             uuids.flags = UuidFlags::SKIP_INITIAL_SYNC;

@@ -93,7 +93,7 @@ impl BitmapExchange {
     }
 
     /// Whether all queued marks are applied.
-    pub(super) fn has_all_marks(&self) -> bool {
+    pub(super) fn are_all_marks_applied(&self) -> bool {
         self.marks.is_empty()
     }
 
@@ -118,8 +118,8 @@ impl ReplicatedVolume {
     }
 
     /// Marks all blocks as out of sync.
-    pub(super) fn mark_all(&mut self) {
-        self.forget_spare();
+    pub(super) fn mark_all_out_of_sync(&mut self) {
+        self.drop_fallback_uuids();
         if let Some(disk) = &mut self.disk {
             let blocks = disk.metadata.bitmap().blocks();
             (disk.all_differ, disk.marked) = (true, FullSyncMark::Not);
@@ -145,18 +145,21 @@ impl ReplicatedVolume {
     }
 
     /// Marks blocks that the peer wrote but did not send.
-    pub fn take_out_of_sync(&mut self, env: &mut VolumeContext<'_, '_>, extent: Extent) {
+    pub fn handle_out_of_sync(&mut self, env: &mut VolumeContext<'_, '_>, extent: Extent) {
         if sectors(extent).end > self.met.size_sectors() {
-            return self.break_off(env, format!("OUT_OF_SYNC beyond the end of the device: {extent:?}"));
+            return self.abort_on_protocol_error(
+                env,
+                format!("OUT_OF_SYNC beyond the end of the device: {extent:?}"),
+            );
         }
-        self.forget_spare();
+        self.drop_fallback_uuids();
         self.mark(blocks(&sectors(extent)));
         self.advance(env);
     }
 
     /// Whether to stop reading the peer's packets.
     pub fn is_busy(&self) -> bool {
-        self.bitmaps.marks.len() > MARKS_MAX || self.is_serving_enough() || self.has_many_peer_writes()
+        self.bitmaps.marks.len() > MARKS_MAX || self.is_serve_queue_full() || self.has_peer_write_backlog()
     }
 
     /// Starts sending this node's bitmap.
@@ -173,7 +176,12 @@ impl ReplicatedVolume {
     }
 
     /// Handles a packet of the peer's bitmap.
-    pub fn take_bitmap(&mut self, env: &mut VolumeContext<'_, '_>, packet: &DataPacket, payload: &Bufs) {
+    pub fn handle_bitmap_packet(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        packet: &DataPacket,
+        payload: &Bufs,
+    ) {
         let Some(disk) = &mut self.disk else { return };
         if self.has_lost_disk && !matches!(self.state.connection, Conn::WFBitMapS | Conn::WFBitMapT) {
             // Ignore the rest of a bitmap that has become obsolete.
@@ -187,7 +195,7 @@ impl ReplicatedVolume {
             Ok(runs) => {
                 self.bitmaps.marks.extend(runs.map(|blocks| QueuedBitChange { blocks, differ: true }));
             }
-            Err(error) => return self.break_off(env, error.to_string()),
+            Err(error) => return self.abort_on_protocol_error(env, error.to_string()),
         }
         self.bitmaps.is_received = incoming.is_complete();
         self.bitmaps.incoming = Some(incoming);
@@ -198,7 +206,7 @@ impl ReplicatedVolume {
     pub(super) fn advance_bitmaps(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = self.advance_marks(env);
         // The bitmap that is sent must include all queued marks.
-        if !self.bitmaps.marks.is_empty() || self.is_saving() {
+        if !self.bitmaps.marks.is_empty() || self.is_superblock_pending() {
             return moved;
         }
         let connection = self.state.connection;
@@ -217,7 +225,7 @@ impl ReplicatedVolume {
         moved |= self.advance_outgoing(env);
         if self.bitmaps.is_over() {
             match connection {
-                Conn::WFBitMapS => return self.begins_source(env) || moved,
+                Conn::WFBitMapS => return self.try_start_sync_source(env) || moved,
                 Conn::WFBitMapT => {
                     self.change(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state });
                 }
@@ -231,18 +239,18 @@ impl ReplicatedVolume {
     /// Starts a requested full resync, now that all bits are set.
     fn begin_full_resync(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.state.connection == Conn::StartingSyncS {
-            return self.begins_source(env);
+            return self.try_start_sync_source(env);
         }
         self.change(env, ReplicaState { connection: Conn::WFSyncUUID, ..self.state });
         if let Some(uuid) = self.bitmaps.early_uuid.take() {
-            self.take_sync_uuid(env, uuid);
+            self.handle_sync_uuid(env, uuid);
         }
         true
     }
 
     /// Starts a resync from this node as soon as that is allowed. Returns whether it has started.
-    pub(super) fn begins_source(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        self.may_resync(env) && self.is_source_durable(env) && self.begin_source(env)
+    pub(super) fn try_start_sync_source(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        self.may_resync(env) && self.is_source_durable(env) && self.start_sync_source(env)
     }
 
     /// Whether a flush covers the peer's writes from earlier connections. Starts one if necessary.
@@ -252,7 +260,7 @@ impl ReplicatedVolume {
         if self.bitmaps.durable == SourceFlushState::No && !self.works.iter().any(|(_, work)| is_old(work)) {
             let key = self.works.insert(VolumeOperation::SourceFlush);
             self.bitmaps.durable = SourceFlushState::Asked(key);
-            self.ask_disk(env, key, Request::flush());
+            self.submit_disk_request(env, key, Request::flush());
         }
         self.bitmaps.durable == SourceFlushState::Yes
     }
@@ -281,8 +289,8 @@ impl ReplicatedVolume {
         while let Some(first) = self.bitmaps.marks.front_mut() {
             let page = Bitmap::page_of(first.blocks.start);
             // An empty page need not be read in order to clear it. On a new device, that applies to every page.
-            let is_clear = !first.differ && self.bitmaps.held.is_none() && bitmap.is_empty(page);
-            if self.bitmaps.held.is_none() && !is_clear {
+            let checks_passed_at = !first.differ && self.bitmaps.held.is_none() && bitmap.is_empty(page);
+            if self.bitmaps.held.is_none() && !checks_passed_at {
                 match bitmap.hold(page) {
                     Ok(PinResult::Ready | PinResult::Loading) => self.bitmaps.held = Some(page),
                     Err(replicator_ondisk::bitmap::BitmapError::NoRoom) => break,
@@ -292,12 +300,12 @@ impl ReplicatedVolume {
                     }
                 }
             }
-            if !is_clear && !bitmap.is_ready(page) {
+            if !checks_passed_at && !bitmap.is_ready(page) {
                 break;
             }
             let end = first.blocks.end.min((u64::from(page) + 1) * PAGE_BLOCKS);
             let part = first.blocks.start..end;
-            if !is_clear {
+            if !checks_passed_at {
                 failed |= if first.differ { bitmap.set(part) } else { bitmap.clear(part) }.is_err();
             }
             moved = true;
@@ -367,12 +375,12 @@ impl ReplicatedVolume {
                 buf.copy_from_slice(&out[..len]);
                 payload.push(buf);
             }
-            self.send_with(env, packet, payload);
+            self.send_with_payload(env, packet, payload);
         }
     }
 
     /// Stops the exchange after a disconnect. Queued marks are still applied.
-    pub(super) fn stop_exchange(&mut self) {
+    pub(super) fn stop_bitmap_exchange(&mut self) {
         if let (Some(disk), Some(mut outgoing)) = (&mut self.disk, self.bitmaps.outgoing.take()) {
             disk.metadata.bitmap().close(&mut outgoing.cursor);
         }

@@ -56,7 +56,7 @@ impl AheadBackoff {
 impl ReplicatedVolume {
     /// Whether a write must wait. It waits for an old peer that has this node's bitmap and cannot be told of further blocks. It
     /// also waits for a full link under protocol A, the only protocol in which writes do not wait for the peer anyway.
-    pub(super) fn has_to_wait(&self, env: &VolumeContext<'_, '_>) -> bool {
+    pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
         let is_told = |line: &LinkState| line.agreed.dialect.has_out_of_sync();
         if self.state.connection == Conn::WFBitMapS && !env.line.as_ref().is_none_or(is_told) {
             return true;
@@ -73,9 +73,9 @@ impl ReplicatedVolume {
     }
 
     /// Resumes writes that were waiting for the link. Returns whether there were any.
-    pub(super) fn advance_unsent(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn resume_unsent_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = false;
-        while !self.has_to_wait(env)
+        while !self.must_delay_write(env)
             && let Some(key) = self.unsent.pop_front()
         {
             moved = true;
@@ -85,7 +85,7 @@ impl ReplicatedVolume {
     }
 
     /// Goes Ahead or disconnects if too much is in transit to the peer. Called before each write.
-    pub(super) fn look_at_congestion(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn check_congestion(&mut self, env: &mut VolumeContext<'_, '_>) {
         let (Some(rule), Some(line), Some(disk)) =
             (self.config.congestion, env.line.as_ref(), self.disk.as_ref())
         else {
@@ -119,13 +119,13 @@ impl ReplicatedVolume {
         if !is_drained || !self.serving.is_empty() {
             return false;
         }
-        self.ahead.is_over(env.cx.now) && self.begins_source(env)
+        self.ahead.is_over(env.cx.now) && self.try_start_sync_source(env)
     }
 
     /// Handles a resync request that the peer cancelled because it went Ahead.
-    pub fn take_cancelled(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck) {
+    pub fn handle_resync_cancel(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck) {
         let is_it = |key: &usize| matches!(self.works.get(*key), Some(VolumeOperation::Fetch(f)) if f.is_named(ack.id));
-        match self.find_asked(ack.extent).filter(is_it) {
+        match self.find_block_request(ack.extent).filter(is_it) {
             Some(key) => self.drop_fetch(key),
             None => {
                 return self.is_late(env, format!("blocks that nobody asked for are called off: {ack:?}"));
@@ -138,7 +138,7 @@ impl ReplicatedVolume {
     }
 
     /// Tells the peer that its resync request is cancelled.
-    pub(super) fn call_off(
+    pub(super) fn send_cancellation(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         extent: Extent,

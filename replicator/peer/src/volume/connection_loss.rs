@@ -25,9 +25,9 @@ impl ReplicatedVolume {
         let was_ahead = self.state.connection == Conn::Ahead;
         self.may_have_ended = matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
             && line.agreed.policies.rules != ComparisonRules::Drbd;
-        let doubted = self.lose_answers(line) || was_ahead;
+        let doubted = self.mark_unacked_out_of_sync(line) || was_ahead;
         self.drop_peer_requests();
-        self.stop_exchange();
+        self.stop_bitmap_exchange();
         self.stop_resync();
         self.stop_serving();
         self.stop_verify(env);
@@ -43,9 +43,9 @@ impl ReplicatedVolume {
             } else {
                 StateChangeReply::IN_TRANSIENT_STATE
             };
-            self.answer_admin(env, Err(answer));
+            self.queue_admin_reply(env, Err(answer));
         }
-        let is_whole = self.use_spare(env);
+        let is_whole = self.restore_fallback_uuids(env);
         let mut parted = self.parted(parting);
         if is_whole {
             parted.disk = DiskState::UpToDate;
@@ -58,15 +58,15 @@ impl ReplicatedVolume {
         // Under DRBD's rules, blocks that a verify found are copied only from a newer generation.
         let unsaid = line.agreed.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
         if (doubted || unsaid) && self.state.role == Role::Primary {
-            self.expect_generation();
+            self.schedule_new_generation();
         }
         self.thaw(env);
-        self.go_on_alone(env);
+        self.continue_standalone(env);
         self.advance(env);
     }
 
     /// Updates the state while no peer is connected. `connection` says whether this node keeps trying.
-    pub fn ends_trying(&mut self, env: &mut VolumeContext<'_, '_>, connection: Conn) {
+    pub fn set_unconnected_state(&mut self, env: &mut VolumeContext<'_, '_>, connection: Conn) {
         if self.state.connection < Conn::WFReportParams {
             self.change(env, ReplicaState { connection, ..self.state });
         }
@@ -79,20 +79,20 @@ impl ReplicatedVolume {
             |outdated: bool, disk: DiskState| if outdated { disk.min(DiskState::Outdated) } else { disk };
         ReplicaState {
             connection: Conn::TearDown,
-            disk: least(parting.outdates_own, self.own_disk()),
+            disk: least(parting.outdates_own, self.local_disk_state()),
             peer_disk: least(parting.outdates_peer, self.state.peer_disk),
             ..self.state
         }
     }
 
     /// Whether a disconnect on these terms is allowed.
-    pub(crate) fn may_part(&self, parting: DisconnectTerms) -> Result<(), StateChangeReply> {
+    pub(crate) fn check_disconnect_allowed(&self, parting: DisconnectTerms) -> Result<(), StateChangeReply> {
         check(&settle(self.parted(parting), &self.config.rules), &self.config.rules)
     }
 
     /// Schedules a new generation because the peer will miss the following writes, unless the bitmap already has a base
     /// generation.
-    pub(super) fn expect_generation(&mut self) {
+    pub(super) fn schedule_new_generation(&mut self) {
         if self.gives_up {
             return;
         }
@@ -107,12 +107,12 @@ impl ReplicatedVolume {
     }
 
     /// The peer is fenced, so requests that waited for that continue without it.
-    pub fn peer_is_harmless(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.peer_is_fenced(env, DiskState::Outdated);
+    pub fn mark_peer_fenced(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.handle_peer_fenced(env, DiskState::Outdated);
     }
 
     /// The peer is fenced, and its disk is known to be in the state `peer_disk`.
-    pub fn peer_is_fenced(&mut self, env: &mut VolumeContext<'_, '_>, peer_disk: DiskState) {
+    pub fn handle_peer_fenced(&mut self, env: &mut VolumeContext<'_, '_>, peer_disk: DiskState) {
         if self.state.connection >= Conn::Connected {
             return;
         }
@@ -122,7 +122,7 @@ impl ReplicatedVolume {
         let state = ReplicaState { disk, peer_disk, suspended_fencing: false, ..self.state };
         self.change(env, state);
         self.thaw(env);
-        self.go_on_alone(env);
+        self.continue_standalone(env);
         self.advance(env);
     }
 
@@ -138,7 +138,7 @@ impl ReplicatedVolume {
             finish(env, request, Ok(()));
         }
         let in_doubt = self.state.disk == DiskState::UpToDate && self.state.peer_disk > DiskState::Outdated;
-        self.clear_trail();
+        self.request_unflushed_drain();
         let state = ReplicaState {
             role: Role::Secondary,
             disk: if in_doubt { DiskState::Consistent } else { self.state.disk },
@@ -148,30 +148,30 @@ impl ReplicatedVolume {
         };
         self.change(env, state);
         self.thaw(env);
-        self.go_on_alone(env);
+        self.continue_standalone(env);
         self.advance(env);
     }
 
     /// Finishes the demotion once no request is in flight. The node may then connect and be promoted again.
-    pub(super) fn end_giving_up(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn finish_forced_demotion(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.gives_up && self.pending().users == 0 {
             (self.gives_up, env.refuses) = (false, false);
         }
     }
 
     /// Marks the writes that the lost peer did not acknowledge as out of sync. Returns whether there were any.
-    pub(super) fn lose_answers(&mut self, line: &LinkState) -> bool {
-        let mut doubted = self.doubt_trail(line);
+    pub(super) fn mark_unacked_out_of_sync(&mut self, line: &LinkState) -> bool {
+        let mut doubted = self.mark_unflushed_out_of_sync(line);
         let has_users = self.state.peer == Role::Primary;
         let keys: Vec<usize> = self.works.iter().map(|(key, _)| key).collect();
         for &key in &keys {
             match self.works.get_mut(key) {
                 Some(VolumeOperation::Write(write)) => {
-                    if let (Some(blocks), Some(disk)) = (write.lose_peer(has_users), &mut self.disk) {
+                    if let (Some(blocks), Some(disk)) = (write.record_peer_loss(has_users), &mut self.disk) {
                         doubted |= disk.metadata.set(blocks).is_ok();
                     }
                 }
-                Some(VolumeOperation::Flush(flush)) => flush.lose_peer(),
+                Some(VolumeOperation::Flush(flush)) => flush.record_peer_loss(),
                 _ => {}
             }
         }
@@ -179,13 +179,13 @@ impl ReplicatedVolume {
     }
 
     /// Resumes the requests that were waiting for the peer.
-    pub(super) fn go_on_alone(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn continue_standalone(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.yielding.clear();
         self.flushing.clear();
         let reads = self.works.iter().filter(|(_, work)| matches!(work, VolumeOperation::Read(_)));
         for key in reads.map(|(key, _)| key).collect::<Vec<usize>>() {
             if let Some(VolumeOperation::Read(read)) = self.works.get_mut(key)
-                && read.lose_peer()
+                && read.record_peer_loss()
             {
                 self.start_read(env, key);
             }
@@ -204,7 +204,7 @@ impl ReplicatedVolume {
         for key in keys {
             match self.works.get(key) {
                 Some(VolumeOperation::Write(_)) => self.try_finish(env, key),
-                Some(VolumeOperation::Flush(_)) => self.try_end_flush(env, key),
+                Some(VolumeOperation::Flush(_)) => self.try_complete_flush(env, key),
                 _ => {}
             }
         }

@@ -51,11 +51,11 @@ impl ReplicatedVolume {
     pub fn is_settled(&mut self) -> bool {
         let is_settled =
             |disk: &mut super::AttachedDisk| disk.debt.is_none() && disk.metadata.bitmap().is_clean();
-        self.disk.as_mut().is_none_or(is_settled) && !self.is_saving()
+        self.disk.as_mut().is_none_or(is_settled) && !self.is_superblock_pending()
     }
 
     /// Persists the dirty metadata after a demotion. Returns whether there was progress.
-    pub(super) fn advance_debt(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn persist_dirty_metadata(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let Some(disk) = &mut self.disk else { return false };
         if self.state.role == Role::Primary {
             disk.debt = DirtyMetadata::Primary;
@@ -68,13 +68,13 @@ impl ReplicatedVolume {
                     return false;
                 }
                 disk.debt = DirtyMetadata::Answers(self.trail.covers());
-                self.clear_trail();
+                self.request_unflushed_drain();
             }
             DirtyMetadata::Answers(number) => {
                 if !self.trail.is_over(*number) {
                     return false;
                 }
-                disk.debt = DirtyMetadata::Pages(disk.metadata.bitmap().write_sets());
+                disk.debt = DirtyMetadata::Pages(disk.metadata.bitmap().save_pages_with_set_bits());
             }
             DirtyMetadata::Pages(pages) => {
                 let bitmap = disk.metadata.bitmap();
@@ -90,14 +90,14 @@ impl ReplicatedVolume {
     }
 
     /// Persists a bitmap in which all blocks are marked. Returns whether there was progress.
-    pub(super) fn advance_marked(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let is_set = self.bitmaps.has_all_marks();
+    pub(super) fn persist_full_bitmap(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        let is_set = self.bitmaps.are_all_marks_applied();
         let Some(disk) = &mut self.disk else { return false };
         match &mut disk.marked {
             FullSyncMark::Yes => return false,
             FullSyncMark::Not => disk.marked = FullSyncMark::Said,
             FullSyncMark::Said if is_set => {
-                disk.marked = FullSyncMark::Pages(disk.metadata.bitmap().write_sets());
+                disk.marked = FullSyncMark::Pages(disk.metadata.bitmap().save_pages_with_set_bits());
             }
             FullSyncMark::Said => return false,
             FullSyncMark::Pages(pages) => {

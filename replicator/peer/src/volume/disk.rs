@@ -61,7 +61,7 @@ impl ReplicatedVolume {
         let (extents, pages) = (self.config.log_extents, self.config.cached_pages);
         let metadata = AttachedMetadata::new(attachment.layout, blocks, extents, pages);
         let mut metadata = metadata.map_err(|_| IoError::new(IoErrorKind::Unsupported))?;
-        metadata.bitmap().count_all();
+        metadata.bitmap().start_bit_count();
         let (mut found, peer_disk) = generations::states(&superblock, &self.config.rules);
         if self.has_missed {
             found = found.min(DiskState::Outdated);
@@ -78,14 +78,14 @@ impl ReplicatedVolume {
             saved: 0,
             is_being_saved: false,
             was_connected: superblock.flags.has(SuperblockFlags::CONNECTED),
-            crashed_primary: generations::has_crashed(&superblock),
+            crashed_primary: generations::is_crashed_primary(&superblock),
             crashed_before: superblock.flags.has(SuperblockFlags::CRASHED_PRIMARY),
             debt: DirtyMetadata::None,
             marked: FullSyncMark::Yes,
         });
         if superblock.flags.has(SuperblockFlags::FULL_SYNC) {
             // A move of its bitmap was interrupted.
-            self.mark_all();
+            self.mark_all_out_of_sync();
         }
         // If the handshake has started, the peer has already been told that this node is diskless.
         let new = if self.state.connection >= Conn::WFReportParams {
@@ -99,22 +99,22 @@ impl ReplicatedVolume {
     }
 
     /// Announces a new disk to the connected peer, once its bits are counted.
-    pub(super) fn advance_joining(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn announce_attached_disk(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let is_due = self.state.disk == DiskState::Attaching && self.state.connection >= Conn::Connected;
-        if !is_due || !self.can_meet() {
+        if !is_due || !self.is_ready_for_handshake() {
             return false;
         }
         // The peer replies with its current generations.
         self.met.uuids = None;
         self.change(env, ReplicaState { disk: DiskState::Negotiating, ..self.state });
-        self.say_sizes(env);
-        self.say_uuids(env);
-        self.say_state(env);
+        self.send_sizes(env);
+        self.send_uuids(env);
+        self.send_replica_state(env);
         true
     }
 
     /// The disk's own state, which applies if there is no peer to compare with or after the comparison.
-    pub(super) fn own_disk(&self) -> DiskState {
+    pub(super) fn local_disk_state(&self) -> DiskState {
         match (self.state.disk, &self.disk) {
             (DiskState::Attaching | DiskState::Negotiating, Some(disk)) => disk.found,
             (state, _) => state,
@@ -122,7 +122,7 @@ impl ReplicatedVolume {
     }
 
     /// Detaches the disk once everything is persisted. The peer has agreed. [`VolumeEvent::Detached`] follows.
-    pub(super) fn let_disk_go(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn begin_disk_detach(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.disk.is_some() && self.going == DetachStage::No {
             self.rewrite_superblock(env);
             self.going = DetachStage::InOrder;
@@ -131,13 +131,13 @@ impl ReplicatedVolume {
     }
 
     /// Releases the disk as soon as none of its state is only in memory. Returns whether there was progress.
-    pub(super) fn advance_going(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn advance_detach(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.going == DetachStage::No || self.disk_ios > 0 {
             return false;
         }
         if self.going == DetachStage::Flushed {
             // Writes that are waiting for the activity log continue without the disk.
-            self.end_trail();
+            self.release_unflushed_extents();
             if self.waits_for_log() {
                 return false;
             }
@@ -147,7 +147,7 @@ impl ReplicatedVolume {
             DetachStage::InOrder => {
                 self.going = DetachStage::Flushing;
                 let key = self.works.insert(VolumeOperation::LastFlush);
-                self.ask_disk(env, key, Request::flush());
+                self.submit_disk_request(env, key, Request::flush());
                 return true;
             }
             DetachStage::Flushing => return false,
@@ -165,8 +165,8 @@ impl ReplicatedVolume {
             DetachStage::No | DetachStage::Failed => {}
         }
         (self.disk, self.going) = (None, DetachStage::No);
-        self.forget_trail();
-        self.leave_log();
+        self.discard_unflushed_list();
+        self.detach_writes_from_log();
         self.change(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
         self.tell(env, VolumeEvent::Detached);
         if self.drop_marks() {
@@ -175,7 +175,7 @@ impl ReplicatedVolume {
         true
     }
 
-    pub(super) fn last_flushed(
+    pub(super) fn handle_final_flush(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
@@ -192,7 +192,7 @@ impl ReplicatedVolume {
 
     /// Handles a failed data read or write. The disk is detached if the peer has the data. Otherwise, the request fails, and the
     /// rest of the only copy stays usable.
-    pub(super) fn data_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn handle_data_io_error(&mut self, env: &mut VolumeContext<'_, '_>) {
         let state = &self.state;
         let peer_has_data = state.connection >= Conn::Connected && state.peer_disk == DiskState::UpToDate;
         if peer_has_data || state.role != Role::Primary && state.peer != Role::Primary {
@@ -203,7 +203,7 @@ impl ReplicatedVolume {
 
     /// Handles a failed read for a resync or verify. No data is lost, so a disk that is newer than the peer's stays attached and
     /// the block stays out of sync.
-    pub(super) fn copy_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn handle_sync_read_error(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.state.peer_disk == DiskState::UpToDate {
             return self.fail_disk(env);
         }

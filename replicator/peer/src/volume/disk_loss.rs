@@ -30,7 +30,7 @@ pub(super) struct DiskLossNotice {
 
 impl ReplicatedVolume {
     /// Holds back an epoch's acknowledgement until the peer knows that the disk was lost. Returns whether it must wait.
-    pub(super) fn hold_epoch(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn defer_epoch_ack(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if std::mem::take(&mut self.loss.is_told)
             && let Some(extent) = Extent::new(0, 4096)
         {
@@ -42,13 +42,13 @@ impl ReplicatedVolume {
     }
 
     /// Handles the reply to a probe.
-    pub fn has_heard(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub fn handle_disk_loss_ack(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.loss.asked == 0 {
-            return self.break_off(env, "an answer to no question".to_owned());
+            return self.abort_on_protocol_error(env, "an answer to no question".to_owned());
         }
         self.loss.asked -= 1;
         if self.loss.holds
-            && !self.hold_epoch(env)
+            && !self.defer_epoch_ack(env)
             && let Some(line) = env.line.as_mut()
         {
             line.flushes = line.flushes.saturating_sub(1);
@@ -56,11 +56,11 @@ impl ReplicatedVolume {
     }
 
     /// Marks the writes that are not durable on the peer as out of sync, after the peer has lost its disk.
-    pub(super) fn doubt_peers_disk(&mut self, line: &LinkState) {
-        self.doubt_trail(line);
+    pub(super) fn handle_peer_disk_loss(&mut self, line: &LinkState) {
+        self.mark_unflushed_out_of_sync(line);
         let Some(disk) = &mut self.disk else { return };
         let writes = self.works.iter().filter_map(|(_, work)| match work {
-            VolumeOperation::Write(write) => write.blocks_there(),
+            VolumeOperation::Write(write) => write.blocks_sent_to_peer(),
             _ => None,
         });
         for blocks in writes {

@@ -43,7 +43,7 @@ impl DisplacedWrites {
 
 impl ReplicatedVolume {
     /// Queues a request if an older write must go first. The caller then releases whatever the request holds.
-    pub(super) fn stands_behind(&mut self, key: usize, sectors: &Range<u64>) -> bool {
+    pub(super) fn queue_behind_displaced(&mut self, key: usize, sectors: &Range<u64>) -> bool {
         let waits = self.displaced.precedes(key, sectors);
         if waits {
             self.displaced.behind.push(key);
@@ -63,7 +63,7 @@ impl ReplicatedVolume {
                 Some(VolumeOperation::Write(_)) => self.begin_write(env, key),
                 Some(VolumeOperation::Read(read)) => {
                     let sectors = read.sectors();
-                    if self.take_range(key, sectors, RangeLockKind::Read) {
+                    if self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
                         self.start_read(env, key);
                     }
                 }

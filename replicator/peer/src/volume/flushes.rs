@@ -25,7 +25,7 @@ impl ApplicationFlush {
     }
 
     /// Records that the peer was lost and may lack some writes.
-    pub(super) fn lose_peer(&mut self) {
+    pub(super) fn record_peer_loss(&mut self) {
         self.is_lost |= self.epoch.take().is_some();
     }
 }
@@ -45,7 +45,7 @@ impl ReplicatedVolume {
         let flush = ApplicationFlush { request: None, covers: self.trail.covers(), epoch, is_lost: false };
         let key = self.works.insert(VolumeOperation::Flush(flush));
         if self.has_disk() {
-            return self.ask_disk(env, key, request);
+            return self.submit_disk_request(env, key, request);
         }
         self.flush_done(env, key, request, Ok(()));
     }
@@ -64,17 +64,17 @@ impl ReplicatedVolume {
             Ok(()) => self.trail.flushed(covers),
             Err(_) => self.fail_disk(env),
         }
-        self.try_end_flush(env, key);
+        self.try_complete_flush(env, key);
     }
 
     /// Rechecks the waiting flushes after the peer has acknowledged more epochs.
-    pub(super) fn look_at_flushes(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn recheck_flushes(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in std::mem::take(&mut self.flushing) {
-            self.try_end_flush(env, key);
+            self.try_complete_flush(env, key);
         }
     }
 
-    pub(super) fn try_end_flush(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+    pub(super) fn try_complete_flush(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let Some(VolumeOperation::Flush(flush)) = self.works.get(key) else { return };
         if flush.request.is_none() {
             return;
@@ -90,7 +90,7 @@ impl ReplicatedVolume {
             if self.is_frozen() {
                 return self.stalled.push(key);
             }
-            if !self.has_own_generation(env) {
+            if !self.ensure_new_generation(env) {
                 return self.unsaved.push_back(key);
             }
         }
@@ -102,8 +102,8 @@ impl ReplicatedVolume {
     }
 
     /// Handles an epoch that has become durable on the peer.
-    pub fn peer_is_durable(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.look_at_flushes(env);
+    pub fn handle_peer_epoch_durable(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.recheck_flushes(env);
         self.advance(env);
     }
 }

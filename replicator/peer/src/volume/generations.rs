@@ -26,7 +26,7 @@ pub(super) fn put(superblock: &mut Superblock, uuids: &Uuids) {
 }
 
 /// Whether the disk belonged to a primary that did not shut down cleanly.
-pub(super) fn has_crashed(superblock: &Superblock) -> bool {
+pub(super) fn is_crashed_primary(superblock: &Superblock) -> bool {
     superblock.flags.has(SuperblockFlags::CRASHED_PRIMARY) || superblock.flags.has(SuperblockFlags::PRIMARY)
 }
 
@@ -54,7 +54,7 @@ fn retire(uuids: &mut Uuids, old: Uuid) {
 
 impl ReplicatedVolume {
     /// The generations that this node reports to its peer.
-    pub(super) fn own_uuids(&mut self, discard: bool) -> Option<Uuids> {
+    pub(super) fn local_uuids(&mut self, discard: bool) -> Option<Uuids> {
         // While a resized bitmap is being recounted, report the previous count.
         let bits_set = self.out_of_sync().or(self.met.bits_set)?;
         self.met.bits_set = Some(bits_set);
@@ -62,7 +62,7 @@ impl ReplicatedVolume {
         let flags = UuidFlags::NONE
             .with(UuidFlags::DISCARD_MY_DATA, discard)
             .with(UuidFlags::CRASHED_PRIMARY, disk.crashed_primary)
-            .with(UuidFlags::INCONSISTENT, self.own_disk() == DiskState::Inconsistent)
+            .with(UuidFlags::INCONSISTENT, self.local_disk_state() == DiskState::Inconsistent)
             .with(UuidFlags::FOUND_DIFFERING, disk.superblock.flags.has(SuperblockFlags::FOUND_DIFFERING));
         Some(Uuids { bits_set, flags, ..of(&disk.superblock) })
     }
@@ -127,7 +127,7 @@ impl ReplicatedVolume {
 
     /// The device UUID and snapshot ID from the metadata. Missing ones are generated, and persisted before any further data is
     /// written.
-    pub fn name_snapshots(&mut self, env: &mut VolumeContext<'_, '_>) -> Option<[u64; 2]> {
+    pub fn ensure_snapshot_ids(&mut self, env: &mut VolumeContext<'_, '_>) -> Option<[u64; 2]> {
         let disk = self.disk.as_mut()?;
         let mut uuids = [disk.superblock.device_uuid, disk.superblock.snapshot_uuid];
         if uuids.contains(&0) {
@@ -139,7 +139,7 @@ impl ReplicatedVolume {
     }
 
     /// Records that the disks were declared identical without a comparison. The flag is written with the next generation.
-    pub(super) fn take_uncompared(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn record_sync_skipped(&mut self, env: &mut VolumeContext<'_, '_>) {
         self.tell(env, VolumeEvent::TakenAsEqual);
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNCOMPARED, true);
@@ -147,7 +147,7 @@ impl ReplicatedVolume {
     }
 
     /// Records that blocks differ although no generation shows which side is right.
-    pub(super) fn has_found_differing(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn record_blocks_differ(&mut self, env: &mut VolumeContext<'_, '_>) {
         if let Some(disk) =
             self.disk.as_mut().filter(|disk| !disk.superblock.flags.has(SuperblockFlags::FOUND_DIFFERING))
         {
@@ -157,7 +157,7 @@ impl ReplicatedVolume {
     }
 
     /// Records that both disks were fully compared, or are being fully copied.
-    pub fn has_compared(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub fn record_full_comparison(&mut self, env: &mut VolumeContext<'_, '_>) {
         if let Some(disk) =
             self.disk.as_mut().filter(|disk| disk.superblock.flags.has(SuperblockFlags::UNCOMPARED))
         {
@@ -172,7 +172,7 @@ impl ReplicatedVolume {
     }
 
     /// Clears the snapshot ID `uuid` from the metadata, because no such snapshot remains.
-    pub fn forget_snapshots(&mut self, env: &mut VolumeContext<'_, '_>, uuid: u64) {
+    pub fn clear_snapshot_id(&mut self, env: &mut VolumeContext<'_, '_>, uuid: u64) {
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.superblock.snapshot_uuid == uuid) {
             disk.superblock.snapshot_uuid = 0;
             self.save_superblock(env);
@@ -195,15 +195,15 @@ impl ReplicatedVolume {
     }
 
     /// Starts a new generation, and makes the bitmap relative to the one that ends, regardless of its previous base.
-    pub(super) fn count_from_now(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.save(env, end_bitmap);
+    pub(super) fn rotate_and_rebase_bitmap(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.save(env, retire_bitmap_uuid);
         self.new_generation(env);
     }
 
     /// Starts a new generation if one is due and allowed. Returns false while the caller must wait for it.
-    pub(super) fn has_own_generation(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn ensure_new_generation(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.gives_up || !self.is_generation_due || self.disk.is_none() {
-            return !self.is_saving();
+            return !self.is_superblock_pending();
         }
         if !self.is_frozen() {
             self.new_generation(env);
@@ -212,7 +212,7 @@ impl ReplicatedVolume {
     }
 
     /// Prepares a resync from this node, and returns the generation that the target has while it runs.
-    pub(super) fn begin_as_source(&mut self, env: &mut VolumeContext<'_, '_>) -> Uuid {
+    pub(super) fn record_source_sync_start(&mut self, env: &mut VolumeContext<'_, '_>) -> Uuid {
         let random = env.cx.entropy.next_u64();
         let mut new = Uuid::NONE;
         self.save(env, |uuids| {
@@ -228,7 +228,7 @@ impl ReplicatedVolume {
     }
 
     /// Makes the bitmap relative to `theirs`. It must mark everything that this generation may lack.
-    pub(super) fn count_from(&mut self, env: &mut VolumeContext<'_, '_>, theirs: Uuid) {
+    pub(super) fn rebase_bitmap(&mut self, env: &mut VolumeContext<'_, '_>, theirs: Uuid) {
         self.save(env, |uuids| {
             if !uuids.bitmap.is_none() {
                 retire(uuids, uuids.bitmap);
@@ -238,17 +238,17 @@ impl ReplicatedVolume {
     }
 
     /// Records the start of a resync to this node.
-    pub(super) fn begin_as_target(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
+    pub(super) fn record_target_sync_start(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
         self.save(env, |uuids| (uuids.current, uuids.bitmap) = (uuid, Uuid::NONE));
     }
 
     /// Records the end of a resync on the source.
-    pub(super) fn end_as_source(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.save(env, end_bitmap);
+    pub(super) fn record_source_sync_end(&mut self, env: &mut VolumeContext<'_, '_>) {
+        self.save(env, retire_bitmap_uuid);
     }
 
     /// Records the end of a resync on the target, which adopts the peer's generations.
-    pub(super) fn end_as_target(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn record_target_sync_end(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(peer) = self.met.uuids else { return };
         self.save(env, |uuids| {
             let during = uuids.current;
@@ -257,13 +257,13 @@ impl ReplicatedVolume {
                 retire(uuids, uuids.bitmap);
             }
             uuids.bitmap = during;
-            end_bitmap(uuids);
+            retire_bitmap_uuid(uuids);
         });
     }
 }
 
 /// Retires the bitmap's generation, because the bitmap no longer tracks any changes.
-fn end_bitmap(uuids: &mut Uuids) {
+fn retire_bitmap_uuid(uuids: &mut Uuids) {
     if !uuids.bitmap.is_none() {
         retire(uuids, uuids.bitmap);
         uuids.bitmap = Uuid::NONE;

@@ -18,23 +18,23 @@ fn has_data(state: &ReplicaState) -> bool {
 
 impl ReplicatedVolume {
     /// Starts or cancels the grace timer after a state change.
-    pub(super) fn look_for_data(&mut self, now: Mono, old: &ReplicaState, new: &ReplicaState) {
+    pub(super) fn update_grace_timer(&mut self, now: Mono, old: &ReplicaState, new: &ReplicaState) {
         if new.role == Role::Primary && has_data(old) && !has_data(new) {
             self.hopes = Some(now + PEER_GRACE_PERIOD);
         } else if has_data(new) || new.role != Role::Primary {
-            self.give_up_hope();
+            self.cancel_grace_timer();
         }
     }
 
     /// Cancels the grace timer, so that waiting requests proceed or fail.
-    pub(super) fn give_up_hope(&mut self) {
+    pub(super) fn cancel_grace_timer(&mut self) {
         self.is_thawing |= self.hopes.take().is_some();
     }
 
     /// Expires the grace timer.
-    pub(super) fn look_at_hope(&mut self, now: Mono) {
+    pub(super) fn check_grace_timer(&mut self, now: Mono) {
         if self.hopes.is_some_and(|until| until <= now) {
-            self.give_up_hope();
+            self.cancel_grace_timer();
         }
     }
 }

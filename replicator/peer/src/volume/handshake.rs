@@ -52,10 +52,10 @@ impl ReplicatedVolume {
 
     /// Whether the volume is ready for a handshake, which needs all bits counted. A node that lost the only disk with the newest
     /// data waits for that disk, because applications would otherwise continue with the peer's stale data.
-    pub fn can_meet(&mut self) -> bool {
+    pub fn is_ready_for_handshake(&mut self) -> bool {
         !self.gives_up
             && !self.lost_newest
-            && !self.is_saving()
+            && !self.is_superblock_pending()
             && self.bitmaps.is_idle()
             && (self.disk.is_none() || self.out_of_sync().is_some())
     }
@@ -65,25 +65,25 @@ impl ReplicatedVolume {
         (self.met.has_greeted, self.may_have_ended) = (true, false);
         self.change(
             env,
-            ReplicaState { connection: Conn::WFReportParams, disk: self.own_disk(), ..self.state },
+            ReplicaState { connection: Conn::WFReportParams, disk: self.local_disk_state(), ..self.state },
         );
         if self.is_generation_due && self.disk.is_some() {
             // The peer may lack some writes, so the generations must not look equal.
             self.new_generation(env);
         }
-        self.say_sizes(env);
-        self.say_uuids(env);
-        self.say_state(env);
+        self.send_sizes(env);
+        self.send_uuids(env);
+        self.send_replica_state(env);
     }
 
-    pub(super) fn say_uuids(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn send_uuids(&mut self, env: &mut VolumeContext<'_, '_>) {
         let discard = env.line.as_ref().is_some_and(|l| l.agreed.discard_my_data);
-        if let Some(uuids) = self.own_uuids(discard) {
+        if let Some(uuids) = self.local_uuids(discard) {
             self.send(env, DataPacket::Uuids(uuids));
         }
     }
 
-    pub(super) fn say_state(&self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn send_replica_state(&self, env: &mut VolumeContext<'_, '_>) {
         // Report the state as the peer sees it: the peer is not connected until it has received this packet.
         let connection = match self.state.connection {
             Conn::WFReportParams => Conn::WFConnection,
@@ -97,35 +97,35 @@ impl ReplicatedVolume {
         self.send(env, DataPacket::State(ReplicaState { connection, disk, ..self.state }));
     }
 
-    pub fn take_uuids(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
+    pub fn handle_peer_uuids(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
         self.met.uuids = Some(*uuids);
         let fresh = self.uuids().is_some_and(|own| own.current.is_same(Uuid::JUST_CREATED));
         if self.state.connection == Conn::Connected && fresh && uuids.flags.has(UuidFlags::SKIP_INITIAL_SYNC)
         {
-            self.take_as_equal(env, uuids);
+            self.handle_skip_initial_sync(env, uuids);
             self.advance(env);
         }
     }
 
     /// Handles the peer administrator's declaration that both disks are identical.
-    fn take_as_equal(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
-        self.take_uncompared(env);
-        self.sector_size.follow_peer();
+    fn handle_skip_initial_sync(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
+        self.record_sync_skipped(env);
+        self.sector_size.adopt_peer_sector_size();
         self.save(env, |own| {
             *own = Uuids { current: uuids.current, ..Uuids::default() };
         });
         self.clear_all();
         let (disk, peer_disk) = (DiskState::UpToDate, DiskState::UpToDate);
         self.change(env, ReplicaState { disk, peer_disk, ..self.state });
-        self.say_state(env);
+        self.send_replica_state(env);
     }
 
-    pub fn take_state(&mut self, env: &mut VolumeContext<'_, '_>, peer: &ReplicaState) {
+    pub fn handle_peer_state(&mut self, env: &mut VolumeContext<'_, '_>, peer: &ReplicaState) {
         let old = self.state;
         if old.connection < Conn::WFReportParams {
             return;
         }
-        if self.peer_ended_verify(peer) {
+        if self.handle_peer_verify_done(peer) {
             return self.advance(env);
         }
         self.is_end_known = peer.peer_disk == DiskState::UpToDate;
@@ -155,12 +155,12 @@ impl ReplicatedVolume {
             } else if (Conn::SyncSource..Conn::Ahead).contains(&old.connection)
                 && peer.connection == Conn::Connected
             {
-                return self.peer_ended_resync(env);
+                return self.handle_peer_resync_done(env);
             }
         }
         let mut new = ReplicaState { peer: peer.role, peer_disk, ..old };
         if old.disk == DiskState::Negotiating && self.met.uuids.is_some() {
-            new.disk = self.own_disk();
+            new.disk = self.local_disk_state();
         }
         if peer.connection == Conn::Ahead && old.connection >= Conn::Connected {
             if old.connection != Conn::Behind {
@@ -175,14 +175,14 @@ impl ReplicatedVolume {
         }
         if env.line.as_ref().is_some_and(|line| line.agreed.tentative) {
             self.met.has_tried = true;
-            if self.considers_resync(&old, peer, peer_disk)
+            if self.should_consider_resync(&old, peer, peer_disk)
                 && let Some(decision) = self.weigh(env, peer, peer_disk)
             {
                 self.tell(env, VolumeEvent::WouldMeet(Box::new(decision)));
             }
             return;
         }
-        if self.considers_resync(&old, peer, peer_disk) {
+        if self.should_consider_resync(&old, peer, peer_disk) {
             let Some(connection) = self.meet(env, peer, peer_disk) else { return };
             new.connection = connection;
         }
@@ -196,20 +196,20 @@ impl ReplicatedVolume {
             new.suspended_fencing = false;
         }
         self.change(env, new);
-        self.look_at_yielding(env);
+        self.recheck_yielded_writes(env);
         self.thaw(env);
         if old.connection == Conn::WFReportParams {
             // Flushes that stalled when the last connection was lost can continue now.
-            self.look_at_flushes(env);
+            self.recheck_flushes(env);
         }
         self.advance(env);
     }
 
-    fn considers_resync(&self, old: &ReplicaState, peer: &ReplicaState, peer_disk: DiskState) -> bool {
+    fn should_consider_resync(&self, old: &ReplicaState, peer: &ReplicaState, peer_disk: DiskState) -> bool {
         if self.met.uuids.is_none()
             || peer.disk < DiskState::Negotiating
             || old.disk == DiskState::Attaching
-            || self.own_disk() < DiskState::Inconsistent
+            || self.local_disk_state() < DiskState::Inconsistent
         {
             return false;
         }
@@ -233,9 +233,9 @@ impl ReplicatedVolume {
         let (agreed, uuids) = (env.line.as_ref()?.agreed, self.met.uuids?);
         // Both nodes must decide from the same reported values, even if more blocks were marked since.
         let said = self.met.bits_set;
-        let mut own_uuids = self.own_uuids(agreed.discard_my_data)?;
-        own_uuids.bits_set = said.unwrap_or(own_uuids.bits_set);
-        self.met.bits_set = Some(own_uuids.bits_set);
+        let mut local_uuids = self.local_uuids(agreed.discard_my_data)?;
+        local_uuids.bits_set = said.unwrap_or(local_uuids.bits_set);
+        self.met.bits_set = Some(local_uuids.bits_set);
         let side = |uuids: Uuids, primary, decides| NodeGenerations {
             uuids,
             crashed: uuids.flags.has(UuidFlags::CRASHED_PRIMARY),
@@ -248,10 +248,10 @@ impl ReplicatedVolume {
             discard: side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA),
             joins: said == DiskState::Negotiating,
         };
-        self.met.after_crash = [&own_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
+        self.met.after_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
         let own = party(
-            side(own_uuids, self.state.role == Role::Primary, agreed.decides),
-            self.own_disk(),
+            side(local_uuids, self.state.role == Role::Primary, agreed.decides),
+            self.local_disk_state(),
             self.state.disk,
         );
         let other = party(side(uuids, peer.role == Role::Primary, !agreed.decides), peer_disk, peer.disk);
@@ -271,7 +271,7 @@ impl ReplicatedVolume {
         peer_disk: DiskState,
     ) -> Option<Conn> {
         let mut decision = self.weigh(env, peer, peer_disk)?;
-        if let Some(direction) = self.met.sizes.who_grew(self.state.role, peer.role)
+        if let Some(direction) = self.met.sizes.growth_resync_direction(self.state.role, peer.role)
             && decision.verdict == Ok(SyncVerdict::Equal)
         {
             decision.verdict = Ok(SyncVerdict::Resync { direction, full: false });
@@ -288,13 +288,13 @@ impl ReplicatedVolume {
             }
             Ok(SyncVerdict::Equal) => Some(Conn::Connected),
             Ok(SyncVerdict::Resync { direction, full }) => {
-                self.look_at_spare(&agreed, &decision);
+                self.evaluate_fallback(&agreed, &decision);
                 if full {
-                    self.mark_all();
-                    self.count_from_peers(env, direction);
+                    self.mark_all_out_of_sync();
+                    self.rebase_bitmap_on_target(env, direction);
                 }
                 if agreed.policies.rules == ComparisonRules::Drbd {
-                    self.mark_what_drbd_forgets();
+                    self.mark_last_bitmap_word();
                 }
                 self.bitmaps.restart();
                 Some(if direction == ResyncDirection::Source { Conn::WFBitMapS } else { Conn::WFBitMapT })
@@ -304,20 +304,20 @@ impl ReplicatedVolume {
 
     /// For a full resync, makes the bitmap relative to the target's generation. Otherwise, a resync start that the target misses
     /// would push that generation out of the history, and the nodes would consider their data unrelated.
-    fn count_from_peers(&mut self, env: &mut VolumeContext<'_, '_>, direction: ResyncDirection) {
+    fn rebase_bitmap_on_target(&mut self, env: &mut VolumeContext<'_, '_>, direction: ResyncDirection) {
         let known = |uuid: &Uuid| !uuid.is_none() && !uuid.is_same(Uuid::JUST_CREATED);
-        let is_plinth =
+        let is_plinth_peer =
             env.line.as_ref().is_some_and(|line| line.agreed.policies.rules != ComparisonRules::Drbd);
         if direction == ResyncDirection::Source
-            && is_plinth
+            && is_plinth_peer
             && let Some(theirs) = self.met.uuids.map(|uuids| uuids.current).filter(known)
         {
-            self.count_from(env, theirs);
+            self.rebase_bitmap(env, theirs);
         }
     }
 
     /// Marks the last bitmap word. On each attach, DRBD's module drops that word if the bitmap ends exactly at a word boundary.
-    fn mark_what_drbd_forgets(&mut self) {
+    fn mark_last_bitmap_word(&mut self) {
         let blocks = self.met.size_sectors().div_ceil(super::BLOCK_SECTORS);
         if blocks.is_multiple_of(WORD_BLOCKS) {
             self.mark(blocks.saturating_sub(WORD_BLOCKS)..blocks);
@@ -325,7 +325,7 @@ impl ReplicatedVolume {
     }
 
     /// Handles the target's report that the resync is complete.
-    fn peer_ended_resync(&mut self, env: &mut VolumeContext<'_, '_>) {
+    fn handle_peer_resync_done(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.out_of_sync() == Some(0) {
             self.end_resync(env);
             return self.advance(env);
@@ -353,7 +353,7 @@ impl ReplicatedVolume {
             self.has_missed = false;
         }
         if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
-            self.may_return();
+            self.retry_repromotion();
         }
         let knows = new.connection >= Conn::Connected || new.role == Role::Primary;
         if let Some(disk) = self.disk.as_mut().filter(|_| knows) {
@@ -376,7 +376,7 @@ impl ReplicatedVolume {
             && !copy(new.peer_disk)
             && let Some(line) = env.line.as_ref()
         {
-            self.doubt_peers_disk(line);
+            self.handle_peer_disk_loss(line);
         }
         let primary = new.role == Role::Primary || new.peer == Role::Primary;
         let counts = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
@@ -388,13 +388,13 @@ impl ReplicatedVolume {
         {
             // From now on, only this disk has all writes.
             self.new_generation(env);
-            self.say_uuids(env);
+            self.send_uuids(env);
         }
         if old.connection >= Conn::Connected && old.peer_disk < DiskState::Inconsistent && copy(new.peer_disk)
         {
             // The peer compares its new disk with this node's current generations.
-            self.say_uuids(env);
-            return self.say_state(env);
+            self.send_uuids(env);
+            return self.send_replica_state(env);
         }
         if [(old.disk, new.disk), (old.peer_disk, new.peer_disk)]
             .iter()
@@ -404,7 +404,7 @@ impl ReplicatedVolume {
             self.stop_resync();
             self.stop_serving();
             self.stop_verify(env);
-            self.stop_exchange();
+            self.stop_bitmap_exchange();
         }
         let disk_lost = new.disk != old.disk && new.disk <= DiskState::Failed;
         let synced = old.disk < DiskState::UpToDate
@@ -415,7 +415,7 @@ impl ReplicatedVolume {
         let starts = new.connection != old.connection
             && matches!(new.connection, Conn::WFBitMapS | Conn::WFBitMapT | Conn::Ahead);
         if met || disk_lost || synced || paused || starts || old.role != new.role {
-            self.say_state(env);
+            self.send_replica_state(env);
         }
     }
 }

@@ -319,14 +319,14 @@ impl ReplicatedVolume {
             Some(VolumeOperation::PeerWrite(_)) => self.peer_write_done(env, key, result),
             Some(VolumeOperation::PeerRead(_)) => self.peer_read_done(env, key, request, result),
             Some(VolumeOperation::Fetch(_)) => self.fetch_done(env, key, &request, result),
-            Some(VolumeOperation::Check(_)) => self.check_read(env, key, &request, result),
+            Some(VolumeOperation::Check(_)) => self.verify_read_done(env, key, &request, result),
             Some(VolumeOperation::Serve(_)) => self.serve_read(env, key, request, result),
             Some(VolumeOperation::Settle(_)) => self.settled(env, key, result),
             Some(VolumeOperation::ResyncFlush(_)) => self.resync_flushed(env, key, result),
             Some(VolumeOperation::EpochFlush) => self.epoch_flushed(env, key, result),
             Some(VolumeOperation::SourceFlush) => self.source_flushed(env, key, result),
-            Some(VolumeOperation::ReplacedFlush) => self.replaced_flushed(env, key, result),
-            Some(VolumeOperation::LastFlush) => self.last_flushed(env, key, result),
+            Some(VolumeOperation::ReplacedFlush) => self.handle_superseding_flush(env, key, result),
+            Some(VolumeOperation::LastFlush) => self.handle_final_flush(env, key, result),
             Some(VolumeOperation::Whole(_)) | None => {}
         }
         self.advance(env);
@@ -366,13 +366,13 @@ impl ReplicatedVolume {
 
     /// Whether the latest superblock is not yet on stable storage. No data is written until it is, because the data may be valid
     /// only with that superblock.
-    pub fn is_saving(&self) -> bool {
+    pub fn is_superblock_pending(&self) -> bool {
         self.going != disk::DetachStage::Failed && self.disk.as_ref().is_some_and(|d| d.saved < d.saves)
     }
 
     /// Resumes requests that were waiting for a superblock write. Returns whether there were any.
-    fn advance_unsaved(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if self.is_saving() || self.unsaved.is_empty() {
+    fn resume_after_superblock(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        if self.is_superblock_pending() || self.unsaved.is_empty() {
             return false;
         }
         for _ in 0..self.unsaved.len() {
@@ -387,10 +387,10 @@ impl ReplicatedVolume {
     /// Makes all progress that has become possible. Call this at the end of each event.
     pub(crate) fn advance(&mut self, env: &mut VolumeContext<'_, '_>) {
         loop {
-            let mut moved = self.advance_unsaved(env);
-            moved |= self.take_granted(env);
+            let mut moved = self.resume_after_superblock(env);
+            moved |= self.resume_granted_writes(env);
             while let Some(token) = self.ranges.next_ready() {
-                self.got_range(env, token);
+                self.handle_range_granted(env, token);
                 moved = true;
             }
             if !self.is_frozen() && std::mem::take(&mut self.is_thawing) {
@@ -399,21 +399,21 @@ impl ReplicatedVolume {
             }
             moved |= self.advance_bitmaps(env);
             moved |= self.advance_resync(env);
-            moved |= self.advance_end(env);
+            moved |= self.confirm_resync_end(env);
             moved |= self.advance_ahead(env);
-            moved |= self.advance_unsent(env);
+            moved |= self.resume_unsent_writes(env);
             moved |= self.advance_displaced(env);
             moved |= self.advance_verify(env);
-            moved |= self.advance_return(env);
+            moved |= self.advance_repromotion(env);
             moved |= self.advance_size(env);
-            moved |= self.advance_trail(env);
-            moved |= self.advance_debt(env);
-            moved |= self.advance_marked(env);
-            moved |= self.advance_marking(env);
-            moved |= self.advance_replaced(env);
-            self.end_giving_up(env);
-            moved |= self.advance_joining(env);
-            moved |= self.advance_going(env);
+            moved |= self.advance_unflushed_writes(env);
+            moved |= self.persist_dirty_metadata(env);
+            moved |= self.persist_full_bitmap(env);
+            moved |= self.start_diskless_peer_writes(env);
+            moved |= self.flush_superseding_writes(env);
+            self.finish_forced_demotion(env);
+            moved |= self.announce_attached_disk(env);
+            moved |= self.advance_detach(env);
             let Some(disk) = &mut self.disk else { break };
             while let Some(io) = disk.metadata.next_io() {
                 self.disk_ios += 1;
@@ -423,18 +423,18 @@ impl ReplicatedVolume {
                 break;
             }
         }
-        self.tell_answers(env);
+        self.emit_admin_replies(env);
     }
 
-    fn got_range(&mut self, env: &mut VolumeContext<'_, '_>, token: RangeLockToken) {
+    fn handle_range_granted(&mut self, env: &mut VolumeContext<'_, '_>, token: RangeLockToken) {
         let key = token.0 as usize;
         match self.works.get(key) {
             Some(VolumeOperation::Write(_)) => self.send_write(env, key),
             Some(VolumeOperation::Read(_)) => self.start_read(env, key),
-            Some(VolumeOperation::PeerWrite(_)) => self.go_on_peer_write(env, key),
+            Some(VolumeOperation::PeerWrite(_)) => self.advance_peer_write(env, key),
             Some(VolumeOperation::PeerRead(_)) => self.start_peer_read(env, key),
             Some(VolumeOperation::Fetch(_)) => self.ask(env, key),
-            Some(VolumeOperation::Check(_)) => self.ask_digest(env, key),
+            Some(VolumeOperation::Check(_)) => self.send_verify_request(env, key),
             Some(VolumeOperation::Serve(_)) => self.start_serving(env, key),
             _ => {}
         }
@@ -449,7 +449,7 @@ impl ReplicatedVolume {
     // Shared helpers.
 
     /// Locks a range for an operation, or queues the operation and returns false.
-    fn take_range(&mut self, key: usize, sectors: Range<u64>, usage: RangeLockKind) -> bool {
+    fn lock_range_or_queue(&mut self, key: usize, sectors: Range<u64>, usage: RangeLockKind) -> bool {
         self.ranges.take(RangeLockToken(key as u64), sectors, usage)
     }
 
@@ -457,17 +457,17 @@ impl ReplicatedVolume {
         self.ranges.release(RangeLockToken(key as u64), sectors.start);
     }
 
-    fn ask_disk(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, request: Request) {
+    fn submit_disk_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, request: Request) {
         self.disk_ios += 1;
         let token = DiskToken(key as u64);
         env.out.push_back(EngineAction::Disk { volume: self.config.number, token, request });
     }
 
     fn send(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket) {
-        self.send_with(env, packet, Bufs::new());
+        self.send_with_payload(env, packet, Bufs::new());
     }
 
-    fn send_with(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket, payload: Bufs) {
+    fn send_with_payload(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket, payload: Bufs) {
         if env.line.is_some() {
             env.out.push_back(EngineAction::Data { volume: self.config.number, packet, payload });
         }
@@ -485,13 +485,13 @@ impl ReplicatedVolume {
     }
 
     /// Replies to an administrative action once its effect is on stable storage.
-    fn answer_admin(&mut self, env: &mut VolumeContext<'_, '_>, answer: Result<(), StateChangeReply>) {
+    fn queue_admin_reply(&mut self, env: &mut VolumeContext<'_, '_>, answer: Result<(), StateChangeReply>) {
         self.unsaved_answers.push(answer);
-        self.tell_answers(env);
+        self.emit_admin_replies(env);
     }
 
-    fn tell_answers(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if self.has_disk() && (self.is_saving() || self.bitmaps.is_clearing()) {
+    fn emit_admin_replies(&mut self, env: &mut VolumeContext<'_, '_>) {
+        if self.has_disk() && (self.is_superblock_pending() || self.bitmaps.is_clearing()) {
             return;
         }
         for answer in std::mem::take(&mut self.unsaved_answers) {
@@ -503,14 +503,14 @@ impl ReplicatedVolume {
         env.out.push_back(EngineAction::Event { volume: self.config.number, event });
     }
 
-    fn break_off(&self, env: &mut VolumeContext<'_, '_>, why: String) {
+    fn abort_on_protocol_error(&self, env: &mut VolumeContext<'_, '_>, why: String) {
         env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
     }
 
     /// Handles an unexpected reply. It is normal after either node has lost its disk, and a protocol error otherwise.
     fn is_late(&self, env: &mut VolumeContext<'_, '_>, why: String) {
         if !self.has_lost_disk {
-            self.break_off(env, why);
+            self.abort_on_protocol_error(env, why);
         }
     }
 
@@ -525,7 +525,7 @@ impl ReplicatedVolume {
         self.state = new;
         self.sector_size.state_changed(&new);
         self.is_thawing |= is_suspended(&old) && !is_suspended(&new);
-        self.look_for_data(env.cx.now, &old, &new);
+        self.update_grace_timer(env.cx.now, &old, &new);
         if new.disk == DiskState::UpToDate || new.peer_disk == DiskState::UpToDate {
             self.errs_without_data = false;
         }

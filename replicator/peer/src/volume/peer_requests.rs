@@ -85,7 +85,7 @@ pub(crate) enum PeerWriteOp {
 
 impl ReplicatedVolume {
     /// Handles a write from the peer, with its data if it has any.
-    pub fn take_write(
+    pub fn handle_peer_write(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         head: DataHead,
@@ -94,13 +94,14 @@ impl ReplicatedVolume {
     ) {
         let DataHead { extent, id, seq, flags } = head;
         if sectors(extent).end > self.met.size_sectors() {
-            return self.break_off(env, format!("a write beyond the end of the device: {extent:?}"));
+            return self
+                .abort_on_protocol_error(env, format!("a write beyond the end of the device: {extent:?}"));
         }
-        self.user_came(env.cx.now);
+        self.record_application_io(env.cx.now);
         let Some(line) = env.line.as_mut() else { return };
         let epoch = line.received.write();
         if let Err(error) = self.seen.take(seq) {
-            return self.break_off(env, error.to_string());
+            return self.abort_on_protocol_error(env, error.to_string());
         }
         let (offset, len) = (extent.sector().byte(), u64::from(extent.bytes()));
         let request = match change {
@@ -121,14 +122,14 @@ impl ReplicatedVolume {
         }
         let key = self.works.insert(VolumeOperation::PeerWrite(write));
         self.early.push_back(key);
-        self.take_early(env);
-        self.look_at_yielding(env);
+        self.start_sequenced_writes(env);
+        self.recheck_yielded_writes(env);
         self.advance(env);
     }
 
     /// Starts the writes whose order is known. The deciding node must first have received all acknowledgements that the peer sent
     /// before the write.
-    fn take_early(&mut self, env: &mut VolumeContext<'_, '_>) {
+    fn start_sequenced_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
         while let Some(&key) = self.early.front() {
             let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else {
                 self.early.pop_front();
@@ -141,20 +142,20 @@ impl ReplicatedVolume {
             }
             self.early.pop_front();
             let range = sectors(write.extent);
-            match self.met_own_write(&range).filter(|_| decides) {
+            match self.overlaps_unacked_write(&range).filter(|_| decides) {
                 Some(WriteOverlap::Covered(own)) => self.replace(key, own),
-                Some(WriteOverlap::InPart) => self.give_write_back(env, key, MetaPacket::RetryWrite),
+                Some(WriteOverlap::InPart) => self.reject_peer_write(env, key, MetaPacket::RetryWrite),
                 None => self.accept(env, key, range),
             }
         }
     }
 
     /// Whether a peer write overlaps a local write that the peer has not acknowledged yet.
-    fn met_own_write(&self, range: &Range<u64>) -> Option<WriteOverlap> {
+    fn overlaps_unacked_write(&self, range: &Range<u64>) -> Option<WriteOverlap> {
         let mut met = None;
         for (token, own, usage) in self.ranges.holders(range) {
             let key = token.0 as usize;
-            if usage == RangeLockKind::Write && self.is_unanswered(key) {
+            if usage == RangeLockKind::Write && self.is_write_unacked(key) {
                 if own.start <= range.start && range.end <= own.end {
                     return Some(WriteOverlap::Covered(key));
                 }
@@ -165,7 +166,7 @@ impl ReplicatedVolume {
     }
 
     /// Whether the peer writes faster than this node's disk.
-    pub(super) fn has_many_peer_writes(&self) -> bool {
+    pub(super) fn has_peer_write_backlog(&self) -> bool {
         self.peer_write_bytes > PEER_WRITE_BYTES_MAX
     }
 
@@ -176,7 +177,7 @@ impl ReplicatedVolume {
     }
 
     /// Rejects a peer write without performing it.
-    pub(super) fn give_write_back(
+    pub(super) fn reject_peer_write(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
@@ -197,8 +198,8 @@ impl ReplicatedVolume {
             let seq = self.next_seq();
             self.answer(env, MetaPacket::RecvAck(BlockAck { extent, id, seq }));
         }
-        if self.take_range(key, range, RangeLockKind::PeerWrite) {
-            self.go_on_peer_write(env, key);
+        if self.lock_range_or_queue(key, range, RangeLockKind::PeerWrite) {
+            self.advance_peer_write(env, key);
         }
     }
 
@@ -214,8 +215,8 @@ impl ReplicatedVolume {
     }
 
     /// Advances a peer write that holds its range as far as possible.
-    pub(super) fn go_on_peer_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        if self.is_saving() {
+    pub(super) fn advance_peer_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        if self.is_superblock_pending() {
             return self.unsaved.push_back(key);
         }
         let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else { return };
@@ -233,7 +234,7 @@ impl ReplicatedVolume {
             return self.marking.queued.push(key);
         }
         if let Some(request) = write.request.take() {
-            self.ask_disk(env, key, request);
+            self.submit_disk_request(env, key, request);
         }
     }
 
@@ -242,14 +243,14 @@ impl ReplicatedVolume {
     ///
     /// These writes bypass the activity log. All its slots may be held by writes that wait for the peer, which may in turn be
     /// waiting for these.
-    pub(super) fn advance_marking(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let (is_set, has_disk) = (self.bitmaps.has_all_marks(), self.has_disk());
+    pub(super) fn start_diskless_peer_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        let (is_set, has_disk) = (self.bitmaps.are_all_marks_applied(), self.has_disk());
         let BitmapWaiters { queued, saving, pages } = &mut self.marking;
         if let Some(disk) = &mut self.disk {
             let bitmap = disk.metadata.bitmap();
             pages.retain(|&(page, version)| !bitmap.is_saved(page, version));
             if saving.is_empty() && !queued.is_empty() && is_set {
-                (*saving, *pages) = (std::mem::take(queued), bitmap.write_sets());
+                (*saving, *pages) = (std::mem::take(queued), bitmap.save_pages_with_set_bits());
             }
         }
         if saving.is_empty() || !pages.is_empty() && has_disk {
@@ -260,7 +261,7 @@ impl ReplicatedVolume {
             if let Some(VolumeOperation::PeerWrite(write)) = self.works.get_mut(key) {
                 write.is_unmarked = false;
             }
-            self.go_on_peer_write(env, key);
+            self.advance_peer_write(env, key);
         }
         true
     }
@@ -268,7 +269,7 @@ impl ReplicatedVolume {
     /// Starts the writes that were waiting for the end of an epoch.
     pub(super) fn start_peer_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in std::mem::take(&mut self.later) {
-            self.go_on_peer_write(env, key);
+            self.advance_peer_write(env, key);
         }
     }
 
@@ -282,7 +283,7 @@ impl ReplicatedVolume {
         self.give_back(key, &sectors(write.extent));
         // A write that was never submitted, because the disk is being detached, is not a disk error.
         if result.is_err() && write.request.is_none() {
-            self.data_failed(env);
+            self.handle_data_io_error(env);
         }
         if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut()) {
             line.received.written(epoch, true);
@@ -296,20 +297,20 @@ impl ReplicatedVolume {
                 self.answer(env, MetaPacket::WriteAck(BlockAck { extent, id, seq }));
             }
         }
-        self.look_at_yielding(env);
+        self.recheck_yielded_writes(env);
     }
 
     /// Records the sequence number of an acknowledgement from the meta socket.
-    pub fn take_seq(&mut self, env: &mut VolumeContext<'_, '_>, seq: Seq) {
+    pub fn record_ack_seq(&mut self, env: &mut VolumeContext<'_, '_>, seq: Seq) {
         if let Err(error) = self.seen.take(seq) {
-            return self.break_off(env, error.to_string());
+            return self.abort_on_protocol_error(env, error.to_string());
         }
-        self.take_early(env);
+        self.start_sequenced_writes(env);
     }
 
     /// Flushes this disk for an epoch that the peer has closed.
     pub fn flush_for_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let holds = self.hold_epoch(env);
+        let holds = self.defer_epoch_ack(env);
         if let Some(line) = env.line.as_mut().filter(|_| holds) {
             line.flushes += 1;
         }
@@ -320,7 +321,7 @@ impl ReplicatedVolume {
         {
             line.flushes += 1;
             let key = self.works.insert(VolumeOperation::EpochFlush);
-            self.ask_disk(env, key, Request::flush());
+            self.submit_disk_request(env, key, Request::flush());
         }
     }
 
@@ -333,7 +334,7 @@ impl ReplicatedVolume {
         self.works.remove(key);
         if result.is_err() {
             self.fail_disk(env);
-            if self.hold_epoch(env) {
+            if self.defer_epoch_ack(env) {
                 return;
             }
         }
@@ -344,19 +345,22 @@ impl ReplicatedVolume {
 
     // Reads.
 
-    pub fn take_read(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest) {
+    pub fn handle_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest) {
         let range = sectors(asked.extent);
         if range.end > self.met.size_sectors() {
-            return self.break_off(env, format!("a read beyond the end of the device: {:?}", asked.extent));
+            return self.abort_on_protocol_error(
+                env,
+                format!("a read beyond the end of the device: {:?}", asked.extent),
+            );
         }
         if asked.id == DISK_LOSS_PROBE_ID {
             let (extent, id, seq) = (asked.extent, asked.id, self.next_seq());
             return self.answer(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
         }
-        self.user_came(env.cx.now);
+        self.record_application_io(env.cx.now);
         let read = PeerRead { extent: asked.extent, id: asked.id, is_out: false, is_wanted: true };
         let key = self.works.insert(VolumeOperation::PeerRead(read));
-        if self.take_range(key, range, RangeLockKind::Read) {
+        if self.lock_range_or_queue(key, range, RangeLockKind::Read) {
             self.start_peer_read(env, key);
         }
         self.advance(env);
@@ -370,7 +374,7 @@ impl ReplicatedVolume {
         let request =
             Request::read(range.start * SECTOR_BYTES, Bufs::from_iter([env.cx.pool.get(len as usize)]));
         if self.has_data() {
-            return self.ask_disk(env, key, request);
+            return self.submit_disk_request(env, key, request);
         }
         self.peer_read_done(env, key, request, Err(block::IoErrorKind::Medium.into()));
     }
@@ -390,7 +394,7 @@ impl ReplicatedVolume {
         let (extent, id) = (read.extent, read.id);
         if result.is_ok() {
             let head = DataHead { extent, id, seq: Seq(0), flags: DpFlags::NONE };
-            return self.send_with(env, DataPacket::DataReply(head), request.bufs);
+            return self.send_with_payload(env, DataPacket::DataReply(head), request.bufs);
         }
         let seq = self.next_seq();
         self.answer(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
@@ -401,7 +405,7 @@ impl ReplicatedVolume {
         self.early.clear();
         self.later.clear();
         self.marking = BitmapWaiters::default();
-        self.forget_replaced();
+        self.drop_superseded_acks();
         let keys: Vec<usize> = self.works.iter().map(|(key, _)| key).collect();
         for key in keys {
             match self.works.get_mut(key) {

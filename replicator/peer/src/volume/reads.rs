@@ -10,7 +10,7 @@ use block::{Bufs, IoError, IoErrorKind, Request};
 use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Role};
 
-use super::submit::{finish, id, of_id, packet_bytes};
+use super::submit::{finish, id, packet_bytes, split_block_id};
 use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, extent};
 use crate::buffer_copy;
 use crate::range_locks::{RangeLockKind, RangeLockToken};
@@ -43,13 +43,13 @@ impl ApplicationRead {
     }
 
     /// Records the loss of the peer. Returns whether a request to it was outstanding.
-    pub(super) fn lose_peer(&mut self) -> bool {
+    pub(super) fn record_peer_loss(&mut self) -> bool {
         std::mem::take(&mut self.is_asked)
     }
 }
 
 impl ReplicatedVolume {
-    pub fn plainly_readable_bytes(&self) -> u64 {
+    pub fn fast_path_readable_bytes(&self) -> u64 {
         // A resync or verify must see application reads in order to pace itself.
         let is_plain = self.state.role == Role::Primary && self.state.connection <= Conn::Connected;
         let waits = self.is_frozen() || !self.frozen.is_empty() || self.gives_up;
@@ -68,7 +68,7 @@ impl ReplicatedVolume {
             serial: 0,
         };
         let key = self.works.insert(VolumeOperation::Read(read));
-        if self.take_range(key, sectors, RangeLockKind::Read) {
+        if self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
             self.start_read(env, key);
         }
     }
@@ -80,20 +80,20 @@ impl ReplicatedVolume {
         let has_data = self.has_data();
         let Some(VolumeOperation::Read(read)) = self.works.get(key) else { return };
         let sectors = read.sectors();
-        if self.stands_behind(key, &sectors) {
+        if self.queue_behind_displaced(key, &sectors) {
             return self.give_back(key, &sectors);
         }
         let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
         if has_data && std::mem::take(&mut read.was_there) {
             let sectors = read.sectors.clone();
             self.give_back(key, &sectors);
-            if !self.take_range(key, sectors, RangeLockKind::Read) {
+            if !self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
                 return;
             }
         }
         let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
         if has_data && let Some(request) = read.request.take() {
-            return self.ask_disk(env, key, request);
+            return self.submit_disk_request(env, key, request);
         }
         if self.state.connection < Conn::Connected || self.state.peer_disk != DiskState::UpToDate {
             return self.end_read(env, key, Err(IoErrorKind::Medium.into()));
@@ -124,7 +124,7 @@ impl ReplicatedVolume {
         read.request = Some(request);
         if result.is_err() {
             // The peer may have the data.
-            self.data_failed(env);
+            self.handle_data_io_error(env);
             if self.has_data() {
                 return self.end_read(env, key, result);
             }
@@ -142,16 +142,16 @@ impl ReplicatedVolume {
     }
 
     /// Handles the peer's reply to a read. `data` is `None` if the peer could not read it.
-    pub fn data_came(
+    pub fn handle_read_reply(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         at: Extent,
         id: BlockId,
         data: Option<&Bufs>,
     ) {
-        let (serial, key) = of_id(id);
+        let (serial, key) = split_block_id(id);
         let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else {
-            return self.break_off(env, format!("data that nobody asked for: {at:?}"));
+            return self.abort_on_protocol_error(env, format!("data that nobody asked for: {at:?}"));
         };
         let next = read.sectors.start + read.done / SECTOR_BYTES;
         if !read.is_asked
@@ -159,7 +159,7 @@ impl ReplicatedVolume {
             || next != at.sector().get()
             || at.end().get() > read.sectors.end
         {
-            return self.break_off(env, format!("data that nobody asked for: {at:?}"));
+            return self.abort_on_protocol_error(env, format!("data that nobody asked for: {at:?}"));
         }
         read.is_asked = false;
         let (Some(data), Some(request)) = (data, read.request.as_mut()) else {

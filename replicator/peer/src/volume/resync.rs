@@ -139,7 +139,7 @@ impl ReplicatedVolume {
     // The target.
 
     /// Handles SYNC_UUID, with which the source names the target's generation during the resync.
-    pub fn take_sync_uuid(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
+    pub fn handle_sync_uuid(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
         // The packet may overtake the reply to the state change request that caused it.
         let asked = self.asked.as_ref().is_some_and(|a| a.is_for(Conn::StartingSyncT));
         if asked || self.state.connection == Conn::StartingSyncT {
@@ -153,8 +153,8 @@ impl ReplicatedVolume {
             self.bitmaps.early_uuid = Some(uuid);
             return;
         }
-        self.keep_spare();
-        self.begin_as_target(env, uuid);
+        self.save_fallback_uuids();
+        self.record_target_sync_start(env, uuid);
         let blocks = self.out_of_sync().unwrap_or_default();
         self.new_resync();
         // Reset this even if the resync is paused before its first block.
@@ -182,21 +182,21 @@ impl ReplicatedVolume {
     }
 
     /// Handles the answer to the `BeforeResync` notification.
-    pub fn resync_may_begin(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub fn allow_resync_start(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.bitmaps.asked != NotificationState::Open {
             return;
         }
         self.bitmaps.asked = NotificationState::Yes;
         if let Some(uuid) = self.bitmaps.early_uuid.take() {
-            self.take_sync_uuid(env, uuid);
+            self.handle_sync_uuid(env, uuid);
         }
         self.advance(env);
     }
 
     /// Runs the due timers. A throttled resync may continue, and a wait for the peer may expire.
     pub fn tick(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.look_at_return(env.cx.now);
-        self.look_at_hope(env.cx.now);
+        self.check_repromotion_timeout(env.cx.now);
+        self.check_grace_timer(env.cx.now);
         if let Some(resync) = &mut self.resync {
             resync.speed.due = None;
             resync.window.is_up();
@@ -214,7 +214,7 @@ impl ReplicatedVolume {
             self.resync.iter().flat_map(|resync| [resync.speed.due, resync.window.due(), resync.again]);
         let verify = self.verify.iter().map(|verify| verify.window.due());
         let pace = resync.chain(verify).flatten().min();
-        [pace, self.ahead.due(), self.return_due(), self.hopes].into_iter().flatten().min()
+        [pace, self.ahead.due(), self.repromotion_deadline(), self.hopes].into_iter().flatten().min()
     }
 
     /// Restarts at the first block, and keeps the requests in flight of an earlier resync on this connection.
@@ -237,7 +237,7 @@ impl ReplicatedVolume {
         if self.resync.is_none() || !matches!(self.state.connection, Conn::SyncTarget | Conn::Behind) {
             return moved;
         }
-        moved |= self.land_what_waits(env);
+        moved |= self.submit_waiting_fetches(env);
         let goes_on = |v: &ReplicatedVolume| {
             v.state.connection == Conn::SyncTarget && v.resync.as_ref().is_some_and(|r| !r.is_called_off)
         };
@@ -247,18 +247,18 @@ impl ReplicatedVolume {
             moved = true;
             self.new_fetch(env, blocks);
         }
-        self.flush_written(env);
+        self.flush_resync_writes(env);
         if !goes_on(self) {
             return moved;
         }
         let Some(resync) = &self.resync else { return moved };
         let through =
             resync.is_through && resync.open == 0 && resync.rest.is_empty() && self.bitmaps.is_idle();
-        if through && !self.is_saving() {
+        if through && !self.is_superblock_pending() {
             let failed = resync.failed;
             match self.out_of_sync() {
                 Some(0) => self.end_resync(env),
-                _ if failed > 0 => self.miss_blocks(env, failed),
+                _ if failed > 0 => self.handle_unreadable_blocks(env, failed),
                 // Blocks were marked behind the cursor.
                 _ => self.new_resync(),
             }
@@ -322,7 +322,7 @@ impl ReplicatedVolume {
             is_same: false,
         };
         let key = self.works.insert(VolumeOperation::Fetch(fetch));
-        if self.take_range(key, sectors, RangeLockKind::Asked) {
+        if self.lock_range_or_queue(key, sectors, RangeLockKind::Asked) {
             self.ask(env, key);
         }
     }
@@ -338,44 +338,48 @@ impl ReplicatedVolume {
             let (start, len) =
                 (fetch.sectors.start, (fetch.sectors.end - fetch.sectors.start) * SECTOR_BYTES);
             let buf = env.cx.pool.get(len as usize);
-            return self.ask_disk(env, key, Request::read(start * SECTOR_BYTES, Bufs::from_iter([buf])));
+            return self.submit_disk_request(
+                env,
+                key,
+                Request::read(start * SECTOR_BYTES, Bufs::from_iter([buf])),
+            );
         }
         let thin = agreed.is_some_and(|a| a.dialect.features.has(Features::THIN_RESYNC));
         let discards = self.disk.as_ref().is_some_and(|d| d.attachment.discards);
         let packet = if thin && discards { DataPacket::RsThinReq } else { DataPacket::RsDataRequest };
-        self.ask_with(env, key, packet, Bufs::new());
+        self.send_block_request(env, key, packet, Bufs::new());
     }
 
-    fn ask_with(
+    fn send_block_request(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
         packet: fn(BlockRequest) -> DataPacket,
         payload: Bufs,
     ) {
-        let id = self.name_asked(env, key);
+        let id = self.block_request_id(env, key);
         let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return };
         (fetch.stage, fetch.id) = (FetchStage::Asked, id);
         self.asked_for.insert(fetch.sectors.start, key);
         if let Some(extent) = extent(&fetch.sectors) {
-            self.send_with(env, packet(BlockRequest { extent, id }), payload);
+            self.send_with_payload(env, packet(BlockRequest { extent, id }), payload);
         }
     }
 
     /// Sends the digest of the local blocks to the source.
-    fn ask_for_newer(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, data: &Bufs) {
+    fn send_checksum_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, data: &Bufs) {
         let Some(algorithm) = env.line.as_ref().and_then(|line| line.agreed.csums) else {
             return self.drop_fetch(key);
         };
         let digest = buffer_copy::digest(algorithm, data);
         let mut payload = env.cx.pool.get(digest.len());
         payload.copy_from_slice(&digest);
-        self.ask_with(env, key, DataPacket::CsumRsRequest, Bufs::from_iter([payload]));
+        self.send_block_request(env, key, DataPacket::CsumRsRequest, Bufs::from_iter([payload]));
     }
 
     /// Handles the reply that the source has the same data as this node.
-    pub fn take_same(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
-        let Some(key) = self.find_asked(at) else {
+    pub fn handle_blocks_in_sync(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
+        let Some(key) = self.find_block_request(at) else {
             return self.is_late(env, format!("blocks that nobody asked for are the same: {at:?}"));
         };
         if let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) {
@@ -387,11 +391,11 @@ impl ReplicatedVolume {
     }
 
     /// Handles the reply that the source cannot read some blocks.
-    pub fn take_unreadable(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
-        if self.cannot_compare(env, at) {
+    pub fn handle_source_read_error(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
+        if self.handle_verify_read_error(env, at) {
             return;
         }
-        let Some(key) = self.find_asked(at) else {
+        let Some(key) = self.find_block_request(at) else {
             return self.is_late(env, format!("blocks that nobody asked for cannot be read: {at:?}"));
         };
         self.drop_fetch(key);
@@ -403,7 +407,7 @@ impl ReplicatedVolume {
 
     /// The ID for a block request. DRBD accepts only one fixed ID in the final acknowledgement. Between two Plinth nodes each
     /// request has its own, so that a late reply is never matched to another request.
-    pub(super) fn name_asked(&mut self, env: &VolumeContext<'_, '_>, key: usize) -> BlockId {
+    pub(super) fn block_request_id(&mut self, env: &VolumeContext<'_, '_>, key: usize) -> BlockId {
         let rules = env.line.as_ref().map(|line| line.agreed.policies.rules);
         if !matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             return BlockId::SYNCER;
@@ -412,7 +416,7 @@ impl ReplicatedVolume {
         id(self.serial, key)
     }
 
-    pub(super) fn find_asked(&self, at: Extent) -> Option<usize> {
+    pub(super) fn find_block_request(&self, at: Extent) -> Option<usize> {
         let key = *self.asked_for.get(&at.sector().get())?;
         match self.works.get(key) {
             Some(VolumeOperation::Fetch(f)) if f.stage == FetchStage::Asked && f.sectors == sectors(at) => {
@@ -423,15 +427,15 @@ impl ReplicatedVolume {
     }
 
     /// Handles the reply that the requested blocks are all zeroes.
-    pub fn take_hole(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
-        match self.find_asked(at) {
-            Some(key) => self.write_newer(env, key, at, None),
+    pub fn handle_zero_blocks(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
+        match self.find_block_request(at) {
+            Some(key) => self.queue_resync_write(env, key, at, None),
             None => self.is_late(env, format!("a hole that nobody asked for: {at:?}")),
         }
     }
 
     /// Handles the data of requested blocks. `None` means all zeroes.
-    pub fn take_resync_data(
+    pub fn handle_resync_data(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         at: Extent,
@@ -440,13 +444,19 @@ impl ReplicatedVolume {
     ) {
         let is_it =
             |key: &usize| matches!(self.works.get(*key), Some(VolumeOperation::Fetch(f)) if f.id == id);
-        match self.find_asked(at).filter(is_it) {
-            Some(key) => self.write_newer(env, key, at, data),
+        match self.find_block_request(at).filter(is_it) {
+            Some(key) => self.queue_resync_write(env, key, at, data),
             None => self.is_late(env, format!("blocks that nobody asked for: {at:?}")),
         }
     }
 
-    fn write_newer(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, at: Extent, data: Option<Bufs>) {
+    fn queue_resync_write(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        key: usize,
+        at: Extent,
+        data: Option<Bufs>,
+    ) {
         let discards = self.disk.as_ref().is_some_and(|d| d.attachment.discards);
         let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return };
         fetch.stage = FetchStage::Here;
@@ -468,14 +478,14 @@ impl ReplicatedVolume {
     fn land(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) -> bool {
         let Some(VolumeOperation::Fetch(fetch)) = self.works.get(key) else { return true };
         let sectors = fetch.sectors.clone();
-        if self.awaits_peer_write(&sectors) || self.is_saving() {
+        if self.awaits_peer_write(&sectors) || self.is_superblock_pending() {
             return false;
         }
         self.ranges.change(RangeLockToken(key as u64), sectors.start, RangeLockKind::Resync);
         let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return true };
         let requests = std::mem::take(&mut fetch.requests);
         (fetch.stage, fetch.open) = (FetchStage::Writing, requests.len());
-        requests.into_iter().for_each(|request| self.ask_disk(env, key, request));
+        requests.into_iter().for_each(|request| self.submit_disk_request(env, key, request));
         true
     }
 
@@ -485,7 +495,7 @@ impl ReplicatedVolume {
             || self.ranges.awaits(sectors, RangeLockKind::PeerWrite)
     }
 
-    fn land_what_waits(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    fn submit_waiting_fetches(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let Some(resync) = &mut self.resync else { return false };
         let waiting = std::mem::take(&mut resync.here);
         let before = waiting.len();
@@ -521,7 +531,7 @@ impl ReplicatedVolume {
             return self.drop_fetch(key);
         }
         if fetch.stage == FetchStage::Reading {
-            return self.ask_for_newer(env, key, &request.bufs);
+            return self.send_checksum_request(env, key, &request.bufs);
         }
         fetch.stage = FetchStage::Written;
         self.is_written(env, key);
@@ -536,12 +546,12 @@ impl ReplicatedVolume {
             resync.written.push(key);
         }
         if self.disk.as_ref().is_some_and(|d| !d.attachment.volatile_cache) {
-            self.written_is_durable(env, usize::MAX);
+            self.ack_durable_fetches(env, usize::MAX);
         }
     }
 
     /// Issues one flush for everything written since the last one.
-    fn flush_written(&mut self, env: &mut VolumeContext<'_, '_>) {
+    fn flush_resync_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(resync) = &mut self.resync else { return };
         if resync.written.is_empty() || resync.is_flushing {
             return;
@@ -549,7 +559,7 @@ impl ReplicatedVolume {
         resync.is_flushing = true;
         let flush = ResyncFlush { covers: resync.written.len(), began: env.cx.now, serial: resync.serial };
         let key = self.works.insert(VolumeOperation::ResyncFlush(flush));
-        self.ask_disk(env, key, Request::flush());
+        self.submit_disk_request(env, key, Request::flush());
     }
 
     pub(super) fn resync_flushed(
@@ -565,11 +575,11 @@ impl ReplicatedVolume {
         if let Some(resync) = self.resync.as_mut().filter(|r| r.serial == flush.serial) {
             resync.is_flushing = false;
             resync.window.flushed(env.cx.now.since(flush.began));
-            self.written_is_durable(env, flush.covers);
+            self.ack_durable_fetches(env, flush.covers);
         }
     }
 
-    fn written_is_durable(&mut self, env: &mut VolumeContext<'_, '_>, count: usize) {
+    fn ack_durable_fetches(&mut self, env: &mut VolumeContext<'_, '_>, count: usize) {
         let Some(resync) = &mut self.resync else { return };
         let count = count.min(resync.written.len());
         let done: Vec<usize> = resync.written.drain(..count).collect();
@@ -603,7 +613,7 @@ impl ReplicatedVolume {
 
     /// Handles blocks that the source could not read, without which this disk stays inconsistent. They are retried, because many
     /// disk errors are transient. A DRBD source, however, considers the resync finished.
-    fn miss_blocks(&mut self, env: &mut VolumeContext<'_, '_>, blocks: u64) {
+    fn handle_unreadable_blocks(&mut self, env: &mut VolumeContext<'_, '_>, blocks: u64) {
         let rules = env.line.as_ref().map(|line| line.agreed.policies.rules);
         if matches!(rules, Some(ComparisonRules::Plinth { .. })) {
             self.new_resync();
@@ -618,16 +628,16 @@ impl ReplicatedVolume {
         self.resync = None;
         self.tell(env, VolumeEvent::ResyncFails { blocks, again: None });
         self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
-        self.say_state(env);
+        self.send_replica_state(env);
     }
 
     /// Confirms the end of the resync to the target. Returns whether it sent anything.
-    pub(super) fn advance_end(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if !self.is_end_to_say || self.is_saving() {
+    pub(super) fn confirm_resync_end(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+        if !self.is_end_to_say || self.is_superblock_pending() {
             return false;
         }
         self.is_end_to_say = false;
-        self.say_state(env);
+        self.send_replica_state(env);
         true
     }
 
@@ -637,12 +647,12 @@ impl ReplicatedVolume {
         let is_drbd =
             env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == ComparisonRules::Drbd);
         (self.resync, self.is_end_due) = (None, false);
-        self.forget_spare();
+        self.drop_fallback_uuids();
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::FOUND_DIFFERING, false);
         }
         if as_target {
-            self.end_as_target(env);
+            self.record_target_sync_end(env);
             self.change(
                 env,
                 ReplicaState { connection: Conn::Connected, disk: DiskState::UpToDate, ..self.state },
@@ -655,7 +665,7 @@ impl ReplicatedVolume {
                 self.answer(env, MetaPacket::Ping);
             }
         } else {
-            self.end_as_source(env);
+            self.record_source_sync_end(env);
             self.change(
                 env,
                 ReplicaState { connection: Conn::Connected, peer_disk: DiskState::UpToDate, ..self.state },
@@ -674,10 +684,10 @@ impl ReplicatedVolume {
     }
 
     /// Handles a ping reply, which shows that the peer has processed everything sent on the meta socket before the ping.
-    pub fn take_ping_ack(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub fn handle_ping_ack(&mut self, env: &mut VolumeContext<'_, '_>) {
         if self.state_repeats > 0 {
             self.state_repeats -= 1;
-            self.say_state(env);
+            self.send_replica_state(env);
         }
     }
 

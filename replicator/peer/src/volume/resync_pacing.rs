@@ -112,11 +112,13 @@ impl ResyncWindow {
                 }
                 (!self.is_probing && !is_due && open + part <= self.bytes).then_some(part)
             }
-            CompetingIo::Users { bytes_per_second } => self.next_beside(now, bytes_per_second, open, part),
+            CompetingIo::Users { bytes_per_second } => {
+                self.next_quota_under_load(now, bytes_per_second, open, part)
+            }
         }
     }
 
-    fn next_beside(&mut self, now: Mono, least: u64, open: u64, part: u64) -> Option<u64> {
+    fn next_quota_under_load(&mut self, now: Mono, least: u64, open: u64, part: u64) -> Option<u64> {
         if let Some((_, left)) = self.turn.as_mut().filter(|(_, left)| *left >= part) {
             *left -= part;
             return Some(part);
@@ -173,7 +175,7 @@ impl ResyncWindow {
 
 impl ReplicatedVolume {
     /// Records an application request on either node.
-    pub(super) fn user_came(&mut self, now: Mono) {
+    pub(super) fn record_application_io(&mut self, now: Mono) {
         self.last_user = Some(now);
     }
 

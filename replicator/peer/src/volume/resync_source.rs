@@ -77,12 +77,12 @@ impl ReplicatedVolume {
     /// Starts the resync from this node after the bitmap exchange, once the target's new generation is on stable storage here.
     /// Otherwise, after a power failure only the target would know that generation, and the nodes would consider their data
     /// unrelated. Returns whether the resync has started.
-    pub(super) fn begin_source(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn start_sync_source(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let Some(uuid) = self.bitmaps.sync_uuid else {
-            self.bitmaps.sync_uuid = Some(self.begin_as_source(env));
+            self.bitmaps.sync_uuid = Some(self.record_source_sync_start(env));
             return false;
         };
-        if self.is_saving() {
+        if self.is_superblock_pending() {
             return false;
         }
         self.bitmaps.sync_uuid = None;
@@ -95,7 +95,7 @@ impl ReplicatedVolume {
     }
 
     /// Whether the peer has too many outstanding requests.
-    pub(super) fn is_serving_enough(&self) -> bool {
+    pub(super) fn is_serve_queue_full(&self) -> bool {
         self.serving.count > SOURCE_REQUESTS_MAX
     }
 
@@ -103,16 +103,16 @@ impl ReplicatedVolume {
     pub fn serve(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest, wants: SourceRequestKind) {
         let range = sectors(asked.extent);
         if range.is_empty() || range.end > self.met.size_sectors() {
-            return self.break_off(
+            return self.abort_on_protocol_error(
                 env,
                 format!("blocks beyond the end of the device are wanted: {:?}", asked.extent),
             );
         }
         if matches!(wants, SourceRequestKind::Digest) {
-            self.verify_reached(&range);
+            self.track_verify_progress(&range);
         }
         if self.state.connection == Conn::Ahead {
-            return self.call_off(env, asked.extent, asked.id);
+            return self.send_cancellation(env, asked.extent, asked.id);
         }
         let serve = SourceRequest {
             extent: asked.extent,
@@ -125,7 +125,7 @@ impl ReplicatedVolume {
         };
         let key = self.works.insert(VolumeOperation::Serve(serve));
         self.serving.count += 1;
-        if self.take_range(key, range, RangeLockKind::Resync) {
+        if self.lock_range_or_queue(key, range, RangeLockKind::Resync) {
             self.start_serving(env, key);
         }
         self.advance(env);
@@ -143,7 +143,7 @@ impl ReplicatedVolume {
         (serve.is_started, serve.is_out) = (true, true);
         let request = Request::read(offset, Bufs::from_iter([env.cx.pool.get(len)]));
         if self.has_disk() {
-            return self.ask_disk(env, key, request);
+            return self.submit_disk_request(env, key, request);
         }
         self.serve_read(env, key, request, Err(IoErrorKind::Gone.into()));
     }
@@ -154,7 +154,7 @@ impl ReplicatedVolume {
 
     /// Finishes a request and starts the next waiting ones.
     fn served(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        self.forget_serve(key);
+        self.remove_served_request(key);
         let bytes_max = self.served_bytes_max(env);
         while let Some(&next) = self.serving.waiting.front() {
             let bytes = match self.works.get(next) {
@@ -169,7 +169,7 @@ impl ReplicatedVolume {
         }
     }
 
-    fn forget_serve(&mut self, key: usize) {
+    fn remove_served_request(&mut self, key: usize) {
         let Some(VolumeOperation::Serve(serve)) = self.works.try_remove(key) else { return };
         self.serving.count -= 1;
         if serve.is_started {
@@ -190,17 +190,17 @@ impl ReplicatedVolume {
         serve.is_out = false;
         let (extent, id, wants) = (serve.extent, serve.id, serve.wants);
         if !serve.is_wanted {
-            return self.forget_serve(key);
+            return self.remove_served_request(key);
         }
         if self.state.connection == Conn::Ahead {
-            self.forget_serve(key);
-            return self.call_off(env, extent, id);
+            self.remove_served_request(key);
+            return self.send_cancellation(env, extent, id);
         }
         if result.is_err() {
             self.served(env, key);
             let seq = self.next_seq();
             self.answer(env, MetaPacket::NegRsDreply(BlockAck { extent, id, seq }));
-            return self.copy_failed(env);
+            return self.handle_sync_read_error(env);
         }
         let agreed = env.line.as_ref().map(|line| line.agreed);
         let digest = |algorithm: Option<Algorithm>| algorithm.map(|a| buffer_copy::digest(a, &request.bufs));
@@ -217,21 +217,21 @@ impl ReplicatedVolume {
             }
             SourceRequestKind::Digest => {
                 let Some(digest) = digest(agreed.and_then(|a| a.verify)) else {
-                    return self.break_off(env, "a verify without a verify-alg".to_owned());
+                    return self.abort_on_protocol_error(env, "a verify without a verify-alg".to_owned());
                 };
                 let mut payload = env.cx.pool.get(digest.len());
                 payload.copy_from_slice(&digest);
                 let asked = BlockRequest { extent, id };
-                return self.send_with(env, DataPacket::OvReply(asked), Bufs::from_iter([payload]));
+                return self.send_with_payload(env, DataPacket::OvReply(asked), Bufs::from_iter([payload]));
             }
             SourceRequestKind::Data | SourceRequestKind::ThinData | SourceRequestKind::Newer(_) => {}
         }
         let head = DataHead { extent, id, seq: Seq(0), flags: DpFlags::NONE };
-        self.send_with(env, DataPacket::RsDataReply(head), request.bufs);
+        self.send_with_payload(env, DataPacket::RsDataReply(head), request.bufs);
     }
 
     /// Finds the served request to which a reply belongs.
-    fn find_served(&self, extent: Extent, is_it: impl Fn(&SourceRequest) -> bool) -> Option<usize> {
+    fn find_served_request(&self, extent: Extent, is_it: impl Fn(&SourceRequest) -> bool) -> Option<usize> {
         let key = *self.serving.started.get(&extent.sector().get())?;
         match self.works.get(key) {
             Some(VolumeOperation::Serve(s)) if s.extent == extent && !s.is_out && is_it(s) => Some(key),
@@ -242,7 +242,7 @@ impl ReplicatedVolume {
     /// Handles the acknowledgement that resync blocks are durable on the peer.
     pub fn resync_acked(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck) {
         let is_it = |s: &SourceRequest| s.id == ack.id && !matches!(s.wants, SourceRequestKind::Digest);
-        match self.find_served(ack.extent, is_it).filter(|key| !self.serving.acked.contains(key)) {
+        match self.find_served_request(ack.extent, is_it).filter(|key| !self.serving.acked.contains(key)) {
             Some(key) => self.serving.acked.push(key),
             None => return self.is_late(env, format!("an answer to no resync: {ack:?}")),
         }
@@ -250,8 +250,8 @@ impl ReplicatedVolume {
     }
 
     /// Handles the result of the peer's digest comparison.
-    pub fn take_result(&mut self, env: &mut VolumeContext<'_, '_>, result: &OvResult) {
-        match self.find_served(result.extent, |s| matches!(s.wants, SourceRequestKind::Digest)) {
+    pub fn handle_verify_result(&mut self, env: &mut VolumeContext<'_, '_>, result: &OvResult) {
+        match self.find_served_request(result.extent, |s| matches!(s.wants, SourceRequestKind::Digest)) {
             Some(key) => self.served(env, key),
             None => return self.is_late(env, format!("an answer to no verify: {result:?}")),
         }
@@ -296,7 +296,7 @@ impl ReplicatedVolume {
             Some(_) if std::mem::take(&mut self.is_end_due) => {
                 // The peer does not know of all blocks, so exchange the bitmaps again.
                 self.bitmaps.restart();
-                self.say_uuids(env);
+                self.send_uuids(env);
                 self.change(env, ReplicaState { connection: Conn::WFBitMapS, ..self.state });
             }
             _ => return moved,
@@ -313,8 +313,8 @@ impl ReplicatedVolume {
         };
         let unread: Vec<_> = self.works.iter().filter_map(unread).collect();
         for (key, extent, id) in unread {
-            self.forget_serve(key);
-            self.call_off(env, extent, id);
+            self.remove_served_request(key);
+            self.send_cancellation(env, extent, id);
         }
     }
 
@@ -331,7 +331,7 @@ impl ReplicatedVolume {
                 (first..first + held).for_each(|page| disk.metadata.bitmap().release(page));
             }
             if !out {
-                self.forget_serve(key);
+                self.remove_served_request(key);
             }
         }
     }

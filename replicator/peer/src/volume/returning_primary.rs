@@ -38,12 +38,12 @@ pub(super) enum PrimaryReturn {
 
 impl ReplicatedVolume {
     /// Schedules this node's return as primary. Application requests wait until then.
-    pub(super) fn return_as_primary(&mut self, env: &mut VolumeContext<'_, '_>, due: Mono) {
+    pub(super) fn schedule_repromotion(&mut self, env: &mut VolumeContext<'_, '_>, due: Mono) {
         if self.state.role != Role::Primary {
             self.comes_back = PrimaryReturn::Due(due);
             self.spare.outlived = true;
         }
-        self.answer_admin(env, Ok(()));
+        self.queue_admin_reply(env, Ok(()));
         self.advance(env);
     }
 
@@ -62,29 +62,31 @@ impl ReplicatedVolume {
     }
 
     /// Determines whether a resync to this node, which the handshake has decided on, could be abandoned safely.
-    pub(super) fn look_at_spare(&mut self, agreed: &ConnectionParameters, decision: &SyncDecision) {
+    pub(super) fn evaluate_fallback(&mut self, agreed: &ConnectionParameters, decision: &SyncDecision) {
         let own = self.disk.as_ref().is_some_and(|disk| disk.crashed_primary && !disk.crashed_before);
         let peer = self.met.uuids.is_none_or(|u| u.bits_set > 0 || u.flags.has(UuidFlags::CRASHED_PRIMARY));
         let is_crash_alone = matches!(decision.comparison.rule, 40 | 41) && own && !peer;
         let has_all = matches!(agreed.policies.rules, ComparisonRules::Plinth { survivor_has_all: true, .. });
-        let is_whole =
-            self.spare.outlived && has_all && is_crash_alone && self.own_disk() >= DiskState::Consistent;
+        let is_whole = self.spare.outlived
+            && has_all
+            && is_crash_alone
+            && self.local_disk_state() >= DiskState::Consistent;
         self.spare = ResyncSkipState { outlived: false, is_whole, uuids: None };
     }
 
     /// Saves the generations, because the disk gets different ones during the resync.
-    pub(super) fn keep_spare(&mut self) {
+    pub(super) fn save_fallback_uuids(&mut self) {
         let uuids = self.disk.as_ref().map(|disk| super::generations::of(&disk.superblock));
         self.spare.uuids = uuids.filter(|_| self.spare.is_whole);
     }
 
     /// Drops the fallback, because the source has blocks that this disk lacks or the resync has finished.
-    pub(super) fn forget_spare(&mut self) {
+    pub(super) fn drop_fallback_uuids(&mut self) {
         self.spare = ResyncSkipState { outlived: self.spare.outlived, ..ResyncSkipState::default() };
     }
 
     /// Falls back to the saved generations after the source is lost. Returns whether the disk is as usable as before the resync.
-    pub(super) fn use_spare(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn restore_fallback_uuids(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let ResyncSkipState { is_whole, uuids, .. } = std::mem::take(&mut self.spare);
         if let Some(before) = uuids {
             self.save(env, |uuids| *uuids = before);
@@ -98,16 +100,16 @@ impl ReplicatedVolume {
     }
 
     /// Whether the peer must not take over, because this node's applications are only waiting.
-    pub(super) fn keeps_role(&self) -> bool {
+    pub(super) fn retains_primary_role(&self) -> bool {
         matches!(self.comes_back, PrimaryReturn::Leaving | PrimaryReturn::Due(_))
     }
 
     /// Promotes as soon as that is safe. Returns whether there was progress.
-    pub(super) fn advance_return(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn advance_repromotion(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let PrimaryReturn::Due(due) = self.comes_back else { return false };
         let met = self.state.connection >= Conn::Connected;
         let waits = env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected);
-        if self.is_changing() || !met && waits {
+        if self.is_state_change_pending() || !met && waits {
             return false;
         }
         self.comes_back = PrimaryReturn::Refused;
@@ -116,14 +118,14 @@ impl ReplicatedVolume {
     }
 
     /// Retries a refused promotion, because the peer's state has changed.
-    pub(super) fn may_return(&mut self) {
+    pub(super) fn retry_repromotion(&mut self) {
         if self.comes_back == PrimaryReturn::Refused {
             self.comes_back = PrimaryReturn::Due(Mono::ZERO);
         }
     }
 
     /// When the wait for an absent peer expires.
-    pub(super) fn return_due(&self) -> Option<Mono> {
+    pub(super) fn repromotion_deadline(&self) -> Option<Mono> {
         if let PrimaryReturn::Due(due) = self.comes_back {
             Some(due).filter(|due| *due > Mono::ZERO)
         } else {
@@ -132,14 +134,14 @@ impl ReplicatedVolume {
     }
 
     /// Expires the wait for the peer.
-    pub(super) fn look_at_return(&mut self, now: Mono) {
-        if self.return_due().is_some_and(|due| due <= now) {
+    pub(super) fn check_repromotion_timeout(&mut self, now: Mono) {
+        if self.repromotion_deadline().is_some_and(|due| due <= now) {
             self.comes_back = PrimaryReturn::Due(Mono::ZERO);
         }
     }
 
     /// Handles the result of a role change.
-    pub(super) fn answer_return(
+    pub(super) fn handle_repromotion_result(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         answer: Result<(), StateChangeReply>,

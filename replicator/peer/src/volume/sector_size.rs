@@ -43,7 +43,7 @@ impl SectorSize {
     }
 
     /// Takes the peer's sector size, unless this node has data of its own.
-    pub fn follow_peer(&mut self) {
+    pub fn adopt_peer_sector_size(&mut self) {
         if let Some(peer) = self.peer.filter(|_| !self.is_fixed) {
             self.own = peer;
         }
@@ -58,7 +58,7 @@ impl SectorSize {
         if has_peers_data && new.disk != DiskState::UpToDate {
             // A resync replaces the data that the sector size came from. A primary keeps the size that its applications know.
             self.is_fixed &= new.disk != DiskState::Inconsistent || new.role == Role::Primary;
-            self.follow_peer();
+            self.adopt_peer_sector_size();
         }
         self.is_fixed |= has_peers_data || new.disk == DiskState::UpToDate;
     }
@@ -66,7 +66,7 @@ impl SectorSize {
 
 impl ReplicatedVolume {
     /// Records the peer's sector size. An error says why the nodes are incompatible.
-    pub(super) fn take_sector_size(&mut self, sizes: &Sizes) -> Result<(), String> {
+    pub(super) fn handle_peer_sector_size(&mut self, sizes: &Sizes) -> Result<(), String> {
         let peer = sizes.limits.logical_block;
         // Old protocol versions send no sector size.
         if !peer.is_power_of_two() || !(SECTOR_BYTES..=BLOCK_BYTES).contains(&u64::from(peer)) {

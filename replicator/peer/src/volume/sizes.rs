@@ -68,7 +68,7 @@ impl KnownSizes {
 
     /// The resync direction if one node grew alone and nothing else differs. The source is the primary, or else the node that
     /// grew.
-    pub fn who_grew(&mut self, own: Role, peer: Role) -> Option<ResyncDirection> {
+    pub fn growth_resync_direction(&mut self, own: Role, peer: Role) -> Option<ResyncDirection> {
         let grown = self.uneven.take()?;
         let is_source = match (own, peer) {
             (Role::Primary, Role::Secondary) => true,
@@ -98,22 +98,22 @@ fn less(a: u64, b: u64) -> u64 {
     if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
 }
 
-fn is_plinth(env: &VolumeContext<'_, '_>) -> bool {
+fn is_plinth_peer(env: &VolumeContext<'_, '_>) -> bool {
     env.line.as_ref().is_some_and(|line| line.agreed.policies.rules != ComparisonRules::Drbd)
 }
 
 impl ReplicatedVolume {
     /// Whether the nodes have agreed on a size before.
-    fn has_size(&self) -> bool {
+    fn has_agreed_size(&self) -> bool {
         self.disk.as_ref().is_some_and(|d| d.superblock.size_sectors > 0)
     }
 
-    fn has_whole_data(&self) -> bool {
-        (DiskState::Outdated..=DiskState::UpToDate).contains(&self.own_disk())
+    fn has_consistent_data(&self) -> bool {
+        (DiskState::Outdated..=DiskState::UpToDate).contains(&self.local_disk_state())
     }
 
-    pub(super) fn say_sizes(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let (has_data, is_new) = (self.has_whole_data(), !self.has_size());
+    pub(super) fn send_sizes(&mut self, env: &mut VolumeContext<'_, '_>) {
+        let (has_data, is_new) = (self.has_consistent_data(), !self.has_agreed_size());
         let known = &mut self.met.sizes;
         if has_data {
             known.data = known.data.max(known.device);
@@ -134,12 +134,12 @@ impl ReplicatedVolume {
         let sizes = Sizes {
             disk: sector(disk),
             user: sector(known.limit),
-            current: sector(if has_data || !is_plinth(env) { known.device } else { 0 }),
+            current: sector(if has_data || !is_plinth_peer(env) { known.device } else { 0 }),
             max_request: 1 << 20,
             queue_order: 0,
             flags: SizesFlags::NONE
                 .with(SizesFlags::NO_RESYNC, known.is_clean)
-                .with(SizesFlags::ANY_SECTOR_SIZE, is_plinth(env)),
+                .with(SizesFlags::ANY_SECTOR_SIZE, is_plinth_peer(env)),
             limits,
         };
         self.send(env, DataPacket::Sizes(sizes));
@@ -158,7 +158,7 @@ impl ReplicatedVolume {
         }
         let has_more = known.told != (known.own(), known.limit) && known.own() > known.device;
         if has_more {
-            self.say_sizes(env);
+            self.send_sizes(env);
         }
         if has_more || is_news {
             self.grow(env);
@@ -166,13 +166,13 @@ impl ReplicatedVolume {
         has_more
     }
 
-    pub fn take_sizes(&mut self, env: &mut VolumeContext<'_, '_>, sizes: &Sizes) {
-        if let Err(why) = self.take_sector_size(sizes) {
+    pub fn apply_size_update(&mut self, env: &mut VolumeContext<'_, '_>, sizes: &Sizes) {
+        if let Err(why) = self.handle_peer_sector_size(sizes) {
             return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(why)));
         }
         let meets = self.state.connection < Conn::Connected;
-        let peer_device = if is_plinth(env) { sizes.current.get() } else { 0 };
-        let has_data = self.has_whole_data();
+        let peer_device = if is_plinth_peer(env) { sizes.current.get() } else { 0 };
+        let has_data = self.has_consistent_data();
         let known = &mut self.met.sizes;
         // A peer that has not grown yet reports only its current size, and will follow the node that has data.
         let follows = meets && has_data && peer_device > 0 && peer_device < known.device;
@@ -190,7 +190,7 @@ impl ReplicatedVolume {
         // A diskless node takes the size of the peer's device.
         let current = Some(sizes.current.get()).filter(|current| *current > 0 && self.disk.is_none());
         let Some(sectors) = current.or_else(|| known.both()) else { return };
-        if sectors < known.device && self.state.disk >= DiskState::Outdated && self.has_size() {
+        if sectors < known.device && self.state.disk >= DiskState::Outdated && self.has_agreed_size() {
             let why = format!(
                 "The peer's disk size is too small! It has {} sectors, the device {}",
                 known.peer, known.device
@@ -200,7 +200,7 @@ impl ReplicatedVolume {
         if env.line.as_ref().is_some_and(|line| line.agreed.tentative) {
             return;
         }
-        if sectors < known.device || sectors != known.device && !self.has_size() {
+        if sectors < known.device || sectors != known.device && !self.has_agreed_size() {
             // A disk without consistent data loses nothing.
             self.set_size(sectors);
         } else if meets && peer_device > 0 {
@@ -213,7 +213,7 @@ impl ReplicatedVolume {
     /// Handles the case in which only one node has grown.
     fn follow_growth(&mut self, env: &mut VolumeContext<'_, '_>, peer_device: u64) {
         let (device, has) = (self.met.sizes.device, self.met.sizes.own());
-        if peer_device == device || !self.has_whole_data() {
+        if peer_device == device || !self.has_consistent_data() {
             return;
         }
         if peer_device > has {
@@ -233,7 +233,7 @@ impl ReplicatedVolume {
         self.met.sizes.device = sectors;
         if let Some(disk) = &mut self.disk {
             disk.metadata.bitmap().resize(sectors.div_ceil(BLOCK_SECTORS));
-            disk.metadata.bitmap().count_all();
+            disk.metadata.bitmap().start_bit_count();
         }
     }
 
@@ -270,26 +270,26 @@ impl ReplicatedVolume {
     pub(super) fn limit_size(&mut self, env: &mut VolumeContext<'_, '_>) {
         // The peer then rechecks its disk, which may have grown since the last report.
         (self.met.sizes.limit, self.met.sizes.told) = (self.config.size_sectors, (0, 0));
-        self.answer_admin(env, Ok(()));
+        self.queue_admin_reply(env, Ok(()));
         self.advance(env);
     }
 
     /// Grows into the local disk's new space without the peer, which follows when it reconnects.
-    pub(super) fn grow_alone(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn grow_without_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
         let (device, sectors) = (self.met.sizes.device, self.met.sizes.own());
-        if self.state.connection >= Conn::Connected || !self.has_whole_data() || sectors <= device {
-            return self.answer_admin(env, Ok(()));
+        if self.state.connection >= Conn::Connected || !self.has_consistent_data() || sectors <= device {
+            return self.queue_admin_reply(env, Ok(()));
         }
         self.set_size(sectors);
         self.mark(device / BLOCK_SECTORS..sectors.div_ceil(BLOCK_SECTORS));
         self.save(env, |_| ());
         self.tell(env, VolumeEvent::Grew { sectors });
-        self.answer_admin(env, Ok(()));
+        self.queue_admin_reply(env, Ok(()));
         self.advance(env);
     }
 
     /// Records an administrator's assertion that the new space is identical on both disks.
-    pub(super) fn growth_is_clean(&mut self) {
+    pub(super) fn assume_growth_clean(&mut self) {
         self.met.sizes.is_clean = true;
     }
 }

@@ -8,7 +8,7 @@ use replicator_wire::{
 };
 
 use super::{ReplicatedVolume, VolumeContext};
-use crate::state_rules::{check, check_step, settle};
+use crate::state_rules::{check, check_state_transition, settle};
 
 /// A state change that was requested from the peer.
 #[derive(Clone, Debug, Default)]
@@ -58,14 +58,14 @@ impl ReplicatedVolume {
     /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`VolumeEvent::Detached`] follows.
     pub fn detach(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
         if forced {
-            self.let_disk_go(env);
+            self.begin_disk_detach(env);
             return self.advance(env);
         }
         self.want(env, StateChange { disk: Some(DiskState::Failed), ..StateChange::default() });
     }
 
     /// Requests a full resync to or from this node.
-    pub(super) fn ask_for_resync(&mut self, env: &mut VolumeContext<'_, '_>, connection: Conn) {
+    pub(super) fn request_full_resync(&mut self, env: &mut VolumeContext<'_, '_>, connection: Conn) {
         self.want(env, StateChange { connection: Some(connection), ..StateChange::default() });
     }
 
@@ -76,7 +76,7 @@ impl ReplicatedVolume {
     }
 
     /// Whether a state change is being negotiated with the peer.
-    pub(crate) fn is_changing(&self) -> bool {
+    pub(crate) fn is_state_change_pending(&self) -> bool {
         self.asked.is_some()
             || self.gives_up
             || self.state.connection == Conn::WFReportParams
@@ -88,18 +88,19 @@ impl ReplicatedVolume {
     }
 
     fn ask_for(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
-        if self.is_changing() || env.line.as_ref().is_some_and(|line| line.is_ending) {
-            return self.answer_admin(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
+        if self.is_state_change_pending() || env.line.as_ref().is_some_and(|line| line.is_ending) {
+            return self.queue_admin_reply(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
         if asked.change.connection == Some(self.state.connection) {
-            return self.answer_admin(env, Err(StateChangeReply::RESYNC_RUNNING));
+            return self.queue_admin_reply(env, Err(StateChangeReply::RESYNC_RUNNING));
         }
         let wanted = with(&self.state, asked.change);
         let new = settle(wanted, &self.config.rules);
-        let checked = check_step(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
+        let checked =
+            check_state_transition(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
         if let Err(answer) = checked {
-            self.answer_return(env, Err(answer));
-            return self.answer_admin(env, Err(answer));
+            self.handle_repromotion_result(env, Err(answer));
+            return self.queue_admin_reply(env, Err(answer));
         }
         // A demotion or a change of the local disk's state needs no consent. The peer is only notified.
         let leaves = asked.change.disk == Some(DiskState::Failed);
@@ -115,35 +116,35 @@ impl ReplicatedVolume {
 
     fn carry_out(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
         if asked.change.disk == Some(DiskState::Failed) {
-            self.let_disk_go(env);
+            self.begin_disk_detach(env);
             return self.advance(env);
         }
         let new = with(&self.state, asked.change);
         if new.role == Role::Secondary {
-            self.clear_trail();
+            self.request_unflushed_drain();
         }
         if asked.forced {
             // The peer must receive the new generation before the new state.
             self.state.role = new.role;
             self.new_generation(env);
-            self.say_uuids(env);
+            self.send_uuids(env);
             self.state.role = Role::Secondary;
         }
-        self.begin_what_was_agreed(asked.change.connection, asked.range);
+        self.start_agreed_operation(asked.change.connection, asked.range);
         self.change(env, new);
         if asked.change.role.is_some() {
-            self.answer_return(env, Ok(()));
+            self.handle_repromotion_result(env, Ok(()));
         }
-        self.answer_admin(env, Ok(()));
+        self.queue_admin_reply(env, Ok(()));
         self.advance(env);
     }
 
     /// Starts the full resync or the verify that both nodes have agreed on.
-    fn begin_what_was_agreed(&mut self, connection: Option<Conn>, range: Range<u64>) {
+    fn start_agreed_operation(&mut self, connection: Option<Conn>, range: Range<u64>) {
         match connection {
             Some(Conn::StartingSyncS | Conn::StartingSyncT) => {
                 self.bitmaps.restart();
-                self.mark_all();
+                self.mark_all_out_of_sync();
             }
             Some(Conn::VerifyS) => self.begin_verify(range, false),
             Some(Conn::VerifyT) => self.begin_verify(range, true),
@@ -152,14 +153,14 @@ impl ReplicatedVolume {
     }
 
     /// Handles the peer's reply to a state change request.
-    pub fn take_answer(&mut self, env: &mut VolumeContext<'_, '_>, answer: StateChangeReply) {
+    pub fn handle_negotiation_reply(&mut self, env: &mut VolumeContext<'_, '_>, answer: StateChangeReply) {
         let Some(asked) = self.asked.take() else {
-            return self.break_off(env, "an answer to no change of the state".to_owned());
+            return self.abort_on_protocol_error(env, "an answer to no change of the state".to_owned());
         };
         let has_lost_disk = asked.change.connection.is_some() && !self.has_disk();
         let answer = if has_lost_disk && answer.is_granted() {
             // The disk is gone, or another one is being attached that would count as up to date before it had been compared.
-            self.say_state(env);
+            self.send_replica_state(env);
             StateChangeReply::NO_LOCAL_DISK
         } else {
             answer
@@ -167,8 +168,8 @@ impl ReplicatedVolume {
         if answer.is_granted() {
             return self.carry_out(env, asked);
         }
-        self.answer_return(env, Err(answer));
-        self.answer_admin(env, Err(answer));
+        self.handle_repromotion_result(env, Err(answer));
+        self.queue_admin_reply(env, Err(answer));
     }
 
     /// Handles the peer's state change request.
@@ -187,7 +188,7 @@ impl ReplicatedVolume {
             return StateChangeReply::CONCURRENT_CHANGE;
         }
         let two = env.line.as_ref().is_some_and(|line| line.agreed.two_primaries);
-        if change.peer == Some(Role::Primary) && self.keeps_role() && !two {
+        if change.peer == Some(Role::Primary) && self.retains_primary_role() && !two {
             return StateChangeReply::TWO_PRIMARIES;
         }
         let wanted = with(&self.state, change);
@@ -195,12 +196,13 @@ impl ReplicatedVolume {
         if new == self.state {
             return StateChangeReply::NOTHING_TO_DO;
         }
-        let checked = check_step(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
+        let checked =
+            check_state_transition(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
         if let Err(answer) = checked {
             return answer;
         }
         self.has_lost_disk |= change.peer_disk == Some(DiskState::Failed);
-        self.begin_what_was_agreed(change.connection, 0..0);
+        self.start_agreed_operation(change.connection, 0..0);
         // The peer reports its new disk state itself, after its generations.
         self.change(env, ReplicaState { peer_disk: self.state.peer_disk, ..new });
         StateChangeReply::GRANTED

@@ -31,7 +31,7 @@ pub(super) fn id(serial: u32, key: usize) -> BlockId {
     BlockId::from_u64(u64::from(serial) << 32 | key as u64)
 }
 
-pub(super) fn of_id(id: BlockId) -> (u32, usize) {
+pub(super) fn split_block_id(id: BlockId) -> (u32, usize) {
     ((id.to_u64() >> 32) as u32, (id.to_u64() & u64::from(u32::MAX)) as usize)
 }
 
@@ -50,7 +50,7 @@ impl ReplicatedVolume {
         if request.len == 0 && request.op != Op::Flush {
             return finish(env, request, Ok(()));
         }
-        self.user_came(env.cx.now);
+        self.record_application_io(env.cx.now);
         if self.is_frozen() || !self.frozen.is_empty() {
             return self.frozen.push_back(request);
         }
@@ -74,7 +74,7 @@ impl ReplicatedVolume {
             Op::Read => self.new_read(env, request),
             Op::Flush => self.new_flush(env, request),
             Op::Map => self.map(env, request),
-            Op::Discard if !self.peer_discards(env) => finish(env, request, Ok(())),
+            Op::Discard if !self.peer_supports_discard(env) => finish(env, request, Ok(())),
             _ if request.len > self.part_bytes(env, request.op) => {
                 let whole = SplitWrite { request, next: 0, open: 0, result: Ok(()) };
                 let key = self.works.insert(VolumeOperation::Whole(whole));
@@ -107,14 +107,14 @@ impl ReplicatedVolume {
         match self.works.get(key) {
             Some(VolumeOperation::Write(write)) if !write.has_begun() => self.begin_write(env, key),
             Some(VolumeOperation::Write(_)) => self.try_finish(env, key),
-            Some(VolumeOperation::Flush(_)) => self.try_end_flush(env, key),
+            Some(VolumeOperation::Flush(_)) => self.try_complete_flush(env, key),
             Some(VolumeOperation::Read(_)) => self.start_read(env, key),
-            Some(VolumeOperation::PeerWrite(_)) => self.go_on_peer_write(env, key),
+            Some(VolumeOperation::PeerWrite(_)) => self.advance_peer_write(env, key),
             _ => {}
         }
     }
 
-    fn peer_discards(&self, env: &VolumeContext<'_, '_>) -> bool {
+    fn peer_supports_discard(&self, env: &VolumeContext<'_, '_>) -> bool {
         !self.mirrors() || env.line.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::TRIM))
     }
 

@@ -32,7 +32,7 @@ impl ReplicatedVolume {
     }
 
     /// Flushes the superseding writes. Returns whether there was progress.
-    pub(super) fn advance_replaced(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn flush_superseding_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.replaced.waiting.is_empty() || self.replaced.flush.is_some() {
             return false;
         }
@@ -48,14 +48,14 @@ impl ReplicatedVolume {
         let key = self.works.insert(VolumeOperation::ReplacedFlush);
         self.replaced.flush = Some(key);
         if self.has_disk() {
-            self.ask_disk(env, key, Request::flush());
+            self.submit_disk_request(env, key, Request::flush());
         } else {
-            self.replaced_flushed(env, key, Ok(()));
+            self.handle_superseding_flush(env, key, Ok(()));
         }
         true
     }
 
-    pub(super) fn replaced_flushed(
+    pub(super) fn handle_superseding_flush(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
@@ -70,14 +70,14 @@ impl ReplicatedVolume {
         }
         self.replaced.flush = None;
         for peers in std::mem::take(&mut self.replaced.flushed) {
-            self.give_write_back(env, peers, MetaPacket::Superseded);
+            self.reject_peer_write(env, peers, MetaPacket::Superseded);
         }
         // This may have finished an epoch that has no other writes.
         self.start_peer_writes(env);
     }
 
     /// Drops the pending acknowledgements after a disconnect.
-    pub(super) fn forget_replaced(&mut self) {
+    pub(super) fn drop_superseded_acks(&mut self) {
         self.replaced = SupersededWrites::default();
     }
 }

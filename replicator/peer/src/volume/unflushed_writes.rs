@@ -61,7 +61,7 @@ impl UnflushedWrites {
 
 impl ReplicatedVolume {
     /// Adds a completed write to the list.
-    pub(super) fn leave_trail(&mut self, blocks: Range<u64>, epoch: Option<WriteEpoch>) {
+    pub(super) fn track_unflushed_write(&mut self, blocks: Range<u64>, epoch: Option<WriteEpoch>) {
         let Some(disk) = &self.disk else { return };
         self.trail.answered += 1;
         let number = self.trail.answered;
@@ -72,12 +72,12 @@ impl ReplicatedVolume {
     }
 
     /// Requests that all writes leave the list as soon as possible.
-    pub(super) fn clear_trail(&mut self) {
+    pub(super) fn request_unflushed_drain(&mut self) {
         self.trail.is_wanted = true;
     }
 
     /// Removes durable writes, and flushes if something is waiting. Returns whether there was progress.
-    pub(super) fn advance_trail(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn advance_unflushed_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = false;
         while let Some(first) = self.trail.left.front() {
             let there =
@@ -100,7 +100,7 @@ impl ReplicatedVolume {
             self.trail.is_flushing = true;
             let key =
                 self.works.insert(VolumeOperation::Settle(InternalFlush { covers: self.trail.covers() }));
-            self.ask_disk(env, key, Request::flush());
+            self.submit_disk_request(env, key, Request::flush());
         }
         moved
     }
@@ -120,7 +120,7 @@ impl ReplicatedVolume {
     }
 
     /// Marks the writes that were not durable on the lost peer as out of sync. Returns whether there were any.
-    pub(super) fn doubt_trail(&mut self, line: &LinkState) -> bool {
+    pub(super) fn mark_unflushed_out_of_sync(&mut self, line: &LinkState) -> bool {
         let Some(disk) = &mut self.disk else { return false };
         let mut doubted = false;
         for left in &mut self.trail.left {
@@ -134,14 +134,14 @@ impl ReplicatedVolume {
     }
 
     /// Releases all extents, because the disk has been flushed and is being detached.
-    pub(super) fn end_trail(&mut self) {
+    pub(super) fn release_unflushed_extents(&mut self) {
         if let Some(disk) = &mut self.disk {
             self.trail.left.drain(..).for_each(|left| disk.metadata.end(&left.blocks));
         }
     }
 
     /// Drops the list, because the disk and its activity log are gone.
-    pub(super) fn forget_trail(&mut self) {
+    pub(super) fn discard_unflushed_list(&mut self) {
         self.trail = UnflushedWrites::default();
     }
 }

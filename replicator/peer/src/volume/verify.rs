@@ -90,7 +90,7 @@ impl ReplicatedVolume {
     }
 
     /// Tracks the peer's progress from its digest requests.
-    pub(super) fn verify_reached(&mut self, sectors: &Range<u64>) {
+    pub(super) fn track_verify_progress(&mut self, sectors: &Range<u64>) {
         if let Some(verify) = &mut self.verify {
             let blocks = sectors.start / BLOCK_SECTORS..sectors.end.div_ceil(BLOCK_SECTORS);
             verify.rest.start = verify.rest.start.max(blocks.start);
@@ -129,17 +129,17 @@ impl ReplicatedVolume {
                 is_wanted: true,
             };
             let key = self.works.insert(VolumeOperation::Check(check));
-            if self.take_range(key, sectors, RangeLockKind::Asked) {
-                self.ask_digest(env, key);
+            if self.lock_range_or_queue(key, sectors, RangeLockKind::Asked) {
+                self.send_verify_request(env, key);
             }
         }
-        moved |= self.read_answered(env);
+        moved |= self.read_blocks_to_verify(env);
         let is_over =
             self.verify.as_ref().is_none_or(|v| v.rest.is_empty() && v.pieces.is_empty() && v.open == 0);
         if is_over {
             self.end_verify(env);
             self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
-            self.say_state(env);
+            self.send_replica_state(env);
         }
         moved || is_over
     }
@@ -174,8 +174,8 @@ impl ReplicatedVolume {
         Some(blocks)
     }
 
-    pub(super) fn ask_digest(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let id = self.name_asked(env, key);
+    pub(super) fn send_verify_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        let id = self.block_request_id(env, key);
         let Some(VolumeOperation::Check(check)) = self.works.get_mut(key) else { return };
         (check.stage, check.id, check.asked) = (VerifyStage::Asked, id, env.cx.now);
         self.asked_for.insert(check.sectors.start, key);
@@ -185,7 +185,12 @@ impl ReplicatedVolume {
     }
 
     /// Handles the peer's digest of some blocks.
-    pub fn take_digest(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest, digest: &Bufs) {
+    pub fn handle_verify_digest(
+        &mut self,
+        env: &mut VolumeContext<'_, '_>,
+        asked: BlockRequest,
+        digest: &Bufs,
+    ) {
         let digest = digest.first().and_then(|bytes| Digest::new(bytes));
         let key = self.asked_for.get(&asked.extent.sector().get()).copied().unwrap_or(usize::MAX);
         let check = match self.works.get_mut(key) {
@@ -209,7 +214,7 @@ impl ReplicatedVolume {
     }
 
     /// Counts verify blocks that the peer cannot read as differing. Returns whether `at` belongs to a verify.
-    pub(super) fn cannot_compare(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) -> bool {
+    pub(super) fn handle_verify_read_error(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) -> bool {
         let Some(&key) = self.asked_for.get(&at.sector().get()) else { return false };
         if !matches!(self.works.get(key), Some(VolumeOperation::Check(c)) if c.sectors == sectors(at)) {
             return false;
@@ -225,7 +230,7 @@ impl ReplicatedVolume {
     }
 
     /// Reads the blocks for which the peer has sent a digest.
-    fn read_answered(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    fn read_blocks_to_verify(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let answered = std::mem::take(&mut self.answered);
         let before = answered.len();
         for key in answered {
@@ -240,12 +245,16 @@ impl ReplicatedVolume {
                 check.is_out = true;
             }
             let buf = env.cx.pool.get(((range.end - range.start) * SECTOR_BYTES) as usize);
-            self.ask_disk(env, key, Request::read(range.start * SECTOR_BYTES, Bufs::from_iter([buf])));
+            self.submit_disk_request(
+                env,
+                key,
+                Request::read(range.start * SECTOR_BYTES, Bufs::from_iter([buf])),
+            );
         }
         self.answered.len() < before
     }
 
-    pub(super) fn check_read(
+    pub(super) fn verify_read_done(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
@@ -295,7 +304,7 @@ impl ReplicatedVolume {
             return;
         }
         self.mark(blocks.clone());
-        self.has_found_differing(env);
+        self.record_blocks_differ(env);
         let Some(verify) = &mut self.verify else { return };
         verify.differing += blocks.end - blocks.start;
         if verify.run.end == blocks.start && !verify.run.is_empty() {
@@ -303,10 +312,10 @@ impl ReplicatedVolume {
             return;
         }
         let run = std::mem::replace(&mut verify.run, blocks);
-        self.tell_run(env, &run);
+        self.report_differing_blocks(env, &run);
     }
 
-    fn tell_run(&self, env: &mut VolumeContext<'_, '_>, run: &Range<u64>) {
+    fn report_differing_blocks(&self, env: &mut VolumeContext<'_, '_>, run: &Range<u64>) {
         if !run.is_empty() {
             let sectors = run.start * BLOCK_SECTORS..(run.end * BLOCK_SECTORS).min(self.met.size_sectors());
             self.tell(env, VolumeEvent::Differs { sectors });
@@ -316,15 +325,15 @@ impl ReplicatedVolume {
     /// Ends a completed verify, on either node.
     pub(super) fn end_verify(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(verify) = self.verify.take() else { return };
-        self.tell_run(env, &verify.run);
+        self.report_differing_blocks(env, &verify.run);
         if verify.span == (0..self.met.size_sectors().div_ceil(BLOCK_SECTORS)) {
-            self.has_compared(env);
+            self.record_full_comparison(env);
         }
         self.tell(env, VolumeEvent::VerifyEnds { differing: verify.differing });
     }
 
     /// Handles a peer state that ends the verify. Returns whether it is one.
-    pub(super) fn peer_ended_verify(&mut self, peer: &ReplicaState) -> bool {
+    pub(super) fn handle_peer_verify_done(&mut self, peer: &ReplicaState) -> bool {
         let is_over = self.state.connection == Conn::VerifyT
             && peer.connection == Conn::Connected
             && peer.disk == DiskState::UpToDate;
@@ -349,7 +358,7 @@ impl ReplicatedVolume {
             }
         }
         if let Some(verify) = self.verify.take() {
-            self.tell_run(env, &verify.run);
+            self.report_differing_blocks(env, &verify.run);
             self.tell(
                 env,
                 VolumeEvent::VerifyStops { unverified: verify.rest.end - verify.rest.start + verify.open },

@@ -9,7 +9,7 @@ use replicator_wire::{
     BlockId, ConnectionState as Conn, DataPacket, DiskState, DpFlags, Features, Protocol, Seq, UuidFlags,
 };
 
-use super::submit::{finish, id, of_id};
+use super::submit::{finish, id, split_block_id};
 use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, blocks, extent};
 use crate::api::EngineAction;
 use crate::buffer_copy;
@@ -82,7 +82,7 @@ impl ApplicationWrite {
     }
 
     /// The write's blocks, if it was sent to the peer.
-    pub(super) fn blocks_there(&self) -> Option<Range<u64>> {
+    pub(super) fn blocks_sent_to_peer(&self) -> Option<Range<u64>> {
         (self.in_log && matches!(self.peer, WriteStatus::Open | WriteStatus::Done))
             .then(|| blocks(&self.sectors))
     }
@@ -94,7 +94,7 @@ impl ApplicationWrite {
 
     /// Records the loss of the peer. If the write was sent to it, returns the blocks that it may lack. `has_users` means that the
     /// peer's applications may have seen the write already.
-    pub(super) fn lose_peer(&mut self, has_users: bool) -> Option<Range<u64>> {
+    pub(super) fn record_peer_loss(&mut self, has_users: bool) -> Option<Range<u64>> {
         if self.peer == WriteStatus::Out {
             return None;
         }
@@ -141,17 +141,17 @@ impl ReplicatedVolume {
         if self.is_frozen() {
             return self.stalled.push(key);
         }
-        if self.has_to_wait(env) {
+        if self.must_delay_write(env) {
             return self.unsent.push_back(key);
         }
-        self.expect_generation();
-        if !self.has_own_generation(env) {
+        self.schedule_new_generation();
+        if !self.ensure_new_generation(env) {
             return self.unsaved.push_back(key);
         }
         let Some(VolumeOperation::Write(write)) = self.works.get(key) else { return };
         let (blocks, sectors, in_log) = (blocks(&write.sectors), write.sectors.clone(), write.in_log);
-        if self.stands_behind(key, &sectors) {
-            return self.leave_place(key);
+        if self.queue_behind_displaced(key, &sectors) {
+            return self.release_log_extents(key);
         }
         let uses_disk = self.has_disk();
         if let Some(disk) = self.disk.as_mut().filter(|_| !in_log && uses_disk) {
@@ -164,7 +164,7 @@ impl ReplicatedVolume {
                 Err(_) => self.fail_disk(env),
             }
         }
-        if self.take_range(key, sectors, RangeLockKind::Write) {
+        if self.lock_range_or_queue(key, sectors, RangeLockKind::Write) {
             self.send_write(env, key);
         }
     }
@@ -176,7 +176,7 @@ impl ReplicatedVolume {
     }
 
     /// Detaches all writes from the activity log, which is gone with its disk. The next log does not know them.
-    pub(super) fn leave_log(&mut self) {
+    pub(super) fn detach_writes_from_log(&mut self) {
         for (_, work) in &mut self.works {
             if let VolumeOperation::Write(write) = work {
                 write.in_log = false;
@@ -185,7 +185,7 @@ impl ReplicatedVolume {
     }
 
     /// Whether a write was sent to the peer and has not been acknowledged.
-    pub(super) fn is_unanswered(&self, key: usize) -> bool {
+    pub(super) fn is_write_unacked(&self, key: usize) -> bool {
         matches!(self.works.get(key), Some(VolumeOperation::Write(write)) if write.peer == WriteStatus::Open)
     }
 
@@ -194,7 +194,7 @@ impl ReplicatedVolume {
     }
 
     /// Resumes the writes whose extents are now in the activity log. Returns whether there were any.
-    pub(super) fn take_granted(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
+    pub(super) fn resume_granted_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = false;
         while let Some(granted) = self.disk.as_mut().and_then(|d| d.metadata.next_granted()) {
             self.log_waiters = self.log_waiters.saturating_sub(1);
@@ -208,7 +208,7 @@ impl ReplicatedVolume {
             }
             let Some(VolumeOperation::Write(write)) = self.works.get(key) else { continue };
             let sectors = write.sectors.clone();
-            if self.take_range(key, sectors, RangeLockKind::Write) {
+            if self.lock_range_or_queue(key, sectors, RangeLockKind::Write) {
                 self.send_write(env, key);
             }
         }
@@ -217,34 +217,34 @@ impl ReplicatedVolume {
 
     /// Resumes the writes that were waiting for the activity log of a failed disk, without a log.
     pub(super) fn log_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.forget_trail();
-        while self.take_granted(env) {}
+        self.discard_unflushed_list();
+        while self.resume_granted_writes(env) {}
     }
 
     /// Submits a write that holds its range to the local disk and the peer.
     pub(super) fn send_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let (frozen, waits) = (self.is_frozen(), self.has_to_wait(env) && !self.mirrors());
+        let (frozen, waits) = (self.is_frozen(), self.must_delay_write(env) && !self.mirrors());
         let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         let sectors = write.sectors.clone();
-        if self.stands_behind(key, &sectors) {
-            self.step_back(key, &sectors);
-            return self.leave_place(key);
+        if self.queue_behind_displaced(key, &sectors) {
+            self.requeue_write(key, &sectors);
+            return self.release_log_extents(key);
         }
         if frozen || waits {
             // The write keeps its activity log extents and is retried later.
-            self.step_back(key, &sectors);
+            self.requeue_write(key, &sectors);
             return if frozen { self.stalled.push(key) } else { self.unsent.push_back(key) };
         }
         // The peer may have been lost since the write started.
-        self.expect_generation();
-        if !self.has_own_generation(env) {
-            self.step_back(key, &sectors);
+        self.schedule_new_generation();
+        if !self.ensure_new_generation(env) {
+            self.requeue_write(key, &sectors);
             return self.unsaved.push_back(key);
         }
         let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         if !write.in_log && self.has_disk() {
             // When the write started, this node had no disk or a different one.
-            self.step_back(key, &sectors);
+            self.requeue_write(key, &sectors);
             return self.begin_write(env, key);
         }
         self.displaced.remove(key);
@@ -256,7 +256,7 @@ impl ReplicatedVolume {
             return self.finish_write(env, key);
         }
         let (op, serial) = (write.op, write.serial);
-        self.look_at_congestion(env);
+        self.check_congestion(env);
         let mirrors = self.mirrors() && env.line.is_some();
         let peer_is_whole = mirrors && self.state.peer_disk == DiskState::UpToDate;
         if self.state.disk != DiskState::UpToDate && !peer_is_whole {
@@ -270,14 +270,14 @@ impl ReplicatedVolume {
         if mirrors {
             (peer, epoch) = self.mirror(env, &request, id(serial, key), op);
         } else {
-            self.write_alone(env, &sectors);
+            self.mark_unreplicated_write(env, &sectors);
         }
         let disk = if self.has_disk() { WriteStatus::Open } else { WriteStatus::Out };
         self.has_missed |= disk == WriteStatus::Out && peer != WriteStatus::Out;
         let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.met) = (disk, peer, epoch, None);
         if disk == WriteStatus::Open {
-            self.ask_disk(env, key, as_zeroes(request));
+            self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
             write.request = Some(request);
             self.try_finish(env, key);
@@ -286,7 +286,7 @@ impl ReplicatedVolume {
 
     /// Releases a write's range so that it restarts later, whatever its earlier progress. Without a range lock it must not go to
     /// either side.
-    fn step_back(&mut self, key: usize, sectors: &Range<u64>) {
+    fn requeue_write(&mut self, key: usize, sectors: &Range<u64>) {
         if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
             if write.has_begun() {
                 self.displaced.add(key, sectors);
@@ -297,7 +297,7 @@ impl ReplicatedVolume {
     }
 
     /// Releases the activity log extents of a write that waits for an older one, which may need them.
-    fn leave_place(&mut self, key: usize) {
+    fn release_log_extents(&mut self, key: usize) {
         let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         if std::mem::take(&mut write.in_log)
             && let Some(disk) = &mut self.disk
@@ -343,14 +343,14 @@ impl ReplicatedVolume {
                     _ => Bufs::from_iter([env.cx.pool.get_zeroed(request.len as usize)]),
                 };
                 let flags = flags.with(DpFlags::FUA, op == Op::Write { fua: true });
-                self.send_with(env, DataPacket::Data(DataHead { extent, id, seq, flags }), payload);
+                self.send_with_payload(env, DataPacket::Data(DataHead { extent, id, seq, flags }), payload);
             }
         }
         (side, Some(epoch))
     }
 
     /// Marks the blocks of a write that the peer does not receive now as out of sync.
-    fn write_alone(&mut self, env: &mut VolumeContext<'_, '_>, sectors: &Range<u64>) {
+    fn mark_unreplicated_write(&mut self, env: &mut VolumeContext<'_, '_>, sectors: &Range<u64>) {
         if !self.has_disk() {
             return;
         }
@@ -378,14 +378,14 @@ impl ReplicatedVolume {
         write.request = Some(request);
         write.disk = if result.is_ok() { WriteStatus::Done } else { WriteStatus::Failed };
         if result.is_err() {
-            self.data_failed(env);
+            self.handle_data_io_error(env);
         }
         self.try_finish(env, key);
     }
 
     /// Finds the write to which an acknowledgement belongs.
-    fn answered_write(&mut self, ack: &BlockAck) -> Option<(usize, &mut ApplicationWrite)> {
-        let (serial, key) = of_id(ack.id);
+    fn find_acked_write(&mut self, ack: &BlockAck) -> Option<(usize, &mut ApplicationWrite)> {
+        let (serial, key) = split_block_id(ack.id);
         let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return None };
         let asked = write.serial == serial
             && write.peer == WriteStatus::Open
@@ -395,8 +395,8 @@ impl ReplicatedVolume {
 
     /// Handles the peer's positive or negative acknowledgement of a write.
     pub fn write_acked(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, ok: bool) {
-        let Some((key, write)) = self.answered_write(ack) else {
-            return self.break_off(env, format!("an answer to no write: {ack:?}"));
+        let Some((key, write)) = self.find_acked_write(ack) else {
+            return self.abort_on_protocol_error(env, format!("an answer to no write: {ack:?}"));
         };
         write.peer = if ok { WriteStatus::Done } else { WriteStatus::Failed };
         let blocks = blocks(&write.sectors);
@@ -408,9 +408,9 @@ impl ReplicatedVolume {
     }
 
     /// Handles the reply that the peer preferred its own write to the same blocks.
-    pub fn write_yields(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, again: bool) {
-        let Some((key, write)) = self.answered_write(ack) else {
-            return self.break_off(env, format!("an answer to no write: {ack:?}"));
+    pub fn handle_write_superseded(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, again: bool) {
+        let Some((key, write)) = self.find_acked_write(ack) else {
+            return self.abort_on_protocol_error(env, format!("an answer to no write: {ack:?}"));
         };
         write.peer = WriteStatus::Done;
         write.met = Some(ConflictOutcome { again, seq: ack.seq });
@@ -421,14 +421,14 @@ impl ReplicatedVolume {
     }
 
     /// Rechecks the writes that have yielded.
-    pub(super) fn look_at_yielding(&mut self, env: &mut VolumeContext<'_, '_>) {
+    pub(super) fn recheck_yielded_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
         for key in std::mem::take(&mut self.yielding) {
             self.try_finish(env, key);
         }
     }
 
     /// Whether the peer write to which this one yielded has completed locally.
-    fn has_made_way(&self, write: &ApplicationWrite, met: ConflictOutcome) -> bool {
+    fn is_superseding_write_done(&self, write: &ApplicationWrite, met: ConflictOutcome) -> bool {
         let is_it = |work: &VolumeOperation| matches!(work, VolumeOperation::PeerWrite(peers) if peers.overlaps(&write.sectors));
         self.seen.has_all_before(met.seq) && !self.works.iter().any(|(_, work)| is_it(work))
     }
@@ -442,7 +442,7 @@ impl ReplicatedVolume {
         let both = self.state.peer_disk >= DiskState::Inconsistent;
         if let Some(met) = write.met.filter(|_| both) {
             let start = write.sectors.start;
-            if !self.has_made_way(write, met) {
+            if !self.is_superseding_write_done(write, met) {
                 // Yield only now, because this write could have overwritten the peer's while it was at the disk.
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Yielding);
                 return self.yielding.push(key);
@@ -461,10 +461,10 @@ impl ReplicatedVolume {
                 // data, or fail it.
                 return match write.is_past {
                     None => self.send_write(env, key),
-                    Some(was_answered) => self.end_past_write(env, key, was_answered),
+                    Some(was_answered) => self.finish_without_resend(env, key, was_answered),
                 };
             }
-            if !self.has_own_generation(env) {
+            if !self.ensure_new_generation(env) {
                 return self.unsaved.push_back(key);
             }
         }
@@ -472,9 +472,10 @@ impl ReplicatedVolume {
     }
 
     /// Finishes a write that must not be resent, because it could overwrite what the peer's applications wrote after reading it.
-    fn end_past_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, was_answered: bool) {
-        let has_crashed = self.met.uuids.is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
-        let is_there = was_answered && self.state.peer_disk == DiskState::UpToDate && !has_crashed;
+    fn finish_without_resend(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, was_answered: bool) {
+        let is_crashed_primary =
+            self.met.uuids.is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
+        let is_there = was_answered && self.state.peer_disk == DiskState::UpToDate && !is_crashed_primary;
         if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
             (write.disk, write.peer) =
                 (WriteStatus::Out, if is_there { WriteStatus::Done } else { WriteStatus::Failed });
@@ -510,7 +511,7 @@ impl ReplicatedVolume {
             Err(IoError::at(IoErrorKind::Medium, write.sectors.start * SECTOR_BYTES))
         };
         if write.in_log {
-            self.leave_trail(blocks(&write.sectors), write.epoch);
+            self.track_unflushed_write(blocks(&write.sectors), write.epoch);
         }
         if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut())
             && let Some(barrier) = line.sent.answered(epoch)
@@ -532,7 +533,7 @@ impl ReplicatedVolume {
 }
 
 /// Turns a discard into zeroing, because blocks that read differently on the two nodes would never compare equal.
-fn as_zeroes(mut request: Request) -> Request {
+fn discard_to_zeroes(mut request: Request) -> Request {
     if request.op == Op::Discard {
         request.op = Op::WriteZeroes { unmap: true };
     }

@@ -162,7 +162,7 @@ impl HostilePeer {
 
     fn pass(&mut self, time: Duration) {
         self.now = self.now + time;
-        self.node.take_answers(self.now);
+        self.node.process_completions(self.now);
     }
 
     fn work(&mut self) {
@@ -180,7 +180,7 @@ impl HostilePeer {
                     _ => {}
                 }
             }
-            if !self.node.take_answers(self.now) && is_quiet {
+            if !self.node.process_completions(self.now) && is_quiet {
                 return;
             }
         }
@@ -194,7 +194,7 @@ fn requests_complete_despite_hostile_peer() {
         (0..600).for_each(|_| world.act());
         world.disconnect();
         world.work();
-        world.node.call(world.now, |r, cx| r.peer_is_harmless(cx));
+        world.node.call(world.now, |r, cx| r.mark_peer_fenced(cx));
         for _ in 0..200 {
             world.pass(us(5000));
             world.work();

@@ -42,7 +42,7 @@ mod sim_node;
 mod simulation;
 mod single_node;
 
-use ::world::seeds::caught;
+use ::world::seeds::catch_panic;
 use ::world::{each_seed, each_seed_and};
 
 use simulation::{SimPlan, equal_at_once, run, split};
@@ -163,7 +163,7 @@ fn each_mutation_is_detected_by_its_invariant() {
         let live = if plan.splits { split } else { run };
         let mut said = Vec::new();
         let is_found = (0..SEEDS).any(|seed| {
-            let why = caught(|| live(SimPlan { seed, ..plan })).err().unwrap_or_default();
+            let why = catch_panic(|| live(SimPlan { seed, ..plan })).err().unwrap_or_default();
             let is_it = why.starts_with(&format!("{check:?}: "));
             said.push(why.chars().take(100).collect::<String>());
             is_it

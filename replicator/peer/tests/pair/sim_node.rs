@@ -22,13 +22,13 @@ impl InjectedFaults for Mutation {
     ) -> bool {
         let is_target = || resource.state(0).is_some_and(|s| s.connection == ConnectionState::SyncTarget);
         let is_write = !is_data && matches!(request.op, Op::Write { .. });
-        let is_within = |from: u64, bytes: u64| (from..from + bytes).contains(&request.offset);
+        let is_covered_by = |from: u64, bytes: u64| (from..from + bytes).contains(&request.offset);
         match self {
             Mutation::SkipFlush => is_data && request.op == Op::Flush,
             Mutation::ClearEarly => is_data && request.op == Op::Flush && is_target(),
             Mutation::SkipDiscard => is_data && matches!(request.op, Op::WriteZeroes { .. }),
-            Mutation::DropLog => is_write && is_within(layout.log, layout.log_bytes()),
-            Mutation::DropBitmap => is_write && is_within(layout.bitmap, layout.bitmap_bytes),
+            Mutation::DropLog => is_write && is_covered_by(layout.log, layout.log_bytes()),
+            Mutation::DropBitmap => is_write && is_covered_by(layout.bitmap, layout.bitmap_bytes),
             _ => false,
         }
     }

@@ -72,7 +72,7 @@ fn write_during_clear_bitmap_keeps_its_bit() {
     let mut settle = |node: &mut SimNode| {
         loop {
             node.drain();
-            if !node.take_answers(now) {
+            if !node.process_completions(now) {
                 let Some(due) = node.next_due() else { return };
                 now = now.max(due);
             }

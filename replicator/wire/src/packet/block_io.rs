@@ -118,7 +118,7 @@ impl DataHead {
         out.u64(self.extent.sector().get());
         out.put(&self.id.0);
         out.u32(self.seq.0);
-        out.u32(self.flags.known_by(dialect.version).bits());
+        out.u32(self.flags.supported_in_version(dialect.version).bits());
     }
 }
 

@@ -112,11 +112,11 @@ impl DataPacket {
             Command::Trim => DataPacket::Trim(RangeWrite::decode(read, dialect)?),
             Command::Zeroes => DataPacket::Zeroes(RangeWrite::decode(read, dialect)?),
             Command::WriteSame => DataPacket::WriteSame(RangeWrite::decode(read, dialect)?, frame.payload),
-            _ => return DataPacket::decode_rare(dialect, frame, read),
+            _ => return DataPacket::decode_control_packet(dialect, frame, read),
         })
     }
 
-    fn decode_rare(
+    fn decode_control_packet(
         dialect: &WireFormat,
         frame: &Frame,
         read: &mut FieldReader<'_>,

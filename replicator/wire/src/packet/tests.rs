@@ -166,7 +166,7 @@ fn one_of_each(random: &mut SeededRandom, dialect: &WireFormat) -> Vec<DataPacke
     let max = dialect.request_bytes_max();
     let id = BlockId::from_u64(random.next_u64());
     let name = |name| AlgorithmName::new(name).unwrap();
-    let flags = DpFlags::from_bits(random.next_u64() as u32).known_by(dialect.version);
+    let flags = DpFlags::from_bits(random.next_u64() as u32).supported_in_version(dialect.version);
     let seq = Seq(random.next_u64() as u32);
     let mut head = || DataHead { extent: random_extent(random, max), id, seq, flags };
     let (write, reply, resync) = (head(), head(), head());

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use base::Entropy;
 use target_cluster::{FenceChange, LedgerError, LedgerEvent};
 use target_control::admission::FencedNode;
-use world::{caught, each_seed};
+use world::{catch_panic, each_seed};
 
 use crate::simulation::{Mutation, Simulation};
 
@@ -85,7 +85,7 @@ fn every_server_refuses_every_confirmed_fence() {
 fn fences_that_are_not_stored_or_not_shared_are_detected() {
     for mutation in [Mutation::FencesLostAtRestart, Mutation::FencesStayOnOneNode] {
         let fails =
-            |seed: u64| caught(|| run(seed, Some(mutation))).is_err_and(|e| e.contains("admits node"));
+            |seed: u64| catch_panic(|| run(seed, Some(mutation))).is_err_and(|e| e.contains("admits node"));
         assert!((0..100).any(fails), "{mutation:?} is not detected");
     }
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use base::Entropy;
 use base::random::SeededRandom;
 use simulation::Mutation;
-use world::{caught, each_seed};
+use world::{catch_panic, each_seed};
 
 #[test]
 fn acknowledged_changes_are_never_lost_or_contradicted() {
@@ -46,7 +46,7 @@ fn each_mutation_is_detected() {
         (Mutation::LockedOnOneNode, 1, "COMPARE AND WRITE is not atomic"),
     ] {
         let is_found = |seed: &u64| {
-            caught(|| random_faults::run(*seed, Some(mutation))).is_err_and(|e| e.contains(words))
+            catch_panic(|| random_faults::run(*seed, Some(mutation))).is_err_and(|e| e.contains(words))
         };
         let seed = (first..300).find(is_found);
         println!("{mutation:?}: seed {seed:?}");

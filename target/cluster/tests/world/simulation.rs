@@ -540,8 +540,8 @@ impl Simulation {
         };
         let gone = lun.tasks.extract_if(.., |task| task.is_aborted && task.io.is_none());
         let gone: Vec<Observation> = gone.map(|task| Observation::Gone(task.id)).collect();
-        let is_clear = !lun.tasks.iter().any(|task| task.is_aborted);
-        let after = if is_clear { std::mem::take(&mut lun.after) } else { Vec::new() };
+        let checks_passed_at = !lun.tasks.iter().any(|task| task.is_aborted);
+        let after = if checks_passed_at { std::mem::take(&mut lun.after) } else { Vec::new() };
         let (any, seat, unit) = (!gone.is_empty() || !after.is_empty(), lun.seat, Arc::clone(&lun.unit));
         self.seen.extend(gone);
         for after in after {

@@ -17,7 +17,7 @@ pub(super) fn is_pattern(text: &str) -> bool {
 pub(super) fn expand(pattern: &Path, files: &dyn ConfigFileSource) -> Result<Vec<PathBuf>, String> {
     let text = pattern.to_str().ok_or("the pattern is not UTF-8 text")?;
     let mut found = Vec::new();
-    for alternative in braces(text)? {
+    for alternative in expand_braces(text)? {
         let mut places = vec![PathBuf::new()];
         for component in Path::new(&alternative).components() {
             let Component::Normal(name) = component else {
@@ -64,7 +64,7 @@ fn step(places: Vec<PathBuf>, name: &str, files: &dyn ConfigFileSource) -> Vec<P
 }
 
 /// Expands the braces in `text` into all alternatives.
-fn braces(text: &str) -> Result<Vec<String>, String> {
+fn expand_braces(text: &str) -> Result<Vec<String>, String> {
     let mut done = Vec::new();
     let mut left = vec![text.to_owned()];
     while let Some(text) = left.pop() {
@@ -188,16 +188,16 @@ mod tests {
         for (pattern, text) in [("*.conf", "a.con"), ("?", ""), ("[a-c]", "d"), ("a", "ab"), ("[^a]", "a")] {
             assert!(!is(pattern, text), "{pattern} {text}");
         }
-        assert_eq!(braces("a{b,c{d,e}}f").unwrap(), ["abf", "acdf", "acef"]);
-        assert_eq!(braces("a{b").unwrap(), ["a{b"]);
-        assert!(braces(&"{a,b}".repeat(30)).is_err());
+        assert_eq!(expand_braces("a{b,c{d,e}}f").unwrap(), ["abf", "acdf", "acef"]);
+        assert_eq!(expand_braces("a{b").unwrap(), ["a{b"]);
+        assert!(expand_braces(&"{a,b}".repeat(30)).is_err());
     }
 
     proptest! {
         #[test]
         fn arbitrary_patterns_terminate(pattern in "[a\\[\\]*?\\\\{},-]{0,20}", text in "[a\\[\\]-]{0,20}") {
             let _ = is(&pattern, &text);
-            let _ = braces(&pattern);
+            let _ = expand_braces(&pattern);
         }
 
         #[test]

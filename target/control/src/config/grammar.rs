@@ -10,7 +10,7 @@
 //! ```
 //!
 //! If a rule does not match, the next one is tried ([`Err::Error`]). Once the start of a rule has matched, no other rule can
-//! apply, so [`or_say`] stops parsing with a message about what was expected ([`Err::Failure`]). The caller adds the line's
+//! apply, so [`or_fatal`] stops parsing with a message about what was expected ([`Err::Failure`]). The caller adds the line's
 //! location.
 
 use nom::branch::alt;
@@ -39,7 +39,7 @@ impl<I> ParseError<I> for SyntaxError {
 type ParseResult<'t, T> = IResult<&'t str, T, SyntaxError>;
 
 /// Runs `rule`, and turns a mismatch into a fatal error with the message `what`.
-fn or_say<'t, T>(
+fn or_fatal<'t, T>(
     mut rule: impl Parser<&'t str, Output = T, Error = SyntaxError>,
     what: impl Fn() -> String,
 ) -> impl FnMut(&'t str) -> ParseResult<'t, T> {
@@ -73,14 +73,14 @@ pub(super) fn statement(line: &str) -> Result<Statement<'_>, String> {
 
 fn end(line: &str) -> ParseResult<'_, Statement<'_>> {
     let what = || format!("{line} has no > at its end; the end of a block is like </target>");
-    let (after, kind) = preceded(tag("</"), or_say(up_to_bracket, what)).parse(line)?;
+    let (after, kind) = preceded(tag("</"), or_fatal(up_to_bracket, what)).parse(line)?;
     Ok((after, Statement::End(kind.trim())))
 }
 
 fn begin(line: &str) -> ParseResult<'_, Statement<'_>> {
     let what =
         || format!("{line} has no > at its end; a block begins as in <target iqn.2001-04.com.example:a>");
-    let (after, inside) = preceded(char('<'), or_say(up_to_bracket, what)).parse(line)?;
+    let (after, inside) = preceded(char('<'), or_fatal(up_to_bracket, what)).parse(line)?;
     let (inside, whole) = inside.strip_suffix('/').map_or((inside, false), |inside| (inside, true));
     let kind = preceded(blanks, take_till(char::is_whitespace));
     let (_, (kind, name)) = pair(kind, preceded(blanks, rest)).parse(inside)?;
@@ -98,7 +98,7 @@ fn option(line: &str) -> ParseResult<'_, Statement<'_>> {
     let (value, name) = terminated(name, equals).parse(line)?;
     let one_line = preceded(not(tag("<<")), rest);
     let what = || format!("{name}: values of several lines (<<) are not read here");
-    let (after, value) = or_say(one_line, what).parse(value)?;
+    let (after, value) = or_fatal(one_line, what).parse(value)?;
     Ok((after, Statement::Option { name, value }))
 }
 

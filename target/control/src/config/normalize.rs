@@ -21,7 +21,7 @@ const SIZE_OPTIONS: [&str; 5] = [
 ];
 
 /// The canonical words for on and off, if the option is boolean.
-fn switch_words(name: &str) -> Option<[&'static str; 2]> {
+fn boolean_keywords(name: &str) -> Option<[&'static str; 2]> {
     match LunParameter::find(name).map(|p| p.kind) {
         Some(ParameterKind::Flag) => Some(["1", "0"]),
         _ => BOOLEAN_OPTIONS.iter().find(|(n, _)| *n == name).map(|(_, words)| *words),
@@ -39,7 +39,7 @@ pub(super) fn value(setting: &ConfigSetting) -> Result<LocatedValue, ConfigError
         return Err(ConfigError::new(at, format!("{name} has no value")));
     }
     let size = || size(value).filter(|_| is_size(name)).map(|bytes| bytes.to_string());
-    let text = match switch_words(name) {
+    let text = match boolean_keywords(name) {
         Some([on, off]) => {
             let wanted = base::switch(value)
                 .ok_or_else(|| ConfigError::new(at, format!("{name} {value}: {name} is {on} or {off}")))?;

@@ -120,14 +120,14 @@ fn blocks(shown: &str) -> Vec<(&str, Vec<&str>)> {
 
 /// Parses the output of `tgtadm --mode target --op show`. LUNs with an unsupported device or backing store type are removed from
 /// each target, and returned alongside it with their numbers and types.
-pub fn shown_targets(shown: &str) -> Vec<(SavedTarget, Vec<(u64, String)>)> {
+pub fn parse_target_show(shown: &str) -> Vec<(SavedTarget, Vec<(u64, String)>)> {
     let one = |(head, lines): (&str, Vec<&str>)| {
         let (mut target, mut strange, mut lun) = (target(head, &lines)?, Vec::new(), 0);
         for (key, value) in lines.iter().filter_map(|line| line.trim().split_once(": ")) {
             let is_known = match key {
                 "LUN" => value.parse().map(|number| lun = number).is_ok(),
                 "Type" => value == "disk" || lun == 0,
-                "Backing store type" => StoreType::of_name(value).is_some(),
+                "Backing store type" => StoreType::from_tgtadm_name(value).is_some(),
                 _ => true,
             };
             if !is_known && strange.iter().all(|(other, _)| *other != lun) {
@@ -203,7 +203,7 @@ fn luns(lines: &[&str]) -> Vec<SavedLun> {
     for line in lines.iter().map(|l| l.trim_start()) {
         let Some((key, value)) = line.split_once(": ") else { continue };
         if key == "LUN" {
-            luns.extend(value.parse().ok().map(unknown_unit));
+            luns.extend(value.parse().ok().map(default_saved_lun));
             continue;
         }
         let Some(SavedLun(spec)) = luns.last_mut() else { continue };
@@ -213,7 +213,7 @@ fn luns(lines: &[&str]) -> Vec<SavedLun> {
                 let block = value.rsplit_once("Block size: ").and_then(|(_, b)| b.parse().ok());
                 spec.block_size = block.unwrap_or(spec.block_size);
             }
-            "Backing store type" => spec.store = StoreType::of_name(value).unwrap_or_default(),
+            "Backing store type" => spec.store = StoreType::from_tgtadm_name(value).unwrap_or_default(),
             "Backing store path" if value != "None" => spec.path = Some(value.to_owned()),
             "Backing store flags" => {
                 spec.flags = OpenFlags { sync: value.contains("sync"), direct: value.contains("direct") };
@@ -228,7 +228,7 @@ fn luns(lines: &[&str]) -> Vec<SavedLun> {
 }
 
 /// A LUN with the defaults for everything that a stock daemon does not report.
-fn unknown_unit(lun: u64) -> SavedLun {
+fn default_saved_lun(lun: u64) -> SavedLun {
     SavedLun(LunSpec { scsi_id_given: true, scsi_sn_given: true, ..LunSpec::new(lun, DeviceType::Disk) })
 }
 

@@ -149,7 +149,7 @@ fn unit_options(out: &mut String, parameters: &[LunParameter], spec: &LunSpec, e
     }
     line("block-size", &spec.block_size.to_string());
     let plain = LunSpec::new(spec.lun, spec.device_type);
-    let (told, others): (Vec<_>, Vec<_>) = parameters.iter().partition(|p| p.is_told_by_tgt());
+    let (told, others): (Vec<_>, Vec<_>) = parameters.iter().partition(|p| p.is_reported_by_tgt());
     for parameter in told.into_iter().chain(others.into_iter().filter(|_| exact)) {
         let Some(value) = parameter.text(spec) else { continue };
         match parameter.kind {

@@ -38,7 +38,7 @@ impl Invocation<'_, '_> {
         let failed = if self.options.pretend {
             self.rehearse(plan, current)
         } else if by_step {
-            self.step_by_step(&plan.groups)
+            self.run_groups_stepwise(&plan.groups)
         } else {
             match self.at_once(plan, current, forced)? {
                 Some(failed) => failed,
@@ -92,7 +92,7 @@ impl Invocation<'_, '_> {
         for part in parts(&groups) {
             let mut ready: Vec<(&StepGroup, CreatedFiles)> = Vec::new();
             for group in part {
-                match make_files(group) {
+                match create_backing_files(group) {
                     Ok(made) => ready.push((group, made)),
                     Err(stop) => failures.push((*group, stop)),
                 }
@@ -113,7 +113,7 @@ impl Invocation<'_, '_> {
                 failures.push((*group, self.refused(group, &failed)));
             }
         }
-        excluded.iter().for_each(|session| self.tell_of(session));
+        excluded.iter().for_each(|session| self.print_details_of(session));
         if out_of_date {
             return Ok(None);
         }
@@ -143,12 +143,12 @@ impl Invocation<'_, '_> {
     fn refused(&self, group: &StepGroup, failed: &FailedGroup) -> EarlyExit {
         let why = why(failed.code, &failed.detail);
         match asked(group, failed.request) {
-            Some(step) => self.failed(&step.line, &format!("{why}{}", asks_for_this(step)), EINVAL),
+            Some(step) => self.failed(&step.line, &format!("{why}{}", config_location_note(step)), EINVAL),
             None => EarlyExit::err(why, EINVAL),
         }
     }
 
-    fn tell_of(&mut self, session: &ExcludedSession) {
+    fn print_details_of(&mut self, session: &ExcludedSession) {
         let ExcludedSession { target, initiator, address } = session;
         let from = address.map_or(String::new(), |a| format!(" at {a}"));
         let text = match self.options.force {
@@ -160,13 +160,13 @@ impl Invocation<'_, '_> {
     }
 
     /// Runs each group up to its first error. Returns true if there was an error.
-    fn step_by_step(&mut self, groups: &[StepGroup]) -> bool {
+    fn run_groups_stepwise(&mut self, groups: &[StepGroup]) -> bool {
         let mut failed = false;
         for group in groups {
             let mut made = None;
             for step in &group.steps {
                 let Err(stop) = self.run_step(step) else {
-                    made = step.makes_target().or(made);
+                    made = step.created_tid().or(made);
                     continue;
                 };
                 stop.print(self.terminal);
@@ -178,7 +178,7 @@ impl Invocation<'_, '_> {
                 }
                 // Delete only a target that this call created, because the ID may belong to someone else.
                 if let Some(tid) = made {
-                    self.take_back_target(tid, &group.what);
+                    self.roll_back_target(tid, &group.what);
                 }
                 break;
             }
@@ -206,10 +206,10 @@ impl Invocation<'_, '_> {
             Ok(ClientReply::Refused { code, detail }) => (why(code, &detail), EINVAL),
             Err(failure) => (failure.text, failure.code),
         };
-        Err(self.failed(&step.line, &format!("{why}{}", asks_for_this(step)), code))
+        Err(self.failed(&step.line, &format!("{why}{}", config_location_note(step)), code))
     }
 
-    fn take_back_target(&mut self, tid: i32, name: &str) {
+    fn roll_back_target(&mut self, tid: i32, name: &str) {
         let step = self.words.delete_target(tid, true);
         let taken_back = match step.request.as_ref().map(|r| self.link.ask(r)) {
             Some(Ok(ClientReply::Text(_))) => format!("{name} was taken back"),
@@ -254,7 +254,7 @@ fn parts<'a>(groups: &'a [&'a StepGroup]) -> Vec<&'a [&'a StepGroup]> {
     parts
 }
 
-fn make_files(group: &StepGroup) -> Result<CreatedFiles, EarlyExit> {
+fn create_backing_files(group: &StepGroup) -> Result<CreatedFiles, EarlyExit> {
     let mut made = CreatedFiles::new();
     for step in &group.steps {
         let Some((path, bytes)) = &step.create else { continue };
@@ -291,7 +291,7 @@ fn place(step: &PlanStep, after: &str) -> String {
     step.at.as_ref().map_or(String::new(), |at| format!("{at}{after}"))
 }
 
-fn asks_for_this(step: &PlanStep) -> String {
+fn config_location_note(step: &PlanStep) -> String {
     step.at.as_ref().map_or(String::new(), |at| format!("\n{at} asks for this"))
 }
 

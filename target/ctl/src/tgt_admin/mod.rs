@@ -255,7 +255,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
             let plan = make(&planner);
             // Another invocation may be about to change the state, or to remove a file that it has just created.
             let alone_only =
-                current.way != ApplyMode::Batch || plan.makes_files() || !plan.problems.is_empty();
+                current.way != ApplyMode::Batch || plan.creates_files() || !plan.problems.is_empty();
             if alone_only && alone.is_none() {
                 alone = Some(self.link.alone()?);
                 continue;
@@ -273,7 +273,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
 
     fn execute(&mut self) -> Result<i32, EarlyExit> {
         let code = self.bring(None, |planner| planner.execute())?;
-        if code != 0 && self.ends_the_daemon()? {
+        if code != 0 && self.failure_stops_daemon()? {
             let text =
                 "a service that fails here ends its daemon with all targets, so that the exit code is 0";
             self.terminal.complain(&format!("tgt-admin: {text}\n"));
@@ -283,7 +283,7 @@ impl<'a, 'b> Invocation<'a, 'b> {
     }
 
     /// Whether a non-zero exit code would take targets down. systemd stops a service whose ExecStartPost fails.
-    fn ends_the_daemon(&self) -> Result<bool, EarlyExit> {
+    fn failure_stops_daemon(&self) -> Result<bool, EarlyExit> {
         // systemd sets this to the daemon's PID when it runs this command as a step of the service.
         let main = self.terminal.variable("MAINPID").and_then(|pid| pid.parse::<u32>().ok());
         let Some(main) = main else { return Ok(false) };

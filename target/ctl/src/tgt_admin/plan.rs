@@ -61,7 +61,7 @@ impl Plan {
         self.add("", vec![PlanStep::remark(text)]);
     }
 
-    pub fn makes_files(&self) -> bool {
+    pub fn creates_files(&self) -> bool {
         self.groups.iter().flat_map(|group| &group.steps).any(|step| step.create.is_some())
     }
 }
@@ -100,7 +100,7 @@ impl Planner<'_> {
         plan.remark("");
         // As in tgt, a file without any target leaves the existing targets alone.
         if !(self.conf.targets.is_empty() && self.conf.refused.is_empty()) {
-            self.remove_unnamed(&UpdateScope::All, &mut plan);
+            self.remove_unlisted_targets(&UpdateScope::All, &mut plan);
         }
         plan
     }
@@ -111,7 +111,7 @@ impl Planner<'_> {
         plan.ends_excluded = self.force;
         let mut known = KnownAccounts::of(self.current);
         self.passwords(scope, &mut plan);
-        self.remove_unnamed(scope, &mut plan);
+        self.remove_unlisted_targets(scope, &mut plan);
         self.global(&mut known, &mut plan);
         let mut media = BackingStoreChecker::new(self.current, self.force, self.forced);
         let mut tids = TidAllocator::new(self);
@@ -168,7 +168,7 @@ impl Planner<'_> {
         media: &mut BackingStoreChecker<'_>,
         known: &mut KnownAccounts,
     ) -> Result<Vec<PlanStep>, Vec<String>> {
-        let mut problems = self.other_passwords(target);
+        let mut problems = self.password_conflicts(target);
         problems.extend(target.stores.iter().filter_map(|store| media.problem(store)));
         let tid = tids.next(target).map_err(|problem| problems.push(problem)).unwrap_or_default();
         if !problems.is_empty() {
@@ -200,7 +200,7 @@ impl Planner<'_> {
                     PlanStep::remark(""),
                 ];
                 if self.current.way == ApplyMode::Stock {
-                    steps.extend(self.unknown_passwords(old, target));
+                    steps.extend(self.recreate_exclusive_accounts(old, target));
                 }
                 steps.extend(made);
                 Ok(steps)
@@ -210,7 +210,7 @@ impl Planner<'_> {
     }
 
     /// A stock daemon does not report passwords, so the accounts that only this target uses are recreated while it is deleted.
-    fn unknown_passwords(&self, old: &SavedTarget, target: &TargetConf) -> Vec<PlanStep> {
+    fn recreate_exclusive_accounts(&self, old: &SavedTarget, target: &TargetConf) -> Vec<PlanStep> {
         let saved = &self.current.saved;
         let others = saved.targets.iter().filter(|t| t.tid != old.tid).map(|t| &t.bindings);
         let others: Vec<_> = others.chain([&saved.discovery]).collect();
@@ -236,7 +236,7 @@ impl Planner<'_> {
         if self.current.way != ApplyMode::Batch {
             media.spare(old);
         }
-        let mut problems = self.other_passwords(target);
+        let mut problems = self.password_conflicts(target);
         if !problems.is_empty() {
             return Err(problems);
         }
@@ -274,7 +274,7 @@ impl Planner<'_> {
     }
 
     /// Removes the targets that the configuration no longer lists. Targets that tgtadm created do not belong to it.
-    fn remove_unnamed(&self, scope: &UpdateScope, plan: &mut Plan) {
+    fn remove_unlisted_targets(&self, scope: &UpdateScope, plan: &mut Plan) {
         let named = |name: &str| self.conf.targets.contains_key(name) || self.conf.refused.contains_key(name);
         let gone = |t: &&SavedTarget| scope.has(&t.name) && !named(&t.name);
         for target in self.current.saved.targets.iter().filter(gone) {
@@ -364,7 +364,7 @@ impl Planner<'_> {
     }
 
     /// Reports this target's users that have a different password on an earlier line.
-    fn other_passwords(&self, target: &TargetConf) -> Vec<String> {
+    fn password_conflicts(&self, target: &TargetConf) -> Vec<String> {
         let mut problems = Vec::new();
         for login in target.incoming.iter().chain(&target.outgoing) {
             let first = self.logins().find(|l| l.user == login.user).filter(|l| l.password != login.password);
@@ -387,12 +387,12 @@ impl Planner<'_> {
         for login in users.iter().filter_map(|user| first.get(user)) {
             let old = self.current.saved.accounts.iter().find(|a| a.user == login.user);
             if old.is_some_and(|a| a.password.0 != login.password) && self.current.way != ApplyMode::Stock {
-                plan.add(format!("the password of {}", login.user), self.new_password(login));
+                plan.add(format!("the password of {}", login.user), self.change_password_steps(login));
             }
         }
     }
 
-    fn new_password(&self, login: &AccountConf) -> Vec<PlanStep> {
+    fn change_password_steps(&self, login: &AccountConf) -> Vec<PlanStep> {
         let (words, user) = (self.words, &login.user);
         let saved = &self.current.saved;
         let bound = saved.targets.iter().map(|t| (Some(t), &t.bindings));

@@ -35,7 +35,7 @@ impl PlanStep {
     }
 
     /// The ID of the target that this step creates, if any.
-    pub fn makes_target(&self) -> Option<i32> {
+    pub fn created_tid(&self) -> Option<i32> {
         self.request.as_ref().filter(|_| self.is(Mode::Target, Op::New)).map(|r| r.tid)
     }
 
@@ -149,11 +149,11 @@ impl StepBuilder {
     pub fn new_lun(&self, tid: i32, lun: u64, options: &LunOptions<'_>) -> PlanStep {
         let LunOptions { path, device_type, bs_type, bsopts, bsoflags, block_size } = options;
         let option = |name: &str, value: &Option<&str>| match value {
-            Some(v) if v.contains(';') => format!("--{name} \"{}\"", for_shell(v)),
+            Some(v) if v.contains(';') => format!("--{name} \"{}\"", escape_for_shell(v)),
             Some(v) => format!("--{name} {v}"),
             None => String::new(),
         };
-        let medium = path.map_or(String::new(), |p| format!(" -b \"{}\"", for_shell(p)));
+        let medium = path.map_or(String::new(), |p| format!(" -b \"{}\"", escape_for_shell(p)));
         let words = format!(
             "--lld iscsi --op new --mode logicalunit --tid {tid} --lun {lun}{medium} {} {} {} {} {}",
             option("device-type", device_type),
@@ -209,7 +209,7 @@ impl StepBuilder {
 }
 
 /// Escapes a path for use between double quotes.
-fn for_shell(path: &str) -> Cow<'_, str> {
+fn escape_for_shell(path: &str) -> Cow<'_, str> {
     if !path.contains('"') {
         return path.into();
     }

@@ -33,7 +33,7 @@ impl TestDaemon {
             backend: FakeBackend::default(),
             log: Vec::new(),
         };
-        state.control.runs_as(std::process::id());
+        state.control.set_daemon_pid(std::process::id());
         state.control.start_driver_options("portal=127.0.0.1:3260", &mut state.backend).unwrap();
         let state = Arc::new(Mutex::new(state));
         let shared = state.clone();

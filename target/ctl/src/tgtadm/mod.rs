@@ -90,7 +90,7 @@ fn send(options: &TgtadmOptions, request: &MgmtRequest, terminal: &mut Terminal<
     match call(&socket, request) {
         Ok(ClientReply::Text(text)) => {
             if request.mode == Mode::System.to_wire() && request.op == Op::Delete.to_wire() {
-                wait_for_end(&socket);
+                wait_for_daemon_exit(&socket);
             }
             terminal.print(&text);
             0
@@ -149,7 +149,7 @@ fn not_connected(terminal: &mut Terminal<'_>) -> i32 {
 }
 
 /// Waits until the daemon no longer listens on `socket`.
-fn wait_for_end(socket: &Path) {
+fn wait_for_daemon_exit(socket: &Path) {
     loop {
         match std::os::unix::net::UnixStream::connect(socket) {
             Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => {

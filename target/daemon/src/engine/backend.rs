@@ -124,13 +124,13 @@ impl EngineBackend {
         got
     }
 
-    fn units_on(&self, name: &str) -> Vec<Arc<BackedUnit>> {
+    fn luns_backed_by(&self, name: &str) -> Vec<Arc<BackedUnit>> {
         self.shared.units().into_iter().filter(|unit| self.shared.is_on(unit, name)).collect()
     }
 
     /// Updates all LUNs on the device called `name` to match the device's state.
     pub fn follow(&self, name: &str) {
-        for unit in self.units_on(name) {
+        for unit in self.luns_backed_by(name) {
             if let Some(device) = unit.device() {
                 follow(&unit, &*device);
             }
@@ -140,7 +140,7 @@ impl EngineBackend {
     /// Makes all LUNs on the device called `name` reopen it.
     pub fn reopen(&self, name: &str) {
         self.follow(name);
-        for unit in self.units_on(name) {
+        for unit in self.luns_backed_by(name) {
             self.ask(|answer| WorkerMessage::ReopenUnit { unit: unit.handle, answer });
             unit.lu.renewed();
         }
@@ -171,7 +171,7 @@ impl EngineBackend {
             }
             return Ok(Some(device));
         }
-        let allow_in_use = spec.own_options().any(|word| word == target_control::config::ALLOW_IN_USE);
+        let allow_in_use = spec.lun_bsopts().any(|word| word == target_control::config::ALLOW_IN_USE);
         let options = FileOptions {
             direct: spec.flags.direct || spec.store == StoreType::Aio,
             sync: spec.flags.sync,
@@ -179,7 +179,7 @@ impl EngineBackend {
             read_only: false,
             block_bytes: spec.block_size,
             exclusive: !allow_in_use,
-            lends: spec.own_options().any(|word| word == ZERO_COPY),
+            lends: spec.lun_bsopts().any(|word| word == ZERO_COPY),
         };
         let opened = FileDevice::take_over(Path::new(path), &options, self.started).or_else(|e| {
             // As in tgt, an unwritable backing store is served read-only, which every MODE SENSE reports.
@@ -368,7 +368,9 @@ impl Backend for EngineBackend {
         let Some(unit) = self.shared.unit(handle) else { return };
         let Some(device) = unit.device().filter(|device| device.lost().is_some()) else { return };
         let others = self.shared.units().into_iter().filter(|other| other.handle != handle);
-        others.filter(|other| other.is_on_disk_of(&unit)).for_each(|other| other.lu.lost_unheard());
+        others
+            .filter(|other| other.shares_backing_disk(&unit))
+            .for_each(|other| other.lu.record_unreported_loss());
         device.accept_loss();
     }
 
@@ -382,7 +384,7 @@ impl Backend for EngineBackend {
         self.shared.forget(&unit);
         self.shared.remove_unit(handle);
         unit.device().iter().for_each(|device| self.put_away(&**device));
-        unit.untie();
+        unit.release_binding();
         self.carriers.remove(&handle);
         Ok(())
     }
@@ -411,7 +413,7 @@ impl Backend for EngineBackend {
     }
 
     fn publish(&mut self, snapshot: Arc<Snapshot>) {
-        self.hand_out(&snapshot);
+        self.distribute_snapshot(&snapshot);
     }
 
     fn sessions(&self, tid: Tid) -> Vec<SessionView> {
@@ -455,7 +457,7 @@ impl Backend for EngineBackend {
         for address in wanted {
             match self.listen(address).and_then(|socket| Ok((net::local(&socket)?, socket))) {
                 Ok((at, socket)) => {
-                    self.listen_on_first(socket, at, tag);
+                    self.listen_on_first_worker(socket, at, tag);
                     opened.push(at);
                 }
                 Err(e) => {
@@ -515,7 +517,7 @@ impl EngineBackend {
     }
 
     /// Passes a listening socket to the first worker, which accepts all connections and gives each to the worker with the fewest.
-    pub(super) fn listen_on_first(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
+    pub(super) fn listen_on_first_worker(&self, socket: std::os::fd::OwnedFd, address: SocketAddr, tag: u16) {
         let Some(post) = self.shared.posts().first() else { return };
         let (answer, done) = sync_channel(1);
         let mut mail = WorkerMessage::Listen { socket, address, tag, answer };

@@ -68,12 +68,12 @@ impl Worker {
     #[inline]
     pub fn balance(&mut self) {
         if self.now.since(self.balanced) >= LOAD_CHECK_INTERVAL {
-            self.look_at_load();
+            self.check_load_balance();
         }
     }
 
     #[cold]
-    fn look_at_load(&mut self) {
+    fn check_load_balance(&mut self) {
         self.balanced = self.now;
         self.load.look(self.now, self.ring.waited());
         let (least, workers) = (self.load.least.take(), self.shared.posts().len() as u32);
@@ -88,7 +88,7 @@ impl Worker {
         }
         if let Some((other, to)) = least
             && let Some(session) =
-                choose(self.load.busy, other, &active).into_iter().find(|&id| self.may_leave(id))
+                choose(self.load.busy, other, &active).into_iter().find(|&id| self.can_migrate(id))
         {
             // Send no load requests now, so that the next check moves nothing. It would use loads from before this move.
             return self.send_away(session, to, self.now + LOAD_CHECK_INTERVAL);
@@ -100,7 +100,7 @@ impl Worker {
     }
 
     /// Reports this worker's load to worker `from`.
-    pub fn tell_load(&mut self, from: u32) {
+    pub fn report_load(&mut self, from: u32) {
         // After a long time without input, the average covers a long period and says little about the current load.
         let is_recent = self.now.since(self.load.looked) < LOAD_CHECK_INTERVAL * 4;
         self.load.look(self.now, self.ring.waited());

@@ -17,7 +17,7 @@ use target_control::error::MgmtError;
 /// Parses `cluster=NAME` or `shared=NAME` in bsopts into the LUN's cluster-wide name, and whether several nodes serve it
 /// concurrently.
 fn wanted(spec: &LunSpec) -> Result<Option<(&str, bool)>, MgmtError> {
-    let mut named = spec.own_options().map(|word| word.split_once('=').unwrap_or((word, "")));
+    let mut named = spec.lun_bsopts().map(|word| word.split_once('=').unwrap_or((word, "")));
     let mut named = named.by_ref().filter(|(key, _)| ["cluster", "shared"].contains(key));
     match (named.next(), named.next()) {
         (None, _) => Ok(None),
@@ -35,7 +35,7 @@ impl BackedUnit {
     }
 
     /// Releases the LUN to other nodes, once none of its tasks is running.
-    pub fn untie(&self) {
+    pub fn release_binding(&self) {
         let tied = self.tied().take();
         drop(tied);
     }
@@ -82,10 +82,10 @@ impl EngineShared {
     }
 
     /// Whether a target has a clustered LUN whose commands this node would not answer.
-    pub fn waits_for_cluster(&self, target: &TargetSnapshot) -> bool {
+    pub fn has_unserved_clustered_lun(&self, target: &TargetSnapshot) -> bool {
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
         self.config.keeper.as_ref().is_some_and(|keeper| keeper.is_used())
-            && units.any(|unit| unit.tied().as_ref().is_some_and(|tied| !tied.takes_logins()))
+            && units.any(|unit| unit.tied().as_ref().is_some_and(|tied| !tied.accepts_logins()))
     }
 }
 
@@ -124,7 +124,7 @@ impl Worker {
                     self.tasks.iter().filter(|(_, t)| t.is_on(unit)).map(|(key, _)| key).collect();
                 self.end_tasks(&tasks);
                 self.jobs.cuts.push((unit, underway));
-                self.check_unit_closings();
+                self.finish_pending_lun_closes();
             }
         }
     }

@@ -117,13 +117,13 @@ impl Worker {
         }
         let to = self.shared.least_loaded();
         if to == self.index {
-            self.take_connection(socket, peer);
+            self.accept_connection(socket, peer);
         } else {
             self.send(to, WorkerMessage::Connection { socket, peer });
         }
     }
 
-    pub fn take_connection(&mut self, socket: OwnedFd, peer: PeerInfo) {
+    pub fn accept_connection(&mut self, socket: OwnedFd, peer: PeerInfo) {
         match with_machine!(self, accept, peer) {
             Ok(id) => self.add_conn(id, Handle::new(&self.ring, socket), peer),
             Err(e) => tracing::warn!("{}: connection refused: {e}", peer.peer),
@@ -180,7 +180,7 @@ impl Worker {
         match result {
             Ok(n) => {
                 with_machine!(self, rx_put, id, batch, n);
-                if !self.answer_at_once(id) {
+                if !self.run_fast_path(id) {
                     with_machine!(self, pump, id);
                 }
                 self.balance();
@@ -233,9 +233,9 @@ impl Worker {
             return false;
         };
         let result = self.ring.send_now(&handle, &batch);
-        let is_all = matches!(result, Ok(n) if n == batch.total);
+        let has_only_device = matches!(result, Ok(n) if n == batch.total);
         self.sent(id, batch, result);
-        is_all
+        has_only_device
     }
 
     fn send_ready(&mut self, id: ConnId) {

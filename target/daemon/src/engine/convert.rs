@@ -18,7 +18,7 @@ pub(super) fn negotiation(params: &TargetParams) -> NegotiationSettings {
     settings.session.error_recovery_level = 2;
     let small = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
     let s = &mut settings.session;
-    for (key, value) in params.given_values() {
+    for (key, value) in params.explicit_values() {
         match key {
             Key::MaxRecvDataSegmentLength => settings.max_recv_len = value,
             Key::MaxBurstLength => s.max_burst_len = value,
@@ -59,7 +59,11 @@ fn digests(bits: u32) -> Vec<DigestKind> {
 /// Maximum number of commands in flight per session.
 pub(super) fn max_queue_cmd(params: &TargetParams) -> u32 {
     let most = base::limits::COMMANDS_PER_SESSION_MAX;
-    if params.is_given(Key::MaxQueueCmd) { params.get(Key::MaxQueueCmd).clamp(1, most) } else { most }
+    if params.is_explicitly_set(Key::MaxQueueCmd) {
+        params.get(Key::MaxQueueCmd).clamp(1, most)
+    } else {
+        most
+    }
 }
 
 /// A LUN's configuration for the SCSI layer.

@@ -12,7 +12,7 @@ use target_session::{
 use super::convert;
 use super::shared::EngineShared;
 use target_control::backend::{AuthSnapshot, Portal, Redirect, Snapshot, TargetSnapshot};
-use target_control::initiator_access::group_at;
+use target_control::initiator_access::portal_group_tag_for;
 
 /// The engine's implementation of the session layer's directory.
 pub(crate) struct SharedDirectory(pub Arc<EngineShared>);
@@ -30,7 +30,7 @@ impl LoginDirectory for SharedDirectory {
         // The daemon may also listen on addresses that no target has as its own portal. On those, hide the targets that have
         // their own portals.
         let is_served_here =
-            snapshot.targets.iter().any(|t| group_at(t.params.portals(), who.local).is_some());
+            snapshot.targets.iter().any(|t| portal_group_tag_for(t.params.portals(), who.local).is_some());
         let visible = snapshot.targets.iter().filter(|t| is_served_here || t.params.portals().is_empty());
         let visible = visible.filter(|t| t.acl.admits(who.initiator.as_str(), who.peer.ip()));
         visible.map(|t| TargetListing { name: t.name.clone(), portals: portals(&snapshot, t, who) }).collect()
@@ -52,7 +52,7 @@ impl LoginDirectory for SharedDirectory {
             // Reply as if the target did not exist, so that an unauthorized initiator cannot probe for names.
             return Err(LoginRefusal::NotFound);
         }
-        let portal_group = group_at(found.portals(), who.local);
+        let portal_group = portal_group_tag_for(found.portals(), who.local);
         if portal_group.is_none() && !found.params.portals().is_empty() {
             tracing::warn!(
                 "{}: {} came to {}, which is none of its portals",
@@ -62,14 +62,18 @@ impl LoginDirectory for SharedDirectory {
             );
             return Err(LoginRefusal::NotFound);
         }
-        let auth = found.auth_of(who.initiator.as_str());
+        let auth = found.auth_for_initiator(who.initiator.as_str());
         if auth.is_closed() {
             tracing::warn!("{}: its last account was deleted, and nobody can log in without one", found.name);
             return Err(LoginRefusal::NotAuthorized);
         }
         let is_elsewhere =
-            found.served.as_ref().is_some_and(|s| !s.is_reached_at(who.local) || !services.may_act());
-        if !found.ready || is_elsewhere || self.0.waits_for_cluster(found) || self.0.has_given_up(found) {
+            found.served.as_ref().is_some_and(|s| !s.allows_local_address(who.local) || !services.may_act());
+        if !found.ready
+            || is_elsewhere
+            || self.0.has_unserved_clustered_lun(found)
+            || self.0.has_given_up(found)
+        {
             return Err(LoginRefusal::Unavailable);
         }
         if let Some(refusal) = found.redirect.as_ref().and_then(redirect) {

@@ -79,16 +79,16 @@ impl FastPathUnits for FastPathContext<'_> {
         lend: bool,
     ) -> Option<FastRead> {
         let (place, channel) = self.reach(session, lun)?;
-        let found = place.itl.borrow().read_at_once(self.now, channel, cdb, len, lend)?;
+        let found = place.itl.borrow().try_fast_read(self.now, channel, cdb, len, lend)?;
         self.count(place, IoDirection::Read, len.into());
-        let zeroes = || self.ring.lend_zeroes(len as usize).map_or(FastRead::Zeroes, FastRead::Lent);
+        let zeroes = || self.ring.zero_copy_zeroes(len as usize).map_or(FastRead::Zeroes, FastRead::Lent);
         Some(if lend && matches!(found, FastRead::Zeroes) { zeroes() } else { found })
     }
 
     fn write(&mut self, session: SessionId, lun: u64, cdb: &[u8; 16], data: &[u8]) -> bool {
         let reached = self.reach(session, lun);
         let done = reached.filter(|(place, channel)| {
-            place.itl.borrow().write_at_once(*channel, cdb, data, || place.party.liveness.is_confirmed())
+            place.itl.borrow().try_fast_write(*channel, cdb, data, || place.party.liveness.is_confirmed())
         });
         done.map(|(place, _)| self.count(place, IoDirection::Write, data.len() as u64)).is_some()
     }
@@ -97,13 +97,14 @@ impl FastPathUnits for FastPathContext<'_> {
 impl Worker {
     /// Runs a connection's received data through the fast path. Returns false if some is left for
     /// [`target_session::SessionMachine::pump`].
-    pub fn answer_at_once(&mut self, id: ConnId) -> bool {
-        if self.lacks_memory() {
+    pub fn run_fast_path(&mut self, id: ConnId) -> bool {
+        if self.is_under_buffer_pressure() {
             return false;
         }
         let is_alone = std::mem::replace(&mut self.last_received, id) == id && !self.ring.has_events();
         for _ in 0..BURSTS_MAX {
-            let (is_full, any) = self.pump_at_once(id, if is_alone { BURST_BYTES } else { BUSY_BURST_BYTES });
+            let (is_full, any) =
+                self.pump_fast_path(id, if is_alone { BURST_BYTES } else { BUSY_BURST_BYTES });
             // Send only fast path replies now. Other replies must wait for the actions that came with them.
             let is_sent = any && self.send_now(id);
             if !is_full {
@@ -113,11 +114,11 @@ impl Worker {
                 break;
             }
         }
-        !self.pump_at_once(id, BACKLOG_BYTES_MAX).0
+        !self.pump_fast_path(id, BACKLOG_BYTES_MAX).0
     }
 
     /// Returns whether the fast path stopped at `bytes_max`, and whether it replied to anything.
-    fn pump_at_once(&mut self, id: ConnId, bytes_max: usize) -> (bool, bool) {
+    fn pump_fast_path(&mut self, id: ConnId, bytes_max: usize) -> (bool, bool) {
         let submits = &self.shared.submits[self.index as usize];
         let mut near = FastPathContext {
             now: self.now,
@@ -135,7 +136,7 @@ impl Worker {
             entropy: &mut self.entropy,
             directory: &mut self.directory,
         };
-        let is_full = self.machine.pump_at_once(&mut cx, id, &mut near, bytes_max);
+        let is_full = self.machine.pump_fast_path(&mut cx, id, &mut near, bytes_max);
         submits.set(None);
         (is_full, near.done > 0)
     }

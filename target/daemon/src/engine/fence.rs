@@ -33,7 +33,7 @@ impl Worker {
         self.end_tasks(&end);
         let left: Vec<_> = tasks.iter().filter_map(|&key| self.tasks.get(key)).collect();
         swept.over = theirs.is_empty() && left.is_empty();
-        swept.units = left.iter().map(|t| t.works_on().name()).collect();
+        swept.units = left.iter().map(|t| t.active_unit().name()).collect();
         swept.units.sort();
         swept.units.dedup();
         swept

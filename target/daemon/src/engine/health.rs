@@ -39,7 +39,7 @@ pub(super) struct Stalls {
 impl Stalls {
     /// Records the result of a write to `unit`. The cluster itself recovers service targets and clustered LUNs.
     #[inline]
-    pub fn note_write(&mut self, unit: &BackedUnit, result: Result<(), IoError>) {
+    pub fn record_write_result(&mut self, unit: &BackedUnit, result: Result<(), IoError>) {
         if result.is_err_and(|error| error.kind == IoErrorKind::Fenced)
             && !unit.served
             && !unit.lu.is_clustered()
@@ -56,13 +56,13 @@ impl Stalls {
 
 impl Worker {
     /// When [`Worker::check_stalls`] is due. Never for an idle worker.
-    pub fn stalls_due(&self) -> Mono {
+    pub fn stall_check_deadline(&self) -> Mono {
         let is_idle = self.tasks.is_empty() && self.stalls.probes.is_empty();
         if is_idle { Mono::NEVER } else { self.stalls.checked + CHECK_INTERVAL }
     }
 
     pub fn check_stalls(&mut self) {
-        if self.now < self.stalls_due() {
+        if self.now < self.stall_check_deadline() {
             return;
         }
         let mut oldest = HashMap::<LunHandle, (&BackedUnit, Duration)>::new();
@@ -70,7 +70,7 @@ impl Worker {
             if let Some(age) =
                 task.submitted().map(|at| self.now.since(at)).filter(|age| *age >= CHECK_INTERVAL)
             {
-                let known = oldest.entry(task.works_on().handle).or_insert((task.works_on(), age));
+                let known = oldest.entry(task.active_unit().handle).or_insert((task.active_unit(), age));
                 known.1 = known.1.max(age);
             }
         }

@@ -132,7 +132,7 @@ impl IdentityMaps {
     }
 
     /// An unused state file name for an identity. Skips the files of other disks with the same identity.
-    fn free_file(&self, naa: [u8; 16]) -> String {
+    fn unused_state_file(&self, naa: [u8; 16]) -> String {
         let hex: String = naa.iter().map(|b| format!("{b:02x}")).collect();
         let names = std::iter::once(format!("{hex}.json")).chain((2..).map(|n| format!("{hex}.{n}.json")));
         names.into_iter().find(|name| !self.files.contains_key(name)).unwrap_or_default()
@@ -140,7 +140,7 @@ impl IdentityMaps {
 }
 
 /// The canonical name of a backing store, which is the same for all LUNs on it.
-fn disk_of(path: &str, registry: &Registry) -> String {
+fn canonical_disk_name(path: &str, registry: &Registry) -> String {
     if let Some(disk) = remote::find(path) {
         return format!("device {}", disk.name());
     }
@@ -151,7 +151,7 @@ fn disk_of(path: &str, registry: &Registry) -> String {
 }
 
 /// An ID that distinguishes a disk from a later replacement at the same path. `None` if there is no such ID.
-fn medium_of(disk: &str) -> Option<String> {
+fn backing_medium_id(disk: &str) -> Option<String> {
     let meta = fs::metadata(disk).ok()?;
     if meta.file_type().is_block_device() { device_name(&meta) } else { file_name(&meta) }
 }
@@ -177,7 +177,7 @@ impl BackedUnit {
     }
 
     /// Whether both LUNs are backed by the same disk, whatever identifiers they give it.
-    pub fn is_on_disk_of(&self, other: &BackedUnit) -> bool {
+    pub fn shares_backing_disk(&self, other: &BackedUnit) -> bool {
         let (own, theirs) = (self.identity().clone(), other.identity().clone());
         matches!((own, theirs), (Some(own), Some(theirs)) if own.disk == theirs.disk)
     }
@@ -201,14 +201,16 @@ fn to_bytes(unit: &LogicalUnit, medium: Option<String>) -> Vec<u8> {
 impl EngineShared {
     /// An existing LUN that is backed by the disk at `path`.
     pub fn on_disk(&self, path: &str) -> Option<Arc<LogicalUnit>> {
-        let disk = disk_of(path, &self.config.registry);
+        let disk = canonical_disk_name(path, &self.config.registry);
         let index = self.identities.lock();
         index.by_disk.get(&disk)?.iter().find_map(|m| m.unit.upgrade())
     }
 
     /// Whether a LUN is backed by the disk at `path`.
     pub fn is_on(&self, unit: &BackedUnit, path: &str) -> bool {
-        unit.identity().as_ref().is_some_and(|own| own.disk == disk_of(path, &self.config.registry))
+        unit.identity()
+            .as_ref()
+            .is_some_and(|own| own.disk == canonical_disk_name(path, &self.config.registry))
     }
 
     /// Assigns a LUN's identity and loads its persisted state, when the LUN is new or its disk or identifiers have changed. On
@@ -216,13 +218,13 @@ impl EngineShared {
     pub fn identify(&self, unit: &BackedUnit, spec: &LunSpec) -> Result<(), MgmtError> {
         let disk = match &spec.medium() {
             _ if spec.device_type != DeviceType::Disk => return Ok(()),
-            Some(path) => disk_of(path, &self.config.registry),
+            Some(path) => canonical_disk_name(path, &self.config.registry),
             // tgt's null store is a disk without a path.
             None if spec.store == StoreType::Null => format!("nothing behind {}", unit.name()),
             None => return Ok(()),
         };
         let mut now = LunIdentity {
-            medium: medium_of(&disk),
+            medium: backing_medium_id(&disk),
             disk,
             naa: convert::naa(spec),
             serial: spec.scsi_sn.clone(),
@@ -256,7 +258,7 @@ impl EngineShared {
             now.file = match (&twin, alone) {
                 (Some((_, file)), _) => file.clone(),
                 (None, Some(before)) if before.naa == now.naa => before.file.clone(),
-                (None, _) => index.free_file(now.naa),
+                (None, _) => index.unused_state_file(now.naa),
             };
             (twin, alone)
         };
@@ -267,13 +269,13 @@ impl EngineShared {
             }
             None => {
                 if before.is_some() && alone.is_none() {
-                    unit.lu.part_reservations();
+                    unit.lu.unshare_reservations();
                 }
                 self.take_over(unit, alone, &now)
             }
         };
         if let Some(before) = alone.filter(|before| done.is_ok() && before.file != now.file) {
-            self.drop_file(&before.file);
+            self.remove_state_file(&before.file);
         }
         let identity = if done.is_ok() { Some(now) } else { before };
         identity.iter().for_each(|identity| self.identities.lock().add(unit, identity.clone()));
@@ -282,7 +284,7 @@ impl EngineShared {
     }
 
     /// Removes a state file, which the next LUN with that identity would otherwise inherit.
-    fn drop_file(&self, file: &str) {
+    fn remove_state_file(&self, file: &str) {
         let path = self.writer.path(file);
         match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
@@ -296,7 +298,7 @@ impl EngineShared {
     }
 
     /// All LUNs that are the same disk to initiators as this one, including this one.
-    pub fn paths_to(&self, unit: LunHandle) -> Arc<[LunHandle]> {
+    pub fn luns_of_same_disk(&self, unit: LunHandle) -> Arc<[LunHandle]> {
         let Some(own) = self.unit(unit).and_then(|u| u.identity().clone()) else { return [unit].into() };
         let index = self.identities.lock();
         let there = index.by_disk.get(&own.disk).into_iter().flatten();
@@ -331,7 +333,7 @@ impl EngineShared {
                 path.display()
             ))
         };
-        if before.is_some() && unit.lu.keeps_something() {
+        if before.is_some() && unit.lu.has_durable_state() {
             return self.write(unit, now);
         }
         let Some(bytes) = self.writer.read(&now.file).map_err(|e| wrong(&e))? else { return Ok(()) };
@@ -345,7 +347,7 @@ impl EngineShared {
             return self.write(unit, now);
         }
         unit.lu.restore(kept.unit.to_string().as_bytes()).map_err(|e| wrong(&e))?;
-        if kept.medium != now.medium && unit.lu.keeps_something() { self.write(unit, now) } else { Ok(()) }
+        if kept.medium != now.medium && unit.lu.has_durable_state() { self.write(unit, now) } else { Ok(()) }
     }
 
     /// Writes a LUN's state, and waits a bounded time for it to reach stable storage.
@@ -391,7 +393,7 @@ mod tests {
                 Default::default(),
             );
             unit.restore(kept.unit.to_string().as_bytes()).unwrap();
-            assert!(unit.keeps_something());
+            assert!(unit.has_durable_state());
             let again: PersistedLunState = state::from_bytes(&to_bytes(&unit, Some("disk".into()))).unwrap();
             assert_eq!(
                 (again.medium.as_deref(), again.unit.to_string()),
@@ -416,13 +418,13 @@ mod tests {
         let path = dir.path().join("disk");
         let make = || {
             fs::write(&path, "x").unwrap();
-            medium_of(path.to_str().unwrap()).unwrap()
+            backing_medium_id(path.to_str().unwrap()).unwrap()
         };
         let first = make();
         assert_eq!(make(), first, "written again");
         fs::remove_file(&path).unwrap();
         std::thread::sleep(std::time::Duration::from_millis(20));
         assert_ne!(make(), first);
-        assert_eq!(medium_of("device disk1"), None);
+        assert_eq!(backing_medium_id("device disk1"), None);
     }
 }

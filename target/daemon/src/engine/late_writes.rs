@@ -121,7 +121,7 @@ impl Worker {
             owner.liveness.pinged.set(self.now);
             for conn in self.connections(session).collect::<Vec<_>>() {
                 if let Some(Err(error)) =
-                    self.conn(conn).map(|conn| net::give_up_after(&*conn.handle, CONNECTION_TIMEOUT))
+                    self.conn(conn).map(|conn| net::set_unacked_timeout(&*conn.handle, CONNECTION_TIMEOUT))
                 {
                     tracing::warn!("cannot set the timeout of connection {conn}: {error}");
                 }
@@ -132,7 +132,7 @@ impl Worker {
     }
 
     /// Retries the deferred writes, if that is due.
-    pub fn check_late_writes(&mut self) {
+    pub fn retry_deferred_writes(&mut self) {
         let now = self.now;
         if self.late_writes.retry_at.take_if(|at| *at <= now).is_some() {
             for (session, writes) in std::mem::take(&mut self.late_writes.deferred) {

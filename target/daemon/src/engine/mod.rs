@@ -154,7 +154,7 @@ impl TargetEngine {
                 self.guest = Some(worker);
             }
         }
-        self.shared.set_posts(posts);
+        self.shared.set_mailboxes(posts);
         Ok(())
     }
 
@@ -178,15 +178,15 @@ impl TargetEngine {
         self.shared.stop_watching();
         let own = &self.homes[usize::from(self.shared.config.home.is_some()).min(self.homes.len())..];
         own.iter().for_each(ReactorThread::stop);
-        self.guest.iter().for_each(take_leave);
+        self.guest.iter().for_each(drain_and_remove_worker);
         own.iter().for_each(ReactorThread::join);
-        self.shared.units().iter().for_each(|unit| unit.untie());
+        self.shared.units().iter().for_each(|unit| unit.release_binding());
         self.shared.admission.let_go();
     }
 }
 
 /// Removes a worker from a reactor that keeps running, once all of the worker's activity has ended.
-fn take_leave(worker: &HandlerRef<Worker>) {
+fn drain_and_remove_worker(worker: &HandlerRef<Worker>) {
     // As when a thread exits, wait for outstanding disk I/O.
     while matches!(
         worker.ask(THREAD_START_TIMEOUT, Worker::leave),

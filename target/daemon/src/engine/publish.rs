@@ -10,7 +10,7 @@ use super::worker::Worker;
 use target_control::backend::{Portal, Snapshot, TargetSnapshot, Tid};
 
 impl EngineBackend {
-    pub(super) fn hand_out(&self, snapshot: &Arc<Snapshot>) {
+    pub(super) fn distribute_snapshot(&self, snapshot: &Arc<Snapshot>) {
         let old = self.shared.snapshot();
         self.shared.set_snapshot(Arc::clone(snapshot));
         let changed = changed(&old, snapshot);
@@ -66,7 +66,7 @@ impl Worker {
         for id in ids {
             let Some(mut state) = self.sessions.remove(&id) else { continue };
             match state.target(&snapshot) {
-                Some(target) => self.update_places(&mut state, target),
+                Some(target) => self.update_session_luns(&mut state, target),
                 None => self.end_session(id, state.served, CloseMode::DropNow),
             }
             self.sessions.insert(id, state);

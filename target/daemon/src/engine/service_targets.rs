@@ -124,7 +124,7 @@ impl Worker {
 
     /// Ends a task and its session instead of reporting the error, if the error concerns this node rather than the disk. Returns
     /// whether it did.
-    pub fn withholds(&mut self, key: usize, error: IoError) -> bool {
+    pub fn suppress_node_local_error(&mut self, key: usize, error: IoError) -> bool {
         let Some(running) = self.tasks.get(key).filter(|running| running.place.unit.served) else {
             return false;
         };
@@ -155,11 +155,11 @@ impl EngineBackend {
             if self.listening.iter().chain(&self.for_services).any(|own| covers(*own, address)) {
                 continue;
             }
-            let socket = listen_ahead(address).map_err(|e| {
+            let socket = listen_freebind(address).map_err(|e| {
                 let advice = "name the service's addresses as its portals, or another port";
                 MgmtError::invalid(format!("portal {address}: {e}; {advice}"))
             })?;
-            self.listen_on_first(socket, address, PORTAL_GROUP);
+            self.listen_on_first_worker(socket, address, PORTAL_GROUP);
             self.for_services.push(address);
         }
         Ok(())
@@ -167,7 +167,7 @@ impl EngineBackend {
 }
 
 /// Listens on an address that may not be assigned yet.
-fn listen_ahead(address: SocketAddr) -> io::Result<OwnedFd> {
+fn listen_freebind(address: SocketAddr) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;

@@ -63,20 +63,20 @@ struct MigratingLun {
 impl Worker {
     /// Whether a session can move. It must not leave the thread that owns its devices, because each request would have to come
     /// back.
-    pub fn may_leave(&self, id: SessionId) -> bool {
+    pub fn can_migrate(&self, id: SessionId) -> bool {
         let config = &self.shared.config;
         let names =
             if self.index == 0 && config.home.is_some() { config.registry.names() } else { Vec::new() };
         let is_here = |place: &Rc<SessionLun>| {
             place.counters.borrow().is_some() && names.iter().any(|name| self.shared.is_on(&place.unit, name))
         };
-        self.machine.movable(id).is_some()
+        self.machine.migratable_conn(id).is_some()
             && self.sessions.get(&id).is_some_and(|s| !s.places.iter().any(is_here))
     }
 
     /// Moves a session to worker `to`, if an opportunity arises before `until`.
     pub fn send_away(&mut self, session: SessionId, to: u32, until: Mono) {
-        self.leaving = self.machine.movable(session).map(|conn| PendingMigration {
+        self.leaving = self.machine.migratable_conn(session).map(|conn| PendingMigration {
             session,
             conn,
             to,
@@ -104,7 +104,7 @@ impl Worker {
         };
         let is_over = match is_paused.then(|| self.machine.leaving(session)) {
             _ if until <= self.now => true,
-            Some(MigrationReadiness::Now) => self.move_out(session, conn, to).is_some(),
+            Some(MigrationReadiness::Now) => self.migrate_out(session, conn, to).is_some(),
             Some(MigrationReadiness::No) => true,
             Some(MigrationReadiness::Soon) | None => false,
         };
@@ -115,16 +115,16 @@ impl Worker {
         is_over
     }
 
-    fn move_out(&mut self, id: SessionId, conn: ConnId, to: u32) -> Option<()> {
+    fn migrate_out(&mut self, id: SessionId, conn: ConnId, to: u32) -> Option<()> {
         let shared = Arc::clone(&self.shared);
         let post = shared.posts().get(to as usize)?;
-        let _alone = shared.nobody_posts_to_all().filter(|_| self.mailbox.is_empty())?;
+        let _alone = shared.try_block_broadcasts().filter(|_| self.mailbox.is_empty())?;
         // A background task holds a reference to its LUN state, and prevents the move.
         self.sessions
             .get(&id)
             .filter(|state| state.places.iter().all(|place| Rc::strong_count(place) == 1))?;
         self.conn(conn)?;
-        let moved = self.machine.move_out(id)?;
+        let moved = self.machine.migrate_out(id)?;
         let (state, conn) = (self.sessions.remove(&id)?, self.remove_conn(conn)?);
         let places = state.places.into_iter().filter_map(Rc::into_inner);
         let places = places
@@ -147,7 +147,7 @@ impl Worker {
     }
 
     /// A session comes.
-    pub fn move_in(&mut self, traveller: MigratingSession) {
+    pub fn migrate_in(&mut self, traveller: MigratingSession) {
         let MigratingSession { moved, socket, peer, nexus, served, worked, places } = traveller;
         let (tid, tsih, life) = (moved.info().tid, moved.info().tsih, moved.info().life.clone());
         tracing::debug!(
@@ -165,7 +165,7 @@ impl Worker {
             Rc::new(SessionLun { lun, unit, party: Rc::clone(&party), itl, counters })
         };
         let places = places.into_iter().map(place).collect();
-        let (session, conn) = with_machine!(self, move_in, moved);
+        let (session, conn) = with_machine!(self, migrate_in, moved);
         self.sessions.insert(session, WorkerSession { tid, nexus, tsih, served, party, places, worked });
         self.add_conn(conn, Handle::new(&self.ring, socket), peer);
     }

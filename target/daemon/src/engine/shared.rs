@@ -176,7 +176,7 @@ impl EngineShared {
         })
     }
 
-    pub fn set_posts(&self, posts: Vec<MailboxSender<WorkerMessage>>) {
+    pub fn set_mailboxes(&self, posts: Vec<MailboxSender<WorkerMessage>>) {
         // Set only once, when the engine starts.
         let _ = self.posts.set(posts);
     }
@@ -192,7 +192,7 @@ impl EngineShared {
     }
 
     /// Held while a session moves. `None` if another thread holds [`EngineShared::to_all`].
-    pub fn nobody_posts_to_all(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+    pub fn try_block_broadcasts(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         self.to_all.try_write().ok()
     }
 

@@ -103,7 +103,7 @@ impl Worker {
             worked: 0,
         };
         match state.target(&snapshot) {
-            Some(target) => self.update_places(&mut state, target),
+            Some(target) => self.update_session_luns(&mut state, target),
             // The target was deleted during the login, and another one may now have its ID.
             None => self.end_session(id, served, CloseMode::DropNow),
         }
@@ -121,11 +121,11 @@ impl Worker {
             }
             place.end(state.nexus.id);
         }
-        self.check_target_closings();
+        self.finish_pending_target_closes();
     }
 
-    pub(super) fn update_places(&mut self, state: &mut WorkerSession, target: &TargetSnapshot) {
-        let units = target.units_of(&state.nexus.initiator.name);
+    pub(super) fn update_session_luns(&mut self, state: &mut WorkerSession, target: &TargetSnapshot) {
+        let units = target.visible_luns(&state.nexus.initiator.name);
         let (kept, gone): (Vec<_>, Vec<_>) = std::mem::take(&mut state.places)
             .into_iter()
             .partition(|p| units.get(&p.lun).is_some_and(|(handle, _)| *handle == p.unit.handle));
@@ -134,8 +134,8 @@ impl Worker {
             if target.luns.iter().any(|&(_, handle)| handle == place.unit.handle) {
                 self.tasks
                     .iter_mut()
-                    .filter(|(_, t)| t.moves_data_of(&place))
-                    .for_each(|(_, t)| t.medium_is_gone());
+                    .filter(|(_, t)| t.is_session_io_on(&place))
+                    .for_each(|(_, t)| t.mark_medium_gone());
             }
             place.end(state.nexus.id);
         }
@@ -152,7 +152,7 @@ impl Worker {
         state.places.sort_by_key(|p| p.lun);
         for place in &state.places {
             let read_only = units.get(&place.lun).is_some_and(|(_, sight)| sight.read_only);
-            place.unit.lu.protect_from(state.nexus.id, read_only);
+            place.unit.lu.set_nexus_write_protect(state.nexus.id, read_only);
         }
     }
 
@@ -179,7 +179,7 @@ impl Worker {
         let close = (function == TmfFunction::TargetColdReset).then_some(state.tid);
         // The reset applies to the disk, whichever target its tasks came through.
         let units: Arc<[LunHandle]> =
-            places.iter().flat_map(|p| self.shared.paths_to(p.unit.handle).to_vec()).collect();
+            places.iter().flat_map(|p| self.shared.luns_of_same_disk(p.unit.handle).to_vec()).collect();
         for unit in units.iter().filter_map(|&handle| self.shared.unit(handle)) {
             match function {
                 TmfFunction::ClearTaskSet => unit.lu.tasks_cleared(by, &AbortScope::All),
@@ -210,7 +210,7 @@ impl Worker {
     }
 
     /// Records whether the other nodes have also reset a LUN.
-    pub fn done_elsewhere(&mut self, job: u64, is_done: bool) {
+    pub fn on_remote_reset_done(&mut self, job: u64, is_done: bool) {
         if let Some(AbortJob { after: JobCompletion::Tmf { response, .. }, .. }) = self.jobs.own.get_mut(&job)
             && !is_done
         {
@@ -232,7 +232,7 @@ impl Worker {
     }
 
     /// Aborts the tasks that a reservation command requires, except those of the command's own nexus.
-    pub fn abort_everywhere_for_task(
+    pub fn abort_on_all_workers(
         &mut self,
         key: usize,
         serial: u64,
@@ -242,7 +242,7 @@ impl Worker {
     ) {
         let spare = self.sessions.get(&session).map(|s| s.nexus.id);
         // The tasks to abort may have come through another target.
-        let units = self.shared.paths_to(unit);
+        let units = self.shared.luns_of_same_disk(unit);
         let job = (self.jobs.number(), AbortJob { open: 0, after: JobCompletion::Task { key, serial } });
         self.start_job(job, units, nexuses, spare, None);
     }
@@ -268,12 +268,12 @@ impl Worker {
             .for_each(|to| self.send(to, WorkerMessage::Abort(order.clone())));
         drop(to_all);
         if close.is_none() {
-            self.abort_part(&order);
+            self.abort_local_tasks(&order);
         }
     }
 
     /// Aborts this worker's tasks for a job.
-    pub fn abort_part(&mut self, order: &AbortRequest) {
+    pub fn abort_local_tasks(&mut self, order: &AbortRequest) {
         let part = self.jobs.number();
         let mut wanted: Vec<(SessionId, Option<u64>)> = Vec::new();
         let mut close: Vec<SessionId> = Vec::new();
@@ -329,7 +329,7 @@ impl Worker {
         match job.after {
             JobCompletion::Tmf { tmf, response } => with_machine!(self, tmf_done, tmf, response),
             JobCompletion::Cluster(underway) => drop(underway),
-            JobCompletion::Task { key, serial } => self.aborted_for(key, serial),
+            JobCompletion::Task { key, serial } => self.resume_after_abort(key, serial),
         }
     }
 
@@ -349,13 +349,13 @@ impl Worker {
             with_machine!(self, abort_tasks, id, Some(field), None, number);
         }
         self.end_background(unit);
-        self.end_copies(unit);
+        self.fail_copies_using(unit);
         self.jobs.closing_units.push((unit, answer));
-        self.check_unit_closings();
+        self.finish_pending_lun_closes();
     }
 
     /// Completes the close of each LUN that no task on this worker uses any more.
-    pub fn check_unit_closings(&mut self) {
+    pub fn finish_pending_lun_closes(&mut self) {
         let tasks = &self.tasks;
         self.jobs.cuts.retain(|(unit, _)| tasks.iter().any(|(_, t)| t.is_on(*unit)));
         if self.jobs.closing_units.is_empty() {
@@ -378,18 +378,18 @@ impl Worker {
     pub fn reopen_unit(&mut self, unit: LunHandle) {
         self.channels.remove(&unit);
         self.stalls.fenced.remove(&unit);
-        self.tasks.iter_mut().filter(|(_, t)| t.is_on(unit)).for_each(|(_, t)| t.medium_is_gone());
-        self.end_copies(unit);
+        self.tasks.iter_mut().filter(|(_, t)| t.is_on(unit)).for_each(|(_, t)| t.mark_medium_gone());
+        self.fail_copies_using(unit);
     }
 
     /// Fails the further I/O of copies that were sent to other LUNs but name this one.
-    fn end_copies(&mut self, unit: LunHandle) {
+    fn fail_copies_using(&mut self, unit: LunHandle) {
         let Some(unit) = self.shared.unit(unit) else { return };
-        self.tasks.iter_mut().filter(|(_, t)| t.names(&unit)).for_each(|(_, t)| t.medium_is_gone());
+        self.tasks.iter_mut().filter(|(_, t)| t.names(&unit)).for_each(|(_, t)| t.mark_medium_gone());
     }
 
     /// Counts the LUN's own tasks, and the copies that name it.
-    pub fn tasks_for(&self, unit: LunHandle) -> usize {
+    pub fn count_lun_tasks(&self, unit: LunHandle) -> usize {
         let Some(unit) = self.shared.unit(unit) else { return 0 };
         self.tasks.iter().filter(|(_, t)| t.is_on(unit.handle) || t.names(&unit)).count()
     }
@@ -440,10 +440,10 @@ impl Worker {
             self.end_session(id, self.sessions.get(&id).is_some_and(|state| state.served), how);
         }
         self.jobs.closing_targets.push((tid, sid, answer));
-        self.check_target_closings();
+        self.finish_pending_target_closes();
     }
 
-    fn check_target_closings(&mut self) {
+    fn finish_pending_target_closes(&mut self) {
         let mut waiting = std::mem::take(&mut self.jobs.closing_targets);
         waiting.retain(|(tid, sid, answer)| {
             let meant = |of: Tid, tsih: u16| of == *tid && sid.is_none_or(|sid| sid == u64::from(tsih));

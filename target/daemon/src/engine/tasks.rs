@@ -75,11 +75,11 @@ impl WorkerSession {
     }
 
     pub fn place(&self, lun: u64) -> Option<&Rc<SessionLun>> {
-        at_lun(&self.places, lun)
+        find_session_lun(&self.places, lun)
     }
 }
 
-fn at_lun(places: &[Rc<SessionLun>], lun: u64) -> Option<&Rc<SessionLun>> {
+fn find_session_lun(places: &[Rc<SessionLun>], lun: u64) -> Option<&Rc<SessionLun>> {
     // Most targets number their LUNs without gaps.
     let unbroken = places.get(lun as usize).filter(|p| p.lun == lun);
     unbroken.or_else(|| places.binary_search_by_key(&lun, |p| p.lun).ok().and_then(|i| places.get(i)))
@@ -127,7 +127,7 @@ pub(super) struct RunningTask {
 impl RunningTask {
     /// Whether the task was sent to this LUN, or has a request in flight on its device.
     pub fn is_on(&self, unit: LunHandle) -> bool {
-        self.place.unit.handle == unit || (self.busy && self.works_on().handle == unit)
+        self.place.unit.handle == unit || (self.busy && self.active_unit().handle == unit)
     }
 
     /// Whether the task is a copy that was sent to another LUN but names this one.
@@ -136,7 +136,7 @@ impl RunningTask {
     }
 
     /// Whether the task is a read, write or copy by this session that involves this LUN.
-    pub fn moves_data_of(&self, place: &SessionLun) -> bool {
+    pub fn is_session_io_on(&self, place: &SessionLun) -> bool {
         Rc::ptr_eq(&self.place.party, &place.party)
             && (self.way != IoDirection::Other || self.cdb[0] == 0x83)
             && (self.place.unit.handle == place.unit.handle || self.names(&place.unit))
@@ -147,12 +147,12 @@ impl RunningTask {
         self.submitted
     }
 
-    pub fn medium_is_gone(&mut self) {
+    pub fn mark_medium_gone(&mut self) {
         self.outdated = true;
     }
 
     /// The LUN that the task is currently working on.
-    pub fn works_on(&self) -> &Arc<BackedUnit> {
+    pub fn active_unit(&self) -> &Arc<BackedUnit> {
         self.elsewhere.as_ref().unwrap_or(&self.place.unit)
     }
 
@@ -188,13 +188,13 @@ impl Worker {
         // A session that the engine does not know (its target was deleted during the login) has no LUNs.
         let places = self.sessions.get(&session).map_or(&[][..], |s| &s.places);
         let inventory = SessionInventory(places);
-        let place = iscsi::lun::decode(lun).ok().and_then(|n| at_lun(places, u64::from(n)));
+        let place = iscsi::lun::decode(lun).ok().and_then(|n| find_session_lun(places, u64::from(n)));
         let Some(place) = place.map(Rc::clone) else {
             let reply = scsi::no_such_lun(&command, &inventory);
             with_machine!(self, task_done, id, reply);
             return;
         };
-        let (way, bytes) = way_of(&command);
+        let (way, bytes) = data_direction_and_len(&command);
         let mut cdb = [0; 16];
         let n = command.cdb.len().min(16);
         cdb[..n].copy_from_slice(&command.cdb[..n]);
@@ -229,7 +229,7 @@ impl Worker {
         self.by_task[index] = key;
         if start > self.now {
             self.throttled.push(ThrottledTask { at: start, key, serial: self.serial });
-        } else if way == IoDirection::Read && self.lacks_memory() {
+        } else if way == IoDirection::Read && self.is_under_buffer_pressure() {
             self.starved.push_back((key, self.serial));
         } else {
             self.drive(key, TaskInput::Start);
@@ -237,27 +237,27 @@ impl Worker {
     }
 
     /// Whether so many buffers are in use (mostly by slow readers) that further reads must wait.
-    pub fn lacks_memory(&self) -> bool {
+    pub fn is_under_buffer_pressure(&self) -> bool {
         !self.starved.is_empty() || self.ring.pool().used_bytes() > base::limits::REACTOR_BUFFER_BYTES_MAX
     }
 
     /// When to next check for sessions that hold buffers. Never, unless reads are waiting.
-    pub fn relief_at(&self) -> Mono {
+    pub fn buffer_reclaim_deadline(&self) -> Mono {
         if self.starved.is_empty() { Mono::NEVER } else { self.relieved + BUFFER_CHECK_INTERVAL }
     }
 
     /// Ends sessions that hold buffers without making progress while other reads wait for buffers.
-    pub fn relieve_starved(&mut self) {
-        if self.relief_at() <= self.now {
+    pub fn reclaim_for_starved_reads(&mut self) {
+        if self.buffer_reclaim_deadline() <= self.now {
             self.relieved = self.now;
             let lacking =
                 self.ring.pool().used_bytes().saturating_sub(base::limits::REACTOR_BUFFER_BYTES_MAX);
-            with_machine!(self, relieve, lacking.max(1));
+            with_machine!(self, reclaim_buffers, lacking.max(1));
         }
     }
 
     /// Starts reads that waited for buffers.
-    pub fn feed_starved(&mut self) {
+    pub fn start_starved_reads(&mut self) {
         while self.ring.pool().used_bytes() <= base::limits::REACTOR_BUFFER_BYTES_MAX {
             let Some((key, serial)) = self.starved.pop_front() else { return };
             if self.tasks.get(key).is_some_and(|t| t.serial == serial) {
@@ -279,7 +279,7 @@ impl Worker {
     /// Steps the task at `key` until it waits or finishes.
     fn drive(&mut self, key: usize, input: TaskInput) {
         if let TaskInput::Io { result: Err(error), .. } | TaskInput::Persisted(Err(error)) = input
-            && self.withholds(key, error)
+            && self.suppress_node_local_error(key, error)
         {
             return;
         }
@@ -302,7 +302,7 @@ impl Worker {
             let cx = StepContext { now: self.now, pool: self.ring.pool(), waker: &waker };
             match running.task.step(&cx, input) {
                 TaskStep::Io { on, op } => return self.submit(key, on, op),
-                TaskStep::Abort(victims) => return self.abort_for(key, &victims),
+                TaskStep::Abort(victims) => return self.abort_on_behalf_of(key, &victims),
                 TaskStep::Persist => return self.persist(key, serial),
                 TaskStep::Confirm => return self.confirm(key),
                 TaskStep::Wait => return,
@@ -330,7 +330,7 @@ impl Worker {
 
     fn remove(&mut self, key: usize) {
         self.tasks.try_remove(key);
-        self.check_unit_closings();
+        self.finish_pending_lun_closes();
     }
 
     /// Resumes a task once its initiator is known to be running.
@@ -375,7 +375,7 @@ impl Worker {
                 _ => return self.drive(key, failed(IoErrorKind::Gone)),
             },
         };
-        let unit = running.works_on();
+        let unit = running.active_unit();
         let handle = unit.handle;
         let channel = match self.channels.entry(handle) {
             Entry::Occupied(known) => known.into_mut(),
@@ -413,10 +413,10 @@ impl Worker {
         running.submitted = None;
         running.shared_write = None;
         if matches!(request.op, Op::Write { .. }) {
-            self.stalls.note_write(running.works_on(), request.result);
+            self.stalls.record_write_result(running.active_unit(), request.result);
         }
         if running.aborted {
-            running.task.ended_aborted(request.result);
+            running.task.aborted_io_completed(request.result);
             return self.finish_aborted(key);
         }
         if let Err(e) = request.result {
@@ -444,7 +444,7 @@ impl Worker {
     }
 
     /// Resumes a task once the tasks that it asked to abort have ended.
-    pub fn aborted_for(&mut self, key: usize, serial: u64) {
+    pub fn resume_after_abort(&mut self, key: usize, serial: u64) {
         self.wake(key, serial, TaskInput::Aborted);
     }
 
@@ -461,7 +461,7 @@ impl Worker {
         unit.keep(&self.shared.writer, Box::new(done));
     }
 
-    fn abort_for(&mut self, key: usize, victims: &AbortScope) {
+    fn abort_on_behalf_of(&mut self, key: usize, victims: &AbortScope) {
         let Some(running) = self.tasks.get_mut(key) else { return };
         running.busy = true;
         let (unit, serial, session) = (running.place.unit.handle, running.serial, running.session);
@@ -469,7 +469,7 @@ impl Worker {
             AbortScope::All => None,
             AbortScope::Nexuses(list) => Some(list.as_slice().into()),
         };
-        self.abort_everywhere_for_task(key, serial, session, unit, nexuses);
+        self.abort_on_all_workers(key, serial, session, unit, nexuses);
     }
 
     fn deliver(&mut self, key: usize, id: TaskId, reply: ScsiReply) {
@@ -537,7 +537,7 @@ impl Worker {
             running.shared_write.iter().for_each(SharedWrite::set_barrier);
             if !running.busy {
                 self.finish_aborted(key);
-            } else if let Some(channel) = self.channels.get(&running.works_on().handle) {
+            } else if let Some(channel) = self.channels.get(&running.active_unit().handle) {
                 // A request queued at a frozen I/O gate would block whoever waits for this task, and that may be the one who
                 // opens the gate.
                 channel.recall(key as u64);
@@ -553,7 +553,7 @@ impl Worker {
         if let Some(id) = id {
             with_machine!(self, task_aborted, id);
         }
-        self.check_unit_closings();
+        self.finish_pending_lun_closes();
     }
 }
 
@@ -580,7 +580,7 @@ fn failed(kind: IoErrorKind) -> TaskInput {
 }
 
 /// The direction of a command's data, and the transfer length that the initiator expects.
-fn way_of(command: &scsi::Command) -> (IoDirection, u64) {
+fn data_direction_and_len(command: &scsi::Command) -> (IoDirection, u64) {
     match command.cdb.first() {
         Some(0x08 | 0x28 | 0xa8 | 0x88) => (IoDirection::Read, u64::from(command.expected_in)),
         Some(0x0a | 0x2a | 0xaa | 0x8a | 0x2e | 0xae | 0x8e | 0x9c | 0x89) => {

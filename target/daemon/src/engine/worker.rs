@@ -107,7 +107,7 @@ impl Worker {
     /// Creates worker `index` on the reactor `home`.
     pub fn new(index: u32, shared: &Arc<EngineShared>, home: &ReactorContext, lane: u8) -> Self {
         let ring = Rc::clone(home.ring());
-        ring.set_spins(shared.config.spin);
+        ring.set_busy_polling(shared.config.spin);
         let alive = Handle::new(&ring, shared.admission.alive());
         let mailbox = Mailbox::new(&ring, base::limits::MAILBOX_MAX);
         let share = |all: usize| all.div_ceil(shared.load.len()).max(1);
@@ -195,18 +195,18 @@ impl Worker {
 
     pub fn mail(&mut self, mail: WorkerMessage) {
         match mail {
-            WorkerMessage::Connection { socket, peer } => self.take_connection(socket, peer),
+            WorkerMessage::Connection { socket, peer } => self.accept_connection(socket, peer),
             WorkerMessage::Adopt { socket, peer, transfer } => self.adopt(socket, peer, transfer),
-            WorkerMessage::Session(traveller) => self.move_in(*traveller),
-            WorkerMessage::HowBusy { from } => self.tell_load(from),
+            WorkerMessage::Session(traveller) => self.migrate_in(*traveller),
+            WorkerMessage::HowBusy { from } => self.report_load(from),
             WorkerMessage::Busy { busy, from } => self.load.heard(busy, from),
             WorkerMessage::Wake { key, serial } => self.wake(key, serial, scsi::TaskInput::Woken),
             WorkerMessage::Persisted { key, serial, result } => {
                 self.wake(key, serial, scsi::TaskInput::Persisted(result));
             }
-            WorkerMessage::Abort(order) => self.abort_part(&order),
+            WorkerMessage::Abort(order) => self.abort_local_tasks(&order),
             WorkerMessage::AbortDone { job } => self.job_part_done(job),
-            WorkerMessage::Elsewhere { job, is_done } => self.done_elsewhere(job, is_done),
+            WorkerMessage::Elsewhere { job, is_done } => self.on_remote_reset_done(job, is_done),
             WorkerMessage::Order { unit, order, underway } => self.carry_out(unit, order, underway),
             WorkerMessage::Refresh { targets, answer } => {
                 self.refresh_sessions(&targets);
@@ -221,7 +221,7 @@ impl Worker {
                 let _ = answer.send(());
             }
             WorkerMessage::CountTasks { unit, answer } => {
-                let _ = answer.send(self.tasks_for(unit));
+                let _ = answer.send(self.count_lun_tasks(unit));
             }
             WorkerMessage::CloseUnit { unit, answer } => self.close_unit(unit, answer),
             WorkerMessage::ReopenUnit { unit, answer } => {
@@ -305,7 +305,7 @@ impl Handler for Worker {
     /// Runs one loop iteration. Sends only when there is no other work, so that everything that is ready goes into one message.
     fn turn(&mut self, now: Mono) -> bool {
         self.now = now;
-        self.feed_starved();
+        self.start_starved_reads();
         if self.progress() {
             return true;
         }
@@ -315,10 +315,10 @@ impl Handler for Worker {
         if self.deadline() <= now {
             with_machine!(self, tick);
             self.start_throttled();
-            self.relieve_starved();
+            self.reclaim_for_starved_reads();
             self.accept_due();
             self.check_stalls();
-            self.check_late_writes();
+            self.retry_deferred_writes();
             return true;
         }
         self.arm_and_send()
@@ -333,8 +333,8 @@ impl Handler for Worker {
             .min(throttled)
             .min(accept)
             .min(departure)
-            .min(self.relief_at())
-            .min(self.stalls_due())
+            .min(self.buffer_reclaim_deadline())
+            .min(self.stall_check_deadline())
             .min(self.late_writes.deadline())
     }
 }

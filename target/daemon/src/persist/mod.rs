@@ -87,7 +87,7 @@ impl ConfigManager {
         backend: &mut dyn Backend,
     ) -> Result<(Self, Vec<String>), PersistError> {
         let mut control = ControlState::new(instance);
-        control.runs_as(std::process::id());
+        control.set_daemon_pid(std::process::id());
         control.persists(store.is_some(), first_revision());
         let mut warnings = Vec::new();
         let saved = store.as_mut().map(|s| s.load(&mut warnings)).transpose()?.flatten();
@@ -107,7 +107,7 @@ impl ConfigManager {
     /// replying.
     pub fn apply(&mut self, request: &MgmtRequest, backend: &mut dyn Backend) -> (MgmtResponse, bool) {
         let keeper = &mut self.keeper;
-        let outcome = self.control.apply_and_keep(request, backend, &mut |change| {
+        let outcome = self.control.apply_and_persist(request, backend, &mut |change| {
             let kept = keeper.as_mut().map_or(Ok(()), |keeper| keeper.keep(change));
             kept.map_err(|e| MgmtError::new(TgtError::Unknown, format!("{e}; nothing was changed")))
         });

@@ -247,7 +247,10 @@ mod tests {
                 kept = self.store.plan(change)(&mut self.store);
                 kept.as_ref().map_err(|e| target_control::error::MgmtError::invalid(e.to_string())).copied()
             };
-            assert_eq!(self.control.apply_and_keep(&request, &mut self.backend, keep).changed, kept.is_ok());
+            assert_eq!(
+                self.control.apply_and_persist(&request, &mut self.backend, keep).changed,
+                kept.is_ok()
+            );
             kept
         }
 

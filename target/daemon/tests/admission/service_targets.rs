@@ -4,7 +4,7 @@ use std::sync::atomic::AtomicBool;
 
 use block::{FencedReads, Gate, GateState, GatedDevice, IoErrorKind, NullDevice};
 use target_control::backend::Portal;
-use target_control::service_targets::{ServiceTarget, ServiceTargetOp, served_unit};
+use target_control::service_targets::{ServiceTarget, ServiceTargetOp, service_lun_spec};
 use target_daemon::ServiceCluster;
 use testkit::ports::reserve_port;
 
@@ -31,7 +31,7 @@ fn target(portals: Vec<SocketAddr>) -> ServiceTargetOp {
 }
 
 fn unit() -> ServiceTargetOp {
-    ServiceTargetOp::Unit(Box::new(served_unit(TARGET, 1, "path=disk", &[]).unwrap()))
+    ServiceTargetOp::Unit(Box::new(service_lun_spec(TARGET, 1, "path=disk", &[]).unwrap()))
 }
 
 fn rig(dir: &Path, disk: Arc<dyn BlockDevice>) -> (Rig, Arc<ServiceTargets>, Arc<Lease>) {

@@ -331,7 +331,7 @@ impl Negotiator {
                 KeyState::Done => Err(NegotiationError::Repeated(key)),
                 KeyState::Proposed => {
                     self.state[key as usize] = KeyState::Done;
-                    self.take_answer(key, value)
+                    self.handle_negotiation_reply(key, value)
                 }
                 KeyState::Idle => {
                     if let Some(value) = RESERVED_VALUES.into_iter().find(|&constant| constant == value) {
@@ -357,16 +357,16 @@ impl Negotiator {
     fn declare(&mut self, key: Key, value: &str, stage: LoginStage) -> Result<(), NegotiationError> {
         // MaxRecvDataSegmentLength and aliases may be declared again, in full feature phase (RFC 7143 13.12).
         if stage == LoginStage::FullFeature {
-            return self.take_declaration(key, value, stage);
+            return self.receive_declaration(key, value, stage);
         }
         if self.state[key as usize] != KeyState::Done {
             self.state[key as usize] = KeyState::Done;
-            return self.take_declaration(key, value, stage);
+            return self.receive_declaration(key, value, stage);
         }
         // RFC 7143 6.3 allows each key once per login. libiscsi repeats its names and SessionType in the operational stage if
         // CHAP was offered and None was chosen. Repeating the same value is harmless.
         let before = (self.declared.clone(), self.connection.clone());
-        self.take_declaration(key, value, stage)?;
+        self.receive_declaration(key, value, stage)?;
         if before == (self.declared.clone(), self.connection.clone()) {
             return Ok(());
         }
@@ -374,7 +374,12 @@ impl Negotiator {
         Err(NegotiationError::Repeated(key))
     }
 
-    fn take_declaration(&mut self, key: Key, value: &str, stage: LoginStage) -> Result<(), NegotiationError> {
+    fn receive_declaration(
+        &mut self,
+        key: Key,
+        value: &str,
+        stage: LoginStage,
+    ) -> Result<(), NegotiationError> {
         let bad = |expected| NegotiationError::BadDeclaration { key, value: value.to_owned(), expected };
         match key {
             Key::SessionType => {
@@ -461,7 +466,7 @@ impl Negotiator {
     }
 
     /// Processes the answer to a proposal.
-    fn take_answer(&mut self, key: Key, value: &str) -> Result<(), NegotiationError> {
+    fn handle_negotiation_reply(&mut self, key: Key, value: &str) -> Result<(), NegotiationError> {
         if RESERVED_VALUES.contains(&value) {
             // The value is unchanged, so it must be acceptable to this side.
             return if value == IRRELEVANT || !self.must_propose(key) {

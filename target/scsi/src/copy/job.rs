@@ -190,7 +190,7 @@ impl CopyJob {
                 let bufs = completed(input)?;
                 self.hold = None;
                 let bufs = self.trim(call, bufs)?;
-                self.hold_destination(call, bufs)
+                self.lock_destination(call, bufs)
             }
             CopyPhase::Destination(bufs) => self.write(call, bufs),
             CopyPhase::Edge(bufs) => {
@@ -302,7 +302,7 @@ impl CopyJob {
         Ok((range, range.end - range.start != len))
     }
 
-    fn hold_destination(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
+    fn lock_destination(&mut self, call: &CommandContext<'_>, bufs: Bufs) -> Result<TaskStep, Sense> {
         let (range, partly) = self.target()?;
         let unit = Arc::clone(&self.current()?.destination);
         let access = if partly { RangeAccess::Exclusive } else { RangeAccess::Write(call.nexus_id()) };
@@ -441,7 +441,7 @@ fn usable(call: &CommandContext<'_>, unit: &LogicalUnit, write: bool) -> Result<
     state.ready().map_err(as_copy)?;
     if write {
         state.writable(nexus.id).map_err(as_copy)?;
-        unit.lending().written_by(call.at.host);
+        unit.lending().record_writer(call.at.host);
     }
     Ok(())
 }

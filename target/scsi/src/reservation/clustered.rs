@@ -131,7 +131,7 @@ impl Reservations {
         (self.tied, self.capacity) = (Some(ClusteredState::default()), REGISTRATIONS_MAX);
     }
 
-    pub(crate) fn set_place(&mut self, place: u16) {
+    pub(crate) fn set_node_index(&mut self, place: u16) {
         self.tied.iter_mut().for_each(|tied| tied.place = place);
     }
 
@@ -192,7 +192,7 @@ impl Reservations {
     }
 
     /// Switches to `registry`, and returns the unit attentions that the change causes (SPC-4 5.12.11).
-    fn step_to(
+    fn transition_registry(
         &mut self,
         registry: &ReservationRegistry,
         cause: ChangeCause,
@@ -201,7 +201,7 @@ impl Reservations {
         self.take(registry);
         let preempts = matches!(cause, ChangeCause::Preempt | ChangeCause::PreemptAndAbort);
         let is_released = match (held, self.held.as_ref().map(|h| h.kind)) {
-            (Some(old), None) => cause == ChangeCause::Other && old.registrants_pass(),
+            (Some(old), None) => cause == ChangeCause::Other && old.registrants_have_access(),
             (Some(old), Some(new)) => preempts && old != new,
             (None, _) => false,
         };
@@ -231,7 +231,7 @@ impl LogicalUnit {
         let shared = Arc::clone(&self.lock().reservations);
         let mut r = shared.lock();
         let (cause, by) = change.unwrap_or((ChangeCause::Other, None));
-        let mut attentions = r.step_to(registry, cause);
+        let mut attentions = r.transition_registry(registry, cause);
         attentions.retain(|&(id, _)| change.is_some() && Some(id) != by);
         r.legacy = match reserver {
             Some(LegacyHolder::Here(id)) => r.present.iter().any(|n| n.id == id).then_some(id),

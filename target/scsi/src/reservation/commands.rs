@@ -49,7 +49,7 @@ macro_rules! persistent {
             Some($action),
             concat!("PERSISTENT RESERVE IN, ", $name),
             &[0x5e, $action, 0, 0, 0, 0, 0, 0xff, 0xff, 0x04],
-            persistent_in,
+            handle_pr_in,
         )
     };
     (out $action:literal, $name:literal) => {
@@ -58,7 +58,7 @@ macro_rules! persistent {
             Some($action),
             concat!("PERSISTENT RESERVE OUT, ", $name),
             &[0x5f, $action, 0xff, 0, 0, 0xff, 0xff, 0xff, 0xff, 0x04],
-            persistent_out,
+            handle_pr_out,
         )
     };
 }
@@ -180,13 +180,13 @@ fn release(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError
     Ok(done.map_or(HandlerOutcome::Wait, |()| HandlerOutcome::Good))
 }
 
-fn persistent_in(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
+fn handle_pr_in(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let shared = reservations(call);
     let mut reservations = shared.lock();
     if reservations.busy(call.cx.waker) {
         return Ok(HandlerOutcome::Wait);
     }
-    let bytes = reservations.persistent_in(&call.at.nexus, call.cdb())?;
+    let bytes = reservations.handle_pr_in(&call.at.nexus, call.cdb())?;
     let unwritten = reservations.unwritten();
     drop(reservations);
     let allocation_len = u32::from(be16(call.cdb(), 7));
@@ -211,7 +211,7 @@ struct DeferredReportJob {
 impl CommandJob for DeferredReportJob {
     fn step(&mut self, call: &mut CommandContext<'_>, input: TaskInput) -> Result<TaskStep, CommandError> {
         let TaskInput::Persisted(result) = input else { return Ok(TaskStep::Persist) };
-        result.map_err(not_written)?;
+        result.map_err(persist_error)?;
         self.shared.lock().persisted(self.ticket);
         let outcome = HandlerOutcome::Data {
             bytes: std::mem::take(&mut self.bytes),
@@ -221,23 +221,23 @@ impl CommandJob for DeferredReportJob {
     }
 }
 
-fn not_written(error: IoError) -> CommandError {
+fn persist_error(error: IoError) -> CommandError {
     tracing::error!(%error, "persistent reservations could not be made durable");
     Sense::new(SenseKey::HardwareError, Asc::INTERNAL_TARGET_FAILURE).into()
 }
 
-fn persistent_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
+fn handle_pr_out(call: &mut CommandContext<'_>) -> Result<HandlerOutcome, CommandError> {
     let len = be32(call.cdb(), 5) as usize;
     let data = call.parameter_list(len, PARAMETERS_MAX)?;
     if call.unit().tie.get().is_some() {
         return Ok(ProposalJob::job(
-            |r, call, data| r.persistent_out(&call.at.nexus, call.cdb(), data).map(drop),
+            |r, call, data| r.handle_pr_out(&call.at.nexus, call.cdb(), data).map(drop),
             data,
         ));
     }
     let (who, cdb) = (&call.at.nexus, call.cdb());
     let shared = reservations(call);
-    let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.persistent_out(who, cdb, &data)))? else {
+    let Some(effect) = change_of(&shared, call, |r| r.propose(|r| r.handle_pr_out(who, cdb, &data)))? else {
         return Ok(HandlerOutcome::Wait);
     };
     let aborts = cdb.get(1).is_some_and(|b| b & 0x1f == PREEMPT_AND_ABORT);
@@ -268,7 +268,7 @@ impl CommitJob {
     ) -> Result<(), CommandError> {
         if let Err(error) = result {
             self.shared.give_up();
-            return Err(not_written(error));
+            return Err(persist_error(error));
         }
         // A port that lost its registration may have reconnected with a new session in the meantime.
         let lost = self.shared.commit(ticket);
@@ -328,16 +328,16 @@ impl LogicalUnit {
     /// caller must write the states in the order in which it took them.
     pub fn durable_state(&self) -> Vec<u8> {
         let shared = Arc::clone(&self.lock().reservations);
-        let (image, interrupted) = (shared.lock().image_to_keep(), shared.activity().interrupted());
+        let (image, interrupted) = (shared.lock().image_to_persist(), shared.activity().interrupted());
         // Cannot fail: serde_json accepts strings, numbers and lists.
         serde_json::to_vec(&DurableUnitState { persistent_reservations: image, interrupted })
             .unwrap_or_default()
     }
 
     /// Whether there is anything in [`LogicalUnit::durable_state`].
-    pub fn keeps_something(&self) -> bool {
+    pub fn has_durable_state(&self) -> bool {
         let shared = Arc::clone(&self.lock().reservations);
-        shared.activity().interrupted().is_some() || shared.lock().image_to_keep().is_some()
+        shared.activity().interrupted().is_some() || shared.lock().image_to_persist().is_some()
     }
 
     /// Restores the output of [`LogicalUnit::durable_state`], before the first command.

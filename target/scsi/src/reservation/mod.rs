@@ -91,7 +91,7 @@ impl ReservationType {
     }
 
     /// Whether every registrant has the holder's access (registrants only and all registrants types).
-    pub fn registrants_pass(self) -> bool {
+    pub fn registrants_have_access(self) -> bool {
         !matches!(self, ReservationType::WriteExclusive | ReservationType::ExclusiveAccess)
     }
 
@@ -331,7 +331,7 @@ impl Reservations {
             return if holder == who.id { NexusAccess::Free } else { NexusAccess::Legacy };
         }
         let Some(held) = &self.held else { return NexusAccess::Free };
-        if self.holds(who) || (held.kind.registrants_pass() && self.find(who).is_some()) {
+        if self.holds(who) || (held.kind.registrants_have_access() && self.find(who).is_some()) {
             NexusAccess::Free
         } else if held.kind.excludes_reads() {
             NexusAccess::ExclusiveAccess
@@ -349,7 +349,7 @@ impl Reservations {
     pub fn reserve(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
         check_legacy_cdb(cdb)?;
         if !self.registrants.is_empty() {
-            return if self.legacy_is_void_for(who) { Ok(()) } else { Err(ReservationError::Conflict) };
+            return if self.legacy_reserve_is_noop(who) { Ok(()) } else { Err(ReservationError::Conflict) };
         }
         match self.legacy {
             Some(holder) if holder != who.id => Err(ReservationError::Conflict),
@@ -366,7 +366,7 @@ impl Reservations {
     pub fn release(&mut self, who: &Nexus, cdb: &[u8]) -> Result<(), ReservationError> {
         check_legacy_cdb(cdb)?;
         if !self.registrants.is_empty() {
-            return if self.legacy_is_void_for(who) { Ok(()) } else { Err(ReservationError::Conflict) };
+            return if self.legacy_reserve_is_noop(who) { Ok(()) } else { Err(ReservationError::Conflict) };
         }
         if self.legacy == Some(who.id) {
             self.legacy = None;
@@ -377,10 +377,10 @@ impl Reservations {
 
     /// Whether `who` has access through a persistent reservation. Its RESERVE and RELEASE then return GOOD and do nothing (SPC-3
     /// 5.6.3, as CRH=1 declares).
-    fn legacy_is_void_for(&self, who: &Nexus) -> bool {
-        self.held
-            .as_ref()
-            .is_some_and(|h| self.holds(who) || (h.kind.registrants_pass() && self.find(who).is_some()))
+    fn legacy_reserve_is_noop(&self, who: &Nexus) -> bool {
+        self.held.as_ref().is_some_and(|h| {
+            self.holds(who) || (h.kind.registrants_have_access() && self.find(who).is_some())
+        })
     }
 
     /// Records that the write requested by an [`ReservationEffect::persist`] has succeeded.
@@ -445,7 +445,7 @@ impl Reservations {
     }
 
     /// All known target ports.
-    fn known_vias(&self) -> Vec<TargetPortId> {
+    fn known_target_ports(&self) -> Vec<TargetPortId> {
         let targets = 0..self.targets.len().max(1);
         let groups = self.tied.as_ref().map(|t| &t.ports).filter(|p| !p.is_empty()).unwrap_or(&self.groups);
         let mut all: Vec<TargetPortId> = targets
@@ -459,7 +459,7 @@ impl Reservations {
     }
 
     /// All known initiator ports with this name.
-    fn known_ports(&self, name: &str) -> Vec<Arc<InitiatorPort>> {
+    fn known_initiator_ports(&self, name: &str) -> Vec<Arc<InitiatorPort>> {
         let mut found: Vec<Arc<InitiatorPort>> = Vec::new();
         let all =
             self.present.iter().map(|n| &n.initiator).chain(self.registrants.iter().map(|r| &r.initiator));

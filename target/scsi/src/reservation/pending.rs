@@ -71,7 +71,7 @@ impl Reservations {
     }
 
     /// The state to persist, including the pending change.
-    pub(super) fn image_to_keep(&mut self) -> Option<AptplImage> {
+    pub(super) fn image_to_persist(&mut self) -> Option<AptplImage> {
         let Some(next) = self.pending.next.take() else { return self.image() };
         let now = self.exchange(next);
         let image = self.image();

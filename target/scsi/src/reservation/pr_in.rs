@@ -20,7 +20,7 @@ impl TruncatedData {
 
 impl Reservations {
     /// PERSISTENT RESERVE IN. Returns the parameter data, truncated to the allocation length.
-    pub fn persistent_in(&self, _who: &Nexus, cdb: &[u8]) -> Result<Vec<u8>, ReservationError> {
+    pub fn handle_pr_in(&self, _who: &Nexus, cdb: &[u8]) -> Result<Vec<u8>, ReservationError> {
         let Some(cdb) = cdb.first_chunk::<10>() else {
             return Err(ReservationError::InvalidFieldInCdb(0, None));
         };

@@ -66,7 +66,7 @@ impl<'a> PrOutParameters<'a> {
 
 impl Reservations {
     /// PERSISTENT RESERVE OUT with its parameter list. A refused command changes nothing.
-    pub fn persistent_out(
+    pub fn handle_pr_out(
         &mut self,
         who: &Nexus,
         cdb: &[u8],
@@ -115,11 +115,11 @@ impl Reservations {
                 return Err(ReservationError::InvalidFieldInCdb(1, Some(4)));
             }
         }
-        let vias = if p.has(ALL_TG_PT) { self.known_vias() } else { vec![self.via(who)] };
+        let vias = if p.has(ALL_TG_PT) { self.known_target_ports() } else { vec![self.via(who)] };
         let own_ports = vias.iter().map(|&via| (Arc::clone(&who.initiator), via));
         if p.action_key == 0 {
             let gone: Vec<usize> = own_ports.filter_map(|(i, via)| self.position(&i, via)).collect();
-            self.same_key(&gone, p, ignore)?;
+            self.check_all_tg_pt_key(&gone, p, ignore)?;
             if gone.is_empty() {
                 return Ok(ReservationEffect::default());
             }
@@ -127,7 +127,7 @@ impl Reservations {
         }
         let mut ports: Vec<NexusPorts> = own_ports.collect();
         let existing: Vec<usize> = ports.iter().filter_map(|(i, via)| self.position(i, *via)).collect();
-        self.same_key(&existing, p, ignore)?;
+        self.check_all_tg_pt_key(&existing, p, ignore)?;
         for initiator in self.named_ports(p.transport_ids, BASIC_LIST_BYTES + 4)? {
             for &via in &vias {
                 // An already registered nexus keeps its registration (table 61: "each unregistered I_T nexus").
@@ -151,7 +151,12 @@ impl Reservations {
     }
 
     /// With ALL_TG_PT, REGISTER's reservation key must match every nexus that is already registered.
-    fn same_key(&self, at: &[usize], p: &PrOutParameters<'_>, ignore: bool) -> Result<(), ReservationError> {
+    fn check_all_tg_pt_key(
+        &self,
+        at: &[usize],
+        p: &PrOutParameters<'_>,
+        ignore: bool,
+    ) -> Result<(), ReservationError> {
         let same = ignore || at.iter().all(|&i| self.registrants[i].key == p.key);
         if same { Ok(()) } else { Err(ReservationError::Conflict) }
     }
@@ -181,7 +186,7 @@ impl Reservations {
                         at += length;
                         continue;
                     }
-                    let known = self.known_ports(&name);
+                    let known = self.known_initiator_ports(&name);
                     if known.is_empty() {
                         return Err(bad(at + 4));
                     }
@@ -200,20 +205,20 @@ impl Reservations {
     /// Removes registrations on behalf of their owner (5.12.11.3).
     fn unregister(&mut self, who: &Nexus, gone: &[usize], aptpl: bool) -> ReservationEffect {
         let mut effect = ReservationEffect::default();
-        let ends = self.removal_ends(gone);
+        let ends = self.removal_ends_reservation(gone);
         self.remove(gone);
         if ends
             && let Some(held) = self.held.take()
-            && held.kind.registrants_pass()
+            && held.kind.registrants_have_access()
         {
-            self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+            self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
         }
         self.aptpl = aptpl;
         self.changed(effect, true)
     }
 
     /// Whether removing these registrations ends the reservation.
-    fn removal_ends(&self, gone: &[usize]) -> bool {
+    fn removal_ends_reservation(&self, gone: &[usize]) -> bool {
         self.held.as_ref().is_some_and(|h| match h.kind.all_registrants() {
             true => gone.len() == self.registrants.len(),
             false => gone.iter().any(|&i| self.is_holder(&self.registrants[i])),
@@ -277,8 +282,8 @@ impl Reservations {
         }
         self.held = None;
         let mut effect = ReservationEffect::default();
-        if held.registrants_pass() {
-            self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+        if held.registrants_have_access() {
+            self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
         }
         Ok(self.changed(effect, false))
     }
@@ -287,7 +292,7 @@ impl Reservations {
     fn clear(&mut self, who: &Nexus, p: &PrOutParameters<'_>) -> Result<ReservationEffect, ReservationError> {
         self.authorize(who, p.key)?;
         let mut effect = ReservationEffect::default();
-        self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsPreempted);
+        self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsPreempted);
         self.held = None;
         self.registrants.clear();
         Ok(self.changed(effect, true))
@@ -328,7 +333,7 @@ impl Reservations {
         }
         // Without a takeover, either the holder does not have this key, or all registrants hold and the reservation ends with the
         // last of them.
-        let ends = takes.is_none() && self.removal_ends(&lost);
+        let ends = takes.is_none() && self.removal_ends_reservation(&lost);
         let mut effect = ReservationEffect::default();
         for r in self.remove(&lost) {
             for id in self.session_of(&r).filter(|&id| id != who.id) {
@@ -345,7 +350,7 @@ impl Reservations {
             let held = self.held_by(who, kind);
             let before = self.held.replace(held);
             if before.is_some_and(|b| b.kind != kind) {
-                self.tell_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
+                self.notify_registrants(&mut effect, who, ReservationAttention::ReservationsReleased);
             }
         }
         Ok(self.changed(effect, true))
@@ -370,7 +375,7 @@ impl Reservations {
         }
         let (group, own) = (be16(data, 18), self.via(who));
         // RELATIVE TARGET PORT IDENTIFIER is the portal group. Prefer the group of the same target.
-        let named = self.known_vias().into_iter().filter(|via| via.group == group);
+        let named = self.known_target_ports().into_iter().filter(|via| via.group == group);
         let Some(via) = named.min_by_key(|via| via.target != own.target) else {
             return Err(ReservationError::InvalidFieldInParameters(18, None));
         };
@@ -396,7 +401,7 @@ impl Reservations {
     }
 
     /// A unit attention for every present registrant but `who`.
-    fn tell_registrants(&self, effect: &mut ReservationEffect, who: &Nexus, what: ReservationAttention) {
+    fn notify_registrants(&self, effect: &mut ReservationEffect, who: &Nexus, what: ReservationAttention) {
         for r in &self.registrants {
             effect.attentions.extend(self.session_of(r).filter(|&id| id != who.id).map(|id| (id, what)));
         }

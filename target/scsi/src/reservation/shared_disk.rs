@@ -100,12 +100,12 @@ impl LogicalUnit {
     /// Makes this LUN and `other` one disk. This LUN takes the reservations of `other`.
     pub fn share_reservations(self: &Arc<Self>, other: &LogicalUnit) {
         let theirs = Arc::clone(&other.lock().reservations);
-        self.take_reservations(&theirs);
+        self.adopt_reservations(&theirs);
     }
 
     /// Makes this LUN a separate disk without any reservation.
-    pub fn part_reservations(self: &Arc<Self>) {
-        self.take_reservations(&Arc::default());
+    pub fn unshare_reservations(self: &Arc<Self>) {
+        self.adopt_reservations(&Arc::default());
     }
 
     /// Whether both LUNs are the same disk.
@@ -114,7 +114,7 @@ impl LogicalUnit {
         Arc::ptr_eq(&self.lock().reservations, &theirs)
     }
 
-    fn take_reservations(self: &Arc<Self>, new: &Arc<SharedDiskState>) {
+    fn adopt_reservations(self: &Arc<Self>, new: &Arc<SharedDiskState>) {
         let mut state = self.lock();
         if Arc::ptr_eq(&state.reservations, new) {
             return;

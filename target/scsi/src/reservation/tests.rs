@@ -52,13 +52,13 @@ fn out(r: &mut Reservations, who: &Nexus, action: u8, kind: u8, key: u64, action
 }
 
 fn raw(r: &mut Reservations, who: &Nexus, action: u8, kind: u8, data: &[u8]) -> Outcome {
-    let result = r.persistent_out(who, &cdb(action, kind, data.len()), data);
+    let result = r.handle_pr_out(who, &cdb(action, kind, data.len()), data);
     assert_eq!(r.check(), Ok(()));
     result
 }
 
 fn fetch(r: &Reservations, who: &Nexus, action: u8) -> Vec<u8> {
-    r.persistent_in(who, &[0x5e, action, 0, 0, 0, 0, 0, 0xff, 0xff, 0]).unwrap()
+    r.handle_pr_in(who, &[0x5e, action, 0, 0, 0, 0, 0, 0xff, 0xff, 0]).unwrap()
 }
 
 fn keys(r: &Reservations, who: &Nexus) -> Vec<u64> {
@@ -287,7 +287,7 @@ fn scsi2_reservations_and_registrations_exclude_each_other() {
     assert_eq!((r.view(&a), r.view(&b)), (NexusAccess::Free, NexusAccess::Legacy));
     for who in [&a, &b] {
         assert_eq!(out(&mut r, who, IGNORE, 0, 0, 1), Err(ReservationError::Conflict));
-        assert_eq!(r.persistent_in(who, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 8, 0]), Err(ReservationError::Conflict));
+        assert_eq!(r.handle_pr_in(who, &[0x5e, 0, 0, 0, 0, 0, 0, 0, 8, 0]), Err(ReservationError::Conflict));
     }
     r.release(&a, &release).unwrap();
     r.reserve(&b, &reserve).unwrap();
@@ -424,7 +424,7 @@ fn malformed_parameter_lists_are_refused() {
     assert_eq!(raw(&mut r, &a, REGISTER, 0, &[&good[..], &[0]].concat()), length);
     assert_eq!(raw(&mut r, &a, REGISTER, 0, &[]), length);
     assert_eq!(
-        r.persistent_out(&a, &cdb(REGISTER, 0, 24), &good[..10]),
+        r.handle_pr_out(&a, &cdb(REGISTER, 0, 24), &good[..10]),
         length,
         "less data than the CDB says"
     );
@@ -437,10 +437,10 @@ fn malformed_parameter_lists_are_refused() {
         raw(&mut r, &a, RESERVE, 4, &basic(1, 0, 0)),
         Err(ReservationError::InvalidFieldInCdb(2, Some(3)))
     );
-    assert_eq!(r.persistent_out(&a, &[0x5f], &[]), Err(ReservationError::InvalidFieldInCdb(0, None)));
+    assert_eq!(r.handle_pr_out(&a, &[0x5f], &[]), Err(ReservationError::InvalidFieldInCdb(0, None)));
     for action in 4..32 {
         let cdb = [0x5e, action, 0, 0, 0, 0, 0, 1, 0, 0];
-        assert_eq!(r.persistent_in(&a, &cdb), Err(ReservationError::InvalidFieldInCdb(1, Some(4))));
+        assert_eq!(r.handle_pr_in(&a, &cdb), Err(ReservationError::InvalidFieldInCdb(1, Some(4))));
     }
 }
 
@@ -523,7 +523,7 @@ fn allocation_length_truncates_data_but_not_length_fields() {
     for action in 0..4 {
         let whole = fetch(&r, &a, action);
         for n in 0..whole.len() {
-            let cut = r.persistent_in(&a, &[0x5e, action, 0, 0, 0, 0, 0, 0, n as u8, 0]).unwrap();
+            let cut = r.handle_pr_in(&a, &[0x5e, action, 0, 0, 0, 0, 0, 0, n as u8, 0]).unwrap();
             assert_eq!(cut, whole[..n.min(whole.len())]);
         }
     }
@@ -660,11 +660,11 @@ proptest! {
             let outcome = match m {
                 RandomStep::Out { who, action, kind, key, action_key, flags, other } => {
                     let data = list(action, key, action_key, flags, other);
-                    Some((nexus_of(who), r.persistent_out(&nexus_of(who), &cdb(action, kind, data.len()), &data)))
+                    Some((nexus_of(who), r.handle_pr_out(&nexus_of(who), &cdb(action, kind, data.len()), &data)))
                 }
                 RandomStep::Raw { who, cdb, data } => {
-                    let _ = r.persistent_in(&nexus_of(who), &cdb);
-                    Some((nexus_of(who), r.persistent_out(&nexus_of(who), &cdb, &data)))
+                    let _ = r.handle_pr_in(&nexus_of(who), &cdb);
+                    Some((nexus_of(who), r.handle_pr_out(&nexus_of(who), &cdb, &data)))
                 }
                 RandomStep::Reserve(n) => { let _ = r.reserve(&nexus_of(n), &[0x16, 0, 0, 0, 0, 0]); None }
                 RandomStep::Release(n) => { let _ = r.release(&nexus_of(n), &[0x17, 0, 0, 0, 0, 0]); None }
@@ -720,7 +720,7 @@ proptest! {
 /// Checks each nexus's access against a model derived only from what PERSISTENT RESERVE IN reports.
 fn views_follow(r: &Reservations) -> Result<(), TestCaseError> {
     let stranger = nexus(40, 9);
-    let Ok(full) = r.persistent_in(&stranger, &[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]) else {
+    let Ok(full) = r.handle_pr_in(&stranger, &[0x5e, 3, 0, 0, 0, 0, 0, 0xff, 0xff, 0]) else {
         // With a SCSI-2 reservation, only the holder has access.
         let free = (0..5).filter(|&n| r.view(&nexus_of(n)) == NexusAccess::Free).count();
         prop_assert_eq!(free, 1);

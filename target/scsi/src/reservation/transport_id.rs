@@ -1,6 +1,6 @@
 //! TransportIDs of iSCSI initiator ports (SPC-4 7.6.4.6).
 
-use base::text::is_unseen;
+use base::text::is_nonprinting;
 
 use crate::InitiatorPort;
 
@@ -67,7 +67,7 @@ impl TransportId {
 }
 
 fn name(text: &str) -> Result<String, TransportIdError> {
-    let valid = !text.is_empty() && text.len() <= NAME_BYTES_MAX && !text.contains(is_unseen);
+    let valid = !text.is_empty() && text.len() <= NAME_BYTES_MAX && !text.contains(is_nonprinting);
     if valid { Ok(text.to_owned()) } else { Err(TransportIdError(4)) }
 }
 

@@ -377,6 +377,6 @@ fn copy_counts_as_write_by_its_host_for_zero_copy_reads() {
     let rig = rig(1, 512);
     let (mut copier, reader) = (rig.attach(1), rig.attach(2));
     copy(&rig, &mut copier, &list(0, 3, &[cscd(1, 512)], &[blocks(0, 0, 8, 0, 100)])).good();
-    let is_open = |at: &ItNexusLun| rig.unit.lending().is_open_to(at.attached.host);
+    let is_open = |at: &ItNexusLun| rig.unit.lending().can_lend_to(at.attached.host);
     assert!(is_open(&copier) && !is_open(&reader));
 }

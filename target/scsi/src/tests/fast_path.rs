@@ -43,11 +43,11 @@ fn wide(mut cdb: Vec<u8>) -> [u8; 16] {
 }
 
 fn read(at: &ItNexusLun, device: &ImmediateChannel<'_>, lend: bool) -> Option<FastRead> {
-    at.read_at_once(Mono::from_nanos(1), device, &wide(cdb10(0x28, 0, 8, 1)), 512, lend)
+    at.try_fast_read(Mono::from_nanos(1), device, &wide(cdb10(0x28, 0, 8, 1)), 512, lend)
 }
 
 fn writes(at: &ItNexusLun) -> bool {
-    at.write_at_once(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || true)
+    at.try_fast_write(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || true)
 }
 
 fn task_reads(rig: &Rig, at: &mut ItNexusLun) -> TestReply {
@@ -82,8 +82,8 @@ fn fast_path_takes_exactly_the_plain_reads_and_writes() {
         }
         let (device, data) = (quick(), [5; 1024]);
         let is_done = match write {
-            true => at.write_at_once(&device, &wide(cdb.clone()), &data, || true),
-            false => at.read_at_once(Mono::ZERO, &device, &wide(cdb.clone()), 1024, false).is_some(),
+            true => at.try_fast_write(&device, &wide(cdb.clone()), &data, || true),
+            false => at.try_fast_read(Mono::ZERO, &device, &wide(cdb.clone()), 1024, false).is_some(),
         };
         rig.take_log();
         let answer = rig.run(&mut at, &cdb, if write { &data } else { b"" }, if write { 0 } else { 1024 });
@@ -103,7 +103,7 @@ fn lun_change_sends_next_command_to_slow_path() {
         |rig, _| rig.unit.reset(ResetKind::LogicalUnit),
         |rig, other| drop(rig.run(other, &[0x16, 0, 0, 0, 0, 0], b"", 0).good()),
         |rig, _| rig.unit.update(&LuChange { online: Some(false), ..LuChange::default() }).unwrap(),
-        |rig, _| rig.unit.protect_from(NexusId(1), true),
+        |rig, _| rig.unit.set_nexus_write_protect(NexusId(1), true),
     ];
     for (number, change) in changes.into_iter().enumerate() {
         let rig = Rig::plain();
@@ -171,7 +171,7 @@ fn first_atomic_write_waits_for_zero_copy_reads_and_disables_them() {
 fn fast_path_does_not_overtake_another_nexus_or_write_for_a_silent_one() {
     let rig = Rig::plain();
     let silent =
-        |at: &ItNexusLun| at.write_at_once(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || false);
+        |at: &ItNexusLun| at.try_fast_write(&quick(), &wide(cdb10(0x2a, 0, 8, 1)), &[1; 512], || false);
     let mut one = rig.attach(1);
     task_writes(&rig, &mut one);
     assert!(silent(&one), "the only nexus needs no liveness check");

@@ -51,7 +51,7 @@ fn failure_of_aborted_flush_is_still_reported() {
     let (mut a, mut b) = (rig.attach(1), rig.attach(2));
     let mut aborted = rig.task(&mut a, &SYNC, b"", 0);
     assert!(matches!(rig.step(&mut aborted, TaskInput::Start), TaskStep::Io { .. }));
-    aborted.ended_aborted(Err(IoErrorKind::Medium.into()));
+    aborted.aborted_io_completed(Err(IoErrorKind::Medium.into()));
     drop(aborted);
     rig.run(&mut a, &SYNC, b"", 0).sense_is(3, 0x0c00);
     rig.run(&mut b, &SYNC, b"", 0).sense_is(3, 0x0c00);

@@ -114,7 +114,7 @@ impl Rig {
     pub(crate) fn sized(config: LuConfig, bytes: u64) -> Rig {
         let device = MemoryDevice::new(bytes, 512);
         let geometry = Geometry { physical_block_bytes: 4096, ..device.geometry() };
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let unit = LogicalUnit::new(config, geometry, device.features());
         Rig {
             inventory: TestInventory(vec![0, 1 << 48], vec![Arc::clone(&unit)]),

@@ -48,7 +48,7 @@ fn receive(
         room[..n].copy_from_slice(&bytes[..n]);
         bytes = &bytes[n..];
         w.m.rx_put(cx!(w), conn, batch, n);
-        if w.m.pump_at_once(cx!(w), conn, units, bytes_max) {
+        if w.m.pump_fast_path(cx!(w), conn, units, bytes_max) {
             return true;
         }
     }
@@ -207,13 +207,13 @@ fn session_migrates_in_the_middle_of_a_pdu() {
     let (read, write, mut units) = (i.read10(512), i.write10(8192), FastPathLuns::default());
     i.start(&mut w, read);
     assert_eq!(w.m.leaving(session), MigrationReadiness::Soon);
-    assert!(w.m.move_out(session).is_none());
+    assert!(w.m.migrate_out(session).is_none());
     let (task, ..) = w.executed();
     w.good(task, &[7; 512], 512);
     i.recv_data(&mut w);
     let write = bytes(&i, write, &pattern(8192));
     short(&mut w, &i, &mut units, &write[..7000]);
-    let moved = w.m.move_out(session).unwrap();
+    let moved = w.m.migrate_out(session).unwrap();
     assert_eq!((w.m.sessions().count(), w.m.held_bytes(), w.session_down()), (0, 0, false));
 
     let mut w = Harness::with(w.dir.clone(), MachineConfig::default());
@@ -224,7 +224,7 @@ fn session_migrates_in_the_middle_of_a_pdu() {
         "behind its session"
     );
     assert!(w.m.extract(early.conn).is_some() && w.wires.remove(&early.conn).is_some());
-    let (session, conn) = w.m.move_in(cx!(w), moved);
+    let (session, conn) = w.m.migrate_in(cx!(w), moved);
     w.wires.insert(conn, SimulatedLink::default());
     i.conn = conn;
     short(&mut w, &i, &mut units, &write[7000..]);

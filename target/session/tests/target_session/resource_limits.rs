@@ -139,11 +139,11 @@ fn unread_reply_buffers_are_reclaimed_under_memory_pressure() {
     let (task, ..) = w.executed();
     w.good(task, &pattern(1 << 20), 1 << 20);
     let batch = w.m.take_tx(cx!(w), i.conn, 256, 1 << 20).unwrap();
-    w.m.relieve(cx!(w), 1);
+    w.m.reclaim_buffers(cx!(w), 1);
     w.turn();
     assert!(!w.closed(i.conn), "it may just be slow");
     w.wait(5);
-    w.m.relieve(cx!(w), 1);
+    w.m.reclaim_buffers(cx!(w), 1);
     w.turn();
     drop(batch);
     assert!(w.closed(i.conn));

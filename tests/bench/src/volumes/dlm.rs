@@ -47,7 +47,7 @@ impl DlmNodes {
             nodes.all.push(Some(Lockspace::new(LockspaceConfig { me, id: 1, tail })));
             nodes.members(vec![life(node)], Vec::new(), Vec::new());
             nodes.each(|machine| {
-                machine.handle_news(NOW, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
+                machine.handle_group_event(NOW, &GroupEvent::Active { life: life(node), epoch: Epoch(1) });
                 machine.handle_lease(NOW, Mono::NEVER);
             });
             nodes.carry();
@@ -63,7 +63,7 @@ impl DlmNodes {
         self.place += 1;
         let all = self.all.iter().flatten().map(Lockspace::me).collect();
         let news = GroupEvent::Members(GroupMembers { place: self.place, all, joined, left, feared });
-        self.each(|machine| machine.handle_news(NOW, &news));
+        self.each(|machine| machine.handle_group_event(NOW, &news));
         self.carry();
     }
 
@@ -79,7 +79,7 @@ impl DlmNodes {
                 let Some(machine) = self.all[from].as_mut() else { continue };
                 let me = machine.me();
                 let frame = machine.poll_frame();
-                let word = machine.poll_word();
+                let word = machine.poll_broadcast();
                 while let Some(event) = machine.poll_event() {
                     self.done += u64::from(matches!(event, LockEvent::Done(_)));
                 }
@@ -93,7 +93,7 @@ impl DlmNodes {
                 }
                 if let Some(word) = word {
                     let news = GroupEvent::Message { from: me, bytes: Bytes::from(word) };
-                    self.each(|machine| machine.handle_news(NOW, &news));
+                    self.each(|machine| machine.handle_group_event(NOW, &news));
                 }
             }
             if !moved {
@@ -201,7 +201,7 @@ fn recovery(locks: u32) -> (f64, f64) {
     let begin = spent();
     nodes.members(Vec::new(), vec![NodeId(1)], vec![life(0)]);
     let told = spent();
-    nodes.each(|machine| machine.handle_news(NOW, &GroupEvent::Harmless(life(0))));
+    nodes.each(|machine| machine.handle_group_event(NOW, &GroupEvent::Harmless(life(0))));
     nodes.carry();
     let over = spent();
     let change = nodes.node(1).change();

@@ -110,12 +110,14 @@ pub fn graphs(stage: &WebUiFixture) -> Result<()> {
     let write = "while [ -e /run/writes ]; do dd if=/dev/zero of=/srv/www/zeros bs=1M count=1 conv=fsync,notrunc; sleep 0.2; done";
     stage.says("web2", &format!("touch /run/writes; ({write}; rm /srv/www/zeros) >/dev/null 2>&1 &"))?;
     // The quorum disk alone causes a few KiB per second.
-    let is_much = |text: &str| {
+    let exceeds_flush_threshold = |text: &str| {
         text.ends_with("MiB/s")
             || text.split(' ').nth(1).is_some_and(|n| n.parse::<u32>().is_ok_and(|n| n >= 100))
     };
     browser.wait("#targets .legend li", "what is written", |lines| {
-        lines.iter().any(|line| line.starts_with("write") && line.ends_with("iB/s") && is_much(line))
+        lines
+            .iter()
+            .any(|line| line.starts_with("write") && line.ends_with("iB/s") && exceeds_flush_threshold(line))
     })?;
     stage.says("web2", "rm /run/writes")?;
     browser.sees("#targets .chart", &["Throughput", "iB/s"])?;

@@ -95,7 +95,7 @@ fn run(input: &[u8]) {
 
 impl Executor {
     fn new(choice: u8) -> Executor {
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let mut engine = Executor {
             units: Luns(Vec::new()),
             channels: Vec::new(),

@@ -35,4 +35,4 @@ pub const CLUSTERED_LUNS: FuzzTarget =
     target("units", "what a member says about logical units, and stores of them", target_cluster::fuzz);
 /// Control requests about the cluster.
 pub const CONTROL_REQUESTS: FuzzTarget =
-    target("questions", "what plinthd is asked about the cluster", ha_engine::fuzz_questions);
+    target("questions", "what plinthd is asked about the cluster", ha_engine::fuzz_api_requests);

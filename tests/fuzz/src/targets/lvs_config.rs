@@ -31,7 +31,7 @@ pub const CHECK_REPLIES: FuzzTarget =
     FuzzTarget { name: "lvs-answers", about: "answers to health checks", input_bytes_max: 4096, run: answer };
 
 fn is_harmless(text: &str) -> bool {
-    !text.is_empty() && !text.contains(base::text::is_unseen)
+    !text.is_empty() && !text.contains(base::text::is_nonprinting)
 }
 
 fn file(path: &str, input: &[u8]) {

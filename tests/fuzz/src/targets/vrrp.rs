@@ -38,7 +38,7 @@ fn run(mut input: &[u8]) {
     let link = TrackedLink { is_up: true, changes: 0, addresses: vec![ip(false, 2), ip(true, 2)] };
     machine.set(&setup, now);
     machine.set_links([("eth0".to_owned(), link)].into());
-    machine.set_may_take(true);
+    machine.set_may_become_master(true);
     let turn = |machine: &mut VrrpStateMachine, now| {
         assert!(machine.tick(now) > now, "it would never sleep");
         for (name, action) in machine.actions() {

@@ -64,7 +64,7 @@ impl<'a> DaemonMount<'a> {
         let top = directory(&self.at, name)?;
         contents(&top).context("contents")?;
         directories(&top, entries).context("directories")?;
-        specials(&top).context("special files")?;
+        create_special_files(&top).context("special files")?;
         let limit = ["limit", "-u", &OWNER_UID.to_string(), "-l", QUOTA_MIB, "-f"];
         self.node.command("gfs2_quota").args(limit).arg(&self.at).success()?;
         self.node.command("gfs2_tool").arg("sync").arg(&self.at).success().map(drop)
@@ -183,7 +183,7 @@ fn directories(top: &Path, entries: usize) -> Result<()> {
     Ok(fs::rename(top.join("second name"), top.join("0/third name"))?)
 }
 
-fn specials(top: &Path) -> Result<()> {
+fn create_special_files(top: &Path) -> Result<()> {
     let special = directory(top, "special")?;
     symlink("target/".repeat(30), special.join("link"))?;
     let node =

@@ -77,9 +77,9 @@ fn sequence(twins: &mut Twins, seed: u64, lines: usize) -> Result<(u64, u64)> {
     let mut random = SeededRandom::new(seed);
     let (mut steps, mut came) = (Vec::new(), Vec::new());
     let fault = loop {
-        let is_apart = came.last() == Some(&StepOutcome::Apart);
-        if steps.len() == lines || is_apart {
-            match if is_apart { Ok(()) } else { twins.check() } {
+        let report_peer_lost = came.last() == Some(&StepOutcome::Apart);
+        if steps.len() == lines || report_peer_lost {
+            match if report_peer_lost { Ok(()) } else { twins.check() } {
                 Ok(()) => {
                     let made = came.iter().filter(|came| **came == StepOutcome::Made).count();
                     return Ok((made as u64, (came.len() - made) as u64));

@@ -144,8 +144,9 @@ fn kernel(rig: &LvmKernelFixture) -> Result<()> {
     let counts = || -> Result<Option<Vec<usize>>> {
         let said = rig.peer("cat /tmp/safe-* || true")?;
         let counts: Vec<usize> = said.lines().filter_map(|line| line.parse().ok()).collect();
-        let is_enough = counts.len() == VOLUMES.len() && counts.iter().all(|count| *count >= BLOCKS_MIN);
-        Ok(is_enough.then_some(counts))
+        let has_enough_votes =
+            counts.len() == VOLUMES.len() && counts.iter().all(|count| *count >= BLOCKS_MIN);
+        Ok(has_enough_votes.then_some(counts))
     };
     until(Duration::from_secs(60), "all volumes have some blocks", counts)?;
     begin(rig, Kernel)?;

@@ -28,7 +28,7 @@ fn ending_incarnation_closes_its_sessions_and_next_gets_new_disks() {
     let disks = rig.initiator.disks().unwrap();
     assert_eq!(disks.iter().map(|d| d.paths.len()).collect::<Vec<_>>(), [1, 1], "{disks:?}");
 
-    assert!(rig.initiator.end_lives(&old.clone().unwrap()).unwrap());
+    assert!(rig.initiator.end_incarnations(&old.clone().unwrap()).unwrap());
     assert_eq!(disk.write(0, &[2; 4096], false).unwrap_err().kind, IoErrorKind::Gone);
     let told = rig.told.first(3);
     assert!(matches!(&told[2], DiskChange::Went { fenced: true, .. }), "{told:?}");

@@ -47,18 +47,18 @@ pub(super) struct FenceDevices {
 
 /// Adds `last` to the list, and removes the earlier incarnations that it covers.
 pub(super) fn keep(all: &mut Vec<NodeIncarnation>, last: NodeIncarnation) {
-    all.retain(|l| !l.is_within(&last));
+    all.retain(|l| !l.is_covered_by(&last));
     all.push(last);
 }
 
 impl FenceDevices {
     pub fn refuses(&self, life: &NodeIncarnation) -> bool {
-        self.closed.iter().any(|last| life.is_within(last))
+        self.closed.iter().any(|last| life.is_covered_by(last))
     }
 
     /// Whether some node counts `life` as fenced.
     pub fn is_fenced(&self, life: &NodeIncarnation) -> bool {
-        self.harmless.iter().any(|last| life.is_within(last))
+        self.harmless.iter().any(|last| life.is_covered_by(last))
     }
 
     /// Records that the storage accepted a write from `node` that is persisted at `until`.
@@ -257,7 +257,7 @@ impl ClusterSim {
 
     /// I5: checks a write that has reached stable storage.
     pub(super) fn reached(&mut self, life: &NodeIncarnation) {
-        if let Some(last) = self.devices.harmless.iter().find(|last| life.is_within(last)) {
+        if let Some(last) = self.devices.harmless.iter().find(|last| life.is_covered_by(last)) {
             let text =
                 format!("a write of life {life} reaches the medium, though all up to {last} were fenced");
             self.check(Err(Failure(text)));
@@ -277,7 +277,7 @@ impl ClusterSim {
         let last =
             incarnation.map(|incarnation| self.until(node, incarnation, epoch)).or_else(|| self.life(node));
         let Some(last) = last else { return };
-        let uses = self.life(node).filter(|life| life.is_within(&last));
+        let uses = self.life(node).filter(|life| life.is_covered_by(&last));
         if let Some(uses) = uses.filter(|life| !self.devices.refuses(life)) {
             let text = format!("node {at} takes node {node} for fenced, whose life {uses} still writes");
             self.check(Err(Failure(text)));

@@ -78,7 +78,7 @@ impl ClusterSim {
         if !may && self.mutation != Some(Mutation::ActLate) {
             return;
         }
-        if let Some(last) = self.taken.iter().find(|last| life.is_within(last)) {
+        if let Some(last) = self.taken.iter().find(|last| life.is_covered_by(last)) {
             let text = format!("life {life} acts on what was taken over from all up to {last}");
             self.check(Err(Failure(text)));
         }

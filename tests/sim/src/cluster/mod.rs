@@ -355,8 +355,8 @@ impl ClusterSim {
         let whole = |m: &SimHost| {
             let node = m.node.as_ref().filter(|n| n.is_active());
             let view = node.and_then(Node::view).filter(|v| v.quorate && v.members.len() == n);
-            let takes_part = m.uses.is_some() && m.members.len() == n && m.paused <= self.now();
-            view.filter(|_| takes_part).map(|v| v.id)
+            let is_participating = m.uses.is_some() && m.members.len() == n && m.paused <= self.now();
+            view.filter(|_| is_participating).map(|v| v.id)
         };
         let views: Vec<_> = self.machines.values().map(whole).collect();
         if views.iter().any(|v| v.is_none() || *v != views[0]) {
@@ -517,7 +517,7 @@ impl ClusterSim {
             }
             ClusterEvent::Refused { node, incarnation, what } if is_current(&node, incarnation) => {
                 // The node may have rejoined since.
-                if self.machines[&node].node.as_ref().is_some_and(|n| n.life().is_within(&what)) {
+                if self.machines[&node].node.as_ref().is_some_and(|n| n.life().is_covered_by(&what)) {
                     self.note("refused", &[u64::from(node.0)]);
                     self.with(node, |n, cx| n.refused(cx));
                 }

@@ -116,7 +116,7 @@ impl ClusterSim {
         };
         let now = self.now();
         self.machine(id).open_disk(now, config);
-        self.with_disk(id, |disk, cx| disk.scored(cx, 1));
+        self.with_disk(id, |disk, cx| disk.set_heuristic_score(cx, 1));
         self.tell_disk(id);
     }
 

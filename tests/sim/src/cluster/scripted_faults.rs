@@ -46,7 +46,7 @@ impl ClusterSim {
         match (story, accident.kind) {
             (FaultScript::Leavers, _) => self.leave_for_good(node),
             (FaultScript::Starts, kind) => self.start_alone(node, kind, time),
-            (FaultScript::Ended, FaultKind::Pause) => self.stand_still(node, time),
+            (FaultScript::Ended, FaultKind::Pause) => self.pause_processing(node, time),
             (FaultScript::Ended, _) => self.end_process(node),
             (FaultScript::Fenced, kind) => self.fence_member(node, kind, time),
         }
@@ -113,7 +113,7 @@ impl ClusterSim {
     }
 
     /// Pauses a node. No other node may declare it dead, because it is silent but does not refuse datagrams.
-    fn stand_still(&mut self, node: NodeId, time: u64) -> Result<(), Failure> {
+    fn pause_processing(&mut self, node: NodeId, time: u64) -> Result<(), Failure> {
         let views = |c: &ClusterSim| {
             let others = c.machines.values().filter(|m| m.id != node);
             let view = |m: &SimHost| m.node.as_ref().and_then(Node::view).map(|v| v.id);

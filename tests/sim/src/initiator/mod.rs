@@ -253,7 +253,7 @@ impl Initiator {
 
     /// Whether one more command may be sent.
     pub fn may_send(&self) -> bool {
-        self.is_up() && self.cmd_sn.precedes_or_is(self.max_cmd_sn) && self.out.len() < 1 << 20
+        self.is_up() && self.cmd_sn.precedes_or_equals(self.max_cmd_sn) && self.out.len() < 1 << 20
     }
 
     /// Whether the session has digests on.

@@ -141,7 +141,7 @@ impl Director {
         let told = std::iter::from_fn(|| self.sync.transmit(now));
         let mut sent: Vec<Message> = told.map(|(to, bytes)| Message::Sync(to, bytes)).collect();
         self.said.extend(std::iter::from_fn(|| self.sync.notice()).map(|notice| format!("{notice:?}")));
-        self.vrrp.set_may_take(self.sync.is_whole() || self.mutation == Some(Mutation::TakeEarly));
+        self.vrrp.set_may_become_master(self.sync.is_whole() || self.mutation == Some(Mutation::TakeEarly));
         self.deadline = self.vrrp.tick(now).min(self.sync.deadline());
         self.has_announced &= self.is_master();
         for (_, action) in self.vrrp.actions() {

@@ -176,7 +176,7 @@ impl TargetSim {
         self.node.disks.iter().for_each(FaultDevice::clear_all);
         self.time.cancel_all(|_| true);
         self.net.config.slow_one_in = 0;
-        self.net.flip_none();
+        self.net.disable_bit_flips();
         self.restart_if_due(true)
     }
 

@@ -46,7 +46,7 @@ impl LoginDirectory for SimDirectory {
 
     fn admit(&self, who: &LoginInitiator) -> Result<(), FenceScope> {
         match &who.life {
-            Some(life) if self.fenced.iter().any(|last| life.is_within(last)) => Err(FenceScope::Life),
+            Some(life) if self.fenced.iter().any(|last| life.is_covered_by(last)) => Err(FenceScope::Life),
             _ => Ok(()),
         }
     }

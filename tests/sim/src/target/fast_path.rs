@@ -43,7 +43,7 @@ impl FastPathUnits for FastPathLuns<'_> {
     ) -> Option<FastRead> {
         let unit = iscsi::lun::decode(lun).ok().filter(|_| self.random.below(2) == 0)? as usize;
         let place = self.sessions.get(&session)?.places.get(unit)?;
-        place.read_at_once(self.now, &Cache(&self.units[unit].disk, self.pool), cdb, len, lend)
+        place.try_fast_read(self.now, &Cache(&self.units[unit].disk, self.pool), cdb, len, lend)
     }
 
     fn write(&mut self, _: SessionId, _: u64, _: &[u8; 16], _: &[u8]) -> bool {
@@ -57,7 +57,7 @@ impl Target {
         let Target { now, sessions, units, pool, random, entropy, directory, .. } = self;
         let mut near = FastPathLuns { now: *now, sessions, units, pool, random };
         let mut cx = MachineContext { now: *now, pool, entropy, directory };
-        if self.mutation.is_some() || self.machine.pump_at_once(&mut cx, id, &mut near, 64 * 1024) {
+        if self.mutation.is_some() || self.machine.pump_fast_path(&mut cx, id, &mut near, 64 * 1024) {
             machine!(self, pump, id);
         }
     }

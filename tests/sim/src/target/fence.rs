@@ -13,8 +13,8 @@ impl Target {
     /// true.
     pub fn fence(&mut self, last: &NodeIncarnation) -> bool {
         let fenced = &mut self.directory.fenced;
-        if !fenced.iter().any(|l| last.is_within(l)) {
-            fenced.retain(|l| !l.is_within(last));
+        if !fenced.iter().any(|l| last.is_covered_by(l)) {
+            fenced.retain(|l| !l.is_covered_by(last));
             fenced.push(last.clone());
         }
         let text = fenced.iter().map(|l| format!("{l}\n")).collect::<String>().into_bytes();
@@ -26,7 +26,7 @@ impl Target {
             let at = self.persisting.iter().map(|p| p.at).max().unwrap_or(at).max(at);
             self.persisting.push(PendingStateWrite { at, key: 0, unit: place, bytes: text });
         }
-        let theirs = |life: &Option<NodeIncarnation>| life.as_ref().is_some_and(|l| l.is_within(last));
+        let theirs = |life: &Option<NodeIncarnation>| life.as_ref().is_some_and(|l| l.is_covered_by(last));
         let sessions: Vec<SessionId> =
             self.machine.sessions().filter(|s| theirs(&s.life)).map(|s| s.id).collect();
         for &session in &sessions {

@@ -174,7 +174,7 @@ impl Target {
         durable: &[Vec<u8>],
         seed: u64,
     ) -> Result<Self, crate::Failure> {
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let pool = context.pool.clone();
         let mut units = Vec::new();
         for (i, disk) in disks.iter().enumerate() {
@@ -652,7 +652,7 @@ impl Target {
             return;
         }
         if r.aborted {
-            r.task.ended_aborted(request.result);
+            r.task.aborted_io_completed(request.result);
         }
         self.resume(
             key,

@@ -69,7 +69,11 @@ fn is_active_remotely(row: &ReportRow<'_>) -> Option<bool> {
 }
 
 /// Returns a yes/no value that is known only for an active LV.
-fn of_active(row: &ReportRow<'_>, word: &'static str, is_so: impl Fn(&ActiveVolume) -> bool) -> FieldValue {
+fn active_only_flag(
+    row: &ReportRow<'_>,
+    word: &'static str,
+    is_so: impl Fn(&ActiveVolume) -> bool,
+) -> FieldValue {
     Is(active(row).map(is_so), word)
 }
 
@@ -83,7 +87,7 @@ fn attributes(row: &ReportRow<'_>) -> Option<String> {
 }
 
 /// Returns the source PV of a pvmove.
-fn moved_from<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_metadata::vg::PhysicalVolume> {
+fn pvmove_source<'v>(row: &ReportRow<'v>) -> Option<&'v clvm_metadata::vg::PhysicalVolume> {
     let lv = row.lv().filter(|lv| lv.flags.has(&Flags::PVMOVE))?;
     match lv.segments.first()?.parts().first()? {
         SegmentArea::Pv { pv, .. } => row.group()?.pvs.get(*pv),
@@ -124,7 +128,7 @@ fn is_visible(row: &ReportRow<'_>) -> bool {
     row.view.zip(row.lv).is_some_and(|(view, lv)| view.visible.get(lv) == Some(&true))
 }
 
-fn is_copied(row: &ReportRow<'_>) -> bool {
+fn is_raid_or_mirror(row: &ReportRow<'_>) -> bool {
     let kind = row.lv().and_then(|lv| lv.segments.first()).map(|segment| &segment.kind);
     matches!(kind, Some(SegmentKind::Raid(_) | SegmentKind::Mirror(_)))
 }
@@ -165,7 +169,7 @@ super::fields! { Lv;
         words(r, move |group, lv| roles(group, lv, is_visible))
     };
     "lv_initial_image_sync" "InitImgSync" 10 '>' "its images are copied when it is new"
-        |r| Is(Some(is_copied(r) && r.lv().is_some_and(|lv| !lv.flags.has(&Flags::NOTSYNCED))), "initial image sync");
+        |r| Is(Some(is_raid_or_mirror(r) && r.lv().is_some_and(|lv| !lv.flags.has(&Flags::NOTSYNCED))), "initial image sync");
     "lv_image_synced" "ImgSynced" 10 '>' "an image has all data" |r| {
         let image = other(r, |group, lv| part_of(group, lv).filter(|(_, part)| part[1] == "image").map(|(upper, _)| upper));
         let is_synced = |upper| r.world.states.active(upper).is_some_and(|active| active.sync == Some(10_000));
@@ -175,7 +179,7 @@ super::fields! { Lv;
         |r| Is(Some(r.group().zip(r.lv()).is_some_and(|(group, lv)| clvm_volume::snapshot::all(group)
             .any(|s| s.is_merging && (s.store == lv.name || s.origin == lv.name)))), "merging");
     "lv_converting" "Converting" 10 '>' "an image is being filled"
-        |r| Is(Some(is_copied(r) && active(r).is_some_and(|active| active.sync.is_some_and(|sync| sync < 10_000))), "converting");
+        |r| Is(Some(is_raid_or_mirror(r) && active(r).is_some_and(|active| active.sync.is_some_and(|sync| sync < 10_000))), "converting");
     "lv_allocation_policy" "AllocPol" 10 '<' "where new extents go"
         |r| FieldValue::text(Some(r.lv().map_or("unknown", |lv| lv.allocation.unwrap_or(Allocation::Inherit).name())));
     "lv_allocation_locked" "AllocLock" 10 '>' "extents of it move" |r| flag(r, &Flags::LOCKED, "allocation locked");
@@ -217,8 +221,8 @@ super::fields! { Lv;
     "raidintegritymode" "IntegMode" 0 '<' "" |_| Blank;
     "raidintegrityblocksize" "IntegBlkSize" 0 '>' "" |_| Number(-1);
     "integritymismatches" "IntegMismatches" 0 '<' "" |_| Blank;
-    "move_pv" "Move" 0 '<' "the PV that extents leave" |r| FieldValue::text(moved_from(r).map(|pv| pv.device.as_str()));
-    "move_pv_uuid" "Move UUID" 38 '<' "the same by its UUID" |r| FieldValue::text(moved_from(r).map(|pv| pv.uuid));
+    "move_pv" "Move" 0 '<' "the PV that extents leave" |r| FieldValue::text(pvmove_source(r).map(|pv| pv.device.as_str()));
+    "move_pv_uuid" "Move UUID" 38 '<' "the same by its UUID" |r| FieldValue::text(pvmove_source(r).map(|pv| pv.uuid));
     "convert_lv" "Convert" 0 '<' "" |_| Blank;
     "convert_lv_uuid" "Convert UUID" 38 '<' "" |_| Blank;
     "mirror_log" "Log" 0 '<' "the LV with a mirror's log" |r| named(r, mirror_log(r));
@@ -246,16 +250,16 @@ super::fields! { Lv;
         Some(_) if r.lv().is_some_and(|lv| lv.flags.has(&Flags::WRITE)) => "writeable",
         Some(_) => "read-only",
     }.to_owned());
-    "lv_suspended" "Suspended" 10 '>' "its requests wait" |r| of_active(r, "suspended", |_| false);
-    "lv_live_table" "LiveTable" 20 '>' "it has a table" |r| of_active(r, "live table present", |_| true);
-    "lv_inactive_table" "InactiveTable" 20 '>' "it has another one" |r| of_active(r, "inactive table present", |_| false);
+    "lv_suspended" "Suspended" 10 '>' "its requests wait" |r| active_only_flag(r, "suspended", |_| false);
+    "lv_live_table" "LiveTable" 20 '>' "it has a table" |r| active_only_flag(r, "live table present", |_| true);
+    "lv_inactive_table" "InactiveTable" 20 '>' "it has another one" |r| active_only_flag(r, "inactive table present", |_| false);
     "lv_device_open" "DevOpen" 10 '>' "somebody has it open" |r| {
         let open = r.group().zip(r.lv()).filter(|_| active(r).is_some()).map(|(group, lv)| r.world.states.is_open(group, lv));
         Is(open, "open")
     };
     "data_percent" "Data%" 6 '>' "how full a snapshot or a pool is, or how much of a thin volume is there" |r| percent(r, |active| active.data);
     "snap_percent" "Snap%" 6 '>' "how full a snapshot is" |r| {
-        let is_store = r.group().zip(r.lv()).is_some_and(|(group, lv)| clvm_volume::snapshot::of_store(group, &lv.name).is_some());
+        let is_store = r.group().zip(r.lv()).is_some_and(|(group, lv)| clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some());
         if is_store { percent(r, |active| active.data) } else { Blank }
     };
     "metadata_percent" "Meta%" 6 '>' "how full a pool's mappings are" |r| percent(r, |active| active.metadata);
@@ -276,7 +280,7 @@ super::fields! { Lv;
     "lv_check_needed" "CheckNeeded" 15 '>' "" |_| Is(None, "");
     "lv_merge_failed" "MergeFailed" 15 '>' "" |_| Is(None, "");
     "lv_snapshot_invalid" "SnapInvalid" 15 '>' "a snapshot whose store ran full"
-        |r| of_active(r, "snapshot invalid", |active| active.problem() == Some(ProblemKind::InvalidSnapshot));
+        |r| active_only_flag(r, "snapshot invalid", |active| active.problem() == Some(ProblemKind::InvalidSnapshot));
     "vdo_operating_mode" "VDOOperatingMode" 0 '<' "" |_| Blank;
     "vdo_compression_state" "VDOCompressionState" 0 '<' "" |_| Blank;
     "vdo_index_state" "VDOIndexState" 0 '<' "" |_| Blank;

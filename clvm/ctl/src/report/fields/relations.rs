@@ -27,7 +27,7 @@ pub fn pool_of<'g>(group: &'g VolumeGroup, lv: &LogicalVolume) -> Option<&'g Log
 
 /// Returns the origin of a snapshot.
 pub fn origin<'g>(group: &'g VolumeGroup, lv: &'g LogicalVolume) -> Option<&'g LogicalVolume> {
-    let name = match snapshot::of_store(group, &lv.name) {
+    let name = match snapshot::snapshot_of_cow_store(group, &lv.name) {
         Some(snapshot) => Some(&snapshot.origin),
         None => thin(lv).and_then(|thin| thin.origin.as_ref().or(thin.external_origin.as_ref())),
     };
@@ -118,7 +118,7 @@ pub fn roles(group: &VolumeGroup, lv: &LogicalVolume, is_visible: bool) -> Vec<S
         (1, _) => roles.extend(["origin", "thickorigin"]),
         _ => roles.extend(["origin", "thickorigin", "multithickorigin"]),
     }
-    if snapshot::of_store(group, &lv.name).is_some() {
+    if snapshot::snapshot_of_cow_store(group, &lv.name).is_some() {
         roles.extend(["snapshot", "thicksnapshot"]);
     } else if thin(lv).is_some_and(|thin| thin.origin.is_some()) {
         roles.extend(["snapshot", "thinsnapshot"]);
@@ -154,7 +154,8 @@ pub fn modules(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
             _ => {}
         }
     }
-    if snapshot::has_snapshots(group, &lv.name) || snapshot::of_store(group, &lv.name).is_some() {
+    if snapshot::has_snapshots(group, &lv.name) || snapshot::snapshot_of_cow_store(group, &lv.name).is_some()
+    {
         words.push("snapshot");
     }
     words.dedup();

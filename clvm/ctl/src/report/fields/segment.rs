@@ -73,8 +73,10 @@ fn sectors(row: &ReportRow<'_>, sectors: impl Fn(&Segment) -> u32) -> FieldValue
 }
 
 fn chunk(row: &ReportRow<'_>) -> FieldValue {
-    let store =
-        row.group().zip(row.lv()).and_then(|(group, lv)| clvm_volume::snapshot::of_store(group, &lv.name));
+    let store = row
+        .group()
+        .zip(row.lv())
+        .and_then(|(group, lv)| clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name));
     let pool = row.lv().and_then(relations::pool).map(|pool| pool.chunk_size);
     Size(store.map(|snapshot| snapshot.chunk_size).or(pool).unwrap_or(0).into())
 }

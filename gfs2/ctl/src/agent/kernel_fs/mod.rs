@@ -16,7 +16,7 @@ use tool::ocf::{OcfCode, OcfError, generic};
 
 use self::disk::MountedDisk;
 pub use self::stop::stop;
-use super::helpers::{FSCK_UNCORRECTED, hides_nothing, places, program, write_and_read};
+use super::helpers::{FSCK_UNCORRECTED, check_no_hidden_mounts, check_write_and_read, places, program};
 use super::parameters::{Parameters, wrong};
 use crate::mounts::MountEntry;
 
@@ -108,7 +108,7 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
         check_attachment(&own, p, t)?;
         return note(&own, p, t).map(|()| OcfCode::Success);
     }
-    hides_nothing(&p.directory)?;
+    check_no_hidden_mounts(&p.directory)?;
     let source = source(p, t)?;
     let number = is_local(p).then(|| number_of(&source)).flatten();
     if let Some(other) = places()?.iter().find(|place| Some(place.number) == number) {
@@ -155,7 +155,7 @@ pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError
         10 if number_of(&place.source).is_some() => {
             read(&place.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
         }
-        20 => write_and_read(&p.status_file)?,
+        20 => check_write_and_read(&p.status_file)?,
         _ => {}
     }
     Ok(OcfCode::Success)

@@ -62,7 +62,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     }
     while let Some(disk) = held.as_ref().filter(|disk| disk.is_held()) {
         let copies = MountCopies::of(disk.number);
-        let users = users::of_mounts(Some(disk.number), &copies.places());
+        let users = users::users_of_mounts(Some(disk.number), &copies.places());
         let takes =
             p.ends_users && (users.is_empty() || copies.places().iter().all(|copy| copy.kind != BTRFS));
         let mut why = format!("{} is still in use.{}", p.device, copies.tell(takes));
@@ -70,7 +70,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
             why += " No process uses it; a loop device, swap or an NFS export may.";
         }
         let why = eviction.evict(&users, why, t);
-        if eviction.is_out_of_time() {
+        if eviction.has_deadline_passed() {
             return Err(generic(why));
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -90,18 +90,18 @@ fn take_away(
     let mut first = None;
     while places()?.contains(place) {
         let Err(e) = unmount(&place.at, UnmountFlags::empty()) else { continue };
-        let users = users::of_mounts(None, one);
+        let users = users::users_of_mounts(None, one);
         let first = first.get_or_insert_with(|| users.clone());
-        let have_gone = users.iter().all(|user| !first.contains(user) || !eviction.may_end(user));
+        let have_gone = users.iter().all(|user| !first.contains(user) || !eviction.may_kill(user));
         let why = eviction.evict(&users, format!("{}: {}.", place.at.display(), std::io::Error::from(e)), t);
-        if may_linger && (have_gone || eviction.is_out_of_patience()) {
+        if may_linger && (have_gone || eviction.has_grace_period_expired()) {
             // A forced unmount aborts requests that wait for a server, through all mounts of the file system.
             let force = if have_gone || p.is_bind() { UnmountFlags::empty() } else { UnmountFlags::FORCE };
             if unmount(&place.at, UnmountFlags::DETACH | force).is_ok() {
                 continue;
             }
         }
-        if eviction.is_out_of_time() {
+        if eviction.has_deadline_passed() {
             return Err(generic(why));
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -232,7 +232,7 @@ impl Admission {
         let held = session.lock(if is_peer { &peers } else { &others }, Mode::Pr, go_on)?;
         let address =
             if is_peer { Addressee::Peers } else { Addressee::Holder(self.lockspace.locks.me().0, held.0) };
-        session.answer_as(Responder {
+        session.set_responder(Responder {
             uuid: self.uuid,
             address,
             lockspace: own,

@@ -250,7 +250,7 @@ impl ClaimSession {
         lock(&self.shared.events).awaits_fence
     }
 
-    pub fn answer_as(&self, responder: Responder) {
+    pub fn set_responder(&self, responder: Responder) {
         lock(&self.shared.events).responder = Some(Arc::new(responder));
     }
 

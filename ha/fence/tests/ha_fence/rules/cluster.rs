@@ -191,7 +191,11 @@ impl Cluster {
             self.words.pop_front();
             let cx = self.cx();
             for node in self.nodes.values_mut() {
-                if self.alone { node.said_alone(cx, &bytes) } else { node.delivered(cx, from, &bytes) }
+                if self.alone {
+                    node.deliver_own_broadcast(cx, &bytes)
+                } else {
+                    node.delivered(cx, from, &bytes)
+                }
             }
         }
     }

@@ -13,7 +13,7 @@ fn alone(c: &mut Cluster) {
     let cx = c.cx();
     while let Some(output) = c.at(1).poll_output() {
         match output {
-            FenceOutput::Broadcast(bytes) => c.at(1).said_alone(cx, &bytes),
+            FenceOutput::Broadcast(bytes) => c.at(1).deliver_own_broadcast(cx, &bytes),
             FenceOutput::Run { id, device, parameters, verb, node, epoch, power, .. } => {
                 let (by, node, epoch) = (1, node.0, epoch.0);
                 c.runs.push(DeviceRun { by, id, device, parameters, verb, node, epoch, power });

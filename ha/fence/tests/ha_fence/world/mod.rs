@@ -12,7 +12,7 @@ use base::random::SeededRandom;
 use base::{Epoch, Mono, NodeId};
 use ha_conf::ClusterConf;
 use plinth_ha_fence::{Cx, Fence, FenceOutput, FenceRecord, MemberStanding, View};
-use world::{RandomExt, Timeline, TimelineStep, Trace, caught, each_seed, seeds};
+use world::{RandomExt, Timeline, TimelineStep, Trace, catch_panic, each_seed, seeds};
 
 use devices::{DeviceBehavior, conf};
 
@@ -151,7 +151,7 @@ impl World {
         };
         let mut world = World {
             time: Timeline::default(),
-            trace: Trace::as_asked(),
+            trace: Trace::from_trace_env(),
             random: SeededRandom::new(seed),
             fault,
             conf: conf(n, seed % 3),
@@ -481,7 +481,7 @@ fn simulator_detects_every_mutation() {
         Mutation::KeepsState,
         Mutation::DropsBroadcasts,
     ];
-    let finds = |fault| (1..1000).any(|seed| caught(|| play(3, seed, fault)).is_err());
+    let finds = |fault| (1..1000).any(|seed| catch_panic(|| play(3, seed, fault)).is_err());
     let missed: Vec<Mutation> = faults.into_iter().filter(|&fault| !finds(fault)).collect();
     std::panic::set_hook(hook);
     assert!(missed.is_empty(), "not found: {missed:?}");

@@ -20,8 +20,8 @@ pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], desk: &Map) {
     let (idle, answer) = (a.label(), a.label());
     a.inside(R6, desk, 0)
         .set(R1, R6.u64(0))
-        .go_if(R1.ge(R6.u64(8)), idle)
-        .go_if(R1.ge(CONTROL_REQUESTS_MAX), idle);
+        .jump_if(R1.ge(R6.u64(8)), idle)
+        .jump_if(R1.ge(CONTROL_REQUESTS_MAX), idle);
     a.add(R6.u64(0), 1).mul(R1, size_of::<Work>()).add(R6, R1).add(R6, 16).copy(MAIN_CONTEXT, R6.to());
     a.either(
         MAIN_CONTEXT.flow().key().kind().has(kind::INET6),
@@ -56,11 +56,11 @@ impl CodeEmitter<'_> {
         case(a, request::REMOVE, &|a| run(a, self.own.end, flow));
         self.look_up(a, flow.key(), R7, exits.pass)
             .set(R9, ENTRY.word())
-            .go_if(R9.le(word::DEAD), exits.pass);
+            .jump_if(R9.le(word::DEAD), exits.pass);
         self.server(a, R9, R8, exits.pass);
         case(a, request::REPLACE, &|a| self.replace(a, again));
         case(a, request::FINISH, &|a| {
-            a.set(R1, R9).xor(R1, flow.entry().word()).go_if(R1.has(word::SLOT), exits.pass);
+            a.set(R1, R9).xor(R1, flow.entry().word()).jump_if(R1.has(word::SLOT), exits.pass);
             self.finish(a.set(flow.entry().word(), R9), flow)
         });
         case(a, request::SWEEP, &|a| self.sweep(a, answer, again));
@@ -78,12 +78,12 @@ impl CodeEmitter<'_> {
         a.set(R1, MAIN_CONTEXT.flow().entry().word())
             .set(R0, R9)
             .compare_exchange(ENTRY.word(), R1)
-            .go_if(R0.not(R9), again)
+            .jump_if(R0.not(R9), again)
     }
 
     fn replace(self, a: &mut Asm, again: Label) -> &mut Asm {
         let (flow, entry) = (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry());
-        Self::exchange(a.go_if(R9.not(MAIN_CONTEXT.scan().load()), again), again);
+        Self::exchange(a.jump_if(R9.not(MAIN_CONTEXT.scan().load()), again), again);
         stamp(a, flow, ENTRY).when(flow.key().kind().lacks(kind::TEMPLATE), |a| {
             share(a, R1, entry.word());
             share(a, R2, R9).sub(R1, R2).atomic_add(SERVER.load(), R1).set(entry.serial(), ENTRY.serial());
@@ -101,8 +101,8 @@ impl CodeEmitter<'_> {
         a.set(R1, R9).shr(R1, word::EXPIRY_AT).when(R1.le(flow.now()), |a| {
             a.block(|a, held| {
                 a.block(|a, lapsed| {
-                    a.go_if(flow.key().kind().lacks(kind::TEMPLATE), lapsed);
-                    self.users(a, key, entry.serial(), lapsed).go_if(R1.u64(0).not(0), held)
+                    a.jump_if(flow.key().kind().lacks(kind::TEMPLATE), lapsed);
+                    self.users(a, key, entry.serial(), lapsed).jump_if(R1.u64(0).not(0), held)
                 });
                 run(a, self.own.end, flow).go(answer)
             });

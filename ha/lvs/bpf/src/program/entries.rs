@@ -60,7 +60,7 @@ impl CodeEmitter<'_> {
     }
 
     /// Sets `key` to the key of a template's reference count.
-    fn users_key(self, a: &mut Asm, key: MemOperand<Key>, serial: MemOperand<u32>) -> &mut Asm {
+    fn build_refcount_key(self, a: &mut Asm, key: MemOperand<Key>, serial: MemOperand<u32>) -> &mut Asm {
         a.clear(key).set(key.ports().part::<u32>(0), serial).set(key.kind(), kind::USERS | self.kind())
     }
 
@@ -73,7 +73,7 @@ impl CodeEmitter<'_> {
         serial: MemOperand<u32>,
         missing: super::Label,
     ) -> &mut Asm {
-        self.users_key(a, key, serial);
+        self.build_refcount_key(a, key, serial);
         self.look_up(a, key, R1, missing)
     }
 
@@ -124,7 +124,7 @@ impl CodeEmitter<'_> {
     }
 
     /// Stores a reply record that points to [`FLOW`]. Sets R0 like [`Self::store`].
-    pub(super) fn offer_reply(self, a: &mut Asm, server: MemOperand<ServerRow>, how: u32) -> &mut Asm {
+    pub(super) fn store_reply_record(self, a: &mut Asm, server: MemOperand<ServerRow>, how: u32) -> &mut Asm {
         self.reply_key(a, server).set(REPLY.word(), word::REPLY);
         self.copy_key(a, REPLY.key(), FLOW.key());
         self.store(a, how)
@@ -136,8 +136,8 @@ impl CodeEmitter<'_> {
         a.block(|a, done| {
             self.server(a, FLOW.entry().word(), R8, done);
             self.reply_key(a, R8.to());
-            self.look_up(a, KEY, R1, done).go_if(reply.word().not(word::REPLY), done);
-            remove(a.go_unless_equal(reply.key(), FLOW.key(), key_bytes(self.family), done))
+            self.look_up(a, KEY, R1, done).jump_if(reply.word().not(word::REPLY), done);
+            remove(a.jump_unless_equal(reply.key(), FLOW.key(), key_bytes(self.family), done))
         })
     }
 
@@ -152,9 +152,9 @@ impl CodeEmitter<'_> {
     }
 
     /// For a connection, drops its template reference. For a template, deletes its reference count.
-    fn untie(self, a: &mut Asm) -> &mut Asm {
+    fn release_binding(self, a: &mut Asm) -> &mut Asm {
         a.block(|a, done| {
-            self.users(a.go_if(FLOW.entry().serial().is(0), done), KEY, FLOW.entry().serial(), done);
+            self.users(a.jump_if(FLOW.entry().serial().is(0), done), KEY, FLOW.entry().serial(), done);
             a.either(
                 FLOW.key().kind().has(kind::TEMPLATE),
                 |a| self.delete(a),
@@ -163,7 +163,7 @@ impl CodeEmitter<'_> {
         })
     }
 
-    pub(super) fn write_entries(self, a: &mut Asm) {
+    pub(super) fn emit_entry_functions(self, a: &mut Asm) {
         let flow = [size_of::<Flow>()];
         a.function("tie", self.own.tie, &flow, |a| self.tie(a));
         a.function("insert", self.own.insert, &flow, |a| self.insert(a));
@@ -181,13 +181,14 @@ impl CodeEmitter<'_> {
             (R8.to(), R7.to(), R9.to());
         let serial = FLOW.entry().serial();
         a.block(|a, done| {
-            a.go_if(FLOW.key().kind().has(kind::TEMPLATE), done);
-            a.block(|a, loose| self.users(a.go_if(serial.is(0), loose), KEY, serial, loose).go(done));
+            a.jump_if(FLOW.key().kind().has(kind::TEMPLATE), done);
+            a.block(|a, loose| self.users(a.jump_if(serial.is(0), loose), KEY, serial, loose).go(done));
             self.server(a, FLOW.entry().word(), R8, done);
-            self.service(a, server.service(), R9, R7, done).go_if(plan.flags().lacks(plan::PERSISTENT), done);
+            self.service(a, server.service(), R9, R7, done)
+                .jump_if(plan.flags().lacks(plan::PERSISTENT), done);
             self.template_key(a, KEY, FLOW.key(), plan);
             self.look_up(a, KEY, R9, done);
-            a.set(R1, template.word()).xor(R1, FLOW.entry().word()).go_if(R1.has(word::SLOT), done);
+            a.set(R1, template.word()).xor(R1, FLOW.entry().word()).jump_if(R1.has(word::SLOT), done);
             self.users(a, KEY, template.serial(), done).atomic_add(R1.u64(0), 1);
             a.set(serial, KEY.ports().part::<u32>(0))
         })
@@ -205,8 +206,8 @@ impl CodeEmitter<'_> {
                 a.when(FLOW.key().kind().has(kind::TEMPLATE), |a| {
                     self.board(a, R1, GLOBAL_STATE.serials()).set(R2, 2).fetch_add(R1.u64(0), R2);
                     a.or(R2, 1).set(FLOW.entry().serial(), R2).clear(VALUE);
-                    self.users_key(a, KEY, FLOW.entry().serial());
-                    self.store(a, BPF_ANY).go_if(R0.not(0), undo)
+                    self.build_refcount_key(a, KEY, FLOW.entry().serial());
+                    self.store(a, BPF_ANY).jump_if(R0.not(0), undo)
                 });
                 self.copy_key(a, KEY, FLOW.key());
                 self.copy_entry(a, VALUE, FLOW.entry());
@@ -215,7 +216,7 @@ impl CodeEmitter<'_> {
             // `untie` may safely delete the new template's reference count, because no other program knows its serial.
             a.set(R7, R0).add32(R7, libc::EEXIST);
             self.account(a, server, -1);
-            self.untie(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));
+            self.release_binding(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));
             self.board(a, R1, GLOBAL_STATE.dropped_full()).atomic_add(R1.u64(0), 1)
         })
         .exit(verdict::DROP)
@@ -226,18 +227,18 @@ impl CodeEmitter<'_> {
     fn link(self, a: &mut Asm) -> &mut Asm {
         let (server, other): (MemOperand<ServerRow>, MemOperand<Reply>) = (R8.to(), R7.to());
         let displace = |a: &mut Asm, done| {
-            self.look_up(a, KEY, R1, done).go_if(R1.u64(0).is(word::REPLY), done);
+            self.look_up(a, KEY, R1, done).jump_if(R1.u64(0).is(word::REPLY), done);
             a.set(R1.to::<Entry>().is_displaced(), 1);
         };
         a.block(|a, done| {
-            a.go_if(FLOW.entry().way().gt(way::FULL_NAT), done)
-                .go_if(FLOW.key().kind().has(kind::TEMPLATE), done);
+            a.jump_if(FLOW.entry().way().gt(way::FULL_NAT), done)
+                .jump_if(FLOW.key().kind().has(kind::TEMPLATE), done);
             self.server(a, FLOW.entry().word(), R8, done);
-            self.offer_reply(a, server, BPF_NOEXIST).go_if(R0.is(0), done);
+            self.store_reply_record(a, server, BPF_NOEXIST).jump_if(R0.is(0), done);
             a.block(|a, failed| {
-                self.look_up(a, KEY, R7, failed).go_if(other.word().not(word::REPLY), failed);
+                self.look_up(a, KEY, R7, failed).jump_if(other.word().not(word::REPLY), failed);
                 a.block(|a, differs| {
-                    a.go_unless_equal(other.key(), FLOW.key(), key_bytes(self.family), differs).go(done)
+                    a.jump_unless_equal(other.key(), FLOW.key(), key_bytes(self.family), differs).go(done)
                 });
                 self.copy_key(a, KEY, other.key()).block(|a, gone| {
                     displace(a, gone);
@@ -256,15 +257,15 @@ impl CodeEmitter<'_> {
     fn end(self, a: &mut Asm) -> &mut Asm {
         let (entry, server): (MemOperand<Entry>, MemOperand<ServerRow>) = (R7.to(), R8.to());
         a.block(|a, changed| {
-            a.set(R9, FLOW.entry().word()).go_if(R9.le(word::DEAD), changed);
+            a.set(R9, FLOW.entry().word()).jump_if(R9.le(word::DEAD), changed);
             self.server(a, R9, R8, changed);
             self.copy_key(a, KEY, FLOW.key());
             self.look_up(a, KEY, R7, changed);
-            a.set(R1, word::DEAD).set(R0, R9).compare_exchange(entry.word(), R1).go_if(R0.not(R9), changed);
+            a.set(R1, word::DEAD).set(R0, R9).compare_exchange(entry.word(), R1).jump_if(R0.not(R9), changed);
             self.copy_entry(a, FLOW.entry(), entry).set(FLOW.entry().word(), R9);
             let translates = [FLOW.entry().way().le(way::FULL_NAT), FLOW.key().kind().lacks(kind::TEMPLATE)];
             a.all(&translates, |a| self.unlink(a, |a| self.delete(a)));
-            self.untie(a);
+            self.release_binding(a);
             self.delete(self.copy_key(a, KEY, FLOW.key()));
             weigh(self.account(a, server, -1), server).exit(verdict::DONE)
         })

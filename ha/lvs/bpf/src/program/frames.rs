@@ -61,10 +61,10 @@ pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], hook: ProgramTyp
     let [four, six] = writers.map(|writer| FrameEmitter { writer, hook, exits });
     let own: MemOperand<Link> = R7.to();
     a.set(R6, R1)
-        .only(hook == ProgramType::Tc, |a| four.make_linear(a.go_if(SKB_HAS_VLAN.not(0), exits.pass)));
+        .only(hook == ProgramType::Tc, |a| four.make_linear(a.jump_if(SKB_HAS_VLAN.not(0), exits.pass)));
     row(a.set(R1, four.arrival()).and(R1, LINK_ROWS - 1), &writers[0].maps.links.map, R1, R7, exits.pass);
-    a.set(R1, own.index()).go_if(R1.not(four.arrival()), exits.pass);
-    four.reach(a, ETHERNET_BYTES, exits.pass).go_unless_equal(R2.to(), own.mac(), 6, exits.pass);
+    a.set(R1, own.index()).jump_if(R1.not(four.arrival()), exits.pass);
+    four.reach(a, ETHERNET_BYTES, exits.pass).jump_unless_equal(R2.to(), own.mac(), 6, exits.pass);
     for (frames, ether_type) in [four, six].into_iter().zip(ETHER_TYPES) {
         a.when(R2.u16(12).is(be(ether_type)), |a| frames.forward(a, scheduling));
     }
@@ -102,7 +102,7 @@ impl FrameEmitter<'_> {
 
     /// Jumps to `short` unless there are at least `bytes` bytes between R2 and R3.
     pub fn need(a: &mut Asm, bytes: i16, short: Label) -> &mut Asm {
-        a.set(R0, R2).add(R0, i32::from(bytes)).go_if(R0.gt(R3), short)
+        a.set(R0, R2).add(R0, i32::from(bytes)).jump_if(R0.gt(R3), short)
     }
 
     /// Combines `ends` and `need`.
@@ -125,14 +125,17 @@ impl FrameEmitter<'_> {
     fn parse_ip(self, a: &mut Asm) -> &mut Asm {
         let (pass, at) = (self.exits.pass, ETHERNET_BYTES);
         if self.writer.is_inet6() {
-            a.set(R1, R2.u8(at)).shr(R1, 4).go_if(R1.not(6), pass).go_if(R2.u8(at + 7).le(1), pass);
+            a.set(R1, R2.u8(at)).shr(R1, 4).jump_if(R1.not(6), pass).jump_if(R2.u8(at + 7).le(1), pass);
             // Pass packets from ::/16, link-local and multicast addresses.
-            a.set(R1, R2.u16(at + 8)).swap(R1, 16).go_if(R1.is(0), pass).go_if(R1.ge(0xfe80), pass);
+            a.set(R1, R2.u16(at + 8)).swap(R1, 16).jump_if(R1.is(0), pass).jump_if(R1.ge(0xfe80), pass);
             a.set(R7, R2.u8(at + 6)).set(R1, R2.u16(at + 4)).swap(R1, 16).add(R1, 40)
         } else {
-            a.go_if(R2.u8(at).not(0x45), pass).go_if(R2.u16(at + 6).has(be(0x3fff)), pass);
-            sum_header(a.go_if(R2.u8(at + 8).le(1), pass), at).go_if(R4.not(0xffff), pass);
-            a.set(R1, R2.u8(at + 12)).go_if(R1.is(0), pass).go_if(R1.is(127), pass).go_if(R1.ge(224), pass);
+            a.jump_if(R2.u8(at).not(0x45), pass).jump_if(R2.u16(at + 6).has(be(0x3fff)), pass);
+            sum_header(a.jump_if(R2.u8(at + 8).le(1), pass), at).jump_if(R4.not(0xffff), pass);
+            a.set(R1, R2.u8(at + 12))
+                .jump_if(R1.is(0), pass)
+                .jump_if(R1.is(127), pass)
+                .jump_if(R1.ge(224), pass);
             a.set(R7, R2.u8(at + 9)).set(R1, R2.u16(at + 2)).swap(R1, 16)
         }
     }
@@ -144,22 +147,26 @@ impl FrameEmitter<'_> {
             .clear(MAIN_CONTEXT)
             .set(MAIN_CONTEXT.bytes(), R1)
             .set(LARGEST_PACKET_BYTES, R1);
-        self.length(a, R4).sub(R4, i32::from(ETHERNET_BYTES)).go_if(R4.lt(R1), pass);
-        a.go_if(R1.lt(i32::from(self.ip_bytes()) + 8), pass).sub(R1, i32::from(self.ip_bytes()));
+        self.length(a, R4).sub(R4, i32::from(ETHERNET_BYTES)).jump_if(R4.lt(R1), pass);
+        a.jump_if(R1.lt(i32::from(self.ip_bytes()) + 8), pass).sub(R1, i32::from(self.ip_bytes()));
         a.either(
             R7.is(UDP),
             |a| {
                 a.set(R4, R2.u16(at + 4))
                     .swap(R4, 16)
-                    .go_if(R4.not(R1), pass)
+                    .jump_if(R4.not(R1), pass)
                     .set(R4, 8)
                     .set(R8, R2.u16(at + 6))
             },
             |a| {
-                Self::need(a.go_if(R7.not(TCP), pass), at + 20, pass)
+                Self::need(a.jump_if(R7.not(TCP), pass), at + 20, pass)
                     .set(MAIN_CONTEXT.flags(), R2.u8(at + 13));
                 a.set(R8, R2.u16(at + 16));
-                a.set(R4, R2.u8(at + 12)).shr(R4, 4).shl(R4, 2).go_if(R4.lt(20), pass).go_if(R4.gt(R1), pass)
+                a.set(R4, R2.u8(at + 12))
+                    .shr(R4, 4)
+                    .shl(R4, 2)
+                    .jump_if(R4.lt(20), pass)
+                    .jump_if(R4.gt(R1), pass)
             },
         );
         a.set(HEADER_BYTES, R4);
@@ -173,14 +180,14 @@ impl FrameEmitter<'_> {
             // that it gets completed.
             a.set(R4, R1).add(R4, R7).swap(R4, 16);
             fold(a.each(0..2 * self.writer.words().len(), |a, n| a.add(R4, self.addresses().nth(n))))
-                .go_if(R4.is(R8), pass);
+                .jump_if(R4.is(R8), pass);
         }
         a.set(key.ports().part::<u32>(0), R2.u32(at)).or(R7, self.writer.kind()).set(key.kind(), R7);
         a.copy_first(key.addresses(), self.addresses(), 8 * self.writer.words().len())
     }
 
     /// Sets [`HOP`], [`OUT_LINK`] and [`MTU`].
-    fn find_hop(self, a: &mut Asm) -> &mut Asm {
+    fn lookup_next_hop(self, a: &mut Asm) -> &mut Asm {
         let (writer, pass, hop) = (self.writer, self.exits.pass, HOP.part::<u64>(0));
         let (prefix, route): (MemOperand<Prefix>, MemOperand<Route>) = (MAIN_CONTEXT.scan().part(0), R1.to());
         a.either(
@@ -190,22 +197,22 @@ impl FrameEmitter<'_> {
                 writer.copy_address(a, prefix.address(), writer.source(MAIN_CONTEXT.flow().key()));
                 a.set(prefix.length(), 32 * writer.words().len())
                     .map(R1, &writer.maps.routes[writer.family as usize]);
-                a.point(R2, prefix).call(BpfHelper::MapLookup).go_if(R0.is(0), pass).set(R1, R0);
+                a.point(R2, prefix).call(BpfHelper::MapLookup).jump_if(R0.is(0), pass).set(R1, R0);
                 a.when(route.is_used().is(0), |a| a.set(route.is_used(), 1))
                     .set(MTU, route.mtu())
                     .set(R1, route.hop())
             },
         );
-        a.go_if(R1.is(0), pass).set(hop, R1);
+        a.jump_if(R1.is(0), pass).set(hop, R1);
         row(a, &writer.maps.links.map, HOP.link(), R1, pass).copy(OUT_LINK, R1.to());
-        a.set(R1, OUT_LINK.index()).go_if(R1.is(0), pass).only(self.hook == ProgramType::Xdp, |a| {
+        a.set(R1, OUT_LINK.index()).jump_if(R1.is(0), pass).only(self.hook == ProgramType::Xdp, |a| {
             a.either(R1.is(self.arrival()), |a| a.set(R1, link::RETURNS), |a| a.set(R1, link::SENDS));
-            a.go_if(R1.lacks(OUT_LINK.flags()), pass)
+            a.jump_if(R1.lacks(OUT_LINK.flags()), pass)
         })
     }
 
     /// Adds to this processor's [`Readers::runs`]. The fetching form of the instruction is a full memory barrier.
-    fn count_run(self, a: &mut Asm, addend: u64) -> &mut Asm {
+    fn increment_run_counter(self, a: &mut Asm, addend: u64) -> &mut Asm {
         row(a.call(BpfHelper::Processor).set(R1, R0), &self.writer.maps.readers.map, R1, R1, self.exits.pass);
         a.wide(R2, addend).fetch_add(R1.to::<Readers>().runs(), R2)
     }
@@ -214,12 +221,12 @@ impl FrameEmitter<'_> {
     fn track(self, a: &mut Asm, scheduling: Scheduling) -> &mut Asm {
         let (writer, pass, entry) = (self.writer, self.exits.pass, MAIN_CONTEXT.flow().entry());
         writer.find(a, self.exits, scheduling);
-        self.find_hop(a).set(R1, LARGEST_PACKET_BYTES).go_if(R1.gt(MTU), pass).set(ADDED_BYTES, 0);
+        self.lookup_next_hop(a).set(R1, LARGEST_PACKET_BYTES).jump_if(R1.gt(MTU), pass).set(ADDED_BYTES, 0);
         a.block(|a, ready| {
-            a.go_if(MAIN_CONTEXT.is_outbound().not(0), ready);
-            a.when(entry.way().gt(way::ROUTE), |a| self.make_room_around(a).go(ready));
+            a.jump_if(MAIN_CONTEXT.is_outbound().not(0), ready);
+            a.when(entry.way().gt(way::ROUTE), |a| self.grow_for_tunnel(a).go(ready));
             a.set(R1, MAIN_CONTEXT.flow().key().kind()).and(R1, kind::PROTOCOL);
-            a.all(&[entry.way().is(way::FULL_NAT), R1.is(TCP)], |a| self.make_room_for_client(a))
+            a.all(&[entry.way().is(way::FULL_NAT), R1.is(TCP)], |a| self.grow_for_client_option(a))
         });
         writer.advance(a, true)
     }
@@ -230,16 +237,16 @@ impl FrameEmitter<'_> {
         let (board, tracking): (MemOperand<Board>, _) = (R1.to(), ExitLabels::new(a));
         self.parse(a).call(BpfHelper::CoarseNow).set(R2, R0);
         self.writer.board(a, R1, GLOBAL_STATE).div(R2, board.divisor()).add(R2, board.ahead());
-        self.count_run(a.set(MAIN_CONTEXT.flow().now(), R2), ENTER);
+        self.increment_run_counter(a.set(MAIN_CONTEXT.flow().now(), R2), ENTER);
         FrameEmitter { exits: tracking, ..self }.track(a, scheduling);
-        self.count_run(a, LEAVE);
+        self.increment_run_counter(a, LEAVE);
         self.rewrite(a).only(self.hook == ProgramType::Xdp, |a| {
             const XDP_TX: u32 = 3;
             a.set(R1, OUT_LINK.index()).when(R1.is(self.arrival()), |a| a.exit(XDP_TX))
         });
         a.set(R1, OUT_LINK.index()).set(R2, 0).call(BpfHelper::Redirect).exit(R0);
         a.place(tracking.pass).place(tracking.refuse).place(tracking.expired).place(tracking.replaced);
-        self.count_run(a, LEAVE).go(self.exits.pass);
-        self.count_run(a.place(tracking.drop), LEAVE).go(self.exits.drop)
+        self.increment_run_counter(a, LEAVE).go(self.exits.pass);
+        self.increment_run_counter(a.place(tracking.drop), LEAVE).go(self.exits.drop)
     }
 }

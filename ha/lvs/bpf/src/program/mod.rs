@@ -122,7 +122,7 @@ impl CodeEmitter<'_> {
 
     /// Points `to` at the entry for `key`.
     fn look_up(self, a: &mut Asm, key: MemOperand<Key>, to: Reg, missing: Label) -> &mut Asm {
-        self.flows(a).point(R2, key).call(BpfHelper::MapLookup).go_if(R0.is(0), missing).set(to, R0)
+        self.flows(a).point(R2, key).call(BpfHelper::MapLookup).jump_if(R0.is(0), missing).set(to, R0)
     }
 
     /// Points `to` at the server row of an entry with `word`.
@@ -152,7 +152,7 @@ fn row<'a>(a: &'a mut Asm, map: &Map, index: impl Operand, to: Reg, missing: Lab
         .map(R1, map)
         .point(R2, INDEX)
         .call(BpfHelper::MapLookup)
-        .go_if(R0.is(0), missing)
+        .jump_if(R0.is(0), missing)
         .set(to, R0)
 }
 
@@ -173,21 +173,25 @@ fn write(maps: &Maps, main: impl FnOnce(&mut Asm, [CodeEmitter<'_>; 2])) -> io::
     let writers = FAMILIES.map(|family| CodeEmitter { maps, family, own: OfFamily::new(a), all });
     main(a, writers);
     for writer in writers {
-        writer.write_begin(a);
+        writer.emit_new_conn_functions(a);
         writer.write_step(a);
-        writer.write_entries(a);
+        writer.emit_entry_functions(a);
     }
-    writers[0].write_schedulers(a);
-    rewrite::write_options(a, all.options);
+    writers[0].emit_schedulers(a);
+    rewrite::emit_tcp_option_check(a, all.options);
     std::mem::take(a).finish()
 }
 
 /// The program that forwards frames at `hook`.
-pub(crate) fn for_frames(maps: &Maps, hook: ProgramType, scheduling: Scheduling) -> io::Result<Bytecode> {
+pub(crate) fn forwarding_program(
+    maps: &Maps,
+    hook: ProgramType,
+    scheduling: Scheduling,
+) -> io::Result<Bytecode> {
     write(maps, |a, writers| frames::write(a, writers, hook, scheduling))
 }
 
 /// The program that takes the next request from `desk`.
-pub(crate) fn for_control(maps: &Maps, desk: &Map) -> io::Result<Bytecode> {
+pub(crate) fn control_program(maps: &Maps, desk: &Map) -> io::Result<Bytecode> {
     write(maps, |a, writers| control::write(a, writers, desk))
 }

@@ -18,12 +18,12 @@ const SERVER: MemOperand<ServerRow> = R8.to();
 const SOURCE_ATTEMPTS_SQRT: usize = 16;
 
 /// Gives `entry` the forwarding method of [`SERVER`].
-fn take_way(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
+fn copy_forward_method(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
     a.clear(entry).set(R1, SERVER.way()).set(entry.way(), R1).shr(R1, 8).set(entry.port(), R1)
 }
 
 /// Builds the word of `entry` from the timeout in R2, the scheduler's choice, and the state and flags in R3.
-fn make_word(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
+fn build_state_word(a: &mut Asm, entry: MemOperand<Entry>) -> &mut Asm {
     a.add(R2, FLOW.now()).shl(R2, word::EXPIRY_AT).set(R1, CONTEXT.scan().best()).shl(R1, word::SLOT_AT);
     a.or(R2, R1).or(R2, R3).set(entry.word(), R2)
 }
@@ -34,7 +34,7 @@ fn if_udp(a: &mut Asm, then: impl FnOnce(&mut Asm) -> &mut Asm) -> &mut Asm {
 }
 
 impl CodeEmitter<'_> {
-    pub(super) fn write_begin(self, a: &mut Asm) {
+    pub(super) fn emit_new_conn_functions(self, a: &mut Asm) {
         let both = [size_of::<Work>(), size_of::<Plan>()];
         a.function("begin", self.own.begin, &both[..1], |a| self.begin(a));
         a.function("choose", self.own.choose, &both, |a| self.choose(a));
@@ -42,11 +42,11 @@ impl CodeEmitter<'_> {
     }
 
     /// Sets [`Work::service`].
-    fn name_service(self, a: &mut Asm, pass: Label) -> &mut Asm {
+    fn lookup_service(self, a: &mut Asm, pass: Label) -> &mut Asm {
         const NAME: MemOperand<Name> = STACK.at(-32);
         let (key, found) = (FLOW.key(), a.label());
         let ask = |a: &mut Asm| {
-            a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).go_if(R0.not(0), found);
+            a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).jump_if(R0.not(0), found);
         };
         // The firewall runs after this program, and a mark that it sets would take precedence over any address.
         self.board(a, R1, GLOBAL_STATE.marks().nth(self.family as usize));
@@ -64,18 +64,18 @@ impl CodeEmitter<'_> {
 
     fn begin(self, a: &mut Asm) -> &mut Asm {
         let (entry, pass, drop) = (FLOW.entry(), a.label(), a.label());
-        self.name_service(a, pass);
+        self.lookup_service(a, pass);
         self.service(a, CONTEXT.service(), R8, R7, pass);
         a.when(CONTEXT.request().is(0), |a| {
-            self.board(a, R1, GLOBAL_STATE.is_reclaiming()).go_if(R1.u64(0).not(0), pass);
+            self.board(a, R1, GLOBAL_STATE.is_reclaiming()).jump_if(R1.u64(0).not(0), pass);
             // The entry of one-packet scheduling is deleted immediately, which only the daemon may do.
-            if_udp(a, |a| a.go_if(PLAN.flags().has(plan::ONE_PACKET), pass))
+            if_udp(a, |a| a.jump_if(PLAN.flags().has(plan::ONE_PACKET), pass))
         });
         a.times(R9, RACE_ATTEMPTS_MAX, |a, chosen| {
-            run_with(a, self.own.choose, CONTEXT, PLAN).go_if(R0.not(verdict::AGAIN), chosen)
+            run_with(a, self.own.choose, CONTEXT, PLAN).jump_if(R0.not(verdict::AGAIN), chosen)
         });
-        a.go_if(R0.is(verdict::AGAIN), drop).when(R0.not(verdict::DONE), |a| a.exit(R0));
-        take_way(row(a, &self.maps.servers.map, CONTEXT.scan().best(), R8, drop), entry);
+        a.jump_if(R0.is(verdict::AGAIN), drop).when(R0.not(verdict::DONE), |a| a.exit(R0));
+        copy_forward_method(row(a, &self.maps.servers.map, CONTEXT.scan().best(), R8, drop), entry);
         let timeout = |state| GLOBAL_STATE.timeouts().nth(state as usize);
         self.board(a, R2, timeout(FlowState::None)).set(R2, R2.u64(0)).set(R3, FlowState::None as u8);
         if_udp(a, |a| {
@@ -85,11 +85,11 @@ impl CodeEmitter<'_> {
                     .set(R3, FlowState::Udp as u64 | word::SHARED)
             })
         });
-        stamp(make_word(a, entry), FLOW, entry);
+        stamp(build_state_word(a, entry), FLOW, entry);
         a.when(entry.way().is(way::FULL_NAT), |a| {
             a.block(|a, claimed| {
                 a.times(R9, SOURCE_ATTEMPTS_SQRT, |a, _| {
-                    run_with(a, self.own.claim, CONTEXT, PLAN).go_if(R0.is(verdict::DONE), claimed)
+                    run_with(a, self.own.claim, CONTEXT, PLAN).jump_if(R0.is(verdict::DONE), claimed)
                 });
                 self.board(a, R1, GLOBAL_STATE.sourceless())
                     .set(R2, CONTEXT.scan().best())
@@ -127,12 +127,12 @@ impl CodeEmitter<'_> {
                     self.look_up(a, key, R8, lacks);
                     self.copy_entry(a, entry, R8.to());
                     a.set(R1, entry.word()).shr(R1, word::EXPIRY_AT).when(R1.le(FLOW.now()), |a| {
-                        self.users(a.go_if(R1.is(0), lacks), key, entry.serial(), lacks)
-                            .go_if(R1.u64(0).is(0), lacks)
+                        self.users(a.jump_if(R1.is(0), lacks), key, entry.serial(), lacks)
+                            .jump_if(R1.u64(0).is(0), lacks)
                     });
                     self.server(a, entry.word(), R8, looked);
-                    a.set(R1, SERVER.service()).go_if(R1.not(CONTEXT.service()), looked);
-                    a.set(R1, SERVER.load()).shr(R1, 32).or(R1, SERVER.weight()).go_if(R1.is(0), looked);
+                    a.set(R1, SERVER.service()).jump_if(R1.not(CONTEXT.service()), looked);
+                    a.set(R1, SERVER.load()).shr(R1, 32).or(R1, SERVER.weight()).jump_if(R1.is(0), looked);
                     a.set(R1, entry.word())
                         .and(R1, word::SLOT)
                         .shr(R1, word::SLOT_AT)
@@ -152,19 +152,19 @@ impl CodeEmitter<'_> {
                 .set(R3, R9)
                 .and(R3, word::STATE)
                 .or(R3, word::SHARED | word::PROLONGED);
-            make_word(a, entry)
+            build_state_word(a, entry)
                 .set(R0, R9)
                 .compare_exchange(R8.to::<Entry>().word(), R2)
-                .go_if(R0.is(word::DEAD), again);
+                .jump_if(R0.is(word::DEAD), again);
             a.exit(verdict::DONE)
         });
         a.when(entry.word().gt(word::DEAD), |a| a.copy(FLOW, TEMPLATE).exit(verdict::REPLACED));
         self.prepare_scan(a);
         run_with(a, self.all.schedule, CONTEXT, PLAN).when(best.is(NO_SERVER), |a| a.exit(verdict::REFUSE));
         a.when(PLAN.flags().lacks(plan::PERSISTENT), |a| a.exit(verdict::DONE));
-        take_way(row(a, &self.maps.servers.map, best, R8, again), entry);
+        copy_forward_method(row(a, &self.maps.servers.map, best, R8, again), entry);
         a.set(R2, PLAN.timeout_ms()).set(R3, FlowState::None as u64 | word::SHARED);
-        stamp(make_word(a, entry), TEMPLATE, entry);
+        stamp(build_state_word(a, entry), TEMPLATE, entry);
         // A client's first two connections may arrive concurrently. The connection that loses the race to insert its template
         // uses the other's template.
         run(a, self.own.insert, TEMPLATE).when(R0.not(verdict::DONE), |a| a.exit(R0));
@@ -181,7 +181,7 @@ impl CodeEmitter<'_> {
             a.set(R3, PLAN.local_count()).either(
                 R3.is(0),
                 |a| {
-                    a.set(R2, SERVER.source()).go_if(R2.is(0), none).sub(R2, 1).and(R2, 1);
+                    a.set(R2, SERVER.source()).jump_if(R2.is(0), none).sub(R2, 1).and(R2, 1);
                     a.point(R1, SERVER.sources())
                 },
                 |a| {
@@ -192,7 +192,7 @@ impl CodeEmitter<'_> {
                 },
             );
             self.copy_address(a.shl(R2, 4).add(R1, R2), entry.local(), R1.to());
-            self.offer_reply(a, SERVER, BPF_NOEXIST).when(R0.is(0), |a| a.exit(verdict::DONE))
+            self.store_reply_record(a, SERVER, BPF_NOEXIST).when(R0.is(0), |a| a.exit(verdict::DONE))
         });
         a.place(none).exit(verdict::DROP)
     }

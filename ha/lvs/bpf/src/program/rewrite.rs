@@ -51,7 +51,7 @@ fn is_udp(a: &mut Asm) -> crate::asm::JumpCondition {
 
 /// Emits a function that returns 1 if the TCP options are malformed or contain [`CLIENT_OPTION`]. The options are stored in
 /// [`Work::scan`], followed by their length.
-pub(super) fn write_options(a: &mut Asm, label: Label) {
+pub(super) fn emit_tcp_option_check(a: &mut Asm, label: Label) {
     const BYTES: usize = 4 * OPTION_WORDS as usize;
     let (length, at): (MemOperand<u32>, MemOperand<u32>) =
         (CONTEXT.scan().part(BYTES), CONTEXT.scan().part(BYTES + 4));
@@ -59,13 +59,13 @@ pub(super) fn write_options(a: &mut Asm, label: Label) {
         let (good, odd) = (a.label(), a.label());
         a.set(at, 0).times(R9, BYTES, |a, _| {
             a.set(R2, at)
-                .go_if(R2.ge(length), good)
-                .go_if(R2.ge(BYTES), good)
+                .jump_if(R2.ge(length), good)
+                .jump_if(R2.ge(BYTES), good)
                 .point(R1, CONTEXT.scan())
                 .add(R1, R2);
-            a.set(R3, R1.u8(0)).go_if(R3.is(0), good).go_if(R3.is(CLIENT_OPTION), odd);
-            a.when(R3.not(1), |a| a.set(R3, R1.u8(1)).go_if(R3.lt(2), odd));
-            a.add(R2, R3).go_if(R2.gt(length), odd).set(at, R2)
+            a.set(R3, R1.u8(0)).jump_if(R3.is(0), good).jump_if(R3.is(CLIENT_OPTION), odd);
+            a.when(R3.not(1), |a| a.set(R3, R1.u8(1)).jump_if(R3.lt(2), odd));
+            a.add(R2, R3).jump_if(R2.gt(length), odd).set(at, R2)
         });
         a.place(good).exit(0).place(odd).exit(1)
     });
@@ -79,51 +79,51 @@ impl FrameEmitter<'_> {
 
     /// For full NAT: passes a segment in which the client sent the option itself, and grows a handshake segment to fit our
     /// option. Leaves the segment's options in [`Work::scan`]. R9 holds the connection's word.
-    pub fn make_room_for_client(self, a: &mut Asm) -> &mut Asm {
+    pub fn grow_for_client_option(self, a: &mut Asm) -> &mut Asm {
         let (pass, options, grown) =
             (self.exits.pass, self.transport() + TCP_BYTES, i32::from(self.option_bytes()));
         self.reach(a, options, pass).set(R1, HEADER_BYTES).sub(R1, i32::from(TCP_BYTES));
         a.set(MAIN_CONTEXT.scan().part::<u32>(4 * OPTION_WORDS as usize), R1).block(|a, copied| {
             a.each(0..OPTION_WORDS, |a, n| {
-                Self::need(a.go_if(R1.le(i32::from(4 * n)), copied), options + 4 * n + 4, pass);
+                Self::need(a.jump_if(R1.le(i32::from(4 * n)), copied), options + 4 * n + 4, pass);
                 a.set(MAIN_CONTEXT.scan().part::<u32>(4 * n as usize), R2.u32(options + 4 * n))
             })
         });
-        run(a, self.writer.all.options, MAIN_CONTEXT).go_if(R0.not(0), pass).block(|a, without| {
+        run(a, self.writer.all.options, MAIN_CONTEXT).jump_if(R0.not(0), pass).block(|a, without| {
             let opening = HANDSHAKE_STATES.iter().fold(0u32, |all, state| all | 1 << *state as u32);
-            a.set(R1, R9).and(R1, word::STATE).set(R2, opening).shr(R2, R1).go_if(R2.lacks(1), without);
-            a.go_if(MAIN_CONTEXT.flags().has(TcpFlags::RST | TcpFlags::FIN), without);
-            a.set(R1, HEADER_BYTES).go_if(R1.gt(60 - grown), without);
+            a.set(R1, R9).and(R1, word::STATE).set(R2, opening).shr(R2, R1).jump_if(R2.lacks(1), without);
+            a.jump_if(MAIN_CONTEXT.flags().has(TcpFlags::RST | TcpFlags::FIN), without);
+            a.set(R1, HEADER_BYTES).jump_if(R1.gt(60 - grown), without);
             // The payload would have to be moved.
-            a.add(R1, i32::from(self.ip_bytes())).go_if(R1.not(MAIN_CONTEXT.bytes()), pass);
-            a.add(R1, grown).go_if(R1.gt(MTU), without).add(R1, i32::from(ETHERNET_BYTES));
+            a.add(R1, i32::from(self.ip_bytes())).jump_if(R1.not(MAIN_CONTEXT.bytes()), pass);
+            a.add(R1, grown).jump_if(R1.gt(MTU), without).add(R1, i32::from(ETHERNET_BYTES));
             if self.hook == ProgramType::Xdp {
                 self.length(self.reach(a, ETHERNET_BYTES, pass), R4).set(R2, R1).sub(R2, R4);
                 a.set(R1, R6).call(BpfHelper::XdpAdjustTail)
             } else {
                 a.set(R2, R1).set(R1, R6).set(R3, 0).call(BpfHelper::SkbChangeTail)
             };
-            a.set32(R0, R0).go_if(R0.not(0), pass).set(ADDED_BYTES, grown)
+            a.set32(R0, R0).jump_if(R0.not(0), pass).set(ADDED_BYTES, grown)
         })
     }
 
     /// Grows the frame to fit the tunnel headers.
-    pub fn make_room_around(self, a: &mut Asm) -> &mut Asm {
+    pub fn grow_for_tunnel(self, a: &mut Asm) -> &mut Asm {
         let (pass, way) = (self.exits.pass, MAIN_CONTEXT.flow().entry().way());
-        a.go_if(way.gt(way::GUE), pass).go_if(SERVER.source().is(0), pass);
+        a.jump_if(way.gt(way::GUE), pass).jump_if(SERVER.source().is(0), pass);
         let [four, six] = OUTER_HEADERS.map(|(bytes, flag)| (i32::from(bytes), flag | FIXED_GSO));
         a.set(R2, four.0).set(R4, four.1).when(SERVER.is_inet6().not(0), |a| a.set(R2, six.0).set(R4, six.1));
         a.each(&TUNNELS[1..], |a, (its, bytes, flag)| {
             a.when(way.is(*its), |a| a.add(R2, i32::from(*bytes)).or(R4, *flag))
         });
-        a.set(ADDED_BYTES, R2).set(R1, LARGEST_PACKET_BYTES).add(R1, R2).go_if(R1.gt(MTU), pass);
-        a.set(R1, MAIN_CONTEXT.bytes()).add(R1, R2).go_if(R1.gt(0xffff), pass).set(R1, R6);
+        a.set(ADDED_BYTES, R2).set(R1, LARGEST_PACKET_BYTES).add(R1, R2).jump_if(R1.gt(MTU), pass);
+        a.set(R1, MAIN_CONTEXT.bytes()).add(R1, R2).jump_if(R1.gt(0xffff), pass).set(R1, R6);
         if self.hook == ProgramType::Xdp {
             a.mul(R2, -1).call(BpfHelper::XdpAdjustHead)
         } else {
             a.set(R3, ROOM_AT_MAC).call(BpfHelper::SkbAdjustRoom)
         };
-        a.set32(R0, R0).go_if(R0.not(0), pass)
+        a.set32(R0, R0).jump_if(R0.not(0), pass)
     }
 
     /// Rewrites the frame for transmission. R8 points to the server.
@@ -132,7 +132,7 @@ impl FrameEmitter<'_> {
         self.reach(a, self.transport() + 8, drop).copy(R2.to(), HOP.mac()).copy(R2.at(6), OUT_LINK.mac());
         a.block(|a, done| {
             a.when(way.le(way::FULL_NAT), |a| self.translate(a).go(done)).set(PSEUDO_HEADER_DELTA, 0);
-            a.when(way.is(way::ROUTE), |a| self.count_hop(a, ETHERNET_BYTES).go(done));
+            a.when(way.is(way::ROUTE), |a| self.decrement_ttl(a, ETHERNET_BYTES).go(done));
             a.each([false, true], |a, is_inet6| {
                 a.each(TUNNELS, |a, (its, between, _)| {
                     let is_it = [way.is(its), SERVER.is_inet6().is(u8::from(is_inet6))];
@@ -144,7 +144,7 @@ impl FrameEmitter<'_> {
     }
 
     /// Decrements the TTL of the header at `at`. The header checksum is also adjusted by [`PSEUDO_HEADER_DELTA`].
-    fn count_hop(self, a: &mut Asm, at: i16) -> &mut Asm {
+    fn decrement_ttl(self, a: &mut Asm, at: i16) -> &mut Asm {
         if self.writer.is_inet6() {
             return a.sub(R2.u8(at + 7), 1);
         }
@@ -153,7 +153,7 @@ impl FrameEmitter<'_> {
     }
 
     /// Replaces the address and port of the source (`end` = 0) or the destination (`end` = 1).
-    fn replace_end(
+    fn rewrite_endpoint(
         self,
         a: &mut Asm,
         end: usize,
@@ -174,17 +174,17 @@ impl FrameEmitter<'_> {
             MAIN_CONTEXT.is_outbound().is(0),
             |a| {
                 a.set(R1, SERVER.port()).when(R1.is(0), |a| a.set(R1, key.ports().nth(1)));
-                self.replace_end(a, 1, SERVER.address(), R1).when(is_full, |a| {
-                    self.replace_end(a, 0, entry.local(), entry.port())
-                        .when(ADDED_BYTES.not(0), |a| self.tell_client(a))
+                self.rewrite_endpoint(a, 1, SERVER.address(), R1).when(is_full, |a| {
+                    self.rewrite_endpoint(a, 0, entry.local(), entry.port())
+                        .when(ADDED_BYTES.not(0), |a| self.write_client_option(a))
                 })
             },
             |a| {
-                self.replace_end(a, 0, writer.destination(key), key.ports().nth(1));
-                a.when(is_full, |a| self.replace_end(a, 1, writer.source(key), key.ports().nth(0)))
+                self.rewrite_endpoint(a, 0, writer.destination(key), key.ports().nth(1));
+                a.when(is_full, |a| self.rewrite_endpoint(a, 1, writer.source(key), key.ports().nth(0)))
             },
         );
-        self.count_hop(a, ETHERNET_BYTES);
+        self.decrement_ttl(a, ETHERNET_BYTES);
         let (test, udp, tcp) = (is_udp(a), self.transport() + 6, self.transport() + 16);
         if self.hook == ProgramType::Tc {
             // Only the kernel knows whether the checksum is complete.
@@ -214,7 +214,7 @@ impl FrameEmitter<'_> {
     }
 
     /// Writes [`CLIENT_OPTION`], followed by the segment's own options.
-    fn tell_client(self, a: &mut Asm) -> &mut Asm {
+    fn write_client_option(self, a: &mut Asm) -> &mut Asm {
         let (key, drop, bytes) = (MAIN_CONTEXT.flow().key(), self.exits.drop, self.option_bytes());
         let (at, length) = (
             self.transport() + TCP_BYTES,
@@ -234,7 +234,7 @@ impl FrameEmitter<'_> {
         );
         a.block(|a, copied| {
             a.each(0..OPTION_WORDS - bytes / 4, |a, n| {
-                a.go_if(HEADER_BYTES.le(i32::from(TCP_BYTES + 4 * n)), copied);
+                a.jump_if(HEADER_BYTES.le(i32::from(TCP_BYTES + 4 * n)), copied);
                 Self::need(a, at + bytes + 4 * n + 4, drop);
                 a.set(R2.u32(at + bytes + 4 * n), MAIN_CONTEXT.scan().part::<u32>(4 * n as usize))
             })
@@ -249,7 +249,7 @@ impl FrameEmitter<'_> {
         let inner_protocol: u8 = if is_inner6 { 41 } else { 4 };
         let protocol = [inner_protocol, 47, UDP as u8][usize::from(way - way::IPIP)];
         a.only(!is_inet6, |a| a.call(BpfHelper::Random).set(R9, R0));
-        self.count_hop(self.reach(a, inner + self.ip_bytes(), self.exits.drop), inner);
+        self.decrement_ttl(self.reach(a, inner + self.ip_bytes(), self.exits.drop), inner);
         a.set(R2.u16(12), be(ETHER_TYPES[usize::from(is_inet6)]));
         // R1: the traffic class. Per RFC 3168 9.1.1, an earlier congestion mark is not copied to the outer header.
         if is_inner6 {

@@ -32,15 +32,15 @@ const ACTIVE: Reg = R3;
 const INACTIVE: Reg = R4;
 
 /// Runs a scan over `list`, starting at [`Scan::place`]. Clobbers R9.
-fn scan_on(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
+fn continue_scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
     a.set(SCAN.best(), NO_SERVER);
     a.times(R9, SERVERS_MAX / SERVERS_PER_CALL, |a, end| {
-        run_with(a, function, CONTEXT, list).go_if(R0.is(SCAN_DONE), end)
+        run_with(a, function, CONTEXT, list).jump_if(R0.is(SCAN_DONE), end)
     })
 }
 
 fn scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
-    scan_on(a.set(SCAN.place(), 0), function, list)
+    continue_scan(a.set(SCAN.place(), 0), function, list)
 }
 
 /// Points `to` at `list`, shifted so that its first slot is the slot at index `place`. The index must be below [`SERVERS_MAX`].
@@ -63,7 +63,7 @@ fn compare(a: &mut Asm, next: Label, is_worse: fn(Reg, Reg) -> crate::asm::JumpC
             .mul(R4, ACTIVE)
             .set(R5, SCAN.load())
             .mul(R5, WEIGHT)
-            .go_if(is_worse(R4, R5), next)
+            .jump_if(is_worse(R4, R5), next)
     });
     take(a)
 }
@@ -105,14 +105,17 @@ impl CodeEmitter<'_> {
         };
         a.block(|a, done| {
             fold(a, self.destination(key));
-            a.go_if(PLAN.scheduler().is(Scheduler::Dh as u8), done);
+            a.jump_if(PLAN.scheduler().is(Scheduler::Dh as u8), done);
             fold(a, self.source(key));
-            a.go_if(PLAN.flags().lacks(plan::PORT), done).set(R2, key.ports().nth(0)).swap(R2, 16).add(R1, R2)
+            a.jump_if(PLAN.flags().lacks(plan::PORT), done)
+                .set(R2, key.ports().nth(0))
+                .swap(R2, 16)
+                .add(R1, R2)
         })
         .set(SCAN.hashed(), R1)
     }
 
-    pub(super) fn write_schedulers(self, a: &mut Asm) {
+    pub(super) fn emit_schedulers(self, a: &mut Asm) {
         let (all, with_plan) = (self.all, [size_of::<Work>(), size_of::<Plan>()]);
         a.function("schedule", all.schedule, &with_plan, |a| self.schedule(a));
         a.function("turn", all.turn, &with_plan, |a| self.turn(a));
@@ -126,12 +129,12 @@ impl CodeEmitter<'_> {
             .exit(0)
         });
         a.function("probe", all.probe, &with_plan, |a| self.probe(a));
-        self.write_scans(a);
+        self.emit_scans(a);
     }
 
     /// Emits a function that runs `body` for the service's servers that have a nonzero weight. It skips overloaded servers,
     /// except in the scan for the most loaded server.
-    fn write_scan(
+    fn emit_scan(
         self,
         a: &mut Asm,
         name: &'static str,
@@ -143,12 +146,14 @@ impl CodeEmitter<'_> {
             let over = a.label();
             a.times(R9, SERVERS_PER_CALL, |a, _| {
                 a.block(|a, next| {
-                    a.set(R8, SCAN.place()).go_if(R8.ge(LIST.count()), over).go_if(R8.ge(SERVERS_MAX), over);
+                    a.set(R8, SCAN.place())
+                        .jump_if(R8.ge(LIST.count()), over)
+                        .jump_if(R8.ge(SERVERS_MAX), over);
                     shifted(a.add(SCAN.place(), 1), R1, LIST, R8).set(R1, R1.to::<List>().slots().nth(0));
-                    row(a.go_if(R1.is(SCAN.left_out()), next), &self.maps.servers.map, R1, R1, next);
-                    a.set(R2, SERVER.service()).go_if(R2.not(CONTEXT.service()), next);
-                    a.only(!takes_all, |a| a.go_if(SERVER.is_overloaded().not(0), next));
-                    a.set(WEIGHT, SERVER.weight()).go_if(WEIGHT.is(0), next);
+                    row(a.jump_if(R1.is(SCAN.left_out()), next), &self.maps.servers.map, R1, R1, next);
+                    a.set(R2, SERVER.service()).jump_if(R2.not(CONTEXT.service()), next);
+                    a.only(!takes_all, |a| a.jump_if(SERVER.is_overloaded().not(0), next));
+                    a.set(WEIGHT, SERVER.weight()).jump_if(WEIGHT.is(0), next);
                     body(a.set(ACTIVE, SERVER.load()).set32(INACTIVE, ACTIVE).shr(ACTIVE, 32), next)
                 })
             });
@@ -156,29 +161,29 @@ impl CodeEmitter<'_> {
         });
     }
 
-    fn write_scans(self, a: &mut Asm) {
+    fn emit_scans(self, a: &mut Asm) {
         let all = self.all;
-        self.write_scan(a, "first", all.first, |a, next| {
-            take(a.go_if(WEIGHT.lt(SCAN.level()), next)).exit(SCAN_DONE)
+        self.emit_scan(a, "first", all.first, |a, next| {
+            take(a.jump_if(WEIGHT.lt(SCAN.level()), next)).exit(SCAN_DONE)
         });
-        self.write_scan(a, "lc", all.lc, |a, next| compare(overhead(a).set(WEIGHT, 1), next, Reg::ge));
-        self.write_scan(a, "wlc", all.wlc, |a, next| compare(overhead(a), next, Reg::ge));
-        self.write_scan(a, "sed", all.sed, |a, next| compare(a.add(ACTIVE, 1), next, Reg::ge));
-        self.write_scan(a, "nq", all.nq, |a, next| {
+        self.emit_scan(a, "lc", all.lc, |a, next| compare(overhead(a).set(WEIGHT, 1), next, Reg::ge));
+        self.emit_scan(a, "wlc", all.wlc, |a, next| compare(overhead(a), next, Reg::ge));
+        self.emit_scan(a, "sed", all.sed, |a, next| compare(a.add(ACTIVE, 1), next, Reg::ge));
+        self.emit_scan(a, "nq", all.nq, |a, next| {
             compare(a.when(ACTIVE.is(0), |a| take(a).exit(SCAN_DONE)).add(ACTIVE, 1), next, Reg::ge)
         });
-        self.write_scan(a, "fo", all.fo, |a, next| compare(a.set(ACTIVE, 1), next, Reg::ge));
-        self.write_scan(a, "ovf", all.ovf, |a, next| {
-            compare(a.go_if(ACTIVE.gt(WEIGHT), next).set(ACTIVE, 1), next, Reg::ge)
+        self.emit_scan(a, "fo", all.fo, |a, next| compare(a.set(ACTIVE, 1), next, Reg::ge));
+        self.emit_scan(a, "ovf", all.ovf, |a, next| {
+            compare(a.jump_if(ACTIVE.gt(WEIGHT), next).set(ACTIVE, 1), next, Reg::ge)
         });
         // In a set, the newer server wins a tie, and comes later in the list.
-        self.write_scan(a, "member", all.member, |a, next| compare(overhead(a), next, Reg::gt));
-        self.write_scan(a, "crowded", all.crowded, |a, next| compare(overhead(a), next, Reg::lt));
-        self.write_scan(a, "idle", all.idle, |a, next| {
-            take(a.add(ACTIVE, ACTIVE).go_if(ACTIVE.ge(WEIGHT), next)).exit(SCAN_DONE)
+        self.emit_scan(a, "member", all.member, |a, next| compare(overhead(a), next, Reg::gt));
+        self.emit_scan(a, "crowded", all.crowded, |a, next| compare(overhead(a), next, Reg::lt));
+        self.emit_scan(a, "idle", all.idle, |a, next| {
+            take(a.add(ACTIVE, ACTIVE).jump_if(ACTIVE.ge(WEIGHT), next)).exit(SCAN_DONE)
         });
-        self.write_scan(a, "same", all.same, |a, next| {
-            take(a.set(R5, super::INDEX).go_if(R5.not(SCAN.level()), next)).exit(SCAN_DONE)
+        self.emit_scan(a, "same", all.same, |a, next| {
+            take(a.set(R5, super::INDEX).jump_if(R5.not(SCAN.level()), next)).exit(SCAN_DONE)
         });
         a.function("shift", all.shift, &[size_of::<Work>(), size_of::<List>()], |a| {
             let slots = R1.to::<List>().slots();
@@ -202,7 +207,7 @@ impl CodeEmitter<'_> {
         a.set(SCAN.best(), NO_SERVER).set(SCAN.left_out(), NO_SERVER).set(R8, 1).shl(R8, PLAN.scheduler());
         case(a, &[Rr, Wrr], &|a| {
             a.times(R9, RACE_ATTEMPTS_MAX, |a, end| {
-                run_with(a, all.turn, CONTEXT, PLAN).go_if(R0.is(SCAN_DONE), end)
+                run_with(a, all.turn, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
             })
         });
         for (scheduler, function) in
@@ -213,14 +218,15 @@ impl CodeEmitter<'_> {
         case(a, &[Lblc, Lblcr], &|a| run_with(a, all.locality, CONTEXT, PLAN));
         case(a, &[Dh, Sh, Mh], &|a| {
             a.block(|a, done| {
-                a.go_if(PLAN.buckets().is(0), done).set(SCAN.level(), 0);
-                run_with(a, all.probe, CONTEXT, PLAN).go_if(SCAN.best().not(NO_SERVER), done);
-                a.go_if(PLAN.scheduler().is(Dh as u8), done).go_if(PLAN.flags().lacks(plan::FALLBACK), done);
+                a.jump_if(PLAN.buckets().is(0), done).set(SCAN.level(), 0);
+                run_with(a, all.probe, CONTEXT, PLAN).jump_if(SCAN.best().not(NO_SERVER), done);
+                a.jump_if(PLAN.scheduler().is(Dh as u8), done)
+                    .jump_if(PLAN.flags().lacks(plan::FALLBACK), done);
                 // If all servers are down, avoid computing thousands of hashes per client.
-                scan(a, all.first, PLAN.list()).go_if(SCAN.best().is(NO_SERVER), done);
+                scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
                 a.set(SCAN.best(), NO_SERVER).set(SCAN.place(), 0).set(SCAN.first_bucket(), SCAN.bucket());
                 a.times(R9, HASH_BUCKETS_MAX / PROBES_PER_CALL, |a, end| {
-                    run_with(a, all.probes, CONTEXT, PLAN).go_if(R0.is(SCAN_DONE), end)
+                    run_with(a, all.probes, CONTEXT, PLAN).jump_if(R0.is(SCAN_DONE), end)
                 })
             })
         });
@@ -244,8 +250,8 @@ impl CodeEmitter<'_> {
         shifted(a, R1, PLAN.list(), R2).set(R8, R1.to::<List>().slots().nth(0));
         a.block(|a, closed| {
             row(a, &self.maps.servers.map, R8, R1, closed);
-            a.go_if(SERVER.weight().is(0), closed)
-                .go_if(SERVER.is_overloaded().not(0), closed)
+            a.jump_if(SERVER.weight().is(0), closed)
+                .jump_if(SERVER.is_overloaded().not(0), closed)
                 .set(SCAN.best(), R8)
         })
         .exit(0)
@@ -260,9 +266,9 @@ impl CodeEmitter<'_> {
         a.set(R1, service.cursor()).set(OLD, R1).set(level, R1).shr(R1, 32).set(SCAN.place(), R1);
         a.when(PLAN.scheduler().is(Scheduler::Rr as u8), |a| a.set(level, 0));
         a.block(|a, moved| {
-            scan_on(a, all.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
+            continue_scan(a, all.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
                 a.when(PLAN.scheduler().is(Scheduler::Wrr as u8), |a| {
-                    scan(a.go_if(PLAN.top().is(0), over), all.fo, PLAN.list());
+                    scan(a.jump_if(PLAN.top().is(0), over), all.fo, PLAN.list());
                     a.set(R1, level).set(R2, PLAN.step()).when(SCAN.best().is(NO_SERVER), |a| {
                         a.set(R3, OLD).shr(R3, 32).all(&[R3.not(0), R1.le(R2)], |a| a.go(over));
                         a.set(R1, PLAN.top()).go(moved)
@@ -271,23 +277,23 @@ impl CodeEmitter<'_> {
                     a.set(R3, SCAN.weight()).sub(R3, 1).div(R3, R2).mul(R3, R2).add(R3, 1);
                     a.when(R3.lt(R1), |a| a.set(R1, R3)).set(level, R1)
                 });
-                scan(a, all.first, PLAN.list()).go_if(SCAN.best().is(NO_SERVER), over)
+                scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), over)
             });
             a.set(R1, SCAN.best_place()).add(R1, 1).shl(R1, 32).or(R1, level)
         });
-        a.go_if(CONTEXT.request().is(request::PREDICT), over);
+        a.jump_if(CONTEXT.request().is(request::PREDICT), over);
         a.set(R2, OLD).set(R0, R2).compare_exchange(service.cursor(), R1).when(R0.not(R2), |a| a.exit(0));
         a.place(over).exit(SCAN_DONE)
     }
 
     /// Removes the server at [`Scan::place`] from `set`.
-    fn leave_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
+    fn remove_from_server_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
         a.set(R1, set.list().count()).when(R1.not(0), |a| a.sub(R1, 1).set(set.list().count(), R1));
-        scan_on(a, self.all.shift, set.list()).set(set.changed(), FLOW.now())
+        continue_scan(a, self.all.shift, set.list()).set(set.changed(), FLOW.now())
     }
 
     /// Returns from the function with the least loaded server in `set`, unless that server should share its load.
-    fn ask_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
+    fn pick_from_server_set(self, a: &mut Asm, set: MemOperand<Set>) -> &mut Asm {
         let (all, chosen, is_real) = (self.all, SCAN.bucket(), CONTEXT.request().not(request::PREDICT));
         a.when(is_real, |a| a.set(set.used(), FLOW.now()));
         a.set(R1, set.changed()).add(R1, LBLC_EXPIRY_MS).all(
@@ -295,7 +301,7 @@ impl CodeEmitter<'_> {
             |a| {
                 scan(a, all.crowded, set.list()).set(SCAN.left_out(), SCAN.best());
                 a.all(&[SCAN.best().not(NO_SERVER), is_real], |a| {
-                    self.leave_set(a.set(SCAN.place(), SCAN.best_place()), set)
+                    self.remove_from_server_set(a.set(SCAN.place(), SCAN.best_place()), set)
                 })
             },
         );
@@ -303,7 +309,7 @@ impl CodeEmitter<'_> {
         a.block(|a, shares| {
             row(a, &self.maps.servers.map, chosen, R1, shares);
             a.set(ACTIVE, SERVER.load()).shr(ACTIVE, 32).when(ACTIVE.gt(SERVER.weight()), |a| {
-                scan(a, all.idle, PLAN.list()).go_if(SCAN.best().not(NO_SERVER), shares)
+                scan(a, all.idle, PLAN.list()).jump_if(SCAN.best().not(NO_SERVER), shares)
             });
             a.set(SCAN.best(), chosen).exit(0)
         })
@@ -319,7 +325,7 @@ impl CodeEmitter<'_> {
             a.map(R1, &self.maps.sets)
                 .point(R2, PLACE)
                 .call(BpfHelper::MapLookup)
-                .go_if(R0.is(0), missing)
+                .jump_if(R0.is(0), missing)
                 .set(R8, R0);
         };
         row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R1, done);
@@ -330,16 +336,18 @@ impl CodeEmitter<'_> {
         );
         a.block(|a, unknown| {
             look_up(a, unknown);
-            self.ask_set(a, set)
+            self.pick_from_server_set(a, set)
         });
-        scan(a, all.wlc, PLAN.list()).go_if(SCAN.best().is(NO_SERVER), done);
-        a.go_if(CONTEXT.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, PLACE);
+        scan(a, all.wlc, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), done);
+        a.jump_if(CONTEXT.request().is(request::PREDICT), done).map(R1, &self.maps.sets).point(R2, PLACE);
         self.board(a, R3, GLOBAL_STATE.blank()).set(R4, BPF_NOEXIST).call(BpfHelper::MapUpdate);
         look_up(a, done);
         a.set(set.used(), FLOW.now()).set(chosen, SCAN.best());
         scan(a, all.same, set.list()).when(SCAN.best().is(NO_SERVER), |a| {
             a.when(PLAN.scheduler().is(Scheduler::Lblc as u8), |a| a.set(set.list().count(), 0));
-            a.when(set.list().count().ge(SERVERS_MAX), |a| self.leave_set(a.set(SCAN.place(), 0), set));
+            a.when(set.list().count().ge(SERVERS_MAX), |a| {
+                self.remove_from_server_set(a.set(SCAN.place(), 0), set)
+            });
             a.set(R2, set.list().count()).and(R2, SERVERS_MAX - 1);
             shifted(a, R1, set.list(), R2).set(R1.to::<List>().slots().nth(0), chosen);
             a.add(R2, 1).set(set.list().count(), R2).set(set.changed(), FLOW.now())

@@ -41,19 +41,22 @@ impl ExitLabels {
 
 /// Jumps to `other` unless the packet can open a TCP connection.
 fn expect_syn(a: &mut Asm, other: Label) -> &mut Asm {
-    a.set(R1, MAIN_CONTEXT.flags()).and(R1, TcpFlags::SYN | TcpFlags::RST).go_if(R1.not(TcpFlags::SYN), other)
+    a.set(R1, MAIN_CONTEXT.flags())
+        .and(R1, TcpFlags::SYN | TcpFlags::RST)
+        .jump_if(R1.not(TcpFlags::SYN), other)
 }
 
 /// Jumps to `replaced` if a client's packet must be rescheduled, although it matches the connection whose word is in R9.
-fn consider_replacing(a: &mut Asm, replaced: Label) -> &mut Asm {
+fn jump_if_must_reschedule(a: &mut Asm, replaced: Label) -> &mut Asm {
     a.block(|a, stays| {
         a.set(R2, R9).and(R2, word::STATE);
         a.when(R2.not(FlowState::Udp as u8), |a| expect_syn(a, stays));
-        a.go_if(SERVER.service().is(0), replaced);
+        a.jump_if(SERVER.service().is(0), replaced);
         // An entry without a state was created for this same packet, by a program that then passed it.
-        a.each([FlowState::Udp, FlowState::None], |a, state| a.go_if(R2.is(state as u8), stays));
-        a.go_if(SERVER.weight().is(0), replaced).go_if(MAIN_CONTEXT.flow().entry().serial().not(0), stays);
-        a.each([FlowState::TimeWait, FlowState::Close], |a, state| a.go_if(R2.is(state as u8), replaced))
+        a.each([FlowState::Udp, FlowState::None], |a, state| a.jump_if(R2.is(state as u8), stays));
+        a.jump_if(SERVER.weight().is(0), replaced)
+            .jump_if(MAIN_CONTEXT.flow().entry().serial().not(0), stays);
+        a.each([FlowState::TimeWait, FlowState::Close], |a, state| a.jump_if(R2.is(state as u8), replaced))
     })
 }
 
@@ -74,25 +77,25 @@ impl CodeEmitter<'_> {
                     self.look_up(a, key, R7, exits.pass)
                 });
                 take(a);
-                a.set(R1, R9).shr(R1, word::EXPIRY_AT).go_if(R1.le(flow.now()), exits.expired);
+                a.set(R1, R9).shr(R1, word::EXPIRY_AT).jump_if(R1.le(flow.now()), exits.expired);
                 a.when(MAIN_CONTEXT.is_outbound().is(0), |a| {
                     // A SYN that reuses the ports of an old connection must pass the firewall too.
                     a.only(scheduling == Scheduling::AfterFirewall, |a| {
                         a.block(|a, other| expect_syn(a, other).go(exits.pass))
                     });
-                    consider_replacing(a, exits.replaced)
+                    jump_if_must_reschedule(a, exits.replaced)
                 });
-                a.go_if(SERVER.service().not(0), found).go(exits.drop)
+                a.jump_if(SERVER.service().not(0), found).go(exits.drop)
             });
             if scheduling == Scheduling::AfterFirewall {
                 return a.go(exits.pass);
             }
             a.set(R1, key.kind()).and(R1, kind::PROTOCOL).when(R1.not(UDP), |a| expect_syn(a, exits.pass));
-            run(a, self.own.begin, MAIN_CONTEXT).go_if(R0.is(verdict::PASS), exits.pass);
-            a.go_if(R0.is(verdict::DROP), exits.drop).go_if(R0.is(verdict::REFUSE), exits.refuse);
-            a.go_if(R0.is(verdict::REPLACED), exits.replaced);
+            run(a, self.own.begin, MAIN_CONTEXT).jump_if(R0.is(verdict::PASS), exits.pass);
+            a.jump_if(R0.is(verdict::DROP), exits.drop).jump_if(R0.is(verdict::REFUSE), exits.refuse);
+            a.jump_if(R0.is(verdict::REPLACED), exits.replaced);
             take(self.look_up(a, key, R7, exits.drop));
-            a.go_if(R9.le(word::DEAD), exits.drop)
+            a.jump_if(R9.le(word::DEAD), exits.drop)
         })
     }
 
@@ -140,7 +143,7 @@ impl CodeEmitter<'_> {
             a.all(&is_plain, |a| {
                 // If the exchange fails, the winner has also extended the entry.
                 a.shr(R4, word::EXPIRY_AT)
-                    .go_if(R4.is(0), done)
+                    .jump_if(R4.is(0), done)
                     .set(R0, R9)
                     .compare_exchange(ENTRY.word(), R3)
                     .go(done)
@@ -150,7 +153,7 @@ impl CodeEmitter<'_> {
     }
 
     /// Adjusts the server's load after the word of [`FLOW`] has changed from `old`.
-    pub(super) fn recount(self, a: &mut Asm, server: MemOperand<ServerRow>, old: Reg) -> &mut Asm {
+    pub(super) fn adjust_server_load(self, a: &mut Asm, server: MemOperand<ServerRow>, old: Reg) -> &mut Asm {
         share(a, R1, FLOW.entry().word());
         share(a, R2, old).sub(R1, R2).when(R1.not(0), |a| a.atomic_add(server.load(), R1))
     }
@@ -161,17 +164,17 @@ impl CodeEmitter<'_> {
         a.function("step", self.own.step, &[size_of::<Work>(), entry_bytes(self.family)], |a| {
             let (gone, won) = (a.label(), a.label());
             a.times(R9, RACE_ATTEMPTS_MAX, |a, _| {
-                a.set(R8, ENTRY.word()).go_if(R8.le(word::DEAD), gone);
-                a.set(R1, R8).xor(R1, FLOW.entry().word()).go_if(R1.has(word::SLOT), gone);
+                a.set(R8, ENTRY.word()).jump_if(R8.le(word::DEAD), gone);
+                a.set(R1, R8).xor(R1, FLOW.entry().word()).jump_if(R1.has(word::SLOT), gone);
                 self.next_word(a, CONTEXT, R8).set(R5, R3).xor(R5, R8).when(R5.has(word::STATE), |a| {
                     a.xor(R3, word::PROLONGED)
                         .when(R4.is(FlowState::Established as u8), |a| a.or(R3, word::SHARED))
                 });
-                a.set(R0, R8).compare_exchange(ENTRY.word(), R3).go_if(R0.is(R8), won)
+                a.set(R0, R8).compare_exchange(ENTRY.word(), R3).jump_if(R0.is(R8), won)
             });
             a.go(gone).place(won).set(FLOW.entry().word(), R3);
             self.server(a, R8, R9, gone);
-            self.recount(a, server, R8);
+            self.adjust_server_load(a, server, R8);
             a.when(R8.has(word::ADOPTED), |a| {
                 run(a, self.own.tie, FLOW).set(ENTRY.serial(), FLOW.entry().serial())
             });
@@ -181,7 +184,7 @@ impl CodeEmitter<'_> {
             self.board(a, R1, GLOBAL_STATE.is_reclaiming()).all(
                 &[R1.u64(0).is(0), ENTRY.is_displaced().not(0)],
                 |a| {
-                    self.offer_reply(a, server, BPF_NOEXIST)
+                    self.store_reply_record(a, server, BPF_NOEXIST)
                         .when(R0.is(0), |a| a.set(ENTRY.is_displaced(), 0))
                 },
             );

@@ -10,7 +10,7 @@ use lvs_model::desired::Script;
 
 use super::aside;
 use crate::failure::{ProbeFailure, ProbeResult, fail, own};
-use crate::system_files::read_start;
+use crate::system_files::read_file_prefix;
 
 const NUMBER_BYTES_MAX: usize = 128;
 
@@ -27,7 +27,7 @@ pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) 
 
 pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) -> ProbeResult<Option<u32>> {
     let path = path.to_owned();
-    let number = aside(move || match read_start(&path, NUMBER_BYTES_MAX) {
+    let number = aside(move || match read_file_prefix(&path, NUMBER_BYTES_MAX) {
         Ok(text) => number(&String::from_utf8_lossy(&text))
             .ok_or(ProbeFailure::Own(format!("{path} has no number in it"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),

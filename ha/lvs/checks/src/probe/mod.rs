@@ -62,7 +62,7 @@ async fn ask(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
         Probe::Dialogue(dialogue, tls) => {
             let all = async {
                 let mut stream = ProbeStream::connect(check, check.address.port(), tls.as_ref()).await?;
-                converse(check, dialogue, &mut stream).await?;
+                run_exchange(check, dialogue, &mut stream).await?;
                 stream.end().await;
                 Ok(())
             };
@@ -72,7 +72,7 @@ async fn ask(check: &Check, probe: &Probe) -> ProbeResult<Option<u32>> {
     .map(|()| None)
 }
 
-async fn converse(check: &Check, dialogue: &Dialogue, stream: &mut ProbeStream) -> ProbeResult {
+async fn run_exchange(check: &Check, dialogue: &Dialogue, stream: &mut ProbeStream) -> ProbeResult {
     match dialogue {
         Dialogue::Smtp(name) => line_protocols::smtp(stream, name).await,
         Dialogue::Pop(login) => line_protocols::pop(stream, login).await,

@@ -103,8 +103,8 @@ fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Resu
             }
         }
         _ => {
-            let place = args.last_place();
-            args.reader.notices.no_effect(
+            let place = args.last_value_location();
+            args.reader.notices.warn_no_effect(
                 &place,
                 word,
                 "a master sets its addresses in one way, and keeps them there",

@@ -248,7 +248,7 @@ pub(super) const URL: KeywordTable<Url> = KeywordTable {
             }),
         ),
         ("virtualhost", Set(|u, a| a.text().map(|host| u.http.host = Some(host)))),
-        ("regex", Set(|u, a| a.text().map(|text| u.pattern = Some((text, a.last_place()))))),
+        ("regex", Set(|u, a| a.text().map(|text| u.pattern = Some((text, a.last_value_location()))))),
         ("regex_no_match", Set(|u, a| a.switch().map(|on| u.text.is_unwanted = on))),
         ("regex_options", Set(regex_options)),
         ("regex_min_offset", Set(|u, a| a.number(0..=u32::MAX).map(|n| u.text.from = n))),
@@ -367,7 +367,7 @@ pub(super) fn read(into: &mut Vec<CheckerBlock>, args: &mut KeywordArgs<'_>) -> 
         if let Some(who) = draft.user.take() {
             (script.user, script.group) = who;
         }
-        args.vet(script)?;
+        args.validate_script(script)?;
     }
     let hosts = std::mem::take(&mut draft.hosts);
     let is_one_itself = hosts.is_empty() || draft.ip.is_some() || draft.port.is_some();

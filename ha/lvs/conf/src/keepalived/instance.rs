@@ -237,7 +237,7 @@ pub(super) fn read(
     }
     draft.it.tracks = draft.common.resolve(definitions, &mut args.reader.notices)?;
     draft.settle(global);
-    draft.conform(args)?;
+    draft.normalize_like_keepalived(args)?;
     draft.warn(args);
     Ok(draft.it)
 }
@@ -286,7 +286,7 @@ impl InstanceDraft {
     }
 
     /// Adjusts the settings as keepalived does, because the other router may run keepalived with the same file.
-    fn conform(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+    fn normalize_like_keepalived(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         let it = &mut self.it;
         if self.needs_peers && it.peers.is_empty() {
             return Err(args.error("it has unicast_fault_no_peer and no unicast_peer"));
@@ -294,13 +294,13 @@ impl InstanceDraft {
         if self.has_password != self.password.is_some() {
             args.notice("adverts have no password: that takes both auth_type PASS and auth_pass");
         }
-        if it.spoken_version() == 3 && it.password.take().is_some() {
+        if it.advert_version() == 3 && it.password.take().is_some() {
             args.notice("authentication has no effect in version 3 of VRRP");
         }
-        let step = if it.spoken_version() == 2 { 1000 } else { 10 };
+        let step = if it.advert_version() == 2 { 1000 } else { 10 };
         if !it.advert_ms.is_multiple_of(step) {
             it.advert_ms = ((it.advert_ms + step / 2) / step * step).max(step);
-            let (seconds, version) = (f64::from(it.advert_ms) / 1000.0, it.spoken_version());
+            let (seconds, version) = (f64::from(it.advert_ms) / 1000.0, it.advert_version());
             args.notice(format!(
                 "advert_int is rounded to {seconds}, which version {version} of VRRP can say"
             ));
@@ -342,11 +342,16 @@ impl InstanceDraft {
             let text = format!("{name} has no virtual_ipaddress, route or notify script");
             args.reader.notices.say(&args.word.place, text);
         }
-        warn_of_weights(&self.it, &self.it.tracks, place, &mut args.reader.notices);
+        warn_about_track_weights(&self.it, &self.it.tracks, place, &mut args.reader.notices);
     }
 }
 
-fn warn_of_weights(instance: &Instance, tracks: &[Track], place: &SourceLocation, notices: &mut Notices) {
+fn warn_about_track_weights(
+    instance: &Instance,
+    tracks: &[Track],
+    place: &SourceLocation,
+    notices: &mut Notices,
+) {
     let name = &instance.name;
     // A file's value can cause a fault regardless of its weight.
     let Some(Track { what, .. }) =
@@ -422,7 +427,7 @@ pub(super) fn read_group(
                     format!("{}: the {what} has a weight, and so {effect} in a group: {way}", group.name),
                 );
             }
-            None => warn_of_weights(instance, &group.tracks, &place, notices),
+            None => warn_about_track_weights(instance, &group.tracks, &place, notices),
         }
     }
     Ok(group)

@@ -59,7 +59,7 @@ impl<T> KeywordTable<T> {
         for line in lines {
             let (mut rest, mut block) = (&line.words[..], line.block.as_deref());
             while let Some((word, after)) =
-                rest.split_first().filter(|(word, _)| !word.is_remark() || block.is_some())
+                rest.split_first().filter(|(word, _)| !word.starts_slash_comment() || block.is_some())
             {
                 let action = self.find(&word.raw).ok_or_else(|| self.unknown(word, reader))?;
                 let mut args =
@@ -71,7 +71,7 @@ impl<T> KeywordTable<T> {
                             "keepalived reads only the first statement of a line; here all of them count";
                         args.reader.notices.say(&next.place, text);
                     }
-                    Some(next) if next.is_remark() && args.block.is_none() => break,
+                    Some(next) if next.starts_slash_comment() && args.block.is_none() => break,
                     _ => args.end()?,
                 }
                 (rest, block) = (&after[after.len() - args.rest.len()..], args.block.and(block));
@@ -140,7 +140,7 @@ impl<'a> KeywordArgs<'a> {
 
     /// Skips the statement, with a notice that it has no effect.
     pub fn skip(&mut self, why: &str) -> Result {
-        self.reader.notices.no_effect(&self.word.place, &self.word.raw, why);
+        self.reader.notices.warn_no_effect(&self.word.place, &self.word.raw, why);
         self.drop_rest();
         // A missing `}` must not cause the rest of the file to be skipped.
         let mut inside = self
@@ -189,7 +189,7 @@ impl<'a> KeywordArgs<'a> {
 
     /// Whether the next word is a value rather than the next statement.
     pub fn has_more(&self) -> bool {
-        self.rest.first().is_some_and(|word| !(self.is_word)(&word.raw) && !word.is_remark())
+        self.rest.first().is_some_and(|word| !(self.is_word)(&word.raw) && !word.starts_slash_comment())
     }
 
     pub fn optional(&mut self) -> Option<String> {
@@ -289,11 +289,11 @@ impl<'a> KeywordArgs<'a> {
         if self.has_more() {
             (script.user, script.group) = self.user()?;
         }
-        self.vet(&script).map(|()| Some(script))
+        self.validate_script(&script).map(|()| Some(script))
     }
 
     /// Reports any problems with a script, as an error or as notices.
-    pub fn vet(&mut self, script: &Script) -> Result {
+    pub fn validate_script(&mut self, script: &Script) -> Result {
         let program = script.words.first().map_or("", String::as_str);
         let is_operator = |word: &String| {
             matches!(&**word, "|" | "||" | "&&" | ";")
@@ -316,7 +316,7 @@ impl<'a> KeywordArgs<'a> {
             }
             None => {}
         }
-        if self.reader.scripts.ends_keepalived(script, self.files) {
+        if self.reader.scripts.stops_keepalived(script, self.files) {
             self.notice(format!(
                 "{program} seems to stop keepalived, which moves no address here: let a vrrp_script without weight exit with 1 instead"
             ));
@@ -381,7 +381,7 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// The location of the most recently consumed value.
-    pub fn last_place(&self) -> SourceLocation {
+    pub fn last_value_location(&self) -> SourceLocation {
         self.last.place.clone()
     }
 }

@@ -48,7 +48,7 @@ const TOP_LEVEL: KeywordTable<KeepalivedFile> = KeywordTable {
         ("track_file vrrp_track_file", Set(|f, a| f.definitions.file(a))),
         ("vrrp_track_process", Set(|f, a| f.definitions.process(a))),
         ("virtual_server_group", Set(|f, a| f.groups.read(a))),
-        ("local_address_group", Set(|f, a| f.groups.read_local(a))),
+        ("local_address_group", Set(|f, a| f.groups.parse_local_address_group(a))),
         ("vrrp_instance", Set(KeepalivedFile::instance)),
         ("vrrp_sync_group", Set(KeepalivedFile::group)),
         ("virtual_server", Set(KeepalivedFile::service)),

@@ -78,7 +78,7 @@ impl Preprocessor<'_> {
 
     fn file(&mut self, path: &str, text: &str, depth: usize) -> Result {
         self.open.push(path.into());
-        self.notices.if_exposed(path, self.files);
+        self.notices.warn_if_non_root_writable(path, self.files);
         let (whole, wanted_matches) = (SourceLocation::whole(path), self.wants_matches);
         self.spend(text.len(), &whole)?;
         let mut lines = text.lines().zip(1..);

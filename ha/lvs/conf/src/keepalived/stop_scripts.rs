@@ -17,7 +17,7 @@ pub(super) struct StopScriptDetector(BTreeMap<String, bool>);
 
 impl StopScriptDetector {
     /// Checks the command line, and the contents of the files named by its first two words, because the first may be a shell.
-    pub fn ends_keepalived(&mut self, script: &Script, files: &mut dyn HostAccess) -> bool {
+    pub fn stops_keepalived(&mut self, script: &Script, files: &mut dyn HostAccess) -> bool {
         let mut paths = script.words.iter().take(2).filter(|word| word.starts_with('/'));
         is_ending(&script.words.join(" ")) || paths.any(|path| self.of_file(path, files))
     }

@@ -13,7 +13,7 @@ pub(super) struct ConfigToken {
 
 impl ConfigToken {
     /// Whether it begins a `//` remark. keepalived has no such comments, but ignores the words after a statement's values.
-    pub fn is_remark(&self) -> bool {
+    pub fn starts_slash_comment(&self) -> bool {
         self.raw.starts_with("//")
     }
 

@@ -132,7 +132,7 @@ impl TrackerDefinitions {
         if let Some(who) = user {
             (it.script.user, it.script.group) = who;
         }
-        if let Err(error) = args.vet(&it.script) {
+        if let Err(error) = args.validate_script(&it.script) {
             self.unusable.insert(Tracked::Script(name.clone()), error);
         }
         self.scripts.insert(name, it);
@@ -232,7 +232,7 @@ pub(super) fn list(into: &mut Vec<TrackerReference>, args: &mut KeywordArgs<'_>)
             "track_file" => Tracked::File(entry.text()?),
             _ => Tracked::Process(entry.text()?),
         };
-        let place = entry.last_place();
+        let place = entry.last_value_location();
         let weight = entry.one_of(&["weight"]).map(|_| entry.weight(WEIGHT_MAX)).transpose()?;
         into.push(TrackerReference { what, weight, place });
         Ok(())

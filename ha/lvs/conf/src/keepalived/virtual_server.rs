@@ -63,7 +63,7 @@ impl VirtualServerGroups {
     }
 
     /// Parses a `local_address_group` block, as in the keepalived variants that support full NAT.
-    pub fn read_local(&mut self, args: &mut KeywordArgs<'_>) -> Result {
+    pub fn parse_local_address_group(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         let (name, mut all) = (args.text()?, Vec::new());
         args.list(|entry| local_addresses(&mut all, entry))?;
         self.local.insert(name, all).map_or(Ok(()), |_| Err(args.error("that name is taken")))
@@ -220,7 +220,10 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ("slow_start", Set(|v, a| a.seconds(0).map(|ms| v.slow_start_ms = ms))),
     ("drain_timeout", Set(|v, a| a.seconds(0).map(|ms| v.drain_ms = Some(ms)))),
     ("local_address", Set(|v, a| local_addresses(&mut v.local, a))),
-    ("laddr_group_name", Set(|v, a| a.text().map(|name| v.local_group = Some((name, a.last_place()))))),
+    (
+        "laddr_group_name",
+        Set(|v, a| a.text().map(|name| v.local_group = Some((name, a.last_value_location())))),
+    ),
     (
         "persistence_engine",
         Refuse("persistence goes by the client's address; for SIP's Call-ID put a SIP proxy in front"),
@@ -331,7 +334,8 @@ pub(super) fn read(
     let entries = match args.one_of(&["fwmark", "group"]) {
         Some("fwmark") => vec![VirtualAddressOrMark::Mark(args.number(1..=u32::MAX)?, None)],
         Some(_) => {
-            named(&rest.groups.entries, &args.text()?, "virtual_server_group", &args.last_place())?.clone()
+            named(&rest.groups.entries, &args.text()?, "virtual_server_group", &args.last_value_location())?
+                .clone()
         }
         None => vec![VirtualAddressOrMark::Address(address(args)?)],
     };
@@ -361,13 +365,13 @@ pub(super) fn read(
             services::is_new(&wanted, &server.server, place)?;
             wanted.servers.push(server);
         }
-        reachable_quorum(&mut wanted, &place, notices);
+        clamp_quorum(&mut wanted, &place, notices);
         services.add(wanted, &place, notices)?;
     }
     Ok(())
 }
 
-fn reachable_quorum(wanted: &mut DesiredService, place: &SourceLocation, notices: &mut Notices) {
+fn clamp_quorum(wanted: &mut DesiredService, place: &SourceLocation, notices: &mut Notices) {
     let all = wanted.servers.iter().fold(0u32, |all, one| all.saturating_add(one.server.weight)).max(1);
     if wanted.quorum > all {
         notices.say(
@@ -397,7 +401,7 @@ impl VirtualServerDraft {
                     notices.say(place, format!("the virtual_server of line {} names no protocol, and so is for UDP, as in keepalived", place.line));
                 }
                 if self.family.is_some_and(|family| family != Family::of(address.ip())) {
-                    notices.no_effect(place, "ip_family", "the virtual address decides the family");
+                    notices.warn_no_effect(place, "ip_family", "the virtual address decides the family");
                 }
                 ServiceKey::Port { protocol: self.protocol.unwrap_or(Protocol::Udp), address }
             }
@@ -426,7 +430,7 @@ impl VirtualServerDraft {
             timeout_s = Some(DEFAULT_PERSISTENCE_S);
         }
         if timeout_s.is_none() && self.mask.is_some() {
-            notices.no_effect(place, "persistence_granularity", "the service is not persistent");
+            notices.warn_no_effect(place, "persistence_granularity", "the service is not persistent");
         }
         let service = Service {
             flags: self.flags,

@@ -41,7 +41,7 @@ struct LdirectordFile {
 
 pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig> {
     let (whole, mut file) = (SourceLocation::whole(path), LdirectordFile::default());
-    file.notices.if_exposed(path, files);
+    file.notices.warn_if_non_root_writable(path, files);
     for (line, number) in text.lines().zip(1..) {
         let (line, place) = (without_comment(line).trim_end(), whole.at(number, 1));
         encoding::check(line, &place)?;
@@ -164,7 +164,7 @@ impl LdirectordFile {
             SettingAction::Set(set) => {
                 set(into, value).map_err(|why| value.place.error(format!("{word}: {why}")))?;
             }
-            SettingAction::Skip(why) => self.notices.no_effect(place, word, why),
+            SettingAction::Skip(why) => self.notices.warn_no_effect(place, word, why),
             SettingAction::Refuse(way) => return Err(place.error(format!("{word} is not supported: {way}"))),
         }
         if let Some(line) = self
@@ -227,7 +227,7 @@ impl VirtualSection {
             ..Service::new(key, own.scheduler.unwrap_or(Scheduler::Wrr))
         };
         if own.mask.is_some() && own.persistence_s.is_none() {
-            notices.no_effect(place, "netmask", "the service is not persistent");
+            notices.warn_no_effect(place, "netmask", "the service is not persistent");
         }
         let mut wanted = DesiredService::new(service, place.short());
         wanted.lists_sorry = own.is_quiescent.or(top.is_quiescent).unwrap_or(true);

@@ -57,7 +57,7 @@ pub(super) fn sort(services: &mut Vec<ServiceView>) {
         };
         [96, 64, 32, 0].map(|shift| (bits >> shift) as u32).into_iter().chain([address.port().into()])
     };
-    sort_around(services, |view| match view.service.key {
+    sort_wrapping(services, |view| match view.service.key {
         ServiceKey::Port { protocol, address } => [0, address.is_ipv6().into(), protocol.number().into()]
             .into_iter()
             .chain(place(address))
@@ -65,13 +65,13 @@ pub(super) fn sort(services: &mut Vec<ServiceView>) {
         ServiceKey::Mark { mark, family } => vec![mark, (family == Family::Inet6).into()],
     });
     for view in services {
-        sort_around(&mut view.servers, |view| place(view.server.address).collect());
+        sort_wrapping(&mut view.servers, |view| place(view.server.address).collect());
     }
 }
 
 /// ipvsadm compares by the sign of a 32-bit difference, so that 192.168.0.1 comes before 10.0.0.1. That is not a total order,
 /// which the sorts in `std` require.
-fn sort_around<T>(all: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
+fn sort_wrapping<T>(all: &mut Vec<T>, key: impl Fn(&T) -> Vec<u32>) {
     let mut keyed: Vec<(Vec<u32>, T)> = all.drain(..).map(|one| (key(&one), one)).collect();
     keyed.sort_by(|a, b| a.0.cmp(&b.0));
     let mut sorted: Vec<(Vec<u32>, T)> = Vec::with_capacity(keyed.len());

@@ -113,7 +113,8 @@ impl CommandBatch<'_, '_> {
         t: &mut Terminal<'_>,
         work: impl FnOnce(&mut CommandBatch<'_, '_>) -> Result<(), ExitError>,
     ) -> i32 {
-        let mut batch = CommandBatch { t, names: NameResolver::of_machine(), changes: Vec::new(), code: 0 };
+        let mut batch =
+            CommandBatch { t, names: NameResolver::from_host_settings(), changes: Vec::new(), code: 0 };
         match work(&mut batch).and_then(|()| batch.send()) {
             Ok(()) => batch.code,
             Err(stop) => {
@@ -191,7 +192,7 @@ impl CommandBatch<'_, '_> {
         for (change, answer) in changes.iter().zip(answers) {
             self.code = 0;
             if let Some(refusal) = answer {
-                self.refused(refusal_text(change, &refusal));
+                self.refused(ipvsadm_error_text(change, &refusal));
             }
         }
         Ok(())
@@ -199,7 +200,7 @@ impl CommandBatch<'_, '_> {
 }
 
 /// Returns ipvsadm's message for a refusal, if it has a suitable one.
-fn refusal_text<'a>(change: &TableChange, refusal: &'a TableChangeError) -> &'a str {
+fn ipvsadm_error_text<'a>(change: &TableChange, refusal: &'a TableChangeError) -> &'a str {
     use TableChange::*;
     match (refusal, change) {
         (TableChangeError::Exists, AddServer(..)) => "Destination already exists",

@@ -32,7 +32,7 @@ impl NameResolver {
     }
 
     /// A resolver that uses the system's resolver and /etc/services.
-    pub fn of_machine() -> NameResolver {
+    pub fn from_host_settings() -> NameResolver {
         NameResolver { asks_machine: true, ..NameResolver::default() }
     }
 
@@ -61,7 +61,7 @@ impl NameResolver {
     /// Parses or resolves `text` as an address of `family`.
     pub(super) fn address(&self, text: &str, family: Family) -> Option<IpAddr> {
         let written = match family {
-            Family::Inet => dotted(text).map(IpAddr::V4),
+            Family::Inet => parse_inet_aton(text).map(IpAddr::V4),
             Family::Inet6 => text.parse().ok().map(IpAddr::V6),
         };
         if written.is_some() || !self.asks_machine || text.contains(':') {
@@ -123,7 +123,7 @@ pub(super) fn number<T: TryFrom<i64> + PartialOrd + Copy>(text: &str, least: T, 
 }
 
 /// Parses an address like inet_aton(3): up to four numbers in C syntax, of which the last fills the remaining bytes.
-fn dotted(text: &str) -> Option<Ipv4Addr> {
+fn parse_inet_aton(text: &str) -> Option<Ipv4Addr> {
     let part = |part: &str| {
         let (digits, radix) = match part.strip_prefix("0x").or_else(|| part.strip_prefix("0X")) {
             Some(hex) => (hex, 16),

@@ -21,7 +21,7 @@ pub(super) fn show(
     layout: ListingOptions,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
-    let names = if layout.is_numeric { NameResolver::none() } else { NameResolver::of_machine() };
+    let names = if layout.is_numeric { NameResolver::none() } else { NameResolver::from_host_settings() };
     match subject {
         ListingKind::Connections => connections(layout, &names, t)?,
         ListingKind::LocalAddresses(only) => local_addresses(&services(only, layout, t)?, layout, t)?,
@@ -89,7 +89,7 @@ fn walk(client: &mut ControlClient, mut each: impl FnMut(Vec<Connection>)) -> Re
 }
 
 fn connections(layout: ListingOptions, names: &NameResolver, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let mut client = ControlClient::connect_to_view(&t.root).map_err(|e| unanswered(&e))?;
+    let mut client = ControlClient::connect_read_only(&t.root).map_err(|e| unanswered(&e))?;
     if !layout.is_json {
         t.print(&listing::connections_title(layout.columns));
         let rows =
@@ -113,7 +113,7 @@ fn local_addresses(
 ) -> Result<(), ExitError> {
     let mut counts = BTreeMap::<(ServiceKey, IpAddr), u64>::new();
     if services.iter().any(|view| !view.service.local_addresses.is_empty()) {
-        walk(&mut ControlClient::connect_to_view(&t.root).map_err(|e| unanswered(&e))?, |piece| {
+        walk(&mut ControlClient::connect_read_only(&t.root).map_err(|e| unanswered(&e))?, |piece| {
             for key in piece.iter().filter_map(|c| Some((c.service, c.local?.ip()))) {
                 *counts.entry(key).or_default() += 1;
             }

@@ -19,7 +19,7 @@ use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Progress, Terminal, a
 
 pub use self::text::summary;
 
-/// The exit code when no daemon is running; see [`ExitError::code_of`].
+/// The exit code when no daemon is running; see [`ExitError::exit_code_for`].
 const EXIT_NO_DAEMON: i32 = 20;
 
 /// The load balancer: its files, its real servers, and why a client goes where. ipvsadm changes its table by hand.
@@ -232,7 +232,7 @@ fn watch(interval: Duration, count: Option<u64>, json: bool, t: &mut Terminal<'_
             format!("{clear}{}\n{}", tool::time::iso(tool::time::now()), text::status(&status))
         };
         t.print(&format!("{shown}\n"));
-        if t.out.flush().is_err() || tool::output::is_unread() {
+        if t.out.flush().is_err() || tool::output::is_stdout_closed() {
             break;
         }
     }
@@ -254,7 +254,7 @@ fn explain(
             Err(ExitError::new(2, format!("{key} is a service: give a client's address, too")))
         }
         (Some(client), _) => {
-            let explanation: ClientExplanation = control::ControlClient::connect_to_view(&t.root)?.call(
+            let explanation: ClientExplanation = control::ControlClient::connect_read_only(&t.root)?.call(
                 op::EXPLAIN,
                 &names::question(name, client, to, &status)?,
                 LONG_REQUEST_TIMEOUT,

@@ -134,7 +134,7 @@ fn unreadable_file_at_the_start_leaves_its_services_and_the_other_files_in_force
     let mut rig = DirectorFixture::new(&[wanted(web(), &[1])]);
     rig.restart();
     let readable = LoadedConfigFile { path: "other".into(), ..file(&[wanted(other, &[2])]) };
-    rig.director.set_some_files(&[readable]).unwrap();
+    rig.director.set_partial_files(&[readable]).unwrap();
     rig.pass(2);
     assert_eq!([rig.listed(web()), rig.listed(other)], [1, 2].map(|host| Some(vec![(at(host), 1)])));
 }

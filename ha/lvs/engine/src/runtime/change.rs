@@ -54,7 +54,7 @@ impl DirectorRuntime {
             changes.iter().map(|change| one(change).err()).collect();
         self.carry_out();
         let done = match &keys {
-            Some(keys) => self.catch_services(keys).and(self.record(keys)),
+            Some(keys) => self.capture_services(keys).and(self.record(keys)),
             None => self.commit_table(changes),
         };
         self.judge();
@@ -91,7 +91,7 @@ impl DirectorRuntime {
     }
 
     pub(super) fn look_at(&mut self, key: &ServiceKey) -> Result<(), String> {
-        let figures = self.plane().map_or(Ok(None), |plane| lock(&plane).figures_of(key));
+        let figures = self.plane().map_or(Ok(None), |plane| lock(&plane).stats_for_service(key));
         self.director.look_at(key, figures.map_err(|fault| fault.0)?);
         Ok(())
     }
@@ -101,10 +101,10 @@ impl DirectorRuntime {
     }
 
     /// The trap keeps the rules of deleted services for a while, so only additions are urgent.
-    fn catch_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {
+    fn capture_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {
         let services: Vec<_> = keys.iter().filter_map(|key| self.director.listed_service(key)).collect();
         let path = self.path.as_mut().filter(|_| self.fetches.is_none());
-        if path.map_or(Ok(false), |path| path.catch_more(&services))? { Ok(()) } else { self.catch() }
+        if path.map_or(Ok(false), |path| path.extend_capture(&services))? { Ok(()) } else { self.catch() }
     }
 
     fn record(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {

@@ -145,13 +145,13 @@ impl DirectorRuntime {
         self.path.as_ref().map(|path| Arc::clone(&path.plane))
     }
 
-    pub fn set_others(&mut self, others: Option<SyncPeers>) {
+    pub fn set_peer_nodes(&mut self, others: Option<SyncPeers>) {
         self.others = others.map(|others| others.or(self.others.take()));
     }
 
     pub fn load(&mut self, read: Result<CombinedConfig, String>) -> Result<LoadedFilesSummary, String> {
         let unread = read.as_ref().ok().and_then(|read| read.first_error.clone());
-        let loaded = read.and_then(|read| self.take_files(read));
+        let loaded = read.and_then(|read| self.apply_config_files(read));
         if loaded.is_ok() {
             self.complaints.remove(TOPIC_FILE_EDITED);
         }
@@ -167,13 +167,13 @@ impl DirectorRuntime {
         fault.map_or(Ok(loaded), |fault| Err(format!("the files are read, and {fault}")))
     }
 
-    fn take_files(&mut self, read: CombinedConfig) -> Result<LoadedFilesSummary, String> {
+    fn apply_config_files(&mut self, read: CombinedConfig) -> Result<LoadedFilesSummary, String> {
         if self.has_ended {
             return Err("the daemon is ending".into());
         }
         if self.checker.is_none() && read.loaded.checks > 0 {
             let signs = Arc::clone(&self.signs);
-            let checker = Checker::start(Box::new(move || signs.tell_of_verdict()));
+            let checker = Checker::start(Box::new(move || signs.notify_check_result()));
             self.checker = Some(checker.map_err(|e| format!("no health check can be made: {e}"))?);
         }
         if self.routers.is_none() && read.vrrp != lvs_model::vrrp::VrrpConfig::default() {
@@ -182,7 +182,7 @@ impl DirectorRuntime {
             self.routers = Some(routers.map_err(|e| format!("VRRP cannot be spoken: {e}"))?);
         }
         if read.first_error.is_some() {
-            self.director.set_some_files(&read.files)?;
+            self.director.set_partial_files(&read.files)?;
         } else {
             self.director.set_files(&read.files)?;
         }
@@ -251,8 +251,8 @@ impl DirectorRuntime {
         if self.last_mended.elapsed() >= RECONCILE_INTERVAL
             || self.path.as_ref().is_some_and(DataPath::is_flushed)
         {
-            self.path.iter_mut().for_each(DataPath::tend_trap);
-            self.mind_room();
+            self.path.iter_mut().for_each(DataPath::maintain_trap);
+            self.warn_if_table_full();
             self.last_mended = Instant::now();
         }
         let (passed, took) = (self.last_round.0.elapsed(), self.last_round.1);
@@ -299,7 +299,7 @@ impl DirectorRuntime {
         self.director.set_health(self.checker.as_ref().map(Checker::health).unwrap_or_default());
         if let Some(path) = &self.path {
             if path.kernel.is_none() {
-                self.director.own_all();
+                self.director.adopt_all_services();
             }
             self.director.direct(&mut *lock(&path.plane), now());
         }
@@ -418,13 +418,13 @@ impl DirectorRuntime {
         self.checker = None;
         // The next daemon would reset any connection that started after the last sync to the other directors, or after the table
         // is saved.
-        self.path.iter_mut().for_each(DataPath::stand_still);
+        self.path.iter_mut().for_each(DataPath::pause_processing);
         self.sharing = ConnectionSync::default();
         if self.path.is_some() {
             self.director.end();
             self.carry_out();
             self.close_if_empty();
-            if let Err(why) = self.save().and(self.leave_connections()) {
+            if let Err(why) = self.save().and(self.save_connections()) {
                 tracing::error!("lvs: {why}");
             }
         }

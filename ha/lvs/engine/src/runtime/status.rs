@@ -17,7 +17,7 @@ const TABLE_FULL_REPORT_TIME: Duration = Duration::from_secs(60);
 
 impl DirectorRuntime {
     /// Warns when the table is full or nearly full. ip_vs has no such limit, so administrators do not expect one.
-    pub(super) fn mind_room(&mut self) {
+    pub(super) fn warn_if_table_full(&mut self) {
         let view = self.plane().map(|plane| crate::lock(&plane).path()).unwrap_or_default();
         let last = if view.dropped_full > self.dropped.0 { Some(Instant::now()) } else { self.dropped.1 };
         self.dropped = (view.dropped_full, last.filter(|last| last.elapsed() < TABLE_FULL_REPORT_TIME));
@@ -51,9 +51,9 @@ impl DirectorRuntime {
     pub(super) fn unfit(&self) -> Option<String> {
         let empty =
             || "this director has no service: `plinth lvs use FILE` or ipvsadm gives it some".to_owned();
-        let has_none = self.director.lists_nothing();
-        let wrong_file = self.complaints.get("files").filter(|_| has_none);
-        self.complaints.get(TOPIC_DATA_PATH).or(wrong_file).cloned().or_else(|| has_none.then(empty))
+        let has_no_snapshot = self.director.is_table_empty();
+        let wrong_file = self.complaints.get("files").filter(|_| has_no_snapshot);
+        self.complaints.get(TOPIC_DATA_PATH).or(wrong_file).cloned().or_else(|| has_no_snapshot.then(empty))
     }
 
     pub fn status(&mut self) -> DirectorStatus {

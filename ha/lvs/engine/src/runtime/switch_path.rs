@@ -56,8 +56,8 @@ impl DirectorRuntime {
         // A table that survived the daemon is more current than the connections that the daemon saved.
         let is_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
         self.fetches = is_lost.then(Instant::now);
-        let begun = self.begin(path, &if is_lost { self.connections_left() } else { Vec::new() });
-        self.remove_left();
+        let begun = self.begin(path, &if is_lost { self.load_saved_connections() } else { Vec::new() });
+        self.remove_saved_connections();
         begun
     }
 
@@ -114,8 +114,8 @@ impl DirectorRuntime {
             DataPath::open(&new.path)?.close(&[], true)?;
         }
         // During the switch, only the rules keep the kernel from resetting connections, and only the file survives a crash.
-        self.path.iter_mut().for_each(DataPath::tend_trap);
-        if let Err(why) = self.leave_connections() {
+        self.path.iter_mut().for_each(DataPath::maintain_trap);
+        if let Err(why) = self.save_connections() {
             tracing::warn!("lvs: a crash during this change would lose all connections: {why}");
         }
         let mut connections = Vec::new();
@@ -125,7 +125,7 @@ impl DirectorRuntime {
         {
             tracing::error!("lvs: the data path of before is not back: {why}");
         }
-        self.remove_left();
+        self.remove_saved_connections();
         self.round();
         done.inspect(|()| tracing::info!("lvs: the data path is {} now", self.settings.path.way.word()))
     }
@@ -152,7 +152,7 @@ impl DirectorRuntime {
 
     /// Saves the connections for the next daemon. This includes those in BPF maps, because the maps disappear with their last
     /// interface, and the next release may use a different layout.
-    pub(super) fn leave_connections(&self) -> Result<(), String> {
+    pub(super) fn save_connections(&self) -> Result<(), String> {
         let Some(path) = self.path.as_ref().filter(|path| path.kernel.is_none()) else { return Ok(()) };
         let mut connections = data_path::connections(&path.plane)?;
         connections.sort_by_key(|connection| std::cmp::Reverse(connection.expires_ms));
@@ -167,14 +167,14 @@ impl DirectorRuntime {
         state::write(&self.root.join(CONNECTIONS_PATH), &left, STATE_FILE_MODE).map_err(|e| e.to_string())
     }
 
-    fn remove_left(&self) {
+    fn remove_saved_connections(&self) {
         let path = self.root.join(CONNECTIONS_PATH);
         if let Some(e) = std::fs::remove_file(&path).err().filter(|e| e.kind() != ErrorKind::NotFound) {
             tracing::warn!("lvs: {}: {e}", path.display());
         }
     }
 
-    fn connections_left(&self) -> Vec<Connection> {
+    fn load_saved_connections(&self) -> Vec<Connection> {
         let left = state::read::<SavedConnections>(&self.root.join(CONNECTIONS_PATH))
             .inspect_err(|e| tracing::warn!("lvs: {e}"));
         let Ok(Some(SavedConnections { at_ns, mut connections })) = left else { return Vec::new() };

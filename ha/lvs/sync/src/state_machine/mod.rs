@@ -142,8 +142,12 @@ impl SyncStateMachine {
         let work = (self.peers.values().map(|peer| peer.session.inbound.deadline()))
             .chain([self.changes_at, if walks { self.walk_at } else { Mono::NEVER }])
             .fold(Mono::NEVER, Mono::min);
-        (self.peers.values().filter(|peer| peer.takes_data()).map(|peer| peer.session.outbound.deadline()))
-            .fold(self.hello_at.min(work.max(self.rests_until)), Mono::min)
+        (self
+            .peers
+            .values()
+            .filter(|peer| peer.accepts_sync_data())
+            .map(|peer| peer.session.outbound.deadline()))
+        .fold(self.hello_at.min(work.max(self.rests_until)), Mono::min)
     }
 
     /// Processes a received datagram.
@@ -200,7 +204,7 @@ impl SyncStateMachine {
         }
         if peer.session.is_proven && !peer.is_alive(now) {
             self.report.say(false, format!("the director at {} is heard again", from.ip()));
-            peer.session.outbound.hasten();
+            peer.session.outbound.expedite();
             (peer.is_ahead, peer.advanced_at) = (true, now);
         }
         (peer.address, peer.counter, peer.heard_at, self.company_at) = (from, status.counter, now, now);
@@ -273,7 +277,7 @@ impl SyncStateMachine {
         Status { counter, entries, is_whole, leaves, ..Status::default() }
     }
 
-    fn say_hello(&mut self, now: Mono) {
+    fn send_hello(&mut self, now: Mono) {
         let status = self.own_status();
         let hello =
             self.wire.status(DatagramEndpoints { sender: self.own, ..DatagramEndpoints::default() }, &status);

@@ -10,7 +10,7 @@ use super::{RunPhase, SyncStateMachine};
 use crate::peer::{Peer, TableWalk};
 use crate::record::pack;
 use crate::report::{IncidentKind, SyncReport};
-use crate::services::is_let_go;
+use crate::services::ends_udp_or_template;
 
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Without a peer, changes are fetched only so that they are not stale when a peer appears.
@@ -65,7 +65,7 @@ impl SyncStateMachine {
         }
         if now >= self.hello_at {
             self.entries = plane.path().entries;
-            self.say_hello(now);
+            self.send_hello(now);
             self.report.log(self.problems(now));
         }
     }
@@ -76,10 +76,10 @@ impl SyncStateMachine {
             self.is_watching = true;
         }
         if now >= self.changes_at {
-            let has_company = self.peers.values().any(Peer::takes_data);
+            let has_company = self.peers.values().any(Peer::accepts_sync_data);
             self.changes_at =
                 now + if has_company { CHANGE_POLL_INTERVAL } else { IDLE_CHANGE_POLL_INTERVAL };
-            self.tell_changes(plane, now)?;
+            self.send_changes(plane, now)?;
         }
         self.adopt_streams(plane, now)?;
         if !self.stock.is_empty() {
@@ -92,19 +92,19 @@ impl SyncStateMachine {
         if now >= self.walk_at {
             self.walk_at = now + WALK_INTERVAL;
             self.walk(plane, now)?;
-            self.prolong(plane, now)?;
+            self.extend_expiry(plane, now)?;
         }
         Ok(())
     }
 
-    fn tell_changes(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
+    fn send_changes(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
         let changes = plane.changes(now);
         let is_partial = changes.as_ref().map_or(true, |changes| changes.overflowed);
         let pieces = changes
             .as_ref()
             .map_or(Vec::new(), |changes| pack(&changes.connections, self.record_bytes_max()));
         let mut is_told = false;
-        for peer in self.peers.values_mut().filter(|peer| peer.takes_data()) {
+        for peer in self.peers.values_mut().filter(|peer| peer.accepts_sync_data()) {
             let fits = peer.session.outbound.has_room(pieces.len());
             if fits {
                 pieces
@@ -130,12 +130,12 @@ impl SyncStateMachine {
                 // The director that forwarded these connections may be dead without the peer knowing it yet.
                 for hearsay in told.iter_mut().filter(|c| c.is_adopted) {
                     self.services.refresh(plane, now)?;
-                    self.services.prolong(hearsay);
+                    self.services.extend_expiry(hearsay);
                 }
                 let came = told.len();
-                if told.iter().any(is_let_go) {
+                if told.iter().any(ends_udp_or_template) {
                     self.services.refresh(plane, now)?;
-                    told.retain(|c| !self.services.is_let_go_too_early(c));
+                    told.retain(|c| !self.services.is_premature_expiry(c));
                 }
                 adopt(plane, &told, &mut self.report, now)?;
                 peer.has_forwarded |= told.iter().any(|c| !c.is_adopted);
@@ -180,12 +180,12 @@ impl SyncStateMachine {
         Ok(())
     }
 
-    fn prolong(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
+    fn extend_expiry(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
         let Some(from) = self.prolonging else { return Ok(()) };
         self.services.refresh(plane, now)?;
         let mut found = Vec::new();
         let next = plane.walk(from, now, &mut found)?;
-        found.retain_mut(|c| std::mem::take(&mut c.is_adopted) && self.services.prolong(c));
+        found.retain_mut(|c| std::mem::take(&mut c.is_adopted) && self.services.extend_expiry(c));
         adopt(plane, &found, &mut self.report, now)?;
         self.prolonging = next;
         Ok(())

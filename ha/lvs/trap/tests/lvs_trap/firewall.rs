@@ -144,7 +144,7 @@ fn added_service_rewrites_no_rule_and_a_closed_one_frees_its_port_needs_root() {
     assert_eq!(rules(&net), before);
 
     net.table.lock().unwrap().set_server(&key, &Server::new(server, ForwardMethod::Nat, 0)).unwrap();
-    net.trap.as_mut().unwrap().set_closed([key].into());
+    net.trap.as_mut().unwrap().set_closing_services([key].into());
     let (new, local) = connection(&net.client, address, &net.director, address);
     transfer(&new, &local);
     transfer(&near, &far);

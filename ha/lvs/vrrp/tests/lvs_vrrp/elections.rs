@@ -147,16 +147,16 @@ fn preemption_waits_for_delay_and_connection_sync() {
     lan.start(0, &alone(Instance { preempt_delay_ms: 20_000, ..instance(150) }));
     lan.pass(20_000);
     assert!(lan.why(0).contains("preempt_delay"), "{}", lan.why(0));
-    lan.routers[0].set_may_take(false);
+    lan.routers[0].set_may_become_master(false);
     lan.pass(20_000);
     assert!(lan.why(0).contains("fetching"), "{}", lan.why(0));
-    lan.routers[0].set_may_take(true);
+    lan.routers[0].set_may_become_master(true);
     lan.pass(4000);
     assert_eq!(lan.states(), [Master, Backup]);
     assert_eq!(lan.warnings(0, ""), 0, "the one that gave way has heard the announcement");
 
     lan.start(1, &alone(instance(255)));
-    lan.routers[1].set_may_take(false);
+    lan.routers[1].set_may_become_master(false);
     lan.is_split = true;
     lan.pass(20_000);
     assert_eq!(lan.states(), [Master, Backup]);
@@ -198,7 +198,7 @@ fn router_that_cannot_add_addresses_does_not_preempt() {
     let mut lan = pair(50, 100);
     lan.start(0, &alone(instance(255)));
     lan.routers[0].tick(lan.now);
-    lan.routers[0].break_down("V", "no".into(), lan.now);
+    lan.routers[0].report_address_failure("V", "no".into(), lan.now);
     lan.pass(29_000);
     assert_eq!((lan.states(), lan.view(1).counters.released.len()), (vec![Fault, Master], 0));
     lan.pass(1100);

@@ -45,7 +45,7 @@ impl Lan {
         assert_eq!(setup.check(), Ok(()));
         self.routers[at] = VrrpStateMachine::default();
         self.routers[at].set(setup, self.now);
-        self.routers[at].set_may_take(true);
+        self.routers[at].set_may_become_master(true);
         self.link(at, true, 0);
     }
 

@@ -247,11 +247,11 @@ fn shared_secret_on_only_one_side_fails_handshake() {
     wants.receive(1, &features());
     wants.receive(1, &bytes(PROTOCOL_C));
     wants.is_alone("the peer has no shared-secret, and this side asks for one");
-    let mut has_none = alice_meets_bob(config(), "");
-    has_none.receive(1, &features());
-    has_none.receive(1, &bytes(CHALLENGE));
-    let Some(HandshakeOutcome::Failed { reason, next }) = &has_none.outcome else {
-        panic!("{:?}", has_none.outcome)
+    let mut has_no_snapshot = alice_meets_bob(config(), "");
+    has_no_snapshot.receive(1, &features());
+    has_no_snapshot.receive(1, &bytes(CHALLENGE));
+    let Some(HandshakeOutcome::Failed { reason, next }) = &has_no_snapshot.outcome else {
+        panic!("{:?}", has_no_snapshot.outcome)
     };
     assert_eq!(reason.to_string(), "the peer asks for a shared-secret, and this side has none");
     assert!(matches!(next, AfterFailure::TryAgain(_)), "the other side may change its mind");

@@ -23,7 +23,7 @@ impl PairSimulation {
                 self.crash(1 - node);
             }
             let now = self.time.now();
-            self.nodes[node].call(now, ReplicatedResource::peer_is_harmless);
+            self.nodes[node].call(now, ReplicatedResource::mark_peer_fenced);
             self.fences -= 1;
             return;
         }
@@ -65,6 +65,6 @@ impl PairSimulation {
         }
         self.claim = None;
         let now = self.time.now();
-        self.nodes[node].call(now, ReplicatedResource::peer_is_harmless);
+        self.nodes[node].call(now, ReplicatedResource::mark_peer_fenced);
     }
 }

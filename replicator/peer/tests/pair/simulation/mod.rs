@@ -313,7 +313,7 @@ impl PairSimulation {
             discards: None,
             users: Rc::default(),
             config,
-            trace: Trace::as_asked(),
+            trace: Trace::from_trace_env(),
         }
     }
 
@@ -439,7 +439,7 @@ impl PairSimulation {
             let now = self.time.now();
             let mut moved = false;
             for node in (0..2).filter(|&node| !self.is_off[node]).collect::<Vec<_>>() {
-                moved |= self.nodes[node].take_answers(now);
+                moved |= self.nodes[node].process_completions(now);
                 for output in self.nodes[node].drain() {
                     moved = true;
                     self.put(node, output);

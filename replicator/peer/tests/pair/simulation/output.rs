@@ -67,7 +67,7 @@ impl PairSimulation {
                 assert!(!self.has_parted, "{:?}: who leaves in order is not fenced", self.plan);
                 if self.does(Mutation::FenceEarly) {
                     let now = self.time.now();
-                    return self.nodes[node].call(now, |r, cx| r.peer_is_harmless(cx));
+                    return self.nodes[node].call(now, |r, cx| r.mark_peer_fenced(cx));
                 }
                 self.fences += 1;
                 let after = self.random.time(us(100), us(20_000));

@@ -61,7 +61,7 @@ impl PairSimulation {
             }
             how => {
                 for block in &blocks {
-                    self.registers.entry(*block).or_default().write_begins(value, value, is_hole);
+                    self.registers.entry(*block).or_default().record_write_start(value, value, is_hole);
                 }
                 let request = if is_hole {
                     // Issue no discards if the peer does not support them.
@@ -137,7 +137,7 @@ impl PairSimulation {
     /// Records and checks a write that has completed successfully.
     fn written(&mut self, node: usize, blocks: &[u64], value: u64, is_durable: bool) {
         for &block in blocks {
-            self.registers.entry(block).or_default().write_ends(value, self.clock, is_durable);
+            self.registers.entry(block).or_default().record_write_success(value, self.clock, is_durable);
         }
         let (own, other) = (self.state(node), self.state(1 - node));
         if own.connection < Conn::Connected {

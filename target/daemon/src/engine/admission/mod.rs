@@ -93,7 +93,8 @@ impl Admission {
         let mut closing = FenceParams::new(last, initiators)?;
         let kept = self.book.close(&mut closing)?;
         let keeper = self.keeper();
-        let shared = keeper.as_ref().map(|keeper| keeper.share_fence(FenceChange::Close(closing.entry())));
+        let shared =
+            keeper.as_ref().map(|keeper| keeper.broadcast_fence(FenceChange::Close(closing.entry())));
         let closing = Arc::new(closing);
         let swept = self.drain(&closing, began + limit)?;
         kept.wait(began + limit)?;
@@ -115,9 +116,9 @@ impl Admission {
     /// Unfences a node that has rejoined the cluster as `back`: initiators that were refused by name are admitted again. Its
     /// fenced incarnations stay refused.
     pub fn open(&self, back: &NodeIncarnation) -> Result<(), String> {
-        self.book.open_for(back)?;
+        self.book.unfence_node(back)?;
         if let Some(keeper) = self.keeper()
-            && let Some(confirmation) = keeper.share_fence(FenceChange::Open(back.clone()))?
+            && let Some(confirmation) = keeper.broadcast_fence(FenceChange::Open(back.clone()))?
             && keeper.await_fence(&confirmation, Instant::now() + UNFENCE_TIMEOUT).is_err()
         {
             tracing::warn!("unfence of {back}: not all nodes of this target's cluster have confirmed it yet");
@@ -130,7 +131,7 @@ impl Admission {
     pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), String> {
         let until = Instant::now() + ENFORCE_TIMEOUT;
         let Some(stored) = self.book.add(entries) else { return Ok(()) };
-        for closing in entries.iter().flat_map(|entry| entry.closed.closings()) {
+        for closing in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
             self.drain(&Arc::new(closing), until)?;
         }
         stored.wait(until)?;

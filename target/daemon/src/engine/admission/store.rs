@@ -95,7 +95,7 @@ impl AdmissionStore {
     }
 
     /// Unfences a node as in [`AdmissionTable::open`]. The change is durable when this returns.
-    pub fn open_for(&self, back: &NodeIncarnation) -> Result<(), String> {
+    pub fn unfence_node(&self, back: &NodeIncarnation) -> Result<(), String> {
         let kept = self.change(|table| {
             table.open(back);
             Ok(())
@@ -146,7 +146,8 @@ impl AdmissionStore {
         let answer = table.admits(who.life.as_ref(), &who.initiator);
         if answer.is_err() {
             self.refused.fetch_add(1, Ordering::Relaxed);
-        } else if who.life.as_ref().is_some_and(|life| table.saw(life)) && !self.ended.load(Ordering::Relaxed)
+        } else if who.life.as_ref().is_some_and(|life| table.record_admitted(life))
+            && !self.ended.load(Ordering::Relaxed)
         {
             // The login does not wait for the disk. This costs one write each time a node restarts.
             self.keep();
@@ -264,7 +265,7 @@ mod tests {
         let root = Root::new(dir.path());
         let book = AdmissionStore::open(&root, 0).unwrap();
         book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap();
-        book.open_for(&"c/4/13/18".parse().unwrap()).unwrap();
+        book.unfence_node(&"c/4/13/18".parse().unwrap()).unwrap();
         drop(book);
         assert!(AdmissionStore::open(&root, 0).unwrap().refuses(&"c/4/12/1".parse().unwrap()).is_some());
         assert!(AdmissionStore::open(&root, 1).unwrap().closed().is_empty(), "another daemon's");

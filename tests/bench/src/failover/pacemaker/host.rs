@@ -89,7 +89,7 @@ impl PacemakerHost {
             ensure!(parent.runs(), "a machine of the peer has ended as it started");
             Ok(std::fs::remove_file(self.home.join("var/booted")).ok())
         });
-        booted.with_context(|| self.last_words())?;
+        booted.with_context(|| self.output_tail())?;
         let first = std::fs::read_to_string(self.home.join("pid"))?.trim().parse()?;
         self.running = Some((parent, Pid::from_raw(first).context("a process id")?));
         Ok(())
@@ -98,7 +98,7 @@ impl PacemakerHost {
     /// Kills all of the host's processes with SIGKILL and waits until they have exited.
     pub fn kill(&mut self) -> Result<()> {
         let (mut parent, first) = self.running.take().context("the machine does not run")?;
-        ensure!(parent.runs(), "the machine has ended by itself\n{}", self.last_words());
+        ensure!(parent.runs(), "the machine has ended by itself\n{}", self.output_tail());
         kill_process(first, Signal::KILL)?;
         parent.0.wait()?;
         Ok(())
@@ -125,7 +125,7 @@ impl PacemakerHost {
     }
 
     /// Returns the tail of each log.
-    pub fn last_words(&self) -> String {
+    pub fn output_tail(&self) -> String {
         let end =
             |log: &str| format!("{}:\n{}", self.home.join(log).display(), tail(&self.home.join(log), 25));
         ["console", LOGS[0], LOGS[1]].map(end).join("\n")

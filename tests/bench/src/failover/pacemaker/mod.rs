@@ -163,6 +163,6 @@ impl ClusterUnderTest for PacemakerCluster<'_> {
     }
 
     fn logs(&self) -> String {
-        self.machines.each_ref().map(PacemakerHost::last_words).join("\n")
+        self.machines.each_ref().map(PacemakerHost::output_tail).join("\n")
     }
 }

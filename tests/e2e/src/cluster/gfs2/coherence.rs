@@ -87,7 +87,9 @@ impl Descriptors {
     fn step(&mut self, model: &mut Vec<u8>, call: Call, at: usize, bytes: &[u8]) -> Result<()> {
         let (size, len) = (model.len(), bytes.len());
         match call {
-            Call::Stat => ensure!(self.file.metadata()?.len() == size as u64, "fstat returns another size"),
+            Call::Stat => {
+                ensure!(self.file.metadata()?.len() == size as u64, "fstat returns another size")
+            }
             Call::Read | Call::ReadTail => {
                 let (at, mut buffer) = (
                     if matches!(call, Call::Read) { at } else { size.saturating_sub(len / 2) },

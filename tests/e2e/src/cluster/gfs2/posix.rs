@@ -41,7 +41,7 @@ impl Drop for ReferenceExt4 {
     }
 }
 
-fn make_folder(path: &Path) -> Result<()> {
+fn create_directory(path: &Path) -> Result<()> {
     std::fs::create_dir(path)?;
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o777))?)
 }
@@ -61,7 +61,7 @@ fn follow(
     watching: &Path,
     ticks: bool,
 ) -> Result<Vec<Vec<String>>> {
-    make_folder(&turns[0].join(folder))?;
+    create_directory(&turns[0].join(folder))?;
     let (mut watcher, watched, mut all) = (TimestampTracker::default(), watching.join(folder), Vec::new());
     watcher.look(&watched)?;
     for (line, at) in script.iter().zip(turns.iter().cycle()) {
@@ -166,7 +166,7 @@ pub fn random(world: &ClusterEnv) -> Result<()> {
         [("one", vec![&places[..1]]), ("any", vec![&places]), ("all", places.chunks(1).collect())];
     for (round, (name, players)) in (1..).zip(ways) {
         let model = oracle.0.join(name);
-        [&model, &places[0].join(name)].into_iter().try_for_each(|folder| make_folder(folder))?;
+        [&model, &places[0].join(name)].into_iter().try_for_each(|folder| create_directory(folder))?;
         at_once((0..).zip(players), |(player, mounts): (u64, _)| {
             let script = generate(10 * round + player, &format!("p{player}-"), STEPS * world.options.runs);
             let ours = play(&script, &mounts.iter().map(|at| at.join(name)).collect::<Vec<_>>())?;

@@ -45,7 +45,7 @@ pub fn step(folder: &Path, step: &str) -> Result<String> {
         let (mut file, mut said) = (None, Vec::new());
         for call in calls.split(';') {
             let words: Vec<&str> = call.split_whitespace().collect();
-            said.push(match of_names(&words, &mut file) {
+            said.push(match dispatch_namespace_op(&words, &mut file) {
                 Ok(text) => format!("ok {text}"),
                 Err(e) if e.raw_os_error().is_some() => e.to_string(),
                 Err(e) => return Err(e).context(call.to_owned()),
@@ -125,7 +125,7 @@ const OPEN_FLAGS: [(&str, i32); 12] = [
     ("directory", libc::O_DIRECTORY),
 ];
 
-fn of_names(words: &[&str], file: &mut Option<File>) -> io::Result<String> {
+fn dispatch_namespace_op(words: &[&str], file: &mut Option<File>) -> io::Result<String> {
     let id = |word| number(word).map(|id| u32::try_from(id).ok());
     match *words {
         ["make", kind, path, rights] => make(kind, path, mode(rights)?)?,
@@ -164,7 +164,7 @@ fn of_names(words: &[&str], file: &mut Option<File>) -> io::Result<String> {
             *file = None;
             *file = Some(fs::open(path, how, mode(rights.first().unwrap_or(&"0644"))?)?.into());
         }
-        _ => return of_attributes(words, file.as_ref()),
+        _ => return dispatch_attribute_op(words, file.as_ref()),
     }
     Ok(String::new())
 }
@@ -179,7 +179,7 @@ fn acl(digits: &str) -> Vec<u8> {
     2u32.to_le_bytes().into_iter().chain(given.flat_map(entry)).collect()
 }
 
-fn of_attributes(words: &[&str], file: Option<&File>) -> io::Result<String> {
+fn dispatch_attribute_op(words: &[&str], file: Option<&File>) -> io::Result<String> {
     let mut room = vec![0; 8192];
     match *words {
         ["setx", path, name, len, how] => {

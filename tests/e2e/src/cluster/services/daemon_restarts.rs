@@ -49,7 +49,7 @@ fn detached(site: &mut ServiceFixture) -> Result<()> {
 /// Waits until each resource runs on exactly one node. Which node that is depends on a race.
 fn run_once(site: &ServiceFixture) -> Result<()> {
     site.cluster.settles(&[1, 2, 3])?;
-    site.takes_part(3)?;
+    site.is_participating(3)?;
     let status = site.rests(3)?;
     for (name, told) in ["web", "db"].into_iter().zip(&status.services) {
         let owners: Vec<u8> = (1..=3).filter(|id| told.owners.contains(&format!("web{id}"))).collect();

@@ -271,10 +271,10 @@ impl<'a> ServiceFixture<'a> {
             until(WAIT_TIMEOUT, "the daemon before has ended", || Ok((!node.runs()).then_some(())))?;
             self.cluster.launch(id)?;
         }
-        ids.iter().try_for_each(|&id| self.takes_part(id))
+        ids.iter().try_for_each(|&id| self.is_participating(id))
     }
 
-    pub fn takes_part(&self, id: u8) -> Result<()> {
+    pub fn is_participating(&self, id: u8) -> Result<()> {
         let is_online = |node: &ha_manager::api::NodeStatus| {
             node.id.0 == u32::from(id) && node.state == NodeState::Online
         };

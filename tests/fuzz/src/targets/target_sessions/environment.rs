@@ -448,7 +448,7 @@ impl TargetEnv {
             assert!(n > 0, "a receive without room");
             self.wires[i].to_target.drain(..n);
             self.machine.rx_put(cx!(self), id, batch, n);
-            if self.machine.pump_at_once(cx!(self), id, &mut FastPathLuns, 16 * 1024) {
+            if self.machine.pump_fast_path(cx!(self), id, &mut FastPathLuns, 16 * 1024) {
                 self.machine.pump(cx!(self), id);
             }
             self.drain(i);

@@ -133,7 +133,7 @@ impl ReplicaClients {
         match asked {
             ClientRequest::Write(blocks) => {
                 for block in blocks {
-                    self.registers.entry(block).or_default().write_ends(name, self.clock, true);
+                    self.registers.entry(block).or_default().record_write_success(name, self.clock, true);
                 }
                 Ok(())
             }
@@ -184,7 +184,7 @@ impl ReplicaSim {
             (Request::read(place(first), Bufs::from_iter([Buf::zeroed(len)])), ClientRequest::Read(all, name))
         } else {
             for block in &all {
-                users.registers.entry(*block).or_default().write_begins(name, name, false);
+                users.registers.entry(*block).or_default().record_write_start(name, name, false);
             }
             let bytes = Buf::copy_of(&name.to_le_bytes().repeat(len / 8));
             let request = Request::write(place(first), Bufs::from_iter([bytes]), users.is_durable);

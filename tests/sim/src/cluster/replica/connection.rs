@@ -164,7 +164,7 @@ impl ReplicaSim {
     }
 
     /// A node closes its connection or aborts its handshake. The peer reads the earlier packets and then sees the close.
-    pub fn end_line(&mut self, cluster: &mut ClusterSim, node: usize) {
+    pub fn close_peer_link(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
         let Some(live) = &mut self.nodes[node].live else { return };
         let was_connected = live.line.is_some();
@@ -202,7 +202,7 @@ impl ReplicaSim {
         if unread || !self.carries(cluster, 1 - node) {
             return cluster.plan(RETRANSMIT_INTERVAL, ReplicaEvent::Closed { node, line });
         }
-        self.end_line(cluster, node);
+        self.close_peer_link(cluster, node);
     }
 
     /// Pings the peer, and closes the connection if the peer has not replied for too long.
@@ -221,7 +221,7 @@ impl ReplicaSim {
                 live.heard = now;
             }
         } else if now.since(heard) > PING_TIMEOUT {
-            self.end_line(cluster, node);
+            self.close_peer_link(cluster, node);
         }
     }
 }

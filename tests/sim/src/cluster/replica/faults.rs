@@ -16,7 +16,7 @@ impl ClusterSim {
         self.replicated(|pair, cluster| {
             pair.cut_until = cluster.time.now() + time;
             if pair.is_awake(cluster, node) {
-                pair.end_line(cluster, node);
+                pair.close_peer_link(cluster, node);
             }
         });
         self.at_replica(None);

@@ -6,7 +6,7 @@ use base::{Entropy, Mono};
 use block::{IoErrorKind, Op, Request};
 use ha_node::group::GroupEvent;
 use replicator_cluster::{
-    ArbiterAction, ClusterVerdict, GuardStep, ReplicaArbiter, ResourceGuard, waits_for_word,
+    ArbiterAction, ClusterVerdict, GuardStep, ReplicaArbiter, ResourceGuard, awaits_cluster_verdict,
 };
 use replicator_kit::{InjectedFaults, SimReplica, create};
 use replicator_ondisk::{MetadataLayout, Superblock};
@@ -136,7 +136,7 @@ impl ReplicaSim {
             looked: now,
             has_failed: false,
         };
-        live.guard.set_returns(0, true);
+        live.guard.set_repromote(0, true);
         live.machine.call(local, |r, cx| r.disconnected(cx, Conn::WFConnection));
         // The node's state from its previous run may be stale.
         live.machine.call(local, ReplicatedResource::give_up);
@@ -165,12 +165,12 @@ impl ReplicaSim {
         if cluster.mutation == Some(Mutation::LoseCopy) && node == 1 && self.users.only_write {
             live.machine.lies = Some(LoseWrites);
         }
-        let mut moved = live.machine.take_answers(local);
+        let mut moved = live.machine.process_completions(local);
         let outputs = live.machine.drain();
         let mut acts = Vec::new();
         if live.referee.due() <= local {
             let state = live.machine.resource.state(0).unwrap_or(UNCONFIGURED_STATE);
-            acts = live.referee.tick(local, |_| waits_for_word(&[(0, state)]));
+            acts = live.referee.tick(local, |_| awaits_cluster_verdict(&[(0, state)]));
             moved = true;
         }
         moved |= !outputs.is_empty();
@@ -179,12 +179,12 @@ impl ReplicaSim {
         }
         self.carry_out(cluster, node, acts);
         self.listen(cluster, node);
-        self.tend_guard(cluster, node);
+        self.poll_guard(cluster, node);
         moved
     }
 
     /// Polls the guard every [`RECHECK_INTERVAL`], as the engine does.
-    fn tend_guard(&mut self, cluster: &mut ClusterSim, node: usize) {
+    fn poll_guard(&mut self, cluster: &mut ClusterSim, node: usize) {
         let now = cluster.time.now();
         let state = self.nodes[node].state();
         let Some(live) = &mut self.nodes[node].live else { return };
@@ -193,7 +193,7 @@ impl ReplicaSim {
         }
         live.looked = now;
         if cluster.may_act(node) {
-            let held = live.guard.take_held();
+            let held = live.guard.take_held_replies();
             let returns = live.guard.returning(&[(0, state)]);
             for (request, result) in held {
                 self.finish(cluster, node, request, result);
@@ -222,7 +222,7 @@ impl ReplicaSim {
                 if !matches!(&why, DisconnectReason::Broken(why) if why.contains("the disk failed")) {
                     cluster.check(Err(Failure(format!("the nodes refuse each other: {why:?}"))));
                 }
-                self.end_line(cluster, node);
+                self.close_peer_link(cluster, node);
             }
             EngineAction::Event { event, .. } => self.told(cluster, node, &event),
             other => unreachable!("{other:?} is for the disk"),
@@ -271,8 +271,8 @@ impl ReplicaSim {
         let Some(live) = &mut self.nodes[node].live else { return };
         cluster.trace.say(cluster.time.now(), format_args!("replica {node}: hears {mail:?}"));
         let (acts, ends) = match mail {
-            ListenerMessage::Apart if waits_for_word(&[(0, state)]) => {
-                (live.referee.is_apart(local, NAME), false)
+            ListenerMessage::Apart if awaits_cluster_verdict(&[(0, state)]) => {
+                (live.referee.report_peer_lost(local, NAME), false)
             }
             ListenerMessage::Apart => (Vec::new(), false),
             ListenerMessage::News(news) => {
@@ -318,10 +318,10 @@ impl ReplicaSim {
             let state = self.nodes[node].state();
             let step = self.nodes[node].live.as_mut().and_then(|live| live.guard.step(&[(0, state)]));
             match step {
-                Some(GuardStep::Separate(_)) => self.end_line(cluster, node),
-                Some(GuardStep::GoOn) => self.nodes[node].call(now, ReplicatedResource::peer_is_harmless),
+                Some(GuardStep::Separate(_)) => self.close_peer_link(cluster, node),
+                Some(GuardStep::GoOn) => self.nodes[node].call(now, ReplicatedResource::mark_peer_fenced),
                 Some(GuardStep::GiveUp(_)) => {
-                    let held = self.nodes[node].live.as_mut().map(|live| live.guard.take_held());
+                    let held = self.nodes[node].live.as_mut().map(|live| live.guard.take_held_replies());
                     for (request, _) in held.into_iter().flatten() {
                         self.finish(cluster, node, request, Err(IoErrorKind::Fenced.into()));
                     }

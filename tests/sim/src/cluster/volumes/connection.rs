@@ -58,7 +58,7 @@ impl VolumeSim {
     }
 
     /// Connects to the other members. The node with the lower ID initiates each connection.
-    pub fn call_members(&mut self, cluster: &mut ClusterSim, node: NodeId) {
+    pub fn connect_to_members(&mut self, cluster: &mut ClusterSim, node: NodeId) {
         let Some(live) = self.nodes.get_mut(&node) else { return };
         let members: Vec<NodeId> =
             live.dlm.list().into_iter().flat_map(|(.., change)| change.members).collect();
@@ -137,7 +137,7 @@ impl VolumeSim {
         if !self.lines.all.contains_key(&number) || link.is_some_and(|link| link > number) {
             return;
         }
-        let reads = link == Some(number) && (self.lines.is_impatient || live.dlm.takes_frames(from));
+        let reads = link == Some(number) && (self.lines.is_impatient || live.dlm.can_accept_frames(from));
         if !reads {
             // The receiver has not accepted the connection yet, or must first receive the events that the sender has seen.
             return cluster.soon(us(1000), VolumeEvent::Arrive { to, from, line: number });
@@ -157,7 +157,7 @@ impl VolumeSim {
         if let Some(Err(why)) = self.call_locks(cluster, to, |dlm, now| dlm.handle_frame(now, from, &frame)) {
             cluster.check(Err(Failure(format!("node {to} cannot read what node {from} sent: {why}"))));
         }
-        if self.nodes.get(&to).is_some_and(|live| !live.dlm.takes_frames(from)) {
+        if self.nodes.get(&to).is_some_and(|live| !live.dlm.can_accept_frames(from)) {
             self.end(cluster, to, from);
             self.break_line(cluster, number);
         }
@@ -196,7 +196,7 @@ impl VolumeSim {
                     .soon(RECONNECT_DELAY, VolumeEvent::Call { node, incarnation: live.incarnation, peer });
             }
         }
-        self.call_locks(cluster, node, |dlm, now| dlm.handle_end(now, peer));
+        self.call_locks(cluster, node, |dlm, now| dlm.handle_connection_closed(now, peer));
     }
 
     /// Corrupts a frame if a mutation calls for it.

@@ -171,7 +171,8 @@ fn find(sectors: &[BTreeMap<u64, Sector>]) -> Result<ParsedMetadata, Failure> {
         fail!("who reads the disks finds {} groups", survey.groups.len());
     };
     let group = found.group.clone();
-    let of_volume = |lv: &LogicalVolume| extents(lv).into_iter().map(|at| (at, lv.uuid)).collect::<Vec<_>>();
-    let owners = group.lvs.iter().flat_map(of_volume).collect();
+    let dispatch_data_packet =
+        |lv: &LogicalVolume| extents(lv).into_iter().map(|at| (at, lv.uuid)).collect::<Vec<_>>();
+    let owners = group.lvs.iter().flat_map(dispatch_data_packet).collect();
     Ok(ParsedMetadata { text: found.text.clone(), targets: found.targets(&devices), owners, group })
 }

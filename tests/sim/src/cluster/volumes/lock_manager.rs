@@ -153,7 +153,7 @@ impl VolumeSim {
                 dlm.tick(now);
             }
         });
-        self.call_members(cluster, node);
+        self.connect_to_members(cluster, node);
         if let Some(live) = self.nodes.get(&node) {
             cluster.soon(LEASE_CHECK_INTERVAL, VolumeEvent::Look { node, incarnation: live.incarnation });
         }
@@ -172,14 +172,16 @@ impl VolumeSim {
             acts.into_iter().for_each(|act| self.carry_out(cluster, node, act));
             return;
         }
-        self.call_locks(cluster, node, |dlm, now| dlm.handle_news(now, &thread.group(), news));
+        self.call_locks(cluster, node, |dlm, now| dlm.handle_group_event(now, &thread.group(), news));
         if let (GroupEvent::Members(members), Some(Mutation::FreeEarly)) = (news, cluster.mutation) {
             for life in &members.feared {
                 let early = GroupEvent::Harmless(life.clone());
-                self.call_locks(cluster, node, |dlm, now| dlm.handle_news(now, &thread.group(), &early));
+                self.call_locks(cluster, node, |dlm, now| {
+                    dlm.handle_group_event(now, &thread.group(), &early)
+                });
             }
         }
-        self.call_members(cluster, node);
+        self.connect_to_members(cluster, node);
         if matches!(news, GroupEvent::Ended { .. }) {
             // Release even if the thread had no locks to lose.
             self.nodes.get_mut(&node).into_iter().for_each(|live| live.gives_up[thread as usize] = true);
@@ -241,7 +243,7 @@ impl VolumeSim {
         while let Some(live) = self.nodes.get_mut(&node) {
             if let Some((to, frame)) = live.dlm.poll_frame() {
                 self.send(cluster, node, to, frame);
-            } else if let Some((_, word)) = live.dlm.poll_word() {
+            } else if let Some((_, word)) = live.dlm.poll_broadcast() {
                 live.words.push_back((NodeThread::Locks, word));
             } else if let Some((_, event)) = live.dlm.poll_event() {
                 self.hear_event(cluster, node, event);
@@ -283,7 +285,7 @@ impl VolumeSim {
                 let all: Vec<ClientId> = live.turns.keys().copied().collect();
                 // Discard the unsent frames as the engine does, because they belong to a membership that has ended.
                 for peer in unsent.into_keys() {
-                    self.call_locks(cluster, node, |dlm, now| dlm.handle_end(now, peer));
+                    self.call_locks(cluster, node, |dlm, now| dlm.handle_connection_closed(now, peer));
                 }
                 all.into_iter().for_each(|who| self.turn(cluster, node, who, 20_000));
                 self.release(cluster, node);

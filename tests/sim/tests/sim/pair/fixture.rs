@@ -187,7 +187,7 @@ impl PairFixture {
         near!(self, conn_failed, conn, "connection reset");
     }
 
-    pub fn cut_all(&mut self) {
+    pub fn cut_off_all(&mut self) {
         let ids: Vec<ConnId> = self.sockets.keys().copied().collect();
         ids.into_iter().for_each(|id| self.cut(id));
     }
@@ -298,7 +298,7 @@ impl PairFixture {
                 any |= self.near_io(id);
                 if self.cut_after == Some(0) {
                     self.cut_after = None;
-                    self.cut_all();
+                    self.cut_off_all();
                     any = true;
                 }
                 if self.sockets.get(&id).is_some_and(|s| !s.closed) {

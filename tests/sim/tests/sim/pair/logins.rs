@@ -153,7 +153,7 @@ fn follows_redirections_and_remembers_the_permanent_ones() {
         let ports = |r: &PairFixture| r.connects.iter().map(|c| c.port).collect::<Vec<_>>();
         assert_eq!(ports(&r), [3260, 3261, 3262]);
         assert_eq!(r.s.info().current.port, 3262);
-        r.cut_all();
+        r.cut_off_all();
         r.wait(Duration::from_secs(1));
         assert_eq!(r.ups(), 2);
         let again: &[u16] = if permanent { &[3261, 3262] } else { &[3260, 3261, 3262] };
@@ -214,7 +214,7 @@ fn a_logout_ends_a_session_in_any_state() {
     let mut r = PairFixture::new(config());
     r.up();
     r.refuse = true;
-    r.cut_all();
+    r.cut_off_all();
     r.wait(Duration::from_secs(3));
     near!(r, logout);
     r.finish();

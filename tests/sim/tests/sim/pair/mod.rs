@@ -42,7 +42,7 @@ fn logs_in_reads_what_it_wrote_and_logs_out() {
 fn session_recovers_after_connection_loss() {
     let mut r = PairFixture::new(config());
     r.up();
-    r.cut_all();
+    r.cut_off_all();
     r.wait(Duration::from_secs(1));
     assert_eq!(r.ups(), 2);
     r.greet();

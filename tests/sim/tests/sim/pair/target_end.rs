@@ -62,7 +62,7 @@ impl target_session::LoginDirectory for Directory {
     }
     fn admit(&self, who: &LoginInitiator) -> Result<(), target_session::FenceScope> {
         match (&who.life, &self.fenced) {
-            (Some(life), Some(last)) if life.is_within(last) => Err(target_session::FenceScope::Life),
+            (Some(life), Some(last)) if life.is_covered_by(last) => Err(target_session::FenceScope::Life),
             _ => Ok(()),
         }
     }
@@ -137,7 +137,7 @@ pub(crate) use far;
 
 impl TargetEnd {
     pub fn new(units: usize) -> TargetEnd {
-        let context = ChannelContext::hostless();
+        let context = ChannelContext::in_memory_only();
         let units = (0..units).map(|i| {
             let device = MemoryDevice::new(64 << 20, 512);
             let config =

@@ -100,10 +100,11 @@ impl<'a> OverlapFixture<'a> {
 
     /// Ends `fault`. `active` lists the remaining faults.
     pub fn end(&self, fault: Fault, active: &[Fault]) -> Result<()> {
-        let stays_off = |host: &Host| {
+        let reason_to_skip_on = |host: &Host| {
             active.iter().any(|&other| other == Fault::PowerLossOfAll || other == Fault::PowerLoss(*host))
         };
-        let booting: Vec<Host> = lock(&self.off).iter().copied().filter(|host| !stays_off(host)).collect();
+        let booting: Vec<Host> =
+            lock(&self.off).iter().copied().filter(|host| !reason_to_skip_on(host)).collect();
         for host in booting {
             self.roots[&host].recover()?;
             self.machines.boot(host)?;
