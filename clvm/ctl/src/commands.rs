@@ -42,7 +42,7 @@ macro_rules! displayed {
     };
 }
 /// The options that configure a new PV.
-macro_rules! find_by_label {
+macro_rules! with_label_options {
     ($more:literal) => {
         concat!(
             "force metadatatype zero dataalignment dataalignmentoffset labelsector pvmetadatacopies metadatacopies metadatasize ",
@@ -113,7 +113,7 @@ commands! {
     "pvck", "checks and shows what is on a device", "PV ...|--dump String PV" 1,
         "dump file settings pvmetadatacopies repairtype repair labelsector", pv::check::run;
     "pvcreate", "makes PVs of devices", "PV ..." 1,
-        find_by_label!("uuid bootloaderareasize metadataignore norestorefile setphysicalvolumesize restorefile"), pv::create::run;
+        with_label_options!("uuid bootloaderareasize metadataignore norestorefile setphysicalvolumesize restorefile"), pv::create::run;
     "pvdisplay", "shows PVs in full", "[PV/Tag ...]" 0, displayed!("all maps short"), pv::display::run;
     "pvmove", "moves extents to other PVs, while they are in use", "PV[:Extents] [PV...]|--abort" 0,
         "autobackup name alloc atomic noudevsync reportformat background interval abort", pv::pvmove::run;
@@ -135,7 +135,7 @@ commands! {
         vg::change::run;
     "vgck", "checks groups", "[VG ...]" 0, "reportformat updatemetadata", vg::check;
     "vgcreate", "makes a group of PVs", "VG_new PV ..." 2,
-        find_by_label!(
+        with_label_options!(
             "autobackup clustered maxlogicalvolumes maxphysicalvolumes physicalextentsize addtag alloc metadataprofile vgmetadatacopies \
              shared systemid locktype setautoactivation"
         ),
@@ -143,7 +143,7 @@ commands! {
     "vgdisplay", "shows groups in full", "[VG/Tag ...]" 0, displayed!("activevolumegroups short"), vg::display::run;
     "vgexport", "takes groups out of use, so that another machine can import them", "VG ..." 0, "all reportformat", vg::export;
     "vgextend", "adds PVs to a group", "VG PV ..." 2,
-        find_by_label!("autobackup metadataignore restoremissing"), vg::create::extend;
+        with_label_options!("autobackup metadataignore restoremissing"), vg::create::extend;
     "vgimport", "takes exported groups into use", "VG ..." 0, "all force reportformat", vg::import;
     "vgreduce", "takes PVs out of a group", "VG PV ...|-a VG|--removemissing VG" 1,
         "all removemissing mirrorsonly autobackup force reportformat", vg::reduce::run;

@@ -100,7 +100,7 @@ pub struct CommandSession<'s, 't> {
     /// The command line as it was typed.
     pub line: String,
     /// Notices to print before any other output.
-    intro: Vec<&'static str>,
+    pending_notices: Vec<&'static str>,
     /// The UUID of the VG to change, in case several VGs have the same name.
     pub meant: Option<Uuid>,
     /// What `--select` or a tag selected before the lock was taken. It is checked again under the next lock.
@@ -108,7 +108,7 @@ pub struct CommandSession<'s, 't> {
     /// The names of foreign VGs, each with the error to report if the user names it.
     pub foreign: Vec<(String, CommandError)>,
     /// Warnings to print after the current VG has been processed.
-    outro: Vec<String>,
+    deferred_warnings: Vec<String>,
     /// The UUIDs of the VGs whose missing PVs have been reported.
     told: Vec<String>,
     /// The last known device names of missing PVs.
@@ -159,12 +159,14 @@ impl<'s, 't> CommandSession<'s, 't> {
         units.has_suffix = conf.is_on("global/suffix") && !given.has("nosuffix");
         let now = tool::time::now();
         let prefix = conf.text("log/prefix");
-        let mut intro = Vec::new();
+        let mut pending_notices = Vec::new();
         if given.has("test") || conf.is_on("global/test") {
-            intro.push("TEST MODE: Metadata will NOT be updated and volumes will not be (de)activated.");
+            pending_notices
+                .push("TEST MODE: Metadata will NOT be updated and volumes will not be (de)activated.");
         }
         if given.is_yes("driverloaded") == Some(false) && !given.has("readonly") {
-            intro.push("WARNING: Activation disabled. No device-mapper interaction will be attempted.");
+            pending_notices
+                .push("WARNING: Activation disabled. No device-mapper interaction will be attempted.");
         }
         Ok(CommandSession {
             t,
@@ -175,11 +177,11 @@ impl<'s, 't> CommandSession<'s, 't> {
             local: local(now, &tool::time::iso(now)),
             prefix,
             line: args.join(" "),
-            intro,
+            pending_notices,
             meant: None,
             selected: None,
             foreign: Vec::new(),
-            outro: Vec::new(),
+            deferred_warnings: Vec::new(),
             told: Vec::new(),
             last_seen: HashMap::new(),
             open,
@@ -191,22 +193,22 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Prints the notices that precede all other output.
     pub fn print_initial_notices(&mut self) {
-        for words in std::mem::take(&mut self.intro) {
+        for words in std::mem::take(&mut self.pending_notices) {
             self.t.complain(&format!("{}{words}\n", self.prefix));
         }
     }
 
     /// Defers a warning until the end.
     pub fn defer_warning(&mut self, words: &str) {
-        if !self.outro.iter().any(|known| known == words) {
-            self.outro.push(words.to_owned());
+        if !self.deferred_warnings.iter().any(|known| known == words) {
+            self.deferred_warnings.push(words.to_owned());
         }
     }
 
     /// Prints the deferred warnings.
     pub fn print_deferred_warnings(&mut self) {
         self.print_initial_notices();
-        std::mem::take(&mut self.outro).iter().for_each(|words| self.warn(words));
+        std::mem::take(&mut self.deferred_warnings).iter().for_each(|words| self.warn(words));
     }
 
     /// Prints a message, with the prefix on each line. `-qq` suppresses it.
@@ -240,7 +242,7 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Creates the error for an invalid option argument.
     pub fn bad_argument(&mut self, option: &str, text: &str, why: Option<&str>) -> CommandError {
-        self.intro.clear();
+        self.pending_notices.clear();
         let lines = [
             format!("Invalid argument for --{option}: {text}"),
             "Error during parsing of command line.".to_owned(),
@@ -250,7 +252,7 @@ impl<'s, 't> CommandSession<'s, 't> {
 
     /// Reports that the arguments match no form of the command.
     pub fn syntax(&mut self) -> CommandError {
-        self.intro.clear();
+        self.pending_notices.clear();
         let name = self.command.name;
         self.warn(&format!(
             "No command with matching syntax recognised.  Run '{name} --help' for more information."

@@ -299,7 +299,7 @@ impl VolumeEngine {
         let mut held = lock(&self.held);
         // The change may have finished in the meantime.
         if held.over.get(&group).is_none_or(|over| *over < place) {
-            held.volumes.insert(group, (place, suspended, self.held_probe.begin()));
+            held.volumes.insert(group, (place, suspended, self.remote_suspend_probe.begin()));
         }
         Ok(())
     }

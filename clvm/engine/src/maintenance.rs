@@ -73,7 +73,7 @@ struct MaintenanceState {
     growth: AutoextendState,
     pvs: PvWatch,
     renewed: Option<Instant>,
-    is_renewing: Arc<AtomicBool>,
+    is_renewing_reservations: Arc<AtomicBool>,
     /// The registry's devices at the last poll.
     known: BTreeMap<String, Weak<dyn BlockDevice>>,
 }
@@ -95,7 +95,7 @@ impl VolumeEngine {
                 volumes.work(&mut desk);
                 if desk.renewed.is_none_or(|renewed| renewed.elapsed() >= RETRY_INTERVAL) {
                     desk.renewed = Some(Instant::now());
-                    volumes.renew(&desk.is_renewing);
+                    volumes.renew(&desk.is_renewing_reservations);
                 }
             }
         };

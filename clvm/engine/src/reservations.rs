@@ -166,14 +166,14 @@ impl VolumeEngine {
 
     /// Takes the reservations of all active volumes, for a node that has joined or rejoined its cluster. This may wait for other
     /// nodes.
-    pub(crate) fn renew(self: &Arc<Self>, is_renewing: &Arc<AtomicBool>) {
+    pub(crate) fn renew(self: &Arc<Self>, is_renewing_reservations: &Arc<AtomicBool>) {
         let groups = lock(&self.groups).clone();
         let rights: ReservationMap =
             groups.iter().flat_map(|group| self.required_reservations(group)).collect();
-        if rights.is_empty() || is_renewing.swap(true, Ordering::AcqRel) {
+        if rights.is_empty() || is_renewing_reservations.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (volumes, is_renewing) = (Arc::clone(self), Arc::clone(is_renewing));
+        let (volumes, is_renewing_reservations) = (Arc::clone(self), Arc::clone(is_renewing_reservations));
         std::thread::spawn(move || {
             for (name, volume) in &rights {
                 let taken = volumes.around.reserve(name, Duration::ZERO);
@@ -189,7 +189,7 @@ impl VolumeEngine {
                 }
             }
             volumes.settle(&rights);
-            is_renewing.store(false, Ordering::Release);
+            is_renewing_reservations.store(false, Ordering::Release);
         });
     }
 }

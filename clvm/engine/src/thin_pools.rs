@@ -33,7 +33,7 @@ impl PoolSpec {
             zero_new_blocks: pool.zero_new_blocks,
             discard: pool.discards != Discards::Ignore,
             discard_passdown: pool.discards == Discards::Passdown,
-            no_space_after: if refuses_when_full { Duration::ZERO } else { NO_SPACE_TIMEOUT },
+            out_of_space_timeout: if refuses_when_full { Duration::ZERO } else { NO_SPACE_TIMEOUT },
         };
         PoolSpec { metadata, data, options }
     }
@@ -119,7 +119,7 @@ impl ActivePool {
 
     /// Describes what happens to writes to unallocated chunks when the pool is full.
     pub fn describe_when_full(&self) -> String {
-        match self.of.options.no_space_after.as_secs() {
+        match self.of.options.out_of_space_timeout.as_secs() {
             0 => "writes to new places fail".to_owned(),
             seconds => format!("writes to new places wait for {seconds} s, and then fail"),
         }

@@ -104,7 +104,7 @@ pub struct VolumeEngine {
     /// The other nodes, while this node is a cluster member.
     pub(crate) others: Mutex<Option<Arc<dyn PeerNodes>>>,
     pub(crate) held: Mutex<RemoteSuspension>,
-    pub(crate) held_probe: health::Probe,
+    pub(crate) remote_suspend_probe: health::Probe,
     /// The reservations that another node holds for volumes that are active here: the volume, and a message that names the
     /// holder.
     pub(crate) contested: Mutex<BTreeMap<String, (String, String)>>,
@@ -136,7 +136,7 @@ impl VolumeEngine {
             awaited: Mutex::default(),
             others: Mutex::default(),
             held: Mutex::default(),
-            held_probe: probes::held(),
+            remote_suspend_probe: probes::held(),
             contested: Mutex::default(),
             policies: Mutex::default(),
             copies: BackupTable::default(),

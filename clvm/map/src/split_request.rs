@@ -100,7 +100,7 @@ impl SplitRequest {
             Op::Read => {
                 let Some(buf) = part.bufs.first() else { return };
                 for_each_buf_range_mut(&mut whole.bufs, piece, |theirs, ours| {
-                    theirs.copy_from_slice(&buf[ours])
+                    theirs.copy_from_slice(&buf[ours]);
                 });
             }
             Op::Map => {

@@ -180,9 +180,9 @@ impl DeviceScan {
 
     fn request_next_read(&mut self, at: usize, was_committed: bool) {
         if was_committed {
-            self.request_metadata_text(at, false)
+            self.request_metadata_text(at, false);
         } else {
-            self.want = NextRead::Header(at + 1)
+            self.want = NextRead::Header(at + 1);
         }
     }
 

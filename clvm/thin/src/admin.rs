@@ -238,7 +238,7 @@ impl Pool {
         // Commit the state that the message starts from, so that it can be replayed after a crash.
         self.commit(io)?;
         // Deleting a volume needs its whole mapping tree in memory.
-        self.write().blocks.is_gathering = true;
+        self.write().blocks.is_eviction_suspended = true;
         let done = self.until_done(io, |pool| {
             let mut state = pool.write();
             if let PoolMessage::CreateSnap { origin, .. } = message
@@ -254,7 +254,7 @@ impl Pool {
             })?;
             Ok(done.map_err(PoolMessageError::Refused))
         });
-        self.write().blocks.is_gathering = false;
+        self.write().blocks.is_eviction_suspended = false;
         done??;
         self.commit(io)
     }
@@ -284,7 +284,7 @@ impl Pool {
         let mut state = self.write();
         state.starved = match state.starved {
             Some(NoSpaceTimer::New) => Some(NoSpaceTimer::Since(now)),
-            Some(NoSpaceTimer::Since(since)) if now.since(since) >= self.options.no_space_after => {
+            Some(NoSpaceTimer::Since(since)) if now.since(since) >= self.options.out_of_space_timeout => {
                 Some(NoSpaceTimer::GivenUp)
             }
             other => other,

@@ -55,7 +55,7 @@ pub(crate) struct BlockManager {
     /// The number of cached blocks.
     cached_count: usize,
     /// Suspends eviction, because a step needs many blocks at once.
-    pub is_gathering: bool,
+    pub is_eviction_suspended: bool,
     /// The blocks created since the last commit.
     fresh: BTreeSet<u64>,
     /// The reference count of each block.
@@ -90,7 +90,7 @@ impl BlockManager {
             top,
             cached,
             cached_count: 0,
-            is_gathering: false,
+            is_eviction_suspended: false,
             fresh,
             counts,
             before,
@@ -201,7 +201,7 @@ impl BlockManager {
 
     /// Evicts blocks that can be read again.
     fn tidy(&mut self) {
-        if self.cached_count <= CACHED_MAX || self.is_gathering {
+        if self.cached_count <= CACHED_MAX || self.is_eviction_suspended {
             return;
         }
         for (at, place) in (0..).zip(&mut self.cached) {

@@ -45,7 +45,7 @@ pub(crate) struct Inner {
     pub asked: RefCell<Slab<IoPurpose>>,
     pub jobs: RefCell<VecDeque<MetadataJob>>,
     /// Jobs that continue in the thread's next loop iteration.
-    pub rested: RefCell<Vec<MetadataJob>>,
+    pub yielded_jobs: RefCell<Vec<MetadataJob>>,
     pub committer: Committer,
     /// The number of metadata block reads in flight.
     pub reading: Cell<usize>,
@@ -128,7 +128,7 @@ impl Inner {
             splits: RefCell::default(),
             asked: RefCell::default(),
             jobs: RefCell::default(),
-            rested: RefCell::default(),
+            yielded_jobs: RefCell::default(),
             committer: Committer::default(),
             reading: Cell::new(0),
             unread: Cell::new(None),
@@ -324,7 +324,7 @@ impl Inner {
                 let rest = self.pool.write().unmap(self.volume, next..end)?;
                 if let Some(next) = rest {
                     // Yield, because the thread has other users to serve.
-                    self.rested.borrow_mut().push(MetadataJob::Unmap { split, next, end });
+                    self.yielded_jobs.borrow_mut().push(MetadataJob::Unmap { split, next, end });
                     self.caller.call();
                     return Ok(());
                 }

@@ -136,7 +136,7 @@ pub(crate) struct Superblock {
     /// Feature flags that older programs may ignore.
     pub compatible: u32,
     /// Feature flags that restrict older programs to reading.
-    pub read_compatible: u32,
+    pub ro_compat_flags: u32,
 }
 
 /// Why a pool's metadata cannot be used.
@@ -209,7 +209,7 @@ impl Superblock {
             chunk_sectors: chunk,
             metadata_blocks: u64_at(bytes, 344),
             compatible: u32_at(bytes, 352),
-            read_compatible: u32_at(bytes, 356),
+            ro_compat_flags: u32_at(bytes, 356),
         }))
     }
 
@@ -229,7 +229,7 @@ impl Superblock {
         put(340, &(BLOCK_BYTES as u32 / 512).to_le_bytes());
         put(344, &self.metadata_blocks.to_le_bytes());
         put(352, &self.compatible.to_le_bytes());
-        put(356, &self.read_compatible.to_le_bytes());
+        put(356, &self.ro_compat_flags.to_le_bytes());
         self.data.encode(&mut bytes[64..96]);
         self.metadata.encode(&mut bytes[192..224]);
         BlockKind::Superblock.seal(0, &mut bytes);

@@ -25,7 +25,7 @@ pub struct DeviceDetails {
     /// The creation time, on the pool's clock.
     pub created: u32,
     /// The last time at which the volume took part in a snapshot.
-    pub snapshotted: u32,
+    pub snapshotted_time: u32,
 }
 
 /// The mapping of one block of a volume.
@@ -76,7 +76,7 @@ impl DeviceDetails {
             mapped: u64_at(bytes, 0),
             transaction_id: u64_at(bytes, 8),
             created: u32_at(bytes, 16),
-            snapshotted: u32_at(bytes, 20),
+            snapshotted_time: u32_at(bytes, 20),
         }
     }
 
@@ -85,7 +85,7 @@ impl DeviceDetails {
         bytes[..8].copy_from_slice(&self.mapped.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.transaction_id.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.created.to_le_bytes());
-        bytes[20..].copy_from_slice(&self.snapshotted.to_le_bytes());
+        bytes[20..].copy_from_slice(&self.snapshotted_time.to_le_bytes());
         bytes
     }
 }
@@ -117,16 +117,17 @@ fn root(view: &impl BlockSource, volumes: u64, volume: u32) -> MetadataResult<u6
 pub(crate) struct MappingView<'a> {
     blocks: &'a BlockManager,
     root: u64,
-    snapshotted: u32,
+    snapshotted_time: u32,
 }
 
 impl<'a> MappingView<'a> {
     /// Returns `None` if the volume does not exist.
     pub fn new(blocks: &'a BlockManager, volume: u32) -> MetadataResult<Option<MappingView<'a>>> {
-        let Some(DeviceDetails { snapshotted, .. }) = details(blocks, blocks.top.details, volume)? else {
+        let Some(DeviceDetails { snapshotted_time, .. }) = details(blocks, blocks.top.details, volume)?
+        else {
             return Ok(None);
         };
-        Ok(Some(MappingView { blocks, root: root(blocks, blocks.top.mappings, volume)?, snapshotted }))
+        Ok(Some(MappingView { blocks, root: root(blocks, blocks.top.mappings, volume)?, snapshotted_time }))
     }
 
     /// Returns the root of the volume's mapping tree.
@@ -140,7 +141,7 @@ impl<'a> MappingView<'a> {
         if data >= self.blocks.top.data.blocks {
             return damaged(self.root, "a data block is mapped that does not exist");
         }
-        Ok(BlockMapping { data, is_shared: self.snapshotted > time })
+        Ok(BlockMapping { data, is_shared: self.snapshotted_time > time })
     }
 
     /// Looks up a block's mapping.
@@ -237,7 +238,10 @@ impl MetadataUpdate<'_> {
         self.top.mappings =
             VOLUMES_TREE.insert(self, self.top.mappings, volume.into(), &root.to_le_bytes())?;
         let (transaction_id, created) = (self.top.transaction_id, self.top.time);
-        self.set_details(volume, &DeviceDetails { mapped, transaction_id, created, snapshotted: created })
+        self.set_details(
+            volume,
+            &DeviceDetails { mapped, transaction_id, created, snapshotted_time: created },
+        )
     }
 
     /// Creates an empty volume.
@@ -267,7 +271,7 @@ impl MetadataUpdate<'_> {
         self.top.mappings =
             VOLUMES_TREE.insert(self, self.top.mappings, origin.into(), &root.to_le_bytes())?;
         self.add(root)?;
-        details.snapshotted = self.top.time;
+        details.snapshotted_time = self.top.time;
         self.set_details(origin, &details)?;
         self.insert_thin_device(volume, root, details.mapped).map(Ok)
     }

@@ -97,7 +97,7 @@ pub(crate) fn new_blocks(total: u64, chunk_sectors: u32) -> MetadataResult<Block
         chunk_sectors,
         metadata_blocks: total,
         compatible: 0,
-        read_compatible: 0,
+        ro_compat_flags: 0,
     };
     let mut blocks = BlockManager::new(top, vec![0; total as usize], Vec::new());
     let mut change = blocks.change();

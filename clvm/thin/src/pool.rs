@@ -27,7 +27,7 @@ pub struct PoolOptions {
     /// Freed blocks are also discarded on the data device.
     pub discard_passdown: bool,
     /// How long writes wait for space before they fail. Zero makes them fail immediately.
-    pub no_space_after: Duration,
+    pub out_of_space_timeout: Duration,
 }
 
 impl Default for PoolOptions {
@@ -37,7 +37,7 @@ impl Default for PoolOptions {
             zero_new_blocks: true,
             discard: true,
             discard_passdown: true,
-            no_space_after: Duration::from_secs(60),
+            out_of_space_timeout: Duration::from_secs(60),
         }
     }
 }
@@ -103,7 +103,7 @@ impl Pool {
         options: PoolOptions,
         mut state: PoolState,
     ) -> Pool {
-        state.is_strict = options.no_space_after.is_zero();
+        state.is_strict = options.out_of_space_timeout.is_zero();
         Pool {
             metadata,
             data,

@@ -176,8 +176,8 @@ impl Inner {
 
     /// Fails all waiting jobs, because the channel is closing.
     pub fn close(&self) {
-        let rested = self.rested.take();
-        for job in self.jobs.take().into_iter().chain(rested) {
+        let yielded_jobs = self.yielded_jobs.take();
+        for job in self.jobs.take().into_iter().chain(yielded_jobs) {
             self.fail(job, IoErrorKind::Gone.into());
         }
     }
@@ -231,8 +231,8 @@ impl CompletionHandler for Inner {
 impl Notifiable for Inner {
     fn called(self: Rc<Self>) {
         self.is_listening.set(false);
-        let rested = self.rested.take();
-        self.jobs.borrow_mut().extend(rested);
+        let yielded_jobs = self.yielded_jobs.take();
+        self.jobs.borrow_mut().extend(yielded_jobs);
         self.committer.look(&self);
         self.advance();
     }

@@ -124,7 +124,7 @@ pub(crate) struct CommitWrites {
 impl PoolState {
     pub fn new(blocks: BlockManager) -> PoolState {
         let top = &blocks.top;
-        let read_only = match top.read_compatible {
+        let read_only = match top.ro_compat_flags {
             _ if top.needs_check => Some(ReadOnlyCause::NeedsCheck),
             0 => None,
             features => Some(ReadOnlyCause::Features(features)),

@@ -80,7 +80,7 @@ pub struct FuseServer {
     lane: u8,
     served: Slab<Rc<ServedFileSystem>>,
     ready: ReadyConnections,
-    landing: ReceiveBuffers,
+    receive_buffers: ReceiveBuffers,
     /// The number of connections so far.
     count: u32,
 }
@@ -114,7 +114,7 @@ impl FuseServer {
             lane,
             served: Slab::new(),
             ready: ReadyConnections::default(),
-            landing: ReceiveBuffers::new(context.ring().pool()),
+            receive_buffers: ReceiveBuffers::new(context.ring().pool()),
             count: 0,
         }
     }
@@ -158,7 +158,7 @@ impl FuseServer {
             if connection.in_flight() >= served.file_system.in_flight_max() {
                 return ReadOutcome::Full;
             }
-            let total = match self.landing.receive(connection.fuse()) {
+            let total = match self.receive_buffers.receive(connection.fuse()) {
                 Ok(total) => total,
                 Err(Errno::AGAIN) => return ReadOutcome::Empty,
                 // The read was interrupted, or the request was withdrawn during the read.
@@ -169,11 +169,11 @@ impl FuseServer {
                     return ReadOutcome::Ended;
                 }
             };
-            if is_write(&self.landing.head) {
-                let head = self.landing.head;
+            if is_write(&self.receive_buffers.head) {
+                let head = self.receive_buffers.head;
                 match parse(&head, total) {
                     Ok(request @ Request { operation: Operation::Write(range), .. }) => {
-                        let data = self.landing.take(range.len as usize, self.context.ring().pool());
+                        let data = self.receive_buffers.take(range.len as usize, self.context.ring().pool());
                         served.file_system.write(&request, range, data, connection.begin(request.unique));
                     }
                     Ok(_) => {}
@@ -181,7 +181,7 @@ impl FuseServer {
                 }
                 continue;
             }
-            match parse(&self.landing.whole(total), total) {
+            match parse(&self.receive_buffers.whole(total), total) {
                 Ok(request) => call(served, &request),
                 Err(e) => tracing::error!("{e}"),
             }

@@ -50,7 +50,7 @@ pub struct Address {
     /// The prefix length of the subnet.
     pub prefix: u8,
     /// Whether the kernel adds a route to the subnet along with the address.
-    pub brings_route: bool,
+    pub adds_prefix_route: bool,
     /// The subnet's broadcast address.
     pub broadcast: Option<Ipv4Addr>,
     /// The address label, such as `eth0:1`.
@@ -103,7 +103,7 @@ impl Address {
             link: u32_at(&message.body, 4)?,
             ip: ip_of(fields.get(IFA_LOCAL).or(fields.get(IFA_ADDRESS))?)?,
             prefix: message.body[1],
-            brings_route: fields.u32(IFA_FLAGS).unwrap_or(0) & libc::IFA_F_NOPREFIXROUTE == 0,
+            adds_prefix_route: fields.u32(IFA_FLAGS).unwrap_or(0) & libc::IFA_F_NOPREFIXROUTE == 0,
             broadcast: fields
                 .get(IFA_BROADCAST)
                 .and_then(|ip| <[u8; 4]>::try_from(ip).ok())
@@ -159,10 +159,10 @@ impl RtnetlinkSocket {
 
     /// Adds the address, or updates its lifetimes. Duplicate address detection is disabled, because it would take a second and
     /// find the node that has just died.
-    pub fn put(&self, address: &Address, valid_s: u32, preferred_s: u32) -> io::Result<()> {
+    pub fn put(&self, address: &Address, valid_s: u32, preferred_lifetime_s: u32) -> io::Result<()> {
         let flags = if address.ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 }
-            | if address.brings_route { 0 } else { libc::IFA_F_NOPREFIXROUTE };
-        let lifetimes = [preferred_s.min(valid_s), valid_s, 0, 0].map(u32::to_ne_bytes).concat();
+            | if address.adds_prefix_route { 0 } else { libc::IFA_F_NOPREFIXROUTE };
+        let lifetimes = [preferred_lifetime_s.min(valid_s), valid_s, 0, 0].map(u32::to_ne_bytes).concat();
         let mut more = Attributes::new().u32(IFA_FLAGS, flags).bytes(IFA_CACHEINFO, &lifetimes);
         if let Some(broadcast) = address.broadcast {
             more = more.bytes(IFA_BROADCAST, &broadcast.octets());

@@ -63,13 +63,13 @@ pub(crate) struct ConnectionDriver {
     batch: Option<TxBatch>,
     tick_at: Mono,
     /// The time of the next connection attempt. `NEVER` while connected or connecting.
-    call_at: Mono,
+    next_connect_at: Mono,
     close_by: Mono,
-    has_said_goodbye: bool,
+    has_sent_disconnect: bool,
     /// Local copies of the values published in `ConnectionStatus`.
     overtaken: Option<u64>,
     is_slow: bool,
-    _life: Box<dyn Send>,
+    _lifetime_guard: Box<dyn Send>,
 }
 
 impl ConnectionDriver {
@@ -93,12 +93,12 @@ impl ConnectionDriver {
             epoch: 0,
             batch: None,
             tick_at: Mono::ZERO,
-            call_at: Mono::NEVER,
+            next_connect_at: Mono::NEVER,
             close_by: Mono::NEVER,
-            has_said_goodbye: false,
+            has_sent_disconnect: false,
             overtaken: None,
             is_slow: false,
-            _life: life,
+            _lifetime_guard: life,
         };
         link.take(socket);
         link
@@ -129,13 +129,13 @@ impl ConnectionDriver {
     fn on_connection_lost(&mut self, now: Mono, why: String) {
         self.hang_up();
         self.client.on_connection_lost(now);
-        if !self.has_said_goodbye {
+        if !self.has_sent_disconnect {
             self.schedule_reconnect(now, why);
         }
     }
 
     fn schedule_reconnect(&mut self, now: Mono, why: String) {
-        self.call_at = now + RECONNECT_DELAY;
+        self.next_connect_at = now + RECONNECT_DELAY;
         if self.shared.condition().trouble.as_ref() != Some(&why) {
             tracing::warn!("{}: {why}; connecting again", self.shared.name);
         }
@@ -143,7 +143,7 @@ impl ConnectionDriver {
     }
 
     fn call(&mut self, now: Mono) {
-        self.call_at = Mono::NEVER;
+        self.next_connect_at = Mono::NEVER;
         let (me, shared) = (self.me.clone(), Arc::clone(&self.shared));
         let body = move || {
             let called = handshake::connect(&shared.address).map_err(|e| e.to_string());
@@ -208,11 +208,11 @@ impl ConnectionDriver {
         let is_settled = is_closing && self.client.settle();
         let token = self.token();
         let (Some(socket), Some(batch)) = (&self.socket, &mut self.batch) else { return };
-        if self.has_said_goodbye {
+        if self.has_sent_disconnect {
             return;
         }
         if is_settled {
-            self.has_said_goodbye = true;
+            self.has_sent_disconnect = true;
             batch.put(&wire::request(RequestHeader {
                 cookie: u64::MAX,
                 kind: NbdCommand::Disconnect,
@@ -280,9 +280,9 @@ impl reactor::Handler for ConnectionDriver {
         }
         self.send(now);
         if self.close_by != Mono::NEVER && (now >= self.close_by || self.socket.is_none()) {
-            (self.close_by, self.call_at) = (Mono::NEVER, Mono::NEVER);
+            (self.close_by, self.next_connect_at) = (Mono::NEVER, Mono::NEVER);
             self.me.home().stop();
-        } else if now >= self.call_at {
+        } else if now >= self.next_connect_at {
             self.call(now);
         }
         !self.ring.completions().is_empty()

@@ -14,7 +14,7 @@ pub struct Handle {
     slot: Option<u32>,
     table: Weak<FileTable>,
     /// Whether the ring has set O_NONBLOCK on the descriptor.
-    pub(crate) never_waits: Cell<bool>,
+    pub(crate) has_set_nonblocking: Cell<bool>,
 }
 
 impl Handle {
@@ -23,7 +23,7 @@ impl Handle {
         let fd = fd.into();
         let table = ring.file_table();
         let slot = table.insert(fd.as_raw_fd());
-        Rc::new(Handle { fd, slot, table: Rc::downgrade(table), never_waits: Cell::new(false) })
+        Rc::new(Handle { fd, slot, table: Rc::downgrade(table), has_set_nonblocking: Cell::new(false) })
     }
 
     /// Returns the descriptor, for moving it to another thread's ring.

@@ -73,7 +73,7 @@ impl fmt::Debug for ReactorThread {
 pub struct ReactorContext {
     home: ReactorThread,
     ring: Rc<Ring>,
-    residents: RefCell<Vec<HandlerSlot>>,
+    handler_slots: RefCell<Vec<HandlerSlot>>,
     pub(crate) doors: RelayTable,
     /// Whether messages may be waiting.
     mail: Cell<bool>,
@@ -143,7 +143,7 @@ impl ReactorThread {
         let made = self.ask(limit, move |context| {
             let lane = context.alloc_token_range()?;
             let resident = Rc::new(RefCell::new(make(context, lane)?));
-            context.residents.borrow_mut()[usize::from(lane)] = Some(resident);
+            context.handler_slots.borrow_mut()[usize::from(lane)] = Some(resident);
             io::Result::Ok(lane)
         });
         let lane = made.map_err(io::Error::other)??;
@@ -186,7 +186,7 @@ fn make(name: Arc<str>, ends: SharedJoinHandle) -> io::Result<ReactorParts> {
     let context = ReactorContext {
         home,
         ring,
-        residents: RefCell::default(),
+        handler_slots: RefCell::default(),
         doors: RelayTable::default(),
         mail: Cell::new(false),
         stopping: Cell::new(false),
@@ -217,19 +217,19 @@ impl ReactorContext {
     }
 
     fn alloc_token_range(&self) -> io::Result<u8> {
-        let mut residents = self.residents.borrow_mut();
+        let mut handler_slots = self.handler_slots.borrow_mut();
         // Operations of a removed handler may still complete, so token ranges are reused as late as possible.
-        if residents.len() < HANDLERS_MAX {
-            residents.push(None);
-            return Ok(residents.len() as u8 - 1);
+        if handler_slots.len() < HANDLERS_MAX {
+            handler_slots.push(None);
+            return Ok(handler_slots.len() as u8 - 1);
         }
-        let free = residents.iter().position(Option::is_none);
+        let free = handler_slots.iter().position(Option::is_none);
         free.map(|lane| lane as u8)
             .ok_or_else(|| io::Error::other("the thread has no room for another engine"))
     }
 
     fn resident(&self, lane: usize) -> Option<Rc<RefCell<dyn Handler>>> {
-        self.residents.borrow().get(lane).cloned().flatten()
+        self.handler_slots.borrow().get(lane).cloned().flatten()
     }
 
     fn work(self: &Rc<Self>, jobs: &Mailbox<ReactorJob>, carried: &Mailbox<RelayMessage>) {
@@ -244,15 +244,15 @@ impl ReactorContext {
         }
         // The ring may still have requests of these channels in flight. It waits for them when it is dropped.
         self.doors.clear();
-        self.residents.borrow_mut().clear();
+        self.handler_slots.borrow_mut().clear();
         // Complete the requests that the handlers failed while being dropped.
         self.ring.completions().run();
     }
 
     fn deadline(&self, now: Mono) -> Mono {
         let latest = now + SLEEP_MAX;
-        let residents = self.residents.borrow();
-        residents.iter().flatten().map(|r| r.borrow().deadline()).fold(latest, Mono::min)
+        let handler_slots = self.handler_slots.borrow();
+        handler_slots.iter().flatten().map(|r| r.borrow().deadline()).fold(latest, Mono::min)
     }
 
     fn progress(
@@ -282,7 +282,7 @@ impl ReactorContext {
     }
 
     fn for_each_handler(&self, mut visit: impl FnMut(&mut dyn Handler)) {
-        let count = self.residents.borrow().len();
+        let count = self.handler_slots.borrow().len();
         for lane in 0..count {
             if let Some(resident) = self.resident(lane) {
                 visit(&mut *resident.borrow_mut());
@@ -360,7 +360,7 @@ impl<R: Handler> HandlerRef<R> {
     pub fn remove(&self, limit: Duration) -> Result<(), ReactorCallError> {
         let lane = usize::from(self.lane);
         self.home.ask(limit, move |context| {
-            let gone = context.residents.borrow_mut().get_mut(lane).and_then(Option::take);
+            let gone = context.handler_slots.borrow_mut().get_mut(lane).and_then(Option::take);
             drop(gone);
         })
     }

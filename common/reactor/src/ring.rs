@@ -143,7 +143,7 @@ pub struct Ring {
     // Boxed, because the kernel keeps a header's address while its slot may move in the table.
     #[allow(clippy::vec_box)]
     spare: RefCell<Vec<Box<Message>>>,
-    gap_ns: Cell<u64>,
+    average_idle_ns: Cell<u64>,
     waits: Cell<u32>,
     spins: Cell<bool>,
     offloaded: RefCell<Option<Mailbox<OffloadResult>>>,
@@ -158,7 +158,7 @@ pub struct Ring {
     returned: RefCell<Vec<OffloadResult>>,
     pub(crate) pipes: Rc<PipePool>,
     /// The total idle time in nanoseconds.
-    waited_ns: Cell<u64>,
+    total_idle_ns: Cell<u64>,
 }
 
 impl Ring {
@@ -188,7 +188,7 @@ impl Ring {
             files,
             wake,
             spare: RefCell::default(),
-            gap_ns: Cell::new(u64::MAX),
+            average_idle_ns: Cell::new(u64::MAX),
             waits: Cell::default(),
             spins: Cell::new(true),
             offloaded: RefCell::default(),
@@ -199,7 +199,7 @@ impl Ring {
             missed: Cell::default(),
             returned: RefCell::default(),
             pipes: Rc::default(),
-            waited_ns: Cell::default(),
+            total_idle_ns: Cell::default(),
         });
         *this.offloaded.borrow_mut() = Some(Mailbox::new(&this, base::limits::MAILBOX_MAX));
         this.arm_wake();
@@ -245,7 +245,7 @@ impl Ring {
 
     /// Returns the total time that the thread has waited for work, spinning or asleep.
     pub fn waited(&self) -> Duration {
-        Duration::from_nanos(self.waited_ns.get())
+        Duration::from_nanos(self.total_idle_ns.get())
     }
 
     pub(crate) fn file_table(&self) -> &Rc<FileTable> {
@@ -458,9 +458,10 @@ impl Ring {
     fn wait(&self, until: Mono) -> io::Result<()> {
         let began = clock::now();
         self.waits.set(self.waits.get().wrapping_add(1));
-        let tries = self.gap_ns.get() < SPIN_NS_MAX * 3 && self.waits.get().is_multiple_of(SPIN_RETRY_PERIOD);
-        if self.spins.get() && (self.gap_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
-            self.gap_ns.set(self.gap_ns.get().min(SPIN_NS_MAX - 1));
+        let tries = self.average_idle_ns.get() < SPIN_NS_MAX * 3
+            && self.waits.get().is_multiple_of(SPIN_RETRY_PERIOD);
+        if self.spins.get() && (self.average_idle_ns.get() < SPIN_NS_MAX || tries) && self.spin(began)? {
+            self.average_idle_ns.set(self.average_idle_ns.get().min(SPIN_NS_MAX - 1));
             self.record_idle_period(clock::now().since(began));
             return Ok(());
         }
@@ -475,10 +476,10 @@ impl Ring {
     /// Updates the moving average of idle periods. Spinning pays off only if they are short.
     fn record_idle_period(&self, gap: Duration) {
         let gap = u64::try_from(gap.as_nanos()).unwrap_or(u64::MAX);
-        self.waited_ns.set(self.waited_ns.get().saturating_add(gap));
+        self.total_idle_ns.set(self.total_idle_ns.get().saturating_add(gap));
         let gap = gap.min(SPIN_NS_MAX * 8);
-        let old = self.gap_ns.get().min(SPIN_NS_MAX * 8);
-        self.gap_ns.set((old * 7 + gap) / 8);
+        let old = self.average_idle_ns.get().min(SPIN_NS_MAX * 8);
+        self.average_idle_ns.set((old * 7 + gap) / 8);
     }
 
     fn spin(&self, began: Mono) -> io::Result<bool> {

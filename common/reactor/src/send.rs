@@ -44,7 +44,7 @@ fn plain(socket: &Handle, message: &mut Message, more: bool) -> Result<usize, Er
 }
 
 fn lent(socket: &Handle, loan: Option<&LoanedPipe>, len: usize, more: bool) -> Result<usize, Errno> {
-    if !socket.never_waits.replace(true) {
+    if !socket.has_set_nonblocking.replace(true) {
         // A splice has no flag that makes the socket non-blocking. The ring's operations still wait as before.
         rustix::io::ioctl_fionbio(socket, true)?;
     }

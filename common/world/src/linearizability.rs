@@ -15,7 +15,7 @@ pub struct BlockRegister {
 
 #[derive(Clone, Copy, Debug)]
 struct RegisterValue {
-    written_from: u64,
+    write_started_at: u64,
     /// The earliest end of an operation that wrote or read the value. An unacknowledged write has none, and may take effect at
     /// any later time.
     first_end: u64,
@@ -31,7 +31,7 @@ struct RegisterValue {
 
 /// The block's value before the first write.
 const INITIAL_VALUE: RegisterValue = RegisterValue {
-    written_from: 0,
+    write_started_at: 0,
     first_end: 0,
     last_begin: 0,
     answered: 0,
@@ -56,7 +56,7 @@ impl BlockRegister {
     pub fn record_write_start(&mut self, value: u64, now: u64, is_hole: bool) {
         let (first_end, answered) = (u64::MAX, u64::MAX);
         let value_of = RegisterValue {
-            written_from: now,
+            write_started_at: now,
             last_begin: now,
             first_end,
             answered,
@@ -91,9 +91,9 @@ impl BlockRegister {
     /// Records and checks a read that ran from `begin` to `now` and returned `content`.
     pub fn read(&mut self, content: u64, begin: u64, now: u64) -> Result<(), String> {
         let later = |of: &RegisterValue| {
-            self.values.values().any(|w| of.first_end < w.written_from && w.answered < begin)
+            self.values.values().any(|w| of.first_end < w.write_started_at && w.answered < begin)
         };
-        let Some(from) = self.origins(content).map(|of| of.written_from).min() else {
+        let Some(from) = self.origins(content).map(|of| of.write_started_at).min() else {
             return Err(format!("{content} was never written"));
         };
         if now < from {
@@ -131,13 +131,14 @@ impl BlockRegister {
     /// Whether a disk that contains `content` has certainly not received the write of `value`.
     pub fn is_older(&self, content: u64, value: u64) -> bool {
         let Some(new) = self.values.get(&value) else { return false };
-        self.origins(content).all(|of| of.first_end < new.written_from)
+        self.origins(content).all(|of| of.first_end < new.write_started_at)
     }
 
     /// Checks that `content` is legal after all disks have lost power: it must be the last flushed write, or a newer one.
     pub fn survives(&self, content: u64) -> Result<(), String> {
-        let lost =
-            |of: &RegisterValue| self.values.values().any(|w| w.is_durable && of.first_end < w.written_from);
+        let lost = |of: &RegisterValue| {
+            self.values.values().any(|w| w.is_durable && of.first_end < w.write_started_at)
+        };
         match self.origins(content).all(lost) {
             true => Err(format!("{content} is there, and something newer was flushed: {:?}", self.values)),
             false => Ok(()),
@@ -147,10 +148,10 @@ impl BlockRegister {
     /// Returns the start of the write that produced `content`, and the first acknowledgment of a write that is certainly newer.
     pub fn span(&self, content: u64) -> (u64, u64) {
         let newer = |of: &RegisterValue| {
-            let after = self.values.values().filter(|w| of.first_end < w.written_from);
+            let after = self.values.values().filter(|w| of.first_end < w.write_started_at);
             after.map(|w| w.answered).min().unwrap_or(u64::MAX)
         };
-        let begin = self.origins(content).map(|of| of.written_from).min().unwrap_or(u64::MAX);
+        let begin = self.origins(content).map(|of| of.write_started_at).min().unwrap_or(u64::MAX);
         (begin, self.origins(content).map(newer).max().unwrap_or(0))
     }
 }

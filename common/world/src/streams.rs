@@ -53,7 +53,7 @@ pub struct StreamConfig {
     /// The maximum additional delay.
     pub slow: Duration,
     /// The maximum fragment size in bytes.
-    pub piece_max: u64,
+    pub fragment_bytes_max: u64,
     /// The maximum number of bytes in flight in each direction. Further bytes are not accepted.
     pub window: usize,
 }
@@ -65,7 +65,7 @@ impl Default for StreamConfig {
             max: Duration::from_micros(300),
             slow_one_in: 300,
             slow: Duration::from_millis(200),
-            piece_max: 6000,
+            fragment_bytes_max: 6000,
             window: 64 * 1024,
         }
     }
@@ -138,7 +138,7 @@ impl StreamNetwork {
         let pipe = &mut l.to[from.other().index()];
         let mut rest = &bytes[..n];
         while !rest.is_empty() {
-            let len = (1 + random.below(config.piece_max)).min(rest.len() as u64) as usize;
+            let len = (1 + random.below(config.fragment_bytes_max)).min(rest.len() as u64) as usize;
             let mut piece = rest[..len].to_vec();
             rest = &rest[len..];
             if from == LinkSide::Caller && l.flip_one_in > 0 && random.below(l.flip_one_in) == 0 {
@@ -273,7 +273,8 @@ mod tests {
 
     #[test]
     fn bytes_arrive_in_order_despite_fragmentation() {
-        let mut net = StreamNetwork::new(StreamConfig { piece_max: 7, ..StreamConfig::default() }, 5);
+        let mut net =
+            StreamNetwork::new(StreamConfig { fragment_bytes_max: 7, ..StreamConfig::default() }, 5);
         let link = net.connect();
         let sent: Vec<u8> = (0..1000).map(|i| i as u8).collect();
         assert_eq!(net.send(Mono::ZERO, link, LinkSide::Caller, &sent), 1000);

@@ -44,7 +44,7 @@ pub struct BlockCache {
     /// The maximum number of clean blocks to keep.
     cached_max: usize,
     /// The cache size that triggers the next eviction. It is larger than the size after the last eviction.
-    tidy_at: usize,
+    eviction_threshold: usize,
     cached: IntMap<u64, CachedBlock>,
     /// An index of `cached` by glock, for shared mounts only. It omits dinodes, because the glock's number already identifies
     /// them.
@@ -58,7 +58,7 @@ pub struct BlockCache {
     /// Blocks changed since the last commit started.
     pub pending: BTreeMap<u64, BlockClass>,
     /// How many pending blocks hold file data.
-    pub pending_content: usize,
+    pub pending_data_blocks: usize,
     /// Blocks freed since the last commit started, of which the journal has a copy.
     pub revokes: BTreeSet<u64>,
     /// The blocks of the commit in flight.
@@ -74,14 +74,14 @@ impl BlockCache {
             blocks,
             is_shared,
             cached_max,
-            tidy_at: cached_max,
+            eviction_threshold: cached_max,
             cached: IntMap::default(),
             owned: BTreeSet::new(),
             unused: Vec::new(),
             clock: 0,
             expected: IntMap::default(),
             pending: BTreeMap::new(),
-            pending_content: 0,
+            pending_data_blocks: 0,
             revokes: BTreeSet::new(),
             committing: IntMap::default(),
             live: BTreeMap::new(),
@@ -178,7 +178,7 @@ impl BlockCache {
 
     /// Evicts the least recently used clean blocks if the cache is too large.
     pub fn tidy(&mut self) {
-        if self.cached.len() <= self.tidy_at {
+        if self.cached.len() <= self.eviction_threshold {
             return;
         }
         let idle = self.cached.iter().filter(|(at, _)| !self.is_needed(**at));
@@ -188,7 +188,7 @@ impl BlockCache {
             idle.select_nth_unstable(over);
         }
         idle[..over].iter().for_each(|(_, at)| self.remove(*at));
-        self.tidy_at = self.cached_max.max(self.cached.len() + self.cached_max / 4);
+        self.eviction_threshold = self.cached_max.max(self.cached.len() + self.cached_max / 4);
     }
 
     /// Drops the cached blocks of a glock, because another node may change them.
@@ -206,8 +206,8 @@ impl BlockCache {
         self.insert(owner, at, bytes);
         self.outdate(at);
         let before = self.pending.insert(at, class);
-        self.pending_content += usize::from(class == BlockClass::Content);
-        self.pending_content -= usize::from(before == Some(BlockClass::Content));
+        self.pending_data_blocks += usize::from(class == BlockClass::Content);
+        self.pending_data_blocks -= usize::from(before == Some(BlockClass::Content));
     }
 
     /// Records that commit `number` frees the block.
@@ -215,7 +215,7 @@ impl BlockCache {
         self.remove(at);
         self.outdate(at);
         let before = self.pending.remove(&at);
-        self.pending_content -= usize::from(before == Some(BlockClass::Content));
+        self.pending_data_blocks -= usize::from(before == Some(BlockClass::Content));
         if self.live.contains_key(&at) || self.committing.contains_key(&at) {
             self.revokes.insert(at);
         }

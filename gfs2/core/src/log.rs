@@ -127,7 +127,7 @@ impl JournalLog {
 impl FileSystem {
     /// The numbers of metadata blocks and data blocks in the next commit so far.
     pub(crate) fn pending_blocks(&self) -> (usize, usize) {
-        let content = self.store.pending_content;
+        let content = self.store.pending_data_blocks;
         (self.store.pending.len() - content + self.accounts.unwritten(), content)
     }
 
@@ -192,7 +192,7 @@ impl FileSystem {
             self.store.put(Glock::Journal(self.options.jid as u32), at, bytes, BlockClass::Metadata);
         }
         let mut transaction = Transaction::default();
-        self.store.pending_content = 0;
+        self.store.pending_data_blocks = 0;
         for (at, class) in std::mem::take(&mut self.store.pending) {
             let Some(bytes) = self.store.changed(at) else { continue };
             self.store.committing.insert(at, Arc::clone(&bytes));

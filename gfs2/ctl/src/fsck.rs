@@ -264,8 +264,11 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
     }
     let mut device =
         open(&root, name, if manner == RepairMode::No { DeviceAccess::Check } else { DeviceAccess::Change })?;
-    let mut options =
-        RepairOptions { is_dry: manner == RepairMode::No, now: (tool::time::now() as i64, 0), uuid: [0; 16] };
+    let mut options = RepairOptions {
+        is_dry_run: manner == RepairMode::No,
+        now: (tool::time::now() as i64, 0),
+        uuid: [0; 16],
+    };
     SystemEntropy.fill(&mut options.uuid);
     let done = gfs2_repair::repair(&mut device, options, &mut user);
     user.end_pass();

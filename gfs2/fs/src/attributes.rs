@@ -31,11 +31,13 @@ impl Dispatcher {
         who: CallingProcess,
     ) -> Result<Dinode, NodeError> {
         let (times, now) = ([given.atime, given.mtime], self.host.time());
-        let names_times = times.iter().any(|when| matches!(when, Some(TimeOrNow::At(_))));
+        let has_explicit_times = times.iter().any(|when| matches!(when, Some(TimeOrNow::At(_))));
         let [atime, mtime] = times.map(|when| convert::time(when, now));
         let settings = InodeAttributes { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
         let (size, takes_privileges) = (given.size, given.takes_privileges);
-        self.node.set(file, &SetattrRequest { settings, size, names_times, takes_privileges }, &who).await
+        self.node
+            .set(file, &SetattrRequest { settings, size, has_explicit_times, takes_privileges }, &who)
+            .await
     }
 
     pub fn dispatch_attribute_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {

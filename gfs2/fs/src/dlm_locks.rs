@@ -52,7 +52,7 @@ pub struct DlmGlocks {
     upgrades: IntMap<LockId, bool>,
     token: u64,
     again: Vec<LockSessionRequest>,
-    again_at: Mono,
+    lock_retry_at: Mono,
     asks: Vec<LockSessionRequest>,
 }
 
@@ -149,7 +149,7 @@ impl DlmGlocks {
                 ..
             }) => {
                 self.again.extend(self.open.get(&token).map(|(ask, _)| *ask));
-                self.again_at = now + RETRY_DELAY;
+                self.lock_retry_at = now + RETRY_DELAY;
                 None
             }
             LockSessionEvent::Refused { why, .. } => {
@@ -224,7 +224,7 @@ impl DlmGlocks {
     }
 
     pub fn deadline(&self) -> Mono {
-        if self.again.is_empty() { Mono::NEVER } else { self.again_at }
+        if self.again.is_empty() { Mono::NEVER } else { self.lock_retry_at }
     }
 }
 
@@ -243,9 +243,17 @@ mod tests {
             panic!()
         };
         let (lock, value) = (LockId(id), Some([7; 32]));
-        let [is_demoted, is_other_mode, is_value_lost] = [false; 3];
-        let done =
-            Completion { lock, token, status, mode: None, is_demoted, is_other_mode, is_value_lost, value };
+        let [is_demoted, is_alternate_mode, is_value_lost] = [false; 3];
+        let done = Completion {
+            lock,
+            token,
+            status,
+            mode: None,
+            is_demoted,
+            is_alternate_mode,
+            is_value_lost,
+            value,
+        };
         locks.hear(NOW, LockSessionEvent::Done(done))
     }
 

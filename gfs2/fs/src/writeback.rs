@@ -92,7 +92,7 @@ struct RecentPages {
     evictions: BTreeMap<u64, Mono>,
     /// The latest time in `evictions`.
     last_eviction: Mono,
-    pruned: Mono,
+    last_pruned_at: Mono,
 }
 
 impl RecentPages {
@@ -101,16 +101,16 @@ impl RecentPages {
             writebacks: BTreeMap::new(),
             evictions: BTreeMap::new(),
             last_eviction: Mono::ZERO,
-            pruned: Mono::ZERO,
+            last_pruned_at: Mono::ZERO,
         }
     }
 
     fn note_writeback(&mut self, inode: u64, now: Mono) {
-        if now.since(self.pruned) >= PIN_TIME_MAX {
+        if now.since(self.last_pruned_at) >= PIN_TIME_MAX {
             for times in [&mut self.writebacks, &mut self.evictions] {
                 times.retain(|_, at| *at + HISTORY_RETENTION >= now);
             }
-            self.pruned = now;
+            self.last_pruned_at = now;
         }
         self.writebacks.insert(inode, now);
     }

@@ -73,10 +73,10 @@ impl RepairPrompter for AcceptAll {
     fn progress(&mut self, _: RepairPass, _: u64, _: u64) {}
 }
 
-/// Runs the equivalent of `fsck.gfs2 -y`, or `-n` if `is_dry` is set. Returns the outcome and the findings.
-pub fn mend(disk: &mut dyn Disk, is_dry: bool) -> Result<(RepairOutcome, Vec<Finding>), RepairError> {
+/// Runs the equivalent of `fsck.gfs2 -y`, or `-n` if `is_dry_run` is set. Returns the outcome and the findings.
+pub fn mend(disk: &mut dyn Disk, is_dry_run: bool) -> Result<(RepairOutcome, Vec<Finding>), RepairError> {
     let mut judge = AcceptAll(Vec::new());
-    let options = gfs2_repair::RepairOptions { is_dry, now: (99, 0), uuid: [9; 16] };
+    let options = gfs2_repair::RepairOptions { is_dry_run, now: (99, 0), uuid: [9; 16] };
     Ok((gfs2_repair::repair(disk, options, &mut judge)?, judge.0))
 }
 

@@ -141,8 +141,8 @@ fn journal_is_replayed_before_repair() {
     mount.sync().unwrap();
     let before = crate::tree(&mut mount).unwrap();
     let mut disk = mount.abandon();
-    for is_dry in [true, false] {
-        let (_, findings) = mend(&mut disk, is_dry).unwrap();
+    for is_dry_run in [true, false] {
+        let (_, findings) = mend(&mut disk, is_dry_run).unwrap();
         assert_eq!(findings.iter().map(|finding| finding.remedy).collect::<Vec<_>>(), ["Replay it"]);
     }
     let (mut mount, _) = BlockingMount::open(disk, FsOptions::default(), Timestamp(12, 0)).unwrap();

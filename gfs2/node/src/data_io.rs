@@ -76,10 +76,11 @@ pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
 impl WriteRun {
     /// Whether the writes overwrite the whole sector.
     fn covers(&self, sector: &Range<u64>) -> bool {
-        let mut spans: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
-        spans.sort_by_key(|span| span.start);
-        let reach =
-            spans.iter().fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
+        let mut in_flight_ranges: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
+        in_flight_ranges.sort_by_key(|span| span.start);
+        let reach = in_flight_ranges
+            .iter()
+            .fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
         reach >= sector.end
     }
 }
@@ -90,24 +91,30 @@ impl Node {
     }
 
     /// Runs `work` once all earlier conflicting I/O on these ranges has finished.
-    async fn in_sequence<T>(&self, spans: Vec<Range<u64>>, writes: bool, work: impl Future<Output = T>) -> T {
+    async fn in_sequence<T>(
+        &self,
+        in_flight_ranges: Vec<Range<u64>>,
+        writes: bool,
+        work: impl Future<Output = T>,
+    ) -> T {
         let turn = {
-            let all = &mut *self.spans.borrow_mut();
+            let all = &mut *self.in_flight_ranges.borrow_mut();
             all.next += 1;
-            all.all.insert(all.next, (spans, writes));
+            all.all.insert(all.next, (in_flight_ranges, writes));
             all.next
         };
-        self.wait(WaitTopic::Content, || self.spans.borrow().is_free(turn)).await;
+        self.wait(WaitTopic::Content, || self.in_flight_ranges.borrow().is_free(turn)).await;
         let value = work.await;
-        self.spans.borrow_mut().all.remove(&turn);
+        self.in_flight_ranges.borrow_mut().all.remove(&turn);
         self.tasks.wake(WaitTopic::Content);
         value
     }
 
     /// Returns when the data I/O of all operations so far has completed.
     pub(crate) async fn await_data_io(&self) -> Result<(), NodeError> {
-        let last = self.spans.borrow().next;
-        self.until(WaitTopic::Content, || self.spans.borrow().all.range(..=last).next().is_none()).await
+        let last = self.in_flight_ranges.borrow().next;
+        self.until(WaitTopic::Content, || self.in_flight_ranges.borrow().all.range(..=last).next().is_none())
+            .await
     }
 
     /// Reads the data that `pieces` locate.
@@ -116,18 +123,19 @@ impl Node {
             Place::Disk(at) => Some(self.sectors(at, piece.len)),
             _ => None,
         };
-        let spans: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
+        let in_flight_ranges: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
         let mut read = Vec::new();
-        if !spans.is_empty() {
-            let requests =
-                spans.iter().map(|span| self.read_request(span.start, (span.end - span.start) as usize));
+        if !in_flight_ranges.is_empty() {
+            let requests = in_flight_ranges
+                .iter()
+                .map(|span| self.read_request(span.start, (span.end - span.start) as usize));
             let requests = requests.collect();
             let work = async {
                 let read = self.perform(requests).await?;
                 // If the lease expired in the meantime, the blocks may now belong to another file.
                 self.acting().await.map(|()| read)
             };
-            read = self.in_sequence(spans, false, work).await?;
+            read = self.in_sequence(in_flight_ranges, false, work).await?;
         }
         let mut read = read.into_iter().filter_map(|mut request| request.bufs.pop());
         let chunk = |DataRange { len, from }| match from {
@@ -183,7 +191,7 @@ impl Node {
             return Ok(());
         }
         let runs = self.runs(puts);
-        let spans = runs.iter().map(|run| run.span.clone()).collect();
+        let in_flight_ranges = runs.iter().map(|run| run.span.clone()).collect();
         let work = async {
             let written = self.write_runs(runs, given).await;
             if let (Err(NodeError::Io(e)), true) = (&written, is_new) {
@@ -192,7 +200,7 @@ impl Node {
             }
             written
         };
-        self.in_sequence(spans, true, work).await
+        self.in_sequence(in_flight_ranges, true, work).await
     }
 
     async fn write_runs(&self, runs: Vec<WriteRun>, given: &mut Bufs) -> Result<(), NodeError> {

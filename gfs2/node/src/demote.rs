@@ -35,7 +35,7 @@ impl Node {
         }
         let has_task = self.entry(glock, |entry| {
             // No new directory entry is cached from now on.
-            entry.leased = entry.leased.min(self.host.now() + DENTRY_EXPIRY);
+            entry.dentry_lease_until = entry.dentry_lease_until.min(self.host.now() + DENTRY_EXPIRY);
             entry.wanted = entry.wanted.max(Some(mode));
             let needs_one = is_cached(glock) || glock == Glock::Live;
             std::mem::replace(&mut entry.has_task, needs_one) || !needs_one
@@ -65,9 +65,10 @@ impl Node {
     /// directory entries expire.
     async fn await_idle_or_hold_expiry(&self, glock: Glock) -> Result<(), NodeError> {
         let (topic, is_due) = (WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.is_due));
-        let GlockEntry { since, hold, waited, wanted, leased, .. } = self.peek(glock, GlockEntry::clone);
+        let GlockEntry { since, hold, waited, wanted, dentry_lease_until, .. } =
+            self.peek(glock, GlockEntry::clone);
         if wanted == Some(GlockMode::Exclusive) {
-            self.before(topic, leased, is_due).await?;
+            self.before(topic, dentry_lease_until, is_due).await?;
         }
         let (end, mut seen) = (since + hold.max(waited.min(WAIT_CREDIT_MAX)).max(GLOCK_IDLE_TIME), None);
         loop {
@@ -102,9 +103,10 @@ impl Node {
             if self.entry(glock, |entry| std::mem::replace(&mut entry.is_usable, to.is_some())) {
                 self.flush_for_demote(glock, to).await?;
             }
-            let (now, leased) = (self.host.now(), self.peek(glock, |entry| entry.leased));
+            let (now, dentry_lease_until) =
+                (self.host.now(), self.peek(glock, |entry| entry.dentry_lease_until));
             if to.is_none() {
-                self.before(WaitTopic::Time, leased, || false).await?;
+                self.before(WaitTopic::Time, dentry_lease_until, || false).await?;
                 if holds(SafetyRule::ForgetBlocks) {
                     self.fs.borrow_mut().give_up(glock);
                 }

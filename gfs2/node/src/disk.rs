@@ -92,12 +92,12 @@ impl Node {
         for some in runs.chunks(QUEUE_DEPTH) {
             match self.perform(some.iter().map(request).collect()).await {
                 Err(NodeError::Io(e)) => {
-                    if !self.keeps_blocks.replace(true) {
+                    if !self.is_discard_failing.replace(true) {
                         self.log(LogLevel::Warning, format!("blocks that were freed are not discarded: {e}"));
                     }
                     break;
                 }
-                done => self.keeps_blocks.set(done.map(|_| false)?),
+                done => self.is_discard_failing.set(done.map(|_| false)?),
             }
         }
         Ok(())

@@ -28,7 +28,7 @@ pub struct SetattrRequest {
     /// The new size.
     pub size: Option<u64>,
     /// A timestamp is set to an explicit value, rather than to the current time.
-    pub names_times: bool,
+    pub has_explicit_times: bool,
     /// The file loses its set-ID bits.
     pub takes_privileges: bool,
 }
@@ -97,7 +97,7 @@ impl Node {
     /// Requires an exclusive glock if the file can be mapped for writing, because its cached pages can become dirty at any time.
     pub(crate) fn mapped(&self, view: &dyn BlockView, file: FileId) -> OpResult<()> {
         let lacks = view.file_system().right(file.glock()) != Some(GlockMode::Exclusive);
-        if lacks && self.known(file, |known| known.mappers > 0) == Some(true) {
+        if lacks && self.known(file, |known| known.writable_map_opens > 0) == Some(true) {
             return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
         }
         Ok(())
@@ -128,7 +128,8 @@ impl Node {
     /// Records that a file is open. Used directly for a file that was just created.
     pub fn opened(&self, file: FileId, maps: bool) {
         self.known(file, |known| {
-            (known.opens, known.mappers) = (known.opens + 1, known.mappers + u32::from(maps));
+            (known.opens, known.writable_map_opens) =
+                (known.opens + 1, known.writable_map_opens + u32::from(maps));
         });
     }
 
@@ -136,11 +137,11 @@ impl Node {
     pub fn release(&self, file: FileId, maps: bool) {
         let left = self.known(file, |known| {
             known.opens = known.opens.saturating_sub(1);
-            known.mappers = known.mappers.saturating_sub(maps.into());
-            (known.opens, known.mappers)
+            known.writable_map_opens = known.writable_map_opens.saturating_sub(maps.into());
+            (known.opens, known.writable_map_opens)
         });
-        if left.is_none_or(|(_, mappers)| mappers == 0) {
-            self.files.borrow_mut().unbacked.remove(&file);
+        if left.is_none_or(|(_, writable_map_opens)| writable_map_opens == 0) {
+            self.files.borrow_mut().cached_hole_blocks.remove(&file);
         }
         if left.is_some_and(|(opens, _)| opens == 0) {
             self.closed(file);
@@ -195,7 +196,7 @@ impl Node {
             let settings = &self.judge(caller, &inode, changes)?;
             let is_explicitly_set = settings.uid.is_some() || settings.gid.is_some();
             if inode.has(DinodeFlags::APPEND_ONLY)
-                && (is_explicitly_set || settings.mode.is_some() || changes.names_times)
+                && (is_explicitly_set || settings.mode.is_some() || changes.has_explicit_times)
             {
                 return Err(UserError::Immutable.into());
             }

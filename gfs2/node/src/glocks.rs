@@ -50,7 +50,7 @@ pub(crate) struct GlockEntry {
     /// How often the glock has moved to another node, and when it last did.
     pub moves: (u32, Mono),
     /// Until when the kernel may use cached entries of this directory.
-    pub leased: Mono,
+    pub dentry_lease_until: Mono,
     pub value: Option<GlockValue>,
     /// Changes whenever the glock's inode may have been freed.
     pub era: u64,

@@ -64,7 +64,7 @@ pub(crate) struct ReferencedInode {
     pub lent: Option<(Glock, Mono)>,
     pub opens: u32,
     /// How many of the opens allow writable mappings.
-    pub mappers: u32,
+    pub writable_map_opens: u32,
     /// The kernel may have cached pages of the file.
     pub has_pages: bool,
     /// Pages that the kernel has locked for requests, by request number.
@@ -86,7 +86,7 @@ pub(crate) struct InodeTable {
     /// Size notifications in flight, by number, with their outcome once it is known.
     pub resizes: BTreeMap<u64, Option<bool>>,
     /// Blocks of holes that the kernel has cached and that a mapping may have dirtied.
-    pub unbacked: BTreeMap<FileId, u64>,
+    pub cached_hole_blocks: BTreeMap<FileId, u64>,
 }
 
 impl InodeTable {
@@ -168,7 +168,7 @@ impl Node {
                 Err(OpError::Refused(UserError::Stale)) => Ok(true),
                 inode => inode.and_then(|_| gfs2_core::file_data::go_on(change, file.block())),
             };
-            let finished = node.until_done(OpContext { is_heir: true, ..OpContext::OWN }, step).await;
+            let finished = node.until_done(OpContext { is_peer_cleanup: true, ..OpContext::OWN }, step).await;
             if let (Err(e), Ok(())) = (finished, node.alive()) {
                 node.log(LogLevel::Warning, format!("cannot finish truncating inode {}: {e}", file.block()));
             }

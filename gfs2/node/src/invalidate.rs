@@ -64,9 +64,9 @@ impl Node {
         {
             return Some(Duration::ZERO);
         }
-        glocks
-            .into_iter()
-            .for_each(|glock| self.entry(glock, |entry| entry.leased = now + DENTRY_START_DELAY_MAX));
+        glocks.into_iter().for_each(|glock| {
+            self.entry(glock, |entry| entry.dentry_lease_until = now + DENTRY_START_DELAY_MAX);
+        });
         Some(DENTRY_LEASE)
     }
 
@@ -74,11 +74,14 @@ impl Node {
     /// with its timeout.
     pub(crate) fn transfer_dentry_leases(&self, from: FileId, to: FileId) {
         if self.is_shared() {
-            let (leased, soon) =
-                (self.peek(from.glock(), |entry| entry.leased), self.host.now() + DENTRY_EXPIRY);
+            let (dentry_lease_until, soon) =
+                (self.peek(from.glock(), |entry| entry.dentry_lease_until), self.host.now() + DENTRY_EXPIRY);
             self.entry(to.glock(), |entry| {
-                entry.leased =
-                    entry.leased.max(if entry.wanted.is_some() { leased.min(soon) } else { leased });
+                entry.dentry_lease_until = entry.dentry_lease_until.max(if entry.wanted.is_some() {
+                    dentry_lease_until.min(soon)
+                } else {
+                    dentry_lease_until
+                });
             });
         }
     }
@@ -156,7 +159,7 @@ impl Node {
         for file in files.into_iter().filter(|_| holds(SafetyRule::ForgetPages)) {
             self.known(file, |known| known.is_private = false);
             // A mapped page can become dirty without any request to the file system.
-            let may_be_dirty = self.known(file, |known| known.mappers > 0) == Some(true);
+            let may_be_dirty = self.known(file, |known| known.writable_map_opens > 0) == Some(true);
             if to.is_none() || may_be_dirty {
                 self.entry(glock, |entry| entry.launders = entry.held == Some(GlockMode::Exclusive));
                 self.tasks.wake(WaitTopic::Glock(glock));
@@ -180,7 +183,7 @@ impl Node {
         if self.known(file, |known| std::mem::take(&mut known.has_pages)) != Some(true) {
             return Ok(());
         }
-        self.files.borrow_mut().unbacked.remove(&file);
+        self.files.borrow_mut().cached_hole_blocks.remove(&file);
         self.drop_pages(file).await
     }
 

@@ -41,7 +41,7 @@ pub(crate) struct KernelSize {
     /// If the next write may carry an outdated `i_size` as its offset: the lowest such offset.
     stale_floor: Option<u64>,
     /// Earlier sizes that the kernel may have had, and until when a write may carry them as its offset.
-    former: VecDeque<(u64, Mono)>,
+    former_sizes: VecDeque<(u64, Mono)>,
     is_refresh_scheduled: bool,
     /// A thread that recently had a descriptor of the file.
     user: u32,
@@ -63,17 +63,17 @@ impl KernelSize {
     }
 
     fn remember(&mut self, size: u64) {
-        self.former.retain(|(other, _)| *other != size);
-        self.former.truncate(FORMER_SIZES_MAX - 1);
-        self.former.push_front((size, Mono::NEVER));
+        self.former_sizes.retain(|(other, _)| *other != size);
+        self.former_sizes.truncate(FORMER_SIZES_MAX - 1);
+        self.former_sizes.push_front((size, Mono::NEVER));
     }
 
     /// The kernel has applied this size. Only writes that are already in flight can carry a smaller one.
     fn confirm(&mut self, size: u64, now: Mono) {
         self.remember(self.low);
         self.low = self.low.max(size);
-        self.former.retain_mut(|(former, until)| {
-            if *former < size {
+        self.former_sizes.retain_mut(|(former_sizes, until)| {
+            if *former_sizes < size {
                 *until = (*until).min(now + REQUEST_DELAY_MAX);
             }
             now < *until
@@ -90,7 +90,7 @@ impl KernelSize {
     pub fn truncate(&mut self, size: u64) {
         self.observe(size);
         (self.low, self.high, self.stale_floor) = (size, size, None);
-        self.former.clear();
+        self.former_sizes.clear();
     }
 
     /// The kernel believes that a write ended at `end`, and the file now has `size` bytes.
@@ -99,7 +99,7 @@ impl KernelSize {
         let is_exact = self.low == size && self.high == size;
         self.stale_floor = (!is_exact).then_some(self.low.min(size));
         if is_exact {
-            self.former.clear();
+            self.former_sizes.clear();
         }
     }
 
@@ -111,7 +111,7 @@ impl KernelSize {
     /// Whether `i_size` may have been exactly `offset` when the kernel built a write that arrives `now`.
     pub fn size_may_have_been(&self, offset: u64, now: Mono) -> bool {
         [self.low, self.high, self.actual].contains(&offset)
-            || self.former.iter().any(|(former, until)| *former == offset && now < *until)
+            || self.former_sizes.iter().any(|(former_sizes, until)| *former_sizes == offset && now < *until)
     }
 
     /// Whether the kernel may have taken this offset from an outdated `i_size`.

@@ -56,14 +56,14 @@ impl Node {
             if holes == 0 {
                 return Ok(());
             }
-            let needed = holes + self.files.borrow().unbacked.values().sum::<u64>();
+            let needed = holes + self.files.borrow().cached_hole_blocks.values().sum::<u64>();
             if needed + needed / BLOCKS_PER_INDIRECT + INDIRECT_SPARE > available {
                 if is_read_call().await {
                     return Ok(());
                 }
                 self.probe_space(file, fault).await?;
             }
-            *self.files.borrow_mut().unbacked.entry(file).or_default() += holes;
+            *self.files.borrow_mut().cached_hole_blocks.entry(file).or_default() += holes;
             Ok(())
         })
         .await
@@ -82,10 +82,10 @@ impl Node {
 
     /// Makes the kernel write back the pages that were counted so far, and then tries the allocation without keeping it.
     async fn probe_space(&self, file: FileId, fault: PageFault) -> Result<(), NodeError> {
-        let counted: Vec<FileId> = self.files.borrow().unbacked.keys().copied().collect();
+        let counted: Vec<FileId> = self.files.borrow().cached_hole_blocks.keys().copied().collect();
         for file in counted {
             self.drop_pages(file).await?;
-            self.files.borrow_mut().unbacked.remove(&file);
+            self.files.borrow_mut().cached_hole_blocks.remove(&file);
         }
         let try_allocate = |change: &mut FsChange<'_>| -> OpResult<()> {
             let len = fault.len.min(self.inode(change, file)?.size.saturating_sub(fault.offset));

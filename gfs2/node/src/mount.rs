@@ -192,7 +192,7 @@ impl Node {
             node.wait(WaitTopic::Number(0), || node.returns.out.get() == 0).await;
             if node.is_shared() && !is_clean && holds(SafetyRule::RollCall) {
                 node.hand_over().await;
-            } else if node.is_shared() && node.recovery.borrow().leaves_chores {
+            } else if node.is_shared() && node.recovery.borrow().skips_peer_cleanup {
                 node.drop_journals().await;
                 node.announce_pending_cleanup();
             }
@@ -320,8 +320,8 @@ impl Node {
             };
             self.with_control_glock(note).await?;
         }
-        let leaves_chores = !is_done();
-        self.recovery.borrow_mut().leaves_chores = leaves_chores;
+        let skips_peer_cleanup = !is_done();
+        self.recovery.borrow_mut().skips_peer_cleanup = skips_peer_cleanup;
         Ok(())
     }
 }

@@ -157,13 +157,13 @@ impl Node {
             self.inode(change, directory)?;
             namespace::remove(change, directory.block(), name, is_directory)
         };
-        let (RemovalStreak(count, last), began) = (self.streak.get(), self.host.now());
+        let (RemovalStreak(count, last), began) = (self.removal_streak.get(), self.host.now());
         let (count, requests) = (
             if began.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 },
             self.counts.borrow().requests,
         );
         self.unname(0, remove).await?;
-        self.streak.set(RemovalStreak(count, self.host.now()));
+        self.removal_streak.set(RemovalStreak(count, self.host.now()));
         if count >= REMOVAL_STREAK_MIN && self.counts.borrow().requests != requests {
             self.prefetch_unlink_glocks(directory, name, count.min(PREFETCH_MAX));
         }

@@ -150,7 +150,7 @@ pub struct Node {
     pub(crate) fs: RefCell<FileSystem>,
     pub(crate) state: RefCell<MountState>,
     pub(crate) returns: Rc<DiskCompletions>,
-    pub(crate) spans: RefCell<InFlightRanges>,
+    pub(crate) in_flight_ranges: RefCell<InFlightRanges>,
     pub(crate) journal: JournalState,
     pub(crate) glocks: RefCell<GlockTable>,
     pub(crate) files: RefCell<InodeTable>,
@@ -162,8 +162,8 @@ pub struct Node {
     /// When access times are updated for files, and for directories. See [`Node::set_atime`].
     pub(crate) atime: Cell<(Atime, Atime)>,
     /// The disk refused the last discard, and that has been logged.
-    pub(crate) keeps_blocks: Cell<bool>,
-    pub(crate) streak: Cell<RemovalStreak>,
+    pub(crate) is_discard_failing: Cell<bool>,
+    pub(crate) removal_streak: Cell<RemovalStreak>,
     /// When a quota message was last logged, by owner and by whether it concerned the limit or the warning level.
     pub(crate) warned: RefCell<BTreeMap<(Owner, bool), Mono>>,
     numbers: Cell<u64>,
@@ -190,7 +190,7 @@ impl Node {
             returns: Rc::new(DiskCompletions::new(Rc::clone(&tasks))),
             tasks,
             state: RefCell::new(MountState::Up),
-            spans: RefCell::default(),
+            in_flight_ranges: RefCell::default(),
             journal: JournalState::default(),
             glocks: RefCell::default(),
             files: RefCell::default(),
@@ -200,8 +200,8 @@ impl Node {
             counts: RefCell::default(),
             is_frozen: Cell::new(false),
             atime: Cell::default(),
-            keeps_blocks: Cell::new(false),
-            streak: Cell::default(),
+            is_discard_failing: Cell::new(false),
+            removal_streak: Cell::default(),
             warned: RefCell::default(),
             numbers: Cell::new(0),
         });

@@ -182,7 +182,7 @@ impl Node {
                 let Some(inode) = inode.filter(|inode| inode.links == 0) else { continue };
                 if self.known(FileId::of(inode.inum), |known| known.is_orphan = true).is_none() {
                     self.start_freeing_orphan(
-                        OpContext { is_heir: true, ..OpContext::OWN },
+                        OpContext { is_peer_cleanup: true, ..OpContext::OWN },
                         FileId::of(inode.inum),
                         false,
                     );

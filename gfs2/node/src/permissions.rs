@@ -108,7 +108,7 @@ impl Node {
         let may_touch =
             || inode.mode & OTHERS_WRITE != 0 || caller.is_capable(Capability::DacOverride, inode);
         if mode.is_some()
-            || changes.names_times
+            || changes.has_explicit_times
             || atime.is_some() && caller.uid() != inode.uid && !may_touch()
         {
             self.require_owner(caller, inode)?;

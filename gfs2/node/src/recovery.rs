@@ -32,23 +32,23 @@ pub(crate) struct Recovery {
     cleared: u64,
     /// Since when the two counts have differed.
     pub since: Mono,
-    /// The failed nodes that are not fenced yet, each with the time of its failure. `fears` counts the reports of such nodes.
+    /// The failed nodes that are not fenced yet, each with the time of its failure. `unfenced_report_count` counts the reports of such nodes.
     pub feared: Vec<(NodeId, Mono)>,
-    fears: u64,
+    unfenced_report_count: u64,
     /// The number of this node's tasks that need Control.
-    controllers: u32,
+    control_lock_users: u32,
     /// One of those tasks is running a round.
     has_round: bool,
     /// One of those tasks is adding groups or a journal.
     pub grows: bool,
     /// The journal that is being recovered.
-    pub looks_at: Option<usize>,
+    pub recovering_journal: Option<usize>,
     /// A journal was examined. Even if it was clean, its node may have had files open.
     has_looked: bool,
     /// The number of tasks that clean up after other nodes.
-    chores: u32,
+    cleanup_task_count: u32,
     /// This node is unmounting, and leaves cleanup work to the others.
-    pub leaves_chores: bool,
+    pub skips_peer_cleanup: bool,
     /// The ID of this node's journal.
     pub jid: Option<usize>,
     /// The node has lost all of its glocks.
@@ -64,7 +64,7 @@ impl Recovery {
     }
 
     pub fn has_pending_cleanup(&self) -> bool {
-        self.has_round || self.chores > 0
+        self.has_round || self.cleanup_task_count > 0
     }
 }
 
@@ -116,7 +116,7 @@ impl Node {
         let since =
             |node| recovery.feared.iter().find(|(old, _)| *old == node).map_or(self.host.now(), |old| old.1);
         recovery.feared = nodes.into_iter().map(|node| (node, since(node))).collect();
-        recovery.fears += u64::from(!recovery.feared.is_empty());
+        recovery.unfenced_report_count += u64::from(!recovery.feared.is_empty());
         self.tasks.wake(WaitTopic::State);
     }
 
@@ -139,11 +139,11 @@ impl Node {
         if !self.is_shared() {
             return work.await;
         }
-        self.recovery.borrow_mut().controllers += 1;
+        self.recovery.borrow_mut().control_lock_users += 1;
         self.take(Glock::Control, GlockMode::Exclusive, GlockRequest::Get).await?;
         let value = work.await;
-        self.recovery.borrow_mut().controllers -= 1;
-        if self.recovery.borrow().controllers == 0 && self.alive().is_ok() {
+        self.recovery.borrow_mut().control_lock_users -= 1;
+        if self.recovery.borrow().control_lock_users == 0 && self.alive().is_ok() {
             self.give(Glock::Control, None);
         }
         value
@@ -188,7 +188,7 @@ impl Node {
     pub(crate) async fn recover(&self, jid: usize) -> Result<bool, NodeError> {
         let (mut system, now, began) = (self.fs.borrow().system().clone(), self.host.time(), self.host.now());
         self.log(LogLevel::Info, format!("jid={jid}: Looking at journal..."));
-        self.recovery.borrow_mut().looks_at = Some(jid);
+        self.recovery.borrow_mut().recovering_journal = Some(jid);
         let is_spectator = self.settings.is_spectator;
         let looked = self.job(move |disk| {
             // The journal's node may have been adding groups.
@@ -199,7 +199,7 @@ impl Node {
             }
         });
         let looked = looked.await;
-        self.recovery.borrow_mut().looks_at = None;
+        self.recovery.borrow_mut().recovering_journal = None;
         let (replayed, has_unmerged_changes) =
             looked?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
         if let Some(ReplayStats { blocks, found, revokes }) = replayed {
@@ -255,10 +255,10 @@ impl Node {
     }
 
     pub(crate) fn start_cleanup(&self, journals: Vec<usize>) {
-        self.recovery.borrow_mut().chores += 1;
+        self.recovery.borrow_mut().cleanup_task_count += 1;
         self.start(async |node| {
             node.withdraw_on_error(node.clean_up_departed_nodes(journals).await);
-            node.recovery.borrow_mut().chores -= 1;
+            node.recovery.borrow_mut().cleanup_task_count -= 1;
         });
     }
 
@@ -305,13 +305,15 @@ impl Node {
                 |r: &Recovery| !r.has_round && (r.feared.is_empty() || !holds(SafetyRule::AwaitFence));
             self.until(WaitTopic::State, || is_steady_state(&self.recovery.borrow())).await?;
             self.recovery.borrow_mut().has_round = true;
-            let fears = self.recovery.borrow().fears;
+            let unfenced_report_count = self.recovery.borrow().unfenced_report_count;
             let is_done = self.with_control_glock(work()).await;
             self.recovery.borrow_mut().has_round = false;
             self.tasks.wake(WaitTopic::State);
             if !is_done? {
                 self.sleep(std::time::Duration::from_secs(1)).await?;
-            } else if self.recovery.borrow().fears == fears || !holds(SafetyRule::AwaitFence) {
+            } else if self.recovery.borrow().unfenced_report_count == unfenced_report_count
+                || !holds(SafetyRule::AwaitFence)
+            {
                 return Ok(());
             }
         }

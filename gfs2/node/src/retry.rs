@@ -31,19 +31,24 @@ pub(crate) struct OpContext {
     pub launders: Option<Glock>,
     pub is_change: bool,
     /// The operation cleans up after another node. Corruption that made that node withdraw must not withdraw all others too.
-    pub is_heir: bool,
+    pub is_peer_cleanup: bool,
 }
 
 impl OpContext {
-    pub const OWN: OpContext =
-        OpContext { is_privileged: true, is_own: true, launders: None, is_change: true, is_heir: false };
+    pub const OWN: OpContext = OpContext {
+        is_privileged: true,
+        is_own: true,
+        launders: None,
+        is_change: true,
+        is_peer_cleanup: false,
+    };
 }
 
 /// The state of one operation across its retries.
 struct RetryState<'a> {
     doer: OpContext,
     pins: PinnedGlocks<'a>,
-    room_tries: u32,
+    no_space_retries: u32,
     reads: u32,
     /// The operation has already waited for space that is about to be freed.
     has_looked: bool,
@@ -59,7 +64,7 @@ impl Node {
         let mut attempt = RetryState {
             doer,
             pins: PinnedGlocks::new(self),
-            room_tries: 0,
+            no_space_retries: 0,
             reads: 0,
             has_looked: doer.is_own,
         };
@@ -116,9 +121,11 @@ impl Node {
                 self.await_quota_file(pins, glock).await
             }
             OpError::Lock(glock, mode) => self.acquire(pins, glock, mode, doer.launders).await,
-            OpError::Commit if attempt.room_tries >= NO_SPACE_RETRIES_MAX => Err(UserError::NoSpace.into()),
+            OpError::Commit if attempt.no_space_retries >= NO_SPACE_RETRIES_MAX => {
+                Err(UserError::NoSpace.into())
+            }
             OpError::Commit => {
-                attempt.room_tries += 1;
+                attempt.no_space_retries += 1;
                 self.settle_all().await
             }
             OpError::Truncating(at) => self.go_on(doer, at, None).await,
@@ -164,7 +171,7 @@ impl Node {
 
     /// Handles corruption. A read only fails, but a change that would build on the corrupt structure withdraws the mount.
     fn damaged(&self, doer: OpContext, fault: FieldFault) -> NodeError {
-        if doer.is_change && !doer.is_heir {
+        if doer.is_change && !doer.is_peer_cleanup {
             let why = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
             self.start(async move |node| {
                 // Commit first, because the changes of other operations are valid and need not be lost.

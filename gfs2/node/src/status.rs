@@ -84,7 +84,7 @@ impl Node {
         let lost =
             |(node, since): &(_, _)| format!("node {node}, lost {} s ago", now.since(*since).as_secs());
         let feared: Vec<String> = recovery.feared.iter().map(lost).collect();
-        Some(match recovery.looks_at {
+        Some(match recovery.recovering_journal {
             _ if self.is_shared() && self.alive().is_ok() && !self.host.may_act() => {
                 "quorum: this node may not act (`cman_tool status`)".into()
             }

@@ -41,7 +41,7 @@ struct RemainingWrite {
     data: Bufs,
     len: usize,
     /// The largest transaction to try. It shrinks when space runs out.
-    step_max: usize,
+    transaction_size_max: usize,
     how: WriteOptions,
     /// The caller has confirmed `how.appends`.
     is_placed: bool,
@@ -71,7 +71,7 @@ struct WriteSummary {
     len: usize,
     needs_commit: bool,
     /// The kernel's pages do not show what the file contains.
-    has_wrong_pages: bool,
+    has_stale_pages: bool,
 }
 
 impl RemainingWrite {
@@ -112,12 +112,13 @@ impl Node {
         let len: usize = data.iter().map(|buf| buf.len()).sum();
         let is_placed = how.is_mapped || !self.is_shared() || !holds(SafetyRule::AskPlacement);
         let number = self.number();
-        let remainder = RemainingWrite { file, number, offset, data, len, step_max: len, how, is_placed };
+        let remainder =
+            RemainingWrite { file, number, offset, data, len, transaction_size_max: len, how, is_placed };
         let work = async {
             let summary = self.write_all(remainder, placement).await;
             self.drop_bypassed_pages(file, number).await?;
             let summary = summary?;
-            if summary.has_wrong_pages {
+            if summary.has_stale_pages {
                 self.drop_pages(file).await?;
             }
             Ok::<_, NodeError>(summary)
@@ -181,9 +182,10 @@ impl Node {
                     continue;
                 }
                 Err(NodeError::Refused(UserError::NoSpace | UserError::Quota))
-                    if rest.step_max > self.sector as usize =>
+                    if rest.transaction_size_max > self.sector as usize =>
                 {
-                    rest.step_max = (rest.step_max / 2).next_multiple_of(self.sector as usize);
+                    rest.transaction_size_max =
+                        (rest.transaction_size_max / 2).next_multiple_of(self.sector as usize);
                     continue;
                 }
                 // Only a plain write may be short, because the kernel treats a short writeback as complete.
@@ -240,7 +242,7 @@ impl Node {
             return Ok(WriteOutcome::Ambiguous);
         }
         let at = if how.appends { inode.size } else { rest.offset };
-        let mut len = rest.step_max.min(rest.len);
+        let mut len = rest.transaction_size_max.min(rest.len);
         if how.is_mapped && self.is_shared() {
             match self.writable_part(&inode, at..at.saturating_add(len as u64)) {
                 part if part.start > at => return Ok(WriteOutcome::Skipped((part.start - at) as usize)),
@@ -310,7 +312,7 @@ impl Node {
         });
         // Between two transactions, another node may have overwritten the first one.
         let may_be_overwritten = how.is_cached && !how.is_mapped && summary.len > 0 && self.is_shared();
-        summary.has_wrong_pages |= how.is_cached && is_elsewhere || may_be_overwritten;
+        summary.has_stale_pages |= how.is_cached && is_elsewhere || may_be_overwritten;
         summary.needs_commit |= written.inode.has(DinodeFlags::SYNC);
         summary.len += written.len;
     }

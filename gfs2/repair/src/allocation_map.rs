@@ -12,7 +12,7 @@ pub struct GroupBitmaps {
     pub is_guessed: bool,
     /// The next generation, if the header is intact.
     pub generation: Option<u64>,
-    pub takes_more: bool,
+    pub allows_allocation: bool,
     /// Blocks whose bitmap block is lost. They count as free in `found`.
     pub unknown: Vec<Range<u64>>,
     pub found: Vec<u8>,
@@ -112,8 +112,8 @@ impl AllocationMap {
                 self.cursor = before;
                 return Err(RepairError::Full(count));
             };
-            let Some(place) =
-                resource_group::find_free(&part.seen, from, part.index.data).filter(|_| part.takes_more)
+            let Some(place) = resource_group::find_free(&part.seen, from, part.index.data)
+                .filter(|_| part.allows_allocation)
             else {
                 self.cursor = (round, number + 1, 0);
                 continue;

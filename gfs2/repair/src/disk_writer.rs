@@ -14,22 +14,22 @@ pub struct RepairDisk<'a> {
     disk: Overlay<&'a mut dyn Disk>,
     pub geometry: Geometry,
     /// Writes stay in memory.
-    pub is_dry: bool,
+    pub is_dry_run: bool,
     /// Some new blocks may not be on stable storage yet.
-    has_new: bool,
+    has_unflushed_new_blocks: bool,
     /// The disk has new blocks that no bitmap records yet.
-    pub is_half_done: bool,
+    pub has_unrecorded_blocks: bool,
     is_unflushed: bool,
 }
 
 impl<'a> RepairDisk<'a> {
-    pub fn new(disk: &'a mut dyn Disk, geometry: Geometry, is_dry: bool) -> Self {
+    pub fn new(disk: &'a mut dyn Disk, geometry: Geometry, is_dry_run: bool) -> Self {
         RepairDisk {
             disk: Overlay::new(disk),
             geometry,
-            is_dry,
-            has_new: false,
-            is_half_done: false,
+            is_dry_run,
+            has_unflushed_new_blocks: false,
+            has_unrecorded_blocks: false,
             is_unflushed: false,
         }
     }
@@ -50,14 +50,14 @@ impl<'a> RepairDisk<'a> {
 
     /// Writes blocks that nothing on the disk points to yet.
     pub fn write_new_blocks(&mut self, at: u64, blocks: &[u8]) -> Result<(), IoError> {
-        self.has_new = true;
-        self.is_half_done |= !self.is_dry;
+        self.has_unflushed_new_blocks = true;
+        self.has_unrecorded_blocks |= !self.is_dry_run;
         self.write(at * self.geometry.bytes(), blocks)
     }
 
     /// Writes a block that is in use, and may point to new ones.
     pub fn put(&mut self, at: u64, block: &[u8]) -> Result<(), IoError> {
-        if self.has_new {
+        if self.has_unflushed_new_blocks {
             self.flush()?;
         }
         self.write(at * self.geometry.bytes(), block)
@@ -87,7 +87,7 @@ impl Disk for RepairDisk<'_> {
     }
 
     fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        match self.is_dry {
+        match self.is_dry_run {
             true if self.is_overlay_full() => Err(IoError::at(IoErrorKind::NoSpace, at)),
             true => self.disk.write(at, bytes),
             false => {
@@ -101,7 +101,7 @@ impl Disk for RepairDisk<'_> {
         if self.is_unflushed {
             self.disk.below().flush()?;
         }
-        (self.has_new, self.is_unflushed) = (false, false);
+        (self.has_unflushed_new_blocks, self.is_unflushed) = (false, false);
         Ok(())
     }
 }

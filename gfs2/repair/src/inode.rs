@@ -144,7 +144,7 @@ impl RepairRun<'_> {
             let mut walk = TreeWalk::new(WalkMode::Count);
             self.content(&mut walk, at, height, &mut block.to_vec())?;
             self.attributes(&mut walk, at, &mut { *raw })?;
-            if walk.blocks + 1 == raw.blocks && !walk.is_flawed {
+            if walk.blocks + 1 == raw.blocks && !walk.has_skipped_pointers {
                 return Ok(height);
             }
         }
@@ -294,7 +294,7 @@ impl RepairRun<'_> {
                 )?;
                 dinode.size = size;
             }
-            if dinode.blocks != walk.blocks + 1 && !walk.is_flawed && !is_cut {
+            if dinode.blocks != walk.blocks + 1 && !walk.has_skipped_pointers && !is_cut {
                 self.settle(
                     fault(at, "di_blocks", dinode.blocks, format!("has to be {}", walk.blocks + 1)),
                     "Set it",

@@ -48,7 +48,7 @@ pub const OVERLAY_BYTES_MAX: u64 = 2 << 30;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairOptions {
     /// Write nothing and ask no questions.
-    pub is_dry: bool,
+    pub is_dry_run: bool,
     /// The current time, in seconds since 1970 and nanoseconds.
     pub now: (i64, u32),
     /// The UUID to use if the superblock must be recreated.

@@ -29,7 +29,7 @@ pub struct TreeWalk {
     /// The logical block after the last mapped one.
     pub reached: u64,
     /// The walk had to skip something.
-    pub is_flawed: bool,
+    pub has_skipped_pointers: bool,
     /// For [`WalkMode::List`]: the data blocks with their logical positions, and the indirect blocks.
     pub content: Vec<(u64, u64)>,
     pub indirect: Vec<u64>,
@@ -44,7 +44,7 @@ impl TreeWalk {
             visited: HashSet::new(),
             blocks: 0,
             reached: 0,
-            is_flawed: false,
+            has_skipped_pointers: false,
             content,
             indirect,
         }
@@ -64,7 +64,7 @@ impl RepairRun<'_> {
         wrong: FieldFault,
         remedy: &'static str,
     ) -> RepairResult {
-        walk.is_flawed = true;
+        walk.has_skipped_pointers = true;
         if walk.mode == WalkMode::Mend { self.offer_risky_repair(wrong, remedy) } else { Ok(()) }
     }
 
@@ -107,7 +107,7 @@ impl RepairRun<'_> {
         let is_changed = !faults.is_empty();
         if is_changed {
             kind.begin(&mut block);
-            walk.is_flawed = true;
+            walk.has_skipped_pointers = true;
             if walk.mode == WalkMode::Mend {
                 self.settle_all(faults)?;
             }

@@ -238,7 +238,7 @@ impl RepairRun<'_> {
             place += run.len();
         }
         if directory.is_broken {
-            for leaf in self.strays.get(&at).cloned().unwrap_or_default() {
+            for leaf in self.orphaned_leaves.get(&at).cloned().unwrap_or_default() {
                 self.stray(&mut directory, leaf)?;
             }
         }
@@ -269,7 +269,10 @@ impl RepairRun<'_> {
             let walk = self.list(&dinode, &directory.block)?;
             let each = self.geometry.bytes_after_header();
             let count = walk.content.len();
-            if walk.is_flawed || walk.unbroken() != count || count as u64 != dinode.size.div_ceil(each) {
+            if walk.has_skipped_pointers
+                || walk.unbroken() != count
+                || count as u64 != dinode.size.div_ceil(each)
+            {
                 let right = format!(
                     "has to be {}, without holes and with pointers that are right",
                     dinode.size.div_ceil(each)

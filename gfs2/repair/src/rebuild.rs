@@ -115,7 +115,7 @@ impl RepairRun<'_> {
                 self.map.keep(gone, BlockState::Free);
             }
         }
-        self.strays.remove(&at);
+        self.orphaned_leaves.remove(&at);
         self.put_inode(&Dinode { blocks, ..dinode }, block)
     }
 
@@ -241,7 +241,7 @@ impl RepairRun<'_> {
         let mut new = spare.split_off(spare.len() - (count - stay.len())).into_iter();
         places.iter_mut().filter(|to| **to == 0).zip(&mut new).for_each(|(place, to)| *place = to);
         let (each, mut place) = (self.geometry.block_bytes, 0);
-        let written = if self.store.is_dry && size >= 8 << 20 { &[][..] } else { &places };
+        let written = if self.store.is_dry_run && size >= 8 << 20 { &[][..] } else { &places };
         for run in written.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(PIECE_BYTES / each)) {
             let mut piece = vec![0; run.len() * each];
             for (to, part) in run.iter().zip(piece.chunks_exact_mut(each)) {

@@ -336,7 +336,7 @@ impl RepairRun<'_> {
             index,
             is_guessed,
             generation: header.map(|header| header.generation),
-            takes_more: header.is_none_or(|header| header.flags & NO_ALLOCATION == 0),
+            allows_allocation: header.is_none_or(|header| header.flags & NO_ALLOCATION == 0),
             unknown,
             found,
             seen: vec![0; bytes],

@@ -28,7 +28,7 @@ pub struct RepairRun<'a> {
     judge: &'a mut dyn RepairPrompter,
     pub superblock: Superblock,
     /// An earlier run was interrupted.
-    pub was_marked: bool,
+    pub was_repair_interrupted: bool,
     /// The size of the device in whole blocks.
     pub blocks: u64,
     pub map: AllocationMap,
@@ -38,7 +38,7 @@ pub struct RepairRun<'a> {
     /// The multiply claimed blocks that a directory keeps, each with that directory.
     pub held: HashMap<u64, u64>,
     /// Leaves that no hash table points to, by the directory that they claim to belong to.
-    pub strays: HashMap<u64, Vec<u64>>,
+    pub orphaned_leaves: HashMap<u64, Vec<u64>>,
     /// The owners whose block usage a repair has changed.
     pub touched: BTreeSet<Owner>,
     pub outcome: RepairOutcome,
@@ -89,17 +89,17 @@ impl<'a> RepairRun<'a> {
         let (superblock, geometry) = superblock::find(disk)?;
         Ok(RepairRun {
             blocks: disk.size_bytes() / geometry.bytes(),
-            store: RepairDisk::new(disk, geometry, options.is_dry),
+            store: RepairDisk::new(disk, geometry, options.is_dry_run),
             geometry,
             options,
             judge,
-            was_marked: superblock.lock_protocol.starts_with(FSCK_PREFIX),
+            was_repair_interrupted: superblock.lock_protocol.starts_with(FSCK_PREFIX),
             superblock,
             map: AllocationMap::default(),
             inodes: BTreeMap::new(),
             shared: Default::default(),
             held: HashMap::new(),
-            strays: HashMap::new(),
+            orphaned_leaves: HashMap::new(),
             touched: BTreeSet::new(),
             outcome: RepairOutcome::default(),
         })
@@ -113,8 +113,8 @@ impl<'a> RepairRun<'a> {
             _ => {}
         }
         self.store.flush()?;
-        self.outcome.is_marked =
-            self.store.is_half_done || self.was_marked && (done.is_err() || self.store.is_dry);
+        self.outcome.is_marked = self.store.has_unrecorded_blocks
+            || self.was_repair_interrupted && (done.is_err() || self.store.is_dry_run);
         if self.outcome.repaired > 0 && !self.outcome.is_marked {
             self.store.mark(FSCK_PREFIX, LOCK_PREFIX)?;
         }
@@ -169,7 +169,7 @@ impl<'a> RepairRun<'a> {
 
     /// Asks the judge, and returns whether the repair is to be written to the disk.
     fn ask(&mut self, finding: &Finding) -> RepairResult<bool> {
-        let answer = if self.store.is_dry {
+        let answer = if self.store.is_dry_run {
             self.judge.tell(finding);
             RepairDecision::No
         } else {
@@ -190,13 +190,13 @@ impl<'a> RepairRun<'a> {
 
     /// Asks about a repair that the caller makes in any case. After a refusal, it is made in memory.
     pub fn settle(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
-        self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: false })?;
+        self.store.is_dry_run |= !self.ask(&Finding { fault, remedy, is_risky: false })?;
         Ok(())
     }
 
     /// Like `settle`, for a repair that discards something.
     pub fn offer_risky_repair(&mut self, fault: FieldFault, remedy: &'static str) -> RepairResult {
-        self.store.is_dry |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
+        self.store.is_dry_run |= !self.ask(&Finding { fault, remedy, is_risky: true })?;
         Ok(())
     }
 

@@ -157,7 +157,8 @@ impl RepairRun<'_> {
         faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &right));
         self.settle_all(faults)?;
         // By now, this run may have set the `fsck_` prefix itself.
-        let lock_protocol = if self.was_marked { old.lock_protocol } else { field(protocol.as_bytes()) };
+        let lock_protocol =
+            if self.was_repair_interrupted { old.lock_protocol } else { field(protocol.as_bytes()) };
         let is_padded = old.lock_protocol[protocol.len().min(64)..].iter().all(|byte| *byte == 0);
         let seen = Superblock {
             lock_protocol: if is_padded { lock_protocol } else { old.lock_protocol },

@@ -181,7 +181,7 @@ impl RepairRun<'_> {
             let mut directory = self.directory(at)?;
             directory.names.clear();
             own.iter().try_for_each(|leaf| self.stray(&mut directory, *leaf))?;
-            self.strays.insert(at, own);
+            self.orphaned_leaves.insert(at, own);
             directory.names.iter().try_for_each(|name| self.reach(survey, at, name))?;
             self.drain(survey)?;
         }

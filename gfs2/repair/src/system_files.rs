@@ -186,7 +186,7 @@ impl RepairRun<'_> {
         match (spare, role) {
             (Some(_), _) => self.settle(wrong, "Give the name to the inode that lost it")?,
             (_, SystemFileRole::Quota | SystemFileRole::Journal) => {
-                self.offer_risky_repair(wrong, "Make an empty one")?
+                self.offer_risky_repair(wrong, "Make an empty one")?;
             }
             _ => self.settle(wrong, "Make it anew")?,
         }

@@ -41,7 +41,7 @@ impl RepairRun<'_> {
             self.repair_resource_group(number)?;
         }
         self.store.flush()?;
-        self.store.is_half_done &= self.store.is_dry;
+        self.store.has_unrecorded_blocks &= self.store.is_dry_run;
         Ok(())
     }
 
@@ -114,7 +114,7 @@ impl RepairRun<'_> {
                 Some(first) => self.settle(first.clone(), "Write this block of the resource group anew")?,
                 None => self.settle_all(faults)?,
             }
-            if block != found && !self.store.is_dry {
+            if block != found && !self.store.is_dry_run {
                 self.store.put(at, &block)?;
             }
         }

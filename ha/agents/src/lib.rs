@@ -74,7 +74,7 @@ type OutcomeHook = Box<dyn Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send +
 struct AgentBackends {
     built_in: Vec<Arc<dyn BuiltInAgent>>,
     addresses: AddressAgent,
-    surroundings: AgentEnvironment,
+    agent_environment: AgentEnvironment,
 }
 
 impl Agents {
@@ -84,7 +84,7 @@ impl Agents {
         let all = AgentBackends {
             built_in,
             addresses: AddressAgent::default(),
-            surroundings: AgentEnvironment::new(root),
+            agent_environment: AgentEnvironment::new(root),
         };
         Agents {
             all: Arc::new(all),
@@ -164,7 +164,7 @@ impl AgentBackends {
         if let Some(agent) = self.built_in.iter().find(|agent| agent.serves(&call.agent)) {
             return agent.run(call);
         }
-        let around = &self.surroundings;
+        let around = &self.agent_environment;
         let done = match AgentKind::of(&around.root, &call.agent) {
             Err(why) => scripts::missing(around, call, &why),
             Ok(AgentKind::Address) => self.addresses.run(call),

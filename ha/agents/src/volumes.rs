@@ -48,7 +48,7 @@ struct LvmAgent<'a> {
     until: Instant,
     group: &'a str,
     volume: Option<&'a str>,
-    is_rgmanagers: bool,
+    is_rgmanager_agent: bool,
 }
 
 /// Validates an LVM name or tag, so that it cannot be mistaken for an option or close a quoted string.
@@ -64,8 +64,8 @@ fn words(list: &str) -> Vec<String> {
 }
 
 pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepResult {
-    let is_rgmanagers = call.agent == "lvm";
-    let (group, volume) = if is_rgmanagers { ("vg_name", "lv_name") } else { ("vgname", "lvname") };
+    let is_rgmanager_agent = call.agent == "lvm";
+    let (group, volume) = if is_rgmanager_agent { ("vg_name", "lv_name") } else { ("vgname", "lvname") };
     let read = || {
         let volume = given(call, volume).map(|word| name(volume, word)).transpose()?;
         Ok(LvmAgent {
@@ -74,7 +74,7 @@ pub fn run(around: &AgentEnvironment, call: &AgentCall, until: Instant) -> StepR
             until,
             group: name(group, required(call, group)?)?,
             volume,
-            is_rgmanagers,
+            is_rgmanager_agent,
         })
     };
     match (call.operation, read()) {
@@ -156,7 +156,7 @@ impl LvmAgent<'_> {
 
     /// Checks that `vg_access_mode` matches the group. rgmanager's agent takes the mode from the group instead.
     fn check_access(&self, group: &VgProperties) -> StepResult<()> {
-        if self.is_rgmanagers {
+        if self.is_rgmanager_agent {
             return Ok(());
         }
         let word = required(self.call, "vg_access_mode")?;
@@ -173,7 +173,7 @@ impl LvmAgent<'_> {
 
     /// The ownership tag. rgmanager uses the node's name.
     fn tag(&self) -> StepResult<&str> {
-        match self.is_rgmanagers {
+        match self.is_rgmanager_agent {
             true => name(
                 "the node",
                 meta(self.call, "on_node").ok_or_else(|| error("the node's name is not known"))?,
@@ -185,7 +185,7 @@ impl LvmAgent<'_> {
     /// Returns the tagging command, the object to tag, and its current tags. For a single volume, rgmanager tags the volume
     /// instead of the group.
     fn tagged(&self, group: &VgProperties) -> StepResult<(&'static str, String, Vec<String>)> {
-        if self.is_rgmanagers && self.volume.is_some() {
+        if self.is_rgmanager_agent && self.volume.is_some() {
             let tags = self.lvm("lvs", &["--noheadings", "-o", "lv_tags", &self.path()])?.out;
             return Ok(("lvchange", self.path(), words(&tags)));
         }

@@ -25,7 +25,7 @@ const MAGIC: u32 = 0x504c_4d31;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QdiskRecord {
     /// The creation time from the disk's header. Records left over from before the disk was formatted are ignored.
-    pub made_s: u64,
+    pub disk_created_s: u64,
     /// A sequence number that increases with each new record.
     pub order: u64,
     /// The payload, of at most [`RECORD_PAYLOAD_MAX`] bytes.
@@ -37,7 +37,7 @@ impl QdiskRecord {
     /// is too large.
     pub fn put(&self, block: &mut [u8], second: bool) {
         let mut tail = Vec::with_capacity(RECORD_BYTES);
-        tail.extend(self.made_s.to_le_bytes());
+        tail.extend(self.disk_created_s.to_le_bytes());
         tail.extend(self.order.to_le_bytes());
         tail.extend(u32::try_from(self.bytes.len()).unwrap_or(u32::MAX).to_le_bytes());
         tail.extend(&self.bytes);
@@ -53,12 +53,12 @@ impl QdiskRecord {
     }
 
     /// Returns the newer record in a slot's block, and whether it is in the second position. Considers only records for the disk
-    /// created at `made_s`.
-    pub fn find(block: &[u8], made_s: u64) -> Option<(QdiskRecord, bool)> {
+    /// created at `disk_created_s`.
+    pub fn find(block: &[u8], disk_created_s: u64) -> Option<(QdiskRecord, bool)> {
         let read = |second: bool| {
             let start = FIRST_RECORD_OFFSET + usize::from(second) * RECORD_BYTES;
             let memory = QdiskRecord::read(block.get(start..start + RECORD_BYTES)?)?;
-            (memory.made_s == made_s).then_some((memory, second))
+            (memory.disk_created_s == disk_created_s).then_some((memory, second))
         };
         [read(false), read(true)].into_iter().flatten().max_by_key(|(m, _)| m.order)
     }
@@ -66,14 +66,18 @@ impl QdiskRecord {
     fn read(place: &[u8]) -> Option<QdiskRecord> {
         let (magic, rest) = place.split_first_chunk::<4>()?;
         let (sum, tail) = rest.split_first_chunk::<4>()?;
-        let (made_s, rest) = tail.split_first_chunk::<8>()?;
+        let (disk_created_s, rest) = tail.split_first_chunk::<8>()?;
         let (order, rest) = rest.split_first_chunk::<8>()?;
         let (length, rest) = rest.split_first_chunk::<4>()?;
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
         let (bytes, _) = rest.split_at_checked(length)?;
         let whole = crc32(tail.get(..20 + length)?) == u32::from_le_bytes(*sum);
-        let (made_s, order) = (u64::from_le_bytes(*made_s), u64::from_le_bytes(*order));
-        (whole && *magic == MAGIC.to_le_bytes()).then(|| QdiskRecord { made_s, order, bytes: bytes.to_vec() })
+        let (disk_created_s, order) = (u64::from_le_bytes(*disk_created_s), u64::from_le_bytes(*order));
+        (whole && *magic == MAGIC.to_le_bytes()).then(|| QdiskRecord {
+            disk_created_s,
+            order,
+            bytes: bytes.to_vec(),
+        })
     }
 }
 
@@ -82,7 +86,7 @@ mod tests {
     use super::*;
 
     fn memory(order: u64) -> QdiskRecord {
-        QdiskRecord { made_s: 7, order, bytes: vec![order as u8; 100] }
+        QdiskRecord { disk_created_s: 7, order, bytes: vec![order as u8; 100] }
     }
 
     #[test]

@@ -196,7 +196,7 @@ fn show(
         t.print("\nIf a node died then, and the others kept quorum:\n");
     }
     deaths.iter().for_each(|(node, then)| {
-        t.print(&format!("  without {node} it would run {}\n", then.location_text()))
+        t.print(&format!("  without {node} it would run {}\n", then.location_text()));
     });
     if let Some(FailoverPhases { detect_ms, agree_ms, delay_ms, fence_ms, start_ms }) = *budget {
         let steps = [detect_ms, agree_ms, delay_ms, fence_ms.unwrap_or_default(), start_ms];

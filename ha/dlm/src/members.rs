@@ -45,7 +45,7 @@ pub(crate) struct PeerChannel {
     last: u64,
     /// Frames from later epochs, each with whether the link was still unbroken when it arrived.
     ahead: VecDeque<(bool, Vec<u8>)>,
-    ahead_bytes: usize,
+    early_frame_bytes: usize,
 }
 
 impl PeerChannel {
@@ -102,10 +102,10 @@ impl PeerChannel {
 
     /// Buffers a frame from a later epoch.
     pub fn keep(&mut self, frame: &[u8]) -> Result<(), FrameError> {
-        if self.ahead_bytes + frame.len() > AHEAD_BYTES_MAX {
-            return Err(FrameError::Ahead(self.ahead_bytes));
+        if self.early_frame_bytes + frame.len() > AHEAD_BYTES_MAX {
+            return Err(FrameError::Ahead(self.early_frame_bytes));
         }
-        self.ahead_bytes += frame.len();
+        self.early_frame_bytes += frame.len();
         self.ahead.push_back((!self.is_broken, frame.to_vec()));
         Ok(())
     }
@@ -118,7 +118,7 @@ impl PeerChannel {
                 return None;
             }
             let (is_whole, frame) = self.ahead.pop_front()?;
-            self.ahead_bytes -= frame.len();
+            self.early_frame_bytes -= frame.len();
             let counts = is_whole || !self.is_broken;
             if counts && wire::epoch(&frame).is_ok_and(|said| self.has_met(said)) {
                 return Some(frame);

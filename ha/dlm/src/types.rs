@@ -60,7 +60,7 @@ pub struct Completion {
     /// DEMOTED: the lock lost its old mode while it waited, and others may have held a conflicting mode.
     pub is_demoted: bool,
     /// ALTMODE: the lock was granted its alternate mode.
-    pub is_other_mode: bool,
+    pub is_alternate_mode: bool,
     /// VALNOTVALID: the value block may not be the last one written.
     pub is_value_lost: bool,
     /// The value block, if the request has VALBLK and reads it.

@@ -110,7 +110,8 @@ fn links(node: &Node) -> Vec<String> {
         if let Some(deadtime) = l.deadtime {
             let _ = write!(text, ", dead after {} ms", deadtime.as_millis());
         }
-        let _ = write!(text, ", {} bytes wait, {} datagrams were repeated", l.waiting_bytes, l.repetitions);
+        let _ =
+            write!(text, ", {} bytes wait, {} datagrams were repeated", l.waiting_bytes, l.retransmit_count);
         text
     };
     node.links().into_iter().map(link).collect()

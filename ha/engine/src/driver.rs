@@ -105,7 +105,7 @@ pub(super) struct Driver {
     /// The event queues of this node's groups.
     pub groups: GroupMemberships,
     /// The callers that wait for this node to leave the cluster.
-    pub leavers: Vec<SyncSender<()>>,
+    pub pending_leaves: Vec<SyncSender<()>>,
     pub fence_monitor: FenceMonitor,
     sockets: Sockets,
     store: StoreWriter,
@@ -126,7 +126,7 @@ pub(super) struct Driver {
     stopping: bool,
     /// The names that did not resolve, and whether a lookup is in progress.
     lost: Vec<AddressProblem>,
-    seeking: bool,
+    is_resolving_names: bool,
     /// The partition and incarnation that were last reported to the device.
     told: Option<(LocalPartition, NodeIncarnation)>,
     detail: DebugLog,
@@ -167,7 +167,7 @@ impl Driver {
         };
         tracing::info!("cluster {}: node {me}, start {}", config.conf.name, incarnation.0);
         let node = with_cx(|cx| Node::new(cx, config));
-        let (drills, leavers, askers) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let (drills, pending_leaves, askers) = (Vec::new(), Vec::new(), BTreeMap::new());
         let sockets = Sockets::new(sockets);
         let report = StatusReporter::default();
         Ok(Driver {
@@ -177,7 +177,7 @@ impl Driver {
             askers,
             claimed_disks: Arc::default(),
             groups: GroupMemberships::default(),
-            leavers,
+            pending_leaves,
             fence_monitor: FenceMonitor::default(),
             sockets,
             store,
@@ -193,7 +193,7 @@ impl Driver {
             settings: None,
             stopping: false,
             lost: problems,
-            seeking: false,
+            is_resolving_names: false,
             told: None,
             detail: DebugLog::default(),
             left: false,
@@ -337,7 +337,7 @@ impl Driver {
     /// Retries the lookup of names that did not resolve.
     fn seek(&mut self) {
         let is_lost = !self.lost.is_empty() || self.node.addresses().values().any(Vec::is_empty);
-        if !is_lost || mem::replace(&mut self.seeking, true) {
+        if !is_lost || mem::replace(&mut self.is_resolving_names, true) {
             return;
         }
         let (conf, me, inbox) = (self.node.conf().clone(), self.node.me(), Arc::clone(&self.inbox));
@@ -345,7 +345,7 @@ impl Driver {
             std::thread::sleep(RESOLVE_RETRY_INTERVAL);
             let found = NodeAddresses::find(&conf, Some(me));
             inbox.put(Box::new(move |driver, cx| {
-                driver.seeking = false;
+                driver.is_resolving_names = false;
                 if driver.node.conf().version == conf.version {
                     driver.lost = found.problems;
                     driver.node.found(cx, found.addresses);

@@ -311,7 +311,7 @@ impl Engine {
         }
         let (tell, told) = sync_channel::<()>(1);
         self.inbox.put(Box::new(move |driver, cx| {
-            driver.leavers.push(tell);
+            driver.pending_leaves.push(tell);
             how(&mut driver.node, cx);
         }));
         match told.recv_timeout(limit) {

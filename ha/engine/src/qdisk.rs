@@ -150,7 +150,7 @@ fn run(
         side: LocalPartition::default(),
         holds: false,
         gives_way: false,
-        successor: None,
+        next_master_waiter: None,
         stopping: None,
         io,
         mail,
@@ -193,7 +193,7 @@ struct QdiskWorker {
     /// Whether the node is about to leave, in which case it reports a score of 0.
     gives_way: bool,
     /// The channel of the caller that waits for the next master.
-    successor: Option<SyncSender<()>>,
+    next_master_waiter: Option<SyncSender<()>>,
     stopping: Option<SyncSender<()>>,
     io: SyncSender<QdiskIoRequest>,
     mail: SyncSender<QdiskMessage>,
@@ -235,7 +235,7 @@ impl QdiskWorker {
         self.tell();
         self.find_absent_members();
         let is_coming = |disk: &Qdisk| disk.has_candidate() && disk.status(cx()).master.is_none();
-        self.successor.take_if(|_| !self.disk.as_ref().is_some_and(is_coming));
+        self.next_master_waiter.take_if(|_| !self.disk.as_ref().is_some_and(is_coming));
         !self.is_over()
     }
 
@@ -276,7 +276,7 @@ impl QdiskWorker {
                 if self.disk.as_ref().is_some_and(Qdisk::claims) {
                     tracing::info!("qdiskd: this node is about to leave, and gives way to another master");
                 }
-                (self.gives_way, self.successor) = (true, Some(done));
+                (self.gives_way, self.next_master_waiter) = (true, Some(done));
                 self.score();
             }
             QdiskMessage::GiveWay(_) => {}
@@ -289,7 +289,7 @@ impl QdiskWorker {
 
     fn done(&mut self, done: QdiskIoResult) {
         match done {
-            QdiskIoResult::Found { name, layout, made_s } => {
+            QdiskIoResult::Found { name, layout, disk_created_s } => {
                 tracing::info!("qdiskd: the quorum disk is {name}");
                 (self.missing, self.failing) = (None, None);
                 self.status.lock().unwrap_or_else(PoisonError::into_inner).device = name;
@@ -297,7 +297,7 @@ impl QdiskWorker {
                     me: self.me,
                     incarnation: self.incarnation,
                     layout,
-                    made_s,
+                    disk_created_s,
                     settings: self.settings.clone(),
                     handover: self.handover,
                 };

@@ -30,7 +30,7 @@ pub(super) enum QdiskIoRequest {
 
 /// The result of a request.
 pub(super) enum QdiskIoResult {
-    Found { name: String, layout: Layout, made_s: u64 },
+    Found { name: String, layout: Layout, disk_created_s: u64 },
     Missing(String),
     Read(Result<Vec<u8>, String>),
     Written(Result<(), String>),
@@ -64,7 +64,7 @@ pub(super) struct QdiskIoWorker {
     found: Option<(DiskLocation, Header)>,
     open: Option<QuorumDevice>,
     /// Requests since the header was last checked.
-    unchecked: u32,
+    requests_since_check: u32,
 }
 
 /// Starts the thread, which exits when all senders have been dropped.
@@ -98,7 +98,7 @@ pub(super) fn start(
             hanging,
             found: None,
             open: None,
-            unchecked: 0,
+            requests_since_check: 0,
         };
         while let Ok(order) = orders.recv() {
             // Do not time a search, because it waits for each of the host's devices in turn.
@@ -127,11 +127,11 @@ impl QdiskIoWorker {
     /// clears a file's record of lost writes.
     fn with<T>(&mut self, f: impl FnOnce(&QuorumDevice) -> Result<T, String>) -> Result<T, String> {
         let disk = match self.open.take() {
-            Some(disk) if self.unchecked < HEADER_CHECK_INTERVAL => disk,
+            Some(disk) if self.requests_since_check < HEADER_CHECK_INTERVAL => disk,
             Some(disk) => self.checked(disk)?,
             None => self.reopen()?,
         };
-        self.unchecked += 1;
+        self.requests_since_check += 1;
         let result = f(&disk)?;
         self.open = Some(disk);
         Ok(result)
@@ -145,7 +145,7 @@ impl QdiskIoWorker {
     /// Returns `disk` if it still has the header with which it was found.
     fn checked(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, String> {
         let (place, header) = self.found.as_ref().ok_or("it was not found yet")?;
-        self.unchecked = 0;
+        self.requests_since_check = 0;
         match disk.header() {
             Ok(now) if now == *header => Ok(disk),
             Ok(_) => Err(format!("{place} is another quorum disk now")),
@@ -183,8 +183,11 @@ impl QdiskIoWorker {
         if size < disk.layout.bytes() {
             return Err(format!("{place} has {size} bytes; a quorum disk needs {}", disk.layout.bytes()));
         }
-        let found =
-            QdiskIoResult::Found { name: place.to_string(), layout: disk.layout, made_s: header.created_s };
+        let found = QdiskIoResult::Found {
+            name: place.to_string(),
+            layout: disk.layout,
+            disk_created_s: header.created_s,
+        };
         (self.found, self.open) = (Some((place, header)), Some(disk));
         Ok(found)
     }

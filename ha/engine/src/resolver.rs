@@ -14,7 +14,7 @@ const NAMES_MAX: usize = 1024;
 #[derive(Clone, Debug, Default)]
 struct ResolverEntry {
     /// The unique number of the lookup that is in flight, if any.
-    asking: Option<u64>,
+    lookup_in_flight: Option<u64>,
     /// The most recent addresses, with port 0.
     addresses: Vec<SocketAddr>,
     /// Why the last lookup returned no address.
@@ -70,7 +70,7 @@ impl CachingResolver {
         loop {
             let left = until.saturating_duration_since(Instant::now());
             let now = known.0.get(name).cloned().unwrap_or_default();
-            let waits = now.asking == Some(question);
+            let waits = now.lookup_in_flight == Some(question);
             if waits && !left.is_zero() {
                 known = self.answered.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner).0;
                 continue;
@@ -87,11 +87,11 @@ impl CachingResolver {
     /// Starts a lookup unless one is in flight, and returns its number.
     fn question(self: &Arc<Self>, name: &str) -> Result<u64, String> {
         let mut known = self.known();
-        if let Some(question) = known.0.get(name).and_then(|k| k.asking) {
+        if let Some(question) = known.0.get(name).and_then(|k| k.lookup_in_flight) {
             return Ok(question);
         }
         if known.0.len() >= NAMES_MAX && !known.0.contains_key(name) {
-            known.0.retain(|_, k| k.asking.is_some());
+            known.0.retain(|_, k| k.lookup_in_flight.is_some());
         }
         known.1 += 1;
         let question = known.1;
@@ -99,14 +99,14 @@ impl CachingResolver {
         let body = move || names.answer(&asked, (names.ask)(&asked));
         let thread = std::thread::Builder::new().name("name".into()).spawn(body);
         thread.map_err(|e| format!("no thread asks the name service: {e}"))?;
-        known.0.entry(name.to_owned()).or_default().asking = Some(question);
+        known.0.entry(name.to_owned()).or_default().lookup_in_flight = Some(question);
         Ok(question)
     }
 
     fn answer(&self, name: &str, answer: io::Result<Vec<SocketAddr>>) {
         let mut known = self.known();
         let known = known.0.entry(name.to_owned()).or_default();
-        known.asking = None;
+        known.lookup_in_flight = None;
         known.trouble = match answer {
             Ok(found) if found.is_empty() => Some("the name has no address".into()),
             Ok(mut found) => {

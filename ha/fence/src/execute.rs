@@ -181,9 +181,9 @@ impl Fence {
             ways.retain(|way| patience.flatten().is_some() && way.powers_node_off(unfence));
         }
         self.reject_stale_key_methods(&mut ways);
-        let learned = self.learned.get(&node).copied().unwrap_or(cx.now);
+        let victim_known_since = self.victim_known_since.get(&node).copied().unwrap_or(cx.now);
         if let Some(life) = victim.life {
-            self.delay_for_pending_unfence(cx, (node, life), learned, &mut ways);
+            self.delay_for_pending_unfence(cx, (node, life), victim_known_since, &mut ways);
         }
         let post_fail = Duration::from_secs(self.conf.fence_daemon.post_fail_delay.into());
         let stage = match victim.cause {
@@ -201,11 +201,11 @@ impl Fence {
                 Some(patience) => {
                     JobStage::Pause(cx.now + patience.unwrap_or_default(), DelayReason::PostJoin)
                 }
-                None => self.startup_fence_delay(cx, node, learned, victim.back),
+                None => self.startup_fence_delay(cx, node, victim_known_since, victim.back),
             },
             FenceCause::Lost(_) => {
                 let acts = self.acting.get(&node).copied().unwrap_or_default();
-                let begin = acts.max(learned + post_fail);
+                let begin = acts.max(victim_known_since + post_fail);
                 match self.rejoin_deadline(node).filter(|&until| until > begin) {
                     Some(until) if !victim.back => JobStage::Pause(until, DelayReason::PostJoin),
                     _ => JobStage::Pause(begin, DelayReason::PostFail),
@@ -214,7 +214,9 @@ impl Fence {
             FenceCause::Requested(_) => JobStage::Pause(cx.now, DelayReason::PostFail),
         };
         if !matches!(victim.cause, FenceCause::Requested(_)) {
-            let stood_still = self.woke.is_some_and(|woke| cx.now.since(woke) < plan::RACE_HEAD_START);
+            let stood_still = self.resumed_from_stall_at.is_some_and(|resumed_from_stall_at| {
+                cx.now.since(resumed_from_stall_at) < plan::RACE_HEAD_START
+            });
             // The other node may be turning this one off right now.
             let is_wanted = self.shared.as_ref().is_some_and(|shared| shared.is_wanted(self.me));
             let head_start = plan::race(&self.conf, self.me, node, stood_still || is_wanted);

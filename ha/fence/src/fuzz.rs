@@ -44,7 +44,7 @@ struct World {
     /// Whether devices currently succeed.
     works: bool,
     /// Whether the faulty member supplied a joining node's state, which that node has no way to verify.
-    taught: bool,
+    has_untrusted_state: bool,
 }
 
 impl World {
@@ -52,7 +52,7 @@ impl World {
     fn new(late: bool) -> World {
         let cx = Cx { now: Mono::from_nanos(1_000_000_000), unix: 1_700_000_000 };
         let honest = [1, 2].map(|id| Fence::new(cx, NodeId(id), &conf()));
-        let mut world = World { cx, honest, said: VecDeque::new(), works: true, taught: false };
+        let mut world = World { cx, honest, said: VecDeque::new(), works: true, has_untrusted_state: false };
         let standing = |id: u32, epoch| match (late, id, epoch) {
             (false, ..) | (true, _, 1) | (true, 2, _) => MemberStanding::Fresh,
             _ => MemberStanding::Continuing,
@@ -107,7 +107,8 @@ impl World {
                     let ignorant = fence.shared.is_none();
                     fence.delivered(self.cx, from, &bytes);
                     let state = matches!(FenceBroadcast::decode(&bytes), Some(FenceBroadcast::State { .. }));
-                    self.taught |= from == FAULTY_NODE && state && ignorant && fence.shared.is_some();
+                    self.has_untrusted_state |=
+                        from == FAULTY_NODE && state && ignorant && fence.shared.is_some();
                 }
             }
             if count == before {
@@ -118,7 +119,7 @@ impl World {
 
     fn check(&self) {
         let [one, two] = &self.honest;
-        if let (Some(a), Some(b), false) = (&one.shared, &two.shared, self.taught) {
+        if let (Some(a), Some(b), false) = (&one.shared, &two.shared, self.has_untrusted_state) {
             assert_eq!(a, b, "what is agreed is the same everywhere");
         }
         for fence in &self.honest {

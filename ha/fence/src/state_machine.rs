@@ -62,7 +62,7 @@ pub struct Fence {
     /// Set if the fence race began because this node started alone.
     pub(crate) alone: Option<LoneStartPolicy>,
     /// When this node last resumed after a stall.
-    pub(crate) woke: Option<Mono>,
+    pub(crate) resumed_from_stall_at: Option<Mono>,
     /// The last fenced incarnation of each node, for use in a fence race.
     pub(crate) ended: BTreeMap<NodeId, Incarnation>,
     /// Whether the view is about to be replaced, so that no new work may start.
@@ -76,7 +76,7 @@ pub struct Fence {
     /// This node's broadcasts that have not been delivered yet.
     pub(crate) flight: Vec<FenceBroadcast>,
     /// When this node learned of each victim.
-    pub(crate) learned: BTreeMap<NodeId, Mono>,
+    pub(crate) victim_known_since: BTreeMap<NodeId, Mono>,
     /// The lease expiry of each lost node, which may not know that it was lost.
     pub(crate) acting: BTreeMap<NodeId, Mono>,
     /// Set when returning nodes restore quorum: the time, and the former members that are still missing and may be about to
@@ -118,7 +118,7 @@ impl Fence {
             agreed: None,
             race: None,
             alone: None,
-            woke: None,
+            resumed_from_stall_at: None,
             ended: BTreeMap::new(),
             interrupted: true,
             group: BTreeSet::new(),
@@ -126,7 +126,7 @@ impl Fence {
             shared: None,
             synced: Mono::ZERO,
             flight: Vec::new(),
-            learned: BTreeMap::new(),
+            victim_known_since: BTreeMap::new(),
             acting: BTreeMap::new(),
             awaited: None,
             slower: BTreeMap::new(),
@@ -154,7 +154,7 @@ impl Fence {
 
     /// Reports that this node has resumed after a stall of at least [`crate::STALL_THRESHOLD`].
     pub fn stood_still(&mut self, cx: Cx) {
-        self.woke = Some(cx.now);
+        self.resumed_from_stall_at = Some(cx.now);
     }
 
     /// Starts a fence race: one of two nodes is alone, and must fence its peer before it may continue. `view` counts as quorate
@@ -292,7 +292,7 @@ impl Fence {
         self.flight.clear();
         self.confirmed_off.clear();
         self.disks.known.clear();
-        self.learned.clear();
+        self.victim_known_since.clear();
         self.awaited = None;
         self.clean.clear();
         self.abandon(cx);
@@ -434,7 +434,7 @@ impl Fence {
     fn know(&mut self, cx: Cx, shared: AgreedFenceState) {
         self.greeting.gone.clear();
         self.synced = cx.now;
-        self.learned = shared.victims.keys().map(|&id| (id, cx.now)).collect();
+        self.victim_known_since = shared.victims.keys().map(|&id| (id, cx.now)).collect();
         for (&node, known) in shared.members.iter().filter(|(_, known)| known.usable) {
             self.outputs.push_back(FenceOutput::Unfenced {
                 node,
@@ -449,7 +449,7 @@ impl Fence {
     fn happened(&mut self, cx: Cx, event: FenceEffect) {
         match event {
             FenceEffect::Victim(node) => {
-                self.learned.insert(node, cx.now);
+                self.victim_known_since.insert(node, cx.now);
             }
             FenceEffect::Begun(node, by) if by != self.me => {
                 self.log(format!("fencing {:?} deferred to {:?}", self.name(node), self.name(by)));
@@ -462,7 +462,7 @@ impl Fence {
             }
             FenceEffect::Fenced(life, record) => {
                 let node = record.node;
-                self.learned.remove(&node);
+                self.victim_known_since.remove(&node);
                 self.confirmed_off.remove(&node);
                 self.offline.results.remove(&node);
                 if record.proof == FenceProof::Acknowledged {
@@ -594,7 +594,7 @@ impl Fence {
     }
 
     pub(crate) fn waited_ms(&self, cx: Cx, node: NodeId) -> u64 {
-        let since = self.learned.get(&node).copied().unwrap_or(cx.now);
+        let since = self.victim_known_since.get(&node).copied().unwrap_or(cx.now);
         u64::try_from(cx.now.since(since).as_millis()).unwrap_or(u64::MAX)
     }
 

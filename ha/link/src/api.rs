@@ -183,7 +183,7 @@ pub struct PeerStatus {
     /// The number of bytes that the peer has not acknowledged.
     pub waiting_bytes: usize,
     /// The number of message datagrams retransmitted in this association.
-    pub repetitions: u64,
+    pub retransmit_count: u64,
 }
 
 /// Why a message was not accepted.

@@ -257,7 +257,7 @@ impl Association {
         match self.paths.iter().position(Path::is_good) {
             Some(good) => self.switch_to_path(good),
             None if given_up && !self.paths.is_empty() => {
-                self.switch_to_path((self.active + 1) % self.paths.len())
+                self.switch_to_path((self.active + 1) % self.paths.len());
             }
             None => {}
         }

@@ -118,7 +118,7 @@ pub(crate) struct HandshakeContext {
 pub(crate) struct ClusterSecret {
     key: ClusterKey,
     cluster: String,
-    code_key: [u8; 32],
+    hmac_key: [u8; 32],
     hash: Box<dyn Hash>,
 }
 
@@ -132,15 +132,15 @@ impl ClusterSecret {
     pub fn new(key: ClusterKey, cluster: String) -> Self {
         let mut hash =
             DefaultResolver.resolve_hash(&HashChoice::Blake2s).expect("snow is built with BLAKE2s");
-        let mut code_key = [0; 32];
-        hash.hmac(&key.0, &[LABEL, b" code ", cluster.as_bytes()].concat(), &mut code_key);
-        ClusterSecret { key, cluster, code_key, hash }
+        let mut hmac_key = [0; 32];
+        hash.hmac(&key.0, &[LABEL, b" code ", cluster.as_bytes()].concat(), &mut hmac_key);
+        ClusterSecret { key, cluster, hmac_key, hash }
     }
 
     /// Computes the authentication code of a handshake datagram.
     pub fn code(&mut self, covered: &[u8]) -> [u8; TAG_BYTES] {
         let mut out = [0; 32];
-        self.hash.hmac(&self.code_key, covered, &mut out);
+        self.hash.hmac(&self.hmac_key, covered, &mut out);
         std::array::from_fn(|i| out[i])
     }
 

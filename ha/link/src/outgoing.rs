@@ -75,9 +75,9 @@ pub(crate) struct Outgoing {
     repeated: u64,
     backoff: u32,
     /// The time at which all segments in flight count as lost.
-    repeat_at: Mono,
+    retransmit_at: Mono,
     /// The number of retransmitted segments.
-    pub repetitions: u64,
+    pub retransmit_count: u64,
 }
 
 impl Outgoing {
@@ -96,8 +96,8 @@ impl Outgoing {
             recovery: 0,
             repeated: 0,
             backoff: 0,
-            repeat_at: Mono::NEVER,
-            repetitions: 0,
+            retransmit_at: Mono::NEVER,
+            retransmit_count: 0,
         }
     }
 
@@ -135,7 +135,7 @@ impl Outgoing {
         }
         let index = if self.lost > 0 {
             self.lost -= 1;
-            self.repetitions += 1;
+            self.retransmit_count += 1;
             let index = self.segments.iter().position(|s| s.state == SegmentState::Lost)?;
             self.repeated = self.first + self.segments.len() as u64;
             index
@@ -157,8 +157,8 @@ impl Outgoing {
         let rest = segment.len - out.len();
         let from = from.saturating_sub(a.len());
         out.extend(&b[from..from + rest]);
-        if self.repeat_at == Mono::NEVER {
-            self.repeat_at = now + timeout * (1 << self.backoff);
+        if self.retransmit_at == Mono::NEVER {
+            self.retransmit_at = now + timeout * (1 << self.backoff);
         }
         Some(self.first + index as u64)
     }
@@ -197,7 +197,7 @@ impl Outgoing {
         if there.len > 0 || self.first < self.repeated {
             self.overtaken(newest);
         }
-        self.repeat_at = if self.flying > 0 { now + timeout } else { Mono::NEVER };
+        self.retransmit_at = if self.flying > 0 { now + timeout } else { Mono::NEVER };
         true
     }
 
@@ -248,12 +248,12 @@ impl Outgoing {
 
     /// Returns the time at which [`Outgoing::tick`] must be called.
     pub fn deadline(&self) -> Mono {
-        self.repeat_at
+        self.retransmit_at
     }
 
     /// Handles the retransmission timeout. Returns whether all segments in flight were declared lost.
     pub fn tick(&mut self, now: Mono) -> bool {
-        if now < self.repeat_at {
+        if now < self.retransmit_at {
             return false;
         }
         self.threshold = (self.window / 2).max(WINDOW_MIN);
@@ -275,6 +275,6 @@ impl Outgoing {
         }
         self.lost += std::mem::take(&mut self.flying);
         (self.window, self.credit, self.recovery) = (window, 0, self.order);
-        self.repeat_at = Mono::NEVER;
+        self.retransmit_at = Mono::NEVER;
     }
 }

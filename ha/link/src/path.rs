@@ -29,9 +29,9 @@ pub(crate) fn patience(timers: &Timers) -> Duration {
 pub(crate) struct Path {
     /// When the last datagram arrived on this path.
     pub heard: Mono,
-    /// The newest timestamp received, or 0 if there is none. `stamp_at` is its arrival time.
+    /// The newest timestamp received, or 0 if there is none. `stamp_received_at` is its arrival time.
     stamp: u64,
-    stamp_at: Mono,
+    stamp_received_at: Mono,
     /// The newest of our timestamps that the peer has echoed.
     echo: u64,
     /// The silence that the peer last reported for this path.
@@ -56,7 +56,7 @@ impl Path {
         Path {
             heard: now,
             stamp: 0,
-            stamp_at: now,
+            stamp_received_at: now,
             echo: 0,
             complaint: Duration::ZERO,
             works: false,
@@ -73,7 +73,7 @@ impl Path {
     pub fn heard(&mut self, now: Mono, timers: &Timers, body: &DatagramBody<'_>) {
         self.heard = now;
         if body.stamp > self.stamp {
-            (self.stamp, self.stamp_at) = (body.stamp, now);
+            (self.stamp, self.stamp_received_at) = (body.stamp, now);
             self.complaint = Duration::from_micros(u64::from(body.held_us));
         }
         if body.echo > self.echo && body.echo <= now.as_nanos() {
@@ -165,7 +165,7 @@ impl Path {
     pub fn leave(&mut self, now: Mono, timers: &Timers) -> (u64, u64, u32) {
         self.owed = false;
         self.keepalive_at = now + timers.keepalive;
-        let held = now.since(self.stamp_at).as_micros();
+        let held = now.since(self.stamp_received_at).as_micros();
         (now.as_nanos().max(1), self.stamp, u32::try_from(held).unwrap_or(u32::MAX))
     }
 }

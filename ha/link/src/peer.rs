@@ -44,8 +44,8 @@ pub(crate) struct Peer {
     /// The nonce that a fresh reply must carry. It changes after each use.
     challenge: u64,
     begun: Option<(PendingHandshake, u64)>,
-    called_at: Mono,
-    call_at: Mono,
+    last_connect_at: Mono,
+    next_connect_at: Mono,
     interval: Duration,
     /// The cached next deadline, and in `dead` the association's expiry, as of the last change.
     due: Mono,
@@ -63,8 +63,8 @@ impl Peer {
             refused: None,
             challenge: cx.entropy.next_u64(),
             begun: None,
-            called_at: Mono::ZERO,
-            call_at: cx.now,
+            last_connect_at: Mono::ZERO,
+            next_connect_at: cx.now,
             interval: shared.timers.keepalive,
             due: Mono::ZERO,
             dead: Mono::NEVER,
@@ -80,7 +80,7 @@ impl Peer {
 
     /// Requests an association on every path, if a call is due.
     fn call(&mut self, now: Mono, shared: &mut LinkShared) {
-        if now < self.call_at {
+        if now < self.next_connect_at {
             return;
         }
         let said = if self.calls(shared) {
@@ -91,12 +91,12 @@ impl Peer {
         for (path, to) in self.addresses.iter().enumerate() {
             shared.say(self.id, path, *to, &said);
         }
-        self.called_at = now;
+        self.last_connect_at = now;
         self.wait(now, shared);
     }
 
     fn wait(&mut self, now: Mono, shared: &LinkShared) {
-        self.call_at = now + self.interval;
+        self.next_connect_at = now + self.interval;
         self.interval = (self.interval * 2).min(shared.timers.keepalive * CALL_KEEPALIVES_MAX);
     }
 
@@ -111,7 +111,8 @@ impl Peer {
         let Some(&to) = self.addresses.get(path) else { return };
         match (said, self.calls(shared)) {
             (HandshakePacket::Knock, true) => {
-                self.call_at = self.call_at.min(self.called_at + shared.timers.keepalive);
+                self.next_connect_at =
+                    self.next_connect_at.min(self.last_connect_at + shared.timers.keepalive);
                 self.call(cx.now, shared);
             }
             (HandshakePacket::Call { nonce }, false) => {
@@ -123,7 +124,7 @@ impl Peer {
             (HandshakePacket::Ready { nonce, token, association }, true) if *nonce == self.challenge => {
                 self.challenge = cx.entropy.next_u64();
                 if self.association.as_ref().is_some_and(|a| a.id == *association) {
-                    (self.call_at, self.interval) = (Mono::NEVER, shared.timers.keepalive);
+                    (self.next_connect_at, self.interval) = (Mono::NEVER, shared.timers.keepalive);
                     return;
                 }
                 let own = shared.hello();
@@ -201,7 +202,7 @@ impl Peer {
         self.highest = new.incarnation;
         shared.event(LinkEvent::Up { peer: self.id, incarnation: new.incarnation });
         self.association = Some(new);
-        self.call_at = Mono::NEVER;
+        self.next_connect_at = Mono::NEVER;
         self.interval = shared.timers.keepalive;
     }
 
@@ -268,7 +269,7 @@ impl Peer {
             shared.event(LinkEvent::Down { peer: self.id, why });
         }
         self.interval = shared.timers.keepalive;
-        self.call_at = self.called_at + self.interval;
+        self.next_connect_at = self.last_connect_at + self.interval;
         self.call(cx.now, shared);
     }
 
@@ -292,7 +293,7 @@ impl Peer {
         let both = [&self.association, &self.candidate].into_iter().flatten();
         self.dead = both.map(|a| a.dead_at()).min().unwrap_or(Mono::NEVER);
         let association = self.association.as_ref().map_or(Mono::NEVER, |a| a.deadline());
-        self.due = association.min(self.dead).min(self.call_at);
+        self.due = association.min(self.dead).min(self.next_connect_at);
     }
 
     pub fn tick(&mut self, cx: &mut Cx<'_>, shared: &mut LinkShared) {
@@ -335,7 +336,7 @@ impl Peer {
             deadtime: association.map(|a| a.deadtime()),
             paths: association.map(|a| a.paths()).unwrap_or_default(),
             waiting_bytes: association.map_or(0, |a| a.outgoing.waiting()),
-            repetitions: association.map_or(0, |a| a.outgoing.repetitions),
+            retransmit_count: association.map_or(0, |a| a.outgoing.retransmit_count),
         }
     }
 }

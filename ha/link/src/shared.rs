@@ -37,7 +37,7 @@ pub(crate) struct LinkShared {
     /// The most recently assigned key index.
     index: u32,
     datagrams: VecDeque<Datagram>,
-    partings: Vec<CloseNotification>,
+    close_notifications: Vec<CloseNotification>,
     events: VecDeque<LinkEvent>,
     event_bytes: usize,
 }
@@ -60,7 +60,7 @@ impl LinkShared {
             handshakes: 0,
             index,
             datagrams: VecDeque::new(),
-            partings: Vec::new(),
+            close_notifications: Vec::new(),
             events: VecDeque::new(),
             event_bytes: 0,
         }
@@ -105,25 +105,25 @@ impl LinkShared {
         for datagram in &datagrams {
             self.queue(datagram.clone());
         }
-        self.partings.retain(|p| p.peer != peer);
+        self.close_notifications.retain(|p| p.peer != peer);
         let (again, until) = (now + self.timers.keepalive, now + self.timers.deadtime);
-        self.partings.push(CloseNotification { peer, datagrams, again, until });
+        self.close_notifications.push(CloseNotification { peer, datagrams, again, until });
     }
 
     pub fn tick(&mut self, now: Mono) {
-        let mut partings = std::mem::take(&mut self.partings);
-        partings.retain(|p| now < p.until);
-        for parting in partings.iter_mut().filter(|p| p.again <= now) {
+        let mut close_notifications = std::mem::take(&mut self.close_notifications);
+        close_notifications.retain(|p| now < p.until);
+        for parting in close_notifications.iter_mut().filter(|p| p.again <= now) {
             parting.again = now + self.timers.keepalive;
             for datagram in &parting.datagrams {
                 self.queue(datagram.clone());
             }
         }
-        self.partings = partings;
+        self.close_notifications = close_notifications;
     }
 
     pub fn deadline(&self) -> Mono {
-        self.partings.iter().map(|p| p.again.min(p.until)).min().unwrap_or(Mono::NEVER)
+        self.close_notifications.iter().map(|p| p.again.min(p.until)).min().unwrap_or(Mono::NEVER)
     }
 
     pub fn event(&mut self, event: LinkEvent) {

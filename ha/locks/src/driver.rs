@@ -73,7 +73,7 @@ pub(crate) struct Driver {
     /// The commands' claims, by ticket.
     pub claims: CommandLocks,
     /// References that stay alive for as long as a part of this daemon relies on locks.
-    pub relying: Vec<Weak<AtomicBool>>,
+    pub lock_dependents: Vec<Weak<AtomicBool>>,
     pub answers: HashMap<u64, SyncSender<Vec<u8>>>,
     pub sessions: Sessions,
     pub diary: LockEventLog,
@@ -96,7 +96,7 @@ impl Driver {
             watchers: Vec::new(),
             processes: BTreeSet::new(),
             claims: CommandLocks::new(),
-            relying: Vec::new(),
+            lock_dependents: Vec::new(),
             answers: HashMap::new(),
             sessions: Sessions::default(),
             diary: LockEventLog::default(),

@@ -140,7 +140,7 @@ impl Driver {
         }
         let mut users = self.drop_claims(name);
         users.extend(self.sessions.lose(name));
-        users.extend(self.relying.iter().cloned());
+        users.extend(self.lock_dependents.iter().cloned());
         let grace = if self.processes.is_empty() { Duration::ZERO } else { LOST_LOCK_GRACE };
         let Some(space) = self.spaces.get_mut(name) else { return };
         (space.is_joined, space.was_active) = (false, false);

@@ -207,10 +207,10 @@ impl LockManager {
     /// guard is dropped.
     pub fn handover_guard(&self) -> Result<HandoverGuard, LockManagerError> {
         let relies = Arc::default();
-        let relying = Arc::downgrade(&relies);
+        let lock_dependents = Arc::downgrade(&relies);
         self.ask(move |driver, _| {
-            driver.relying.retain(|other| other.strong_count() > 0);
-            driver.relying.push(relying);
+            driver.lock_dependents.retain(|other| other.strong_count() > 0);
+            driver.lock_dependents.push(lock_dependents);
         })?;
         Ok(HandoverGuard(relies))
     }

@@ -80,7 +80,7 @@ pub struct Session {
     inbox: SyncSender<DriverInput>,
     number: u16,
     member: Weak<dyn GroupMember>,
-    _relies: Arc<AtomicBool>,
+    _dependent_guard: Arc<AtomicBool>,
 }
 
 /// The driver's state for a session.
@@ -352,7 +352,7 @@ impl LockManager {
             open.heard.extend((!space.feared.is_empty()).then(|| feared(&space.feared)));
             Ok::<_, LockManagerError>((driver.sessions.add(open)?, member))
         })??;
-        Ok(Session { inbox: self.inbox.clone(), number, member, _relies: relies })
+        Ok(Session { inbox: self.inbox.clone(), number, member, _dependent_guard: relies })
     }
 }
 
@@ -361,7 +361,7 @@ impl Session {
     pub fn submit(&self, asks: Vec<LockSessionRequest>) -> Result<(), LockManagerError> {
         let number = self.number;
         let begin = DriverInput::Call(Box::new(move |driver, now| {
-            driver.submit_session_requests(now, number, &asks)
+            driver.submit_session_requests(now, number, &asks);
         }));
         self.inbox.send(begin).map_err(|_| LockManagerError::silent())
     }

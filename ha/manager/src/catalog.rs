@@ -32,7 +32,7 @@ pub struct Catalog {
     pub(crate) grace: Duration,
     /// Whether services keep running without quorum, regardless of `no-quorum-policy`. See
     /// [`ClusterConf::must_power_off_for_takeover`].
-    pub(crate) outlasts_quorum: bool,
+    pub(crate) survives_quorum_loss: bool,
     /// The error in the `rm` section, if any. While it is set, no resource is managed.
     pub(crate) mistake: Option<String>,
     resources: BTreeMap<String, usize>,
@@ -108,7 +108,7 @@ impl Catalog {
         Ok(Catalog {
             version: conf.version,
             grace: grace(&conf),
-            outlasts_quorum: conf.must_power_off_for_takeover(),
+            survives_quorum_loss: conf.must_power_off_for_takeover(),
             resources: rm.resources.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             services: rm.services.iter().enumerate().map(|(at, one)| (one.name.clone(), at)).collect(),
             families: families(&rm),
@@ -331,7 +331,7 @@ mod tests {
             );
             Catalog::read(&format!("{head}{cman}<clusternodes>{nodes}</clusternodes>{devices}</cluster>"))
                 .unwrap()
-                .outlasts_quorum
+                .survives_quorum_loss
         };
         let two_node = r#"<cman two_node="1" expected_votes="1"/>"#;
         assert!(keeps(two_node, "fence_apc") && !keeps(two_node, "fence_plinth") && !keeps("", "fence_apc"));

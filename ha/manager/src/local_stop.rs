@@ -30,14 +30,14 @@ pub(crate) enum LocalStopReason {
 pub(crate) struct LocalStop {
     course: PlanProgress,
     /// The earliest time for a new plan.
-    pub rests_until: Mono,
+    pub backoff_until: Mono,
 }
 
 impl LocalStop {
     pub fn ended(&mut self, key: &InstanceKey, me: NodeId, is_success: bool, now: Mono) {
         self.course.ended(&key.on(me), is_success);
         if !is_success {
-            self.rests_until = now + STOP_RETRY_DELAY;
+            self.backoff_until = now + STOP_RETRY_DELAY;
         }
     }
 
@@ -58,12 +58,12 @@ impl LocalStop {
         let ((me, now), (catalog, frozen)) = (at, sides);
         worker.decline(out);
         if self.course.is_over() {
-            if now < self.rests_until {
+            if now < self.backoff_until {
                 return false;
             }
             let mut rm = catalog.rm.clone();
             rm.policy.no_quorum = match (reason, rm.policy.no_quorum) {
-                (LocalStopReason::NoQuorum, _) if catalog.outlasts_quorum => NoQuorum::Freeze,
+                (LocalStopReason::NoQuorum, _) if catalog.survives_quorum_loss => NoQuorum::Freeze,
                 // Nothing starts without the group.
                 (LocalStopReason::NoQuorum, NoQuorum::Freeze | NoQuorum::Ignore) => NoQuorum::Freeze,
                 (LocalStopReason::NoQuorum, NoQuorum::Demote) => NoQuorum::Demote,

@@ -59,7 +59,7 @@ pub(crate) struct ClockReadings {
     pub mono: Mono,
     pub unix_ms: u64,
     /// The time on the clock of [`PlannerState::now_ms`].
-    pub agreed_ms: u64,
+    pub cluster_time_ms: u64,
 }
 
 pub(crate) struct PlannerInput<'a> {
@@ -80,7 +80,7 @@ impl<'a> PlannerInput<'a> {
     ) -> PlannerInput<'a> {
         let kept = agreed.kept.clone();
         let state = PlannerState {
-            now_ms: at.agreed_ms,
+            now_ms: at.cluster_time_ms,
             quorate: true,
             stays_put: true,
             enabled: kept.enabled,
@@ -186,7 +186,7 @@ pub(crate) struct PlanSnapshot {
     /// stands for all groups.
     pub busy: BTreeSet<Option<usize>>,
     /// The busy groups, and those that have planned steps.
-    pub restless: BTreeSet<Option<usize>>,
+    pub unsettled_groups: BTreeSet<Option<usize>>,
     pub vacant: Vec<NodeId>,
     pub nodes: BTreeMap<NodeId, NodePresence>,
     /// The time at which the plan changes even without an event.
@@ -218,9 +218,9 @@ impl PlanSnapshot {
             Action::Barrier => None,
         });
         let recheck =
-            plan.recheck_ms.map_or(Mono::NEVER, |ms| after(at.mono, ms.saturating_sub(at.agreed_ms)));
+            plan.recheck_ms.map_or(Mono::NEVER, |ms| after(at.mono, ms.saturating_sub(at.cluster_time_ms)));
         PlanSnapshot {
-            restless: steps.chain(busy.clone()).collect(),
+            unsettled_groups: steps.chain(busy.clone()).collect(),
             busy,
             plan,
             vacant,
@@ -232,8 +232,8 @@ impl PlanSnapshot {
     /// Whether nothing is left to do for a constraint group or, with `None`, for any.
     pub fn is_settled(&self, family: Option<usize>) -> bool {
         match family {
-            Some(_) => !self.restless.contains(&None) && !self.restless.contains(&family),
-            None => self.restless.is_empty(),
+            Some(_) => !self.unsettled_groups.contains(&None) && !self.unsettled_groups.contains(&family),
+            None => self.unsettled_groups.is_empty(),
         }
     }
 

@@ -14,7 +14,7 @@ impl StatusBuilder<'_> {
     pub fn problems(&self, services: &[ServiceStatus]) -> Vec<String> {
         let rm = &self.catalog.rm;
         let state = PlannerState {
-            now_ms: self.at.agreed_ms,
+            now_ms: self.at.cluster_time_ms,
             failures: self.agreed.state.failures.clone(),
             ..PlannerState::default()
         };

@@ -93,12 +93,12 @@ pub struct Manager {
     signs: NodeConditions,
     worker: Worker,
     coordinator: Coordinator,
-    retreat: LocalStop,
+    local_stop_state: LocalStop,
     /// The configuration version and cleanup count for which this node has reported that probing is complete.
     probed: Option<(u64, u64)>,
     /// The requests that a caller waits for, each with its service and whether the group has delivered it.
     wishes: BTreeMap<Ticket, (Option<String>, bool)>,
-    last_wish: u64,
+    last_request_ticket: u64,
     telling: service_log::ServiceLog,
     automatic: auto_repair::AutoRepair,
     deadline: Mono,
@@ -124,11 +124,11 @@ impl Manager {
             signs: NodeConditions::default(),
             worker,
             coordinator: Coordinator::default(),
-            retreat: LocalStop::default(),
+            local_stop_state: LocalStop::default(),
             probed: None,
             wishes: BTreeMap::new(),
             // An earlier daemon's requests may still be in flight, so do not reuse their tickets.
-            last_wish: now.unix_ms << 16,
+            last_request_ticket: now.unix_ms << 16,
             telling: service_log::ServiceLog::default(),
             automatic: auto_repair::AutoRepair::default(),
             deadline: now.mono,
@@ -277,7 +277,7 @@ impl Manager {
             agreed.inform();
         }
         let now_ms = agreed.state.now_ms;
-        if now_ms > self.moment(now).agreed_ms {
+        if now_ms > self.moment(now).cluster_time_ms {
             self.clock = Some((now_ms, now.mono));
         }
         if let ShutdownState::Leaves(last) = &mut self.way
@@ -359,7 +359,7 @@ impl Manager {
         ClockReadings {
             mono: now.mono,
             unix_ms: now.unix_ms,
-            agreed_ms: self.clock.map_or(now.unix_ms, since),
+            cluster_time_ms: self.clock.map_or(now.unix_ms, since),
         }
     }
 
@@ -402,7 +402,7 @@ impl Manager {
             self.take_part(now);
         }
         let end = self.end(now, has_retreated);
-        let at_ms = self.moment(now).agreed_ms;
+        let at_ms = self.moment(now).cluster_time_ms;
         let is_in = matches!(self.seat, JoinState::In(_));
         let is_heard = |message: &ManagerMessage| {
             is_in || matches!(message, ManagerMessage::Nothing { .. } | ManagerMessage::Parting { .. })
@@ -419,7 +419,7 @@ impl Manager {
     fn process_finished_orders(&mut self, now: TimeAndLease) {
         for (key, order, is_success) in std::mem::take(&mut self.worker.ended) {
             if order.version.is_none() {
-                self.retreat.ended(&key, self.me, is_success, now.mono);
+                self.local_stop_state.ended(&key, self.me, is_success, now.mono);
             }
             if is_success {
                 self.log_finished_operation(&key, order.operation);
@@ -456,21 +456,22 @@ impl Manager {
     /// Stops this node's services on its own if there is a reason to. Returns true once that has finished.
     fn go_back(&mut self, now: TimeAndLease, reason: Option<LocalStopReason>) -> bool {
         let Some(reason) = reason else {
-            self.retreat.end();
-            self.telling.is_retreating = false;
+            self.local_stop_state.end();
+            self.telling.is_stopping_locally = false;
             return false;
         };
         self.announce_probing();
         let sides = (&self.catalog, &self.kept.frozen);
-        let is_over = self.retreat.turn(reason, (self.me, now.mono), sides, &mut self.worker, &mut self.out);
+        let is_over =
+            self.local_stop_state.turn(reason, (self.me, now.mono), sides, &mut self.worker, &mut self.out);
         if reason == LocalStopReason::NoQuorum
             && !is_over
-            && !std::mem::replace(&mut self.telling.is_retreating, true)
+            && !std::mem::replace(&mut self.telling.is_stopping_locally, true)
         {
             self.line(Level::Warning, "#1: Quorum Dissolved: this node gives its services up".into());
         }
-        if self.retreat.rests_until > now.mono {
-            self.deadline = self.deadline.min(self.retreat.rests_until);
+        if self.local_stop_state.backoff_until > now.mono {
+            self.deadline = self.deadline.min(self.local_stop_state.backoff_until);
         }
         is_over && self.worker.is_fully_probed()
     }

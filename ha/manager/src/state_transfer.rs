@@ -22,7 +22,7 @@ enum BufferedEvent {
 pub(crate) struct StateTransfer {
     members: GroupMembers,
     /// The members that have reported having no state, and the latest timestamp among their reports.
-    empty_handed: (BTreeSet<NodeId>, u64),
+    members_without_state: (BTreeSet<NodeId>, u64),
     pieces: Vec<u8>,
     missed: Vec<BufferedEvent>,
 }
@@ -45,7 +45,7 @@ impl StateTransfer {
     pub fn new(members: &GroupMembers) -> StateTransfer {
         StateTransfer {
             members: members.clone(),
-            empty_handed: Default::default(),
+            members_without_state: Default::default(),
             pieces: Vec::new(),
             missed: Vec::new(),
         }
@@ -53,7 +53,7 @@ impl StateTransfer {
 
     /// Whether the state was newly created because no member had one.
     pub fn has_founded(&self) -> bool {
-        self.members.all.iter().all(|node| self.empty_handed.0.contains(node))
+        self.members.all.iter().all(|node| self.members_without_state.0.contains(node))
     }
 
     pub fn harmless(&mut self, node: NodeId) {
@@ -70,7 +70,7 @@ impl StateTransfer {
     ) -> Result<Option<ReplicatedState>, String> {
         let mut agreed = match message {
             ManagerMessage::Nothing { place } if place == self.members.place => {
-                let (who, latest_ms) = &mut self.empty_handed;
+                let (who, latest_ms) = &mut self.members_without_state;
                 who.insert(from);
                 *latest_ms = at_ms.max(*latest_ms);
                 if !self.members.all.iter().all(|node| who.contains(node)) {

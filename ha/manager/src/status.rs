@@ -55,7 +55,7 @@ impl StatusBuilder<'_> {
     }
 
     fn unix(&self, ms: u64) -> u64 {
-        self.at.unix_ms.saturating_sub(self.at.agreed_ms.saturating_sub(ms)) / 1000
+        self.at.unix_ms.saturating_sub(self.at.cluster_time_ms.saturating_sub(ms)) / 1000
     }
 
     fn node(&self, node: NodeId) -> NodeState {
@@ -181,7 +181,7 @@ impl StatusBuilder<'_> {
                 .and_then(|at| self.catalog.rm.resources[at].meta.failure_timeout_ms);
             let failures = self.agreed.state.failures.get(place).into_iter().flatten();
             let count = failures.filter(|failure| !failure.forgiven).count();
-            if count > 0 && timeout_ms.is_none_or(|ms| self.at.agreed_ms < at_ms.saturating_add(ms)) {
+            if count > 0 && timeout_ms.is_none_or(|ms| self.at.cluster_time_ms < at_ms.saturating_add(ms)) {
                 all.push(FailureStatus {
                     resource: resource.clone(),
                     node: self.catalog.node_name(*node),

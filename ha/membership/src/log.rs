@@ -23,7 +23,7 @@ pub(crate) struct PrimaryView {
     /// On the sequencer: the end of each member's log.
     pub acks: BTreeMap<NodeId, u64>,
     /// Whether an update is pending: `stable` from the sequencer to the members, or `have` from a member to the sequencer.
-    pub owes: bool,
+    pub is_update_pending: bool,
     /// On the sequencer: the entries that are held back until the groups have been sent.
     pub early: Option<Vec<LogEntry>>,
 }
@@ -41,7 +41,7 @@ impl PrimaryView {
             delivered: cut,
             stable: cut,
             acks,
-            owes: false,
+            is_update_pending: false,
             early: None,
         }
     }
@@ -78,7 +78,7 @@ impl PrimaryView {
         let stable = self.acks.values().copied().min().unwrap_or(own);
         if stable > self.stable {
             self.stable = stable;
-            self.owes = true;
+            self.is_update_pending = true;
         }
     }
 

@@ -34,7 +34,7 @@ pub struct Membership {
     /// Whether the view must be replaced even if its members are unchanged, because one of its links broke or a round froze it.
     pub(crate) broken: bool,
     /// Whether a link within the view was lost and has been re-established.
-    pub(crate) regained: bool,
+    pub(crate) has_link_reconnected: bool,
     pub(crate) interrupted: bool,
     pub(crate) phase: ViewChangePhase,
     pub(crate) promised: ViewId,
@@ -89,7 +89,7 @@ impl Membership {
             view: None,
             wishes: BTreeMap::new(),
             broken: false,
-            regained: false,
+            has_link_reconnected: false,
             interrupted: true,
             phase: ViewChangePhase::Operational,
             promised,
@@ -118,7 +118,7 @@ impl Membership {
     pub fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId, incarnation: Incarnation) {
         self.links.insert(peer, incarnation);
         let member = self.view.as_ref().and_then(|v| v.member(peer));
-        self.regained |= member.is_some_and(|m| m.incarnation == incarnation);
+        self.has_link_reconnected |= member.is_some_and(|m| m.incarnation == incarnation);
         // A missing reply may have been lost with the previous link, and the peer responds now.
         self.deaf.remove(&peer);
         let rows = self.rows.values().cloned().collect();
@@ -162,7 +162,7 @@ impl Membership {
             MembershipMessage::Propose { ballot, members } => self.proposed(cx, peer, ballot, &members),
             MembershipMessage::Refuse { ballot, promised } => self.refused(cx, peer, ballot, promised),
             MembershipMessage::Promise { ballot, promise } => {
-                self.handle_view_promise(cx, peer, ballot, promise)
+                self.handle_view_promise(cx, peer, ballot, promise);
             }
             MembershipMessage::Install(install) => self.offered(cx, peer, install),
             MembershipMessage::Accepted { ballot } => self.handle_view_accepted(cx, peer, ballot),
@@ -236,7 +236,7 @@ impl Membership {
         let Some(primary) = self.primary.as_mut().filter(|p| p.sequencer == from) else { return };
         if primary.push(index, entry) {
             primary.stable = stable.min(index).max(primary.stable);
-            primary.owes = true;
+            primary.is_update_pending = true;
         }
     }
 
@@ -457,8 +457,8 @@ impl Membership {
     /// stable position to the members.
     fn send_pending_updates(&mut self) {
         let (me, flows) = (self.config.me, self.flows());
-        let Some(primary) = self.primary.as_mut().filter(|p| p.owes && flows) else { return };
-        primary.owes = false;
+        let Some(primary) = self.primary.as_mut().filter(|p| p.is_update_pending && flows) else { return };
+        primary.is_update_pending = false;
         let view = primary.view;
         if primary.sequencer == me {
             let stable = primary.stable;

@@ -424,7 +424,7 @@ impl Membership {
             rows.any(|r| r.reaches.contains(&(m.id, m.incarnation)))
         };
         let linked = |m: &Member| self.links.get(&m.id) == Some(&m.incarnation);
-        let near = |m: &Member| self.regained || linked(m) || others_have(m);
+        let near = |m: &Member| self.has_link_reconnected || linked(m) || others_have(m);
         let torn = view.is_some_and(|v| v.members.iter().filter(out).any(|m| stays(m) && near(m)));
         let spread = match (torn, self.has_vote_majority(members)) {
             // A faulty node loses all its links within one `spread`. If it recovers before that, it regains them within a second
@@ -715,7 +715,7 @@ impl Membership {
         let gone: BTreeSet<NodeId> = self.absent(&view);
         self.log("[TOTEM] entering OPERATIONAL state");
         self.phase = ViewChangePhase::Operational;
-        (self.broken, self.regained, self.failures) = (false, false, 0);
+        (self.broken, self.has_link_reconnected, self.failures) = (false, false, 0);
         self.wishes = wishes.into_iter().collect();
         cx.judge.installed(&view);
         if view.quorate {

@@ -67,7 +67,7 @@ pub struct Node {
     fence: Fence,
     configuration: Configuration,
     /// The write that must complete before this node may vote for the offered cluster.conf.
-    keeping: Option<u64>,
+    pending_persist: Option<u64>,
     /// The broadcasts for the node's internal groups that the membership layer has not accepted yet.
     said: VecDeque<(&'static str, Vec<u8>)>,
     /// The members of the last reported view.
@@ -179,7 +179,7 @@ impl Node {
             start: StartupState::new(mark),
             fence,
             configuration,
-            keeping: None,
+            pending_persist: None,
             conf,
             addresses,
             said: VecDeque::new(),
@@ -233,7 +233,7 @@ impl Node {
         if let Some(number) = number {
             self.member(cx, |m, cx| m.persisted(cx, number));
         }
-        if self.keeping.take_if(|number| self.hold.has(*number)).is_some() {
+        if self.pending_persist.take_if(|number| self.hold.has(*number)).is_some() {
             self.configuration.conf_offer_checked(None);
         }
     }

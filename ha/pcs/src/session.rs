@@ -45,14 +45,14 @@ pub struct Session<'a, 't> {
     pub t: &'a mut Terminal<'t>,
     pub mode: CommonOptions,
     pub report: CommandReport,
-    voice: MessagePrefixes,
+    message_prefixes: MessagePrefixes,
     /// Number of remarks that have already been printed.
     told: usize,
 }
 
 impl<'a, 't> Session<'a, 't> {
-    pub fn new(t: &'a mut Terminal<'t>, mode: CommonOptions, voice: MessagePrefixes) -> Self {
-        Session { t, mode, report: CommandReport::default(), voice, told: 0 }
+    pub fn new(t: &'a mut Terminal<'t>, mode: CommonOptions, message_prefixes: MessagePrefixes) -> Self {
+        Session { t, mode, report: CommandReport::default(), message_prefixes, told: 0 }
     }
 
     /// Prints the output so far, unless the output format is JSON.
@@ -62,9 +62,9 @@ impl<'a, 't> Session<'a, 't> {
         }
         for remark in &self.report.remarks[self.told..] {
             self.t.complain(&harmless(&match remark {
-                MessageLevel::Plain(text) => format!("{}{text}\n", self.voice.plain),
+                MessageLevel::Plain(text) => format!("{}{text}\n", self.message_prefixes.plain),
                 MessageLevel::Warning(text) | MessageLevel::Omitted(text) => {
-                    format!("{}{text}\n", self.voice.warning)
+                    format!("{}{text}\n", self.message_prefixes.warning)
                 }
             }));
         }
@@ -82,7 +82,7 @@ impl<'a, 't> Session<'a, 't> {
             Err(Error::Usage) => &[usage.trim_end().to_owned()],
             Err(Error::Said(all)) => all,
         };
-        let begin = if *done == Err(Error::Usage) { "" } else { self.voice.error };
+        let begin = if *done == Err(Error::Usage) { "" } else { self.message_prefixes.error };
         errors.iter().for_each(|error| self.t.complain(&harmless(&format!("{begin}{error}\n"))));
         if self.mode.json {
             let CommandReport { remarks, mut json, .. } = self.report;

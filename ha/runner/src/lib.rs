@@ -54,8 +54,8 @@ struct RunnerState {
     configured: (u64, u64),
     is_ending: bool,
     /// The number of running commands that take the node out of its cluster.
-    leavers: usize,
-    is_to_detach: bool,
+    pending_leaves: usize,
+    is_detach_requested: bool,
     /// Whether a caller is waiting for the cluster to be polled.
     is_asked: bool,
 }
@@ -106,7 +106,7 @@ impl Runner {
     fn watch(&self) {
         let mut seen = 0;
         while !lock(&self.standing).is_ending {
-            let is_wanted = lock(&self.standing).leavers == 0;
+            let is_wanted = lock(&self.standing).pending_leaves == 0;
             let engine = (self.cluster)().filter(|_| is_wanted);
             let sight = engine.as_ref().and_then(|engine| ClusterSnapshot::of(engine, seen));
             let mut pause = IDLE_POLL_INTERVAL;
@@ -140,8 +140,8 @@ impl Runner {
         let Some(session) = Session::begin(self, engine, sight.me, catalog)? else { return Ok(false) };
         let mut standing = lock(&self.standing);
         (standing.session, standing.problem) = (Some(Arc::clone(&session.shared)), None);
-        if standing.is_ending || standing.leavers > 0 {
-            session.shared.leave(standing.is_to_detach);
+        if standing.is_ending || standing.pending_leaves > 0 {
+            session.shared.leave(standing.is_detach_requested);
         }
         drop(standing);
         self.note_configuration(sight.version);
@@ -159,7 +159,7 @@ impl Runner {
 
     /// Sets whether this node's services keep running when the daemon stops.
     pub fn detach(&self, is_wanted: bool) {
-        lock(&self.standing).is_to_detach = is_wanted;
+        lock(&self.standing).is_detach_requested = is_wanted;
     }
 
     /// Releases the services because the daemon is stopping. Calls `waits` once a second with the services that remain.
@@ -175,9 +175,9 @@ impl Runner {
 
     /// Releases the services, and accepts none while `leave` runs. `leave` either takes the node out of its cluster or fails.
     pub fn without_services<T>(&self, leave: impl FnOnce() -> T) -> Result<T, String> {
-        lock(&self.standing).leavers += 1;
+        lock(&self.standing).pending_leaves += 1;
         let result = self.step_down(|_| ()).map(|()| leave());
-        lock(&self.standing).leavers -= 1;
+        lock(&self.standing).pending_leaves -= 1;
         result
     }
 
@@ -185,7 +185,7 @@ impl Runner {
         let mut standing = lock(&self.standing);
         self.changed.notify_all();
         let Some(shared) = standing.session.clone() else { return Ok(()) };
-        shared.leave(standing.is_to_detach);
+        shared.leave(standing.is_detach_requested);
         let mut hopeless: Option<Instant> = None;
         loop {
             let waited = self

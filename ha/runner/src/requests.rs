@@ -42,7 +42,10 @@ impl Runner {
         let mut standing = lock(&self.standing);
         if standing.configured.0 < sight.version {
             standing.is_asked = true;
-            standing.session.iter().for_each(|shared| shared.feed(|inner, _| inner.must_look = true));
+            standing
+                .session
+                .iter()
+                .for_each(|shared| shared.feed(|inner, _| inner.needs_state_refresh = true));
             self.changed.notify_all();
             let waited = self
                 .changed
@@ -192,7 +195,7 @@ impl Runner {
         self.wait_for_member_reports()?;
         let ticket = shared.feed(|inner, now| inner.manager.wish(now, wish))?;
         let is_granted = |inner: &RunnerSessionState, now| {
-            let is_kept = !inner.is_due && inner.keeping.0.is_none() && !inner.keeping.1;
+            let is_kept = !inner.is_due && inner.pending_persist.0.is_none() && !inner.pending_persist.1;
             Ok(is_kept && inner.manager.is_granted(now, ticket)?)
         };
         let waited = follow(&shared, WAIT_MAX, is_granted, progress);
@@ -200,7 +203,7 @@ impl Runner {
         if !waited? {
             return Err(pending("it is still under way"));
         }
-        let unkept = shared.inner().keeping.2.clone();
+        let unkept = shared.inner().pending_persist.2.clone();
         let mut status = self.status()?;
         status.notices.extend(
             unkept.map(|why| format!("this node could not write down what admins have asked for: {why}")),

@@ -58,9 +58,9 @@ pub(crate) struct RunnerSessionState {
     /// Whether anything has happened since the manager was last polled.
     pub is_due: bool,
     /// Whether the cluster's state must be read before the next poll.
-    pub must_look: bool,
+    pub needs_state_refresh: bool,
     /// The settings waiting to be written, whether a write is in progress, and the error from the last write.
-    pub keeping: (Option<AdminSettings>, bool, Option<String>),
+    pub pending_persist: (Option<AdminSettings>, bool, Option<String>),
     /// Counts the loop iterations that did work.
     pub turns: u64,
     pub is_over: bool,
@@ -128,7 +128,7 @@ impl RunnerSessionShared {
                 for news in
                     std::iter::once(first).chain(std::iter::from_fn(|| self.group.next(Duration::ZERO)))
                 {
-                    inner.must_look |= !matches!(news, GroupEvent::Message { .. });
+                    inner.needs_state_refresh |= !matches!(news, GroupEvent::Message { .. });
                     is_last = matches!(news, GroupEvent::Ended { .. });
                     inner.manager.hear(now, &news);
                 }
@@ -154,22 +154,23 @@ impl RunnerSessionShared {
 
     fn keep(&self, path: &std::path::Path) {
         loop {
-            let mut inner =
-                self.wait(self.inner(), SEND_TIMEOUT, |inner| inner.keeping.0.is_none() && !inner.is_over);
-            let Some(kept) = inner.keeping.0.take() else {
+            let mut inner = self.wait(self.inner(), SEND_TIMEOUT, |inner| {
+                inner.pending_persist.0.is_none() && !inner.is_over
+            });
+            let Some(kept) = inner.pending_persist.0.take() else {
                 if inner.is_over {
                     return;
                 }
                 continue;
             };
-            inner.keeping.1 = true;
+            inner.pending_persist.1 = true;
             drop(inner);
             let error = write(path, &kept).err();
             error.iter().for_each(|why| {
                 tracing::error!("what admins have asked of services is lost when all nodes restart: {why}");
             });
             let mut inner = self.inner();
-            (inner.keeping.1, inner.keeping.2, inner.turns) = (false, error, inner.turns + 1);
+            (inner.pending_persist.1, inner.pending_persist.2, inner.turns) = (false, error, inner.turns + 1);
             self.changed.notify_all();
         }
     }
@@ -232,8 +233,8 @@ impl<'a> Session<'a> {
         let inner = RunnerSessionState {
             manager,
             is_due: true,
-            must_look: true,
-            keeping: Default::default(),
+            needs_state_refresh: true,
+            pending_persist: Default::default(),
             turns: 0,
             is_over: false,
             is_stuck: false,
@@ -298,7 +299,7 @@ impl<'a> Session<'a> {
                 .since(clock::now())
                 .min(POLL_INTERVAL.saturating_sub(looked.elapsed()));
             let mut inner = shared.wait(inner, limit, |inner| !inner.is_due);
-            if std::mem::take(&mut inner.must_look) || looked.elapsed() >= POLL_INTERVAL {
+            if std::mem::take(&mut inner.needs_state_refresh) || looked.elapsed() >= POLL_INTERVAL {
                 let version = inner.manager.config_version();
                 drop(inner);
                 self.look(version);
@@ -311,7 +312,7 @@ impl<'a> Session<'a> {
             let mut acts = inner.manager.poll(shared.now());
             // Queue this under the same lock, so that a caller that waits for a request sees that it has not been persisted yet.
             for act in acts.extract_if(.., |act| matches!(act, ManagerAction::Keep(_))) {
-                inner.keeping.0 = if let ManagerAction::Keep(kept) = act { Some(kept) } else { None };
+                inner.pending_persist.0 = if let ManagerAction::Keep(kept) = act { Some(kept) } else { None };
             }
             inner.turns += 1;
             shared.changed.notify_all();
@@ -326,7 +327,7 @@ impl<'a> Session<'a> {
         let Some(mut sight) = ClusterSnapshot::of(&self.engine, version) else {
             // Do not plan from outdated information. Either the node learns that it has left, or it is queried again.
             if self.engine.is_running() {
-                self.shared.inner().must_look = true;
+                self.shared.inner().needs_state_refresh = true;
                 std::thread::sleep(POLL_INTERVAL / 4);
             }
             return;

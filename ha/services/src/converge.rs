@@ -21,7 +21,7 @@ pub(crate) struct PlacementDecision {
     pub next: Placement,
     pub trace: PlacementTrace,
     /// Whether the trace comes from a round that assumed an earlier placement to be reached.
-    pub is_second_thought: bool,
+    pub is_from_later_round: bool,
 }
 
 /// Decides the placement. `watch` selects the service to trace.
@@ -44,7 +44,7 @@ pub(crate) fn decide(facts: &PlacementFacts, watch: Option<usize>) -> PlacementD
         lasting == 0 || settle(facts, &now, &mut rounds[lasting].0, &mut NodeExclusions::none(facts.rm));
     let chosen = if is_reachable { lasting } else { 0 };
     let (next, trace) = rounds.swap_remove(chosen);
-    PlacementDecision { now, next, trace, is_second_thought: chosen > 0 }
+    PlacementDecision { now, next, trace, is_from_later_round: chosen > 0 }
 }
 
 fn round(facts: &PlacementFacts, now: &Placement, watch: Option<usize>) -> (Placement, PlacementTrace) {

@@ -186,7 +186,8 @@ impl ExplainContext<'_> {
                 (&rm.resources[resource].name, |seat: &PlacedInstance| &rm.hosts[seat.node].name);
             for seat in &next[resource] {
                 let verb = if seat.kept.is_some() { "is promoted anew" } else { "restarts" };
-                let own = seat.redone.filter(|why| !matches!(why, PlacementReason::RestartsWith(_)));
+                let own =
+                    seat.replacement_reason.filter(|why| !matches!(why, PlacementReason::RestartsWith(_)));
                 remarks.extend(own.map(|why| format!("{name} {verb} on {}: {}", on(seat), why.text(rm))));
                 let own = seat.held.filter(|_| {
                     resource != leader && beside(&next[leader], seat).is_none_or(|s| s.held != seat.held)
@@ -228,7 +229,7 @@ impl ExplainContext<'_> {
         if !is_sticky && !next[leader].is_empty() {
             remarks.push("resource-stickiness is 0: it is stopped and moved whenever another node is better, or has less to do".into());
         }
-        if self.decision.is_second_thought {
+        if self.decision.is_from_later_round {
             remarks.push(
                 "the scores are those after a first placement of all services, which would not have lasted"
                     .into(),

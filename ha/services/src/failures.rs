@@ -120,7 +120,8 @@ impl FailureEffects {
             self.bans.push((index, ALL_NODES, PlacementReason::NotConfigured));
         } else if counted().any(|failure| failure.severity == Severity::Hard) {
             self.bans.push((index, only(node), PlacementReason::Unfit));
-        } else if !rm.policy.retries_starts && counted().any(|failure| failure.operation == Operation::Start)
+        } else if !rm.policy.retries_failed_starts
+            && counted().any(|failure| failure.operation == Operation::Start)
         {
             self.bans.push((index, only(node), PlacementReason::StartFailed));
         } else if resource.meta.threshold.is_some_and(|threshold| counted().count() >= threshold) {

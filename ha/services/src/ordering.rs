@@ -127,7 +127,7 @@ fn keep(
 ) {
     let there = beside(now, seat).filter(|there| there.role >= role);
     if role == Role::Started {
-        (seat.kept, seat.redone, seat.held) = (None, None, there.and_then(|there| there.held));
+        (seat.kept, seat.replacement_reason, seat.held) = (None, None, there.and_then(|there| there.held));
     }
     let Some(there) = there.filter(|_| role == Role::Started || seat.kept.is_some()) else { return };
     let why = match there.fault {
@@ -144,7 +144,7 @@ fn keep(
     };
     match why {
         None => seat.kept = Some(role),
-        Some(_) => seat.redone = why,
+        Some(_) => seat.replacement_reason = why,
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct PlacedInstance {
     /// For a desired instance: the highest role that it already has and keeps throughout the plan.
     pub kept: Option<Role>,
     /// For a desired instance that already exists: why it is not kept as it is.
-    pub redone: Option<PlacementReason>,
+    pub replacement_reason: Option<PlacementReason>,
 }
 
 /// What is wrong with an instance.
@@ -64,7 +64,7 @@ impl PlacedInstance {
             fault: None,
             held: None,
             kept: None,
-            redone: None,
+            replacement_reason: None,
         }
     }
 

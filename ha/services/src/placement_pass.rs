@@ -43,7 +43,7 @@ struct PlacementPass<'a> {
     load: [usize; NODES_MAX],
     /// For each node, the number of non-clone services that still run there and have not been placed yet. `placed` counts those
     /// that have been placed there. Each pair holds the non-exclusive count, then the exclusive one.
-    sitting: [[usize; 2]; NODES_MAX],
+    unplaced_running: [[usize; 2]; NODES_MAX],
     placed: [[usize; 2]; NODES_MAX],
     /// For each service, the last search for dependents that visited it.
     met: Vec<usize>,
@@ -76,7 +76,7 @@ pub(crate) fn place(
         wishes: Vec::new(),
         next: vec![Vec::new(); rm.resources.len()],
         load: [0; NODES_MAX],
-        sitting: [[0; 2]; NODES_MAX],
+        unplaced_running: [[0; 2]; NODES_MAX],
         placed: [[0; 2]; NODES_MAX],
         met: vec![0; rm.services.len()],
         searches: 0,
@@ -89,7 +89,7 @@ pub(crate) fn place(
         others.for_each(|(_, score)| *score = Score::NEVER);
     }
     for service in &rm.services {
-        pass.occupied_nodes(service, now).for_each(|(node, sort)| pass.sitting[node][sort] += 1);
+        pass.occupied_nodes(service, now).for_each(|(node, sort)| pass.unplaced_running[node][sort] += 1);
     }
     for (turn, service) in pass.turns().into_iter().enumerate() {
         if watch == Some(service) {
@@ -199,13 +199,13 @@ impl PlacementPass<'_> {
     fn exclusion(&mut self, service: &Service) -> Option<ScorePart> {
         let mut home = 0;
         for (node, sort) in self.occupied_nodes(service, self.now) {
-            self.sitting[node][sort] -= 1;
+            self.unplaced_running[node][sort] -= 1;
             home |= only(node);
         }
         let is_exclusive = service.tree.is_some_and(|tree| tree.exclusive);
         let rivals = |count: [usize; 2]| count[1] + if is_exclusive { count[0] } else { 0 };
         let is_taken = |&node: &usize| {
-            rivals(self.placed[node]) > 0 || !has(home, node) && rivals(self.sitting[node]) > 0
+            rivals(self.placed[node]) > 0 || !has(home, node) && rivals(self.unplaced_running[node]) > 0
         };
         let taken = (0..NODES_MAX).filter(is_taken).fold(0, |all, node| all | only(node));
         service.clone.is_none().then(|| {

@@ -60,7 +60,7 @@ enum CipherKey {
 
 /// The cipher state for one direction.
 pub(crate) struct DirectionKeys {
-    sealing: CipherKey,
+    cipher_key: CipherKey,
     /// The sequence number of the next record.
     number: u64,
 }
@@ -79,11 +79,11 @@ fn nonce(number: u64) -> [u8; 12] {
 
 impl DirectionKeys {
     pub fn new(cipher: Cipher, key: &[u8; 32]) -> DirectionKeys {
-        let sealing = match cipher {
+        let cipher_key = match cipher {
             Cipher::ChaCha20Poly1305 => CipherKey::ChaCha(Box::new(ChaCha20Poly1305::new(key.into()))),
             Cipher::Aes256Gcm => CipherKey::Aes(Box::new(Aes256Gcm::new(key.into()))),
         };
-        DirectionKeys { sealing, number: 0 }
+        DirectionKeys { cipher_key, number: 0 }
     }
 
     fn encrypt_with_sequence(
@@ -93,7 +93,7 @@ impl DirectionKeys {
         bytes: &mut [u8],
     ) -> Option<[u8; AUTH_TAG_BYTES]> {
         let nonce = nonce(number);
-        let code = match &self.sealing {
+        let code = match &self.cipher_key {
             CipherKey::ChaCha(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
             CipherKey::Aes(c) => c.encrypt_inout_detached(&nonce.into(), head, bytes.into()),
         };
@@ -106,7 +106,7 @@ impl DirectionKeys {
         if self.number == KEY_RECORDS_MAX {
             let mut key = [0; 32];
             self.encrypt_with_sequence(u64::MAX, &[], &mut key)?;
-            let cipher = match self.sealing {
+            let cipher = match self.cipher_key {
                 CipherKey::ChaCha(_) => Cipher::ChaCha20Poly1305,
                 CipherKey::Aes(_) => Cipher::Aes256Gcm,
             };
@@ -128,7 +128,7 @@ impl DirectionKeys {
     pub fn open(&mut self, head: &[u8], bytes: InOutBuf<'_, '_, u8>, code: &[u8; AUTH_TAG_BYTES]) -> bool {
         let Some(number) = self.next_sequence_number() else { return false };
         let nonce = nonce(number);
-        let opened = match &self.sealing {
+        let opened = match &self.cipher_key {
             CipherKey::ChaCha(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
             CipherKey::Aes(c) => c.decrypt_inout_detached(&nonce.into(), head, bytes, code.into()),
         };

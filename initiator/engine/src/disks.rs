@@ -127,7 +127,7 @@ impl InitiatorEngine {
         let Some(disk) = self.paths.get(path as usize).map(|p| p.disk) else { return };
         let Some(entry) = self.disks.get_mut(disk as usize) else { return };
         if !std::mem::replace(&mut entry.called, true) {
-            self.called_disks.push(disk);
+            self.disks_to_poll.push(disk);
         }
         call(&mut entry.machine, &mut DiskContext { now: self.now, pool: self.ring.pool() }, PathId(path));
     }

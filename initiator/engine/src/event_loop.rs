@@ -72,8 +72,8 @@ pub(crate) struct InitiatorEngine {
     /// The events since the last loop iteration.
     events: Vec<Event>,
     /// The state machines that were called, and may have pending actions.
-    pub called_sessions: Vec<u32>,
-    pub called_disks: Vec<u32>,
+    pub sessions_to_poll: Vec<u32>,
+    pub disks_to_poll: Vec<u32>,
     /// Sockets that have something to send, or may receive again.
     pub transmit: Vec<u32>,
     pub rearm: Vec<u32>,
@@ -87,7 +87,7 @@ macro_rules! with_session {
         let key = $key;
         $self.sessions.get_mut(key as usize).map(|entry| {
             if !std::mem::replace(&mut entry.called, true) {
-                $self.called_sessions.push(key);
+                $self.sessions_to_poll.push(key);
             }
             let mut cx = initiator_session::SessionContext {
                 now: $self.now,
@@ -106,7 +106,7 @@ macro_rules! with_disk {
         let key = $key;
         if let Some(entry) = $self.disks.get_mut(key as usize) {
             if !std::mem::replace(&mut entry.called, true) {
-                $self.called_disks.push(key);
+                $self.disks_to_poll.push(key);
             }
             let mut cx = initiator_disk::DiskContext { now: $self.now, pool: $self.ring.pool() };
             entry.machine.$method(&mut cx $(, $arg)*);
@@ -145,8 +145,8 @@ impl InitiatorEngine {
             inbox: Rc::default(),
             scans: 0,
             events: Vec::new(),
-            called_sessions: Vec::new(),
-            called_disks: Vec::new(),
+            sessions_to_poll: Vec::new(),
+            disks_to_poll: Vec::new(),
             transmit: Vec::new(),
             rearm: Vec::new(),
             due: Mono::NEVER,
@@ -197,9 +197,9 @@ impl InitiatorEngine {
     fn settle(&mut self) -> bool {
         let mut any = false;
         loop {
-            if let Some(key) = self.called_sessions.pop() {
+            if let Some(key) = self.sessions_to_poll.pop() {
                 any |= self.run_session_actions(key);
-            } else if let Some(key) = self.called_disks.pop() {
+            } else if let Some(key) = self.disks_to_poll.pop() {
                 any |= self.run_disk_actions(key);
             } else {
                 return any;

@@ -63,7 +63,7 @@ pub(crate) struct SessionEntry {
     pub is_scanned: bool,
     pub scan: Option<Box<ActiveScan>>,
     /// If set, another scan must follow, and these callers wait for it.
-    pub scan_again: Option<Vec<ReplySender<()>>>,
+    pub rescan_waiters: Option<Vec<ReplySender<()>>>,
     /// The reason why this side ended the session before it could be used.
     pub refused: Option<InitiatorError>,
     pub login: Option<ReplySender<Sid>>,
@@ -115,14 +115,14 @@ impl InitiatorEngine {
             units: Vec::new(),
             is_scanned: false,
             scan: None,
-            scan_again: None,
+            rescan_waiters: None,
             refused: None,
             login: None,
             login_by: Mono::NEVER,
             logout: Vec::new(),
             discovery: None,
         }) as u32;
-        self.called_sessions.push(key);
+        self.sessions_to_poll.push(key);
         key
     }
 
@@ -271,7 +271,7 @@ impl InitiatorEngine {
         (entry.up, entry.attempts) = (false, 0);
         // The scan's results may be outdated, so its waiters wait for the next scan.
         if let Some(old) = entry.scan.take() {
-            entry.scan_again.get_or_insert_default().extend(old.asked);
+            entry.rescan_waiters.get_or_insert_default().extend(old.asked);
         }
         let paths: Vec<u32> = entry.units.iter().filter_map(|u| u.path).collect();
         for path in paths {
@@ -366,15 +366,15 @@ impl InitiatorEngine {
     pub fn scan(&mut self, key: u32, asked: Option<ReplySender<()>>) {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         if entry.scan.is_some() || !entry.up {
-            entry.scan_again.get_or_insert_default().extend(asked);
+            entry.rescan_waiters.get_or_insert_default().extend(asked);
             return;
         }
-        let mut all = entry.scan_again.take().unwrap_or_default();
+        let mut all = entry.rescan_waiters.take().unwrap_or_default();
         all.extend(asked);
         self.scans += 1;
         entry.scan = Some(Box::new(ActiveScan { number: self.scans, scan: LunScan::new(), asked: all }));
         if !std::mem::replace(&mut entry.called, true) {
-            self.called_sessions.push(key);
+            self.sessions_to_poll.push(key);
         }
     }
 
@@ -409,7 +409,7 @@ impl InitiatorEngine {
         let Some(entry) = self.sessions.get_mut(key as usize) else { return };
         // The login succeeds even if the session has no LUNs.
         entry.logged_in();
-        if entry.scan_again.is_some() {
+        if entry.rescan_waiters.is_some() {
             self.scan(key, None);
         }
     }
@@ -507,7 +507,8 @@ impl SessionEntry {
         for answer in self.logout {
             let _ = answer.send(Ok(()));
         }
-        let scans = self.scan.into_iter().flat_map(|s| s.asked).chain(self.scan_again.into_iter().flatten());
+        let scans =
+            self.scan.into_iter().flat_map(|s| s.asked).chain(self.rescan_waiters.into_iter().flatten());
         for answer in scans {
             let _ = answer
                 .send(Err(error(InitiatorErrorKind::NoSession, format!("session {} is over", self.sid))));

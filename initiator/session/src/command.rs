@@ -25,7 +25,8 @@ impl Session {
     pub fn submit(&mut self, cx: &mut SessionContext<'_>, token: u64, command: Command) {
         // During a logout that the target requested, commands are queued, because the session counts as up until it is reported
         // down.
-        let up = self.stage == SessionPhase::Up || (self.stage == SessionPhase::LoggingOut && !self.for_good);
+        let up = self.stage == SessionPhase::Up
+            || (self.stage == SessionPhase::LoggingOut && !self.is_local_logout);
         if !up {
             self.complete(token, CommandOutcome::Lost { sent: false }, command.data.into_bufs());
             return;
@@ -43,7 +44,7 @@ impl Session {
     #[inline]
     fn has_room(&self) -> bool {
         self.stage == SessionPhase::Up
-            && self.leave_by.is_none()
+            && self.requested_logout_deadline.is_none()
             && self.cmd_sn.precedes_or_equals(self.max_cmd_sn)
             && self.tasks.len() < self.commands_max
     }
@@ -143,8 +144,8 @@ impl Session {
             )
             .into());
         }
-        if sort_in_lvm2_order && p.offset != task.upto && p.data_len > 0 {
-            return Err(format!("Data-In at {} where {} was due", p.offset, task.upto).into());
+        if sort_in_lvm2_order && p.offset != task.contiguous_end && p.data_len > 0 {
+            return Err(format!("Data-In at {} where {} was due", p.offset, task.contiguous_end).into());
         }
         task.data_sn = task.data_sn.next();
         Ok(SegmentSink::Task { itt: p.itt, at: p.offset })
@@ -158,7 +159,7 @@ impl Session {
         if p.data_len > 0 && !task.record_data_in_range(p.offset, p.offset + p.data_len) {
             return Err("Data-In that overlaps, or that comes in too many pieces".into());
         }
-        let received = task.upto;
+        let received = task.contiguous_end;
         if let Some(status) = p.status {
             self.advance_stat_sn(index, p.sn.stat_sn)?;
             let status = Status::from_code(status);
@@ -181,7 +182,7 @@ impl Session {
             self.settle(p.itt, CommandOutcome::Lost { sent: true });
             return Ok(());
         }
-        let received = if task.direction == Direction::In { task.upto } else { 0 };
+        let received = if task.direction == Direction::In { task.contiguous_end } else { 0 };
         let status = Status::from_code(p.status);
         let sense = SmallVec::from_slice(sense_of(data)?);
         self.settle(p.itt, CommandOutcome::Answered { status, sense, received });
@@ -209,15 +210,17 @@ impl Session {
             )
             .into());
         };
-        if sort_in_lvm2_order && p.offset < task.upto {
-            return Err(format!("an R2T for offset {} after one up to {}", p.offset, task.upto).into());
+        if sort_in_lvm2_order && p.offset < task.contiguous_end {
+            return Err(
+                format!("an R2T for offset {} after one up to {}", p.offset, task.contiguous_end).into()
+            );
         }
         if task.r2ts >= max_r2ts {
             return Err(format!("more than the {max_r2ts} outstanding R2Ts that were agreed").into());
         }
         task.r2ts += 1;
         task.data_sn = task.data_sn.next();
-        task.upto = if sort_in_lvm2_order { end } else { task.upto };
+        task.contiguous_end = if sort_in_lvm2_order { end } else { task.contiguous_end };
         let burst = Burst { itt: p.itt, ttt: p.ttt, lun: p.lun, at: p.offset, end, data_sn: 0 };
         self.conns[index].tx.push_burst(burst);
         self.announce(conn);

@@ -201,16 +201,16 @@ impl Session {
             }
             AsyncEvent::LogoutRequest => {
                 // Allow half of the time for the commands in flight, and half for the logout.
-                if self.stage == SessionPhase::Up && self.leave_by.is_none() {
-                    self.leave_by = Some(cx.now + seconds(p.parameter3) / 2);
-                    self.dismissed = true;
+                if self.stage == SessionPhase::Up && self.requested_logout_deadline.is_none() {
+                    self.requested_logout_deadline = Some(cx.now + seconds(p.parameter3) / 2);
+                    self.is_ended_by_target = true;
                     if self.tasks.is_empty() {
                         self.leave(cx);
                     }
                 }
             }
             AsyncEvent::ConnectionDrop | AsyncEvent::SessionDrop => {
-                self.dismissed = true;
+                self.is_ended_by_target = true;
                 self.wait_until = cx.now + seconds(p.parameter2).min(TIME2WAIT_MAX);
                 return Err("the target drops the connection (asynchronous message)".into());
             }

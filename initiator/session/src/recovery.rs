@@ -89,7 +89,7 @@ impl Session {
         self.stage = SessionPhase::Up;
         self.redirects = 0;
         self.replacement_at = Mono::NEVER;
-        self.dismissed = false;
+        self.is_ended_by_target = false;
         self.why = None;
         self.up_since = cx.now;
         if self.is_discovery() {
@@ -98,16 +98,19 @@ impl Session {
         }
         self.stats.recoveries += u64::from(self.was_up);
         self.was_up = true;
-        self.joins_max = self.config.connections.clamp(1, self.params.max_connections);
+        self.connection_limit = self.config.connections.clamp(1, self.params.max_connections);
         self.actions.push_back(SessionAction::Up);
         self.join(cx);
     }
 
     /// Opens the session's next connection, if another one is allowed.
     pub(crate) fn join(&mut self, cx: &mut SessionContext<'_>) {
-        self.join_at = Mono::NEVER;
+        self.add_connection_at = Mono::NEVER;
         let there = self.conns.iter().filter(|c| c.phase != ConnectionPhase::Dead).count();
-        if self.stage == SessionPhase::Up && there < usize::from(self.joins_max) && self.leave_by.is_none() {
+        if self.stage == SessionPhase::Up
+            && there < usize::from(self.connection_limit)
+            && self.requested_logout_deadline.is_none()
+        {
             self.open(cx, false);
         }
     }
@@ -171,9 +174,9 @@ impl Session {
         if !leading {
             // The session continues with its existing connections.
             if again {
-                self.join_at = cx.now + self.config.timeouts.retry.1;
+                self.add_connection_at = cx.now + self.config.timeouts.retry.1;
             } else {
-                self.joins_max =
+                self.connection_limit =
                     self.conns.iter().filter(|c| c.phase == ConnectionPhase::Full).count() as u16;
             }
             return;
@@ -182,8 +185,11 @@ impl Session {
         let gone = failure == LoginFailure::Refused(LoginStatus::TargetRemoved);
         self.why = Some(failure.to_string());
         if self.was_up && gone {
-            let end =
-                if self.dismissed { SessionEndReason::Dropped } else { SessionEndReason::Failed(failure) };
+            let end = if self.is_ended_by_target {
+                SessionEndReason::Dropped
+            } else {
+                SessionEndReason::Failed(failure)
+            };
             self.finish_all(end);
         } else if !self.was_up && (!again || self.attempts >= self.config.initial_attempts) {
             self.finish_all(SessionEndReason::Failed(failure));
@@ -245,7 +251,9 @@ impl Session {
             return;
         }
         match self.stage {
-            SessionPhase::LoggingOut if self.for_good => self.finish_all(SessionEndReason::LogoutTimedOut),
+            SessionPhase::LoggingOut if self.is_local_logout => {
+                self.finish_all(SessionEndReason::LogoutTimedOut);
+            }
             _ => self.session_lost(cx, why.to_owned()),
         }
     }
@@ -296,10 +304,10 @@ impl Session {
         }
         self.drop_tmfs();
         self.exchange = None;
-        self.leave_by = None;
+        self.requested_logout_deadline = None;
         self.check_at = Mono::NEVER;
-        self.join_at = Mono::NEVER;
-        self.logout_by = Mono::NEVER;
+        self.add_connection_at = Mono::NEVER;
+        self.logout_deadline = Mono::NEVER;
         self.tsih = 0;
         (self.cmd_sn, self.max_cmd_sn) = (Serial(1), Serial(0));
     }
@@ -326,7 +334,7 @@ impl Session {
         if let Some(end) = self.end.take() {
             self.actions.push_back(SessionAction::Ended(end));
         }
-        if let Some(by) = &mut self.leave_by {
+        if let Some(by) = &mut self.requested_logout_deadline {
             // Make the next tick log out immediately.
             *by = Mono::ZERO;
         }
@@ -334,10 +342,10 @@ impl Session {
 
     /// Logs out. [`SessionAction::Ended`] follows within the logout timeout, whatever the target does.
     pub fn logout(&mut self, cx: &mut SessionContext<'_>) {
-        if self.for_good || self.stage == SessionPhase::Over {
+        if self.is_local_logout || self.stage == SessionPhase::Over {
             return;
         }
-        self.for_good = true;
+        self.is_local_logout = true;
         match self.stage {
             SessionPhase::Up => self.leave(cx),
             SessionPhase::LoggingOut => {}
@@ -348,10 +356,10 @@ impl Session {
     /// Sends the Logout Request that closes the whole session.
     pub(crate) fn leave(&mut self, cx: &mut SessionContext<'_>) {
         let Some(conn) = self.first_logged_in_conn() else { return };
-        self.leave_by = None;
-        self.join_at = Mono::NEVER;
+        self.requested_logout_deadline = None;
+        self.add_connection_at = Mono::NEVER;
         self.stage = SessionPhase::LoggingOut;
-        self.logout_by = cx.now + self.config.timeouts.logout;
+        self.logout_deadline = cx.now + self.config.timeouts.logout;
         self.stats.logout_cmd_pdus += 1;
         let itt = TagUse::Logout.tag(self.next_job());
         let (reason, cmd_sn) = (LogoutReason::CloseSession, self.cmd_sn);
@@ -372,7 +380,7 @@ impl Session {
         if p.response != LogoutResponse::Success {
             return Err(format!("the target did not log out: {:?}", p.response).into());
         }
-        if self.for_good {
+        if self.is_local_logout {
             self.finish_all(SessionEndReason::LoggedOut);
         } else {
             self.wait_until = cx.now + Duration::from_secs(p.time2wait.into()).min(TIME2WAIT_MAX);

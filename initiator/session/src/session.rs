@@ -89,16 +89,16 @@ pub struct Session {
     pub(crate) wait_until: Mono,
     pub(crate) replacement_at: Mono,
     /// The time at which an additional connection is retried.
-    pub(crate) join_at: Mono,
+    pub(crate) add_connection_at: Mono,
     /// The maximum number of connections to attempt.
-    pub(crate) joins_max: u16,
+    pub(crate) connection_limit: u16,
     /// If the target requested a logout, the deadline for sending it. No new commands are sent until then.
-    pub(crate) leave_by: Option<Mono>,
+    pub(crate) requested_logout_deadline: Option<Mono>,
     /// Whether the target requested a logout or dropped the session.
-    pub(crate) dismissed: bool,
+    pub(crate) is_ended_by_target: bool,
     /// Whether this side requested the logout, which then ends the session.
-    pub(crate) for_good: bool,
-    pub(crate) logout_by: Mono,
+    pub(crate) is_local_logout: bool,
+    pub(crate) logout_deadline: Mono,
     pub(crate) end: Option<SessionEndReason>,
     /// The reason why the session is not logged in.
     pub(crate) why: Option<String>,
@@ -120,7 +120,7 @@ impl Session {
             commands_max: config.commands_max.clamp(1, COMMANDS_MAX) as usize,
             current: config.portal.clone(),
             pause: config.timeouts.retry.0,
-            joins_max: config.connections.max(1),
+            connection_limit: config.connections.max(1),
             config,
             actions: VecDeque::new(),
             stage: SessionPhase::Opening,
@@ -147,11 +147,11 @@ impl Session {
             retry_at: Mono::NEVER,
             wait_until: Mono::ZERO,
             replacement_at: Mono::NEVER,
-            join_at: Mono::NEVER,
-            leave_by: None,
-            dismissed: false,
-            for_good: false,
-            logout_by: Mono::NEVER,
+            add_connection_at: Mono::NEVER,
+            requested_logout_deadline: None,
+            is_ended_by_target: false,
+            is_local_logout: false,
+            logout_deadline: Mono::NEVER,
             end: None,
             why: None,
             next_conn: 0,
@@ -294,7 +294,7 @@ impl Session {
     pub fn info(&self) -> SessionStatus {
         let state = match self.stage {
             SessionPhase::Up => InitiatorSessionState::LoggedIn,
-            SessionPhase::LoggingOut if self.for_good => InitiatorSessionState::LoggingOut,
+            SessionPhase::LoggingOut if self.is_local_logout => InitiatorSessionState::LoggingOut,
             SessionPhase::Over => InitiatorSessionState::Ended,
             _ if self.was_up => InitiatorSessionState::Failed,
             _ => InitiatorSessionState::Free,

@@ -82,7 +82,7 @@ pub(crate) struct Task {
     pub data_sn: Serial,
     /// For Data-In, the number of bytes received contiguously from the start. For Data-Out, the lowest offset that the next R2T
     /// may request.
-    pub upto: u32,
+    pub contiguous_end: u32,
     /// The ranges received beyond a gap.
     ahead: Vec<(u32, u32)>,
     /// The number of outstanding R2Ts.
@@ -129,7 +129,7 @@ impl Task {
             deadline,
             sent: false,
             data_sn: Serial(0),
-            upto: 0,
+            contiguous_end: 0,
             ahead: Vec::new(),
             r2ts: 0,
             outcome: None,
@@ -216,14 +216,14 @@ impl Task {
     /// Records that the Data-In for `from..to` is complete. Returns false if it overlaps earlier data, or if too many pieces are
     /// out of order.
     pub fn record_data_in_range(&mut self, from: u32, to: u32) -> bool {
-        if from == self.upto {
-            self.upto = to;
-            while let Some(i) = self.ahead.iter().position(|p| p.0 == self.upto) {
-                self.upto = self.ahead.swap_remove(i).1;
+        if from == self.contiguous_end {
+            self.contiguous_end = to;
+            while let Some(i) = self.ahead.iter().position(|p| p.0 == self.contiguous_end) {
+                self.contiguous_end = self.ahead.swap_remove(i).1;
             }
-            return self.ahead.is_empty() || self.ahead.iter().all(|p| p.0 > self.upto);
+            return self.ahead.is_empty() || self.ahead.iter().all(|p| p.0 > self.contiguous_end);
         }
-        let apart = from > self.upto && self.ahead.iter().all(|p| to <= p.0 || p.1 <= from);
+        let apart = from > self.contiguous_end && self.ahead.iter().all(|p| to <= p.0 || p.1 <= from);
         if from < to {
             self.ahead.push((from, to));
         }

@@ -112,7 +112,7 @@ impl Session {
             return Err(format!("the target answers SendTargets={answer}").into());
         }
         self.actions.push_back(SessionAction::Discovered(parse_records(text)));
-        self.for_good = true;
+        self.is_local_logout = true;
         self.leave(cx);
         Ok(())
     }

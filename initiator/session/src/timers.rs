@@ -31,10 +31,10 @@ impl Session {
         if self.stage == SessionPhase::Over {
             return Mono::NEVER;
         }
-        let mut due = self.check_at.min(self.retry_at).min(self.replacement_at).min(self.join_at);
-        due = due.min(self.logout_by);
+        let mut due = self.check_at.min(self.retry_at).min(self.replacement_at).min(self.add_connection_at);
+        due = due.min(self.logout_deadline);
         if self.stage == SessionPhase::Up {
-            due = due.min(self.leave_by.unwrap_or(Mono::NEVER));
+            due = due.min(self.requested_logout_deadline.unwrap_or(Mono::NEVER));
         }
         if let Some(tmf) = &self.tmf {
             due = due.min(tmf.by);
@@ -50,8 +50,8 @@ impl Session {
         if self.stage == SessionPhase::Over || self.next_deadline() > cx.now {
             return;
         }
-        if self.logout_by <= cx.now {
-            if self.for_good {
+        if self.logout_deadline <= cx.now {
+            if self.is_local_logout {
                 self.finish_all(SessionEndReason::LogoutTimedOut);
                 return;
             }
@@ -66,10 +66,10 @@ impl Session {
             self.stage = SessionPhase::Opening;
             self.open(cx, true);
         }
-        if self.join_at <= cx.now {
+        if self.add_connection_at <= cx.now {
             self.join(cx);
         }
-        if self.stage == SessionPhase::Up && self.leave_by.is_some_and(|by| by <= cx.now) {
+        if self.stage == SessionPhase::Up && self.requested_logout_deadline.is_some_and(|by| by <= cx.now) {
             self.leave(cx);
         }
         if self.exchange.as_ref().is_some_and(|e| e.by <= cx.now) {

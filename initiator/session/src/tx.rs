@@ -242,7 +242,7 @@ impl Tx {
         self.commands += 1;
         if write {
             self.put_task_data(batch, itt, task, 0, immediate, format.data_digest);
-            task.upto = unasked;
+            task.contiguous_end = unasked;
         }
         let more = unasked > immediate;
         more.then_some(Burst { itt, ttt: Tag::RESERVED, lun: 0, at: immediate, end: unasked, data_sn: 0 })

@@ -12,17 +12,17 @@ use super::subsystems::Subsystems;
 pub struct ControlDispatcher(pub Weak<Subsystems>);
 
 impl ControlDispatcher {
-    /// Handles a request. `looks_on` marks a read-only client, which may neither change anything nor read data.
+    /// Handles a request. `is_read_only_client` marks a read-only client, which may neither change anything nor read data.
     pub fn answer(
         &self,
-        (peer, looks_on): (PeerCredentials, bool),
+        (peer, is_read_only_client): (PeerCredentials, bool),
         op: &str,
         body: Value,
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         tracing::debug!("process {} of user {} asks {op}", peer.pid, peer.uid);
         let parts = self.0.upgrade().ok_or_else(|| Failure::new("stopping", "the node daemon is ending"))?;
-        parts.answer(&mut ControlRequest::new(op, body, progress).by(peer.pid, looks_on))
+        parts.answer(&mut ControlRequest::new(op, body, progress).by(peer.pid, is_read_only_client))
     }
 }
 

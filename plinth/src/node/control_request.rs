@@ -12,7 +12,7 @@ pub struct ControlRequest<'a> {
     /// The PID of the client, or 0 if it is unknown.
     pub pid: i32,
     /// Whether the client has read-only access.
-    pub looks_on: bool,
+    pub is_read_only_client: bool,
     body: Value,
     progress: &'a mut dyn FnMut(Value),
 }
@@ -20,13 +20,13 @@ pub struct ControlRequest<'a> {
 impl<'a> ControlRequest<'a> {
     /// Creates a request for `op` with its arguments. `progress` receives the progress reports of a long operation.
     pub fn new(op: &'a str, body: Value, progress: &'a mut dyn FnMut(Value)) -> ControlRequest<'a> {
-        ControlRequest { op, pid: 0, looks_on: false, body, progress }
+        ControlRequest { op, pid: 0, is_read_only_client: false, body, progress }
     }
 
     /// Sets the client's PID, and whether it has read-only access.
     #[must_use]
-    pub fn by(self, pid: i32, looks_on: bool) -> ControlRequest<'a> {
-        ControlRequest { pid, looks_on, ..self }
+    pub fn by(self, pid: i32, is_read_only_client: bool) -> ControlRequest<'a> {
+        ControlRequest { pid, is_read_only_client, ..self }
     }
 
     /// Takes and parses the request's arguments.

@@ -49,13 +49,13 @@ pub struct StatusCollectors {
     /// Cloned by each running request.
     running: Arc<()>,
     /// The step that the last request timed out in.
-    stuck_in: Mutex<&'static str>,
+    timed_out_step: Mutex<&'static str>,
 }
 
 impl StatusCollectors {
     /// Whether the last request timed out.
     pub fn is_stuck(&self) -> bool {
-        !lock(&self.stuck_in).is_empty()
+        !lock(&self.timed_out_step).is_empty()
     }
 
     /// Returns the result of `collect`, or the name of the step that timed out. `collect` announces each step.
@@ -65,7 +65,7 @@ impl StatusCollectors {
         collect: impl FnOnce(&dyn Fn(&'static str)) -> T + Send + 'static,
     ) -> Result<T, &'static str> {
         if Arc::strong_count(&self.running) > COLLECTORS_MAX && self.is_stuck() {
-            return Err(*lock(&self.stuck_in));
+            return Err(*lock(&self.timed_out_step));
         }
         let (running, step) = (Arc::clone(&self.running), Arc::new(Mutex::new("status")));
         let ((send, receive), announced) = (sync_channel(1), Arc::clone(&step));
@@ -79,7 +79,7 @@ impl StatusCollectors {
             tracing::error!("cannot start a thread for the status: {error}");
         }
         let result = receive.recv_timeout(timeout).map_err(|_| *lock(&step));
-        *lock(&self.stuck_in) = result.as_ref().err().copied().unwrap_or_default();
+        *lock(&self.timed_out_step) = result.as_ref().err().copied().unwrap_or_default();
         result
     }
 }

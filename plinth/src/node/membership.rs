@@ -60,7 +60,7 @@ pub enum EvictionAction {
 pub struct Membership {
     state: Mutex<MembershipState>,
     more: Condvar,
-    followers: Mutex<Vec<Box<dyn Fn() + Send>>>,
+    join_listeners: Mutex<Vec<Box<dyn Fn() + Send>>>,
 }
 
 /// Whether this node is configured to be in a cluster.
@@ -95,13 +95,13 @@ impl Membership {
 
     /// Registers `came`, which is called whenever the node joins or starts to join its cluster. It must not block.
     pub fn follow(&self, came: impl Fn() + Send + 'static) {
-        lock(&self.followers).push(Box::new(came));
+        lock(&self.join_listeners).push(Box::new(came));
     }
 
     /// Records that the node has joined its cluster or, with epoch 0, is joining it.
     pub fn begin(&self, life: &NodeIncarnation) {
         self.note(life);
-        lock(&self.followers).iter().for_each(|came| came());
+        lock(&self.join_listeners).iter().for_each(|came| came());
     }
 
     fn note(&self, life: &NodeIncarnation) {

@@ -31,7 +31,7 @@ pub struct LogicalVolumes;
 struct RunningVolumes {
     volumes: Option<Arc<VolumeEngine>>,
     /// The background worker, which runs while any volume is active or awaited.
-    clerk: Option<MaintenanceWorker>,
+    maintenance_worker: Option<MaintenanceWorker>,
     /// Set if this node is configured for a cluster.
     together: Option<SharedVolumes>,
 }
@@ -180,14 +180,14 @@ pub fn update_background_worker(context: &NodeContext, volumes: &Arc<VolumeEngin
     let is_needed = !volumes.is_idle();
     let mut running = lock(&state);
     if !is_needed {
-        let clerk = running.clerk.take();
+        let maintenance_worker = running.maintenance_worker.take();
         drop(running);
         // Drop it outside the lock, because it may be in the middle of a task.
-        return drop(clerk);
+        return drop(maintenance_worker);
     }
-    if running.clerk.is_none() {
+    if running.maintenance_worker.is_none() {
         match volumes.start_background_worker() {
-            Ok(clerk) => running.clerk = Some(clerk),
+            Ok(maintenance_worker) => running.maintenance_worker = Some(maintenance_worker),
             Err(e) => tracing::error!("nobody looks after the volumes, and moves do not end: {e}"),
         }
     }
@@ -309,8 +309,11 @@ impl Subsystem for LogicalVolumes {
             }
             api::READ => {
                 let piece = question.body()?;
-                let read =
-                    if question.looks_on { volumes.read_metadata(&piece) } else { volumes.read(&piece) };
+                let read = if question.is_read_only_client {
+                    volumes.read_metadata(&piece)
+                } else {
+                    volumes.read(&piece)
+                };
                 return answer(read.map_err(|e| refused(&e))?);
             }
             api::WRITE => return volumes.write(&question.body()?).map(|()| done()).map_err(|e| refused(&e)),
@@ -391,14 +394,14 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn quiesce(&self, context: &NodeContext) {
-        let clerk = lock(&context.state::<VolumesState>()).clerk.take();
-        drop(clerk);
+        let maintenance_worker = lock(&context.state::<VolumesState>()).maintenance_worker.take();
+        drop(maintenance_worker);
     }
 
     fn stop(&self, context: &NodeContext, _: Duration) {
-        let RunningVolumes { volumes, clerk, together } =
+        let RunningVolumes { volumes, maintenance_worker, together } =
             std::mem::take(&mut *lock(&context.state::<VolumesState>()));
-        drop((clerk, together));
+        drop((maintenance_worker, together));
         if let Some(volumes) = volumes {
             volumes.stop();
         }

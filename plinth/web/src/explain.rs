@@ -69,7 +69,7 @@ pub async fn run(station: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Expl
     if let Some(why) = waits.or_else(|| station.unresponsive_subsystems().remove(command(&topic).1)) {
         return Err(why);
     }
-    let turn = Arc::clone(&station.explainers).try_acquire_owned();
+    let turn = Arc::clone(&station.explain_permits).try_acquire_owned();
     let turn = turn.map_err(|_| "other explanations are being made; ask again in a moment")?;
     let station = Arc::clone(station);
     aside(move || {

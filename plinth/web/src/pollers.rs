@@ -58,7 +58,7 @@ struct PollerState {
     /// The position in the replicator's event log.
     next: Option<u64>,
     /// The state on which the cached replies are based, and when each expires.
-    basis: String,
+    cache_fingerprint: String,
     due: BTreeMap<String, Instant>,
     failures: u32,
     problem: Option<String>,
@@ -216,9 +216,10 @@ fn services(station: &StatusCache, _: &mut PollerState) -> PollResult {
 fn places(station: &StatusCache, memory: &mut PollerState) -> PollResult {
     let Some(status) = lock(&station.facts).services.clone() else { return Ok(()) };
     let owners: Vec<_> = status.services.iter().map(|service| &service.owners).collect();
-    let basis = format!("{:?}", (status.config_version, &status.nodes, owners, status.failures.len()));
-    if memory.basis != basis {
-        memory.basis = basis;
+    let cache_fingerprint =
+        format!("{:?}", (status.config_version, &status.nodes, owners, status.failures.len()));
+    if memory.cache_fingerprint != cache_fingerprint {
+        memory.cache_fingerprint = cache_fingerprint;
         memory.due.clear();
         // Do not load the service manager during a failover.
         if !status.settled {
@@ -279,18 +280,19 @@ fn replicas(station: &StatusCache, memory: &mut PollerState) -> PollResult {
 fn volumes(station: &StatusCache, memory: &mut PollerState) -> PollResult {
     let active: Vec<clvm_engine::api::ActiveVolume> =
         ask(station, clvm_engine::api::LIST)?.unwrap_or_default();
-    let basis: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
+    let cache_fingerprint: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
     let waits = {
         let mut facts = lock(&station.facts);
         facts.active = active;
         facts.disk_read_block_reason()
     };
     let is_due = memory.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
-    if waits.is_none() && (is_due || (memory.basis != basis && memory.failures == 0)) {
+    if waits.is_none() && (is_due || (memory.cache_fingerprint != cache_fingerprint && memory.failures == 0))
+    {
         memory.problem =
             volume_groups::read(station).map(|groups| lock(&station.facts).groups = groups).err();
         memory.failures = if memory.problem.is_some() { (memory.failures + 1).min(16) } else { 0 };
-        memory.basis = basis;
+        memory.cache_fingerprint = cache_fingerprint;
         memory.due.insert(
             VOLUMES.into(),
             Instant::now() + (REFRESH_INTERVAL * (1 << memory.failures)).min(BACKOFF_MAX),

@@ -41,7 +41,7 @@ pub enum ViewerPresence {
 struct PollRecord {
     /// When the poller's outstanding request began.
     began: Option<Instant>,
-    /// The value of `awakenings` at the start of its last completed poll.
+    /// The value of `interest_increases` at the start of its last completed poll.
     answered: Option<u64>,
     problem: Option<String>,
 }
@@ -50,7 +50,7 @@ struct PollRecord {
 struct PollingState {
     until: BTreeMap<ViewerPresence, Instant>,
     /// How often the level of interest has risen, and when it last did.
-    awakenings: u64,
+    interest_increases: u64,
     woken: Option<Instant>,
     looks: BTreeMap<&'static str, PollRecord>,
     is_over: bool,
@@ -66,7 +66,7 @@ impl PollingState {
     }
 
     fn is_behind(&self) -> bool {
-        self.looks.values().any(|look| look.answered != Some(self.awakenings))
+        self.looks.values().any(|look| look.answered != Some(self.interest_increases))
     }
 }
 
@@ -79,7 +79,7 @@ pub struct StatusCache {
     pub history: Mutex<History>,
     pub timeline: Arc<Timeline>,
     pub own_problems: Mutex<BTreeMap<&'static str, String>>,
-    pub explainers: Arc<Semaphore>,
+    pub explain_permits: Arc<Semaphore>,
     watch: Mutex<PollingState>,
     changed: Condvar,
 }
@@ -103,7 +103,7 @@ impl StatusCache {
             history: Mutex::default(),
             timeline,
             own_problems: Mutex::default(),
-            explainers: Arc::new(Semaphore::new(EXPLAIN_COMMANDS_MAX)),
+            explain_permits: Arc::new(Semaphore::new(EXPLAIN_COMMANDS_MAX)),
             watch: Mutex::default(),
             changed: Condvar::new(),
         })
@@ -157,7 +157,7 @@ impl StatusCache {
     pub fn wake(&self, interest: ViewerPresence) {
         let mut watch = lock(&self.watch);
         if watch.interest() < interest {
-            watch.awakenings += 1;
+            watch.interest_increases += 1;
             watch.woken = Some(Instant::now());
             self.changed.notify_all();
         }
@@ -185,7 +185,7 @@ impl StatusCache {
         let (interest, awakening) = {
             let mut watch = lock(&self.watch);
             watch.looks.entry(part).or_default().began = Some(Instant::now());
-            (watch.interest(), watch.awakenings)
+            (watch.interest(), watch.interest_increases)
         };
         let problem = look(interest).err();
         lock(&self.watch).looks.insert(part, PollRecord { began: None, answered: Some(awakening), problem });
@@ -197,7 +197,7 @@ impl StatusCache {
     pub fn rest(&self, awakening: u64, period: Duration) -> bool {
         let period = (period.as_millis() as u64).max(1);
         let pause = Duration::from_millis(period - now_ms() % period);
-        let is_quiet = |watch: &mut PollingState| !watch.is_over && watch.awakenings == awakening;
+        let is_quiet = |watch: &mut PollingState| !watch.is_over && watch.interest_increases == awakening;
         let waited = self.changed.wait_timeout_while(lock(&self.watch), pause, is_quiet);
         !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
     }

@@ -58,23 +58,23 @@ impl LoginThrottle {
 /// Counts the open connections, in total and per client.
 pub struct ConnectionLimiter {
     taken: Arc<Mutex<Vec<IpAddr>>>,
-    all_max: usize,
-    each_max: usize,
+    total_connections_max: usize,
+    per_client_max: usize,
 }
 
 /// The permit for one connection, which is released on drop.
 pub struct ConnectionPermit(Arc<Mutex<Vec<IpAddr>>>, IpAddr);
 
 impl ConnectionLimiter {
-    pub fn new(all_max: usize, each_max: usize) -> ConnectionLimiter {
-        ConnectionLimiter { taken: Arc::default(), all_max, each_max }
+    pub fn new(total_connections_max: usize, per_client_max: usize) -> ConnectionLimiter {
+        ConnectionLimiter { taken: Arc::default(), total_connections_max, per_client_max }
     }
 
     /// Returns `None` if the total or the per-client limit is reached.
     pub fn take(&self, from: IpAddr) -> Option<ConnectionPermit> {
         let (from, mut taken) = (caller(from), lock(&self.taken));
-        if taken.len() >= self.all_max
-            || taken.iter().filter(|other| **other == from).count() >= self.each_max
+        if taken.len() >= self.total_connections_max
+            || taken.iter().filter(|other| **other == from).count() >= self.per_client_max
         {
             return None;
         }

@@ -20,12 +20,12 @@ pub struct RequestFailure {
     /// The message comes from the node, and is printed without a prefix as drbdsetup does.
     pub by_node: bool,
     /// The node has not attached the disk, so tools may access it directly.
-    pub disk_is_free: bool,
+    pub disk_is_unattached: bool,
 }
 
 impl From<ExitError> for RequestFailure {
     fn from(stop: ExitError) -> RequestFailure {
-        RequestFailure { stop, by_node: false, disk_is_free: false }
+        RequestFailure { stop, by_node: false, disk_is_unattached: false }
     }
 }
 
@@ -35,10 +35,13 @@ impl From<CallError> for RequestFailure {
             CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => {
                 let message =
                     "the node daemon has no replicator: only the file and metadata can be worked on";
-                RequestFailure { disk_is_free: true, ..ExitError::new(EXIT_OTHER_ERROR, message).into() }
+                RequestFailure {
+                    disk_is_unattached: true,
+                    ..ExitError::new(EXIT_OTHER_ERROR, message).into()
+                }
             }
             CallError::NoDaemon { .. } => RequestFailure {
-                disk_is_free: true,
+                disk_is_unattached: true,
                 ..ExitError::new(EXIT_OTHER_ERROR, e.to_string()).into()
             },
             _ => ExitError::new(EXIT_OTHER_ERROR, e.to_string()).into(),
@@ -68,7 +71,7 @@ pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), Requ
         code => Err(RequestFailure {
             stop: ExitError::new(code.into(), answer.complaint.trim_end()),
             by_node: true,
-            disk_is_free: answer.absent,
+            disk_is_unattached: answer.absent,
         }),
     }
 }
@@ -112,7 +115,7 @@ pub fn find(
     let mut volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.find(|(_, v)| v.minor == minor).ok_or_else(|| {
         let words = format!("{minor}: Failure: (127) Device minor not allocated");
-        RequestFailure { by_node: true, disk_is_free: true, stop: ExitError::new(10, words) }
+        RequestFailure { by_node: true, disk_is_unattached: true, stop: ExitError::new(10, words) }
     })
 }
 

@@ -93,13 +93,13 @@ pub(crate) struct PeerConnection {
     /// The serial number of the latest query to the cluster.
     pub asked: u32,
     /// The peer is a cluster node, but an administrator temporarily allows plain DRBD.
-    pub is_allowed_plain: bool,
+    pub allows_plain_drbd: bool,
     /// That peer turned out to support encryption, so the next attempt is encrypted.
     pub peer_encrypts: bool,
     /// Outgoing encrypted connections that have failed since the last success.
     pub unanswered: u32,
     /// When this node started waiting for a peer that has not connected yet.
-    pub awaited_since: Option<Mono>,
+    pub waiting_for_peer_since: Option<Mono>,
 }
 
 impl PeerConnection {
@@ -126,22 +126,22 @@ impl PeerConnection {
             said: Vec::new(),
             terms: None,
             asked: 0,
-            is_allowed_plain: false,
+            allows_plain_drbd: false,
             peer_encrypts: false,
             unanswered: 0,
-            awaited_since: None,
+            waiting_for_peer_since: None,
         }
     }
 
     /// Starts connecting.
     pub fn begin(&mut self, now: Mono) {
-        (self.stage, self.awaited_since) = (ConnectionStage::Waiting(now), Some(now));
+        (self.stage, self.waiting_for_peer_since) = (ConnectionStage::Waiting(now), Some(now));
     }
 
     /// Until when this node must not continue without the peer, because the peer has had no time to connect yet.
     pub fn awaits_peer_until(&self) -> Option<Mono> {
         let tries = !matches!(self.stage, ConnectionStage::StandAlone | ConnectionStage::Talking(_));
-        self.awaited_since.filter(|_| tries).map(|since| since + FIRST_CONNECT_TIMEOUT)
+        self.waiting_for_peer_since.filter(|_| tries).map(|since| since + FIRST_CONNECT_TIMEOUT)
     }
 
     pub fn line(&self) -> Option<&EstablishedLink> {
@@ -386,7 +386,7 @@ impl ReplicationEngine {
             }
             HandshakeAction::Close(conn) => self.finish(conn),
             HandshakeAction::Done(HandshakeOutcome::Connected(connected)) => {
-                self.handle_link_up(key, &connected)
+                self.handle_link_up(key, &connected);
             }
             HandshakeAction::Done(HandshakeOutcome::Failed { reason, next }) => {
                 self.handle_attempt_failed(key, reason, next);
@@ -432,7 +432,7 @@ impl ReplicationEngine {
             heard: now,
             pinged: None,
         };
-        (connection.stage, connection.awaited_since) = (ConnectionStage::Talking(line), None);
+        (connection.stage, connection.waiting_for_peer_since) = (ConnectionStage::Talking(line), None);
         let algorithm = |name: &str| Algorithm::from_name(name);
         let survivor_has_all = peer.protocol == Protocol::C;
         let knows_why = both_have(PlinthFeatures::KNOWS_WHY);
@@ -459,7 +459,7 @@ impl ReplicationEngine {
             resource.name,
             agreed.version
         );
-        if connection.is_allowed_plain {
+        if connection.allows_plain_drbd {
             tracing::warn!(
                 "drbd {}: the connection is not encrypted, though the peer is a node of this cluster: an admin allows that until it \
                  encrypts",

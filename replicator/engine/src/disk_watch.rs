@@ -60,11 +60,11 @@ pub(crate) struct DiskProgress {
     /// Full rounds that its oldest request has waited.
     waited: u64,
     /// The same for reads on the fast path.
-    reads_waited: u64,
+    read_wait_rounds: u64,
     /// The round in which the peer was asked to agree to a detach.
-    timed_out_in: Option<u64>,
+    timed_out_round: Option<u64>,
     /// The round of the first write since the last revision.
-    pub written_since: Option<u64>,
+    pub first_write_round: Option<u64>,
 }
 
 impl DiskProgress {
@@ -77,7 +77,7 @@ impl DiskProgress {
                 "check the disk and its connection; `plinth replica explain {resource}` says how to go on without it"
             ),
         });
-        DiskProgress { probe, waited: 0, reads_waited: 0, timed_out_in: None, written_since: None }
+        DiskProgress { probe, waited: 0, read_wait_rounds: 0, timed_out_round: None, first_write_round: None }
     }
 
     /// How long the disk has been stalled, if it is.
@@ -86,7 +86,7 @@ impl DiskProgress {
     }
 
     pub fn has_timed_out(&self) -> bool {
-        self.timed_out_in.is_some()
+        self.timed_out_round.is_some()
     }
 }
 
@@ -162,22 +162,23 @@ impl ReplicationEngine {
         };
         let Some(disk) = &mut volume.disk else { return };
         let progress = &mut disk.progress;
-        progress.reads_waited = if volume.shortcut.has_old_reads() { progress.reads_waited + 1 } else { 0 };
-        progress.waited = waited.max(progress.reads_waited);
-        progress.timed_out_in.take_if(|asked| round - *asked > AGREEMENT_ROUNDS);
+        progress.read_wait_rounds =
+            if volume.shortcut.has_old_reads() { progress.read_wait_rounds + 1 } else { 0 };
+        progress.waited = waited.max(progress.read_wait_rounds);
+        progress.timed_out_round.take_if(|asked| round - *asked > AGREEMENT_ROUNDS);
         let age = Some(Duration::from_secs(progress.waited)).filter(|age| !age.is_zero());
         progress.probe.set_oldest(age.and_then(|age| Instant::now().checked_sub(age)));
         let peer_has_data =
             state.connection >= ConnectionState::Connected && state.peer_disk == DiskState::UpToDate;
         let minor = volume.minor;
         if progress.waited < DiskPolicy::of(&volume.options).timeout_rounds {
-            if progress.written_since.is_some_and(|since| round - since >= REVISION_ROUNDS) {
+            if progress.first_write_round.is_some_and(|since| round - since >= REVISION_ROUNDS) {
                 self.machine(key, |m, cx| m.rewrite_superblock(cx, number));
             }
         } else if state.disk == DiskState::Diskless || state.disk == DiskState::Failed && peer_has_data {
             self.abandon_hung_disk(minor);
         } else if peer_has_data {
-            if progress.timed_out_in.replace(round).is_none() {
+            if progress.timed_out_round.replace(round).is_none() {
                 tracing::error!(
                     "block drbd{minor}: {} has not answered for {} s (disk-timeout): detaching it, because the peer is up to date",
                     disk.path,
@@ -193,7 +194,7 @@ impl ReplicationEngine {
         let mut written = Vec::new();
         for (key, resource) in &self.resources {
             for volume in resource.volumes.values() {
-                if volume.disk.as_ref().is_some_and(|disk| disk.progress.written_since.is_some()) {
+                if volume.disk.as_ref().is_some_and(|disk| disk.progress.first_write_round.is_some()) {
                     written.push((key as u32, volume.number));
                 }
             }

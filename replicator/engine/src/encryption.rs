@@ -113,7 +113,7 @@ impl ReplicationEngine {
             (ConnectionStage::Asking, Ok(manner)) => {
                 // The peer's claim in the previous attempt is valid for one attempt only, because it may have been forged.
                 let encrypts = std::mem::take(&mut connection.peer_encrypts);
-                connection.is_allowed_plain = matches!(manner, EncryptionMode::PlainUntil(_)) && !encrypts;
+                connection.allows_plain_drbd = matches!(manner, EncryptionMode::PlainUntil(_)) && !encrypts;
                 connection.terms = match manner {
                     EncryptionMode::Plain => None,
                     EncryptionMode::PlainUntil(_) if !encrypts => None,
@@ -133,7 +133,7 @@ impl ReplicationEngine {
         let pause = connection.pause();
         let (why, pause) = match (found, &mut connection.terms) {
             (Ok(EncryptionMode::Plain), None) if !resource.guard.has_peer => return,
-            (Ok(EncryptionMode::PlainUntil(_)), None) if connection.is_allowed_plain => return,
+            (Ok(EncryptionMode::PlainUntil(_)), None) if connection.allows_plain_drbd => return,
             (Ok(EncryptionMode::Encrypted(new)), Some(terms)) => return *terms = new,
             (Ok(EncryptionMode::PlainUntil(new)), Some(terms)) if connection.unanswered < 2 => {
                 return *terms = new;
@@ -374,8 +374,8 @@ impl ReplicationEngine {
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         let Some(connection) = connection else { return true };
-        connection.peer_encrypts = connection.is_allowed_plain;
-        let (why, pause) = if connection.is_allowed_plain {
+        connection.peer_encrypts = connection.allows_plain_drbd;
+        let (why, pause) = if connection.allows_plain_drbd {
             ("the peer encrypts now, and so does this node", ENCRYPTION_RETRY_DELAY)
         } else {
             (PEER_ENCRYPTS_MESSAGE, connection.pause())

@@ -76,7 +76,7 @@ pub(crate) struct ReplicationEngine {
     /// Options without effect that have already been logged.
     pub idle_options: BTreeSet<(String, &'static str)>,
     /// A device's state or options changed, so another device's resync may be able to run.
-    pub is_order_due: bool,
+    pub needs_resync_order_check: bool,
     /// At least one device has used `resync-after`.
     pub has_resync_order: bool,
     events: Vec<Event>,
@@ -123,7 +123,7 @@ impl ReplicationEngine {
             bulk: BulkReadQueue::default(),
             grown,
             idle_options: BTreeSet::new(),
-            is_order_due: false,
+            needs_resync_order_check: false,
             has_resync_order: false,
             events: Vec::new(),
             due: Mono::NEVER,
@@ -201,7 +201,7 @@ impl Handler for ReplicationEngine {
         while let Some(key) = self.called.pop() {
             any = true;
             self.settle(key);
-            if self.called.is_empty() && std::mem::take(&mut self.is_order_due) {
+            if self.called.is_empty() && std::mem::take(&mut self.needs_resync_order_check) {
                 self.order_resyncs();
             }
         }

@@ -26,7 +26,7 @@ impl ReplicationEngine {
                 {
                     resource.since = self.now;
                 }
-                self.is_order_due = true;
+                self.needs_resync_order_check = true;
                 tracing::info!("block drbd{minor}:{}", changes(&old, &new));
                 self.update_device(key, number);
                 let Some(volume) = self.volume(key, number) else { return };
@@ -74,11 +74,11 @@ impl ReplicationEngine {
             VolumeEvent::Parted(Ok(())) => {}
             VolumeEvent::PeerReturns => {
                 if let Some(connection) = &mut resource.connection {
-                    connection.awaited_since = Some(self.now);
+                    connection.waiting_for_peer_since = Some(self.now);
                 }
             }
             VolumeEvent::Parted(refused) => {
-                self.complete_admin_action(key, AwaitedResult::Parted, minor, refused)
+                self.complete_admin_action(key, AwaitedResult::Parted, minor, refused);
             }
             VolumeEvent::Grew { sectors } => {
                 tracing::info!("block drbd{minor}: size = {} KB ({sectors} sectors)", sectors / 2);

@@ -17,7 +17,7 @@ pub(crate) struct GatedVolume {
     /// Counts the openings and closings, because the gate requires a higher epoch for each.
     turns: Mutex<u64>,
     /// Requests that passed before the gate closed may still be in transit from another thread.
-    has_stragglers: Arc<AtomicBool>,
+    has_requests_in_transit: Arc<AtomicBool>,
     is_guarded: AtomicBool,
     common: Mutex<Option<SharedDiskInfo>>,
 }
@@ -30,7 +30,7 @@ impl GatedVolume {
             gated: GatedDevice::new(device, Arc::clone(&gate)),
             gate,
             turns: Mutex::default(),
-            has_stragglers: Arc::default(),
+            has_requests_in_transit: Arc::default(),
             is_guarded: AtomicBool::new(false),
             common: Mutex::default(),
         })
@@ -53,7 +53,7 @@ impl GatedVolume {
     /// failed, because one of them could overwrite newer data. Handles from before a close stay invalid.
     pub fn set_open(&self, open: bool) -> bool {
         let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.gate.is_open() == open || open && self.has_stragglers.load(Ordering::Acquire) {
+        if self.gate.is_open() == open || open && self.has_requests_in_transit.load(Ordering::Acquire) {
             return false;
         }
         *turns += 1;
@@ -61,9 +61,9 @@ impl GatedVolume {
         let is_moved =
             self.gate.set(if open { GateState::Open { epoch } } else { GateState::Fenced { epoch } });
         if !open {
-            self.has_stragglers.store(true, Ordering::Release);
-            let has_stragglers = Arc::clone(&self.has_stragglers);
-            self.gate.when_drained(move || has_stragglers.store(false, Ordering::Release));
+            self.has_requests_in_transit.store(true, Ordering::Release);
+            let has_requests_in_transit = Arc::clone(&self.has_requests_in_transit);
+            self.gate.when_drained(move || has_requests_in_transit.store(false, Ordering::Release));
         }
         is_moved
     }

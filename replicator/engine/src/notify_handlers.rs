@@ -38,7 +38,8 @@ impl ReplicationEngine {
 
 fn handlers_for_decision(decision: &SyncDecision, net: &NetOptions) -> Vec<&'static str> {
     let mut names = Vec::new();
-    let split = decision.solved.is_some() || decision.verdict == Err(ConnectRefusal::SplitBrain);
+    let split =
+        decision.split_brain_resolution.is_some() || decision.verdict == Err(ConnectRefusal::SplitBrain);
     if split {
         names.push("initial-split-brain");
     }
@@ -47,7 +48,7 @@ fn handlers_for_decision(decision: &SyncDecision, net: &NetOptions) -> Vec<&'sta
         Err(ConnectRefusal::PrimaryWouldLose) => {
             let calls = net.after_sb_1pri == AfterSb1Pri::CallPriLostAfterSb
                 || net.after_sb_2pri == AfterSb2Pri::CallPriLostAfterSb;
-            if decision.solved == Some(SplitBrainResolution::Automatically) && calls {
+            if decision.split_brain_resolution == Some(SplitBrainResolution::Automatically) && calls {
                 // The split brain remains until that handler has made this node secondary.
                 names.extend(["pri-lost-after-sb", "split-brain"]);
             } else if net.rr_conflict == RrConflict::CallPriLost {
@@ -69,12 +70,13 @@ mod tests {
     #[test]
     fn split_brain_outcome_selects_the_notify_handlers() {
         let comparison = GenerationComparison { relation: GenerationRelation::Split, rule: 100, own: None };
-        let names = |verdict, solved, net: &NetOptions| {
-            handlers_for_decision(&SyncDecision { comparison, verdict, solved }, net)
+        let names = |verdict, split_brain_resolution, net: &NetOptions| {
+            handlers_for_decision(&SyncDecision { comparison, verdict, split_brain_resolution }, net)
         };
-        let (plain, solved) = (NetOptions::default(), Some(SplitBrainResolution::Automatically));
+        let (plain, split_brain_resolution) =
+            (NetOptions::default(), Some(SplitBrainResolution::Automatically));
         assert_eq!(names(Ok(SyncVerdict::Equal), None, &plain), Vec::<&str>::new());
-        assert_eq!(names(Ok(SyncVerdict::Equal), solved, &plain), ["initial-split-brain"]);
+        assert_eq!(names(Ok(SyncVerdict::Equal), split_brain_resolution, &plain), ["initial-split-brain"]);
         let unsolved = Err(ConnectRefusal::SplitBrain);
         assert_eq!(names(unsolved, None, &plain), ["initial-split-brain", "split-brain"]);
         let calls = NetOptions {
@@ -83,7 +85,10 @@ mod tests {
             ..NetOptions::default()
         };
         let loses = Err(ConnectRefusal::PrimaryWouldLose);
-        assert_eq!(names(loses, solved, &calls), ["initial-split-brain", "pri-lost-after-sb", "split-brain"]);
+        assert_eq!(
+            names(loses, split_brain_resolution, &calls),
+            ["initial-split-brain", "pri-lost-after-sb", "split-brain"]
+        );
         assert_eq!((names(loses, None, &calls), names(loses, None, &plain)), (vec!["pri-lost"], vec![]));
     }
 }

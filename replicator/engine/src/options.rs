@@ -56,7 +56,7 @@ pub(crate) fn volume_config(
     let least = Some(u64::from(disk.c_min_rate_kib_per_second) * 1024).filter(|rate| *rate > 0);
     VolumeConfig {
         resync_bytes_per_second,
-        resync_least_bytes_per_second: least,
+        resync_min_bytes_per_second: least,
         number,
         rules,
         ordering,
@@ -65,7 +65,7 @@ pub(crate) fn volume_config(
         compress_bitmap,
         congestion: net.and_then(congestion),
         csums_after_crash_only: net.is_some_and(|net| net.csums_after_crash_only),
-        asks_before_resync: true,
+        waits_for_resync_handler: true,
         ..VolumeConfig::default()
     }
 }
@@ -171,7 +171,7 @@ impl ReplicationEngine {
             resource.configure();
         }
         self.log_ineffective_options(&format!("block drbd{minor}"), options.beside(&DiskOptions::default()));
-        self.is_order_due = true;
+        self.needs_resync_order_check = true;
         self.has_resync_order |= options.resync_after.is_some();
         self.called.push(key);
         Ok((key, number))

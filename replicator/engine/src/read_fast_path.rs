@@ -187,7 +187,7 @@ impl BlockDevice for FastPathDevice {
             replicator,
             disk: RefCell::default(),
             disk_number: Cell::new(0),
-            is_deaf: Cell::new(false),
+            may_miss_notifications: Cell::new(false),
             reads: RefCell::default(),
         });
         let called = Rc::downgrade(&reader);
@@ -213,7 +213,7 @@ struct FastPathReader {
     disk: RefCell<Option<Rc<AbortableChannel>>>,
     disk_number: Cell<u64>,
     /// The thread does not always respond to notifications, so it must not open the disk, which it could keep after a detach.
-    is_deaf: Cell<bool>,
+    may_miss_notifications: Cell<bool>,
     /// Reads in flight, each with the version that it saw and its group.
     reads: RefCell<Slab<(Request, u64, usize)>>,
 }
@@ -227,7 +227,9 @@ impl FastPathReader {
 
     /// The current disk. If this thread cannot open it, reads take the slow path.
     fn disk(&self) -> Option<Rc<AbortableChannel>> {
-        if self.disk_number.get() != self.shared.disk_number.load(SeqCst) && !self.is_deaf.get() {
+        if self.disk_number.get() != self.shared.disk_number.load(SeqCst)
+            && !self.may_miss_notifications.get()
+        {
             self.let_go();
             let readers = self.shared.readers();
             self.disk_number.set(self.shared.disk_number.load(SeqCst));
@@ -287,7 +289,7 @@ impl Notifiable for FastPathReader {
     }
 
     fn rests(&self) {
-        self.is_deaf.set(true);
+        self.may_miss_notifications.set(true);
         self.let_go();
     }
 }

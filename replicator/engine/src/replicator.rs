@@ -56,8 +56,8 @@ pub struct Replicator {
     news: Arc<EventLog>,
     revisions: Arc<RevisionStore>,
     paths: Arc<OpenPaths>,
-    pub(crate) peers_grew: PeerGrowthReceiver,
-    pub(crate) growing: resize::ResizingPrimaries,
+    pub(crate) peer_growth_events: PeerGrowthReceiver,
+    pub(crate) resizing_primaries: resize::ResizingPrimaries,
 }
 
 impl fmt::Debug for Replicator {
@@ -96,7 +96,7 @@ impl Replicator {
         let (devices, news) = (Arc::clone(registry), Arc::new(EventLog::new()));
         let log = Arc::clone(&news);
         let around = (handler, Arc::clone(&cluster));
-        let (grown, peers_grew) = resize::grown();
+        let (grown, peer_growth_events) = resize::grown();
         let kept = Arc::<Mutex<PersistedConfig>>::default();
         let revisions = Arc::<RevisionStore>::default();
         let next = (Arc::clone(&kept), Arc::clone(&revisions));
@@ -112,8 +112,8 @@ impl Replicator {
             news,
             revisions,
             paths: OpenPaths::start()?,
-            peers_grew,
-            growing: resize::ResizingPrimaries::default(),
+            peer_growth_events,
+            resizing_primaries: resize::ResizingPrimaries::default(),
         })
     }
 

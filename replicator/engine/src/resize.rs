@@ -90,7 +90,7 @@ impl Replicator {
     /// Grows a device on this node whenever its peer's disk has grown, for as long as the replicator exists. Calls `keep` each
     /// time, because [`Replicator::kept`] then has the new location of the metadata.
     pub fn follow_peer_resizes(self: &Arc<Self>, keep: impl Fn() + Send + 'static) -> std::io::Result<()> {
-        let told = self.peers_grew.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let told = self.peer_growth_events.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(told) = told else { return Ok(()) };
         let me = Arc::downgrade(self);
         let body = move || {
@@ -108,8 +108,8 @@ impl Replicator {
 
     /// Whether a device is only briefly secondary, because it is growing.
     pub fn regains_role(&self, minor: u32) -> bool {
-        let growing = self.growing.0.lock().unwrap_or_else(PoisonError::into_inner);
-        growing.get(&minor).is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
+        let resizing_primaries = self.resizing_primaries.0.lock().unwrap_or_else(PoisonError::into_inner);
+        resizing_primaries.get(&minor).is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
     }
 
     /// Grows a device into the new space on its disk, up to `limit` sectors unless that is 0.
@@ -163,11 +163,13 @@ impl Replicator {
         }
         let primaries: Vec<u32> =
             kept.volumes(&name).iter().map(|v| v.minor).filter(|of| kept.is_primary(*of)).collect();
-        primaries.iter().for_each(|of| self.growing.set(*of, None));
+        primaries.iter().for_each(|of| self.resizing_primaries.set(*of, None));
         let grown = self.grow(&kept, (&name, minor), growth, || {
             backing::move_to_end(&self.registry, disk, meta_disk, before)
         });
-        primaries.iter().for_each(|of| self.growing.set(*of, Some(Instant::now() + RECONNECT_TIMEOUT)));
+        primaries
+            .iter()
+            .for_each(|of| self.resizing_primaries.set(*of, Some(Instant::now() + RECONNECT_TIMEOUT)));
         grown
     }
 

@@ -257,7 +257,7 @@ impl ReplicationEngine {
                     match (request.op, disk) {
                         (Op::Read, _) if verifies => route = DiskRoute::Uncached,
                         (Op::Write { .. } | Op::WriteZeroes { .. }, Some(disk)) => {
-                            disk.progress.written_since.get_or_insert(round);
+                            disk.progress.first_write_round.get_or_insert(round);
                         }
                         _ => {}
                     }
@@ -323,7 +323,7 @@ impl ReplicationEngine {
     fn save(&mut self, key: u32, volume: u16, number: u64, superblock: &Superblock) {
         let Some(disk) = self.volume(key, volume).and_then(|v| v.disk.as_mut()) else { return };
         disk.revision = disk.revision.wrapping_add(1);
-        disk.progress.written_since = None;
+        disk.progress.first_write_round = None;
         let revision = disk.revision;
         let request =
             durable(disk.layout.superblock, &Superblock { revision, ..*superblock }.encode(&disk.layout));

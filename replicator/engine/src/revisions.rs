@@ -37,7 +37,7 @@ impl Stored for RevisionRecord {
 pub(crate) struct RevisionStore {
     /// Their directory, and the channel that wakes the writer thread.
     store: OnceLock<(PathBuf, SyncSender<()>)>,
-    unrecorded: Mutex<BTreeMap<u32, u64>>,
+    unsaved_revisions: Mutex<BTreeMap<u32, u64>>,
     /// Held while records are written, so that an older one cannot replace a newer one.
     writing: Mutex<()>,
 }
@@ -64,7 +64,7 @@ impl RevisionStore {
     /// Notes that a superblock with this revision is on stable storage. Does not block.
     pub fn note(&self, minor: u32, revision: u64) {
         let Some((_, wake)) = self.store.get() else { return };
-        lock(&self.unrecorded).insert(minor, revision);
+        lock(&self.unsaved_revisions).insert(minor, revision);
         // If the channel is full, the thread has been woken already.
         let _ = wake.try_send(());
     }
@@ -73,8 +73,8 @@ impl RevisionStore {
     pub fn record(&self) {
         let Some((directory, _)) = self.store.get() else { return };
         let _writing = lock(&self.writing);
-        let unrecorded = std::mem::take(&mut *lock(&self.unrecorded));
-        for (minor, revision) in unrecorded {
+        let unsaved_revisions = std::mem::take(&mut *lock(&self.unsaved_revisions));
+        for (minor, revision) in unsaved_revisions {
             if let Err(error) = state::write(&file(directory, minor), &RevisionRecord { revision }, 0o644) {
                 tracing::warn!("block drbd{minor}: {error}: a rollback of its disk may not be detected");
             }
@@ -85,11 +85,11 @@ impl RevisionStore {
     pub fn check(&self, minor: u32, disk: &str, superblock: &mut Superblock) -> Result<(), RequestRefusal> {
         let Some((directory, _)) = self.store.get() else { return Ok(()) };
         let path = file(directory, minor);
-        let unrecorded = {
+        let unsaved_revisions = {
             let _writing = lock(&self.writing);
-            lock(&self.unrecorded).get(&minor).copied()
+            lock(&self.unsaved_revisions).get(&minor).copied()
         };
-        let recorded = unrecorded.or_else(|| match state::read::<RevisionRecord>(&path) {
+        let recorded = unsaved_revisions.or_else(|| match state::read::<RevisionRecord>(&path) {
             Ok(record) => record.map(|record| record.revision),
             Err(error) => {
                 tracing::warn!("block drbd{minor}: {error}: cannot check whether {disk} was rolled back");

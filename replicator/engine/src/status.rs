@@ -76,7 +76,7 @@ impl ReplicationEngine {
                     upper: pending.users + v.shortcut.under_way(),
                     lower: lower + v.shortcut.under_way(),
                     peer: pending.peer,
-                    unacknowledged: pending.for_peer,
+                    unacknowledged: pending.unacked_peer_requests,
                 },
                 progress: v.pace.as_mut().zip(unverified.or(left)).map(|(pace, left)| pace.at(now, left)),
                 ..v.facts()

@@ -75,7 +75,7 @@ pub struct AttachedMetadata {
     layout: MetadataLayout,
     log: ActivityLog,
     bitmap: Bitmap,
-    preparing: Option<TransactionPrerequisites>,
+    pending_prerequisites: Option<TransactionPrerequisites>,
     transactions: VecDeque<(u32, Box<MetadataBlock>)>,
     under_way: BTreeMap<MetadataIoId, MetadataIoPurpose>,
     next_id: u64,
@@ -97,7 +97,7 @@ impl AttachedMetadata {
             layout,
             log,
             bitmap: Bitmap::new(blocks, needed.saturating_add(cached_pages)),
-            preparing: None,
+            pending_prerequisites: None,
             transactions: VecDeque::new(),
             under_way: BTreeMap::new(),
             next_id: 0,
@@ -208,11 +208,11 @@ impl AttachedMetadata {
 
     fn advance(&mut self) {
         loop {
-            if self.preparing.is_some() {
+            if self.pending_prerequisites.is_some() {
                 if !self.is_prepared() {
                     return;
                 }
-                self.preparing = None;
+                self.pending_prerequisites = None;
                 self.log.prepared(Ok(()));
             }
             match self.log.next_step() {
@@ -227,7 +227,7 @@ impl AttachedMetadata {
                     };
                     let leaving = leaving.into_iter().map(save).collect();
                     let joining = joining.into_iter().map(page_of).collect();
-                    self.preparing = Some(TransactionPrerequisites { leaving, joining, held: 0 });
+                    self.pending_prerequisites = Some(TransactionPrerequisites { leaving, joining, held: 0 });
                 }
             }
         }
@@ -235,18 +235,18 @@ impl AttachedMetadata {
 
     /// Whether the bitmap is ready for the transaction. Makes progress as far as cache space allows.
     fn is_prepared(&mut self) -> bool {
-        let Some(preparing) = &mut self.preparing else { return true };
+        let Some(pending_prerequisites) = &mut self.pending_prerequisites else { return true };
         let bitmap = &mut self.bitmap;
-        preparing.leaving.retain(|&(page, version)| {
+        pending_prerequisites.leaving.retain(|&(page, version)| {
             let is_saved = bitmap.is_saved(page, version);
             if is_saved {
                 bitmap.release(page);
             }
             !is_saved
         });
-        while let Some(&page) = preparing.joining.get(preparing.held) {
+        while let Some(&page) = pending_prerequisites.joining.get(pending_prerequisites.held) {
             match bitmap.hold(page) {
-                Ok(_) => preparing.held += 1,
+                Ok(_) => pending_prerequisites.held += 1,
                 Err(BitmapError::NoRoom) => return false,
                 Err(_) => {
                     self.fail();
@@ -254,7 +254,8 @@ impl AttachedMetadata {
                 }
             }
         }
-        preparing.leaving.is_empty() && preparing.joining.iter().all(|&page| bitmap.is_ready(page))
+        pending_prerequisites.leaving.is_empty()
+            && pending_prerequisites.joining.iter().all(|&page| bitmap.is_ready(page))
     }
 }
 

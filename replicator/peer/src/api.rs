@@ -44,16 +44,16 @@ pub struct VolumeConfig {
     pub resync_window_bytes: u64,
     /// The rate that a resync or verify maintains during application I/O, at the applications' expense if necessary. With `None`,
     /// it does not yield to them at all.
-    pub resync_least_bytes_per_second: Option<u64>,
+    pub resync_min_bytes_per_second: Option<u64>,
     /// A resync waits for [`crate::ReplicatedResource::allow_resync_start`] after [`VolumeEvent::BeforeResync`].
-    pub asks_before_resync: bool,
+    pub waits_for_resync_handler: bool,
     /// use-rle: bitmaps are sent as run lengths.
     pub compress_bitmap: bool,
     /// A resync compares digests only after a primary has crashed.
     pub csums_after_crash_only: bool,
     /// The limit for writes that have completed but are still in transit to the peer (protocol A). Beyond it, writes wait for the
     /// link.
-    pub sent_bytes_max: u64,
+    pub unacked_write_bytes_max: u64,
     /// The policy if writes arrive faster than the link can carry them. With `None`, they wait.
     pub congestion: Option<CongestionPolicy>,
 }
@@ -80,11 +80,11 @@ impl Default for VolumeConfig {
             cached_pages: 256,
             resync_bytes_per_second: None,
             resync_window_bytes: 16 << 20,
-            resync_least_bytes_per_second: Some(250 << 10),
-            asks_before_resync: false,
+            resync_min_bytes_per_second: Some(250 << 10),
+            waits_for_resync_handler: false,
             compress_bitmap: true,
             csums_after_crash_only: false,
-            sent_bytes_max: 16 << 20,
+            unacked_write_bytes_max: 16 << 20,
             congestion: None,
         }
     }
@@ -138,7 +138,7 @@ pub struct InFlightCounts {
     /// Requests that the peer has yet to acknowledge.
     pub peer: u64,
     /// Requests from the peer that this node has yet to acknowledge.
-    pub for_peer: u64,
+    pub unacked_peer_requests: u64,
 }
 
 /// Identifies a disk request.

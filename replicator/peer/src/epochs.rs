@@ -49,7 +49,7 @@ struct OutgoingEpoch {
     bytes: u64,
     /// Some of its writes were refused, and the peer is a kernel module, which never acknowledges such an epoch even if it has
     /// other writes.
-    is_mute: bool,
+    expects_no_barrier_ack: bool,
 }
 
 /// The epochs that this node has sent.
@@ -100,13 +100,13 @@ impl SentEpochs {
         Some(open.barrier())
     }
 
-    /// Removes a write that the peer refused and does not count. If `is_mute` is set, the peer will not acknowledge the rest of
+    /// Removes a write that the peer refused and does not count. If `expects_no_barrier_ack` is set, the peer will not acknowledge the rest of
     /// the epoch either.
-    pub fn taken_back(&mut self, epoch: WriteEpoch, is_mute: bool) {
+    pub fn taken_back(&mut self, epoch: WriteEpoch, expects_no_barrier_ack: bool) {
         let index = epoch.0.checked_sub(self.first).and_then(|i| usize::try_from(i).ok());
         if let Some(epoch) = index.and_then(|i| self.epochs.get_mut(i)) {
             epoch.writes = epoch.writes.saturating_sub(1);
-            epoch.is_mute |= is_mute;
+            epoch.expects_no_barrier_ack |= expects_no_barrier_ack;
         }
         self.drop_ackless_epochs();
     }
@@ -114,8 +114,9 @@ impl SentEpochs {
     /// Whether to send a probe on the data socket now. Call [`SentEpochs::handle_flush_probe_reply`] when its reply arrives.
     pub fn needs_flush_probe(&mut self) -> bool {
         let closed = self.epochs.len().saturating_sub(1);
-        let waits =
-            |(n, epoch): (usize, &OutgoingEpoch)| epoch.is_mute && self.first + n as u64 >= self.passed;
+        let waits = |(n, epoch): (usize, &OutgoingEpoch)| {
+            epoch.expects_no_barrier_ack && self.first + n as u64 >= self.passed
+        };
         if self.asked.is_some() || !self.epochs.iter().take(closed).enumerate().any(waits) {
             return false;
         }
@@ -139,7 +140,10 @@ impl SentEpochs {
         let BarrierAck { barrier, writes } = ack;
         let bad = |expected| BadBarrierAck { barrier, writes, expected };
         // The peer flushed these unacknowledged epochs before it received the one that it acknowledges now.
-        while self.epochs.len() > 2 && self.epochs[0].is_mute && WriteEpoch(self.first).barrier() != barrier {
+        while self.epochs.len() > 2
+            && self.epochs[0].expects_no_barrier_ack
+            && WriteEpoch(self.first).barrier() != barrier
+        {
             self.pop_oldest_epoch();
         }
         // The last epoch is open, so no barrier was sent for it.
@@ -177,7 +181,8 @@ impl SentEpochs {
     /// Drops closed epochs that get no acknowledgement: empty ones, and mute ones for which the peer has since answered a probe.
     fn drop_ackless_epochs(&mut self) {
         while self.epochs.len() > 1
-            && (self.epochs[0].writes == 0 || self.epochs[0].is_mute && self.first < self.passed)
+            && (self.epochs[0].writes == 0
+                || self.epochs[0].expects_no_barrier_ack && self.first < self.passed)
         {
             self.pop_oldest_epoch();
         }

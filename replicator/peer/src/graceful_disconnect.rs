@@ -11,14 +11,14 @@ use crate::resource::ReplicatedResource;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DisconnectTerms {
     /// This node's data is outdated afterwards. `outdates_peer` is the same for the peer's data.
-    pub outdates_own: bool,
+    pub outdates_local: bool,
     pub outdates_peer: bool,
 }
 
 impl DisconnectTerms {
     fn of(change: StateChange) -> DisconnectTerms {
         DisconnectTerms {
-            outdates_own: change.disk == Some(DiskState::Outdated),
+            outdates_local: change.disk == Some(DiskState::Outdated),
             outdates_peer: change.peer_disk == Some(DiskState::Outdated),
         }
     }
@@ -26,7 +26,7 @@ impl DisconnectTerms {
     fn change(self) -> StateChange {
         StateChange {
             connection: Some(Conn::Disconnecting),
-            disk: self.outdates_own.then_some(DiskState::Outdated),
+            disk: self.outdates_local.then_some(DiskState::Outdated),
             peer_disk: self.outdates_peer.then_some(DiskState::Outdated),
             ..StateChange::default()
         }
@@ -56,7 +56,7 @@ impl ReplicatedResource {
         if let Err(answer) = self.check_disconnect_allowed(parting) {
             return self.emit_disconnect_result(Err(answer));
         }
-        self.asked_to_part = Some(parting);
+        self.requested_disconnect = Some(parting);
         // If no reply arrives, the peer may have agreed or may never have received the request. In that case, only this node's
         // data can be marked as outdated.
         self.commit_disconnect(DisconnectTerms { outdates_peer: false, ..parting });
@@ -89,13 +89,14 @@ impl ReplicatedResource {
 
     /// Whether a volume state change reply from an old peer is really about disconnecting.
     pub(crate) fn awaits_disconnect_reply(&self) -> bool {
-        (self.asked_to_part.is_some() || self.is_calling_off) && !self.has_conn_state_packets()
+        (self.requested_disconnect.is_some() || self.is_cancelling_disconnect)
+            && !self.has_conn_state_packets()
     }
 
     /// Cancels a disconnect that the peer has granted but that is no longer possible.
     fn send_cancellation(&mut self) {
         self.stay();
-        self.is_calling_off = true;
+        self.is_cancelling_disconnect = true;
         let change = StateChange { connection: Some(Conn::Connected), ..StateChange::default() };
         self.send_conn_state_request(change);
     }
@@ -106,10 +107,10 @@ impl ReplicatedResource {
 
     /// Handles the peer's reply to a disconnect request.
     pub(crate) fn handle_disconnect_reply(&mut self, answer: StateChangeReply) {
-        if std::mem::take(&mut self.is_calling_off) {
+        if std::mem::take(&mut self.is_cancelling_disconnect) {
             return;
         }
-        let Some(parting) = self.asked_to_part.take() else {
+        let Some(parting) = self.requested_disconnect.take() else {
             let why = "an answer to no change of the connection".to_owned();
             return self.put(EngineAction::HangUp(DisconnectReason::Broken(why)));
         };
@@ -134,7 +135,7 @@ impl ReplicatedResource {
         let fences = matches!(answer, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
         if fences && parting == DisconnectTerms::default() {
             // The peer is a primary that must be sure that this node will not continue with stale data.
-            return self.send_disconnect_request(DisconnectTerms { outdates_own: true, ..parting });
+            return self.send_disconnect_request(DisconnectTerms { outdates_local: true, ..parting });
         }
         let cannot_outdate =
             fences || matches!(answer, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);

@@ -43,8 +43,8 @@ pub struct ReplicatedResource {
     out: VecDeque<EngineAction>,
     /// The terms of a graceful disconnect, if one was agreed.
     pub(crate) parting: Option<DisconnectTerms>,
-    pub(crate) asked_to_part: Option<DisconnectTerms>,
-    pub(crate) is_calling_off: bool,
+    pub(crate) requested_disconnect: Option<DisconnectTerms>,
+    pub(crate) is_cancelling_disconnect: bool,
 }
 
 impl ReplicatedResource {
@@ -90,7 +90,7 @@ impl ReplicatedResource {
     pub(crate) fn commit_disconnect(&mut self, parting: DisconnectTerms) {
         let before = self.parting.unwrap_or_default();
         self.parting = Some(DisconnectTerms {
-            outdates_own: before.outdates_own || parting.outdates_own,
+            outdates_local: before.outdates_local || parting.outdates_local,
             outdates_peer: before.outdates_peer || parting.outdates_peer,
         });
         if let Some(line) = &mut self.line {
@@ -107,7 +107,7 @@ impl ReplicatedResource {
 
     /// Whether a state change is being negotiated.
     pub(crate) fn is_state_change_pending(&self) -> bool {
-        self.parting.is_some() || self.is_calling_off || self.has_volume_state_change()
+        self.parting.is_some() || self.is_cancelling_disconnect || self.has_volume_state_change()
     }
 
     pub(crate) fn has_volume_state_change(&self) -> bool {
@@ -361,7 +361,7 @@ impl ReplicatedResource {
         let Some(line) = self.line.take() else {
             return self.each(cx, |v, env| v.set_unconnected_state(env, connection));
         };
-        (self.asked_to_part, self.is_calling_off) = (None, false);
+        (self.requested_disconnect, self.is_cancelling_disconnect) = (None, false);
         let parting = self.parting.take().unwrap_or_default();
         self.each(cx, |v, env| v.lost(env, &line, connection, parting));
     }
@@ -433,7 +433,7 @@ impl ReplicatedResource {
             }
             DataPacket::ConnStChgReq(change) => self.handle_disconnect_request(*change),
             DataPacket::StateChgReq(change) if self.is_legacy_disconnect(change) => {
-                self.handle_disconnect_request(*change)
+                self.handle_disconnect_request(*change);
             }
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
             _ if !self.volumes.contains_key(&volume) => {
@@ -620,10 +620,10 @@ fn dispatch_data_packet(
     match packet {
         DataPacket::Data(head) => v.handle_peer_write(env, *head, PeerWriteOp::Write, payload),
         DataPacket::Trim(write) => {
-            v.handle_peer_write(env, covering(write), PeerWriteOp::Discard, Bufs::new())
+            v.handle_peer_write(env, covering(write), PeerWriteOp::Discard, Bufs::new());
         }
         DataPacket::Zeroes(write) => {
-            v.handle_peer_write(env, covering(write), PeerWriteOp::Zeroes, Bufs::new())
+            v.handle_peer_write(env, covering(write), PeerWriteOp::Zeroes, Bufs::new());
         }
         DataPacket::DataReply(head) => {
             v.handle_read_reply(env, head.extent, head.id, Some(&payload));
@@ -642,7 +642,7 @@ fn dispatch_data_packet(
         DataPacket::OvReply(asked) => v.handle_verify_digest(env, *asked, &payload),
         DataPacket::RsDeallocated(extent) => v.handle_zero_blocks(env, *extent),
         DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => {
-            v.handle_bitmap_packet(env, packet, &payload)
+            v.handle_bitmap_packet(env, packet, &payload);
         }
         DataPacket::Sizes(sizes) => v.apply_size_update(env, sizes),
         DataPacket::Uuids(uuids) => v.handle_peer_uuids(env, uuids),

@@ -11,10 +11,10 @@ const AHEAD_MAX: usize = 65_536;
 #[derive(Debug, Default)]
 pub struct SeenSequences {
     /// All numbers up to this one have been seen.
-    upto: Seq,
+    contiguous_end: Seq,
     /// Later numbers that have been seen, without wraparound.
     ahead: BTreeSet<u64>,
-    /// `upto` without wraparound.
+    /// `contiguous_end` without wraparound.
     count: u64,
 }
 
@@ -29,7 +29,7 @@ impl SeenSequences {
     /// # Errors
     /// Too many earlier numbers are missing.
     pub fn take(&mut self, seq: Seq) -> Result<(), SequenceGapError> {
-        let distance = seq.0.wrapping_sub(self.upto.0);
+        let distance = seq.0.wrapping_sub(self.contiguous_end.0);
         // A duplicate or an old number.
         if distance == 0 || distance > u32::MAX / 2 {
             return Ok(());
@@ -41,14 +41,14 @@ impl SeenSequences {
         while self.ahead.first() == Some(&(self.count + 1)) {
             self.ahead.pop_first();
             self.count += 1;
-            self.upto = self.upto.next();
+            self.contiguous_end = self.contiguous_end.next();
         }
         Ok(())
     }
 
     /// Whether all numbers before `seq` have been seen.
     pub fn has_all_before(&self, seq: Seq) -> bool {
-        !seq.is_after(self.upto.next())
+        !seq.is_after(self.contiguous_end.next())
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn sequence_numbers_wrap_around() {
-        let mut seen = SeenSequences { upto: Seq(u32::MAX - 1), ..SeenSequences::default() };
+        let mut seen = SeenSequences { contiguous_end: Seq(u32::MAX - 1), ..SeenSequences::default() };
         for seq in [Seq(0), Seq(u32::MAX), Seq(1)] {
             seen.take(seq).unwrap();
         }

@@ -114,7 +114,7 @@ pub struct SyncDecision {
     /// The resulting action.
     pub verdict: Result<SyncVerdict, ConnectRefusal>,
     /// What resolved the split brain, if there was one.
-    pub solved: Option<SplitBrainResolution>,
+    pub split_brain_resolution: Option<SplitBrainResolution>,
 }
 
 /// What resolved a split brain.
@@ -137,9 +137,9 @@ impl SyncDecision {
 /// Decides for one volume.
 pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPolicies) -> SyncDecision {
     let comparison = compare(&own.side, &peer.side, policies.rules);
-    let done = |verdict, solved| SyncDecision { comparison, verdict, solved };
+    let done = |verdict, split_brain_resolution| SyncDecision { comparison, verdict, split_brain_resolution };
     let resync = |direction, full| Ok(SyncVerdict::Resync { direction, full });
-    let mut solved = None;
+    let mut split_brain_resolution = None;
     let decide_by_disk_state =
         decide_by_disk_state(own.disk, peer.disk).or_else(|| by_age(own, peer, &comparison, policies));
     let (direction, full) = match decide_by_disk_state {
@@ -164,7 +164,7 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
                 let Some((direction, by)) = by_policy.or(by_hand) else {
                     return done(Err(ConnectRefusal::SplitBrain), None);
                 };
-                solved = Some(by);
+                split_brain_resolution = Some(by);
                 (direction, long_ago)
             }
         },
@@ -174,22 +174,22 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
         ResyncDirection::Target => (own, peer),
     };
     if source.disk <= DiskState::Inconsistent {
-        return done(Err(ConnectRefusal::NoSource), solved);
+        return done(Err(ConnectRefusal::NoSource), split_brain_resolution);
     }
     if loser.side.primary && loser.disk >= DiskState::Consistent && !loser.joins && !policies.violently {
         let idle = &source.side;
         let wrote_nothing = idle.uuids.bits_set == 0 && !idle.primary && !idle.crashed;
         if policies.rules != ComparisonRules::Drbd && matches!(comparison.rule, 50 | 70) && wrote_nothing {
             // The secondary started a new generation but wrote nothing, so it can follow the primary's data.
-            return done(resync(direction.mirrored(), false), solved);
+            return done(resync(direction.mirrored(), false), split_brain_resolution);
         }
         let refusal = match direction {
             ResyncDirection::Source => ConnectRefusal::PeerWouldLose,
             ResyncDirection::Target => ConnectRefusal::PrimaryWouldLose,
         };
-        return done(Err(refusal), solved);
+        return done(Err(refusal), split_brain_resolution);
     }
-    done(resync(direction, full), solved)
+    done(resync(direction, full), split_brain_resolution)
 }
 
 /// If only one disk is consistent, it is the source regardless of the generations.

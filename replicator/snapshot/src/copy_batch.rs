@@ -142,7 +142,11 @@ impl CopyBatch {
         if self.cut_off.is_some() && self.step != CopyStep::Mark {
             snapshot.cut_off();
             self.step = CopyStep::Mark;
-            return vec![(0, IoTarget::Store, write(snapshot.layout.end_mark, &[1; PAGE_BYTES], true))];
+            return vec![(
+                0,
+                IoTarget::Store,
+                write(snapshot.layout.invalidation_marker, &[1; PAGE_BYTES], true),
+            )];
         }
         match self.step {
             CopyStep::Copy if self.stored > 0 => {

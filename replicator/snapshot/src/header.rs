@@ -84,7 +84,7 @@ pub enum StoreHeaderError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLayout {
     /// A block that becomes non-zero once the disk has been written to without copying.
-    pub end_mark: u64,
+    pub invalidation_marker: u64,
     /// A block that starts with the number of the newer snapshot on which this one depends.
     pub newer: u64,
     /// The first page of the map.
@@ -168,7 +168,7 @@ impl StoreHeader {
         let map_pages = self.chunks().div_ceil(PAGE_CHUNKS) as u32;
         let data = (map + u64::from(map_pages) * MAP_PAGE_BYTES).next_multiple_of(CHUNK_BYTES);
         StoreLayout {
-            end_mark: HEADER_BYTES,
+            invalidation_marker: HEADER_BYTES,
             newer,
             map,
             map_pages,

@@ -64,7 +64,7 @@ pub(crate) enum ChunkSource {
 }
 
 impl Snapshot {
-    /// Creates a snapshot from a new or loaded store. Set `is_cut_off` if the block at [`StoreLayout::end_mark`] is not zero.
+    /// Creates a snapshot from a new or loaded store. Set `is_cut_off` if the block at [`StoreLayout::invalidation_marker`] is not zero.
     pub fn new(
         header: StoreHeader,
         (map, is_cut_off): (ChunkMap, bool),
@@ -110,7 +110,7 @@ impl Snapshot {
     }
 
     /// Stops copying. Anything that is not in the store then reads as an error. The caller must persist this by writing a
-    /// non-zero block to [`StoreLayout::end_mark`].
+    /// non-zero block to [`StoreLayout::invalidation_marker`].
     pub fn cut_off(&self) {
         self.state().is_cut_off = true;
     }

@@ -148,7 +148,7 @@ impl SimHost {
         for page in 0..layout.map_pages {
             map.load(page, &read(layout.map + u64::from(page) * MAP_PAGE_BYTES, MAP_PAGE_BYTES));
         }
-        let is_cut_off = read(layout.end_mark, 512).iter().any(|byte| *byte != 0);
+        let is_cut_off = read(layout.invalidation_marker, 512).iter().any(|byte| *byte != 0);
         Snapshot::new(header, (map, is_cut_off), Arc::new(self.stores[store].clone()), || u64::MAX)
     }
 

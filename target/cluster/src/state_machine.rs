@@ -99,10 +99,10 @@ pub(crate) struct MembershipState {
     pub ledger: Option<Ledger>,
     /// What the members without a ledger have reported about their state files since the last membership change.
     files: BTreeMap<NodeId, LedgerFileStatus>,
-    has_greeted: bool,
+    has_sent_initial_state: bool,
     is_accepted: bool,
     transfer: Option<LedgerTransfer>,
-    is_offering: bool,
+    is_offering_ledger: bool,
     /// The version that was last submitted for persisting.
     written: Option<LedgerVersion>,
 }
@@ -225,7 +225,7 @@ impl LedgerMachine {
             GroupEvent::Members(members) => {
                 let stay = &mut self.stay;
                 stay.feared = members.feared.iter().map(|life| life.node).collect();
-                (stay.files, stay.has_greeted, stay.is_accepted) = Default::default();
+                (stay.files, stay.has_sent_initial_state, stay.is_accepted) = Default::default();
                 stay.transfer.take_if(|transfer| members.left.contains(&transfer.from));
                 stay.members = Some(members.clone());
             }
@@ -299,11 +299,11 @@ impl LedgerMachine {
                     return self.apply_ledger_op(*from, &name, id, &op);
                 }
                 Some(LedgerMessage::Stored(stamp)) => ledger.stored(*from, stamp),
-                Some(LedgerMessage::Offer(to)) if *from == self.me && self.stay.is_offering => {
+                Some(LedgerMessage::Offer(to)) if *from == self.me && self.stay.is_offering_ledger => {
                     return self.hand_on(to);
                 }
                 Some(LedgerMessage::Part { last: Some(to), .. }) => {
-                    self.stay.is_offering &= *from != self.me;
+                    self.stay.is_offering_ledger &= *from != self.me;
                     ledger.informed(&to);
                 }
                 _ => return,
@@ -350,7 +350,7 @@ impl LedgerMachine {
         }
         self.fences.tend(self.stay.ledger.as_ref(), &mut self.servers.outputs);
         let Some(ledger) = &self.stay.ledger else { return };
-        let offers = !self.stay.is_offering && ledger.keepers.keys().next() == Some(&self.me);
+        let offers = !self.stay.is_offering_ledger && ledger.keepers.keys().next() == Some(&self.me);
         let newcomers = if offers { ledger.newcomers() } else { Vec::new() };
         let may_store = self.stay.written.is_some() || self.fences.is_enforced();
         if may_store && !self.is_storing && self.stay.written != Some(ledger.stamp) {
@@ -360,14 +360,15 @@ impl LedgerMachine {
             self.outputs().push_back(LedgerAction::Store(kept));
         }
         if !newcomers.is_empty() {
-            self.stay.is_offering = true;
+            self.stay.is_offering_ledger = true;
             self.send(&LedgerMessage::Offer(newcomers));
         }
     }
 
     /// Announces the version of this node's state file, once the file is durable.
     fn greet(&mut self) {
-        let Some(members) = self.stay.members.as_ref().filter(|_| !self.stay.has_greeted && !self.is_storing)
+        let Some(members) =
+            self.stay.members.as_ref().filter(|_| !self.stay.has_sent_initial_state && !self.is_storing)
         else {
             return;
         };
@@ -377,7 +378,7 @@ impl LedgerMachine {
             LedgerFile::Whole(kept) => LedgerFileStatus::Whole(kept.stamp, kept.keepers.clone()),
         };
         self.send(&LedgerMessage::Hello { place: members.place, have });
-        self.stay.has_greeted = true;
+        self.stay.has_sent_initial_state = true;
     }
 
     fn resume(&mut self) {

@@ -124,7 +124,8 @@ impl ControlState {
             address: session.connections.first().map(|c| c.address.to_canonical()),
         });
         let excluded = excluded.collect();
-        self.tolerated = sessions.iter().map(|(target, session)| (target.tid, session.sid)).collect();
+        self.grandfathered_sessions =
+            sessions.iter().map(|(target, session)| (target.tid, session.sid)).collect();
         for (target, session) in sessions.iter().filter(|_| batch.force) {
             backend.drop_sessions(target.tid, Some(session.sid));
         }
@@ -235,7 +236,7 @@ impl ControlState {
                         old.auth_for_initiator(&s.initiator),
                         new.auth_for_initiator(&s.initiator),
                     )
-                }) && !self.tolerated.contains(&(new.tid, s.sid))
+                }) && !self.grandfathered_sessions.contains(&(new.tid, s.sid))
                     && s.connections.iter().all(|c| new.acl.admits(&s.initiator, c.address))
                     && (portals.is_empty()
                         || s.connections.iter().all(|c| portal_group_tag_for(portals, c.local).is_some()))

@@ -92,7 +92,7 @@ pub struct ControlState {
     /// Verbose logging is on.
     debug: bool,
     /// Sessions that outlived the rules or accounts that admitted them, as target ID and session ID.
-    tolerated: BTreeSet<(Tid, u64)>,
+    grandfathered_sessions: BTreeSet<(Tid, u64)>,
     /// The targets as last published to the engine, sorted by target ID.
     published: Vec<(Arc<Target>, Arc<TargetSnapshot>)>,
     generation: u64,
@@ -143,7 +143,7 @@ struct Target {
     ready: bool,
     /// The value of `ready` after a restart. Stopping the service takes the system and then all targets offline, but the next
     /// start must restore the earlier state.
-    ready_next: bool,
+    ready_after_restart: bool,
     params: TargetParams,
     bindings: AccountBindings,
     acl: acl::Acl,
@@ -199,7 +199,7 @@ impl ControlState {
             revision: 0,
             persistent: false,
             debug: false,
-            tolerated: BTreeSet::new(),
+            grandfathered_sessions: BTreeSet::new(),
             published: Vec::new(),
             generation: 0,
         }

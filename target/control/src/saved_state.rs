@@ -251,7 +251,7 @@ impl ControlState {
             return Err(wrong("its tid is there twice, or not above 0"));
         }
         let mut target = self.empty_target(saved.tid, &saved.name);
-        (target.ready, target.ready_next) = (saved.ready, saved.ready);
+        (target.ready, target.ready_after_restart) = (saved.ready, saved.ready);
         target.from_file = saved.from_file;
         target.params.nop_interval = saved.nop_interval;
         target.params.nop_count = saved.nop_count;
@@ -378,7 +378,7 @@ impl Target {
             tid: self.tid,
             name: self.name.clone(),
             from_file: self.from_file,
-            ready: if moment == ReadySelector::Now { self.ready } else { self.ready_next },
+            ready: if moment == ReadySelector::Now { self.ready } else { self.ready_after_restart },
             params: self.params.given().map(|(k, v)| (k.to_owned(), v)).collect(),
             nop_interval: self.params.nop_interval,
             nop_count: self.params.nop_count,

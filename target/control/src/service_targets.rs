@@ -34,7 +34,7 @@ pub struct ServiceTarget {
     /// The target's own portals. If there are none, it is reachable wherever the daemon listens.
     pub portals: Vec<Portal>,
     /// The portals on which other nodes serve the target at the same time. Discovery lists these too.
-    pub portals_elsewhere: Vec<Portal>,
+    pub remote_portals: Vec<Portal>,
     /// Parameters in the form that `tgtadm --mode target --op update` takes.
     pub parameters: Vec<(String, String)>,
 }
@@ -79,7 +79,7 @@ impl ServiceTarget {
         }
         target.bindings.incoming = self.auth.incoming.iter().map(|account| account.user.clone()).collect();
         target.bindings.outgoing = self.auth.outgoing.as_ref().map(|account| account.user.clone());
-        (target.ready, target.ready_next) = (false, false);
+        (target.ready, target.ready_after_restart) = (false, false);
         target.served = Some(Arc::new(self.clone()));
         Ok(())
     }
@@ -215,7 +215,9 @@ impl ControlState {
             (ServiceTargetOp::Open | ServiceTargetOp::Closed, Some(target)) => {
                 let ready = matches!(what, ServiceTargetOp::Open);
                 if target.ready != ready {
-                    control.update_service_target(target.tid, |t| (t.ready, t.ready_next) = (ready, ready));
+                    control.update_service_target(target.tid, |t| {
+                        (t.ready, t.ready_after_restart) = (ready, ready);
+                    });
                 }
                 Ok(())
             }

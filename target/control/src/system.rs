@@ -83,9 +83,9 @@ impl ControlState {
     /// Takes the system online. From now on, the targets' current states are also their states after a restart.
     fn go_online(&mut self) {
         self.conf.system.online = true;
-        for target in self.conf.targets.values_mut().filter(|t| t.ready != t.ready_next) {
+        for target in self.conf.targets.values_mut().filter(|t| t.ready != t.ready_after_restart) {
             let target = Arc::make_mut(target);
-            target.ready_next = target.ready;
+            target.ready_after_restart = target.ready;
         }
     }
 

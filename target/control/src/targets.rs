@@ -154,7 +154,7 @@ impl ControlState {
         let target = self.target_mut(request.tid)?;
         set_parameter(target, name, value)?;
         if system_online {
-            target.ready_next = target.ready;
+            target.ready_after_restart = target.ready;
         }
         Ok(())
     }
@@ -260,7 +260,7 @@ impl Target {
             from_file: false,
             served: None,
             ready: true,
-            ready_next: true,
+            ready_after_restart: true,
             params,
             bindings: AccountBindings::default(),
             acl: Acl::default(),

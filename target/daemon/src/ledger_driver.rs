@@ -136,7 +136,7 @@ pub struct LedgerStore {
     /// The node's lease is valid at least until this time, in nanoseconds. Commands check this first.
     until: AtomicU64,
     /// Set when the node has been suspended for longer than [`LEASE_LOSS_TIMEOUT`].
-    is_shut: AtomicBool,
+    is_lease_lost: AtomicBool,
     /// Maps the cluster-wide names of this node's LUNs to their local names.
     names: Mutex<BTreeMap<String, String>>,
     seats: AtomicU64,
@@ -153,10 +153,21 @@ impl LedgerStore {
     /// Creates the store. No thread runs before [`LedgerStore::came`].
     pub fn new(root: &Root, cluster: Box<dyn LedgerCluster>) -> Arc<LedgerStore> {
         let (inbox, inputs) = channel();
-        let (member, until, is_shut, names, seats) = Default::default();
+        let (member, until, is_lease_lost, names, seats) = Default::default();
         let (path, inputs) = (root.join(LEDGER_FILE), Mutex::new(Some(inputs)));
         let fences = FenceStore::new(root);
-        Arc::new(LedgerStore { cluster, path, inbox, inputs, member, until, is_shut, names, seats, fences })
+        Arc::new(LedgerStore {
+            cluster,
+            path,
+            inbox,
+            inputs,
+            member,
+            until,
+            is_lease_lost,
+            names,
+            seats,
+            fences,
+        })
     }
 
     /// Reports that the node's target has started. It serves no clustered LUN until it refuses all fenced nodes.
@@ -262,8 +273,10 @@ impl LedgerStore {
         // The requester may have timed out.
         put(&self.inbox, input(Box::new(move |result| tell.send(result).unwrap_or_default())));
         let is_in = self.member.read().unwrap_or_else(PoisonError::into_inner).is_some();
-        told.recv_timeout(CLUSTER_REPLY_TIMEOUT * u32::from(is_in && !self.is_shut.load(Ordering::Acquire)))
-            .ok()
+        told.recv_timeout(
+            CLUSTER_REPLY_TIMEOUT * u32::from(is_in && !self.is_lease_lost.load(Ordering::Acquire)),
+        )
+        .ok()
     }
 
     fn may_act(&self) -> bool {
@@ -346,7 +359,7 @@ pub(crate) struct LunRegistration {
 impl LunRegistration {
     /// Whether a session's commands would be answered, now or in a moment.
     pub fn accepts_logins(&self) -> bool {
-        self.link.is_served.load(Ordering::Acquire) && !self.link.keeper.is_shut.load(Ordering::Acquire)
+        self.link.is_served.load(Ordering::Acquire) && !self.link.keeper.is_lease_lost.load(Ordering::Acquire)
     }
 }
 
@@ -384,7 +397,7 @@ struct LedgerDriver {
     /// When to retry joining the group, or to end the sessions of a suspended node.
     due: Option<Instant>,
     trouble: Option<String>,
-    fence_trouble: Option<String>,
+    fence_error: Option<String>,
 }
 
 impl LedgerDriver {
@@ -406,8 +419,8 @@ impl LedgerDriver {
             keeper.fences.read().map_or((LedgerFile::Damaged, FenceStore::empty()), |table| (file, table));
         let machine =
             LedgerMachine::new(file, fences, Arc::new(move |event| put(&inbox, DriverInput::Event(event))));
-        let (engines, stay, due, trouble, fence_trouble) = Default::default();
-        LedgerDriver { keeper, machine, engines, stay, stays: 0, due, trouble, fence_trouble }
+        let (engines, stay, due, trouble, fence_error) = Default::default();
+        LedgerDriver { keeper, machine, engines, stay, stays: 0, due, trouble, fence_error }
     }
 
     fn run(mut self, inputs: &Receiver<DriverInput>) {
@@ -445,13 +458,13 @@ impl LedgerDriver {
             }
             DriverInput::Heard(_, None) => self.machine.leave(),
             DriverInput::Trouble(trouble) => self.trouble = trouble,
-            DriverInput::FenceTrouble(trouble) => self.fence_trouble = trouble,
+            DriverInput::FenceTrouble(trouble) => self.fence_error = trouble,
             DriverInput::TargetStarted => {
                 self.machine.handle(LedgerEvent::TargetStarted(self.keeper.fences.filter_by_target()));
             }
             // The requester may have timed out.
             DriverInput::Report(tell) => {
-                let trouble = self.trouble.clone().or_else(|| self.fence_trouble.clone());
+                let trouble = self.trouble.clone().or_else(|| self.fence_error.clone());
                 drop(tell.send(LedgerReport { trouble, ..self.machine.report() }));
             }
             DriverInput::Came if self.stay.is_none() => self.join(),
@@ -463,7 +476,7 @@ impl LedgerDriver {
         match &news {
             GroupEvent::Active { .. } => {
                 self.due = None;
-                self.keeper.is_shut.store(false, Ordering::Release);
+                self.keeper.is_lease_lost.store(false, Ordering::Release);
             }
             GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
                 self.keeper.until.store(0, Ordering::Release);
@@ -480,7 +493,7 @@ impl LedgerDriver {
 
     fn shut(&mut self) {
         self.due = None;
-        self.keeper.is_shut.store(true, Ordering::Release);
+        self.keeper.is_lease_lost.store(true, Ordering::Release);
         if !self.engines.is_empty() {
             tracing::warn!("this node may not act: sessions with the cluster's units end");
         }

@@ -136,7 +136,8 @@ impl Alua {
 
     /// TPGS of standard INQUIRY data (SPC-4 table 145), in bits 5 and 4 of byte 5.
     pub(crate) fn tpgs(&self, config: &LuConfig) -> u8 {
-        u8::from(self.explicit && !config.at_once && !config.is_tied) << 5 | u8::from(self.implicit) << 4
+        u8::from(self.explicit && !config.at_once && !config.is_cluster_managed) << 5
+            | u8::from(self.implicit) << 4
     }
 
     fn set(&mut self, group: u16, state: AccessState, cause: AluaStatusCode) -> bool {

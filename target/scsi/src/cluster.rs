@@ -273,7 +273,7 @@ impl LogicalUnit {
         });
         let state = &mut *self.lock();
         for config in [&mut state.config, &mut state.defaults] {
-            (config.is_tied, config.at_once, config.place) = (true, is_shared, 0);
+            (config.is_cluster_managed, config.at_once, config.place) = (true, is_shared, 0);
         }
         state.reservations.lock().tie();
     }

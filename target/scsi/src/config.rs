@@ -46,7 +46,7 @@ pub struct LuConfig {
     pub naa: [u8; 16],
     /// Do not also report the NAA designator as a SCSI name string. Linux prefers that string, which is in capitals, and would
     /// get a different WWID than for the same LUN on LIO or tgt.
-    pub naa_alone: bool,
+    pub omits_naa_name_string: bool,
     /// EUI-64 designator.
     pub eui64: Option<[u8; 8]>,
     /// The logical block size in bytes, a power of two from 512 to 65536. A controller has none.
@@ -82,7 +82,7 @@ pub struct LuConfig {
     /// Other nodes serve the disk at the same time. Commands whose effects those nodes would not see are unsupported.
     pub at_once: bool,
     /// The cluster persists the LUN's state ([`crate::LogicalUnit::tie`]).
-    pub is_tied: bool,
+    pub is_cluster_managed: bool,
     /// This node's index among the serving nodes, from 0. It gives the node's ports their own numbers.
     pub place: u16,
 }
@@ -97,7 +97,7 @@ impl Default for LuConfig {
             serial: String::new(),
             scsi_id: String::new(),
             naa: [0; 16],
-            naa_alone: false,
+            omits_naa_name_string: false,
             eui64: None,
             block_bytes: 512,
             lbppbe: None,
@@ -115,7 +115,7 @@ impl Default for LuConfig {
             write_cache: true,
             mode_pages: Vec::new(),
             at_once: false,
-            is_tied: false,
+            is_cluster_managed: false,
             place: 0,
         }
     }
@@ -137,7 +137,7 @@ pub struct LuChange {
     /// NAA designator.
     pub naa: Option<[u8; 16]>,
     /// Do not also report the NAA designator as a SCSI name string.
-    pub naa_alone: Option<bool>,
+    pub omits_naa_name_string: Option<bool>,
     /// Logical blocks per physical block exponent.
     pub lbppbe: Option<u8>,
     /// Lowest aligned logical block address.
@@ -234,7 +234,7 @@ impl LuConfig {
 
     /// Whether other nodes write to the disk without sharing its locks and reservations.
     pub(crate) fn has_uncoordinated_writers(&self) -> bool {
-        self.at_once && !self.is_tied
+        self.at_once && !self.is_cluster_managed
     }
 
     /// Whether all values fit their fields.
@@ -274,8 +274,8 @@ impl LuConfig {
         }
         take!(vendor, product, revision, serial, scsi_id, naa, la_lba, optimal_transfer_granularity);
         take!(optimal_transfer_len, thin, removable, online, read_only, swp, descriptor_sense, write_cache);
-        take!(is_protected, naa_alone);
-        if !self.is_tied {
+        take!(is_protected, omits_naa_name_string);
+        if !self.is_cluster_managed {
             take!(at_once, place);
         }
         if change.lbppbe.is_some() {

@@ -172,7 +172,7 @@ fn designators(state: &LogicalUnitState, port: &TargetPort, b: &mut ParameterDat
     let naa = naa(state);
     if naa.iter().any(|&x| x != 0) {
         designator(b, 0x01, 0x03, naa);
-        if !state.config.naa_alone {
+        if !state.config.omits_naa_name_string {
             let hex: String = naa.iter().map(|x| format!("{x:02X}")).collect();
             designator(b, 0x03, 0x08, &name_string(&format!("naa.{hex}")));
         }

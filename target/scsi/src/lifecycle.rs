@@ -99,7 +99,7 @@ impl LogicalUnit {
         let mut state = self.lock();
         let before = state.config.clone();
         state.config.apply(change)?;
-        if before.is_tied {
+        if before.is_cluster_managed {
             // Keep the initiators' MODE SELECT changes separate from the defaults, because the next node must learn of them.
             state.defaults.apply(change)?;
         } else {

@@ -32,7 +32,7 @@ pub(crate) struct Preconditions {
     /// Runs while a sanitize operation is in progress (SBC-3 4.11.2).
     pub(crate) during_sanitize: bool,
     /// Also supported by a LUN without a medium (the controller).
-    pub(crate) any_kind: bool,
+    pub(crate) allows_any_lun_kind: bool,
     /// Supported only by thin-provisioned LUNs.
     pub(crate) thin: bool,
 }
@@ -43,7 +43,7 @@ pub(crate) const INQUIRY_LIKE: Preconditions = Preconditions {
     medium: false,
     writable: false,
     during_sanitize: true,
-    any_kind: true,
+    allows_any_lun_kind: true,
     thin: false,
 };
 /// Reports or changes the LUN's state, not the medium.
@@ -52,13 +52,13 @@ pub(crate) const UNIT: Preconditions = Preconditions {
     medium: false,
     writable: false,
     during_sanitize: false,
-    any_kind: true,
+    allows_any_lun_kind: true,
     thin: false,
 };
 /// As [`UNIT`], and allowed during a sanitize operation.
 pub(crate) const UNIT_ANY_TIME: Preconditions = Preconditions { during_sanitize: true, ..UNIT };
 /// Reads the medium.
-pub(crate) const READS: Preconditions = Preconditions { medium: true, any_kind: false, ..UNIT };
+pub(crate) const READS: Preconditions = Preconditions { medium: true, allows_any_lun_kind: false, ..UNIT };
 /// Changes the medium.
 pub(crate) const WRITES: Preconditions = Preconditions { writable: true, ..READS };
 
@@ -82,7 +82,7 @@ impl CommandEntry {
     /// Whether a LUN with this configuration supports the command.
     pub(crate) fn exists(&self, config: &LuConfig) -> bool {
         let needs = self.needs;
-        (needs.any_kind || config.kind == LuKind::Disk)
+        (needs.allows_any_lun_kind || config.kind == LuKind::Disk)
             && (config.thin || !needs.thin)
             && !self.is_single_node_only(config)
     }
@@ -97,7 +97,7 @@ impl CommandEntry {
             // Format state and mode parameters.
             (0x04 | 0x48 | 0x15 | 0x55, _) => config.at_once,
             // Port states.
-            (0xa4, Some(0x0a)) => config.at_once || config.is_tied,
+            (0xa4, Some(0x0a)) => config.at_once || config.is_cluster_managed,
             _ => false,
         }
     }

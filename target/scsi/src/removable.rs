@@ -7,7 +7,7 @@ use crate::sense::{Asc, CommandError, Sense};
 use crate::task::{CommandContext, CommandJob, HandlerOutcome};
 use crate::{IoOp, LogicalUnit, NexusId, TaskInput, TaskStep};
 
-const DISK: Preconditions = Preconditions { any_kind: false, ..UNIT };
+const DISK: Preconditions = Preconditions { allows_any_lun_kind: false, ..UNIT };
 
 /// This module's commands.
 pub(crate) const COMMANDS: &[CommandEntry] = &[

@@ -44,7 +44,7 @@ pub(crate) struct WriteTable {
     writes: Slab<WriteInFlight>,
     /// The number of writes with a barrier.
     barriers: usize,
-    whole_lun: Weak<ClusterRangeLock>,
+    whole_lun_barrier: Weak<ClusterRangeLock>,
 }
 
 impl WriteTable {
@@ -59,9 +59,9 @@ impl WriteTable {
         if self.barriers <= BARRIERS_MAX {
             write.barrier = ask(write.bytes.clone());
         } else {
-            let shared = self.whole_lun.upgrade().filter(|barrier| !barrier.is_refused());
+            let shared = self.whole_lun_barrier.upgrade().filter(|barrier| !barrier.is_refused());
             write.barrier = shared.or_else(|| ask(0..POLL_RANGE.start));
-            self.whole_lun = write.barrier.as_ref().map_or_else(Weak::new, Arc::downgrade);
+            self.whole_lun_barrier = write.barrier.as_ref().map_or_else(Weak::new, Arc::downgrade);
         }
     }
 

@@ -191,7 +191,7 @@ pub struct Task {
     stage: TaskStage,
     replied: bool,
     /// What the running operation forces to stable storage.
-    forcing: Option<DurableOperation>,
+    durable_operation: Option<DurableOperation>,
     tether: Option<Box<ClusterWait>>,
     /// When the task first reached a shared LUN.
     arrived: Option<Mono>,
@@ -228,7 +228,7 @@ impl Task {
             held: None,
             stage: TaskStage::Start,
             replied: false,
-            forcing: None,
+            durable_operation: None,
             tether: None,
             arrived: None,
             transfer_len: None,
@@ -237,9 +237,9 @@ impl Task {
 
     /// Advances the task with `input`. After [`TaskStep::Done`] or [`TaskStep::Finished`], the task has ended.
     pub fn step(&mut self, cx: &StepContext<'_>, input: TaskInput) -> TaskStep {
-        let input = match self.forcing.take() {
+        let input = match self.durable_operation.take() {
             None => input,
-            Some(forcing) => forcing.judge(&self.at, input),
+            Some(durable_operation) => durable_operation.judge(&self.at, input),
         };
         let input = match self.at.unit.tie.get() {
             None => input,
@@ -268,7 +268,7 @@ impl Task {
         if let (TaskStep::Persist, Some(tie)) = (&step, self.at.unit.tie.get()) {
             return ClusterWait::keep(&mut self.tether, tie, cx);
         }
-        self.forcing = DurableOperation::of(&self.at, &step);
+        self.durable_operation = DurableOperation::of(&self.at, &step);
         step
     }
 
@@ -290,14 +290,14 @@ impl Task {
     /// Reports the result of the operation of an aborted task, which is not stepped any more. A failed flush still affects the
     /// other nexuses, which must be told.
     pub fn aborted_io_completed(&mut self, result: Result<(), IoError>) {
-        if let (Some(forcing), Err(_)) = (self.forcing.take(), &result) {
-            forcing.record_unreported_failure(&self.at);
+        if let (Some(durable_operation), Err(_)) = (self.durable_operation.take(), &result) {
+            durable_operation.record_unreported_failure(&self.at);
         }
     }
 
     /// Reports that the task's operation will fail without having reached the device, so that no other nexus has lost data.
     pub fn not_submitted(&mut self) {
-        self.forcing = None;
+        self.durable_operation = None;
     }
 
     /// Whether the task must keep running after its command is aborted, its session ends or its LUN is reset (SBC-3 4.11: a

@@ -99,7 +99,7 @@ impl SessionMachine {
         };
         let live =
             s.conns.iter().any(|c| self.conns.get(*c).is_some_and(|c| c.phase == ConnectionPhase::Full));
-        if !live && s.expects > 0 {
+        if !live && s.pending_connection_logins > 0 {
             // A login is about to replace the connection.
         } else if !live && keeps_tasks {
             self.session_failed(cx, session);
@@ -111,8 +111,10 @@ impl SessionMachine {
 
     /// Takes a session down if the login that was to replace its last connection has failed.
     pub(crate) fn fail_session_if_no_conns(&mut self, cx: &mut MachineContext<'_>, id: SessionId) {
-        let Some(s) =
-            self.sessions.get(id).filter(|s| s.state == TargetSessionState::LoggedIn && s.expects == 0)
+        let Some(s) = self
+            .sessions
+            .get(id)
+            .filter(|s| s.state == TargetSessionState::LoggedIn && s.pending_connection_logins == 0)
         else {
             return;
         };

@@ -180,11 +180,11 @@ impl SessionMachine {
                 self.room.promise(s, all);
             } else {
                 task.budget = task.write.unasked() as usize;
-                task.waits_for_room = true;
+                task.waits_for_buffer = true;
                 s.waiting.push_back(id);
             }
             s.write_bytes += task.budget;
-            if task.waits_for_room {
+            if task.waits_for_buffer {
                 let session = task.session;
                 self.request_buffer_credit(cx, session);
             }
@@ -452,7 +452,7 @@ impl SessionMachine {
         }
         s.write_bytes -= task.budget;
         self.room.give_back(s, task.room);
-        if task.waits_for_room {
+        if task.waits_for_buffer {
             s.waiting.retain(|t| *t != id);
         }
         let waits = !s.waiting.is_empty() && s.state == TargetSessionState::LoggedIn;
@@ -547,7 +547,7 @@ fn new_task(s: &Session, conn: ConnId, pdu: &ScsiCommand, ahs: &Ahs<'_>) -> Task
         write,
         owes_status: false,
         bars: false,
-        waits_for_room: false,
+        waits_for_buffer: false,
         budget: 0,
         room: 0,
         since: base::Mono::ZERO,

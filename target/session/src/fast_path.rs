@@ -195,7 +195,7 @@ fn answer(
             let read = scsi::blocks_of(&pdu.cdb);
             read.start < written.end && written.start < read.end && iscsi::lun::same(*lun, pdu.lun)
         };
-        if conn.rx.unbegun.iter().any(overlaps) {
+        if conn.rx.deferred_write_ranges.iter().any(overlaps) {
             return FastPathOutcome::Declined;
         }
         let lend = !format.data_digest && format.max_segment.min(format.max_burst) >= LENT_SEGMENT_MIN;
@@ -234,10 +234,10 @@ fn answer(
 
 /// Leaves a write to the slow path, and records its blocks so that no read overtakes it.
 fn defer_write_to_slow_path(conn: &mut Conn, pdu: &ScsiCommand) -> FastPathOutcome {
-    if conn.rx.unbegun.len() >= base::limits::COMMANDS_PER_SESSION_MAX as usize {
+    if conn.rx.deferred_write_ranges.len() >= base::limits::COMMANDS_PER_SESSION_MAX as usize {
         return FastPathOutcome::Other;
     }
-    conn.rx.unbegun.push((pdu.lun, scsi::blocks_of(&pdu.cdb)));
+    conn.rx.deferred_write_ranges.push((pdu.lun, scsi::blocks_of(&pdu.cdb)));
     FastPathOutcome::Declined
 }
 

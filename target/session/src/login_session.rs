@@ -347,7 +347,7 @@ impl SessionMachine {
             self.suspend_login(id);
             // Keep the session alive while it has no connection.
             if let Some(s) = self.sessions.get_mut(session) {
-                s.expects += 1;
+                s.pending_connection_logins += 1;
             }
             self.end_conn(cx, old, CloseReason::Recovery);
             self.start_job(cx, session, TmfKind::Login { conn: id, session }, victims, false);

@@ -67,7 +67,7 @@ impl SessionMachine {
         let is_quiet = (s.state, conn.phase, s.close_by)
             == (TargetSessionState::LoggedIn, ConnectionPhase::Full, Mono::NEVER)
             && (s.held.is_empty() && s.barriers.is_empty() && s.jobs.is_empty())
-            && (s.successors.is_empty() && s.expects == 0)
+            && (s.successors.is_empty() && s.pending_connection_logins == 0)
             && (conn.rx.is_between_pdus() && !conn.rx.out && !conn.rx.hold && conn.text.is_none())
             && s.tasks.values().copied().all(executes);
         let logs_in =

@@ -57,7 +57,7 @@ pub(crate) struct Rx {
     crc: Crc32c,
     gathered: Vec<u8>,
     /// The LUN fields and blocks of the writes in this receive that the fast path has left to tasks.
-    pub unbegun: Vec<(u64, std::ops::Range<u64>)>,
+    pub deferred_write_ranges: Vec<(u64, std::ops::Range<u64>)>,
     /// The engine was told to stop reading until a resume.
     pub paused: bool,
     /// Input must not be processed, because the login is waiting for something.
@@ -153,7 +153,7 @@ impl SessionMachine {
         let mut staged = n;
         let rx = &mut conn.rx;
         rx.out = false;
-        rx.unbegun.clear();
+        rx.deferred_write_ranges.clear();
         let alone = batch.direct.is_none();
         if let (Some(buf), Some((task, at))) = (batch.direct, rx.direct.take()) {
             let got = n.min(buf.len());

@@ -121,7 +121,7 @@ pub(crate) struct Session {
     pub announced: bool,
     pub logged_out: bool,
     /// The number of logins that are about to add a connection.
-    pub expects: u32,
+    pub pending_connection_logins: u32,
     pub close_by: Mono,
     pub retain_until: Mono,
     pub timer_at: Mono,
@@ -163,7 +163,7 @@ impl Session {
             orphans: Vec::new(),
             announced: false,
             logged_out: false,
-            expects: 0,
+            pending_connection_logins: 0,
             close_by: Mono::NEVER,
             retain_until: Mono::NEVER,
             timer_at: Mono::NEVER,

@@ -50,7 +50,7 @@ pub(crate) struct Task {
     pub command: scsi::Command,
     pub write: WriteData,
     /// Whether the task is in the session's queue for buffer space.
-    pub waits_for_room: bool,
+    pub waits_for_buffer: bool,
     /// The bytes that the task takes from the session's budget.
     pub budget: usize,
     /// The bytes of the thread's buffer space reserved for the task.

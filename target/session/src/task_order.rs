@@ -18,7 +18,7 @@ use crate::task::{Task, TaskState};
 #[derive(Default)]
 pub(crate) struct TaskOrder {
     /// The number of commands that later ones must wait for.
-    barring: u32,
+    blocking_command_count: u32,
     /// The dormant commands, oldest first.
     dormant: VecDeque<TaskId>,
     has_timer: bool,
@@ -28,14 +28,14 @@ impl TaskOrder {
     /// Whether SIMPLE commands start on arrival.
     #[inline]
     pub fn is_free(&self) -> bool {
-        self.barring == 0
+        self.blocking_command_count == 0
     }
 
     /// Adds a command whose CmdSN is due. Returns whether it starts immediately.
     #[inline]
     pub fn enter(&mut self, task: &mut Task) -> bool {
         task.bars = matches!(task.command.attribute, Attribute::Ordered | Attribute::HeadOfQueue);
-        self.barring += u32::from(task.bars);
+        self.blocking_command_count += u32::from(task.bars);
         if self.is_free() || task.command.attribute == Attribute::HeadOfQueue {
             return true;
         }
@@ -47,7 +47,7 @@ impl TaskOrder {
     /// Removes a command that has ended. Returns whether any commands are dormant.
     #[inline]
     pub fn leave(&mut self, task: &Task) -> bool {
-        self.barring -= u32::from(task.bars);
+        self.blocking_command_count -= u32::from(task.bars);
         if task.state == TaskState::Dormant {
             self.dormant.retain(|id| *id != task.id);
         }

@@ -190,7 +190,7 @@ impl SessionMachine {
             TmfKind::Logout { conn, itt, closes } => self.logout_done(cx, &job, conn, itt, closes),
             TmfKind::Login { conn, session } => {
                 if let Some(s) = self.sessions.get_mut(session) {
-                    s.expects -= 1;
+                    s.pending_connection_logins -= 1;
                 }
                 self.try_complete_login(cx, conn);
                 self.fail_session_if_no_conns(cx, session);

@@ -132,7 +132,7 @@ impl SessionMachine {
         task.budget += more;
         task.room = len as usize;
         task.since = now;
-        task.waits_for_room = false;
+        task.waits_for_buffer = false;
         task.write.granted = len;
         ReserveOutcome::Promised(id)
     }

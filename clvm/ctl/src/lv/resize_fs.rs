@@ -40,7 +40,7 @@ pub struct ResizableFs {
     mounted: Option<PathBuf>,
     /// Skip the file system check before resizing.
     is_unchecked: bool,
-    made_for: Option<base::Root>,
+    temp_attachment_root: Option<base::Root>,
     /// Kept until the file system's tools have finished.
     exclusive: Option<ExclusiveActivation>,
 }
@@ -90,7 +90,7 @@ impl Drop for ExclusiveActivation {
 
 impl Drop for ResizableFs {
     fn drop(&mut self) {
-        if let Some(root) = &self.made_for {
+        if let Some(root) = &self.temp_attachment_root {
             // If this fails, `plinth status` shows the leftover attachment.
             let _: Result<Value, _> =
                 tool::ask(root, "detach", &json!({ "name": self.name }), tool::LONG_REQUEST_TIMEOUT);
@@ -167,7 +167,7 @@ impl ResizableFs {
             mounted: mounted(&mounts, &attached.path),
             device: attached.path,
             is_unchecked: session.given.has("nofsck"),
-            made_for: is_made.then(|| t.root.clone()),
+            temp_attachment_root: is_made.then(|| t.root.clone()),
             exclusive: None,
         };
         // e2fsck and an offline resize need exclusive use of the volume. An existing attachment counts as one user.

@@ -103,7 +103,7 @@ pub struct TestNode {
     pub registry: Arc<Registry>,
     pub volumes: Arc<VolumeEngine>,
     pub disks: Vec<String>,
-    clerk: Option<MaintenanceWorker>,
+    maintenance_worker: Option<MaintenanceWorker>,
     random: SeededRandom,
 }
 
@@ -127,16 +127,16 @@ impl TestNode {
         }
         let (around, registry) = (Arc::<MockVolumeHost>::default(), Arc::<Registry>::default());
         let volumes = start(&folder, &registry, &around);
-        TestNode { folder, around, registry, volumes, disks, clerk: None, random }
+        TestNode { folder, around, registry, volumes, disks, maintenance_worker: None, random }
     }
 
     /// Starts the background worker.
     pub fn start_background_worker(&mut self) {
-        self.clerk = Some(self.volumes.start_background_worker().unwrap());
+        self.maintenance_worker = Some(self.volumes.start_background_worker().unwrap());
     }
 
     fn end(&mut self) {
-        drop(self.clerk.take());
+        drop(self.maintenance_worker.take());
         self.volumes.stop();
     }
 

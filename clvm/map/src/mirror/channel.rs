@@ -69,9 +69,9 @@ impl Channel for MirrorChannel {
             Op::Read | Op::Map => {
                 let readable = inner.shared.readable.load(Ordering::Acquire);
                 if readable == 0 {
-                    inner.begin(request)
+                    inner.begin(request);
                 } else {
-                    inner.read_from_any_image(request, readable)
+                    inner.read_from_any_image(request, readable);
                 }
             }
             Op::Flush => {

@@ -224,7 +224,8 @@ impl ResyncWorker {
         }
         let (region, due) = self.shared.change(|state| {
             let Some((region, is_urgent)) = state.next_copy() else { return ((None, None), false) };
-            let may_begin = pace.begin(now, rates, state.copying.len(), self.shared.region_bytes);
+            let may_begin =
+                pace.begin(now, rates, state.regions_being_copied.len(), self.shared.region_bytes);
             if let (Err(due), false) = (may_begin, is_urgent) {
                 return ((None, due), false);
             }

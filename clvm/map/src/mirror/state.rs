@@ -79,7 +79,7 @@ pub(crate) struct MirrorState {
     under_way: Vec<WriteRange>,
     /// A write is waiting for another write to finish.
     is_awaited: bool,
-    pub copying: Vec<u32>,
+    pub regions_being_copied: Vec<u32>,
     /// The regions that are copied but not yet on stable storage in all images.
     unflushed: Vec<u32>,
     /// The stale regions that reads are waiting for.
@@ -108,7 +108,7 @@ impl MirrorState {
             touched: RegionBitmap::new(regions, false),
             under_way: Vec::new(),
             is_awaited: false,
-            copying: Vec::new(),
+            regions_being_copied: Vec::new(),
             unflushed: Vec::new(),
             urgent: RegionBitmap::new(regions, false),
             unreadable: RegionBitmap::new(regions, false),
@@ -171,7 +171,9 @@ impl MirrorState {
         }
         // Serialize overlapping writes, because the images could otherwise apply them in different orders.
         let meets = |other: &WriteRange| other.bytes.start < bytes.end && bytes.start < other.bytes.end;
-        if self.copying.iter().any(|region| regions.contains(region)) || self.under_way.iter().any(meets) {
+        if self.regions_being_copied.iter().any(|region| regions.contains(region))
+            || self.under_way.iter().any(meets)
+        {
             self.is_awaited = true;
             return IoAdmission::Wait;
         }
@@ -225,7 +227,7 @@ impl MirrorState {
 
     /// Whether a write or a copy is waiting for a write to finish.
     pub fn has_write_waiter(&mut self) -> bool {
-        std::mem::take(&mut self.is_awaited) || !self.copying.is_empty()
+        std::mem::take(&mut self.is_awaited) || !self.regions_being_copied.is_empty()
     }
 
     /// Marks an image as failed, unless it is the last one in sync.
@@ -243,10 +245,11 @@ impl MirrorState {
 
     /// Returns the next region to copy, and whether a read is waiting for it.
     pub fn next_copy(&self) -> Option<(u32, bool)> {
-        if self.copying.len() >= CONCURRENT_COPIES_MAX || self.live().count_ones() < 2 {
+        if self.regions_being_copied.len() >= CONCURRENT_COPIES_MAX || self.live().count_ones() < 2 {
             return None;
         }
-        let is_known = |region: &u32| self.copying.contains(region) || self.unflushed.contains(region);
+        let is_known =
+            |region: &u32| self.regions_being_copied.contains(region) || self.unflushed.contains(region);
         let is_next = |region: &u32| !is_known(region) && !self.unreadable.get(*region);
         let is_stale = |region: &u32| self.stale.get(*region) && is_next(region);
         let urgent = self.urgent.iter().find(is_stale).map(|region| (region, true));
@@ -255,7 +258,7 @@ impl MirrorState {
 
     /// Starts the copy of a region, which blocks new writes to it.
     pub fn begin_copy(&mut self, region: u32) {
-        self.copying.push(region);
+        self.regions_being_copied.push(region);
     }
 
     /// Whether a region has no writes in flight.
@@ -265,7 +268,7 @@ impl MirrorState {
 
     /// Records that a region has been copied to all images, or could not be read.
     pub fn copied(&mut self, region: u32, is_read: bool) {
-        self.copying.retain(|other| *other != region);
+        self.regions_being_copied.retain(|other| *other != region);
         self.touched.set(region, true);
         if is_read {
             self.unflushed.push(region);
@@ -278,7 +281,7 @@ impl MirrorState {
     /// Returns the copied regions if a flush is due: a read is waiting for one, there are many, or no more copies follow.
     pub fn regions_to_flush(&self) -> Vec<u32> {
         let is_urgent = self.unflushed.iter().any(|region| self.urgent.get(*region));
-        let is_last = self.copying.is_empty() && self.next_copy().is_none();
+        let is_last = self.regions_being_copied.is_empty() && self.next_copy().is_none();
         let is_due = is_urgent || self.unflushed.len() >= UNFLUSHED_MAX || is_last;
         if is_due { self.unflushed.clone() } else { Vec::new() }
     }
@@ -294,7 +297,7 @@ impl MirrorState {
 
     /// Abandons the copy of a region, which unblocks writes to it.
     pub fn leave(&mut self, region: u32) {
-        self.copying.retain(|other| *other != region);
+        self.regions_being_copied.retain(|other| *other != region);
     }
 
     /// Marks recovering images as in sync once no region is stale. Returns whether any image changed.

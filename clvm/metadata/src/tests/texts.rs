@@ -138,11 +138,11 @@ fn section(item: impl Strategy<Value = Item<'static>>) -> impl Strategy<Value = 
     let place = prop_oneof![Just(LinePosition::Next), Just(LinePosition::Spaced)];
     let entry =
         ("[a-z][a-z0-9_#= ]{0,8}", item, place, any::<bool>()).prop_map(|(key, item, place, tight)| {
-            let is_tight = tight && !matches!(item, Item::Section(_));
-            Entry { key: key.into(), item, place, is_tight }
+            let is_compact_syntax = tight && !matches!(item, Item::Section(_));
+            Entry { key: key.into(), item, place, is_compact_syntax }
         });
     (prop::collection::vec(entry, 0..6), any::<bool>())
-        .prop_map(|(entries, is_spaced)| Section { entries, is_spaced })
+        .prop_map(|(entries, has_blank_line)| Section { entries, has_blank_line })
 }
 
 proptest! {

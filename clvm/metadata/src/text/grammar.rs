@@ -54,7 +54,7 @@ pub(super) enum EntryHead<'t> {
 /// Parses a key and, unless it opens a section, its value.
 pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
     let (after, key) = key(text)?;
-    let is_tight = after.starts_with('=');
+    let is_compact_syntax = after.starts_with('=');
     let (after, ()) = blanks(after)?;
     if let Some(inside) = after.strip_prefix('{') {
         return Ok((inside, EntryHead::Section(key)));
@@ -63,7 +63,7 @@ pub(super) fn head(text: &str) -> ParseResult<'_, EntryHead<'_>> {
         return wrong(format!("{} is followed by neither = nor {{", shown(&key)));
     };
     let (after, item) = preceded(blanks, alt((list, value.map(Item::Value)))).parse(after)?;
-    Ok((after, EntryHead::Field(key, item, is_tight)))
+    Ok((after, EntryHead::Field(key, item, is_compact_syntax)))
 }
 
 fn key(text: &str) -> ParseResult<'_, Cow<'_, str>> {

@@ -38,7 +38,7 @@ pub struct Section<'t> {
     /// The entries, in order.
     pub entries: Vec<Entry<'t>>,
     /// A blank line precedes the end of the section.
-    pub is_spaced: bool,
+    pub has_blank_line: bool,
 }
 
 /// A field, a section or a comment.
@@ -51,7 +51,7 @@ pub struct Entry<'t> {
     /// The entry's position relative to the previous one.
     pub place: LinePosition,
     /// The entry is written as `key=value`. Cache policy settings have no spaces, and are indented with a tab even on disk.
-    pub is_tight: bool,
+    pub is_compact_syntax: bool,
 }
 
 /// An unrecognized entry, with its position in its section.
@@ -132,7 +132,7 @@ impl Section<'_> {
     /// Converts all borrowed strings to owned ones.
     pub fn into_owned(self) -> Section<'static> {
         let entries = self.entries.into_iter().map(Entry::into_owned).collect();
-        Section { entries, is_spaced: self.is_spaced }
+        Section { entries, has_blank_line: self.has_blank_line }
     }
 }
 

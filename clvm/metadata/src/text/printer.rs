@@ -128,12 +128,12 @@ pub(crate) struct TextPrinter<'u> {
     out: String,
     form: TextFormat,
     open: Vec<OpenSection<'u>>,
-    is_spaced: bool,
+    has_blank_line: bool,
 }
 
 impl<'u> TextPrinter<'u> {
     pub fn new(form: TextFormat, bytes: usize) -> TextPrinter<'u> {
-        TextPrinter { out: String::with_capacity(bytes), form, open: Vec::new(), is_spaced: false }
+        TextPrinter { out: String::with_capacity(bytes), form, open: Vec::new(), has_blank_line: false }
     }
 
     pub fn finish(self) -> String {
@@ -142,7 +142,7 @@ impl<'u> TextPrinter<'u> {
 
     /// Puts a blank line before the next entry.
     pub fn space(&mut self) {
-        self.is_spaced = true;
+        self.has_blank_line = true;
     }
 
     /// Writes a blank line in place of a section, unless that would change how a following unrecognized entry is parsed next
@@ -163,7 +163,7 @@ impl<'u> TextPrinter<'u> {
     /// Writes everything up to and including the key of a known entry, starting with any unrecognized entries that precede it.
     #[inline(always)]
     fn begin_entry(&mut self, key: &str) {
-        let is_spaced = std::mem::take(&mut self.is_spaced);
+        let has_blank_line = std::mem::take(&mut self.has_blank_line);
         while let Some(open) = self.open.last_mut()
             && let Some((unknown, others)) = open.unknown.split_first()
             && unknown.at <= open.written
@@ -174,7 +174,7 @@ impl<'u> TextPrinter<'u> {
         if let Some(open) = self.open.last_mut() {
             open.written += 1;
         }
-        if is_spaced {
+        if has_blank_line {
             self.out.push('\n');
         }
         self.indent();
@@ -188,10 +188,10 @@ impl<'u> TextPrinter<'u> {
     }
 
     pub fn end(&mut self) {
-        let is_spaced = std::mem::take(&mut self.is_spaced);
+        let has_blank_line = std::mem::take(&mut self.has_blank_line);
         let left = self.open.last_mut().map_or(&[][..], |open| std::mem::take(&mut open.unknown));
         left.iter().for_each(|unknown| self.entry(&unknown.entry));
-        if is_spaced {
+        if has_blank_line {
             self.out.push('\n');
         }
         self.open.pop();
@@ -321,7 +321,7 @@ impl<'u> TextPrinter<'u> {
     /// Writes a tree: a whole text, or the contents of a section.
     pub fn section(&mut self, section: &Section<'_>) {
         section.entries.iter().for_each(|entry| self.entry(entry));
-        if section.is_spaced {
+        if section.has_blank_line {
             self.out.push('\n');
         }
     }
@@ -337,7 +337,11 @@ impl<'u> TextPrinter<'u> {
         }
         if entry.place != LinePosition::Same {
             self.indent();
-            self.out.push_str(if entry.is_tight && self.form == TextFormat::Disk { "\t" } else { "" });
+            self.out.push_str(if entry.is_compact_syntax && self.form == TextFormat::Disk {
+                "\t"
+            } else {
+                ""
+            });
         }
         if entry.key == COMMENT {
             self.out.push_str(COMMENT);
@@ -347,7 +351,7 @@ impl<'u> TextPrinter<'u> {
             return self.out.push('\n');
         }
         self.push_key(&entry.key);
-        let equals = if entry.is_tight { "=" } else { " = " };
+        let equals = if entry.is_compact_syntax { "=" } else { " = " };
         match &entry.item {
             Item::Section(section) => {
                 self.out.push_str(" {\n");

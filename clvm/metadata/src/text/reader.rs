@@ -24,12 +24,12 @@ pub(crate) struct TextReader<'t> {
     depth: usize,
     /// The position of the last entry that was read.
     place: LinePosition,
-    is_tight: bool,
+    is_compact_syntax: bool,
 }
 
 impl<'t> TextReader<'t> {
     pub fn new(text: &'t str) -> TextReader<'t> {
-        TextReader { text, rest: text, depth: 0, place: LinePosition::Next, is_tight: false }
+        TextReader { text, rest: text, depth: 0, place: LinePosition::Next, is_compact_syntax: false }
     }
 
     /// Creates an error at the last entry that was read.
@@ -50,8 +50,8 @@ impl<'t> TextReader<'t> {
             return self.any();
         }
         let (after, next) = match fast_path::head(start) {
-            Some((after, EntryHead::Field(key, item, is_tight))) => {
-                self.is_tight = is_tight;
+            Some((after, EntryHead::Field(key, item, is_compact_syntax))) => {
+                self.is_compact_syntax = is_compact_syntax;
                 (after, ParseEvent::Field(key, item))
             }
             Some((after, EntryHead::Section(key))) => {
@@ -83,7 +83,7 @@ impl<'t> TextReader<'t> {
         if start.starts_with('#')
             && let Ok((after, words)) = comment(start)
         {
-            (self.rest, self.is_tight) = (after, false);
+            (self.rest, self.is_compact_syntax) = (after, false);
             return Ok(ParseEvent::Field(COMMENT.into(), Item::Value(Value::Text(words.into()))));
         }
         if self.place == LinePosition::Same {
@@ -106,8 +106,8 @@ impl<'t> TextReader<'t> {
         let (after, head) = head(start).map_err(|e| self.said(e))?;
         self.rest = after;
         match head {
-            EntryHead::Field(key, item, is_tight) => {
-                self.is_tight = is_tight;
+            EntryHead::Field(key, item, is_compact_syntax) => {
+                self.is_compact_syntax = is_compact_syntax;
                 Ok(ParseEvent::Field(key, item))
             }
             EntryHead::Section(_) if self.depth == DEPTH_MAX => {
@@ -134,20 +134,20 @@ impl<'t> TextReader<'t> {
             let next = self.next()?;
             match self.entry(next)? {
                 Some(entry) => entries.push(entry),
-                None => return Ok(Section { entries, is_spaced: self.place == LinePosition::Spaced }),
+                None => return Ok(Section { entries, has_blank_line: self.place == LinePosition::Spaced }),
             }
         }
     }
 
     /// Converts the last item to a tree entry. For a section, this reads all of its contents.
     pub fn entry(&mut self, next: ParseEvent<'t>) -> Result<Option<Entry<'t>>, TextError> {
-        let (place, is_tight) = (self.place, self.is_tight);
+        let (place, is_compact_syntax) = (self.place, self.is_compact_syntax);
         Ok(match next {
             ParseEvent::End => None,
-            ParseEvent::Field(key, item) => Some(Entry { key, item, place, is_tight }),
+            ParseEvent::Field(key, item) => Some(Entry { key, item, place, is_compact_syntax }),
             ParseEvent::Begin(key) => {
                 let item = Item::Section(self.rest_of_section()?);
-                Some(Entry { key, item, place, is_tight: false })
+                Some(Entry { key, item, place, is_compact_syntax: false })
             }
         })
     }

@@ -22,14 +22,14 @@ pub struct CreationInfo {
     /// The creation time, in seconds since the Unix epoch.
     pub time: u64,
     /// The creation time as formatted by [`LocalTime::long`].
-    pub time_words: String,
+    pub formatted_time: String,
 }
 
 impl CreationInfo {
     /// Sets the time in both representations.
     #[must_use]
     pub fn at(self, time: u64, local: LocalTime) -> CreationInfo {
-        CreationInfo { time, time_words: local.long(time), ..self }
+        CreationInfo { time, formatted_time: local.long(time), ..self }
     }
 
     /// Returns only the time. No other program writes less.
@@ -39,7 +39,7 @@ impl CreationInfo {
     }
 
     pub(super) fn write(&self, out: &mut TextPrinter<'_>) {
-        out.line(format_args!("#{GENERATED}{}: {}\n", self.by, self.time_words));
+        out.line(format_args!("#{GENERATED}{}: {}\n", self.by, self.formatted_time));
         out.text("contents", CONTENTS);
         out.number("version", VERSION);
         out.push("\n");
@@ -50,6 +50,6 @@ impl CreationInfo {
         if let Some(id) = &self.host_system_id {
             out.text("creation_host_system_id", id);
         }
-        out.line(format_args!("creation_time = {}\t# {}\n", self.time, self.time_words));
+        out.line(format_args!("creation_time = {}\t# {}\n", self.time, self.formatted_time));
     }
 }

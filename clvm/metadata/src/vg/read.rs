@@ -199,7 +199,7 @@ fn remark(made: &mut CreationInfo, after: &str, words: &str) {
     let plain = words.strip_prefix(' ').unwrap_or(words);
     match after {
         "creation_host" => plain.clone_into(&mut made.system),
-        "creation_time" => plain.clone_into(&mut made.time_words),
+        "creation_time" => plain.clone_into(&mut made.formatted_time),
         _ => {
             if let Some(by) = words.strip_prefix(GENERATED) {
                 // Cut off the time at the end, which contains colons too.

@@ -76,7 +76,7 @@ fn dump(pool: &Pool, io: &mut PoolIoFn<'_>) -> String {
         let _ = writeln!(
             out,
             r#"  <device dev_id="{volume}" mapped_blocks="{}" transaction="{}" creation_time="{}" snap_time="{}">"#,
-            details.mapped, details.transaction_id, details.created, details.snapshotted
+            details.mapped, details.transaction_id, details.created, details.snapshotted_time
         );
         let mut runs: Vec<(u64, u64, u32, u64)> = Vec::new();
         let mut next = 0;

@@ -312,7 +312,8 @@ fn write(at: u64, byte: u8, len: u64) -> Request {
 #[test]
 fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
     let machine = SimHost::new(1, 4 << 16);
-    let pool = machine.pool(PoolOptions { no_space_after: Duration::from_secs(5), ..PoolOptions::default() });
+    let pool =
+        machine.pool(PoolOptions { out_of_space_timeout: Duration::from_secs(5), ..PoolOptions::default() });
     pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
     let [channel, other] = machine.open(&pool, 1);
     assert_eq!(machine.ask(&*channel, write(0, 1, 4 << 16)).result, Ok(()));
@@ -350,7 +351,7 @@ fn full_pool_serves_mapped_blocks_and_resumes_after_extension() {
 #[test]
 fn full_pool_without_timeout_fails_writes_immediately() {
     let machine = SimHost::new(4, 1 << 16);
-    let pool = machine.pool(PoolOptions { no_space_after: Duration::ZERO, ..PoolOptions::default() });
+    let pool = machine.pool(PoolOptions { out_of_space_timeout: Duration::ZERO, ..PoolOptions::default() });
     pool.tell(PoolMessage::CreateThin(1), &mut machine.io()).unwrap();
     let [channel, _] = machine.open(&pool, 1);
     assert_eq!(machine.ask(&*channel, write(0, 1, 512)).result, Ok(()));

@@ -73,7 +73,7 @@ struct GateTransitions {
     count: u64,
     /// The number of transitions to the fenced state.
     fences: u64,
-    passages: Vec<RegisteredChannel>,
+    registered_channels: Vec<RegisteredChannel>,
     last_id: u64,
     /// The callbacks that wait for a transition to settle, with the transition's number.
     waiting: Vec<(u64, TransitionCallback)>,
@@ -94,18 +94,18 @@ const CHANNEL_IDLE: u64 = u64::MAX;
 
 impl fmt::Debug for GateTransitions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Moves({}, {} channels)", self.count, self.passages.len())
+        write!(f, "Moves({}, {} channels)", self.count, self.registered_channels.len())
     }
 }
 
 impl GateTransitions {
     fn is_settled(&self, count: u64) -> bool {
-        self.passages.iter().all(|p| p.settled >= count)
+        self.registered_channels.iter().all(|p| p.settled >= count)
     }
 
     /// Removes and returns the callbacks whose transitions have settled.
     fn due(&mut self) -> Vec<TransitionCallback> {
-        let settled = self.passages.iter().map(|p| p.settled).min().unwrap_or(u64::MAX);
+        let settled = self.registered_channels.iter().map(|p| p.settled).min().unwrap_or(u64::MAX);
         let (due, waiting) =
             std::mem::take(&mut self.waiting).into_iter().partition(|(count, _)| *count <= settled);
         self.waiting = waiting;
@@ -164,7 +164,8 @@ impl Gate {
         self.word.store(word, Ordering::Release);
         moves.count += 1;
         moves.fences += u64::from(state == FENCED);
-        let callers: Vec<ChannelNotifier> = moves.passages.iter().map(|p| p.caller.clone()).collect();
+        let callers: Vec<ChannelNotifier> =
+            moves.registered_channels.iter().map(|p| p.caller.clone()).collect();
         drop(moves);
         callers.iter().for_each(ChannelNotifier::call);
         true
@@ -201,14 +202,14 @@ impl Gate {
         let mut moves = self.moves();
         moves.last_id += 1;
         let (id, settled) = (moves.last_id, moves.count);
-        moves.passages.push(RegisteredChannel { id, caller, settled });
+        moves.registered_channels.push(RegisteredChannel { id, caller, settled });
         (id, GateSnapshot { word: self.word(), moves: moves.count, fences: moves.fences })
     }
 
     /// Records that channel `id` has no request in flight from before transition `count`.
     fn settle(&self, id: u64, count: u64) {
         let mut moves = self.moves();
-        if let Some(passage) = moves.passages.iter_mut().find(|p| p.id == id) {
+        if let Some(passage) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
             passage.settled = passage.settled.max(count);
         }
         let due = moves.due();
@@ -220,7 +221,7 @@ impl Gate {
     fn resume(&self, id: u64) {
         let mut moves = self.moves();
         let count = moves.count;
-        if let Some(passage) = moves.passages.iter_mut().find(|p| p.id == id) {
+        if let Some(passage) = moves.registered_channels.iter_mut().find(|p| p.id == id) {
             passage.settled = count;
         }
     }
@@ -228,7 +229,7 @@ impl Gate {
     /// Unregisters channel `id`, which has no requests left in flight.
     fn leave(&self, id: u64) {
         let mut moves = self.moves();
-        moves.passages.retain(|p| p.id != id);
+        moves.registered_channels.retain(|p| p.id != id);
         let due = moves.due();
         drop(moves);
         due.into_iter().for_each(|done| done());

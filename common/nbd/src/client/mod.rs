@@ -89,8 +89,8 @@ pub struct NbdClient {
     flush_at: Mono,
     is_flushing: bool,
     doubts: InDoubtWrites,
-    doubts_end: Mono,
-    patrol_at: Mono,
+    in_doubt_deadline: Mono,
+    next_read_back_at: Mono,
     loss: Option<IoError>,
 }
 
@@ -113,8 +113,8 @@ impl NbdClient {
             flush_at: Mono::NEVER,
             is_flushing: false,
             doubts: InDoubtWrites::default(),
-            doubts_end: Mono::NEVER,
-            patrol_at: Mono::NEVER,
+            in_doubt_deadline: Mono::NEVER,
+            next_read_back_at: Mono::NEVER,
             loss: None,
         }
     }
@@ -269,7 +269,7 @@ impl NbdClient {
         }
         self.broken = self.broken.filter(|_| self.replaying > 0);
         self.flush_at = if self.unflushed.is_empty() { Mono::NEVER } else { now };
-        (self.patrol_at, self.doubts_end) = (now + READ_BACK_INTERVAL, now + IN_DOUBT_WINDOW);
+        (self.next_read_back_at, self.in_doubt_deadline) = (now + READ_BACK_INTERVAL, now + IN_DOUBT_WINDOW);
         Ok(())
     }
 
@@ -279,8 +279,8 @@ impl NbdClient {
             self.expire(now);
         } else if self.waited(now) >= self.timeout / 2 {
             return Err(format!("the server has not answered for {:?}", self.timeout / 2));
-        } else if now >= self.patrol_at {
-            self.patrol_at = Mono::NEVER;
+        } else if now >= self.next_read_back_at {
+            self.next_read_back_at = Mono::NEVER;
             self.scrub_in_doubt_range(now, 0);
         }
         Ok(())
@@ -301,10 +301,10 @@ impl NbdClient {
                 end,
             });
         }
-        if now >= self.doubts_end {
+        if now >= self.in_doubt_deadline {
             self.doubts.end();
         }
-        self.patrol_at = if self.doubts.is_empty() { Mono::NEVER } else { now + READ_BACK_INTERVAL };
+        self.next_read_back_at = if self.doubts.is_empty() { Mono::NEVER } else { now + READ_BACK_INTERVAL };
     }
 
     /// Whether the server has been unreachable for so long that requests fail immediately.

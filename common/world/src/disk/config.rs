@@ -91,7 +91,7 @@ pub struct FaultConfig {
     /// Which unflushed writes survive a crash.
     pub crash: CrashPolicy,
     /// The probability in percent that part of a write is visible before it completes.
-    pub early_percent: u8,
+    pub early_visibility_percent: u8,
     /// What a discard does.
     pub discard: DiscardEffect,
     /// Whether the data of a failed flush disappears immediately instead of at the next crash, as when a page cache evicts pages
@@ -114,7 +114,7 @@ impl FaultConfig {
             timing: Timing::Immediate,
             volatile_cache: true,
             crash: CrashPolicy::LoseAll,
-            early_percent: 0,
+            early_visibility_percent: 0,
             discard: DiscardEffect::Zeroes,
             evict_after_flush_error: false,
         }
@@ -126,7 +126,7 @@ impl FaultConfig {
             seed,
             timing: Timing::Timed(Latency::default()),
             crash: CrashPolicy::Any(TearGranularity::Physical),
-            early_percent: 25,
+            early_visibility_percent: 25,
             discard: DiscardEffect::Either,
             ..FaultConfig::calm(size_bytes, block_bytes)
         }

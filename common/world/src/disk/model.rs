@@ -235,7 +235,7 @@ impl DiskModel {
             || p.plan != PlannedOutcome::Do
             || self.gone
             || p.due.is_none()
-            || self.random.below(100) >= u64::from(self.config.early_percent)
+            || self.random.below(100) >= u64::from(self.config.early_visibility_percent)
         {
             return;
         }

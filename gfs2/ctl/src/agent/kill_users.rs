@@ -36,7 +36,11 @@ impl UserTermination {
             began: Instant::now(),
             limit,
             // Leave the rest of the timeout for the file system's writeback.
-            patience: if p.stops_fast { FAST_STOP_GRACE_PERIOD.min(limit * 3 / 4) } else { limit * 3 / 4 },
+            patience: if p.uses_fast_stop {
+                FAST_STOP_GRACE_PERIOD.min(limit * 3 / 4)
+            } else {
+                limit * 3 / 4
+            },
             spared: Process::ancestry().chain([1].into_iter().chain(daemon).map(Process)).collect(),
             told: BTreeSet::new(),
         }

@@ -80,7 +80,7 @@ pub struct Parameters {
     pub status_file: PathBuf,
     pub depth: String,
     pub run_fsck: String,
-    pub stops_fast: bool,
+    pub uses_fast_stop: bool,
     pub ends_users: bool,
     /// Other nodes mount the same device.
     pub is_shared: bool,
@@ -152,7 +152,7 @@ impl Parameters {
             options: given("options"),
             depth: t.variable("OCF_CHECK_LEVEL").unwrap_or_default().to_owned(),
             run_fsck: given("run_fsck"),
-            stops_fast: is_true(&given("fast_stop")),
+            uses_fast_stop: is_true(&given("fast_stop")),
             ends_users: ends_users(&given("force_unmount")).unwrap_or(true),
             is_shared: is_clone && !is_true(&given("force_clones")),
         })

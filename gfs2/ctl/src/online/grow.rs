@@ -81,7 +81,7 @@ fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Res
         false => {
             let bar = Progress::bytes(Some(blocks.saturating_sub(mount.end) * bytes), is_quiet);
             let grown = place.request_with_progress(t, AdminCommand::Grow, |end| {
-                bar.at(end.saturating_sub(mount.end * bytes))
+                bar.at(end.saturating_sub(mount.end * bytes));
             });
             bar.done();
             grown?

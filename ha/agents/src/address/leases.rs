@@ -25,7 +25,7 @@ struct HeldAddress {
     carrier_changes: Option<u32>,
     /// When announcements are due, in reverse order: the next one is last.
     due: Vec<Instant>,
-    has_complained: bool,
+    has_logged_error: bool,
 }
 
 #[derive(Default)]
@@ -56,15 +56,15 @@ impl HeldAddress {
         match announce(announcer, link, self.wanted.ip) {
             Ok(()) => {
                 self.due.pop();
-                self.has_complained = false;
+                self.has_logged_error = false;
                 if self.due.is_empty() {
                     self.due.push(now + ANNOUNCE_INTERVAL);
                 }
             }
-            Err(_) if self.has_complained => {}
+            Err(_) if self.has_logged_error => {}
             Err(e) => {
                 tracing::warn!("{} cannot be announced on {}: {e}", self.wanted.ip, link.name);
-                self.has_complained = true;
+                self.has_logged_error = true;
             }
         }
     }
@@ -84,7 +84,11 @@ fn announce(announcer: &mut Announcer, link: &Link, ip: IpAddr) -> io::Result<()
 }
 
 pub fn put(kernel: &RtnetlinkSocket, address: &Address, wanted: &AddressSpec) -> io::Result<()> {
-    kernel.put(address, if wanted.is_leased { LEASE_S } else { INFINITE_LIFETIME }, wanted.preferred_s)
+    kernel.put(
+        address,
+        if wanted.is_leased { LEASE_S } else { INFINITE_LIFETIME },
+        wanted.preferred_lifetime_s,
+    )
 }
 
 impl HeldAddresses {
@@ -103,7 +107,7 @@ impl HeldAddresses {
             renewed: now,
             carrier_changes,
             due,
-            has_complained: false,
+            has_logged_error: false,
         };
         self.all.insert(one.wanted.ip, one);
     }

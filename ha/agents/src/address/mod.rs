@@ -32,14 +32,14 @@ const LABEL_BYTES_MAX: usize = 15;
 struct AddressAgentState {
     /// This lock is also held while addresses are changed, because a renewal must not follow a removal.
     held: Mutex<HeldAddresses>,
-    is_healed: AtomicBool,
+    needs_reannounce: AtomicBool,
 }
 
 #[derive(Default)]
 pub struct AddressAgent {
     shared: Arc<AddressAgentState>,
     /// The channel to the renewal thread, which starts with the first address.
-    tender: OnceLock<SyncSender<Instant>>,
+    renewal_sender: OnceLock<SyncSender<Instant>>,
 }
 
 impl AddressAgentState {
@@ -49,7 +49,7 @@ impl AddressAgentState {
 
     fn tend(&self, told: Instant) -> io::Result<()> {
         let mut held = self.held();
-        if self.is_healed.swap(false, Ordering::Relaxed) {
+        if self.needs_reannounce.swap(false, Ordering::Relaxed) {
             held.restart_announcements();
         }
         held.tend(|| told.elapsed() < LEASE_CONFIRMATION_TTL)
@@ -59,11 +59,11 @@ impl AddressAgentState {
 impl AddressAgent {
     pub fn renew(&self) {
         // If the channel is full, the thread is behind and already has a round queued.
-        let _ = self.tender.get().map(|tender| tender.try_send(Instant::now()));
+        let _ = self.renewal_sender.get().map(|renewal_sender| renewal_sender.try_send(Instant::now()));
     }
 
     pub fn announce(&self) {
-        self.shared.is_healed.store(self.tender.get().is_some(), Ordering::Relaxed);
+        self.shared.needs_reannounce.store(self.renewal_sender.get().is_some(), Ordering::Relaxed);
     }
 
     pub fn run(&self, call: &AgentCall) -> StepResult {
@@ -79,7 +79,7 @@ impl AddressAgent {
 
     /// Starts the renewal thread if it is not running. The caller must hold the `held` lock.
     fn ensure_renewal_thread(&self) -> StepResult<()> {
-        if self.tender.get().is_none() {
+        if self.renewal_sender.get().is_none() {
             let ((tell, told), shared) = (sync_channel(1), self.shared.clone());
             let work = move || {
                 let mut has_failed = false;
@@ -91,7 +91,7 @@ impl AddressAgent {
             };
             let spawned = std::thread::Builder::new().name("addresses".into()).spawn(work);
             spawned.map_err(|e| error(format!("no thread for addresses: {e}")))?;
-            self.tender.get_or_init(|| tell);
+            self.renewal_sender.get_or_init(|| tell);
         }
         Ok(())
     }
@@ -235,7 +235,7 @@ impl InterfaceSnapshot {
             .on(nic)
             .filter(|(old, link)| old.covers(ip) && (nic.is_some() || link.is_loopback == ip.is_loopback()));
         let best = fitting.max_by_key(|(old, link)| {
-            (wanted.better_nic.as_ref() == Some(&link.name), old.prefix, link.carries)
+            (wanted.preferred_nic.as_ref() == Some(&link.name), old.prefix, link.carries)
         });
         let link = match nic {
             Some(name) => self
@@ -260,10 +260,16 @@ impl InterfaceSnapshot {
         if let Some(label) = label.as_ref().filter(|label| label.len() > LABEL_BYTES_MAX) {
             return Err(wrong(format!("the label {label} has more than {LABEL_BYTES_MAX} bytes")));
         }
-        let mut address =
-            Address { link: link.index, ip, prefix, brings_route: wanted.brings_route, broadcast, label };
+        let mut address = Address {
+            link: link.index,
+            ip,
+            prefix,
+            adds_prefix_route: wanted.adds_prefix_route,
+            broadcast,
+            label,
+        };
         // IPv6 has a single route per subnet, which would inherit this address's lifetime.
-        address.brings_route &= !(ip.is_ipv6() && wanted.is_leased && self.has_subnet(&address));
+        address.adds_prefix_route &= !(ip.is_ipv6() && wanted.is_leased && self.has_subnet(&address));
         Ok((address, link))
     }
 }

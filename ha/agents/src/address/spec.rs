@@ -19,13 +19,13 @@ pub struct AddressSpec {
     pub prefix: Option<u8>,
     pub nic: Option<String>,
     /// The preferred interface if several are in the subnet.
-    pub better_nic: Option<String>,
+    pub preferred_nic: Option<String>,
     pub broadcast: Option<Ipv4Addr>,
     pub label: Option<String>,
     pub is_leased: bool,
     pub needs_carrier: bool,
-    pub brings_route: bool,
-    pub preferred_s: u32,
+    pub adds_prefix_route: bool,
+    pub preferred_lifetime_s: u32,
     /// When to announce the address, relative to its start, in ascending order.
     pub announcements: Vec<Duration>,
 }
@@ -92,13 +92,17 @@ impl AddressSpec {
             ip,
             prefix: written.or(given(call, "cidr_netmask")).map(|text| prefix(ip, text)).transpose()?,
             nic: text("nic"),
-            better_nic: text("prefer_interface"),
+            preferred_nic: text("prefer_interface"),
             broadcast: broadcast.transpose()?,
             label: text("iflabel"),
             is_leased: flag(call, "lease", false)?,
             needs_carrier: flag(call, "monitor_link", call.agent == "ip")?,
-            brings_route: !flag(call, "noprefixroute", false)?,
-            preferred_s: if is_forever { u32::MAX } else { number(call, "preferred_lft", u32::MAX)? },
+            adds_prefix_route: !flag(call, "noprefixroute", false)?,
+            preferred_lifetime_s: if is_forever {
+                u32::MAX
+            } else {
+                number(call, "preferred_lft", u32::MAX)?
+            },
             announcements: announcements(call)?,
         })
     }

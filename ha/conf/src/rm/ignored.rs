@@ -8,12 +8,12 @@ use super::reader::RmReader;
 pub(super) struct IgnoredAttributes {
     names: &'static [&'static str],
     /// Values that match Plinth's behaviour anyway, and so produce no note.
-    true_anyway: &'static [&'static str],
+    matching_values: &'static [&'static str],
     why: &'static str,
 }
 
 const fn idle(names: &'static [&'static str], why: &'static str) -> IgnoredAttributes {
-    IgnoredAttributes { names, true_anyway: &[], why }
+    IgnoredAttributes { names, matching_values: &[], why }
 }
 
 const ON: &[&str] = &["1", "yes", "on", "true"];
@@ -21,7 +21,7 @@ const OFF: &[&str] = &["0", "no", "off", "false"];
 
 pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
     IgnoredAttributes {
-        true_anyway: ON,
+        matching_values: ON,
         ..idle(
             &["stonith-enabled"],
             "a lost node's services wait until it is fenced, or until fence_ack_manual says that it is off",
@@ -55,21 +55,24 @@ pub(super) const PROPERTIES: &[IgnoredAttributes] = &[
         "it was about a process that is not here",
     ),
     IgnoredAttributes {
-        true_anyway: &["default"],
+        matching_values: &["default"],
         ..idle(&["placement-strategy"], "there is no utilization")
     },
 ];
 
 pub(super) const META: &[IgnoredAttributes] = &[
     IgnoredAttributes {
-        true_anyway: &["stop_start"],
+        matching_values: &["stop_start"],
         ..idle(&["multiple-active"], "what is found twice is stopped, and started once")
     },
     IgnoredAttributes {
-        true_anyway: &["fencing"],
+        matching_values: &["fencing"],
         ..idle(&["requires"], "everything waits for quorum, and until lost nodes are fenced")
     },
-    IgnoredAttributes { true_anyway: OFF, ..idle(&["allow-migrate"], "what moves is stopped and started") },
+    IgnoredAttributes {
+        matching_values: OFF,
+        ..idle(&["allow-migrate"], "what moves is stopped and started")
+    },
 ];
 
 pub(super) const OUTSIDE_CLONES: &[IgnoredAttributes] =
@@ -77,18 +80,21 @@ pub(super) const OUTSIDE_CLONES: &[IgnoredAttributes] =
 
 pub(super) const OP: &[IgnoredAttributes] = &[
     IgnoredAttributes {
-        true_anyway: &["0"],
+        matching_values: &["0"],
         ..idle(&["OCF_CHECK_LEVEL", "depth"], "monitors have one depth")
     },
     IgnoredAttributes {
-        true_anyway: &["0", "0s"],
+        matching_values: &["0", "0s"],
         ..idle(&["start-delay", "interval-origin"], "a monitor's intervals count from the start")
     },
-    IgnoredAttributes { true_anyway: ON, ..idle(&["record-pending"], "what is under way is always shown") },
+    IgnoredAttributes {
+        matching_values: ON,
+        ..idle(&["record-pending"], "what is under way is always shown")
+    },
 ];
 
 pub(super) const LOCATION: &[IgnoredAttributes] = &[IgnoredAttributes {
-    true_anyway: &["always"],
+    matching_values: &["always"],
     ..idle(&["resource-discovery"], "resources are looked for on all nodes")
 }];
 
@@ -104,7 +110,7 @@ pub(super) fn only(reader: &mut RmReader, node: Xml, known: &[&[&str]], tables: 
     for idle in tables.iter().flat_map(|table| table.iter()) {
         for name in idle.names {
             let value = node.attribute(*name).unwrap_or_default().trim();
-            if !idle.true_anyway.iter().any(|anyway| anyway.eq_ignore_ascii_case(value)) {
+            if !idle.matching_values.iter().any(|anyway| anyway.eq_ignore_ascii_case(value)) {
                 reader.unused(node, name, idle.why);
             }
         }

@@ -183,7 +183,7 @@ fn policy(reader: &mut RmReader, rm: Xml) {
         opt_in: symmetric == Some(false),
         // `disabled` stops rgmanager from running, which means that something else manages the services.
         maintenance: maintenance == Some(true) || disabled == Some(true),
-        retries_starts: fatal == Some(false),
+        retries_failed_starts: fatal == Some(false),
         no_quorum: reader.choice(rm, "no-quorum-policy", answers).unwrap_or_default(),
     };
 }

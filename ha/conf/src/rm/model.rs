@@ -83,7 +83,7 @@ pub struct Policy {
     /// `maintenance-mode`: nothing is started or stopped.
     pub maintenance: bool,
     /// `start-failure-is-fatal="0"`: a failed start counts like any other failure.
-    pub retries_starts: bool,
+    pub retries_failed_starts: bool,
     /// `no-quorum-policy`.
     pub no_quorum: NoQuorum,
 }

@@ -195,16 +195,16 @@ pub(crate) struct RequestDone {
 #[derive(Debug)]
 pub(crate) struct LockTable {
     pub locks: Vec<Lock>,
-    free_lock: u32,
+    free_lock_head: u32,
     /// The generation of a new lock slot.
     pub first_generation: u32,
     pub lock_count: usize,
     /// How many of the locks belong to this node.
-    pub own_count: usize,
+    pub local_lock_count: usize,
     /// How many of the locks are waiting or converting.
     pub waiting_count: usize,
     pub resources: Vec<Resource>,
-    free_resource: u32,
+    free_resource_head: u32,
     pub resource_count: usize,
     index: ResourceIndex,
     /// The first resource of each shard.
@@ -230,13 +230,13 @@ impl LockTable {
     pub fn new() -> LockTable {
         LockTable {
             locks: Vec::new(),
-            free_lock: NONE,
+            free_lock_head: NONE,
             first_generation: 0,
             lock_count: 0,
-            own_count: 0,
+            local_lock_count: 0,
             waiting_count: 0,
             resources: Vec::new(),
-            free_resource: NONE,
+            free_resource_head: NONE,
             resource_count: 0,
             index: ResourceIndex::default(),
             families: vec![NONE; SHARDS],
@@ -297,12 +297,12 @@ impl LockTable {
             idle_next: NONE,
             idle_previous: NONE,
         };
-        let r = if self.free_resource == NONE {
+        let r = if self.free_resource_head == NONE {
             self.resources.push(resource);
             self.resources.len() as u32 - 1
         } else {
-            let r = self.free_resource;
-            self.free_resource = self.resource(r).next;
+            let r = self.free_resource_head;
+            self.free_resource_head = self.resource(r).next;
             *self.resource_mut(r) = resource;
             r
         };
@@ -390,10 +390,10 @@ impl LockTable {
         if next != NONE {
             self.resource_mut(next).previous = previous;
         }
-        let free = self.free_resource;
+        let free = self.free_resource_head;
         let resource = self.resource_mut(r);
         (resource.next, resource.stalled) = (free, false);
-        self.free_resource = r;
+        self.free_resource_head = r;
         self.resource_count -= 1;
     }
 
@@ -419,21 +419,21 @@ impl LockTable {
             marks: 0,
             pending: PendingOp::Nothing,
         };
-        let l = if self.free_lock == NONE {
+        let l = if self.free_lock_head == NONE {
             self.locks.push(lock);
             self.locks.len() as u32 - 1
         } else {
-            let l = self.free_lock;
+            let l = self.free_lock_head;
             let place = self.lock_mut(l);
             let next = place.next;
             lock.generation = place.generation;
             *place = lock;
-            self.free_lock = next;
+            self.free_lock_head = next;
             l
         };
         self.lock_count += 1;
         if who == LOCAL_HOLDER {
-            self.own_count += 1;
+            self.local_lock_count += 1;
             let lock = self.lock_mut(l);
             lock.id = u64::from(lock.generation) << 32 | u64::from(l);
         } else {
@@ -460,15 +460,15 @@ impl LockTable {
     /// Frees the slot of a lock, which must be in no queue.
     pub fn free(&mut self, l: u32) {
         debug_assert_eq!(self.lock(l).queue, LockQueue::Nowhere);
-        let next = self.free_lock;
+        let next = self.free_lock_head;
         let lock = self.lock_mut(l);
         let key = (lock.who, lock.id);
         (lock.resource, lock.next) = (NONE, next);
         lock.generation = lock.generation.wrapping_add(1);
-        self.free_lock = l;
+        self.free_lock_head = l;
         self.lock_count -= 1;
         if key.0 == LOCAL_HOLDER {
-            self.own_count -= 1;
+            self.local_lock_count -= 1;
         } else {
             self.copies.remove(&key);
         }

@@ -47,11 +47,11 @@ pub(super) struct DeadlockSearch {
     /// The members that have not replied yet.
     asked: BTreeSet<NodeId>,
     /// The edges that were in every round so far, and the results of the current round.
-    believed: Option<WaitGraph>,
+    persistent_edges: Option<WaitGraph>,
     heard: WaitGraph,
     gone: BTreeSet<(NodeId, u64)>,
     /// The master of a victim, until it confirms the cancellation.
-    judges: Option<NodeId>,
+    victim_master: Option<NodeId>,
     /// This node was the victim's master itself, and another search follows.
     is_due: bool,
 }
@@ -81,7 +81,10 @@ impl Lockspace {
 
     /// Starts a search, unless one is running.
     pub(super) fn start_deadlock_search(&mut self, now: Mono) {
-        while self.first() == Some(self.me) && self.search.asked.is_empty() && self.search.judges.is_none() {
+        while self.first() == Some(self.me)
+            && self.search.asked.is_empty()
+            && self.search.victim_master.is_none()
+        {
             let number = self.search.number;
             self.search = DeadlockSearch { number, ..DeadlockSearch::default() };
             self.run_request_batch(now);
@@ -200,12 +203,12 @@ impl Lockspace {
             return;
         }
         let mut heard = std::mem::take(&mut search.heard);
-        if let Some(believed) = &search.believed {
-            heard.retain(|wait, _| believed.contains_key(wait));
+        if let Some(persistent_edges) = &search.persistent_edges {
+            heard.retain(|wait, _| persistent_edges.contains_key(wait));
         }
         search.round += 1;
         if search.round < SEARCH_ROUNDS && !heard.is_empty() {
-            search.believed = Some(heard);
+            search.persistent_edges = Some(heard);
             return self.run_request_batch(now);
         }
         let gone = std::mem::take(&mut search.gone);
@@ -228,7 +231,7 @@ impl Lockspace {
             // loop.
             self.search.is_due = self.core.waiting_count < waiting || self.members.synced_members().len() > 1;
         } else {
-            self.search.judges = Some(master);
+            self.search.victim_master = Some(master);
             self.tell(master, &Message::Victim { name: &name, waits });
         }
     }
@@ -266,7 +269,7 @@ impl Lockspace {
 
     /// Handles the confirmation that the victim was cancelled, and searches for further deadlocks.
     pub(super) fn judged(&mut self, now: Mono, by: NodeId) {
-        if self.search.judges.take_if(|judge| *judge == by).is_some() {
+        if self.search.victim_master.take_if(|judge| *judge == by).is_some() {
             self.start_deadlock_search(now);
         }
     }

@@ -109,7 +109,7 @@ impl Lockspace {
         self.gathers.clear();
         self.words.clear();
         self.dying.clear();
-        (self.retires, self.is_departing, self.spreads) = (false, false, false);
+        (self.retires, self.is_departing, self.needs_rebalance) = (false, false, false);
         let links = std::mem::take(&mut self.members.links);
         self.members = MemberTable { links, ..MemberTable::new(self.me) };
         self.members.links.values_mut().for_each(crate::members::PeerChannel::close);
@@ -329,7 +329,7 @@ impl Lockspace {
         for other in others.into_iter().filter(|id| *id != self.me) {
             self.members.link(other).open(self.epoch);
         }
-        self.spreads = true;
+        self.needs_rebalance = true;
     }
 
     /// Handles a membership change.

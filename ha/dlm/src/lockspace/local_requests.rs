@@ -41,7 +41,7 @@ impl Lockspace {
         if flags.has(Flags::ORPHAN) {
             return self.adopt_orphan(request);
         }
-        if self.core.own_count >= LOCAL_LOCKS_MAX {
+        if self.core.local_lock_count >= LOCAL_LOCKS_MAX {
             return Err(LockRefusal::Full);
         }
         let family = family(request.name, self.tail);
@@ -87,7 +87,7 @@ impl Lockspace {
             status: LockStatus::Granted,
             mode: lock.mode,
             is_demoted: false,
-            is_other_mode: false,
+            is_alternate_mode: false,
             is_value_lost: reads && !value.valid,
             value: reads.then_some(value.bytes),
         }))

@@ -42,7 +42,7 @@ impl Lockspace {
                 self.handle_unlock(now, from, (family, id, op), value);
             }
             Message::Gone { name, id, op, value } => {
-                self.handle_resent_unlock(now, from, name, (id, op), value)
+                self.handle_resent_unlock(now, from, name, (id, op), value);
             }
             Message::Cancel { family, id, op } => self.handle_cancel(now, from, (family, id, op)),
             Message::Done { family, id, op, status, mode, marks, value } => {
@@ -219,7 +219,7 @@ impl Lockspace {
     fn handle_shard_in_doubt(&mut self, now: Mono, from: MessageOrigin, family: u16) {
         if self.is_meant(from, family) && self.is_awaited(family, from.0) {
             self.families[usize::from(family)].is_doubtful = true;
-            self.doubtful_until = now + IDLE_RESOURCE_TTL;
+            self.in_doubt_until = now + IDLE_RESOURCE_TTL;
         }
     }
 }

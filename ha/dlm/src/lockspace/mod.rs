@@ -93,13 +93,13 @@ pub struct Lockspace {
     /// The failed nodes that are not fenced yet, whether or not they were in this group. All members have the same list.
     feared: Vec<NodeIncarnation>,
     /// When the `is_doubtful` marks of the shards expire.
-    doubtful_until: Mono,
+    in_doubt_until: Mono,
     families: Vec<Shard>,
     gathers: Vec<ShardRebuild>,
     is_active: bool,
     acts_until: Mono,
     /// A member has joined, and may be given some of the unused shards.
-    spreads: bool,
+    needs_rebalance: bool,
     /// A shard has been used often enough to check who its main user is.
     has_votes: bool,
     retires: bool,
@@ -138,12 +138,12 @@ impl Lockspace {
             last: 0,
             members: MemberTable::new(me),
             feared: Vec::new(),
-            doubtful_until: Mono::NEVER,
+            in_doubt_until: Mono::NEVER,
             families: vec![family; SHARDS],
             gathers: Vec::new(),
             is_active: false,
             acts_until: Mono::ZERO,
-            spreads: false,
+            needs_rebalance: false,
             has_votes: false,
             retires: false,
             is_departing: false,
@@ -190,8 +190,8 @@ impl Lockspace {
         {
             self.core.drop_resource(r);
         }
-        if now >= self.doubtful_until {
-            self.doubtful_until = Mono::NEVER;
+        if now >= self.in_doubt_until {
+            self.in_doubt_until = Mono::NEVER;
             self.families.iter_mut().for_each(|family| family.is_doubtful = false);
         }
         self.go_on(now);
@@ -371,9 +371,9 @@ impl Lockspace {
 
 impl Completion {
     fn lost(lock: LockId, token: u64) -> Completion {
-        let (is_demoted, is_other_mode, is_value_lost) = (false, false, false);
+        let (is_demoted, is_alternate_mode, is_value_lost) = (false, false, false);
         let (status, mode, value) = (LockStatus::Lost, None, None);
-        Completion { lock, token, status, mode, is_demoted, is_other_mode, is_value_lost, value }
+        Completion { lock, token, status, mode, is_demoted, is_alternate_mode, is_value_lost, value }
     }
 }
 
@@ -386,7 +386,7 @@ fn completion(done: &RequestDone) -> Completion {
         status: done.status,
         mode: done.mode,
         is_demoted: done.marks & DEMOTED != 0,
-        is_other_mode: done.marks & crate::core::ALTMODE != 0,
+        is_alternate_mode: done.marks & crate::core::ALTMODE != 0,
         is_value_lost: granted && done.reads && !valid,
         value: (granted && done.reads).then_some(bytes),
     }

@@ -44,8 +44,8 @@ impl Lockspace {
             // Either no other member stays, or the group has not yet delivered this node's announcement that it is leaving.
             return self.finish_retiring_if_done();
         }
-        let spreads = std::mem::take(&mut self.spreads);
-        if !std::mem::take(&mut self.has_votes) && !spreads && !self.retires {
+        let needs_rebalance = std::mem::take(&mut self.needs_rebalance);
+        if !std::mem::take(&mut self.has_votes) && !needs_rebalance && !self.retires {
             return;
         }
         let mut moves: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
@@ -59,7 +59,7 @@ impl Lockspace {
                 choose(family, &others)
             } else if known.uses >= REBALANCE_USES {
                 self.favourite(family)
-            } else if spreads && self.core.is_unused(family) {
+            } else if needs_rebalance && self.core.is_unused(family) {
                 choose(family, &masters)
             } else {
                 None

@@ -252,7 +252,7 @@ impl Lockspace {
                 let (moved, is_short) =
                     (std::mem::take(&mut known.moved), std::mem::take(&mut known.is_short));
                 if known.is_doubtful {
-                    self.doubtful_until = now + IDLE_RESOURCE_TTL;
+                    self.in_doubt_until = now + IDLE_RESOURCE_TTL;
                 }
                 self.core.door = GrantGate::Open;
                 for r in self.core.of_family(family) {

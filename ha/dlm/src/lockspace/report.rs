@@ -107,7 +107,7 @@ impl Lockspace {
 
     /// The numbers of known locks, of this node's own locks, and of resources.
     pub fn counts(&self) -> (usize, usize, usize) {
-        (self.core.lock_count, self.core.own_count, self.core.resource_count)
+        (self.core.lock_count, self.core.local_lock_count, self.core.resource_count)
     }
 
     /// Whether this node holds or is waiting for this lock.

@@ -474,7 +474,7 @@ impl World {
             (_, LockStatus::Lost) => return,
             (RequestKind::Unlock, status) => status == LockStatus::Unlocked && done.mode.is_none(),
             (_, LockStatus::Granted) => {
-                let other = done.is_other_mode && under.flags.0 & (Flags::ALTPR | Flags::ALTCW).0 != 0;
+                let other = done.is_alternate_mode && under.flags.0 & (Flags::ALTPR | Flags::ALTCW).0 != 0;
                 done.mode == Some(under.mode) || other
             }
             (RequestKind::New, _) => done.mode.is_none(),

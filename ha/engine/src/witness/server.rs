@@ -129,9 +129,9 @@ impl Server {
             callers: BTreeMap::new(),
             last: 0,
             working: 0,
-            complained: None,
+            last_warning_at: None,
             key_reload: None,
-            full_until: None,
+            accept_retry_at: None,
         };
         let thread = std::thread::Builder::new().name("witness".into()).spawn(move || serving.run())?;
         Ok(Server { shared, thread: Some(thread), address })
@@ -184,11 +184,11 @@ struct ServerLoop {
     /// The number given to the most recent connection.
     last: u64,
     working: usize,
-    complained: Option<Mono>,
+    last_warning_at: Option<Mono>,
     /// The last thread that read the keys again, and when it started.
     key_reload: Option<(JoinHandle<()>, Mono)>,
     /// After the system has run out of descriptors, the time at which to try accepting again.
-    full_until: Option<Mono>,
+    accept_retry_at: Option<Mono>,
 }
 
 impl ServerLoop {
@@ -226,7 +226,7 @@ impl ServerLoop {
             PollFd::from_borrowed_fd(self.shared.wake.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(
                 self.listener.as_fd(),
-                if self.full_until.is_some() { PollFlags::empty() } else { PollFlags::IN },
+                if self.accept_retry_at.is_some() { PollFlags::empty() } else { PollFlags::IN },
             ),
         ];
         for (&number, caller) in &self.callers {
@@ -236,8 +236,13 @@ impl ServerLoop {
             all.push(PollFd::from_borrowed_fd(caller.socket.as_fd(), wanted));
             numbers.push(number);
         }
-        let due =
-            self.callers.values().map(|c| c.deadline).chain(self.full_until).min().unwrap_or(Mono::NEVER);
+        let due = self
+            .callers
+            .values()
+            .map(|c| c.deadline)
+            .chain(self.accept_retry_at)
+            .min()
+            .unwrap_or(Mono::NEVER);
         let left = due.since(clock::now());
         let time = Timespec {
             tv_sec: left.as_secs().try_into().unwrap_or(i64::MAX),
@@ -333,17 +338,17 @@ impl ServerLoop {
 
     fn complain(&mut self, now: Mono, from: IpAddr, fault: &ChannelError) {
         let refused = self.shared.refused.fetch_add(1, Ordering::Relaxed) + 1;
-        if self.complained.is_none_or(|last| last + REFUSAL_LOG_INTERVAL <= now) {
-            self.complained = Some(now);
+        if self.last_warning_at.is_none_or(|last| last + REFUSAL_LOG_INTERVAL <= now) {
+            self.last_warning_at = Some(now);
             tracing::warn!("witness: {from} is refused: {fault} ({refused} refused so far)");
         }
     }
 
     fn accept(&mut self, now: Mono) {
-        if self.full_until.is_some_and(|until| until > now) {
+        if self.accept_retry_at.is_some_and(|until| until > now) {
             return;
         }
-        self.full_until = None;
+        self.accept_retry_at = None;
         for _ in 0..ACCEPT_BATCH {
             let (socket, from) = match self.listener.accept() {
                 Ok(new) => new,
@@ -352,7 +357,7 @@ impl ServerLoop {
                 Err(e) if e.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(e) => {
                     tracing::error!("witness: no connection is accepted for a while: {e}");
-                    self.full_until = Some(now + ACCEPT_BACKOFF);
+                    self.accept_retry_at = Some(now + ACCEPT_BACKOFF);
                     return;
                 }
             };

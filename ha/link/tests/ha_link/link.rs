@@ -226,7 +226,7 @@ fn lost_datagram_triggers_fast_retransmit() {
     net.time.cancel_all(|_| (n += 1, n == 8).1);
     net.run(4 * ONE_WAY_DELAY);
     assert_eq!(net.messages(2), [vec![5; 30_000]]);
-    assert_eq!(net.with(1, |l, _| l.status()[0].repetitions), 1);
+    assert_eq!(net.with(1, |l, _| l.status()[0].retransmit_count), 1);
 }
 
 #[test]

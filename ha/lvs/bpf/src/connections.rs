@@ -92,8 +92,8 @@ pub(crate) struct SweepProgress {
     earliest_ms: u64,
     /// Records found in the middle of removal, in this round and in the previous round.
     dying: [Vec<Key>; 2],
-    set_at: Option<u32>,
-    next_sets_ms: u64,
+    set_cursor: Option<u32>,
+    next_set_sweep_ms: u64,
     /// Number of sets retained in this round and in the previous round.
     sets: [u32; 2],
 }
@@ -440,15 +440,15 @@ impl ConnectionAccess<'_> {
 
     /// lblc and lblcr forget a destination after a day, or after six minutes if there are many destinations.
     fn sweep_sets(self, services: &ServiceIndex, sweep: &mut SweepProgress) -> io::Result<()> {
-        if sweep.set_at.is_none() && self.now_ms >= sweep.next_sets_ms {
-            (sweep.set_at, sweep.next_sets_ms, sweep.sets) =
+        if sweep.set_cursor.is_none() && self.now_ms >= sweep.next_set_sweep_ms {
+            (sweep.set_cursor, sweep.next_set_sweep_ms, sweep.sets) =
                 (Some(0), self.now_ms + MINUTE_MS, [0, sweep.sets[0]]);
         }
-        let Some(from) = sweep.set_at else { return Ok(()) };
+        let Some(from) = sweep.set_cursor else { return Ok(()) };
         let memories = services.all.values().map(|own| self.maps.services.load(own.row, SERVICE.memory()));
         let (memories, mut stale): (BTreeSet<u64>, Vec<Place>) = (memories.collect(), Vec::new());
         let idle_ms = if sweep.sets[1] > SETS_MAX / 3 * 2 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
-        sweep.set_at = self.maps.sets.batch(from, BATCH_RECORDS / 8, |place, set| {
+        sweep.set_cursor = self.maps.sets.batch(from, BATCH_RECORDS / 8, |place, set| {
             let place: Place = padded(place);
             if memories.contains(&place.memory) && padded::<Set>(set).used + idle_ms > self.now_ms {
                 sweep.sets[0] += 1;

@@ -120,7 +120,7 @@ pub(crate) struct Maps {
     pub services: MappedArray<ServiceRow>,
     pub servers: MappedArray<ServerRow>,
     /// [`SERVER_ROWS`] rows for each stripe.
-    pub tallies: MappedArray<Tally>,
+    pub server_counters: MappedArray<Tally>,
     pub links: MappedArray<Link>,
     /// One row for each processor.
     pub readers: MappedArray<Readers>,
@@ -137,7 +137,7 @@ pub(crate) struct Maps {
     ring: [MappedMemory; 2],
     pub stripes: usize,
     /// No two processors share a stripe.
-    pub has_own_stripes: bool,
+    pub has_per_cpu_stripes: bool,
 }
 
 fn hint(e: &io::Error) -> &'static str {
@@ -198,7 +198,7 @@ impl Maps {
             board: MappedArray::new(array("board", size_of::<Board>(), 1)?)?,
             services: MappedArray::new(array("services", size_of::<ServiceRow>(), SERVICES_MAX)?)?,
             servers: MappedArray::new(array("servers", size_of::<ServerRow>(), SERVER_ROWS)?)?,
-            tallies: MappedArray::new(array("tallies", size_of::<Tally>(), stripes * SERVER_ROWS)?)?,
+            server_counters: MappedArray::new(array("tallies", size_of::<Tally>(), stripes * SERVER_ROWS)?)?,
             links: MappedArray::new(array("links", size_of::<Link>(), LINK_ROWS)?)?,
             readers: MappedArray::new(array(
                 "readers",
@@ -213,7 +213,7 @@ impl Maps {
             ring: [news.share(0, page, true)?, news.share(page, page + CHANGE_RING_BYTES as usize, false)?],
             news,
             stripes,
-            has_own_stripes: processors <= STRIPES_MAX,
+            has_per_cpu_stripes: processors <= STRIPES_MAX,
         })
     }
 
@@ -251,8 +251,13 @@ impl Maps {
     }
 
     pub fn all(&self) -> impl Iterator<Item = &Map> {
-        let rows =
-            [&self.board.map, &self.services.map, &self.servers.map, &self.tallies.map, &self.links.map];
+        let rows = [
+            &self.board.map,
+            &self.services.map,
+            &self.servers.map,
+            &self.server_counters.map,
+            &self.links.map,
+        ];
         rows.into_iter().chain(&self.flows).chain(&self.routes).chain([
             &self.readers.map,
             &self.names,

@@ -60,7 +60,8 @@ fn serial(maps: &Maps) -> u64 {
 
 /// Sums a server's counters over all stripes.
 fn counted(maps: &Maps, slot: usize) -> Counters {
-    let stripes = (0..maps.stripes).map(|stripe| maps.tallies.get(stripe * SERVER_ROWS + slot).into());
+    let stripes =
+        (0..maps.stripes).map(|stripe| maps.server_counters.get(stripe * SERVER_ROWS + slot).into());
     stripes.fold(Counters::default(), |sum, stripe| sum.zip(stripe, u64::wrapping_add))
 }
 

@@ -32,14 +32,14 @@ struct CheckerShared {
     news: Notify,
     ends: AtomicBool,
     wake: Box<dyn Fn() + Send + Sync>,
-    complained: Mutex<Option<base::Mono>>,
+    last_warning_at: Mutex<Option<base::Mono>>,
 }
 
 impl Checker {
     /// Starts the checker thread, which calls `wake` whenever a verdict or a weight changes.
     pub fn start(wake: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
-        let (rhythm, news, ends, complained) = Default::default();
-        let shared = Arc::new(CheckerShared { rhythm, news, ends, wake, complained });
+        let (rhythm, news, ends, last_warning_at) = Default::default();
+        let shared = Arc::new(CheckerShared { rhythm, news, ends, wake, last_warning_at });
         let (runtime, theirs) = (runtime()?, shared.clone());
         let thread = std::thread::Builder::new().name("lvs-checks".into()).spawn(move || {
             service::panics::isolate_thread();
@@ -140,7 +140,7 @@ impl CheckerShared {
     }
 
     fn complain(&self, check: &Check, why: &str) {
-        let mut last = self.complained.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_warning_at.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| now().since(last) >= ERROR_LOG_INTERVAL) {
             *last = Some(now());
             tracing::warn!(

@@ -52,7 +52,7 @@ struct ScheduledCheck {
     successes: u32,
     failures: u32,
     falls: usize,
-    calm_since: Mono,
+    flap_decay_since: Mono,
 }
 
 /// The schedule and state of all checks.
@@ -84,7 +84,7 @@ impl CheckSchedule {
                     successes: 0,
                     failures: 0,
                     falls: 0,
-                    calm_since: now,
+                    flap_decay_since: now,
                 };
                 self.entries.insert(self.last_id, entry);
                 // Queue the new check ahead of all checks that are waiting for a free slot.
@@ -157,7 +157,7 @@ impl ScheduledCheck {
 
     fn passed(&mut self, weight: Option<u32>, now: Mono) {
         if self.failures > 0 {
-            self.calm_since = now;
+            self.flap_decay_since = now;
         }
         (self.successes, self.failures) = (self.successes.saturating_add(1), 0);
         self.health.runs += 1;
@@ -174,7 +174,7 @@ impl ScheduledCheck {
 
     fn failed(&mut self, why: String, now: Mono) {
         if self.successes > 0 {
-            self.calm_since = now;
+            self.flap_decay_since = now;
         }
         (self.successes, self.failures) = (0, self.failures.saturating_add(1));
         self.health.runs += 1;
@@ -203,9 +203,9 @@ impl ScheduledCheck {
 
     fn forget(&mut self, now: Mono) {
         let calm = FLAP_DECAY_TIME.max(self.interval() * FLAP_DECAY_INTERVALS);
-        while self.falls > 0 && now.since(self.calm_since) >= calm {
+        while self.falls > 0 && now.since(self.flap_decay_since) >= calm {
             self.falls -= 1;
-            self.calm_since = self.calm_since + calm;
+            self.flap_decay_since = self.flap_decay_since + calm;
         }
     }
 

@@ -55,7 +55,7 @@ pub struct InMemoryHost {
     /// The users other than root.
     pub users: BTreeSet<String>,
     /// The files that users other than root can write.
-    pub exposed: BTreeSet<String>,
+    pub non_root_writable: BTreeSet<String>,
 }
 
 impl HostAccess for InMemoryHost {
@@ -88,7 +88,7 @@ impl HostAccess for InMemoryHost {
     }
 
     fn is_non_root_writable(&mut self, path: &str) -> bool {
-        self.exposed.contains(path)
+        self.non_root_writable.contains(path)
     }
 
     fn has_user(&mut self, name: &str) -> bool {

@@ -13,7 +13,7 @@ const FIXED_POINT_SCALE: u64 = 256;
 
 #[derive(Debug, Default)]
 pub struct RateEstimator {
-    sampled: Option<Mono>,
+    last_sampled_at: Option<Mono>,
     /// The previous counters and the rates of each service and server.
     all: BTreeMap<(ServiceKey, Option<SocketAddr>), (Counters, Counters)>,
     /// Each service's counters when they were last read.
@@ -36,11 +36,11 @@ impl RateEstimator {
     pub fn sample(&mut self, actual: &BTreeMap<ServiceKey, ServiceStats>, now: Mono) {
         actual.values().for_each(|figures| self.count(figures));
         self.seen.retain(|key, _| actual.contains_key(key));
-        let passed = self.sampled.map_or(SAMPLE_INTERVAL, |then| now.since(then));
+        let passed = self.last_sampled_at.map_or(SAMPLE_INTERVAL, |then| now.since(then));
         if passed < SAMPLE_INTERVAL {
             return;
         }
-        let is_first = self.sampled.replace(now).is_none();
+        let is_first = self.last_sampled_at.replace(now).is_none();
         let rows = actual.iter().flat_map(|(key, figures)| {
             let servers = figures.servers.iter().map(|s| ((*key, Some(s.server.address)), s.counters));
             servers.chain([((*key, None), figures.counters)])
@@ -69,7 +69,7 @@ impl RateEstimator {
 
     pub fn zero(&mut self, service: Option<&ServiceKey>) {
         let Some(service) = service else {
-            *self = RateEstimator { sampled: self.sampled, ..RateEstimator::default() };
+            *self = RateEstimator { last_sampled_at: self.last_sampled_at, ..RateEstimator::default() };
             return;
         };
         let own = self.all.range((*service, None)..).map(|(name, _)| *name);

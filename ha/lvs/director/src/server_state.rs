@@ -105,7 +105,7 @@ impl ServicePlan {
             let used = self.servers.iter().filter(|p| p.server.weight > 0).count();
             let unused = self.servers.len() - used;
             let is_crowded = unused >= SH_BUCKETS || unused > OUT_PER_USED_MAX * used.max(1);
-            for out in self.servers.iter().filter(|p| p.is_taken_out) {
+            for out in self.servers.iter().filter(|p| p.is_out_of_rotation) {
                 service.flags.fallback = true;
                 service.flags.third |= is_crowded
                     || out.listed.is_none()
@@ -124,7 +124,7 @@ pub(crate) struct PlannedServer {
     /// The weight that ipvsadm lists, or `None` if it does not list the server.
     pub listed: Option<u32>,
     /// The weight is 0 because of a check or the director, not because the administrator set it.
-    pub is_taken_out: bool,
+    pub is_out_of_rotation: bool,
 }
 
 impl PlannedServer {
@@ -133,7 +133,7 @@ impl PlannedServer {
             server: Server { weight: 0, ..server },
             standing,
             listed: is_listed.then_some(0),
-            is_taken_out: true,
+            is_out_of_rotation: true,
         }
     }
 }
@@ -268,8 +268,8 @@ impl ServiceHistory {
         }
         past.came_back = past.came_back.map(|at| at.min(known.now));
         let standing = if server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
-        let is_taken_out = server.weight == 0 && configured_weight > 0;
-        PlannedServer { server, standing, listed: Some(server.weight), is_taken_out }
+        let is_out_of_rotation = server.weight == 0 && configured_weight > 0;
+        PlannedServer { server, standing, listed: Some(server.weight), is_out_of_rotation }
     }
 
     fn count(
@@ -389,7 +389,8 @@ fn plan_sorry_server(
     let same = servers.iter().position(|planned| planned.server.address == sorry.address);
     if has_quorum {
         servers.extend(
-            same.is_none().then(|| PlannedServer::out(sorry, RealServerState::Spare, file.lists_sorry)),
+            same.is_none()
+                .then(|| PlannedServer::out(sorry, RealServerState::Spare, file.lists_idle_sorry_server)),
         );
         return;
     }
@@ -401,7 +402,7 @@ fn plan_sorry_server(
         server: sorry,
         standing: RealServerState::Sorry,
         listed: Some(sorry.weight),
-        is_taken_out: false,
+        is_out_of_rotation: false,
     };
     match same {
         Some(at) => servers[at] = planned,

@@ -41,7 +41,7 @@ pub struct WatchedFiles {
     read: Vec<FileStamp>,
     seen: Vec<FileStamp>,
     /// The files that are only read at a reload.
-    in_force: Vec<AppliedFile>,
+    applied_files: Vec<AppliedFile>,
     /// The files that could not be read at the start, and have not been loaded since.
     unread: Vec<String>,
 }
@@ -86,7 +86,7 @@ impl WatchedFiles {
 
     /// Returns the first file whose text no longer matches the loaded configuration.
     pub fn edited(&mut self) -> Option<String> {
-        self.in_force.iter_mut().find_map(|file| file.differs().then(|| file.path.clone()))
+        self.applied_files.iter_mut().find_map(|file| file.differs().then(|| file.path.clone()))
     }
 
     /// Whether the files that could not be read at the start can be read now.
@@ -191,7 +191,7 @@ pub fn read_at_start(paths: &[String], watched: &mut WatchedFiles) -> Result<Com
 pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, String> {
     // An invalid file is retried when it next changes.
     watched.read = stamps(&watched.paths);
-    let (mut all, mut to_watch, mut in_force) = (CombinedConfig::default(), Vec::new(), Vec::new());
+    let (mut all, mut to_watch, mut applied_files) = (CombinedConfig::default(), Vec::new(), Vec::new());
     for path in paths {
         let mut system = SystemFiles::default();
         let wanted = lvs_conf::read(path, &mut system).map_err(|e| e.to_string())?;
@@ -205,11 +205,11 @@ pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConf
         }
         all.sync = all.sync.or(wanted.sync.clone());
         let parts = Vec::from_iter(system.seen);
-        if wanted.reloads_itself {
+        if wanted.auto_reloads {
             to_watch.extend(parts);
         } else {
             let (path, wanted) = (path.clone(), wanted.clone());
-            in_force.push(AppliedFile { path, wanted, stamps: stamps(&parts), parts, differs: false });
+            applied_files.push(AppliedFile { path, wanted, stamps: stamps(&parts), parts, differs: false });
         }
         all.files.push(LoadedConfigFile { path: path.clone(), print, wanted });
     }
@@ -217,7 +217,7 @@ pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConf
     if to_watch != watched.paths {
         *watched = WatchedFiles { read: stamps(&to_watch), paths: to_watch, ..WatchedFiles::default() };
     }
-    (watched.in_force, watched.unread) = (in_force, Vec::new());
+    (watched.applied_files, watched.unread) = (applied_files, Vec::new());
     let services = || all.files.iter().flat_map(|file| &file.wanted.services);
     let servers = || services().flat_map(|service| &service.servers);
     all.loaded = LoadedFilesSummary {

@@ -34,7 +34,7 @@ const EXPIRE_NODEST_PATH: &str = "/proc/sys/net/ipv4/vs/expire_nodest_conn";
 pub struct Ipvs {
     family: Family,
     walks: BTreeMap<u64, ConnectionListWalk>,
-    last_walk: u64,
+    last_walk_id: u64,
     daemons: BTreeMap<SyncDaemonRole, sync::SyncSettings>,
     /// Number of ip_vs services that the model cannot represent.
     foreign: usize,
@@ -90,7 +90,7 @@ impl Ipvs {
         Ok(Ipvs {
             family,
             walks: BTreeMap::new(),
-            last_walk: 0,
+            last_walk_id: 0,
             daemons: BTreeMap::new(),
             foreign: 0,
             quiescent,
@@ -251,9 +251,9 @@ impl Plane for Ipvs {
         if self.walks.len() >= WALKS_MAX {
             self.walks.pop_first();
         }
-        self.last_walk += 1;
-        self.walks.insert(self.last_walk, walk);
-        Ok(Some(self.last_walk))
+        self.last_walk_id += 1;
+        self.walks.insert(self.last_walk_id, walk);
+        Ok(Some(self.last_walk_id))
     }
 
     fn predict(

@@ -15,7 +15,7 @@ pub struct DesiredConfig {
     /// The connection timeouts. A value of 0 leaves that timeout unchanged.
     pub timeouts: Option<Timeouts>,
     /// Whether the file is reloaded automatically when it changes.
-    pub reloads_itself: bool,
+    pub auto_reloads: bool,
     /// Notices for the file's author, each with its location.
     pub notices: Vec<String>,
 }
@@ -47,7 +47,7 @@ pub struct DesiredService {
     /// The sorry server, which replaces the other servers while there is no quorum.
     pub sorry: Option<Server>,
     /// List the sorry server with weight 0 while it is not needed.
-    pub lists_sorry: bool,
+    pub lists_idle_sorry_server: bool,
     /// The required sum of the weights of the servers that are up.
     pub quorum: u32,
     /// How far the sum must exceed the quorum to gain it, or fall short to lose it.
@@ -74,7 +74,7 @@ impl DesiredService {
             place,
             servers: Vec::new(),
             sorry: None,
-            lists_sorry: false,
+            lists_idle_sorry_server: false,
             quorum: 1,
             hysteresis: 0,
             quorum_up: None,

@@ -181,9 +181,9 @@ pub struct Instance {
     /// `garp_*`
     pub announcements: GarpSettings,
     /// The inverse of `lower_prio_no_advert`: a master immediately answers an advert with a lower priority.
-    pub answers_lower: bool,
+    pub replies_to_lower_prio: bool,
     /// `higher_prio_send_advert`: a master sends a last advert before it yields.
-    pub answers_higher: bool,
+    pub replies_to_higher_prio: bool,
     /// `notify*`
     pub notify: NotifyScripts,
 }
@@ -219,8 +219,8 @@ impl Instance {
             tracks_interface: true,
             tracks: Vec::new(),
             announcements: GarpSettings::default(),
-            answers_lower: true,
-            answers_higher: false,
+            replies_to_lower_prio: true,
+            replies_to_higher_prio: false,
             notify: NotifyScripts::default(),
         }
     }
@@ -417,7 +417,7 @@ pub struct NotifyScripts {
     /// arguments.
     pub any: Option<Script>,
     /// `notify_master_rx_lower_pri`, for instances only.
-    pub lower_heard: Option<Script>,
+    pub lower_prio_received: Option<Script>,
 }
 
 /// `vrrp_sync_group`: either all of its instances are master, or none is.

@@ -68,14 +68,14 @@ fn leaving(found: &FlowMatch) -> Tuple {
 /// Forwards packets according to their connections.
 pub struct Forwarder {
     reassembly: Reassembly,
-    narrows: BTreeMap<IpAddr, (usize, Mono)>,
+    reduced_mtus: BTreeMap<IpAddr, (usize, Mono)>,
     /// A separate rate limit, because a flood of refusals must not keep senders from learning the MTU.
-    about_size: IcmpRateLimiter,
-    about_others: IcmpRateLimiter,
+    mtu_error_limiter: IcmpRateLimiter,
+    other_error_limiter: IcmpRateLimiter,
     id: u32,
     counts: ForwarderCounters,
     changed: Vec<u8>,
-    wrapped: Vec<u8>,
+    encap_buffer: Vec<u8>,
 }
 
 impl Forwarder {
@@ -83,13 +83,13 @@ impl Forwarder {
     pub fn new(seed: u32) -> Forwarder {
         Forwarder {
             reassembly: Reassembly::default(),
-            narrows: BTreeMap::new(),
-            about_size: IcmpRateLimiter::WHOLE,
-            about_others: IcmpRateLimiter::WHOLE,
+            reduced_mtus: BTreeMap::new(),
+            mtu_error_limiter: IcmpRateLimiter::WHOLE,
+            other_error_limiter: IcmpRateLimiter::WHOLE,
             id: seed,
             counts: ForwarderCounters::default(),
             changed: Vec::new(),
-            wrapped: Vec::new(),
+            encap_buffer: Vec::new(),
         }
     }
 
@@ -106,7 +106,7 @@ impl Forwarder {
     /// Expires old state. Call this periodically.
     pub fn tend(&mut self, now: Mono) {
         self.reassembly.expire(now);
-        self.narrows.retain(|_, (_, until)| now < *until);
+        self.reduced_mtus.retain(|_, (_, until)| now < *until);
     }
 
     /// Processes an IP packet whose checksums are complete.
@@ -216,8 +216,8 @@ impl Forwarder {
             if mtu >= error.about.bytes {
                 return Some(());
             }
-            if self.narrows.len() < REDUCED_MTUS_MAX || self.narrows.contains_key(&server) {
-                self.narrows.insert(server, (mtu, cx.now + REDUCED_MTU_EXPIRY));
+            if self.reduced_mtus.len() < REDUCED_MTUS_MAX || self.reduced_mtus.contains_key(&server) {
+                self.reduced_mtus.insert(server, (mtu, cx.now + REDUCED_MTU_EXPIRY));
             }
             let room = tunnel_inner_mtu(mtu, kind, server, ip.source);
             if ip.may_fragment || ip.bytes <= room {
@@ -322,7 +322,7 @@ impl Forwarder {
         packet[if ip.source.is_ipv4() { 8 } else { 7 }] -= hops;
         let tunnel =
             if let ForwardMethod::Tunnel(tunnel) = found.course.forward { Some(tunnel) } else { None };
-        let narrow = self.narrows.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
+        let narrow = self.reduced_mtus.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
         let mtu = narrow.map_or(0xffff, |(mtu, _)| *mtu).min(way.mtu);
         let room = tunnel.map_or(mtu, |tunnel| tunnel_inner_mtu(mtu, tunnel, next, ip.source));
         if largest > room {
@@ -345,9 +345,10 @@ impl Forwarder {
         let cut_inside = cut(packet, limit, id, &mut |piece| {
             self.id = self.id.wrapping_add(1);
             let outer = Header { id: self.id as u16, may_fragment, ..outer };
-            tunnel::wrap(tunnel, outer, &found.course.tuple, piece, &mut self.wrapped);
+            tunnel::wrap(tunnel, outer, &found.course.tuple, piece, &mut self.encap_buffer);
             is_sent &=
-                cut(&self.wrapped, mtu, self.id, &mut |piece| cx.output.push(exit, source, piece)).is_some();
+                cut(&self.encap_buffer, mtu, self.id, &mut |piece| cx.output.push(exit, source, piece))
+                    .is_some();
         });
         cut_inside.filter(|()| is_sent).ok_or(DropReason::Malformed)
     }
@@ -364,7 +365,7 @@ impl Forwarder {
             return;
         }
         let is_size = matches!(complaint, IcmpErrorKind::TooBig(_));
-        if if is_size { &mut self.about_size } else { &mut self.about_others }.take(cx.now) {
+        if if is_size { &mut self.mtu_error_limiter } else { &mut self.other_error_limiter }.take(cx.now) {
             self.counts.errors_sent += 1;
             cx.output.push(PacketEgress::To(ip.source), Some(from), &icmp::make(from, complaint, ip, packet));
         } else {

@@ -91,17 +91,17 @@ pub(crate) fn make(from: IpAddr, complaint: IcmpErrorKind, ip: &Ip, packet: &[u8
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IcmpRateLimiter {
     /// The time at which the full burst is available again.
-    spent_until: Mono,
+    burst_refilled_at: Mono,
 }
 
 impl IcmpRateLimiter {
-    pub(crate) const WHOLE: IcmpRateLimiter = IcmpRateLimiter { spent_until: Mono::ZERO };
+    pub(crate) const WHOLE: IcmpRateLimiter = IcmpRateLimiter { burst_refilled_at: Mono::ZERO };
 
     pub(crate) fn take(&mut self, now: Mono) -> bool {
-        let next = self.spent_until.max(now) + ERROR_RATE_INTERVAL;
+        let next = self.burst_refilled_at.max(now) + ERROR_RATE_INTERVAL;
         let may = next.since(now) <= ERROR_RATE_INTERVAL * ERROR_BURST_MAX;
         if may {
-            self.spent_until = next;
+            self.burst_refilled_at = next;
         }
         may
     }

@@ -48,7 +48,7 @@ pub struct AddressManager {
     /// The objects that may exist on the host, each with its instance and whether this daemon created it.
     held: BTreeMap<KernelObject, (String, bool)>,
     /// The objects that belong to no instance, each with whether a failure to add it has been logged.
-    statics: BTreeMap<KernelObject, bool>,
+    static_objects: BTreeMap<KernelObject, bool>,
 }
 
 fn link_of<'a>(instance: &'a Instance, address: &'a Address) -> &'a String {
@@ -101,7 +101,7 @@ impl AddressManager {
             addresses: Vec::new(),
             known: BTreeSet::new(),
             held: BTreeMap::new(),
-            statics: BTreeMap::new(),
+            static_objects: BTreeMap::new(),
         })
     }
 
@@ -129,7 +129,7 @@ impl AddressManager {
         });
         let wanted: BTreeSet<KernelObject> =
             addresses.chain(setup.static_routes.iter().map(KernelObject::route)).collect();
-        let before = std::mem::take(&mut self.statics);
+        let before = std::mem::take(&mut self.static_objects);
         for thing in before.keys().rev().filter(|thing| !wanted.contains(thing)) {
             if let Err(e) = self.remove(thing) {
                 tracing::warn!("vrrp: {thing} cannot be removed: {e}");
@@ -140,7 +140,7 @@ impl AddressManager {
             if let Some(e) = failure.as_ref().filter(|_| before.get(&thing) != Some(&true)) {
                 tracing::warn!("vrrp: {thing} cannot be added, and is tried again: {e}");
             }
-            self.statics.insert(thing, failure.is_some());
+            self.static_objects.insert(thing, failure.is_some());
         }
     }
 
@@ -317,7 +317,7 @@ impl AddressManager {
             link,
             ip,
             prefix,
-            brings_route: !address.no_prefix_route,
+            adds_prefix_route: !address.no_prefix_route,
             broadcast,
             label,
         };

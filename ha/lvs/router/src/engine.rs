@@ -20,14 +20,14 @@ use crate::trackers::Trackers;
 
 /// The interval between renewals of the address leases: a quarter of the shortest lease.
 const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(750);
-/// The maximum interval between updates of the views and calls to `may_take`.
+/// The maximum interval between updates of the views and calls to `may_take_over`.
 const VIEW_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for notify scripts at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct VrrpEngine {
     shared: Arc<VrrpShared>,
-    may_take: Arc<dyn Fn() -> bool + Send + Sync>,
+    may_take_over: Arc<dyn Fn() -> bool + Send + Sync>,
     setup: VrrpConfig,
     machine: VrrpStateMachine,
     holder: AddressManager,
@@ -38,16 +38,16 @@ pub struct VrrpEngine {
     /// The instances whose addresses are configured on the host.
     masters: Vec<String>,
     renew_at: Mono,
-    show_at: Mono,
+    next_view_update_at: Mono,
 }
 
 impl VrrpEngine {
     pub fn new(
         shared: Arc<VrrpShared>,
-        may_take: Arc<dyn Fn() -> bool + Send + Sync>,
+        may_take_over: Arc<dyn Fn() -> bool + Send + Sync>,
     ) -> io::Result<VrrpEngine> {
         Ok(VrrpEngine {
-            may_take,
+            may_take_over,
             setup: VrrpConfig::default(),
             machine: VrrpStateMachine::default(),
             holder: AddressManager::open()?,
@@ -57,7 +57,7 @@ impl VrrpEngine {
             notifier: Notifier::default(),
             masters: Vec::new(),
             renew_at: Mono::ZERO,
-            show_at: Mono::ZERO,
+            next_view_update_at: Mono::ZERO,
             shared,
         })
     }
@@ -72,7 +72,7 @@ impl VrrpEngine {
         loop {
             let in_flight = probe.begin();
             // It is not an error if there is nothing to read.
-            let _ = rustix::io::read(&self.shared.bell, &mut [0u8; 8]);
+            let _ = rustix::io::read(&self.shared.wakeup_fd, &mut [0u8; 8]);
             let orders = std::mem::take(&mut *lock(&self.shared.orders));
             let setup = if orders.ends { Some(self.only_statics()) } else { orders.setup };
             let is_new = setup.is_some_and(|setup| self.set(setup));
@@ -110,7 +110,7 @@ impl VrrpEngine {
     fn wait(&self, deadline: Mono) {
         let is_idle = self.setup == VrrpConfig::default();
         let events = Some(&self.events.0).filter(|_| !is_idle);
-        let sockets = self.wire.sockets().chain([&self.shared.bell]).chain(events);
+        let sockets = self.wire.sockets().chain([&self.shared.wakeup_fd]).chain(events);
         let mut watched: Vec<PollFd> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let limit = Timespec {
             tv_sec: 0,
@@ -138,7 +138,7 @@ impl VrrpEngine {
         if renews {
             self.renew_at = now + LEASE_RENEWAL_INTERVAL;
         }
-        self.machine.set_may_become_master((self.may_take)());
+        self.machine.set_may_become_master((self.may_take_over)());
         self.trackers.readings().for_each(|(what, reading)| self.machine.read(&what, reading, now));
         self.receive(now);
         let deadline = self.machine.tick(now);
@@ -149,9 +149,9 @@ impl VrrpEngine {
         let has_news =
             actions.iter().any(|(_, action)| matches!(action, VrrpAction::Say(_) | VrrpAction::Warn(_)));
         actions.into_iter().for_each(|(name, action)| self.carry_out(&name, action, now));
-        if is_new || has_news || now >= self.show_at {
+        if is_new || has_news || now >= self.next_view_update_at {
             let views = self.machine.views(now);
-            (*lock(&self.shared.views), self.show_at) = (views, now + VIEW_UPDATE_INTERVAL);
+            (*lock(&self.shared.views), self.next_view_update_at) = (views, now + VIEW_UPDATE_INTERVAL);
         }
         deadline
     }

@@ -34,11 +34,11 @@ pub struct Routers {
 }
 
 impl Routers {
-    /// Starts with no routers, and needs no privileges until there is one. No router becomes master while `may_take` returns
-    /// false. `may_take` must not block.
-    pub fn start(may_take: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Routers> {
+    /// Starts with no routers, and needs no privileges until there is one. No router becomes master while `may_take_over` returns
+    /// false. `may_take_over` must not block.
+    pub fn start(may_take_over: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Routers> {
         let shared = Arc::new(VrrpShared::new()?);
-        let engine = VrrpEngine::new(shared.clone(), may_take)?;
+        let engine = VrrpEngine::new(shared.clone(), may_take_over)?;
         let thread = std::thread::Builder::new().name("vrrp".into()).spawn(move || engine.run())?;
         Ok(Routers { shared, thread: Mutex::new(Some(thread)) })
     }

@@ -61,7 +61,7 @@ impl RtnetlinkClient {
     pub fn add_scoped(&self, address: &Address, scope: u8, lease_s: u32) -> io::Result<()> {
         let mut more = Attributes::new()
             .bytes(libc::IFA_LOCAL, &octets(address.ip))
-            .u32(libc::IFA_FLAGS, if address.brings_route { 0 } else { libc::IFA_F_NOPREFIXROUTE })
+            .u32(libc::IFA_FLAGS, if address.adds_prefix_route { 0 } else { libc::IFA_F_NOPREFIXROUTE })
             .bytes(libc::IFA_CACHEINFO, &[lease_s, lease_s, 0, 0].map(u32::to_ne_bytes).concat());
         if let Some(broadcast) = address.broadcast {
             more = more.bytes(libc::IFA_BROADCAST, &broadcast.octets());

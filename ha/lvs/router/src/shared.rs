@@ -14,19 +14,19 @@ pub struct PendingCommands {
 }
 
 pub struct VrrpShared {
-    pub bell: OwnedFd,
+    pub wakeup_fd: OwnedFd,
     pub orders: Mutex<PendingCommands>,
     pub views: Mutex<Vec<VrrpInstanceView>>,
 }
 
 impl VrrpShared {
     pub fn new() -> io::Result<VrrpShared> {
-        let bell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(VrrpShared { bell, orders: Mutex::default(), views: Mutex::default() })
+        let wakeup_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        Ok(VrrpShared { wakeup_fd, orders: Mutex::default(), views: Mutex::default() })
     }
 
     pub fn wake(&self) {
         // The write fails only if a wakeup is already pending.
-        let _ = rustix::io::write(&self.bell, &1u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.wakeup_fd, &1u64.to_ne_bytes());
     }
 }

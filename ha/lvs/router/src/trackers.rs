@@ -32,7 +32,7 @@ struct TrackerThread {
     /// Distinguishes this tracker's readings from those of the tracker that it replaced.
     number: u64,
     /// The thread ends when this is dropped.
-    _leash: Sender<()>,
+    _shutdown_guard: Sender<()>,
 }
 
 pub struct Trackers {
@@ -78,7 +78,7 @@ impl Trackers {
     fn start(&mut self, what: &Tracked, job: TrackerJob) -> io::Result<()> {
         self.started += 1;
         let (leash, held) = channel::<()>();
-        let running = TrackerThread { job: job.clone(), number: self.started, _leash: leash };
+        let running = TrackerThread { job: job.clone(), number: self.started, _shutdown_guard: leash };
         let (shared, sender, its, number) =
             (self.shared.clone(), self.sender.clone(), what.clone(), self.started);
         std::thread::Builder::new().name("vrrp-track".into()).spawn(move || {

@@ -101,13 +101,13 @@ fn master_adds_restores_and_removes_addresses_and_routes_needs_root() {
     ip("address add 10.9.0.100/24 dev eth0");
     ip("route add 10.7.0.0/16 via 10.9.0.2 metric 7 proto 18");
 
-    let may_take = Arc::new(AtomicBool::new(false));
-    let asked = may_take.clone();
+    let may_take_over = Arc::new(AtomicBool::new(false));
+    let asked = may_take_over.clone();
     let routers = Routers::start(Arc::new(move || asked.load(Ordering::Relaxed))).unwrap();
     routers.set(&alone(one));
     wait_for("it waits", || routers.views().iter().any(|view| view.why.concat().contains("fetching")));
     assert!(!all().contains("10.9.0.100") && !all().contains("10.7.0.0"), "left over: {}", all());
-    may_take.store(true, Ordering::Relaxed);
+    may_take_over.store(true, Ordering::Relaxed);
     reach(&routers, VrrpState::Master);
     let is_whole = || Some(all()).is_some_and(|all| wanted.iter().all(|one| all.contains(one)));
     assert!(is_whole(), "{}", all());

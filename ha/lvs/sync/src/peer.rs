@@ -44,12 +44,12 @@ pub(crate) struct Peer {
     pub counter: u64,
     pub entries: u64,
     pub is_whole: bool,
-    pub met_at: Mono,
-    pub heard_at: Mono,
+    pub peer_handshake_at: Mono,
+    pub last_received_at: Mono,
     /// When the peer last reported that it hears this director.
-    pub hears_at: Option<Mono>,
+    pub reachability_confirmed_at: Option<Mono>,
     /// When the peer's stream last made progress.
-    pub advanced_at: Mono,
+    pub stream_progress_at: Mono,
     /// The peer was silent, and its changes from that time have not all arrived.
     pub is_ahead: bool,
     /// A status should be sent to the peer.
@@ -69,10 +69,10 @@ impl Peer {
             counter: 0,
             entries: 0,
             is_whole: false,
-            met_at: now,
-            heard_at: now,
-            hears_at: None,
-            advanced_at: now,
+            peer_handshake_at: now,
+            last_received_at: now,
+            reachability_confirmed_at: None,
+            stream_progress_at: now,
             is_ahead: false,
             is_owed: true,
             has_forwarded: false,
@@ -81,11 +81,11 @@ impl Peer {
     }
 
     pub fn is_alive(&self, now: Mono) -> bool {
-        !self.has_left && now.since(self.heard_at) < PEER_SILENCE_TIMEOUT
+        !self.has_left && now.since(self.last_received_at) < PEER_SILENCE_TIMEOUT
     }
 
     pub fn hears_us(&self, now: Mono) -> bool {
-        self.hears_at.is_some_and(|at| now.since(at) < PEER_SILENCE_TIMEOUT)
+        self.reachability_confirmed_at.is_some_and(|at| now.since(at) < PEER_SILENCE_TIMEOUT)
     }
 
     pub fn accepts_sync_data(&self) -> bool {

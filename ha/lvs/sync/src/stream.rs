@@ -19,8 +19,8 @@ const GAP_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) struct RecordChunk {
     pub records: Arc<[u8]>,
-    pub completes: bool,
-    pub made_at: Mono,
+    pub is_end_of_table: bool,
+    pub chunk_created_at: Mono,
     tries: u32,
     sent_at: Mono,
     /// When to send the chunk next. [`Mono::NEVER`] once the peer has it.
@@ -42,7 +42,7 @@ impl Outbound {
 
     /// Whether a chunk has waited longer than it would on a healthy network.
     pub fn lags(&self, now: Mono) -> bool {
-        self.pieces.front().is_some_and(|piece| now.since(piece.made_at) > GAP_TIMEOUT)
+        self.pieces.front().is_some_and(|piece| now.since(piece.chunk_created_at) > GAP_TIMEOUT)
     }
 
     /// Whether the queue is shorter than the window. A walk continues only then, so that changes never wait behind much of it.
@@ -54,11 +54,11 @@ impl Outbound {
         self.pieces.len() + pieces <= BACKLOG_MAX
     }
 
-    pub fn push(&mut self, records: Arc<[u8]>, completes: bool, now: Mono) {
+    pub fn push(&mut self, records: Arc<[u8]>, is_end_of_table: bool, now: Mono) {
         self.pieces.push_back(RecordChunk {
             records,
-            completes,
-            made_at: now,
+            is_end_of_table,
+            chunk_created_at: now,
             tries: 0,
             sent_at: Mono::ZERO,
             due: Mono::ZERO,

@@ -56,14 +56,14 @@ pub(crate) struct Status {
     pub next: u64,
     pub held: u128,
     pub is_whole: bool,
-    pub hears_you: bool,
+    pub is_receiving_from_peer: bool,
     pub leaves: bool,
     pub lags: bool,
 }
 
 pub(crate) struct Data {
     pub number: u64,
-    pub completes: bool,
+    pub is_end_of_table: bool,
     pub connections: Vec<Connection>,
 }
 
@@ -136,7 +136,7 @@ impl SyncCodec {
         out.extend(s.held.to_be_bytes());
         out.push(
             u8::from(s.is_whole)
-                | u8::from(s.hears_you) << 1
+                | u8::from(s.is_receiving_from_peer) << 1
                 | u8::from(s.leaves) << 2
                 | u8::from(s.lags) << 3,
         );
@@ -148,13 +148,13 @@ impl SyncCodec {
         ends: DatagramEndpoints,
         number: u64,
         age_ms: u32,
-        completes: bool,
+        is_end_of_table: bool,
         records: &[u8],
     ) -> Vec<u8> {
         let mut out = self.head(DATA, ends, records.len());
         out.extend(number.to_be_bytes());
         out.extend(age_ms.to_be_bytes());
-        out.push(completes.into());
+        out.push(is_end_of_table.into());
         out.extend_from_slice(records);
         self.seal(out)
     }
@@ -198,17 +198,18 @@ fn body_of(kind: u8, r: &mut DatagramReader<'_>) -> Option<DatagramBody> {
         STATUS => {
             let (counter, entries, next) = (r.u64()?, r.u64()?, r.u64()?);
             let (held, flags) = (u128::from_be_bytes(r.array()?), r.u8()?);
-            let [is_whole, hears_you, leaves, lags] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
-            let status = Status { counter, entries, next, held, is_whole, hears_you, leaves, lags };
+            let [is_whole, is_receiving_from_peer, leaves, lags] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
+            let status =
+                Status { counter, entries, next, held, is_whole, is_receiving_from_peer, leaves, lags };
             r.0.is_empty().then_some(DatagramBody::Status(status))
         }
         DATA => {
-            let (number, age_ms, completes) = (r.u64()?, r.u32()?, r.u8()? & 1 != 0);
+            let (number, age_ms, is_end_of_table) = (r.u64()?, r.u32()?, r.u8()? & 1 != 0);
             let mut connections = record::unpack(r.0)?;
             for c in connections.iter_mut().filter(|c| c.expires_ms > 0) {
                 c.expires_ms = c.expires_ms.saturating_sub(age_ms).max(1);
             }
-            Some(DatagramBody::Data(Data { number, completes, connections }))
+            Some(DatagramBody::Data(Data { number, is_end_of_table, connections }))
         }
         _ => None,
     }

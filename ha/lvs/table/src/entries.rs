@@ -56,9 +56,9 @@ pub(crate) struct Entry {
     pub users: u32,
     pub expires_ms: u64,
     /// When the other directors' copies expire.
-    pub told_until_ms: u64,
+    pub peer_copies_expire_ms: u64,
     /// When to announce the entry again, if it has been extended.
-    pub tell_at_ms: u64,
+    pub reannounce_at_ms: u64,
 }
 
 impl Entry {

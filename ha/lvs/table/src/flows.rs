@@ -82,8 +82,8 @@ impl Entry {
             template: None,
             users: 0,
             expires_ms: now_ms + u64::from(connection.expires_ms),
-            told_until_ms: 0,
-            tell_at_ms: 0,
+            peer_copies_expire_ms: 0,
+            reannounce_at_ms: 0,
         }
     }
 }

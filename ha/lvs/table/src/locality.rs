@@ -26,14 +26,14 @@ struct DestinationServers {
 #[derive(Default)]
 pub(crate) struct Locality {
     sets: BTreeMap<IpAddr, DestinationServers>,
-    next_look_ms: u64,
+    next_expiry_scan_ms: u64,
 }
 
 impl Locality {
     /// Copies the part of the state that a choice for `destination` depends on.
     pub fn part(&self, destination: IpAddr) -> Locality {
         let sets = self.sets.get(&destination).map(|set| (destination, set.clone())).into_iter().collect();
-        Locality { sets, next_look_ms: self.next_look_ms }
+        Locality { sets, next_expiry_scan_ms: self.next_expiry_scan_ms }
     }
 
     pub fn pick(
@@ -69,10 +69,10 @@ impl Locality {
     }
 
     pub fn tend(&mut self, now_ms: u64) {
-        if now_ms < self.next_look_ms {
+        if now_ms < self.next_expiry_scan_ms {
             return;
         }
-        self.next_look_ms = now_ms + MINUTE_MS;
+        self.next_expiry_scan_ms = now_ms + MINUTE_MS;
         let mut surplus =
             (self.sets.len().saturating_sub(EVICTION_THRESHOLD) * 4 / 3).min(EVICTION_THRESHOLD / 2);
         self.sets.retain(|_, set| {

@@ -47,9 +47,9 @@ impl PendingChanges {
 impl Entry {
     /// Records that the other directors have the entry's current state.
     fn told(&mut self, now_ms: u64) {
-        self.told_until_ms = self.expires_ms;
+        self.peer_copies_expire_ms = self.expires_ms;
         // Before half of the lifetime has passed, with a margin for a late timer.
-        self.tell_at_ms = now_ms + self.expires_ms.saturating_sub(now_ms) * 3 / 8;
+        self.reannounce_at_ms = now_ms + self.expires_ms.saturating_sub(now_ms) * 3 / 8;
     }
 }
 
@@ -77,18 +77,19 @@ impl Table {
             self.entries[number].is_queued = true;
         } else {
             // A walk will announce the entry, with a lifetime that is not known here.
-            self.entries[number].told_until_ms = 0;
-            self.entries[number].tell_at_ms = 0;
+            self.entries[number].peer_copies_expire_ms = 0;
+            self.entries[number].reannounce_at_ms = 0;
         }
     }
 
     /// Announces an entry that will outlive the other directors' copies, if that is due. Returns when the entry must be examined
     /// again.
     pub(crate) fn share(&mut self, number: usize, now_ms: u64) -> u64 {
-        let Entry { expires_ms, told_until_ms, tell_at_ms, is_shared, is_adopted, .. } = self.entries[number];
-        if self.news.is_some() && is_shared && !is_adopted && expires_ms > told_until_ms {
-            if tell_at_ms > now_ms {
-                return tell_at_ms.min(expires_ms);
+        let Entry { expires_ms, peer_copies_expire_ms, reannounce_at_ms, is_shared, is_adopted, .. } =
+            self.entries[number];
+        if self.news.is_some() && is_shared && !is_adopted && expires_ms > peer_copies_expire_ms {
+            if reannounce_at_ms > now_ms {
+                return reannounce_at_ms.min(expires_ms);
             }
             self.tell(number);
         }

@@ -107,7 +107,7 @@ pub struct Trap {
     /// `None` while the device cannot be recreated.
     open: Option<(PacketThread, TapDevice)>,
     /// `None` while the rules are those of an earlier daemon.
-    catcher: Option<CaptureTracker>,
+    capture_tracker: Option<CaptureTracker>,
     /// The bridges that the current rules refer to.
     bridges: Bridges,
     /// The kernel's ruleset generation when our rules were written, or `None` if they need to be written.
@@ -129,7 +129,7 @@ impl Trap {
             closed: ClosedServices::default(),
             nft: Nft::open()?,
             open: None,
-            catcher: None,
+            capture_tracker: None,
             bridges: Bridges::default(),
             generation: None,
             written: None,
@@ -153,7 +153,7 @@ impl Trap {
     /// Once this returns, the packets of these services and the replies of their servers are captured. After an error,
     /// [`Self::tend`] retries.
     pub fn set(&mut self, table: &[(Service, Vec<Server>)]) -> io::Result<()> {
-        if self.catcher.get_or_insert_default().set(table, clock::now()) {
+        if self.capture_tracker.get_or_insert_default().set(table, clock::now()) {
             self.generation = None;
         }
         if self.generation.is_some() { Ok(()) } else { self.mend() }
@@ -162,8 +162,8 @@ impl Trap {
     /// Like [`Self::set`], but keeps all other services, at a cost that does not depend on their number. Returns false if it has done
     /// nothing because no table has been set yet.
     pub fn add(&mut self, services: &[(Service, Vec<Server>)]) -> io::Result<bool> {
-        let Some(catcher) = &mut self.catcher else { return Ok(false) };
-        let new = catcher.add(services);
+        let Some(capture_tracker) = &mut self.capture_tracker else { return Ok(false) };
+        let new = capture_tracker.add(services);
         base::lock(&self.closed).retain(|key| services.iter().all(|(service, _)| service.key != *key));
         let needs_routes = new.servers.iter().any(|(_, end)| end.ip().is_loopback());
         if new != CaptureSet::default() {
@@ -198,7 +198,7 @@ impl Trap {
 
     /// Recreates anything that another program has removed. Call this once per second.
     pub fn tend(&mut self) {
-        if self.catcher.as_mut().is_some_and(|catcher| catcher.tend(clock::now())) {
+        if self.capture_tracker.as_mut().is_some_and(|capture_tracker| capture_tracker.tend(clock::now())) {
             self.generation = None;
         }
         let problem =
@@ -222,7 +222,8 @@ impl Trap {
             self.repairs += 1;
             tracing::warn!("lvs: the device {DEVICE} was gone or changed, and is made again");
         }
-        let (Some((_, device)), Some(CaptureTracker { catch, .. })) = (&self.open, &self.catcher) else {
+        let (Some((_, device)), Some(CaptureTracker { catch, .. })) = (&self.open, &self.capture_tracker)
+        else {
             return Ok(());
         };
         // A routing error must not keep the other services from being captured.
@@ -256,7 +257,10 @@ impl Trap {
     }
 
     fn find_bypassed_chains(&mut self) -> io::Result<()> {
-        let translates = self.catcher.as_ref().is_some_and(|catcher| !catcher.catch.servers.is_empty());
+        let translates = self
+            .capture_tracker
+            .as_ref()
+            .is_some_and(|capture_tracker| !capture_tracker.catch.servers.is_empty());
         let mut find = |is_relevant: bool, purpose| {
             if is_relevant {
                 self.nft.bypassed(purpose).map_err(about("the firewall's chains"))
@@ -276,8 +280,10 @@ impl Trap {
     }
 
     fn is_blocked(&self) -> io::Result<bool> {
-        let (Some((_, device)), Some(catcher)) = (&self.open, &self.catcher) else { return Ok(false) };
-        catcher
+        let (Some((_, device)), Some(capture_tracker)) = (&self.open, &self.capture_tracker) else {
+            return Ok(false);
+        };
+        capture_tracker
             .catch
             .families
             .iter()
@@ -288,7 +294,8 @@ impl Trap {
     pub fn blocked(&mut self, services: impl Iterator<Item = ServiceKey>) -> io::Result<Vec<BlockedService>> {
         const REPORTED_MAX: usize = 32;
         let mut obstacles = BTreeMap::new();
-        for family in self.catcher.iter().flat_map(|catcher| &catcher.catch.families) {
+        for family in self.capture_tracker.iter().flat_map(|capture_tracker| &capture_tracker.catch.families)
+        {
             obstacles.append(&mut blocked_services::obstacles(&self.nft, *family)?);
         }
         if obstacles.is_empty() {

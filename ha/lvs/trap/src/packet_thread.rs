@@ -69,7 +69,7 @@ pub struct PacketThreadCounters {
 struct PacketThreadShared {
     tally: Mutex<PacketThreadCounters>,
     has_ended: AtomicBool,
-    bell: OwnedFd,
+    wakeup_fd: OwnedFd,
 }
 
 impl PacketThreadShared {
@@ -86,9 +86,12 @@ pub struct PacketThread {
 
 impl PacketThread {
     pub fn start(device: &TapDevice, plane: SharedPlane, closed: ClosedServices) -> io::Result<PacketThread> {
-        let bell = eventfd(0, EventfdFlags::CLOEXEC)?;
-        let common =
-            Arc::new(PacketThreadShared { tally: Mutex::default(), has_ended: AtomicBool::new(false), bell });
+        let wakeup_fd = eventfd(0, EventfdFlags::CLOEXEC)?;
+        let common = Arc::new(PacketThreadShared {
+            tally: Mutex::default(),
+            has_ended: AtomicBool::new(false),
+            wakeup_fd,
+        });
         let mut seed = [0; 4];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
         let work = PacketWorker {
@@ -122,7 +125,7 @@ impl Drop for PacketThread {
     fn drop(&mut self) {
         self.common.has_ended.store(true, Ordering::Relaxed);
         // If the wakeup fails, the thread notices within a second. The panic hook has already reported any panic.
-        let _ = rustix::io::write(&self.common.bell, &1_u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.common.wakeup_fd, &1_u64.to_ne_bytes());
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
@@ -190,7 +193,7 @@ impl PacketWorker {
         }
         if self.frames.is_empty() {
             let mut both =
-                [PollFd::new(&self.tap, PollFlags::IN), PollFd::new(&self.common.bell, PollFlags::IN)];
+                [PollFd::new(&self.tap, PollFlags::IN), PollFd::new(&self.common.wakeup_fd, PollFlags::IN)];
             match poll(&mut both, Some(&Timespec { tv_sec: ROUTE_CACHE_EXPIRY.as_secs() as _, tv_nsec: 0 })) {
                 Ok(_) | Err(Errno::INTR) => {}
                 Err(e) => return Err(e.into()),

@@ -59,12 +59,12 @@ pub struct Router {
     pub down_at: Mono,
     pub master: Option<LastAdvert>,
     pub sent_at: Mono,
-    pub announcing: AnnouncementSchedule,
+    pub announcement_schedule: AnnouncementSchedule,
     pub counters: VrrpCounters,
     announced_at: Mono,
     master_interval: Duration,
     preempt_at: Option<Mono>,
-    reminders: Option<(Mono, u8)>,
+    yield_reminders: Option<(Mono, u8)>,
     complaints: BTreeMap<&'static str, (String, Mono)>,
 }
 
@@ -82,12 +82,12 @@ impl Router {
             down_at: Mono::NEVER,
             master: None,
             sent_at: now,
-            announcing: AnnouncementSchedule::default(),
+            announcement_schedule: AnnouncementSchedule::default(),
             counters: VrrpCounters::default(),
             announced_at: Mono::ZERO,
             master_interval: ms(instance.advert_ms),
             preempt_at: None,
-            reminders: None,
+            yield_reminders: None,
             complaints: BTreeMap::new(),
             instance,
         }
@@ -129,13 +129,14 @@ impl Router {
     pub fn enter(&mut self, state: VrrpState, word: &str, cause: &str, now: Mono, out: &mut Outbox) {
         let before = std::mem::replace(&mut self.state, state);
         (self.since, self.cause) = (now, cause.to_owned());
-        (self.preempt_at, self.reminders, self.announcing) = (None, None, AnnouncementSchedule::default());
+        (self.preempt_at, self.yield_reminders, self.announcement_schedule) =
+            (None, None, AnnouncementSchedule::default());
         self.down_at = now + self.down_interval();
         if before == VrrpState::Master {
             *self.counters.released.entry(word.to_owned()).or_default() += 1;
             match state {
                 VrrpState::Backup => {
-                    self.reminders = Some((now + YIELD_REMINDER_INTERVAL, YIELD_REMINDERS_MAX));
+                    self.yield_reminders = Some((now + YIELD_REMINDER_INTERVAL, YIELD_REMINDERS_MAX));
                 }
                 _ => self.send(0, out),
             }
@@ -145,7 +146,7 @@ impl Router {
                 self.counters.became_master += 1;
                 (self.master, self.master_interval) = (None, ms(self.instance.advert_ms));
                 self.advertise(now, out);
-                self.announcing.begin(&self.instance.announcements, now);
+                self.announcement_schedule.begin(&self.instance.announcements, now);
             }
             VrrpState::Backup if before != VrrpState::Master && self.instance.priority == OWNER_PRIORITY => {
                 self.down_at = now;
@@ -184,7 +185,7 @@ impl Router {
             if now >= self.sent_at + ms(self.instance.advert_ms) {
                 self.advertise(now, out);
             }
-            let repeat = self.announcing.take(&self.instance.announcements, now);
+            let repeat = self.announcement_schedule.take(&self.instance.announcements, now);
             if repeat > 0 {
                 self.counters.announced += 1;
                 self.announced_at = now;
@@ -193,12 +194,12 @@ impl Router {
         }
         // After a partition heals, the winner may never have heard this router, whose MAC address the neighbours still cache. An
         // advert with the lowest priority makes the winner announce, and cannot depose any master.
-        if let Some((_, left)) = self.reminders.take_if(|(at, _)| *at <= now)
+        if let Some((_, left)) = self.yield_reminders.take_if(|(at, _)| *at <= now)
             && self.instance.vmac.is_none()
             && self.master.is_some_and(|master| master.priority > 1)
         {
             self.send(1, out);
-            self.reminders = (left > 1).then_some((now + YIELD_REMINDER_INTERVAL, left - 1));
+            self.yield_reminders = (left > 1).then_some((now + YIELD_REMINDER_INTERVAL, left - 1));
         }
     }
 
@@ -206,8 +207,12 @@ impl Router {
         let coming = |at: Mono| if at > now { at } else { Mono::NEVER };
         match self.state {
             VrrpState::Init => coming(self.starts_at),
-            VrrpState::Backup => coming(self.down_at).min(self.reminders.map_or(Mono::NEVER, |(at, _)| at)),
-            VrrpState::Master => (self.sent_at + ms(self.instance.advert_ms)).min(self.announcing.deadline()),
+            VrrpState::Backup => {
+                coming(self.down_at).min(self.yield_reminders.map_or(Mono::NEVER, |(at, _)| at))
+            }
+            VrrpState::Master => {
+                (self.sent_at + ms(self.instance.advert_ms)).min(self.announcement_schedule.deadline())
+            }
             VrrpState::Fault | VrrpState::Stop => {
                 self.broken.as_ref().map_or(Mono::NEVER, |(_, until)| *until)
             }
@@ -251,13 +256,13 @@ impl Router {
     }
 
     /// Why this router does not preempt a master with `priority`, or `None` if it does.
-    pub fn patience(&self, priority: u8, may_take: bool, now: Mono) -> Option<NoPreemptReason> {
+    pub fn patience(&self, priority: u8, may_take_over: bool, now: Mono) -> Option<NoPreemptReason> {
         let commits_immediately = self.instance.starts_as_master || self.instance.priority == OWNER_PRIORITY;
         if priority >= self.standing.priority {
             Some(NoPreemptReason::Outranked)
         } else if !self.instance.preempts && !commits_immediately {
             Some(NoPreemptReason::Nopreempt)
-        } else if !may_take {
+        } else if !may_take_over {
             Some(NoPreemptReason::Fetching)
         } else if now < self.probation.until {
             Some(NoPreemptReason::Probation(self.probation.until))
@@ -267,7 +272,7 @@ impl Router {
     }
 
     /// Handles an advert for a router that is not master, or is about to yield.
-    pub fn listen(&mut self, from: IpAddr, advert: &Advert, may_take: bool, now: Mono) {
+    pub fn listen(&mut self, from: IpAddr, advert: &Advert, may_take_over: bool, now: Mono) {
         if advert.priority == 0 {
             (self.master, self.down_at) = (None, now + self.skew());
             return;
@@ -282,7 +287,7 @@ impl Router {
             true => self.preempt_at.or(Some(now + ms(self.instance.preempt_delay_ms))),
             false => None,
         };
-        if self.patience(advert.priority, may_take, now).is_some() {
+        if self.patience(advert.priority, may_take_over, now).is_some() {
             self.master_interval = ms(advert.interval_ms);
             self.down_at = now + self.down_interval();
         }
@@ -290,7 +295,7 @@ impl Router {
 
     /// Handles an advert for a master that remains master.
     pub fn defend_mastership(&mut self, from: IpAddr, priority: u8, now: Mono, out: &mut Outbox) {
-        if priority == 0 || self.instance.answers_lower {
+        if priority == 0 || self.instance.replies_to_lower_prio {
             self.advertise(now, out);
         }
         if priority == 0 {
@@ -300,7 +305,7 @@ impl Router {
         let is_news =
             self.complaints.get("rival").is_none_or(|(_, last)| now > *last + YIELD_REMINDER_INTERVAL * 2);
         self.complain("rival", words, now, out);
-        if let Some(script) = self.instance.notify.lower_heard.clone().filter(|_| is_news) {
+        if let Some(script) = self.instance.notify.lower_prio_received.clone().filter(|_| is_news) {
             self.act(VrrpAction::Run(script), out);
         }
     }
@@ -311,13 +316,13 @@ impl Router {
         if !all.any(|one| one.ip == claim.ip && one.interface.as_ref().unwrap_or(own) == interface) {
             return;
         }
-        self.reminders = self
-            .reminders
+        self.yield_reminders = self
+            .yield_reminders
             .filter(|_| now < self.announced_at + ANNOUNCEMENT_RACE_WINDOW)
             .map(|(at, _)| (at, 1));
         if self.state == VrrpState::Master {
             self.counters.second_owners += 1;
-            self.announcing.answer(now);
+            self.announcement_schedule.answer(now);
             let mac = claim.mac.map(|byte| format!("{byte:02x}")).join(":");
             let words = format!(
                 "{} has a second owner, {mac} on {interface}: see that adverts (IP protocol 112) pass both ways",

@@ -29,8 +29,8 @@ struct InstanceGroup {
 pub struct VrrpStateMachine {
     setup: VrrpConfig,
     facts: HostFacts,
-    teams: Vec<InstanceGroup>,
-    may_take: bool,
+    instance_groups: Vec<InstanceGroup>,
+    may_take_over: bool,
     /// The facts have changed since the standings were computed from them.
     is_stale: bool,
     out: Outbox,
@@ -61,7 +61,7 @@ impl VrrpStateMachine {
     /// instance continues in that instance's state.
     pub fn set(&mut self, setup: &VrrpConfig, now: Mono) {
         let (mut old, mut groups) = (Vec::new(), Vec::new());
-        for team in std::mem::take(&mut self.teams) {
+        for team in std::mem::take(&mut self.instance_groups) {
             groups.extend(team.group.map(|group| (group, team.state)));
             old.extend(team.routers);
         }
@@ -69,12 +69,17 @@ impl VrrpStateMachine {
             let group = setup.groups.iter().find(|group| group.members.contains(&instance.name));
             let mut router = self.carry_over(&mut old, setup, instance, now);
             router.tracks = tracks(instance, group);
-            match self.teams.iter_mut().find(|team| group.is_some() && team.group.as_ref() == group) {
+            match self.instance_groups.iter_mut().find(|team| group.is_some() && team.group.as_ref() == group)
+            {
                 Some(team) => team.routers.push(router),
                 None => {
                     let earlier = groups.iter().find(|(one, _)| Some(&one.name) == group.map(|g| &g.name));
                     let state = earlier.map_or(VrrpState::Init, |(_, state)| *state);
-                    self.teams.push(InstanceGroup { group: group.cloned(), state, routers: vec![router] });
+                    self.instance_groups.push(InstanceGroup {
+                        group: group.cloned(),
+                        state,
+                        routers: vec![router],
+                    });
                 }
             }
         }
@@ -106,7 +111,7 @@ impl VrrpStateMachine {
         }
         let held = |one: &Instance| (one.addresses.clone(), one.excluded.clone(), one.vmac.clone());
         if router.state == VrrpState::Master && held(&before) != held(instance) {
-            router.announcing.begin(&instance.announcements, now);
+            router.announcement_schedule.begin(&instance.announcements, now);
         }
         if router.state == VrrpState::Master && before.advert_ms != instance.advert_ms {
             router.advertise(now, &mut self.out);
@@ -121,8 +126,8 @@ impl VrrpStateMachine {
     }
 
     /// While this is false, no instance becomes master.
-    pub fn set_may_become_master(&mut self, may_take: bool) {
-        self.may_take = may_take;
+    pub fn set_may_become_master(&mut self, may_take_over: bool) {
+        self.may_take_over = may_take_over;
     }
 
     /// Reports a reading. Call this after each run of a script, and after each poll of a file or process.
@@ -142,17 +147,17 @@ impl VrrpStateMachine {
             true => one.peers.is_empty() && one.multicast_group() == packet.destination,
             false => one.peers.contains(&packet.source),
         };
-        let all = self.teams.iter().enumerate().flat_map(|(team, one)| {
+        let all = self.instance_groups.iter().enumerate().flat_map(|(team, one)| {
             one.routers.iter().enumerate().map(move |(at, router)| (team, at, &router.instance))
         });
         if let Some((team, at, _)) = all.filter(|one| is_meant(one.2)).min_by_key(|one| !fits(one.2)) {
-            self.teams[team].hear(at, packet, self.may_take, now, &mut self.out);
+            self.instance_groups[team].hear(at, packet, self.may_take_over, now, &mut self.out);
         }
     }
 
     /// Reports that another host has claimed an address.
     pub fn claimed(&mut self, interface: &str, claim: AddressClaim, now: Mono) {
-        for router in self.teams.iter_mut().flat_map(|team| &mut team.routers) {
+        for router in self.instance_groups.iter_mut().flat_map(|team| &mut team.routers) {
             router.claimed(interface, claim, now, &mut self.out);
         }
     }
@@ -161,7 +166,9 @@ impl VrrpStateMachine {
     /// are cancelled.
     pub fn report_address_failure(&mut self, name: &str, why: String, now: Mono) {
         let is_it = |router: &Router| router.instance.name == name;
-        let Some(team) = self.teams.iter_mut().find(|team| team.routers.iter().any(is_it)) else { return };
+        let Some(team) = self.instance_groups.iter_mut().find(|team| team.routers.iter().any(is_it)) else {
+            return;
+        };
         let group = team.group.iter().map(|group| &group.name);
         let names: Vec<&String> = team.routers.iter().map(|one| &one.instance.name).chain(group).collect();
         if team.state == VrrpState::Master {
@@ -171,12 +178,12 @@ impl VrrpStateMachine {
         if let Some(router) = team.routers.iter_mut().find(|router| is_it(router)) {
             router.broken = Some((why, now + FAULT_RETRY_DELAY));
         }
-        team.settle(self.may_take, now, &mut self.out);
+        team.settle(self.may_take_over, now, &mut self.out);
     }
 
     /// Reports another error for an instance. Each `kind` is logged once, and is shown in the status for as long as it recurs.
     pub fn complain(&mut self, name: &str, kind: &'static str, words: String, now: Mono) {
-        let mut all = self.teams.iter_mut().flat_map(|team| &mut team.routers);
+        let mut all = self.instance_groups.iter_mut().flat_map(|team| &mut team.routers);
         if let Some(router) = all.find(|router| router.instance.name == name) {
             router.complain(kind, words, now, &mut self.out);
         }
@@ -184,12 +191,12 @@ impl VrrpStateMachine {
 
     fn reevaluate_tracking(&mut self, now: Mono) {
         self.is_stale = false;
-        for router in self.teams.iter_mut().flat_map(|team| &mut team.routers) {
+        for router in self.instance_groups.iter_mut().flat_map(|team| &mut team.routers) {
             let standing = self.facts.standing(&router.instance, &router.tracks);
             router.probation.follow(&self.setup, &router.standing, &standing, now);
             let before = std::mem::replace(&mut router.standing, standing);
             if router.state == VrrpState::Master && before.link_changes != router.standing.link_changes {
-                router.announcing.begin(&router.instance.announcements, now);
+                router.announcement_schedule.begin(&router.instance.announcements, now);
             }
             if router.state != VrrpState::Init && before.priority != router.standing.priority {
                 let why = router.standing.weights.iter().flat_map(|words| ["; ", words]).collect::<String>();
@@ -206,8 +213,8 @@ impl VrrpStateMachine {
             self.reevaluate_tracking(now);
         }
         let mut deadline = Mono::NEVER;
-        for team in &mut self.teams {
-            team.settle(self.may_take, now, &mut self.out);
+        for team in &mut self.instance_groups {
+            team.settle(self.may_take_over, now, &mut self.out);
             for router in &mut team.routers {
                 router.speak(now, &mut self.out);
                 deadline = deadline.min(router.deadline(now));
@@ -218,7 +225,7 @@ impl VrrpStateMachine {
 
     /// The instances whose addresses belong on this host.
     pub fn masters(&self) -> impl Iterator<Item = &Instance> {
-        let all = self.teams.iter().flat_map(|team| &team.routers);
+        let all = self.instance_groups.iter().flat_map(|team| &team.routers);
         all.filter(|router| router.state == VrrpState::Master).map(|router| &router.instance)
     }
 
@@ -231,24 +238,27 @@ impl VrrpStateMachine {
     pub fn views(&self, now: Mono) -> Vec<VrrpInstanceView> {
         let of_team = |team: &InstanceGroup| -> Vec<VrrpInstanceView> {
             let group = team.group.as_ref().map(|group| group.name.as_str());
-            team.routers.iter().map(|one| view::of(one, group, &team.routers, self.may_take, now)).collect()
+            team.routers
+                .iter()
+                .map(|one| view::of(one, group, &team.routers, self.may_take_over, now))
+                .collect()
         };
-        self.teams.iter().flat_map(of_team).collect()
+        self.instance_groups.iter().flat_map(of_team).collect()
     }
 }
 
 impl InstanceGroup {
-    fn hear(&mut self, at: usize, packet: &VrrpPacket, may_take: bool, now: Mono, out: &mut Outbox) {
+    fn hear(&mut self, at: usize, packet: &VrrpPacket, may_take_over: bool, now: Mono, out: &mut Outbox) {
         self.detect_stall(now, out);
         let (router, from) = (&mut self.routers[at], packet.source);
         let Some(advert) = router.read(packet, now, out) else { return };
         if router.state != VrrpState::Master {
-            router.listen(from, &advert, may_take, now);
+            router.listen(from, &advert, may_take_over, now);
         } else if router.is_outranked(from, advert.priority) {
-            if router.instance.answers_higher {
+            if router.instance.replies_to_higher_prio {
                 router.advertise(now, out);
             }
-            router.listen(from, &advert, may_take, now);
+            router.listen(from, &advert, may_take_over, now);
             let (theirs, ours) = (advert.priority, router.standing.priority);
             let tie = if theirs == ours { ", and the higher address" } else { "" };
             let cause = format!("{from} has priority {theirs} against {ours}{tie}");
@@ -257,7 +267,7 @@ impl InstanceGroup {
             router.defend_mastership(from, advert.priority, now, out);
             // Announce even if the other master is stepping down, because it has held the addresses.
             for router in self.routers.iter_mut().filter(|router| router.state == VrrpState::Master) {
-                router.announcing.defend_mastership(&router.instance.announcements, now);
+                router.announcement_schedule.defend_mastership(&router.instance.announcements, now);
             }
         }
     }
@@ -272,7 +282,7 @@ impl InstanceGroup {
         }
     }
 
-    fn settle(&mut self, may_take: bool, now: Mono, out: &mut Outbox) {
+    fn settle(&mut self, may_take_over: bool, now: Mono, out: &mut Outbox) {
         self.detect_stall(now, out);
         for router in &mut self.routers {
             router.broken.take_if(|(_, until)| *until <= now);
@@ -293,7 +303,7 @@ impl InstanceGroup {
         } else if !self.routers.iter().any(waits) {
             let cause = if any(self, VrrpState::Fault) { "its fault is over" } else { "it has started" };
             self.enter(VrrpState::Backup, None, "", cause, now, out);
-            if may_take && self.routers.iter().all(|router| router.down_at <= now) {
+            if may_take_over && self.routers.iter().all(|router| router.down_at <= now) {
                 self.enter(
                     VrrpState::Master,
                     None,

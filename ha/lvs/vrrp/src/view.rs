@@ -24,7 +24,7 @@ pub fn takeover_reason(router: &Router, now: Mono) -> String {
     }
 }
 
-fn backup_reason(router: &Router, team: &[Router], may_take: bool, now: Mono) -> String {
+fn backup_reason(router: &Router, team: &[Router], may_take_over: bool, now: Mono) -> String {
     let left = |until: Mono| format!("{:.1} s", until.since(now).as_secs_f64());
     let ours = router.standing.priority;
     let Some(LastAdvert { address, priority, .. }) = master(router, now) else {
@@ -38,7 +38,7 @@ fn backup_reason(router: &Router, team: &[Router], may_take: bool, now: Mono) ->
             None => format!("no master is heard, but {SYNC_PENDING_MESSAGE}"),
         };
     };
-    let but = match router.patience(priority, may_take, now) {
+    let but = match router.patience(priority, may_take_over, now) {
         Some(NoPreemptReason::Outranked) => String::new(),
         Some(NoPreemptReason::Nopreempt) => ", but nopreempt leaves the addresses there".into(),
         Some(NoPreemptReason::Fetching) => format!(", but {SYNC_PENDING_MESSAGE}"),
@@ -54,7 +54,7 @@ fn backup_reason(router: &Router, team: &[Router], may_take: bool, now: Mono) ->
     format!("{address} is master with priority {priority}; this router has {ours}{but}")
 }
 
-fn why(router: &Router, team: &[Router], may_take: bool, now: Mono) -> Vec<String> {
+fn why(router: &Router, team: &[Router], may_take_over: bool, now: Mono) -> Vec<String> {
     let standing = &router.standing;
     let mut all: Vec<String> = match router.state {
         VrrpState::Init if now < router.starts_at => vec!["vrrp_startup_delay is not over".into()],
@@ -62,7 +62,7 @@ fn why(router: &Router, team: &[Router], may_take: bool, now: Mono) -> Vec<Strin
             let unknown = team.iter().flat_map(|one| &one.standing.unknown);
             unknown.map(|what| format!("it waits for the first verdict of the {what}")).collect()
         }
-        VrrpState::Backup => vec![backup_reason(router, team, may_take, now)],
+        VrrpState::Backup => vec![backup_reason(router, team, may_take_over, now)],
         VrrpState::Master => vec![format!("it took the addresses because {}", router.cause)],
         VrrpState::Fault if !standing.faults.is_empty() => standing.faults.clone(),
         VrrpState::Fault | VrrpState::Stop => {
@@ -86,7 +86,7 @@ pub fn of(
     router: &Router,
     group: Option<&str>,
     team: &[Router],
-    may_take: bool,
+    may_take_over: bool,
     now: Mono,
 ) -> VrrpInstanceView {
     let instance = &router.instance;
@@ -106,6 +106,6 @@ pub fn of(
         master: master(router, now).map(shown),
         counters: router.counters.clone(),
         problems: router.fault().into_iter().chain(router.complaints(now)).cloned().collect(),
-        why: why(router, team, may_take, now),
+        why: why(router, team, may_take_over, now),
     }
 }

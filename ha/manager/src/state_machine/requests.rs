@@ -163,11 +163,11 @@ impl Manager {
         let (change, service) =
             RequestValidator { agreed, catalog: &self.catalog, signs: &self.signs, at: self.moment(now) }
                 .change(wish)?;
-        self.last_wish = self.last_wish.wrapping_add(1);
+        self.last_request_ticket = self.last_request_ticket.wrapping_add(1);
         let service = service.map(|service| self.catalog.rm.services[service].name.clone());
-        self.wishes.insert(Ticket(self.last_wish), (service, false));
-        self.out.say(ManagerMessage::Wish { ticket: self.last_wish, change });
-        Ok(Ticket(self.last_wish))
+        self.wishes.insert(Ticket(self.last_request_ticket), (service, false));
+        self.out.say(ManagerMessage::Wish { ticket: self.last_request_ticket, change });
+        Ok(Ticket(self.last_request_ticket))
     }
 
     /// Whether all actions that result from a request have finished, or are waiting for a fence, which may never happen.

@@ -15,7 +15,7 @@ use crate::wire::InstanceKey;
 pub(super) struct ServiceLog {
     /// The services that have been logged as stopping.
     stopping: BTreeSet<String>,
-    pub is_retreating: bool,
+    pub is_stopping_locally: bool,
 }
 
 impl Manager {

@@ -53,7 +53,7 @@ fn member(me: u32) -> Membership {
         let row = StatusRow { node: id, ..machine.rows[&NodeId(me)].clone() };
         machine.rows.insert(id, row);
     }
-    machine.regained = false;
+    machine.has_link_reconnected = false;
     machine
 }
 

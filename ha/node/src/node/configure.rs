@@ -83,7 +83,7 @@ impl Node {
             Said::Consider(conf) => {
                 let objection = self.objection(cx, &conf);
                 // Persist the version first, because any partition that continues later must know that its number is taken.
-                self.keeping = objection.is_none().then(|| self.member(cx, |m, cx| m.keep(cx)));
+                self.pending_persist = objection.is_none().then(|| self.member(cx, |m, cx| m.keep(cx)));
                 if objection.is_some() {
                     self.configuration.conf_offer_checked(objection);
                 }

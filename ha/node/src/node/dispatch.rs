@@ -160,7 +160,7 @@ impl Node {
             self.emit_group_events();
         }
         self.update_startup_record(&view, quorate);
-        (self.configuration.taken, self.keeping) = (self.arbiter.taken, None);
+        (self.configuration.taken, self.pending_persist) = (self.arbiter.taken, None);
         self.configuration.view(cx.now, quorate.then(|| self.to_quorate_view(&view)));
         self.last_man.viewed(cx.now, quorate, self.arbiter.quorum.away());
         self.tell(NodeEvent::View(view));

@@ -28,7 +28,7 @@ pub struct DiskConfig {
     /// The on-disk layout.
     pub layout: Layout,
     /// The creation time from the disk's header. Records from before then are ignored.
-    pub made_s: u64,
+    pub disk_created_s: u64,
     /// The `quorumd` section of cluster.conf.
     pub settings: Quorumd,
     /// The [`LocalPartition::handover`] to assume for masters that do not publish theirs.

@@ -143,7 +143,7 @@ impl Qdisk {
             return;
         }
         // The other nodes have had time to publish their current partitions.
-        let settled = cx.now >= self.side_since + self.interval;
+        let settled = cx.now >= self.partition_changed_at + self.interval;
         if settled
             && !self.side.enough
             && let Some(better) = self.peers.iter().find(|p| p.is_candidate()).map(|p| p.node)

@@ -42,7 +42,7 @@ pub(super) struct PeerSlot {
     /// The newest status that the node wrote itself.
     pub last: Option<StatusBlock>,
     /// Whether the slot is torn or was written by another node, so that the node's current status is unknown.
-    unclear: bool,
+    is_status_unknown: bool,
     /// The end of the read that first showed the latest write. That write began earlier.
     changed: Mono,
     /// Whether there has been no new write for longer than any claim lasts.
@@ -68,7 +68,7 @@ impl PeerSlot {
         PeerSlot {
             node,
             last: None,
-            unclear: true,
+            is_status_unknown: true,
             changed: now,
             silent: false,
             seen: 0,
@@ -91,7 +91,7 @@ impl PeerSlot {
     ) -> Option<PeerChange> {
         let before = self.last.as_ref();
         let own = slot.as_ref().ok().filter(|s| s.updated_by == s.node || s.updated_by == NodeId(0));
-        self.unclear = own.is_none();
+        self.is_status_unknown = own.is_none();
         let evicted = slot.as_ref().is_ok_and(|s| s.state == SlotState::Evicted && own.is_none());
         let heard = own.map_or(SlotLiveness::Silent, |now| beat(before, &Ok(now.clone())));
         let late_master = |s: &StatusBlock| s.flags & WAS_MASTER != 0;
@@ -151,7 +151,7 @@ impl PeerSlot {
     pub fn claims(&self) -> Option<DiskClaim> {
         match &self.last {
             _ if self.silent => None,
-            _ if self.unclear => Some(DiskClaim::Unclear),
+            _ if self.is_status_unknown => Some(DiskClaim::Unclear),
             Some(s) if s.state == SlotState::Master => Some(DiskClaim::Master),
             Some(s) if s.message == ElectionMessage::Bid => Some(DiskClaim::Bid),
             _ => None,

@@ -54,7 +54,7 @@ pub struct Qdisk {
     pub(super) score: u32,
     pub(super) side: LocalPartition,
     /// When `side.enough` last changed.
-    pub(super) side_since: Mono,
+    pub(super) partition_changed_at: Mono,
     /// The other nodes' slots. Empty before the first read.
     pub(super) peers: Vec<PeerSlot>,
     pub(super) role: ElectionRole,
@@ -112,7 +112,7 @@ impl Qdisk {
             patience: lease + lease / 32,
             score: 0,
             side: LocalPartition::default(),
-            side_since: cx.now,
+            partition_changed_at: cx.now,
             peers: Vec::new(),
             role: ElectionRole::None,
             claim_until: None,
@@ -250,8 +250,11 @@ impl Qdisk {
     /// lower order.
     pub(super) fn begin_term(&mut self) {
         let last = &self.memories[self.newest];
-        let term =
-            QdiskRecord { order: ((last.order >> 32) + 1) << 32, made_s: self.config.made_s, ..last.clone() };
+        let term = QdiskRecord {
+            order: ((last.order >> 32) + 1) << 32,
+            disk_created_s: self.config.disk_created_s,
+            ..last.clone()
+        };
         self.newest = 1 - self.safe;
         self.memories[self.newest] = term;
         self.unsaved = None;
@@ -313,7 +316,8 @@ impl Qdisk {
         if matches!(self.role, ElectionRole::Master { .. }) {
             let order = self.memories[self.newest].order + 1;
             self.newest = 1 - self.safe;
-            self.memories[self.newest] = QdiskRecord { made_s: self.config.made_s, order, bytes: memory };
+            self.memories[self.newest] =
+                QdiskRecord { disk_created_s: self.config.disk_created_s, order, bytes: memory };
             self.unsaved = Some(number);
             self.hurry(cx);
         }
@@ -324,7 +328,7 @@ impl Qdisk {
     pub fn side(&mut self, cx: Cx, side: LocalPartition) {
         self.expire(cx);
         if side.enough != self.side.enough {
-            self.side_since = cx.now;
+            self.partition_changed_at = cx.now;
             self.hurry(cx);
         }
         self.side = side;
@@ -499,7 +503,7 @@ impl Qdisk {
         let mut changes = Vec::new();
         for (block, node) in blocks {
             let slot = StatusBlock::decode(node, block);
-            if let Some((memory, second)) = QdiskRecord::find(block, self.config.made_s) {
+            if let Some((memory, second)) = QdiskRecord::find(block, self.config.disk_created_s) {
                 self.recall(memory, (node == me && first).then_some(usize::from(second)));
             }
             if node == me {

@@ -103,7 +103,7 @@ impl World {
             me: NodeId(id),
             incarnation: Incarnation(m.life),
             layout: Layout::new(512).unwrap(),
-            made_s: 5,
+            disk_created_s: 5,
             settings: Quorumd::timed(1, 4),
             handover: HANDOVER,
         };

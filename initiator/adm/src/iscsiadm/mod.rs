@@ -38,7 +38,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(code) => return code as i32,
     };
     let db = Database::new(&t.root);
-    let mut adm = Iscsiadm { t, db, options, told_settings: false };
+    let mut adm = Iscsiadm { t, db, options, has_warned_of_settings: false };
     let done = match adm.options.mode {
         IscsiadmMode::Discovery => adm.discovery(),
         IscsiadmMode::DiscoveryDb => adm.discovery_db(),
@@ -79,7 +79,7 @@ struct Iscsiadm<'a, 'b> {
     t: &'a mut Terminal<'b>,
     db: Database,
     options: IscsiadmOptions,
-    told_settings: bool,
+    has_warned_of_settings: bool,
 }
 
 impl Iscsiadm<'_, '_> {
@@ -129,7 +129,7 @@ impl Iscsiadm<'_, '_> {
     /// Loads the defaults for new records from iscsid.conf, and warns once about lines that have no effect.
     fn config(&mut self) -> Result<IscsidConf, AdmError> {
         let config = self.db.config()?;
-        if !std::mem::replace(&mut self.told_settings, true) {
+        if !std::mem::replace(&mut self.has_warned_of_settings, true) {
             self.db.unknown_settings(&config).iter().for_each(|line| self.error(line));
         }
         Ok(config)

@@ -91,7 +91,7 @@ impl Disk {
         }
         if volatile || (!self.kept.is_empty() && holds(SafetyRule::KeepDurable)) {
             if self.kept.is_empty() {
-                self.kept_since = cx.now;
+                self.writes_retained_since = cx.now;
             }
             self.kept.push(cx.pool, job.number, job.piece_span(), job.request.op, bufs);
             if self.kept.is_half_full(cx.pool) {
@@ -306,7 +306,7 @@ impl Disk {
         let covers = if holds(SafetyRule::CoverAnswered) { job.covers } else { self.kept.newest() };
         let (doomed, flush) = (job.doomed, job.role == JobOrigin::User && !job.syncing);
         self.kept.flushed(covers);
-        self.kept_since = now;
+        self.writes_retained_since = now;
         self.settled = self.settled.max(covers);
         let lost = flush && (doomed || self.doubt) && holds(SafetyRule::FailInDoubt);
         if flush && self.doubt {

@@ -95,7 +95,7 @@ pub struct Disk {
     /// Whether acknowledged writes may be lost without any user having been told. If so, the next flush fails.
     doubt: bool,
     /// The time since which writes have been retained, or of the last flush that left some retained.
-    kept_since: Mono,
+    writes_retained_since: Mono,
     /// Whether an internal flush is in progress.
     flushing: bool,
     resets: stale_writes::ResetState,
@@ -130,7 +130,7 @@ impl Disk {
             repeated: false,
             settled: 0,
             doubt: false,
-            kept_since: Mono::ZERO,
+            writes_retained_since: Mono::ZERO,
             flushing: false,
             resets: stale_writes::ResetState::default(),
         }

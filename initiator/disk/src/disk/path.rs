@@ -65,12 +65,12 @@ pub(super) struct DiskPath {
     cost: u64,
     last: Mono,
     pub(super) ask: ProbeNeeded,
-    pub(super) ask_at: Mono,
+    pub(super) probe_due_at: Mono,
     pub(super) probe: Option<Box<LunProbe>>,
     /// Distinguishes this probe's responses from those of earlier probes.
     pub(super) probe_serial: u32,
     /// The sequence number that the next job command would have had when the probe began.
-    pub(super) probe_turn: u64,
+    pub(super) probe_start_seq: u64,
     pub(super) done: u64,
     pub(super) failed: u64,
 }
@@ -96,10 +96,10 @@ impl DiskPath {
             cost: 0,
             last: Mono::ZERO,
             ask: ProbeNeeded::Nothing,
-            ask_at: Mono::ZERO,
+            probe_due_at: Mono::ZERO,
             probe: None,
             probe_serial: 0,
-            probe_turn: 0,
+            probe_start_seq: 0,
             done: 0,
             failed: 0,
         }

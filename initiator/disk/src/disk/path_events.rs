@@ -28,12 +28,12 @@ const ABSENT_POLL: Duration = Duration::from_secs(5);
 impl DiskPath {
     /// Schedules a probe of the LUN on this path.
     pub(super) fn wants(&mut self, at: Mono, ask: ProbeNeeded) {
-        self.ask_at = if self.ask == ProbeNeeded::Nothing { at } else { self.ask_at.min(at) };
+        self.probe_due_at = if self.ask == ProbeNeeded::Nothing { at } else { self.probe_due_at.min(at) };
         self.ask = self.ask.max(ask);
     }
 
     fn start(&mut self, probe: LunProbe, turn: u64) {
-        self.probe_turn = turn;
+        self.probe_start_seq = turn;
         self.probe = Some(Box::new(probe));
         self.probe_serial = self.probe_serial % SERIAL_MAX + 1;
     }
@@ -179,7 +179,7 @@ impl Disk {
             if !p.is_asked() {
                 continue;
             }
-            if p.probe.is_none() && p.ask != ProbeNeeded::Nothing && p.ask_at <= cx.now {
+            if p.probe.is_none() && p.ask != ProbeNeeded::Nothing && p.probe_due_at <= cx.now {
                 let probe = match (std::mem::take(&mut p.ask), p.group) {
                     (ProbeNeeded::Access, Some(group)) => LunProbe::access(p.lun, group),
                     _ => LunProbe::new(p.lun),
@@ -217,7 +217,7 @@ impl Disk {
         let (designator, geometry) = (self.info.designator.clone(), self.info.geometry);
         let same = |info: &UnitInfo| info.designator == designator && same_block_size(info, &geometry);
         let Some(p) = self.path_mut(id) else { return };
-        let (came_back, turn) = (p.link == PathState::Asking, p.probe_turn);
+        let (came_back, turn) = (p.link == PathState::Asking, p.probe_start_seq);
         let mut rescan = probe.seen().luns;
         let mut found = None;
         if probe.is_whole() {
@@ -282,7 +282,7 @@ impl Disk {
             }
             match &p.probe {
                 Some(probe) => at = at.min(probe.deadline()),
-                None if p.ask != ProbeNeeded::Nothing && p.is_asked() => at = at.min(p.ask_at),
+                None if p.ask != ProbeNeeded::Nothing && p.is_asked() => at = at.min(p.probe_due_at),
                 None => {}
             }
         }

@@ -201,7 +201,11 @@ impl Disk {
 
     /// Returns the latest time at which the disk flushes automatically.
     pub(super) fn auto_flush_deadline(&self) -> Mono {
-        if self.kept.is_empty() || self.flushing { Mono::NEVER } else { self.kept_since + AUTO_FLUSH_DELAY }
+        if self.kept.is_empty() || self.flushing {
+            Mono::NEVER
+        } else {
+            self.writes_retained_since + AUTO_FLUSH_DELAY
+        }
     }
 
     /// Starts an internal flush, unless one is in progress.

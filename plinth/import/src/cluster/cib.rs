@@ -150,7 +150,7 @@ struct CibReader<'a, 'b> {
     /// Resources that were not imported completely, and must therefore stay stopped.
     held: Vec<String>,
     /// Resources that are omitted because they are not needed, so constraints on them can be dropped.
-    needless: BTreeSet<String>,
+    omitted_resources: BTreeSet<String>,
 }
 
 pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) -> Result<(), String> {
@@ -166,7 +166,7 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
         inherited: Pairs::new(),
         action: None,
         held: Vec::new(),
-        needless: BTreeSet::new(),
+        omitted_resources: BTreeSet::new(),
     };
     reader.settings();
     for node in section(document, "resources").filter(|node| tag(*node) != "template") {
@@ -175,9 +175,9 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
             reader.builder.plan.lost(format!("{}: {why}", id(node)));
         }
     }
-    let CibReader { held, needless, .. } = reader;
+    let CibReader { held, omitted_resources, .. } = reader;
     held.iter().for_each(|id| builder.hold(id));
-    super::constraints::convert(document, &needless, builder);
+    super::constraints::convert(document, &omitted_resources, builder);
     for level in section(document, "fencing-topology") {
         let [index, devices] = ["index", "devices"].map(|name| level.attribute(name).unwrap_or_default());
         let pattern =
@@ -340,8 +340,8 @@ impl<'a> CibReader<'a, '_> {
                 .into_iter()
                 .for_each(|own| element.push(own));
         }
-        if members().all(|member| self.needless.contains(id(member))) {
-            self.needless.insert(id(node).into());
+        if members().all(|member| self.omitted_resources.contains(id(member))) {
+            self.omitted_resources.insert(id(node).into());
         }
         element.children().next().is_some().then(|| element.clone())
     }
@@ -362,7 +362,7 @@ impl<'a> CibReader<'a, '_> {
             pairs(layers().chain(outer).flat_map(|layer| named(layer, "instance_attributes")));
         let agent = if class == "ocf" { format!("ocf:{provider}:{kind}") } else { format!("{class}:{kind}") };
         if class == "stonith" {
-            self.needless.insert(id(node).into());
+            self.omitted_resources.insert(id(node).into());
             let roles = node.ancestors().map(|own| pairs(named(own, "meta_attributes")).0);
             if roles.into_iter().any(|meta| {
                 value(&meta, "target-role").is_some_and(|role| role.eq_ignore_ascii_case("stopped"))

@@ -19,13 +19,17 @@ type ConstraintOperand<'a> = (&'a str, Option<&'a str>);
 
 struct ConstraintReader<'a, 'b> {
     document: &'a Document<'a>,
-    needless: &'a BTreeSet<String>,
+    omitted_resources: &'a BTreeSet<String>,
     builder: &'a mut ClusterConfBuilder<'b>,
     made: usize,
 }
 
-pub fn convert(document: &Document<'_>, needless: &BTreeSet<String>, builder: &mut ClusterConfBuilder<'_>) {
-    let mut reader = ConstraintReader { document, needless, builder, made: 0 };
+pub fn convert(
+    document: &Document<'_>,
+    omitted_resources: &BTreeSet<String>,
+    builder: &mut ClusterConfBuilder<'_>,
+) {
+    let mut reader = ConstraintReader { document, omitted_resources, builder, made: 0 };
     for node in section(document, "constraints") {
         match tag(node) {
             "rsc_location" => reader.location(node),
@@ -78,7 +82,8 @@ impl<'a> ConstraintReader<'a, '_> {
 
     /// Adds a constraint. If that fails, the resources in `held` are stopped, because they must not run without it.
     fn add(&mut self, node: Xml<'_, '_>, mut constraint: Element, held: &[&str]) {
-        if ha_conf::draft::referenced_resources(&constraint).any(|name| self.needless.contains(name)) {
+        if ha_conf::draft::referenced_resources(&constraint).any(|name| self.omitted_resources.contains(name))
+        {
             return;
         }
         for name in ["rsc", "with-rsc", "first", "then"] {
@@ -116,7 +121,7 @@ impl<'a> ConstraintReader<'a, '_> {
                 id(node)
             ));
         }
-        resources.retain(|own| !self.needless.contains(own));
+        resources.retain(|own| !self.omitted_resources.contains(own));
         let of_set = named(node, "resource_set").find_map(|set| set.attribute("role"));
         let rules: Vec<Xml> = named(node, "rule").map(resolve_id_ref).collect();
         for rule in if rules.is_empty() { vec![node] } else { rules } {
@@ -240,7 +245,8 @@ impl<'a> ConstraintReader<'a, '_> {
     /// Each set's members with their role or action, and whether the set is sequential.
     fn sets(&self, node: Xml<'a, 'a>, how: &str) -> Vec<(Vec<ConstraintOperand<'a>>, bool)> {
         let set = |set: Xml<'a, 'a>| {
-            let members = self.members(set).into_iter().filter(|name| !self.needless.contains(*name));
+            let members =
+                self.members(set).into_iter().filter(|name| !self.omitted_resources.contains(*name));
             (
                 members.map(|name| (name, set.attribute(how))).collect::<Vec<_>>(),
                 is_on(set.attribute("sequential")) != Some(false),

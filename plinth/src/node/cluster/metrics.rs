@@ -28,7 +28,7 @@ impl ClusterMetrics {
         let name = |id| node.conf().node(id).map_or_else(|| format!("Node{id}"), |n| n.name.clone());
         let links = node.links();
         let links =
-            links.iter().map(|l| (name(l.id), l.incarnation.is_some(), l.waiting_bytes, l.repetitions));
+            links.iter().map(|l| (name(l.id), l.incarnation.is_some(), l.waiting_bytes, l.retransmit_count));
         ClusterMetrics {
             links: links.collect(),
             cluster: report.cluster(node),
@@ -122,11 +122,15 @@ type Counter = (&'static str, &'static str, Vec<(Labels, u64)>);
 
 fn counters(f: &ClusterMetrics) -> Vec<Counter> {
     let one = |n| vec![(Vec::new(), n)];
-    let repetitions = f.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
+    let retransmit_count = f.links.iter().map(|(name, .., n)| (vec![("node", name.clone())], *n)).collect();
     vec![
         ("cluster_view_changes", "Views that this node had", one(f.counts.views)),
         ("cluster_messages", "Messages that were delivered here in the total order", one(f.counts.messages)),
-        ("cluster_link_repetitions", "Datagrams that were sent again over the present link", repetitions),
+        (
+            "cluster_link_repetitions",
+            "Datagrams that were sent again over the present link",
+            retransmit_count,
+        ),
         ("cluster_foreign_datagrams", "Datagrams that came from no node of this cluster", one(f.foreign)),
         (
             "cluster_handshakes",

@@ -118,7 +118,7 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, String> {
         initiators,
         auth,
         portals: portals::read(words(call, "portals"), is_clone(call))?,
-        portals_elsewhere: Vec::new(),
+        remote_portals: Vec::new(),
         parameters,
     };
     target.check().map_err(|refusal| refusal.detail)?;

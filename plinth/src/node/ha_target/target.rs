@@ -56,7 +56,7 @@ pub fn run(
         Operation::Start if is_target => {
             let mut target = parameters::target(call).map_err(wrong)?;
             if parameters::is_clone(call) {
-                (target.portals, target.portals_elsewhere) =
+                (target.portals, target.remote_portals) =
                     portals::split_local_remote_portals(&target.portals, portals::is_here).map_err(error)?;
             }
             Some(ServiceTargetOp::Target(Box::new(target)))
@@ -107,7 +107,7 @@ impl ManagedTarget<'_> {
         let needed = self.configured.units(self.name);
         if needed.is_some_and(|needed| needed.iter().all(|lun| view.units.contains_key(lun))) {
             // A clone's addresses do not move, so no other node inherits stale connections from it.
-            if view.target.portals_elsewhere.is_empty() {
+            if view.target.remote_portals.is_empty() {
                 connections::opens(self.context, &view.target.name);
             }
             self.serve(&ServiceTargetOp::Open)?;

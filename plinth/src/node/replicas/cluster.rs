@@ -144,7 +144,7 @@ impl ClusterWorkerHandle {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
         let users = notify::start(Arc::downgrade(context), Arc::clone(replicator))?;
         let node = Arc::downgrade(context);
-        let saver = Backlog::start("replica-saver", move |()| {
+        let config_saver = Backlog::start("replica-saver", move |()| {
             if let Some(context) = node.upgrade() {
                 lock(&context.state::<super::ReplicasState>()).save(&context.root);
             }
@@ -155,7 +155,7 @@ impl ClusterWorkerHandle {
             replicator: Arc::clone(replicator),
             referee: ReplicaArbiter::default(),
             users,
-            saver,
+            config_saver,
         };
         let body = move || worker.run(&inputs);
         self.thread = Some(std::thread::Builder::new().name("replica-cluster".into()).spawn(body)?);
@@ -177,7 +177,7 @@ struct ClusterWorker {
     referee: ReplicaArbiter,
     users: Backlog<DeviceEvent>,
     /// Writes the replicator's configuration, because this thread must wait neither for the state's lock nor for a disk.
-    saver: Backlog<()>,
+    config_saver: Backlog<()>,
 }
 
 impl ClusterWorker {
@@ -264,7 +264,7 @@ impl ClusterWorker {
             }
             ReplicaEvent::DiskFailed { minor } => {
                 self.replicator.forget_disk(minor);
-                self.saver.push(());
+                self.config_saver.push(());
             }
             ReplicaEvent::Came { minor } => self.users.push(DeviceEvent::Appeared { minor }),
             ReplicaEvent::Changed { device } => self.users.push(DeviceEvent::Changed(device)),

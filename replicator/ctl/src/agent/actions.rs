@@ -159,7 +159,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             && r.peer_role() == Role::Primary
             && r.volumes.iter().all(|v| v.state.peer_disk == DiskState::UpToDate);
         let yields = peer_is_primary
-            && (self.p.yields || (self.p.yields_to_unexpected && !has_other_promoted_node(self.t, &self.me)));
+            && (self.p.yields
+                || (self.p.unscore_unexpected_primary && !has_other_promoted_node(self.t, &self.me)));
         let score = if yields { PromotionScore::None } else { score(r, self.p.scores) };
         set_score(self.t, score);
         let whole = |v: &replicator_engine::api::VolumeStatus| {
@@ -199,7 +200,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             }
             self.again("it did not start")?;
         }
-        if !self.p.connects_late {
+        if !self.p.connect_only_after_promote {
             self.connect();
         }
         if let Some(r) = self.look()? {
@@ -267,7 +268,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         }
         // The resource may still exist without devices.
         let _ = self.adm(&["down"]);
-        if self.p.stop_outdates && self.is_other_node_primary() {
+        if self.p.stop_outdates_secondary && self.is_other_node_primary() {
             self.run_adm_or_log(&["outdate"]);
         }
         set_score(self.t, PromotionScore::None);
@@ -296,7 +297,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             }
             let is_rejected =
                 tried && r.peer_role() == Role::Primary && !has_other_promoted_node(self.t, &self.me);
-            if is_rejected && self.p.promotes_once && self.p.primaries_max == 1 {
+            if is_rejected && self.p.fail_promote_early && self.p.primaries_max == 1 {
                 set_score(self.t, PromotionScore::None);
                 return Err(generic("the peer is primary, and Pacemaker does not know of it"));
             }
@@ -310,7 +311,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             tried = true;
             self.again("it was not promoted")?;
         }
-        if self.p.connects_late {
+        if self.p.connect_only_after_promote {
             self.connect();
         }
         if self.p.attaches {
@@ -390,7 +391,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             self.t.variable(&format!("OCF_RESKEY_CRM_meta_notify_{name}")).unwrap_or_default().to_owned()
         };
         let (kind, operation) = (meta("type"), meta("operation"));
-        if operation == "start" && !self.p.connects_late {
+        if operation == "start" && !self.p.connect_only_after_promote {
             self.connect();
         }
         if kind == "post"
@@ -399,7 +400,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             self.set_score(&r);
             let is_cut_off = r.volumes.iter().any(|v| v.state.peer_disk == DiskState::DUnknown);
             if is_cut_off
-                && self.p.stop_outdates
+                && self.p.stop_outdates_secondary
                 && r.role() == Role::Secondary
                 && self.is_other_node_primary()
             {

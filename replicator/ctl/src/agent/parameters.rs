@@ -106,15 +106,15 @@ pub(super) struct AgentParameters {
     pub resource: String,
     pub file: String,
     pub scores: [u32; 4],
-    pub stop_outdates: bool,
+    pub stop_outdates_secondary: bool,
     pub wait_seconds: Option<u32>,
-    /// Remove the score while the peer is primary. `yields_to_unexpected` does so only if Pacemaker does not know of that
+    /// Remove the score while the peer is primary. `unscore_unexpected_primary` does so only if Pacemaker does not know of that
     /// primary.
     pub yields: bool,
-    pub yields_to_unexpected: bool,
-    pub promotes_once: bool,
+    pub unscore_unexpected_primary: bool,
+    pub fail_promote_early: bool,
     pub unfences: bool,
-    pub connects_late: bool,
+    pub connect_only_after_promote: bool,
     pub attaches: bool,
     pub primaries_max: u32,
 }
@@ -176,13 +176,13 @@ impl AgentParameters {
             resource,
             file,
             scores: scores.unwrap_or([0, 10, 1000, 10_000]),
-            stop_outdates: is_true(&given("stop_outdates_secondary")),
+            stop_outdates_secondary: is_true(&given("stop_outdates_secondary")),
             wait_seconds: given("wfc_timeout").parse().ok(),
             yields: is_true(&yields),
-            yields_to_unexpected: yields == "unexpected",
-            promotes_once: is_true(&given("fail_promote_early_if_peer_primary")),
+            unscore_unexpected_primary: yields == "unexpected",
+            fail_promote_early: is_true(&given("fail_promote_early_if_peer_primary")),
             unfences: is_true(&given("unfence_if_all_uptodate")),
-            connects_late: is_true(&given("connect_only_after_promote")),
+            connect_only_after_promote: is_true(&given("connect_only_after_promote")),
             attaches: is_true(&given("attach_devices")),
             primaries_max,
         })

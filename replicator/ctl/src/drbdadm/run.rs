@@ -94,7 +94,7 @@ fn carry_out(
         }
         let mut done = job.step(step, t);
         if let Some(otherwise) = otherwise
-            && (job.arguments.dry_run || done.as_ref().is_err_and(|refused| refused.disk_is_free))
+            && (job.arguments.dry_run || done.as_ref().is_err_and(|refused| refused.disk_is_unattached))
         {
             done = job.step(otherwise, t);
         }

@@ -154,7 +154,7 @@ impl SnapshotCatalog {
         }
         let id = snapshot.header.about.id;
         snapshot.cut_off();
-        let said = mark(snapshot, snapshot.layout.end_mark, &[1; PAGE_BYTES]);
+        let said = mark(snapshot, snapshot.layout.invalidation_marker, &[1; PAGE_BYTES]);
         let said = said.map_or_else(|e| format!(" (and its file cannot say so: {e})"), |()| String::new());
         self.complain(format!("of the kept version {id} only what was copied is left: {why}{said}"));
     }
@@ -185,7 +185,7 @@ impl SnapshotCatalog {
                 header.about.id, layout.bytes
             ));
         }
-        let is_cut_off = read(layout.end_mark, PAGE_BYTES as u64)?.iter().any(|byte| *byte != 0);
+        let is_cut_off = read(layout.invalidation_marker, PAGE_BYTES as u64)?.iter().any(|byte| *byte != 0);
         let newer = read(layout.newer, PAGE_BYTES as u64)?;
         let newer = newer.first_chunk().map_or(0, |bytes| u32::from_be_bytes(*bytes));
         let (mut map, end) = (ChunkMap::default(), layout.map + u64::from(layout.map_pages) * MAP_PAGE_BYTES);
@@ -274,8 +274,8 @@ impl SnapshotCatalog {
             let mut file =
                 OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
             file.write_all(&header.encode().map_err(io::Error::other)?)?;
-            let StoreLayout { end_mark, map, map_pages, bytes, .. } = header.layout();
-            let pages = (map - end_mark) / MAP_PAGE_BYTES + u64::from(map_pages);
+            let StoreLayout { invalidation_marker, map, map_pages, bytes, .. } = header.layout();
+            let pages = (map - invalidation_marker) / MAP_PAGE_BYTES + u64::from(map_pages);
             (0..pages).try_for_each(|_| file.write_all(&[0; MAP_PAGE_BYTES as usize]))?;
             file.set_len(bytes)?;
             file.sync_all()?;

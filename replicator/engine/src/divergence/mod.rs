@@ -38,8 +38,8 @@ pub(crate) enum StoreCreation {
 }
 
 /// Describes what decided whose data survives.
-const fn by(solved: Option<SplitBrainResolution>) -> &'static str {
-    match solved {
+const fn by(split_brain_resolution: Option<SplitBrainResolution>) -> &'static str {
+    match split_brain_resolution {
         Some(SplitBrainResolution::Automatically) => "a policy (after-sb-0pri, -1pri or -2pri) says so",
         Some(SplitBrainResolution::Manually) => "an admin said so (--discard-my-data)",
         None => "only one of both disks was whole",
@@ -50,7 +50,7 @@ impl ReplicationEngine {
     /// Handles a handshake decision, which may show that both nodes have data that the other lacks.
     pub fn handle_divergence(&mut self, key: u32, number: u16, decision: &SyncDecision) {
         if decision.discards_local_data() {
-            return self.snapshot_before_discard(key, number, decision.solved);
+            return self.snapshot_before_discard(key, number, decision.split_brain_resolution);
         }
         let Some(resource) = self.resources.get(key as usize) else { return };
         let (name, minor) = (&resource.name, resource.volumes.get(&number).map_or(0, |v| v.minor));
@@ -60,8 +60,8 @@ impl ReplicationEngine {
                  `drbdadm secondary {name}` and `drbdadm connect --discard-my-data {name}` on the node whose data are to go, and \
                  `drbdadm connect {name}` on the other one, end it"
             );
-        } else if decision.verdict.is_ok() && decision.solved.is_some() {
-            let by = by(decision.solved);
+        } else if decision.verdict.is_ok() && decision.split_brain_resolution.is_some() {
+            let by = by(decision.split_brain_resolution);
             tracing::warn!(
                 "block drbd{minor}: split brain: this node's data replace those of the peer: {by}"
             );
@@ -69,7 +69,12 @@ impl ReplicationEngine {
     }
 
     /// Takes a snapshot, because the peer's data is about to replace data that only this node has.
-    fn snapshot_before_discard(&mut self, key: u32, number: u16, solved: Option<SplitBrainResolution>) {
+    fn snapshot_before_discard(
+        &mut self,
+        key: u32,
+        number: u16,
+        split_brain_resolution: Option<SplitBrainResolution>,
+    ) {
         let mut uuids = None;
         self.machine(key, |m, cx| uuids = m.ensure_snapshot_ids(cx, number));
         let Some([device_uuid, snapshot_uuid]) = uuids else { return };
@@ -81,7 +86,7 @@ impl ReplicationEngine {
         tracing::warn!(
             "block drbd{minor}: split brain: the peer's data replace those of this node, of which the peer never had {} KiB: {}",
             own_bytes / 1024,
-            by(solved)
+            by(split_brain_resolution)
         );
         let Some(shelf) = self.shelf.clone() else {
             return tracing::error!(

@@ -102,9 +102,9 @@ pub struct Bitmap {
     saves: VecDeque<u32>,
     /// The page up to which counting has progressed; `None` if no count was requested.
     survey: Option<u32>,
-    is_surveying: bool,
+    is_count_read_in_flight: bool,
     /// The pages being read for the count may be outdated.
-    is_survey_stale: bool,
+    is_count_read_stale: bool,
     /// Counts the calls that set new bits.
     version: BitmapVersion,
     has_failed: bool,
@@ -127,8 +127,8 @@ impl Bitmap {
             loads: VecDeque::new(),
             saves: VecDeque::new(),
             survey: None,
-            is_surveying: false,
-            is_survey_stale: false,
+            is_count_read_in_flight: false,
+            is_count_read_stale: false,
             version: BitmapVersion::default(),
             has_failed: false,
         }
@@ -350,13 +350,13 @@ impl Bitmap {
     }
 
     fn next_count_read(&mut self) -> Option<PageIo> {
-        let from = self.survey.filter(|_| !self.is_surveying)?;
+        let from = self.survey.filter(|_| !self.is_count_read_in_flight)?;
         let all = self.counts.len() as u32;
         let unknown = |page: &u32| self.counts.get(*page as usize) == Some(&UNKNOWN_BIT_COUNT);
         let first = (from..all).find(unknown);
         self.survey = Some(first.unwrap_or(all));
         let first = first?;
-        self.is_surveying = true;
+        self.is_count_read_in_flight = true;
         Some(PageIo::Survey(first..all.min(first + SCAN_PAGES)))
     }
 
@@ -384,8 +384,8 @@ impl Bitmap {
     /// Completes the read of the pages from `first` on. Counts that are already known take precedence.
     pub fn surveyed(&mut self, first: u32, result: Result<&[u8], BitmapError>) {
         let Ok(bytes) = result else { return self.fail() };
-        self.is_surveying = false;
-        if std::mem::take(&mut self.is_survey_stale) {
+        self.is_count_read_in_flight = false;
+        if std::mem::take(&mut self.is_count_read_stale) {
             return;
         }
         for (number, block) in (first..).zip(bytes.as_chunks().0) {
@@ -406,7 +406,7 @@ impl Bitmap {
         let blocks = blocks.min(DEVICE_BYTES_MAX / BLOCK_BYTES);
         let pages = blocks.div_ceil(PAGE_BITS) as u32;
         let before = std::mem::replace(&mut self.blocks, blocks);
-        (self.is_survey_stale, self.survey) = (self.is_surveying, self.survey.map(|_| 0));
+        (self.is_count_read_stale, self.survey) = (self.is_count_read_in_flight, self.survey.map(|_| 0));
         for number in pages..self.counts.len() as u32 {
             self.forget(number);
             if let Some(page) = self.pages.remove(&number) {

@@ -63,7 +63,7 @@ impl ReplicatedVolume {
                     // By resuming, the administrator asserts that the peer is fenced.
                     self.mark_peer_fenced(env);
                 }
-                self.errs_without_data |= !suspended && self.state.suspended_no_data;
+                self.fails_io_without_data |= !suspended && self.state.suspended_no_data;
                 if !suspended {
                     self.cancel_grace_timer();
                 }
@@ -161,8 +161,9 @@ impl ReplicatedVolume {
             uuids.flags = UuidFlags::SKIP_INITIAL_SYNC;
             self.send(env, DataPacket::Uuids(uuids));
         }
-        self.met.says_equal = self.state.connection >= Conn::Connected;
-        let peer_disk = if self.met.says_equal { DiskState::UpToDate } else { self.state.peer_disk };
+        self.met.has_declared_in_sync = self.state.connection >= Conn::Connected;
+        let peer_disk =
+            if self.met.has_declared_in_sync { DiskState::UpToDate } else { self.state.peer_disk };
         self.set(env, ReplicaState { disk: DiskState::UpToDate, peer_disk, ..self.state });
     }
 }

@@ -122,7 +122,7 @@ impl ReplicatedVolume {
         self.drop_fallback_uuids();
         if let Some(disk) = &mut self.disk {
             let blocks = disk.metadata.bitmap().blocks();
-            (disk.all_differ, disk.marked) = (true, FullSyncMark::Not);
+            (disk.is_all_out_of_sync, disk.marked) = (true, FullSyncMark::Not);
             self.mark(0..blocks);
         }
     }
@@ -131,7 +131,7 @@ impl ReplicatedVolume {
     pub(super) fn clear_all(&mut self) {
         if let Some(disk) = &mut self.disk {
             let blocks = disk.metadata.bitmap().blocks();
-            (disk.all_differ, disk.marked) = (false, FullSyncMark::Yes);
+            (disk.is_all_out_of_sync, disk.marked) = (false, FullSyncMark::Yes);
             self.bitmaps.marks.push_back(QueuedBitChange { blocks: 0..blocks, differ: false });
             self.bitmaps.clears += 1;
         }
@@ -139,7 +139,7 @@ impl ReplicatedVolume {
 
     /// Drops the marks of a disk that is gone. Returns whether there were any.
     pub(super) fn drop_marks(&mut self) -> bool {
-        self.is_thawing |= std::mem::take(&mut self.bitmaps.clears) > 0;
+        self.may_resume_requests |= std::mem::take(&mut self.bitmaps.clears) > 0;
         self.bitmaps.held = None;
         !std::mem::take(&mut self.bitmaps.marks).is_empty()
     }
@@ -313,7 +313,7 @@ impl ReplicatedVolume {
             let next = if first.blocks.is_empty() {
                 if !first.differ {
                     self.bitmaps.clears -= 1;
-                    self.is_thawing = true;
+                    self.may_resume_requests = true;
                 }
                 self.bitmaps.marks.pop_front();
                 self.bitmaps.marks.front().map(|mark| Bitmap::page_of(mark.blocks.start))

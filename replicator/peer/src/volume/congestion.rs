@@ -62,7 +62,8 @@ impl ReplicatedVolume {
             return true;
         }
         // With pull-ahead, the node goes Ahead before it reaches this limit.
-        let most = self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.sent_bytes_max);
+        let most =
+            self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.unacked_write_bytes_max);
         let is_full = |line: &LinkState| line.agreed.protocol == Protocol::A && line.sent.bytes() >= most;
         self.mirrors() && env.line.as_ref().is_some_and(is_full)
     }
@@ -132,7 +133,7 @@ impl ReplicatedVolume {
             }
         }
         if let Some(resync) = &mut self.resync {
-            resync.is_called_off = true;
+            resync.is_resync_cancelled = true;
         }
         self.advance(env);
     }

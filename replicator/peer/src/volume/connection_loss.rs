@@ -23,7 +23,7 @@ impl ReplicatedVolume {
     ) {
         // In Ahead mode, the peer has this node's generation but not all of its data.
         let was_ahead = self.state.connection == Conn::Ahead;
-        self.may_have_ended = matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
+        self.resync_may_have_finished = matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
             && line.agreed.policies.rules != ComparisonRules::Drbd;
         let doubted = self.mark_unacked_out_of_sync(line) || was_ahead;
         self.drop_peer_requests();
@@ -34,8 +34,8 @@ impl ReplicatedVolume {
         self.met.lost();
         (self.has_lost_disk, self.loss) = (false, DiskLossNotice::default());
         (self.seen, self.next_seq) = (SeenSequences::default(), Seq(0));
-        (self.is_end_due, self.is_end_known, self.state_repeats) = (false, false, 0);
-        self.is_end_to_say = false;
+        (self.is_resync_end_reported, self.is_resync_end_confirmed, self.state_repeats) = (false, false, 0);
+        self.must_confirm_resync_end = false;
         if let Some(asked) = self.asked.take() {
             // A change that does not need the peer can be retried.
             let answer = if asked.needs_peer() {
@@ -50,7 +50,7 @@ impl ReplicatedVolume {
         if is_whole {
             parted.disk = DiskState::UpToDate;
         }
-        if std::mem::take(&mut self.is_end_unheard) && self.state.peer == Role::Primary {
+        if std::mem::take(&mut self.is_resync_end_unconfirmed) && self.state.peer == Role::Primary {
             // The source still considers this disk a resync target, and continues without consulting it.
             parted.disk = parted.disk.min(DiskState::Outdated);
         }
@@ -79,7 +79,7 @@ impl ReplicatedVolume {
             |outdated: bool, disk: DiskState| if outdated { disk.min(DiskState::Outdated) } else { disk };
         ReplicaState {
             connection: Conn::TearDown,
-            disk: least(parting.outdates_own, self.local_disk_state()),
+            disk: least(parting.outdates_local, self.local_disk_state()),
             peer_disk: least(parting.outdates_peer, self.state.peer_disk),
             ..self.state
         }
@@ -101,8 +101,11 @@ impl ReplicatedVolume {
             return;
         }
         let counts = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
-        if !self.mirrors() && (!counts || self.may_have_ended) && self.state.disk == DiskState::UpToDate {
-            (self.is_generation_due, self.may_have_ended) = (true, false);
+        if !self.mirrors()
+            && (!counts || self.resync_may_have_finished)
+            && self.state.disk == DiskState::UpToDate
+        {
+            (self.needs_new_generation, self.resync_may_have_finished) = (true, false);
         }
     }
 
@@ -133,7 +136,7 @@ impl ReplicatedVolume {
         if self.state.connection >= Conn::WFReportParams {
             return;
         }
-        (self.gives_up, self.is_generation_due, env.refuses) = (true, false, true);
+        (self.gives_up, self.needs_new_generation, env.refuses) = (true, false, true);
         for request in std::mem::take(&mut self.frozen) {
             finish(env, request, Ok(()));
         }
@@ -180,7 +183,7 @@ impl ReplicatedVolume {
 
     /// Resumes the requests that were waiting for the peer.
     pub(super) fn continue_standalone(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.yielding.clear();
+        self.yielded_writes.clear();
         self.flushing.clear();
         let reads = self.works.iter().filter(|(_, work)| matches!(work, VolumeOperation::Read(_)));
         for key in reads.map(|(key, _)| key).collect::<Vec<usize>>() {

@@ -49,8 +49,9 @@ pub(super) enum FullSyncMark {
 impl ReplicatedVolume {
     /// Whether the on-disk metadata is up to date for a secondary, and has no stale bits.
     pub fn is_settled(&mut self) -> bool {
-        let is_settled =
-            |disk: &mut super::AttachedDisk| disk.debt.is_none() && disk.metadata.bitmap().is_clean();
+        let is_settled = |disk: &mut super::AttachedDisk| {
+            disk.dirty_metadata_state.is_none() && disk.metadata.bitmap().is_clean()
+        };
         self.disk.as_mut().is_none_or(is_settled) && !self.is_superblock_pending()
     }
 
@@ -58,23 +59,24 @@ impl ReplicatedVolume {
     pub(super) fn persist_dirty_metadata(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let Some(disk) = &mut self.disk else { return false };
         if self.state.role == Role::Primary {
-            disk.debt = DirtyMetadata::Primary;
+            disk.dirty_metadata_state = DirtyMetadata::Primary;
             return false;
         }
-        match &mut disk.debt {
+        match &mut disk.dirty_metadata_state {
             DirtyMetadata::None => return false,
             DirtyMetadata::Primary => {
                 if self.works.iter().any(|(_, work)| matches!(work, VolumeOperation::Write(_))) {
                     return false;
                 }
-                disk.debt = DirtyMetadata::Answers(self.trail.covers());
+                disk.dirty_metadata_state = DirtyMetadata::Answers(self.trail.covers());
                 self.request_unflushed_drain();
             }
             DirtyMetadata::Answers(number) => {
                 if !self.trail.is_over(*number) {
                     return false;
                 }
-                disk.debt = DirtyMetadata::Pages(disk.metadata.bitmap().save_pages_with_set_bits());
+                disk.dirty_metadata_state =
+                    DirtyMetadata::Pages(disk.metadata.bitmap().save_pages_with_set_bits());
             }
             DirtyMetadata::Pages(pages) => {
                 let bitmap = disk.metadata.bitmap();
@@ -82,7 +84,7 @@ impl ReplicatedVolume {
                 if !pages.is_empty() {
                     return false;
                 }
-                disk.debt = DirtyMetadata::None;
+                disk.dirty_metadata_state = DirtyMetadata::None;
                 self.save(env, |_| ());
             }
         }
@@ -106,7 +108,7 @@ impl ReplicatedVolume {
                 if !pages.is_empty() {
                     return false;
                 }
-                (disk.marked, disk.all_differ) = (FullSyncMark::Yes, false);
+                (disk.marked, disk.is_all_out_of_sync) = (FullSyncMark::Yes, false);
             }
         }
         self.save(env, |_| ());

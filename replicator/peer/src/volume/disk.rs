@@ -18,7 +18,7 @@ pub(super) struct AttachedDisk {
     pub metadata: AttachedMetadata,
     pub superblock: Superblock,
     /// All blocks count as out of sync regardless of the bitmap, because the bitmap is being written or moved.
-    pub all_differ: bool,
+    pub is_all_out_of_sync: bool,
     /// The disk state according to its superblock.
     pub found: DiskState,
     /// The number of superblock changes. `saved` is the last one that is on stable storage.
@@ -32,7 +32,7 @@ pub(super) struct AttachedDisk {
     /// The crash flag was already set when this process attached the disk. That crash may have included the host.
     pub crashed_before: bool,
     /// What must be persisted before the superblock's flags may be cleared.
-    pub debt: DirtyMetadata,
+    pub dirty_metadata_state: DirtyMetadata,
     pub marked: FullSyncMark,
 }
 
@@ -63,16 +63,16 @@ impl ReplicatedVolume {
         let mut metadata = metadata.map_err(|_| IoError::new(IoErrorKind::Unsupported))?;
         metadata.bitmap().start_bit_count();
         let (mut found, peer_disk) = generations::states(&superblock, &self.config.rules);
-        if self.has_missed {
+        if self.missed_writes_while_diskless {
             found = found.min(DiskState::Outdated);
         }
-        self.lost_newest = false;
+        self.lost_only_current_copy = false;
         self.sector_size.attached(&attachment, self.state.role);
         self.disk = Some(AttachedDisk {
             attachment,
             metadata,
             superblock,
-            all_differ: superblock.flags.has(SuperblockFlags::FULL_SYNC),
+            is_all_out_of_sync: superblock.flags.has(SuperblockFlags::FULL_SYNC),
             found,
             saves: 0,
             saved: 0,
@@ -80,7 +80,7 @@ impl ReplicatedVolume {
             was_connected: superblock.flags.has(SuperblockFlags::CONNECTED),
             crashed_primary: generations::is_crashed_primary(&superblock),
             crashed_before: superblock.flags.has(SuperblockFlags::CRASHED_PRIMARY),
-            debt: DirtyMetadata::None,
+            dirty_metadata_state: DirtyMetadata::None,
             marked: FullSyncMark::Yes,
         });
         if superblock.flags.has(SuperblockFlags::FULL_SYNC) {
@@ -156,8 +156,8 @@ impl ReplicatedVolume {
                 if !disk.metadata.bitmap().is_clean() {
                     return false;
                 }
-                if !disk.debt.is_none() && self.state.role != Role::Primary {
-                    disk.debt = DirtyMetadata::None;
+                if !disk.dirty_metadata_state.is_none() && self.state.role != Role::Primary {
+                    disk.dirty_metadata_state = DirtyMetadata::None;
                     self.save(env, |_| ());
                     return true;
                 }
@@ -219,7 +219,7 @@ impl ReplicatedVolume {
         let alone = self.state.connection < Conn::Connected && self.state.peer_disk == DiskState::Outdated;
         // This also applies to a secondary, which may have demoted a moment ago.
         let has_more = self.disk.as_ref().is_some_and(|disk| disk.superblock.bitmap & !1 != 0);
-        self.lost_newest = alone && (self.state.role == Role::Primary || has_more);
+        self.lost_only_current_copy = alone && (self.state.role == Role::Primary || has_more);
         if let Some(disk) = &mut self.disk {
             disk.metadata.fail();
         }

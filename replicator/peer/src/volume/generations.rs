@@ -182,7 +182,7 @@ impl ReplicatedVolume {
     /// Starts a new generation because the data changes without the peer. The bitmap becomes relative to the old one.
     pub(super) fn new_generation(&mut self, env: &mut VolumeContext<'_, '_>) {
         let new = Uuid(env.cx.entropy.next_u64() | 1 << 63);
-        self.is_generation_due = false;
+        self.needs_new_generation = false;
         self.save(env, |uuids| {
             if uuids.bitmap.is_none() {
                 uuids.bitmap = uuids.current;
@@ -202,7 +202,7 @@ impl ReplicatedVolume {
 
     /// Starts a new generation if one is due and allowed. Returns false while the caller must wait for it.
     pub(super) fn ensure_new_generation(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if self.gives_up || !self.is_generation_due || self.disk.is_none() {
+        if self.gives_up || !self.needs_new_generation || self.disk.is_none() {
             return !self.is_superblock_pending();
         }
         if !self.is_frozen() {
@@ -275,11 +275,11 @@ fn flags(state: &ReplicaState, disk: &AttachedDisk, before: SuperblockFlags) -> 
     let diskless_primary = state.peer_disk < DiskState::Inconsistent && state.peer == Role::Primary;
     let outdated = (DiskState::Inconsistent..=DiskState::Outdated).contains(&state.peer_disk);
     before
-        .with(SuperblockFlags::FULL_SYNC, disk.all_differ)
+        .with(SuperblockFlags::FULL_SYNC, disk.is_all_out_of_sync)
         .with(SuperblockFlags::CRASHED_PRIMARY, disk.crashed_primary)
         .with(
             SuperblockFlags::PRIMARY,
-            state.role == Role::Primary || diskless_primary || !disk.debt.is_none(),
+            state.role == Role::Primary || diskless_primary || !disk.dirty_metadata_state.is_none(),
         )
         .with(SuperblockFlags::CONNECTED, state.connection > Conn::WFReportParams || disk.was_connected)
         .with(SuperblockFlags::CONSISTENT, state.disk > DiskState::Inconsistent)

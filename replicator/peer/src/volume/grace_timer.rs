@@ -20,7 +20,7 @@ impl ReplicatedVolume {
     /// Starts or cancels the grace timer after a state change.
     pub(super) fn update_grace_timer(&mut self, now: Mono, old: &ReplicaState, new: &ReplicaState) {
         if new.role == Role::Primary && has_data(old) && !has_data(new) {
-            self.hopes = Some(now + PEER_GRACE_PERIOD);
+            self.peer_grace_deadline = Some(now + PEER_GRACE_PERIOD);
         } else if has_data(new) || new.role != Role::Primary {
             self.cancel_grace_timer();
         }
@@ -28,12 +28,12 @@ impl ReplicatedVolume {
 
     /// Cancels the grace timer, so that waiting requests proceed or fail.
     pub(super) fn cancel_grace_timer(&mut self) {
-        self.is_thawing |= self.hopes.take().is_some();
+        self.may_resume_requests |= self.peer_grace_deadline.take().is_some();
     }
 
     /// Expires the grace timer.
     pub(super) fn check_grace_timer(&mut self, now: Mono) {
-        if self.hopes.is_some_and(|until| until <= now) {
+        if self.peer_grace_deadline.is_some_and(|until| until <= now) {
             self.cancel_grace_timer();
         }
     }

@@ -21,13 +21,13 @@ pub(crate) struct VolumeHandshake {
     pub(super) uuids: Option<Uuids>,
     pub(super) sizes: sizes::KnownSizes,
     /// This node has sent its sizes, generations and state.
-    has_greeted: bool,
+    has_sent_initial_state: bool,
     /// The number of out-of-sync blocks that this node last reported.
     pub(super) bits_set: Option<u64>,
     /// The result of a dry-run connection is known.
     pub(super) has_tried: bool,
     /// This node has declared both disks identical. An earlier Inconsistent state from the peer may still arrive.
-    pub(super) says_equal: bool,
+    pub(super) has_declared_in_sync: bool,
     /// One of the nodes crashed as primary.
     pub(super) after_crash: bool,
 }
@@ -38,8 +38,8 @@ impl VolumeHandshake {
     }
 
     pub(super) fn lost(&mut self) {
-        (self.uuids, self.has_greeted, self.has_tried) = (None, false, false);
-        self.says_equal = false;
+        (self.uuids, self.has_sent_initial_state, self.has_tried) = (None, false, false);
+        self.has_declared_in_sync = false;
         self.sizes.lost();
     }
 }
@@ -54,7 +54,7 @@ impl ReplicatedVolume {
     /// data waits for that disk, because applications would otherwise continue with the peer's stale data.
     pub fn is_ready_for_handshake(&mut self) -> bool {
         !self.gives_up
-            && !self.lost_newest
+            && !self.lost_only_current_copy
             && !self.is_superblock_pending()
             && self.bitmaps.is_idle()
             && (self.disk.is_none() || self.out_of_sync().is_some())
@@ -62,12 +62,12 @@ impl ReplicatedVolume {
 
     /// Sends this node's sizes, generations and state.
     pub fn greet(&mut self, env: &mut VolumeContext<'_, '_>) {
-        (self.met.has_greeted, self.may_have_ended) = (true, false);
+        (self.met.has_sent_initial_state, self.resync_may_have_finished) = (true, false);
         self.change(
             env,
             ReplicaState { connection: Conn::WFReportParams, disk: self.local_disk_state(), ..self.state },
         );
-        if self.is_generation_due && self.disk.is_some() {
+        if self.needs_new_generation && self.disk.is_some() {
             // The peer may lack some writes, so the generations must not look equal.
             self.new_generation(env);
         }
@@ -128,9 +128,10 @@ impl ReplicatedVolume {
         if self.handle_peer_verify_done(peer) {
             return self.advance(env);
         }
-        self.is_end_known = peer.peer_disk == DiskState::UpToDate;
+        self.is_resync_end_confirmed = peer.peer_disk == DiskState::UpToDate;
         // A diskless source cannot continue alone.
-        self.is_end_unheard &= !self.is_end_known && peer.disk >= DiskState::Inconsistent;
+        self.is_resync_end_unconfirmed &=
+            !self.is_resync_end_confirmed && peer.disk >= DiskState::Inconsistent;
         let inconsistent = self.met.uuids.is_some_and(|u| u.flags.has(UuidFlags::INCONSISTENT));
         let mut peer_disk = match peer.disk {
             DiskState::Negotiating if inconsistent => DiskState::Inconsistent,
@@ -144,8 +145,9 @@ impl ReplicatedVolume {
         if ends_later && peer_disk == DiskState::Inconsistent {
             peer_disk = DiskState::UpToDate;
         }
-        self.met.says_equal &= peer_disk == DiskState::Inconsistent && peer.connection <= Conn::Connected;
-        if self.met.says_equal {
+        self.met.has_declared_in_sync &=
+            peer_disk == DiskState::Inconsistent && peer.connection <= Conn::Connected;
+        if self.met.has_declared_in_sync {
             peer_disk = DiskState::UpToDate;
         }
         let whole = peer_disk == DiskState::UpToDate && old.disk == DiskState::UpToDate;
@@ -331,7 +333,7 @@ impl ReplicatedVolume {
             return self.advance(env);
         }
         // Either the target does not know of all blocks, or its last acknowledgements are still in flight.
-        self.is_end_due = true;
+        self.is_resync_end_reported = true;
         self.advance(env);
     }
 
@@ -349,8 +351,8 @@ impl ReplicatedVolume {
         if whole(new)
             && let Some(disk) = &mut self.disk
         {
-            (disk.crashed_primary, disk.all_differ, disk.marked) = (false, false, FullSyncMark::Yes);
-            self.has_missed = false;
+            (disk.crashed_primary, disk.is_all_out_of_sync, disk.marked) = (false, false, FullSyncMark::Yes);
+            self.missed_writes_while_diskless = false;
         }
         if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
             self.retry_repromotion();

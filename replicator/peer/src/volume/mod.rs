@@ -133,12 +133,12 @@ pub(crate) struct ReplicatedVolume {
     /// Requests that are waiting for a superblock write.
     unsaved: VecDeque<usize>,
     /// Replies to administrators, held until the superblock is on stable storage.
-    unsaved_answers: Vec<Result<(), StateChangeReply>>,
+    replies_awaiting_save: Vec<Result<(), StateChangeReply>>,
     /// Writes that wait for the activity log.
     log_waiters: usize,
     displaced: displaced_writes::DisplacedWrites,
     /// Writes that yielded to the peer's writes.
-    yielding: Vec<usize>,
+    yielded_writes: Vec<usize>,
     /// Flushes that wait for the peer.
     flushing: Vec<usize>,
     /// Peer writes that are waiting for the peer's earlier acknowledgements. Those in `later` wait for the end of an epoch.
@@ -149,15 +149,15 @@ pub(crate) struct ReplicatedVolume {
     /// Distinguishes successive requests that reuse the same key.
     serial: u32,
     /// The resync target has reported that it has everything.
-    is_end_due: bool,
+    is_resync_end_reported: bool,
     /// A resync to this node has finished, but the source has not confirmed that.
-    is_end_unheard: bool,
+    is_resync_end_unconfirmed: bool,
     /// This node, as the source, has yet to confirm the end of the resync.
-    is_end_to_say: bool,
+    must_confirm_resync_end: bool,
     /// The source confirmed the end before this node had finished.
-    is_end_known: bool,
+    is_resync_end_confirmed: bool,
     /// The connection was lost during a resync from this node. The target may have finished it, and then has this generation.
-    may_have_ended: bool,
+    resync_may_have_finished: bool,
     /// How many more times to repeat the state, because the source may have missed the end of a resync to this node.
     state_repeats: u8,
     /// The progress of a detach.
@@ -165,7 +165,7 @@ pub(crate) struct ReplicatedVolume {
     /// Disk requests in flight, including those for metadata.
     disk_ios: usize,
     /// The data has changed without the peer, and no generation records that yet.
-    is_generation_due: bool,
+    needs_new_generation: bool,
     bitmaps: bitmap_exchange::BitmapExchange,
     resync: Option<resync::Resync>,
     serving: resync_source::SourceRequests,
@@ -173,27 +173,27 @@ pub(crate) struct ReplicatedVolume {
     /// Blocks for which the peer has sent a digest, and which this node has not read yet.
     answered: Vec<usize>,
     /// Block requests that the peer has not answered, by first sector.
-    asked_for: BTreeMap<u64, usize>,
+    pending_block_requests: BTreeMap<u64, usize>,
     comes_back: returning_primary::PrimaryReturn,
     /// The end of the grace period for the only copy of the data to become reachable again.
-    hopes: Option<Mono>,
+    peer_grace_deadline: Option<Mono>,
     spare: returning_primary::ResyncSkipState,
     ahead: congestion::AheadBackoff,
     /// Writes that wait for the link.
     unsent: VecDeque<usize>,
     /// The time of the last application request on either node.
-    last_user: Option<Mono>,
+    last_application_io: Option<Mono>,
     /// Waiting requests may be able to resume.
-    is_thawing: bool,
+    may_resume_requests: bool,
     /// An administrator chose errors instead of waiting for inaccessible data.
-    errs_without_data: bool,
+    fails_io_without_data: bool,
     /// One of the nodes has lost its disk during this connection, so replies to aborted requests may still arrive.
     has_lost_disk: bool,
     loss: disk_loss::DiskLossNotice,
     /// Data was written while this node was diskless, so the next disk is outdated regardless of its metadata.
-    has_missed: bool,
+    missed_writes_while_diskless: bool,
     /// The failed disk held the only copy of the data that applications have seen.
-    lost_newest: bool,
+    lost_only_current_copy: bool,
     /// The total payload of the peer's writes in flight.
     peer_write_bytes: u64,
     /// A state change that was requested from the peer.
@@ -217,44 +217,44 @@ impl ReplicatedVolume {
             trail: unflushed_writes::UnflushedWrites::default(),
             frozen: VecDeque::new(),
             unsaved: VecDeque::new(),
-            unsaved_answers: Vec::new(),
-            is_generation_due: false,
+            replies_awaiting_save: Vec::new(),
+            needs_new_generation: false,
             bitmaps: bitmap_exchange::BitmapExchange::default(),
             resync: None,
             serving: resync_source::SourceRequests::default(),
             verify: None,
             answered: Vec::new(),
-            asked_for: BTreeMap::new(),
+            pending_block_requests: BTreeMap::new(),
             comes_back: returning_primary::PrimaryReturn::default(),
-            hopes: None,
+            peer_grace_deadline: None,
             spare: returning_primary::ResyncSkipState::default(),
             ahead: congestion::AheadBackoff::default(),
             unsent: VecDeque::new(),
-            last_user: None,
-            is_thawing: false,
-            errs_without_data: false,
+            last_application_io: None,
+            may_resume_requests: false,
+            fails_io_without_data: false,
             has_lost_disk: false,
             loss: disk_loss::DiskLossNotice::default(),
-            has_missed: false,
-            lost_newest: false,
+            missed_writes_while_diskless: false,
+            lost_only_current_copy: false,
             peer_write_bytes: 0,
             asked: None,
             gives_up: false,
             stalled: Vec::new(),
             log_waiters: 0,
             displaced: displaced_writes::DisplacedWrites::default(),
-            yielding: Vec::new(),
+            yielded_writes: Vec::new(),
             flushing: Vec::new(),
             early: VecDeque::new(),
             later: Vec::new(),
             marking: peer_requests::BitmapWaiters::default(),
             replaced: superseded_writes::SupersededWrites::default(),
             serial: 0,
-            is_end_due: false,
-            is_end_unheard: false,
-            is_end_known: false,
-            is_end_to_say: false,
-            may_have_ended: false,
+            is_resync_end_reported: false,
+            is_resync_end_unconfirmed: false,
+            is_resync_end_confirmed: false,
+            must_confirm_resync_end: false,
+            resync_may_have_finished: false,
             state_repeats: 0,
             going: disk::DetachStage::default(),
             disk_ios: 0,
@@ -393,7 +393,7 @@ impl ReplicatedVolume {
                 self.handle_range_granted(env, token);
                 moved = true;
             }
-            if !self.is_frozen() && std::mem::take(&mut self.is_thawing) {
+            if !self.is_frozen() && std::mem::take(&mut self.may_resume_requests) {
                 self.thaw(env);
                 moved = true;
             }
@@ -486,7 +486,7 @@ impl ReplicatedVolume {
 
     /// Replies to an administrative action once its effect is on stable storage.
     fn queue_admin_reply(&mut self, env: &mut VolumeContext<'_, '_>, answer: Result<(), StateChangeReply>) {
-        self.unsaved_answers.push(answer);
+        self.replies_awaiting_save.push(answer);
         self.emit_admin_replies(env);
     }
 
@@ -494,7 +494,7 @@ impl ReplicatedVolume {
         if self.has_disk() && (self.is_superblock_pending() || self.bitmaps.is_clearing()) {
             return;
         }
-        for answer in std::mem::take(&mut self.unsaved_answers) {
+        for answer in std::mem::take(&mut self.replies_awaiting_save) {
             self.tell(env, VolumeEvent::Answered(answer));
         }
     }
@@ -517,17 +517,17 @@ impl ReplicatedVolume {
     /// Changes the state and applies the consequences for the disk, the peer and event listeners.
     fn change(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
         let old = self.state;
-        let suspends = self.config.rules.suspend_without_data && !self.errs_without_data;
+        let suspends = self.config.rules.suspend_without_data && !self.fails_io_without_data;
         let new = settle(new, &StateRules { suspend_without_data: suspends, ..self.config.rules });
         if new == old {
             return;
         }
         self.state = new;
         self.sector_size.state_changed(&new);
-        self.is_thawing |= is_suspended(&old) && !is_suspended(&new);
+        self.may_resume_requests |= is_suspended(&old) && !is_suspended(&new);
         self.update_grace_timer(env.cx.now, &old, &new);
         if new.disk == DiskState::UpToDate || new.peer_disk == DiskState::UpToDate {
-            self.errs_without_data = false;
+            self.fails_io_without_data = false;
         }
         self.tell(env, VolumeEvent::State { old, new });
         self.changed(env, &old, &new);
@@ -537,7 +537,7 @@ impl ReplicatedVolume {
     fn is_frozen(&self) -> bool {
         is_suspended(&self.state)
             || self.is_returning()
-            || self.hopes.is_some()
+            || self.peer_grace_deadline.is_some()
             || self.bitmaps.is_clearing()
             || self.state.connection == Conn::WFReportParams
             || self.state.disk == DiskState::Negotiating
@@ -546,7 +546,7 @@ impl ReplicatedVolume {
     /// Whether the disk's data may be read. It may not while the source of a finished resync could still continue without this
     /// node.
     fn has_data(&self) -> bool {
-        self.disk.is_some() && self.state.disk == DiskState::UpToDate && !self.is_end_unheard
+        self.disk.is_some() && self.state.disk == DiskState::UpToDate && !self.is_resync_end_unconfirmed
     }
 
     fn has_disk(&self) -> bool {

@@ -224,7 +224,7 @@ impl ReplicatedVolume {
             return self.later.push(key);
         }
         if !self.has_disk() {
-            self.has_missed = true;
+            self.missed_writes_while_diskless = true;
             return self.peer_write_done(env, key, Err(block::IoErrorKind::Gone.into()));
         }
         let Some(VolumeOperation::PeerWrite(write)) = self.works.get_mut(key) else { return };

@@ -26,7 +26,7 @@ impl ReplicatedVolume {
                     pending.users += 1;
                 }
                 VolumeOperation::PeerWrite(_) | VolumeOperation::PeerRead(_) | VolumeOperation::Serve(_) => {
-                    pending.for_peer += 1;
+                    pending.unacked_peer_requests += 1;
                 }
                 VolumeOperation::Fetch(_) => pending.peer += 1,
                 _ => {}

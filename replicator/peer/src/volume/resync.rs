@@ -47,9 +47,9 @@ pub(super) struct Resync {
     /// The number of blocks in flight.
     open: u64,
     /// The peer has gone Ahead, so no more blocks are requested.
-    pub(super) is_called_off: bool,
+    pub(super) is_resync_cancelled: bool,
     /// The cursor has reached the end. `rest` is the remainder of a run that was too long for one request.
-    is_through: bool,
+    is_cursor_at_end: bool,
     rest: Range<u64>,
     /// Fetches whose data has arrived but must wait for another request to the same blocks.
     here: Vec<usize>,
@@ -158,7 +158,7 @@ impl ReplicatedVolume {
         let blocks = self.out_of_sync().unwrap_or_default();
         self.new_resync();
         // Reset this even if the resync is paused before its first block.
-        self.is_end_known = false;
+        self.is_resync_end_confirmed = false;
         self.change(
             env,
             ReplicaState { connection: Conn::SyncTarget, disk: DiskState::Inconsistent, ..self.state },
@@ -171,7 +171,7 @@ impl ReplicatedVolume {
 
     /// Whether the `BeforeResync` notification has been answered. Sends it if necessary.
     pub(super) fn may_resync(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if !self.config.asks_before_resync || self.bitmaps.asked == NotificationState::Yes {
+        if !self.config.waits_for_resync_handler || self.bitmaps.asked == NotificationState::Yes {
             return true;
         }
         if self.bitmaps.asked == NotificationState::No {
@@ -214,7 +214,10 @@ impl ReplicatedVolume {
             self.resync.iter().flat_map(|resync| [resync.speed.due, resync.window.due(), resync.again]);
         let verify = self.verify.iter().map(|verify| verify.window.due());
         let pace = resync.chain(verify).flatten().min();
-        [pace, self.ahead.due(), self.repromotion_deadline(), self.hopes].into_iter().flatten().min()
+        [pace, self.ahead.due(), self.repromotion_deadline(), self.peer_grace_deadline]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Restarts at the first block, and keeps the requests in flight of an earlier resync on this connection.
@@ -223,8 +226,14 @@ impl ReplicatedVolume {
         if let (Some(mut old), Some(disk)) = (old, &mut self.disk) {
             disk.metadata.bitmap().close(&mut old.cursor);
             let (cursor, rest) = (BitmapCursor::default(), 0..0);
-            self.resync =
-                Some(Resync { cursor, rest, is_through: false, is_called_off: false, failed: 0, ..old });
+            self.resync = Some(Resync {
+                cursor,
+                rest,
+                is_cursor_at_end: false,
+                is_resync_cancelled: false,
+                failed: 0,
+                ..old
+            });
             return;
         }
         self.serial = self.serial.wrapping_add(1);
@@ -239,7 +248,8 @@ impl ReplicatedVolume {
         }
         moved |= self.submit_waiting_fetches(env);
         let goes_on = |v: &ReplicatedVolume| {
-            v.state.connection == Conn::SyncTarget && v.resync.as_ref().is_some_and(|r| !r.is_called_off)
+            v.state.connection == Conn::SyncTarget
+                && v.resync.as_ref().is_some_and(|r| !r.is_resync_cancelled)
         };
         while goes_on(self)
             && let Some(blocks) = self.next_fetch(env)
@@ -253,7 +263,7 @@ impl ReplicatedVolume {
         }
         let Some(resync) = &self.resync else { return moved };
         let through =
-            resync.is_through && resync.open == 0 && resync.rest.is_empty() && self.bitmaps.is_idle();
+            resync.is_cursor_at_end && resync.open == 0 && resync.rest.is_empty() && self.bitmaps.is_idle();
         if through && !self.is_superblock_pending() {
             let failed = resync.failed;
             match self.out_of_sync() {
@@ -277,14 +287,14 @@ impl ReplicatedVolume {
             return None;
         }
         if resync.rest.is_empty() {
-            if resync.is_through {
+            if resync.is_cursor_at_end {
                 return None;
             }
             match disk.metadata.bitmap().next_blocks(&mut resync.cursor) {
                 Ok(CursorResult::Blocks(blocks)) => resync.rest = blocks,
                 Ok(CursorResult::Wait) => return None,
                 Ok(CursorResult::End) => {
-                    resync.is_through = true;
+                    resync.is_cursor_at_end = true;
                     return None;
                 }
                 Err(_) => {
@@ -360,7 +370,7 @@ impl ReplicatedVolume {
         let id = self.block_request_id(env, key);
         let Some(VolumeOperation::Fetch(fetch)) = self.works.get_mut(key) else { return };
         (fetch.stage, fetch.id) = (FetchStage::Asked, id);
-        self.asked_for.insert(fetch.sectors.start, key);
+        self.pending_block_requests.insert(fetch.sectors.start, key);
         if let Some(extent) = extent(&fetch.sectors) {
             self.send_with_payload(env, packet(BlockRequest { extent, id }), payload);
         }
@@ -417,7 +427,7 @@ impl ReplicatedVolume {
     }
 
     pub(super) fn find_block_request(&self, at: Extent) -> Option<usize> {
-        let key = *self.asked_for.get(&at.sector().get())?;
+        let key = *self.pending_block_requests.get(&at.sector().get())?;
         match self.works.get(key) {
             Some(VolumeOperation::Fetch(f)) if f.stage == FetchStage::Asked && f.sectors == sectors(at) => {
                 Some(key)
@@ -601,7 +611,7 @@ impl ReplicatedVolume {
 
     pub(super) fn drop_fetch(&mut self, key: usize) {
         let Some(VolumeOperation::Fetch(fetch)) = self.works.try_remove(key) else { return };
-        self.asked_for.remove(&fetch.sectors.start);
+        self.pending_block_requests.remove(&fetch.sectors.start);
         self.give_back(key, &fetch.sectors);
         if let Some(disk) = &mut self.disk {
             disk.metadata.bitmap().release(Bitmap::page_of(fetch.blocks.start));
@@ -633,10 +643,10 @@ impl ReplicatedVolume {
 
     /// Confirms the end of the resync to the target. Returns whether it sent anything.
     pub(super) fn confirm_resync_end(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if !self.is_end_to_say || self.is_superblock_pending() {
+        if !self.must_confirm_resync_end || self.is_superblock_pending() {
             return false;
         }
-        self.is_end_to_say = false;
+        self.must_confirm_resync_end = false;
         self.send_replica_state(env);
         true
     }
@@ -646,7 +656,7 @@ impl ReplicatedVolume {
         let as_target = self.state.connection == Conn::SyncTarget;
         let is_drbd =
             env.line.as_ref().is_some_and(|line| line.agreed.policies.rules == ComparisonRules::Drbd);
-        (self.resync, self.is_end_due) = (None, false);
+        (self.resync, self.is_resync_end_reported) = (None, false);
         self.drop_fallback_uuids();
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::FOUND_DIFFERING, false);
@@ -657,7 +667,7 @@ impl ReplicatedVolume {
                 env,
                 ReplicaState { connection: Conn::Connected, disk: DiskState::UpToDate, ..self.state },
             );
-            self.is_end_unheard = !is_drbd && !self.is_end_known;
+            self.is_resync_end_unconfirmed = !is_drbd && !self.is_resync_end_confirmed;
             if is_drbd {
                 // A DRBD source notices the end only if it has processed all acknowledgements first, and those travel on the
                 // other socket.
@@ -671,7 +681,7 @@ impl ReplicatedVolume {
                 ReplicaState { connection: Conn::Connected, peer_disk: DiskState::UpToDate, ..self.state },
             );
             // The target may continue alone once it has the confirmation, so the end must be persisted on this disk first.
-            self.is_end_to_say = !is_drbd;
+            self.must_confirm_resync_end = !is_drbd;
         }
         if let (Some(own), Some(peer)) = (self.uuids(), &mut self.met.uuids) {
             *peer = own;

@@ -176,13 +176,15 @@ impl ResyncWindow {
 impl ReplicatedVolume {
     /// Records an application request on either node.
     pub(super) fn record_application_io(&mut self, now: Mono) {
-        self.last_user = Some(now);
+        self.last_application_io = Some(now);
     }
 
     /// The I/O to which a resync or verify must yield.
     pub(super) fn others(&self, now: Mono) -> CompetingIo {
-        match self.config.resync_least_bytes_per_second {
-            Some(bytes_per_second) if self.last_user.is_some_and(|last| now.since(last) < IDLE_THRESHOLD) => {
+        match self.config.resync_min_bytes_per_second {
+            Some(bytes_per_second)
+                if self.last_application_io.is_some_and(|last| now.since(last) < IDLE_THRESHOLD) =>
+            {
                 CompetingIo::Users { bytes_per_second }
             }
             _ => CompetingIo::Nobody,

@@ -287,13 +287,15 @@ impl ReplicatedVolume {
             self.served(env, key);
             moved = true;
         }
-        if !(moved || self.is_end_due) || self.state.connection != Conn::SyncSource || self.serving.count > 0
+        if !(moved || self.is_resync_end_reported)
+            || self.state.connection != Conn::SyncSource
+            || self.serving.count > 0
         {
             return moved;
         }
         match self.out_of_sync() {
             Some(0) => self.end_resync(env),
-            Some(_) if std::mem::take(&mut self.is_end_due) => {
+            Some(_) if std::mem::take(&mut self.is_resync_end_reported) => {
                 // The peer does not know of all blocks, so exchange the bitmaps again.
                 self.bitmaps.restart();
                 self.send_uuids(env);

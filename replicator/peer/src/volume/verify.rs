@@ -178,7 +178,7 @@ impl ReplicatedVolume {
         let id = self.block_request_id(env, key);
         let Some(VolumeOperation::Check(check)) = self.works.get_mut(key) else { return };
         (check.stage, check.id, check.asked) = (VerifyStage::Asked, id, env.cx.now);
-        self.asked_for.insert(check.sectors.start, key);
+        self.pending_block_requests.insert(check.sectors.start, key);
         if let Some(extent) = extent(&check.sectors) {
             self.send(env, DataPacket::OvRequest(BlockRequest { extent, id }));
         }
@@ -192,7 +192,8 @@ impl ReplicatedVolume {
         digest: &Bufs,
     ) {
         let digest = digest.first().and_then(|bytes| Digest::new(bytes));
-        let key = self.asked_for.get(&asked.extent.sector().get()).copied().unwrap_or(usize::MAX);
+        let key =
+            self.pending_block_requests.get(&asked.extent.sector().get()).copied().unwrap_or(usize::MAX);
         let check = match self.works.get_mut(key) {
             Some(VolumeOperation::Check(c))
                 if c.id == asked.id
@@ -208,19 +209,19 @@ impl ReplicatedVolume {
         if let Some(verify) = &mut self.verify {
             verify.here += check.blocks.end - check.blocks.start;
         }
-        self.asked_for.remove(&asked.extent.sector().get());
+        self.pending_block_requests.remove(&asked.extent.sector().get());
         self.answered.push(key);
         self.advance(env);
     }
 
     /// Counts verify blocks that the peer cannot read as differing. Returns whether `at` belongs to a verify.
     pub(super) fn handle_verify_read_error(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) -> bool {
-        let Some(&key) = self.asked_for.get(&at.sector().get()) else { return false };
+        let Some(&key) = self.pending_block_requests.get(&at.sector().get()) else { return false };
         if !matches!(self.works.get(key), Some(VolumeOperation::Check(c)) if c.sectors == sectors(at)) {
             return false;
         }
         let Some(VolumeOperation::Check(check)) = self.works.try_remove(key) else { return false };
-        self.asked_for.remove(&check.sectors.start);
+        self.pending_block_requests.remove(&check.sectors.start);
         self.give_back(key, &check.sectors);
         if let Some(verify) = &mut self.verify {
             verify.open -= check.blocks.end - check.blocks.start;
@@ -352,7 +353,7 @@ impl ReplicatedVolume {
             check.is_wanted = false;
             if !check.is_out {
                 let sectors = check.sectors.clone();
-                self.asked_for.remove(&sectors.start);
+                self.pending_block_requests.remove(&sectors.start);
                 self.works.remove(key);
                 self.give_back(key, &sectors);
             }

@@ -273,7 +273,7 @@ impl ReplicatedVolume {
             self.mark_unreplicated_write(env, &sectors);
         }
         let disk = if self.has_disk() { WriteStatus::Open } else { WriteStatus::Out };
-        self.has_missed |= disk == WriteStatus::Out && peer != WriteStatus::Out;
+        self.missed_writes_while_diskless |= disk == WriteStatus::Out && peer != WriteStatus::Out;
         let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
         (write.disk, write.peer, write.epoch, write.met) = (disk, peer, epoch, None);
         if disk == WriteStatus::Open {
@@ -422,7 +422,7 @@ impl ReplicatedVolume {
 
     /// Rechecks the writes that have yielded.
     pub(super) fn recheck_yielded_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
-        for key in std::mem::take(&mut self.yielding) {
+        for key in std::mem::take(&mut self.yielded_writes) {
             self.try_finish(env, key);
         }
     }
@@ -445,7 +445,7 @@ impl ReplicatedVolume {
             if !self.is_superseding_write_done(write, met) {
                 // Yield only now, because this write could have overwritten the peer's while it was at the disk.
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Yielding);
-                return self.yielding.push(key);
+                return self.yielded_writes.push(key);
             }
             if met.again {
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Write);

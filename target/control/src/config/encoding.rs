@@ -7,7 +7,7 @@ const INVALID_UTF8_MARKER: char = char::REPLACEMENT_CHARACTER;
 pub(super) struct DecodedText {
     text: String,
     /// Whether some bytes were not valid UTF-8. They are tolerated in comments.
-    has_foreign: bool,
+    has_invalid_utf8: bool,
 }
 
 impl DecodedText {
@@ -30,7 +30,7 @@ impl DecodedText {
             );
         }
         Ok(DecodedText {
-            has_foreign: std::str::from_utf8(bytes).is_err() && text.contains(INVALID_UTF8_MARKER),
+            has_invalid_utf8: std::str::from_utf8(bytes).is_err() && text.contains(INVALID_UTF8_MARKER),
             text,
         })
     }
@@ -51,7 +51,7 @@ impl DecodedText {
 
     /// Whether `part` of the text contained invalid UTF-8.
     pub fn is_foreign(&self, part: &str) -> bool {
-        self.has_foreign && part.contains(INVALID_UTF8_MARKER)
+        self.has_invalid_utf8 && part.contains(INVALID_UTF8_MARKER)
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) struct TargetDiff {
     /// The steps that control who may log in, and how.
     pub guards: Vec<PlanStep>,
     /// Whether initiators lose a LUN.
-    pub disturbs: bool,
+    pub is_disruptive: bool,
 }
 
 /// The steps from `old` to `new`, except those that create LUNs.
@@ -41,7 +41,7 @@ pub(super) fn target(words: &StepBuilder, old: &SavedTarget, new: &SavedTarget) 
             }
             None => {
                 diff.units.push(words.delete_lun(tid, spec.lun));
-                diff.disturbs = true;
+                diff.is_disruptive = true;
                 diff.opened.extend(wanted.map(|s| s.lun));
             }
         }

@@ -128,7 +128,7 @@ impl Invocation<'_, '_> {
     }
 
     fn send(&self, groups: &[&StepGroup], plan: &Plan, seen: u64) -> Result<BatchResult, EarlyExit> {
-        let (listed, force) = (plan.listed.clone(), plan.ends_excluded);
+        let (listed, force) = (plan.listed.clone(), plan.ends_excluded_sessions);
         let batch = Batch { seen, listed, force, groups: requests(groups) };
         let wrong = |e: serde_json::Error| EarlyExit::err(format!("tgt-admin: {e}"), EINVAL);
         match self.link.ask(&batch.request().map_err(wrong)?)? {

@@ -31,7 +31,7 @@ pub(super) struct Plan {
     /// Targets that targets.conf names.
     pub listed: Vec<String>,
     /// Whether to end the listed targets' sessions whose initiators may no longer log in.
-    pub ends_excluded: bool,
+    pub ends_excluded_sessions: bool,
 }
 
 /// The targets that an update applies to.
@@ -108,7 +108,7 @@ impl Planner<'_> {
     /// `--update`: changes only what differs.
     pub fn update(&self, scope: &UpdateScope) -> Plan {
         let mut plan = self.begin(scope);
-        plan.ends_excluded = self.force;
+        plan.ends_excluded_sessions = self.force;
         let mut known = KnownAccounts::of(self.current);
         self.passwords(scope, &mut plan);
         self.remove_unlisted_targets(scope, &mut plan);
@@ -245,7 +245,7 @@ impl Planner<'_> {
         let opened = |lun: &u64| target.stores.iter().find(|s| s.lun == *lun);
         let opened: Vec<_> = diff.opened.iter().filter_map(opened).collect();
         problems.extend(opened.iter().filter_map(|store| media.problem(store)));
-        if diff.disturbs {
+        if diff.is_disruptive {
             problems.extend(self.in_use(old, "updated"));
         }
         if !problems.is_empty() {

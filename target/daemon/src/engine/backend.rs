@@ -43,12 +43,12 @@ pub struct EngineBackend {
     pub(super) shared: Arc<EngineShared>,
     pub(super) listening: Vec<SocketAddr>,
     /// The addresses that it listens on only for cluster services.
-    pub(super) for_services: Vec<SocketAddr>,
+    pub(super) service_only_portals: Vec<SocketAddr>,
     /// The addresses of the last opened portal that another program is using.
     taken_portals: Vec<SocketAddr>,
     carriers: HashMap<LunHandle, Arc<ResizeForwarder>>,
     /// When the current series of closes began, and when its last close ended.
-    putting_away: (Instant, Instant),
+    close_batch_times: (Instant, Instant),
 }
 
 impl EngineBackend {
@@ -58,17 +58,17 @@ impl EngineBackend {
             started: now,
             shared,
             listening: Vec::new(),
-            for_services: Vec::new(),
+            service_only_portals: Vec::new(),
             taken_portals: Vec::new(),
             carriers: HashMap::new(),
-            putting_away: (now, now),
+            close_batch_times: (now, now),
         }
     }
 
     /// Flushes a device before it is closed. The wait is bounded, because no other management request is served in the meantime.
     fn put_away(&mut self, device: &dyn BlockDevice) {
         let now = Instant::now();
-        let (since, last) = &mut self.putting_away;
+        let (since, last) = &mut self.close_batch_times;
         if now.duration_since(*last) > CLOSE_SERIES_GAP {
             *since = now;
         }
@@ -318,7 +318,7 @@ impl Backend for EngineBackend {
             target: target.to_owned(),
             tied: Mutex::default(),
             served: spec.served,
-            given_up_until: 0.into(),
+            taken_over_until: 0.into(),
         };
         self.shared.tie(&unit, spec)?;
         unit.throttle.set(spec.limits.iops, spec.limits.bytes_per_second);

@@ -67,14 +67,14 @@ impl Worker {
     /// Checks the load if a check is due. Called for each input.
     #[inline]
     pub fn balance(&mut self) {
-        if self.now.since(self.balanced) >= LOAD_CHECK_INTERVAL {
+        if self.now.since(self.last_balance_check) >= LOAD_CHECK_INTERVAL {
             self.check_load_balance();
         }
     }
 
     #[cold]
     fn check_load_balance(&mut self) {
-        self.balanced = self.now;
+        self.last_balance_check = self.now;
         self.load.look(self.now, self.ring.waited());
         let (least, workers) = (self.load.least.take(), self.shared.posts().len() as u32);
         if self.load.busy < BUSY_LOAD_THRESHOLD || workers == 1 || self.leaving.is_some() {

@@ -77,7 +77,7 @@ impl Worker {
             listener.open = false;
             net::shutdown(&*listener.handle);
         }
-        self.accept_again.clear();
+        self.paused_listeners.clear();
         self.conns.iter().flatten().for_each(|conn| net::shutdown(&*conn.handle));
     }
 
@@ -89,7 +89,7 @@ impl Worker {
             Err(e) => {
                 tracing::warn!("{}: cannot accept a connection: {e}", listener.address);
                 // Out of descriptors or memory: retrying immediately would only spin the CPU.
-                self.accept_again.push((self.now + ACCEPT_RETRY_DELAY, index));
+                self.paused_listeners.push((self.now + ACCEPT_RETRY_DELAY, index));
                 return;
             }
         }
@@ -98,8 +98,8 @@ impl Worker {
 
     /// Resumes accepting on the listeners whose pause after a failure has expired.
     pub fn accept_due(&mut self) {
-        while let Some(at) = self.accept_again.iter().position(|&(when, _)| when <= self.now) {
-            let (_, index) = self.accept_again.swap_remove(at);
+        while let Some(at) = self.paused_listeners.iter().position(|&(when, _)| when <= self.now) {
+            let (_, index) = self.paused_listeners.swap_remove(at);
             if let Some(listener) = self.listeners.get(index).filter(|l| l.open) {
                 self.ring.accept(&listener.handle, self.token(index as u64));
             }

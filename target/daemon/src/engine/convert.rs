@@ -79,7 +79,7 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
         serial: spec.scsi_sn.clone(),
         scsi_id: spec.scsi_id.clone(),
         naa: naa(spec),
-        naa_alone: spec.naa.is_some(),
+        omits_naa_name_string: spec.naa.is_some(),
         eui64: None,
         block_bytes: spec.block_size,
         lbppbe: spec.lbppbe,
@@ -97,7 +97,7 @@ pub(super) fn lu_config(spec: &LunSpec) -> LuConfig {
         mode_pages: spec.mode_pages.iter().map(mode_page).collect(),
         is_protected: false,
         at_once: false,
-        is_tied: false,
+        is_cluster_managed: false,
         place: 0,
     }
 }
@@ -143,7 +143,7 @@ pub(super) fn lu_change(change: &LunChange, spec: &LunSpec) -> Option<LuChange> 
             scsi_id: Some(spec.scsi_id.clone()),
             serial: Some(spec.scsi_sn.clone()),
             naa: Some(naa(spec)),
-            naa_alone: Some(spec.naa.is_some()),
+            omits_naa_name_string: Some(spec.naa.is_some()),
             ..none
         },
         LunChange::VendorId(v) => LuChange { vendor: Some(v.clone()), ..none },

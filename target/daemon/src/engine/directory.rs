@@ -124,7 +124,7 @@ fn policy(auth: &AuthSnapshot) -> AuthPolicy {
 /// The portals that `who` can use. A wildcard portal is reported with the connection's local address.
 fn portals(snapshot: &Snapshot, target: &TargetSnapshot, who: &LoginInitiator) -> Vec<(PortalAddress, u16)> {
     let mut found: Vec<(PortalAddress, u16)> = Vec::new();
-    let elsewhere = target.served.iter().flat_map(|served| &served.portals_elsewhere);
+    let elsewhere = target.served.iter().flat_map(|served| &served.remote_portals);
     let own: Vec<Portal> = target.portals().iter().chain(elsewhere).copied().collect();
     for portal in if own.is_empty() { &snapshot.portals } else { &own } {
         let at = portal.address;

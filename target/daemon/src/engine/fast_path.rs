@@ -32,7 +32,7 @@ struct FastPathContext<'a> {
     ring: &'a Ring,
     sessions: &'a IdMap<SessionId, WorkerSession>,
     channels: &'a IdMap<LunHandle, Rc<dyn Channel>>,
-    submits: &'a SubmittingLun,
+    submitting_lun: &'a SubmittingLun,
     /// The previous command's LUN, cached by session and LUN field.
     last: Option<((SessionId, u64), LunChannel<'a>)>,
     /// The number of commands so far. The next field is the time from the start of the loop iteration to the end of a recent one.
@@ -51,7 +51,7 @@ impl<'a> FastPathContext<'a> {
         }
         let place = self.sessions.get(&session)?.place(iscsi::lun::decode(lun).ok()?.into())?;
         let channel = self.channels.get(&place.unit.handle).filter(|_| !place.unit.throttle.is_on())?;
-        self.submits.set(Some(place.unit.handle));
+        self.submitting_lun.set(Some(place.unit.handle));
         self.last = Some(((session, lun), (place, &**channel)));
         Some((place, &**channel))
     }
@@ -119,13 +119,13 @@ impl Worker {
 
     /// Returns whether the fast path stopped at `bytes_max`, and whether it replied to anything.
     fn pump_fast_path(&mut self, id: ConnId, bytes_max: usize) -> (bool, bool) {
-        let submits = &self.shared.submits[self.index as usize];
+        let submitting_lun = &self.shared.submitting_lun[self.index as usize];
         let mut near = FastPathContext {
             now: self.now,
             ring: &self.ring,
             sessions: &self.sessions,
             channels: &self.channels,
-            submits,
+            submitting_lun,
             last: None,
             done: 0,
             took: Duration::ZERO,
@@ -137,7 +137,7 @@ impl Worker {
             directory: &mut self.directory,
         };
         let is_full = self.machine.pump_fast_path(&mut cx, id, &mut near, bytes_max);
-        submits.set(None);
+        submitting_lun.set(None);
         (is_full, near.done > 0)
     }
 }

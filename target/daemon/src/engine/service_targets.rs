@@ -103,7 +103,7 @@ impl EngineShared {
     pub fn has_given_up(&self, target: &TargetSnapshot) -> bool {
         let now = reactor::clock::now().as_nanos();
         let mut units = target.luns.iter().filter_map(|&(_, handle)| self.unit(handle));
-        target.served.is_some() && units.any(|unit| now < unit.given_up_until.load(Ordering::Acquire))
+        target.served.is_some() && units.any(|unit| now < unit.taken_over_until.load(Ordering::Acquire))
     }
 }
 
@@ -136,7 +136,7 @@ impl Worker {
             running
                 .place
                 .unit
-                .given_up_until
+                .taken_over_until
                 .store((self.now + LOGIN_DEFER_PERIOD).as_nanos(), Ordering::Release);
         }
         self.end_session(running.session, true, CloseMode::Cut);
@@ -148,11 +148,13 @@ impl Worker {
 impl EngineBackend {
     /// Listens on the services' portals in `wanted` that no other listener covers, and closes the services' other listeners.
     pub fn listen_for_services(&mut self, wanted: &[SocketAddr]) -> Result<(), MgmtError> {
-        for address in self.for_services.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>() {
+        for address in
+            self.service_only_portals.extract_if(.., |own| !wanted.contains(own)).collect::<Vec<_>>()
+        {
             self.ask(|answer| WorkerMessage::Unlisten { address, answer });
         }
         for &address in wanted {
-            if self.listening.iter().chain(&self.for_services).any(|own| covers(*own, address)) {
+            if self.listening.iter().chain(&self.service_only_portals).any(|own| covers(*own, address)) {
                 continue;
             }
             let socket = listen_freebind(address).map_err(|e| {
@@ -160,7 +162,7 @@ impl EngineBackend {
                 MgmtError::invalid(format!("portal {address}: {e}; {advice}"))
             })?;
             self.listen_on_first_worker(socket, address, PORTAL_GROUP);
-            self.for_services.push(address);
+            self.service_only_portals.push(address);
         }
         Ok(())
     }

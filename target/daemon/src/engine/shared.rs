@@ -45,7 +45,7 @@ pub(crate) struct BackedUnit {
     /// Whether the LUN's target is a cluster service.
     pub served: bool,
     /// Until this time, in nanoseconds, the device is considered taken over by another node.
-    pub given_up_until: AtomicU64,
+    pub taken_over_until: AtomicU64,
 }
 
 impl BackedUnit {
@@ -150,7 +150,7 @@ pub(crate) struct EngineShared {
     /// The table of fenced nodes.
     pub admission: Arc<AdmissionStore>,
     /// For each worker, the LUN to whose device it is submitting a request. A hung backing store can make that take long.
-    pub submits: Vec<SubmittingLun>,
+    pub submitting_lun: Vec<SubmittingLun>,
     watching: AtomicBool,
 }
 
@@ -171,7 +171,7 @@ impl EngineShared {
             next_handle: AtomicU64::new(1),
             writer,
             admission,
-            submits: (0..threads).map(|_| SubmittingLun::default()).collect(),
+            submitting_lun: (0..threads).map(|_| SubmittingLun::default()).collect(),
             watching: AtomicBool::new(true),
         })
     }
@@ -222,7 +222,8 @@ impl EngineShared {
 
     /// The names of the LUNs on which these workers are blocked.
     pub fn held_by(&self, workers: &[usize]) -> Vec<String> {
-        let on = workers.iter().filter_map(|&w| self.submits.get(w)).map(|s| s.0.load(Ordering::Relaxed));
+        let on =
+            workers.iter().filter_map(|&w| self.submitting_lun.get(w)).map(|s| s.0.load(Ordering::Relaxed));
         on.filter_map(|handle| self.unit(LunHandle(handle))).map(|unit| unit.name()).collect()
     }
 

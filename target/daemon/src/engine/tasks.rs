@@ -243,13 +243,13 @@ impl Worker {
 
     /// When to next check for sessions that hold buffers. Never, unless reads are waiting.
     pub fn buffer_reclaim_deadline(&self) -> Mono {
-        if self.starved.is_empty() { Mono::NEVER } else { self.relieved + BUFFER_CHECK_INTERVAL }
+        if self.starved.is_empty() { Mono::NEVER } else { self.last_buffer_check + BUFFER_CHECK_INTERVAL }
     }
 
     /// Ends sessions that hold buffers without making progress while other reads wait for buffers.
     pub fn reclaim_for_starved_reads(&mut self) {
         if self.buffer_reclaim_deadline() <= self.now {
-            self.relieved = self.now;
+            self.last_buffer_check = self.now;
             let lacking =
                 self.ring.pool().used_bytes().saturating_sub(base::limits::REACTOR_BUFFER_BYTES_MAX);
             with_machine!(self, reclaim_buffers, lacking.max(1));
@@ -389,10 +389,10 @@ impl Worker {
         running.submitted = Some(self.now);
         let mut request = request(op, self.ring.pool());
         request.push_frame(Rc::clone(&self.finished) as Rc<dyn CompletionHandler>, key as u64);
-        let submits = &self.shared.submits[self.index as usize];
-        submits.set(Some(handle));
+        let submitting_lun = &self.shared.submitting_lun[self.index as usize];
+        submitting_lun.set(Some(handle));
         channel.submit(request);
-        submits.set(None);
+        submitting_lun.set(None);
     }
 
     /// Fails a task's operation without submitting it, with a status that the initiator retries.

@@ -19,7 +19,7 @@ pub(crate) struct Throttle {
 #[derive(Debug, Default)]
 struct RateLimit {
     per_second: AtomicU64,
-    theoretical_ns: AtomicU64,
+    theoretical_arrival_ns: AtomicU64,
 }
 
 impl RateLimit {
@@ -30,7 +30,8 @@ impl RateLimit {
         }
         let cost = u64::try_from(u128::from(amount) * 1_000_000_000 / u128::from(rate)).unwrap_or(u64::MAX);
         let push = |at: u64| Some(at.max(now.as_nanos()).saturating_add(cost));
-        let before = match self.theoretical_ns.fetch_update(Ordering::AcqRel, Ordering::Acquire, push) {
+        let before = match self.theoretical_arrival_ns.fetch_update(Ordering::AcqRel, Ordering::Acquire, push)
+        {
             Ok(before) | Err(before) => before,
         };
         let burst = BURST.as_nanos() as u64;

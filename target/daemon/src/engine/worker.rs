@@ -58,7 +58,7 @@ pub(super) struct Worker {
     pub post: MailboxSender<WorkerMessage>,
     pub listeners: Vec<Listener>,
     /// Listeners that are paused after a failed accept, and until when.
-    pub accept_again: Vec<(Mono, usize)>,
+    pub paused_listeners: Vec<(Mono, usize)>,
     pub conns: Vec<Option<ConnectionSocket>>,
     /// Connections whose receive may be armed again.
     pub rearm: Vec<ConnId>,
@@ -74,7 +74,7 @@ pub(super) struct Worker {
     /// Reads that wait for buffers, as task key and serial number.
     pub starved: std::collections::VecDeque<(usize, u64)>,
     /// The time of the last check for sessions that hold buffers.
-    pub relieved: Mono,
+    pub last_buffer_check: Mono,
     pub serial: u64,
     pub finished: Rc<FinishedRequests>,
     pub jobs: PendingJobs,
@@ -82,11 +82,11 @@ pub(super) struct Worker {
     pub late_writes: LateWrites,
     pub load: LoadTracker,
     /// The time of the last check whether a session should move.
-    pub balanced: Mono,
+    pub last_balance_check: Mono,
     pub leaving: Option<PendingMigration>,
     /// The daemon's lock file, which the ring keeps open. See [`crate::engine::admission`].
-    _alive: Rc<Handle>,
-    slow_logged: (u64, u32),
+    _daemon_lock_file: Rc<Handle>,
+    slow_log_rate: (u64, u32),
 }
 
 /// Calls a method of the session state machine with the worker's context.
@@ -130,7 +130,7 @@ impl Worker {
             entropy: SystemEntropy,
             now: clock::now(),
             listeners: Vec::new(),
-            accept_again: Vec::new(),
+            paused_listeners: Vec::new(),
             conns: Vec::new(),
             rearm: Vec::new(),
             transmit: Vec::new(),
@@ -141,17 +141,17 @@ impl Worker {
             by_task: Vec::new(),
             throttled: std::collections::BinaryHeap::new(),
             starved: std::collections::VecDeque::new(),
-            relieved: Mono::ZERO,
+            last_buffer_check: Mono::ZERO,
             stalls: Stalls::default(),
             late_writes: LateWrites::default(),
             serial: 0,
             finished: Rc::default(),
             jobs: PendingJobs::default(),
             load: LoadTracker::default(),
-            balanced: Mono::ZERO,
+            last_balance_check: Mono::ZERO,
             leaving: None,
-            _alive: alive,
-            slow_logged: (0, 0),
+            _daemon_lock_file: alive,
+            slow_log_rate: (0, 0),
         }
     }
 
@@ -272,14 +272,14 @@ impl Worker {
     pub fn log_slow(&mut self, who: &str, unit: &str, cdb: &[u8], took: Duration) {
         const A_SECOND: u32 = 10;
         let second = self.now.as_nanos() / 1_000_000_000;
-        if self.slow_logged.0 != second {
-            if self.slow_logged.1 > A_SECOND {
-                tracing::warn!("{} more slow commands in that second", self.slow_logged.1 - A_SECOND);
+        if self.slow_log_rate.0 != second {
+            if self.slow_log_rate.1 > A_SECOND {
+                tracing::warn!("{} more slow commands in that second", self.slow_log_rate.1 - A_SECOND);
             }
-            self.slow_logged = (second, 0);
+            self.slow_log_rate = (second, 0);
         }
-        self.slow_logged.1 += 1;
-        if self.slow_logged.1 <= A_SECOND {
+        self.slow_log_rate.1 += 1;
+        if self.slow_log_rate.1 <= A_SECOND {
             tracing::warn!("slow command: {unit} from {who}: CDB {cdb:02x?} took {} ms", took.as_millis());
         }
     }
@@ -326,7 +326,7 @@ impl Handler for Worker {
 
     fn deadline(&self) -> Mono {
         let throttled = self.throttled.peek().map_or(Mono::NEVER, |t| t.at);
-        let accept = self.accept_again.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
+        let accept = self.paused_listeners.iter().map(|&(when, _)| when).min().unwrap_or(Mono::NEVER);
         let departure = self.leaving.as_ref().map_or(Mono::NEVER, |departure| departure.until);
         self.machine
             .next_deadline()

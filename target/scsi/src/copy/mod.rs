@@ -42,7 +42,7 @@ const DESCRIPTOR_TYPES: [u8; 3] =
     [parameter_list::BLOCK_TO_BLOCK, parameter_list::BLOCK_TO_BLOCK_OFFSET, parameter_list::IDENTIFICATION];
 
 /// Only disks support copying.
-const NEEDS: Preconditions = Preconditions { any_kind: false, ..UNIT };
+const NEEDS: Preconditions = Preconditions { allows_any_lun_kind: false, ..UNIT };
 
 /// Builds an entry for RECEIVE COPY RESULTS. CDB USAGE DATA contains the service action itself.
 macro_rules! result {

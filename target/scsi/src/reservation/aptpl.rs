@@ -128,7 +128,7 @@ impl Reservations {
         self.registrants = registrants;
         self.held = held;
         self.aptpl = true;
-        self.medium_holds = true;
+        self.has_stored_registrations = true;
         self.epoch += 1;
         Ok(())
     }

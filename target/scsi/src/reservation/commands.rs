@@ -16,7 +16,7 @@ use crate::task::{CommandContext, CommandJob, HandlerOutcome, finish};
 use crate::{AbortScope, ConfigError, LogicalUnit, NexusId, TaskInput, TaskStep};
 
 /// Only disks can be reserved.
-const NEEDS: Preconditions = Preconditions { any_kind: false, ..UNIT };
+const NEEDS: Preconditions = Preconditions { allows_any_lun_kind: false, ..UNIT };
 /// The service action.
 const PREEMPT_AND_ABORT: u8 = 0x05;
 /// Maximum size of a PERSISTENT RESERVE OUT parameter list: one TransportID for each possible registration.

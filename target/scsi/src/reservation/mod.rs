@@ -246,7 +246,7 @@ pub struct Reservations {
     change: u64,
     durable: u64,
     /// Whether stable storage holds registrations, so that clearing APTPL must be written too.
-    medium_holds: bool,
+    has_stored_registrations: bool,
     pending: pending::PendingReservation,
     /// Set if the LUN is clustered.
     tied: Option<clustered::ClusteredState>,
@@ -274,7 +274,7 @@ impl Reservations {
             epoch: 1,
             change: 0,
             durable: 0,
-            medium_holds: false,
+            has_stored_registrations: false,
             pending: pending::PendingReservation::default(),
             tied: None,
         }
@@ -387,7 +387,7 @@ impl Reservations {
     pub fn persisted(&mut self, ticket: u64) {
         self.durable = self.durable.max(ticket);
         // If there were further changes in the meantime, another write follows and settles this.
-        self.medium_holds = self.aptpl || ticket != self.change;
+        self.has_stored_registrations = self.aptpl || ticket != self.change;
     }
 
     /// Registrations, for management.

@@ -66,7 +66,7 @@ impl Reservations {
 
     /// Discards a change that could not be written. The state on disk is now unknown, so the next command writes it again.
     pub(super) fn give_up(&mut self) -> Vec<Waker> {
-        self.medium_holds |= self.pending.next.take().is_some();
+        self.has_stored_registrations |= self.pending.next.take().is_some();
         std::mem::take(&mut self.pending.waiting)
     }
 

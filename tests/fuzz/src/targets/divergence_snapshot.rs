@@ -12,7 +12,7 @@ pub const TARGET: FuzzTarget =
 fn run(input: &[u8]) {
     let Ok(header) = StoreHeader::decode(input) else { return };
     let layout = header.layout();
-    assert!(layout.end_mark < layout.map, "{layout:?}");
+    assert!(layout.invalidation_marker < layout.map, "{layout:?}");
     assert!(layout.map + u64::from(layout.map_pages) * MAP_PAGE_BYTES <= layout.data, "{layout:?}");
     assert!(header.size_bytes <= layout.bytes - layout.data, "{header:?}: {layout:?}");
     // Encoding may fail, because escaped text can be longer than the input.

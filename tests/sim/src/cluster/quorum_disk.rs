@@ -110,7 +110,7 @@ impl ClusterSim {
             me: id,
             incarnation: Incarnation(machine.incarnation),
             layout: disk.layout,
-            made_s: 0,
+            disk_created_s: 0,
             settings: settings.clone(),
             handover: node.timing().handover(),
         };

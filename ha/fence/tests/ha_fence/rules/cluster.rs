@@ -192,9 +192,9 @@ impl Cluster {
             let cx = self.cx();
             for node in self.nodes.values_mut() {
                 if self.alone {
-                    node.deliver_own_broadcast(cx, &bytes)
+                    node.deliver_own_broadcast(cx, &bytes);
                 } else {
-                    node.delivered(cx, from, &bytes)
+                    node.delivered(cx, from, &bytes);
                 }
             }
         }

@@ -118,7 +118,7 @@ impl CodeEmitter<'_> {
     pub(super) fn tally(self, a: &mut Asm, of: impl Operand, missing: Label) -> &mut Asm {
         a.call(BpfHelper::Processor).set(R2, R0).and(R2, STRIPES_MAX - 1).mul(R2, SERVER_ROWS);
         a.set(R1, of).and(R1, word::SLOT).shr(R1, word::SLOT_AT).add(R1, R2);
-        row(a, &self.maps.tallies.map, R1, R1, missing)
+        row(a, &self.maps.server_counters.map, R1, R1, missing)
     }
 
     /// Counts the packet that [`Self::find`] looked up, and updates its connection. `is_alone` means that nothing can interrupt
@@ -130,7 +130,7 @@ impl CodeEmitter<'_> {
                 .when(MAIN_CONTEXT.is_outbound().not(0), |a| a.add(R1, 8))
                 .set(R2, MAIN_CONTEXT.bytes());
             let (packets, bytes) = (tally.packets().nth(0), tally.bytes().nth(0));
-            if is_alone && self.maps.has_own_stripes {
+            if is_alone && self.maps.has_per_cpu_stripes {
                 a.add(packets, 1).add(bytes, R2)
             } else {
                 a.atomic_add(packets, 1).atomic_add(bytes, R2)

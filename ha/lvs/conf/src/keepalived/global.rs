@@ -48,10 +48,10 @@ pub(super) struct VrrpDefaults {
     pub down_adverts: Option<u8>,
     pub is_strict: bool,
     pub checks_source: bool,
-    pub skips_addresses: bool,
+    pub skips_address_check: bool,
     pub checksum_as_v2: bool,
-    pub ignores_lower: bool,
-    pub answers_higher: bool,
+    pub ignores_lower_priority: bool,
+    pub replies_to_higher_prio: bool,
 }
 
 /// `lvs_sync_daemon`
@@ -86,16 +86,16 @@ pub(super) trait HasVrrpDefaults: AsMut<VrrpDefaults> + Sized + 'static {
         ),
         (
             "vrrp_skip_check_adv_addr skip_check_adv_addr",
-            Set(|t, a| a.switch().map(|on| t.as_mut().skips_addresses = on)),
+            Set(|t, a| a.switch().map(|on| t.as_mut().skips_address_check = on)),
         ),
         ("v3_checksum_as_v2", Set(|t, a| a.switch().map(|on| t.as_mut().checksum_as_v2 = on))),
         (
             "vrrp_lower_prio_no_advert lower_prio_no_advert",
-            Set(|t, a| a.switch().map(|on| t.as_mut().ignores_lower = on)),
+            Set(|t, a| a.switch().map(|on| t.as_mut().ignores_lower_priority = on)),
         ),
         (
             "vrrp_higher_prio_send_advert higher_prio_send_advert",
-            Set(|t, a| a.switch().map(|on| t.as_mut().answers_higher = on)),
+            Set(|t, a| a.switch().map(|on| t.as_mut().replies_to_higher_prio = on)),
         ),
         (
             "vrrp_garp_master_delay garp_master_delay",

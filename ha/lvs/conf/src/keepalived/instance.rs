@@ -107,7 +107,10 @@ const KEYWORDS: Keywords<InstanceDraft> = &[
     ("use_vmac", Set(vmac)),
     ("vmac_xmit_base", Set(|d, a| a.switch().map(|on| d.it.vmac_xmit_base = on))),
     ("dont_track_primary", Set(|d, a| a.switch().map(|on| d.it.tracks_interface = !on))),
-    ("notify_master_rx_lower_pri", Set(|d, a| a.script().map(|script| d.common.notify.lower_heard = script))),
+    (
+        "notify_master_rx_lower_pri",
+        Set(|d, a| a.script().map(|script| d.common.notify.lower_prio_received = script)),
+    ),
     ("lvs_sync_daemon_interface", Set(|d, a| SyncDaemonDraft::read(a).map(|sync| d.sync = Some(sync)))),
     // This is already the behaviour.
     ("accept native_ipv6 no_virtual_ipaddress", Set(|_, a| a.switch().map(drop))),
@@ -268,8 +271,9 @@ impl InstanceDraft {
         it.announcements = defaults.announcements;
         it.version = defaults.version.unwrap_or(it.version);
         it.down_adverts = defaults.down_adverts.unwrap_or(it.down_adverts);
-        (it.checks_source, it.checks_addresses) = (defaults.checks_source, !defaults.skips_addresses);
-        (it.answers_lower, it.answers_higher) = (!defaults.ignores_lower, defaults.answers_higher);
+        (it.checks_source, it.checks_addresses) = (defaults.checks_source, !defaults.skips_address_check);
+        (it.replies_to_lower_prio, it.replies_to_higher_prio) =
+            (!defaults.ignores_lower_priority, defaults.replies_to_higher_prio);
         it.checksum_as_v2 = defaults.checksum_as_v2;
         it.startup_delay_ms = global.startup_delay_ms;
         it.starts_as_master = self.is_master.unwrap_or(it.priority == OWNER_PRIORITY);
@@ -309,7 +313,7 @@ impl InstanceDraft {
             if !it.peers.is_empty() {
                 return Err(args.error("vrrp_strict allows no unicast_peer: take one of them out"));
             }
-            (it.password, it.preempt_delay_ms, it.answers_higher) = (None, 0, false);
+            (it.password, it.preempt_delay_ms, it.replies_to_higher_prio) = (None, 0, false);
             it.starts_as_master = it.priority == OWNER_PRIORITY;
             args.notice(
                 "with vrrp_strict, authentication and preempt_delay are off and only priority 255 starts as MASTER; \

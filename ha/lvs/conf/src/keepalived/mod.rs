@@ -116,7 +116,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
     setup.check().map_err(|text| placed(path, &text))?;
     let sync = global.sync.map(|sync| sync.settings(&setup)).transpose()?;
     let (timeouts, notices) = (global.timeouts, reader.notices.lines);
-    Ok(DesiredConfig { services: services.all, vrrp: setup, sync, timeouts, reloads_itself: false, notices })
+    Ok(DesiredConfig { services: services.all, vrrp: setup, sync, timeouts, auto_reloads: false, notices })
 }
 
 /// Builds an error from a message that may start with the location of an instance or a group.

@@ -34,7 +34,7 @@ pub(super) struct Preprocessor<'a> {
     asked: usize,
     work: usize,
     /// `include_check wildcard_match`
-    wants_matches: bool,
+    requires_wildcard_match: bool,
     out: Vec<(String, SourceLocation)>,
 }
 
@@ -60,7 +60,7 @@ impl Preprocessor<'_> {
             open,
             asked: 0,
             work: 0,
-            wants_matches: false,
+            requires_wildcard_match: false,
             out,
         };
         lines.file(path, text, 0)?;
@@ -79,7 +79,7 @@ impl Preprocessor<'_> {
     fn file(&mut self, path: &str, text: &str, depth: usize) -> Result {
         self.open.push(path.into());
         self.notices.warn_if_non_root_writable(path, self.files);
-        let (whole, wanted_matches) = (SourceLocation::whole(path), self.wants_matches);
+        let (whole, wanted_matches) = (SourceLocation::whole(path), self.requires_wildcard_match);
         self.spend(text.len(), &whole)?;
         let mut lines = text.lines().zip(1..);
         while let Some((first, number)) = lines.next() {
@@ -97,7 +97,7 @@ impl Preprocessor<'_> {
             self.line(&line, place, depth)?;
         }
         self.open.pop();
-        self.wants_matches = wanted_matches;
+        self.requires_wildcard_match = wanted_matches;
         Ok(())
     }
 
@@ -169,7 +169,7 @@ impl Preprocessor<'_> {
     ) -> Result {
         encoding::check(line, &place)?;
         if first == "include_check" && (rest.is_empty() || rest.contains("wildcard_match")) {
-            self.wants_matches = !rest.contains("-wildcard_match");
+            self.requires_wildcard_match = !rest.contains("-wildcard_match");
         }
         if let Some(kind @ ("" | "r" | "m" | "w" | "b" | "a")) = first.strip_prefix("include") {
             return self.include(kind, rest.trim_matches('"'), &place, depth);
@@ -221,7 +221,7 @@ impl Preprocessor<'_> {
         }
         if found == 0 {
             let may_lack = kind == "r" || (kind != "w" && (patterns.len() > 1 || glob::is_pattern(name)));
-            if self.wants_matches || !may_lack {
+            if self.requires_wildcard_match || !may_lack {
                 return Err(refuse("there is no such file (includer takes one that may be missing)".into()));
             }
             self.notices.say(place, format!("include {} finds no file", quoted(name)));

@@ -135,7 +135,7 @@ pub(super) struct VirtualServerDraft {
     quorum_down: Option<Script>,
     sorry: Option<(SocketAddr, SourceLocation)>,
     sorry_forward: Option<ForwardMethod>,
-    lists_sorry: bool,
+    lists_idle_sorry_server: bool,
     slow_start_ms: u32,
     drain_ms: Option<u32>,
     local: Vec<IpAddr>,
@@ -215,7 +215,7 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ("quorum_up", Set(|v, a| a.script().map(|script| v.quorum_up = script))),
     ("quorum_down", Set(|v, a| a.script().map(|script| v.quorum_down = script))),
     ("sorry_server", Set(sorry_server)),
-    ("sorry_server_inhibit", Set(|v, a| a.switch().map(|on| v.lists_sorry = on))),
+    ("sorry_server_inhibit", Set(|v, a| a.switch().map(|on| v.lists_idle_sorry_server = on))),
     ("sorry_server_lvs_method", Set(|v, a| forward(a).map(|way| v.sorry_forward = way))),
     ("slow_start", Set(|v, a| a.seconds(0).map(|ms| v.slow_start_ms = ms))),
     ("drain_timeout", Set(|v, a| a.seconds(0).map(|ms| v.drain_ms = Some(ms)))),
@@ -446,7 +446,7 @@ impl VirtualServerDraft {
             let forward = self.sorry_forward.or(self.own.forward).unwrap_or(ForwardMethod::Nat);
             wanted.sorry = Some(fit(Server::new(*address, forward, 1), key, place, notices)?);
         }
-        (wanted.lists_sorry, wanted.omega) = (self.lists_sorry, self.omega);
+        (wanted.lists_idle_sorry_server, wanted.omega) = (self.lists_idle_sorry_server, self.omega);
         (wanted.quorum, wanted.hysteresis) = (self.quorum.unwrap_or(1), self.hysteresis);
         (wanted.quorum_up, wanted.quorum_down) = (self.quorum_up.clone(), self.quorum_down.clone());
         (wanted.slow_start_ms, wanted.drain_ms) =

@@ -57,7 +57,7 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
     }
     Ok(DesiredConfig {
         services: services.all,
-        reloads_itself: top.reloads_itself,
+        auto_reloads: top.auto_reloads,
         notices: notices.lines,
         ..DesiredConfig::default()
     })
@@ -230,7 +230,7 @@ impl VirtualSection {
             notices.warn_no_effect(place, "netmask", "the service is not persistent");
         }
         let mut wanted = DesiredService::new(service, place.short());
-        wanted.lists_sorry = own.is_quiescent.or(top.is_quiescent).unwrap_or(true);
+        wanted.lists_idle_sorry_server = own.is_quiescent.or(top.is_quiescent).unwrap_or(true);
         wanted.slow_start_ms = own.slow_start_ms.or(top.slow_start_ms).unwrap_or(0);
         wanted.drain_ms = own.drain_ms.or(top.drain_ms).unwrap_or(wanted.drain_ms);
         self.servers(&mut wanted, top, names, notices)?;
@@ -250,7 +250,7 @@ impl VirtualSection {
         names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result {
-        let (key, inhibit) = (wanted.service.key, wanted.lists_sorry);
+        let (key, inhibit) = (wanted.service.key, wanted.lists_idle_sorry_server);
         let checks = CheckBuilder::new(top, &self.own, key, &self.value.place, names.files.hostname())?;
         for DeferredValue { text, place } in &self.own.servers {
             let real = real_server::real(text, self.family, names)

@@ -195,9 +195,7 @@ fn ldirectord_configs_are_parsed() {
         ]
     );
     assert!(
-        wanted.reloads_itself
-            && wanted.services[0].servers[0].alpha
-            && !wanted.services[0].servers[0].inhibit
+        wanted.auto_reloads && wanted.services[0].servers[0].alpha && !wanted.services[0].servers[0].inhibit
     );
     notices(&wanted, &["logfile", ":18: scheduler stands in line 17 already"]);
     assert_eq!(changed("shop.cf", "gate 3", "gate -w 3"), Ok(wanted));

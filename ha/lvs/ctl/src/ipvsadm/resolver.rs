@@ -20,7 +20,7 @@ struct EtcServicesEntry {
 /// A resolver for host and port names.
 #[derive(Debug, Default)]
 pub struct NameResolver {
-    asks_machine: bool,
+    uses_system_resolver: bool,
     ports: OnceCell<Vec<EtcServicesEntry>>,
     hosts: RefCell<BTreeMap<IpAddr, Option<String>>>,
 }
@@ -33,7 +33,7 @@ impl NameResolver {
 
     /// A resolver that uses the system's resolver and /etc/services.
     pub fn from_host_settings() -> NameResolver {
-        NameResolver { asks_machine: true, ..NameResolver::default() }
+        NameResolver { uses_system_resolver: true, ..NameResolver::default() }
     }
 
     fn ports(&self) -> &[EtcServicesEntry] {
@@ -46,7 +46,8 @@ impl NameResolver {
             Some(EtcServicesEntry { number: number.parse().ok()?, protocol, names })
         };
         self.ports.get_or_init(|| {
-            let text = self.asks_machine.then(|| std::fs::read_to_string("/etc/services").ok()).flatten();
+            let text =
+                self.uses_system_resolver.then(|| std::fs::read_to_string("/etc/services").ok()).flatten();
             text.unwrap_or_default().lines().filter_map(port).collect()
         })
     }
@@ -64,7 +65,7 @@ impl NameResolver {
             Family::Inet => parse_inet_aton(text).map(IpAddr::V4),
             Family::Inet6 => text.parse().ok().map(IpAddr::V6),
         };
-        if written.is_some() || !self.asks_machine || text.contains(':') {
+        if written.is_some() || !self.uses_system_resolver || text.contains(':') {
             return written;
         }
         (text, 0).to_socket_addrs().ok()?.map(|found| found.ip()).find(|ip| Family::of(*ip) == family)
@@ -89,7 +90,7 @@ impl NameResolver {
     }
 
     fn host(&self, ip: IpAddr) -> Option<String> {
-        if !self.asks_machine {
+        if !self.uses_system_resolver {
             return None;
         }
         let mut hosts = self.hosts.borrow_mut();

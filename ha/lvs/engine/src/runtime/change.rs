@@ -103,7 +103,7 @@ impl DirectorRuntime {
     /// The trap keeps the rules of deleted services for a while, so only additions are urgent.
     fn capture_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {
         let services: Vec<_> = keys.iter().filter_map(|key| self.director.listed_service(key)).collect();
-        let path = self.path.as_mut().filter(|_| self.fetches.is_none());
+        let path = self.path.as_mut().filter(|_| self.initial_sync_since.is_none());
         if path.map_or(Ok(false), |path| path.extend_capture(&services))? { Ok(()) } else { self.catch() }
     }
 

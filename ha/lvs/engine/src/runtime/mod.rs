@@ -53,15 +53,15 @@ pub struct DirectorRuntime {
     journal_entries: usize,
     director: Director,
     loaded: LoadedFilesSummary,
-    file_sync: Option<sync::SyncSettings>,
+    configured_sync: Option<sync::SyncSettings>,
     path: Option<DataPath>,
     /// When fetching the previous daemon's connections began. The trap is not started meanwhile.
-    fetches: Option<Instant>,
+    initial_sync_since: Option<Instant>,
     empty_since: Option<Instant>,
     /// The number of connections dropped because the table was full, and the time of the last drop.
     dropped: (u64, Option<Instant>),
     others: Option<SyncPeers>,
-    sharing: ConnectionSync,
+    conn_sync: ConnectionSync,
     /// The sync daemons that ip_vs was told to run.
     kernel_daemons: Vec<(SyncDaemonRole, sync::SyncSettings)>,
     checker: Option<Checker>,
@@ -69,7 +69,7 @@ pub struct DirectorRuntime {
     scripts: ScriptQueue,
     /// When the last round ended, and how long it took.
     last_round: (Instant, Duration),
-    last_mended: Instant,
+    last_reconciled_at: Instant,
     complaints: BTreeMap<&'static str, String>,
     has_ended: bool,
 }
@@ -99,19 +99,19 @@ impl DirectorRuntime {
             journal_entries,
             director,
             loaded: LoadedFilesSummary::default(),
-            file_sync: None,
+            configured_sync: None,
             path: None,
-            fetches: None,
+            initial_sync_since: None,
             empty_since: None,
             dropped: (0, None),
             others: None,
-            sharing: ConnectionSync::default(),
+            conn_sync: ConnectionSync::default(),
             kernel_daemons: Vec::new(),
             checker: None,
             routers: None,
             scripts: ScriptQueue::default(),
             last_round: (Instant::now(), Duration::ZERO),
-            last_mended: Instant::now(),
+            last_reconciled_at: Instant::now(),
             complaints: BTreeMap::new(),
             has_ended: false,
         };
@@ -195,7 +195,7 @@ impl DirectorRuntime {
                 "lvs: the files are read; services: {services}, real servers: {servers}, checks: {checks}, virtual routers: {routers}"
             );
         }
-        (self.loaded, self.file_sync) = (read.loaded, read.sync);
+        (self.loaded, self.configured_sync) = (read.loaded, read.sync);
         self.checker.iter_mut().for_each(|checker| checker.set(&self.director.checks()));
         self.round();
         self.routers.iter().for_each(|routers| routers.set(&read.vrrp));
@@ -248,15 +248,16 @@ impl DirectorRuntime {
         }
         let tended = self.plane().map_or(Ok(()), |plane| lock(&plane).tend(now()));
         self.complain("tend", tended.err().map(|fault| fault.0));
-        if self.last_mended.elapsed() >= RECONCILE_INTERVAL
+        if self.last_reconciled_at.elapsed() >= RECONCILE_INTERVAL
             || self.path.as_ref().is_some_and(DataPath::is_flushed)
         {
             self.path.iter_mut().for_each(DataPath::maintain_trap);
             self.warn_if_table_full();
-            self.last_mended = Instant::now();
+            self.last_reconciled_at = Instant::now();
         }
         let (passed, took) = (self.last_round.0.elapsed(), self.last_round.1);
-        let is_urgent = || self.fetches.is_some() || self.signs.has_verdict.swap(false, Ordering::AcqRel);
+        let is_urgent =
+            || self.initial_sync_since.is_some() || self.signs.has_verdict.swap(false, Ordering::AcqRel);
         if passed >= RECONCILE_INTERVAL.max(took * RECONCILE_TIME_DIVISOR) || (passed >= took && is_urgent())
         {
             self.round();
@@ -307,10 +308,12 @@ impl DirectorRuntime {
     }
 
     fn catch(&mut self) -> Result<(), String> {
-        if self.fetches.is_some_and(|since| since.elapsed() < INITIAL_SYNC_WAIT) && !self.sharing.is_done() {
+        if self.initial_sync_since.is_some_and(|since| since.elapsed() < INITIAL_SYNC_WAIT)
+            && !self.conn_sync.is_done()
+        {
             return Ok(());
         }
-        self.fetches = None;
+        self.initial_sync_since = None;
         self.path
             .as_mut()
             .map_or(Ok(()), |path| path.catch(&self.director.services(), self.director.closed_services()))
@@ -322,7 +325,7 @@ impl DirectorRuntime {
         if let Some(kernel) = &path.kernel {
             let mut wanted: Vec<_> =
                 by_hand.iter().map(|(role, settings)| (*role, settings.clone())).collect();
-            if let Some(settings) = self.file_sync.as_ref().filter(|_| wanted.is_empty()) {
+            if let Some(settings) = self.configured_sync.as_ref().filter(|_| wanted.is_empty()) {
                 wanted = vec![
                     (SyncDaemonRole::Master, settings.clone()),
                     (SyncDaemonRole::Backup, settings.clone()),
@@ -335,16 +338,16 @@ impl DirectorRuntime {
             return Ok(());
         }
         let others = self.others.get_or_insert_with(|| SyncPeers::of(self.node.as_ref()));
-        self.sharing.set(by_hand.values().next().or(self.file_sync.as_ref()), others, &path.plane)?;
-        self.sharing.set_timeouts(self.director.timeouts());
+        self.conn_sync.set(by_hand.values().next().or(self.configured_sync.as_ref()), others, &path.plane)?;
+        self.conn_sync.set_timeouts(self.director.timeouts());
         Ok(())
     }
 
     fn judge(&mut self) {
         let is_ready =
-            !self.has_ended && !self.complaints.contains_key(TOPIC_DATA_PATH) && self.sharing.is_done();
+            !self.has_ended && !self.complaints.contains_key(TOPIC_DATA_PATH) && self.conn_sync.is_done();
         *lock(&self.signs.unfit) = self.unfit();
-        self.signs.is_ready.store(is_ready && self.fetches.is_none(), Ordering::Release);
+        self.signs.is_ready.store(is_ready && self.initial_sync_since.is_none(), Ordering::Release);
     }
 
     fn save(&mut self) -> Result<(), String> {
@@ -419,7 +422,7 @@ impl DirectorRuntime {
         // The next daemon would reset any connection that started after the last sync to the other directors, or after the table
         // is saved.
         self.path.iter_mut().for_each(DataPath::pause_processing);
-        self.sharing = ConnectionSync::default();
+        self.conn_sync = ConnectionSync::default();
         if self.path.is_some() {
             self.director.end();
             self.carry_out();

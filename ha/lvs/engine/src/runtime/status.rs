@@ -66,7 +66,7 @@ impl DirectorRuntime {
             services: self.director.report(),
             total: self.director.total(),
             drains: self.settings.drains.clone(),
-            sync: self.sharing.view(),
+            sync: self.conn_sync.view(),
             absent_addresses: Vec::new(),
             blocked: Vec::new(),
             routers: self.routers.as_ref().map(lvs_router::Routers::views).unwrap_or_default(),

@@ -55,7 +55,7 @@ impl DirectorRuntime {
         }?;
         // A table that survived the daemon is more current than the connections that the daemon saved.
         let is_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
-        self.fetches = is_lost.then(Instant::now);
+        self.initial_sync_since = is_lost.then(Instant::now);
         let begun = self.begin(path, &if is_lost { self.load_saved_connections() } else { Vec::new() });
         self.remove_saved_connections();
         begun
@@ -78,7 +78,7 @@ impl DirectorRuntime {
     }
 
     pub(super) fn close(&mut self, trap_stays: bool) -> Result<(), String> {
-        (self.sharing, self.fetches) = (ConnectionSync::default(), None);
+        (self.conn_sync, self.initial_sync_since) = (ConnectionSync::default(), None);
         let owned: Vec<ServiceKey> = self.director.owned().copied().collect();
         self.director.look(Vec::new(), now());
         self.kernel_daemons.clear();

@@ -21,7 +21,7 @@ impl SyncStateMachine {
 
     /// The peers, excluding those that have left and earlier runs of current peers.
     fn present(&self) -> impl Iterator<Item = &Peer> {
-        let rank = |peer: &Peer| (peer.session.is_proven, peer.heard_at);
+        let rank = |peer: &Peer| (peer.session.is_proven, peer.last_received_at);
         let is_outlived = move |peer: &Peer| {
             let mut others = self.peers.values().filter(|other| other.address == peer.address);
             others.any(|other| rank(other) > rank(peer))
@@ -31,13 +31,13 @@ impl SyncStateMachine {
 
     pub(super) fn join(&mut self, now: Mono) {
         for peer in self.peers.values_mut() {
-            peer.is_ahead &= peer.is_alive(now) && now.since(peer.advanced_at) < JOIN_STALL_TIMEOUT;
+            peer.is_ahead &= peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT;
         }
         let Some(since) = self.joining_since else { return };
         let lacking = || self.present().filter(|peer| !peer.session.is_complete);
         let comes = |peer: &Peer| {
             peer.session.inbound.deadline() != Mono::NEVER
-                || peer.is_alive(now) && now.since(peer.advanced_at) < JOIN_STALL_TIMEOUT
+                || peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT
         };
         let has_asked_all = match &self.settings.reach {
             _ if now.since(self.started_at) >= DISCOVERY_TIME => true,
@@ -77,18 +77,18 @@ impl SyncStateMachine {
                 problems.push(format!(
                     "the director at {ip} is silent: it is down, or its datagrams do not get here"
                 ));
-            } else if !peer.hears_us(now) && now.since(peer.met_at) >= JOIN_STALL_TIMEOUT {
+            } else if !peer.hears_us(now) && now.since(peer.peer_handshake_at) >= JOIN_STALL_TIMEOUT {
                 problems.push(format!(
                     "the director at {ip} does not hear this one: no connections pass between them"
                 ));
             }
         }
-        if let Some((from, _)) = self.stock_heard.filter(|(_, at)| now.since(*at) < IPVS_PEER_EXPIRY) {
+        if let Some((from, _)) = self.last_ipvs_peer.filter(|(_, at)| now.since(*at) < IPVS_PEER_EXPIRY) {
             let ip = from.ip();
             problems.push(format!(
                 "the director at {ip} is a stock ip_vs: its connections are adopted, but it gets none"
             ));
-        } else if self.present().next().is_none() && now.since(self.company_at) >= JOIN_STALL_TIMEOUT {
+        } else if self.present().next().is_none() && now.since(self.peer_last_seen_at) >= JOIN_STALL_TIMEOUT {
             let place = match &self.settings.reach {
                 SyncTransport::Group { interface, address, .. } => format!("{address} on {interface}"),
                 SyncTransport::Peers { own, .. } => own.to_string(),
@@ -104,7 +104,7 @@ impl SyncStateMachine {
         let peer = |peer: &Peer| SyncPeerView {
             address: peer.address,
             entries: peer.entries,
-            age_ms: now.since(peer.heard_at).as_millis() as u64,
+            age_ms: now.since(peer.last_received_at).as_millis() as u64,
             hears_us: peer.hears_us(now),
         };
         let mut peers: Vec<SyncPeerView> = self.present().map(peer).collect();

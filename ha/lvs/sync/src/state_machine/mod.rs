@@ -60,23 +60,23 @@ pub struct SyncStateMachine {
     hellos: VecDeque<(SocketAddr, Vec<u8>)>,
     started_at: Mono,
     /// When another director was last heard from, or this director started.
-    company_at: Mono,
+    peer_last_seen_at: Mono,
     /// When the wait for the peers' tables began, or `None` if this director's table is complete.
     joining_since: Option<Mono>,
     /// Another director's whole table has been received.
     has_joined: bool,
-    is_watching: bool,
-    hello_at: Mono,
-    changes_at: Mono,
+    is_tracking_changes: bool,
+    next_hello_at: Mono,
+    next_change_poll_at: Mono,
     /// When the next walk step may run. Walks are paced, so that packets also get the plane's lock.
-    walk_at: Mono,
+    next_walk_step_at: Mono,
     /// The end of the back-off after a plane error.
-    rests_until: Mono,
+    backoff_until: Mono,
     /// The cursor of the walk that extends adopted entries.
-    prolonging: Option<u64>,
+    extend_walk_cursor: Option<u64>,
     services: ServiceCache,
     stock: Vec<ipvs_protocol::IpvsSyncEntry>,
-    stock_heard: Option<(SocketAddr, Mono)>,
+    last_ipvs_peer: Option<(SocketAddr, Mono)>,
     report: SyncReport,
 }
 
@@ -95,18 +95,18 @@ impl SyncStateMachine {
             peers: BTreeMap::new(),
             hellos: VecDeque::new(),
             started_at: now,
-            company_at: now,
+            peer_last_seen_at: now,
             joining_since: Some(now),
             has_joined: false,
-            is_watching: false,
-            hello_at: now,
-            changes_at: now,
-            walk_at: now,
-            rests_until: now,
-            prolonging: None,
+            is_tracking_changes: false,
+            next_hello_at: now,
+            next_change_poll_at: now,
+            next_walk_step_at: now,
+            backoff_until: now,
+            extend_walk_cursor: None,
             services: ServiceCache::default(),
             stock: Vec::new(),
-            stock_heard: None,
+            last_ipvs_peer: None,
             report: SyncReport::default(),
         }
     }
@@ -119,7 +119,7 @@ impl SyncStateMachine {
     /// Starts leaving: sends the remaining changes to the peers, and then a goodbye.
     pub fn leave(&mut self, now: Mono) {
         if self.life == RunPhase::Runs {
-            (self.life, self.changes_at) = (RunPhase::Leaves(now + LEAVE_TIMEOUT), now);
+            (self.life, self.next_change_poll_at) = (RunPhase::Leaves(now + LEAVE_TIMEOUT), now);
         }
     }
 
@@ -138,16 +138,16 @@ impl SyncStateMachine {
         if self.has_left() {
             return Mono::NEVER;
         }
-        let walks = self.prolonging.is_some() || self.peers.values().any(Peer::wants_walk);
+        let walks = self.extend_walk_cursor.is_some() || self.peers.values().any(Peer::wants_walk);
         let work = (self.peers.values().map(|peer| peer.session.inbound.deadline()))
-            .chain([self.changes_at, if walks { self.walk_at } else { Mono::NEVER }])
+            .chain([self.next_change_poll_at, if walks { self.next_walk_step_at } else { Mono::NEVER }])
             .fold(Mono::NEVER, Mono::min);
         (self
             .peers
             .values()
             .filter(|peer| peer.accepts_sync_data())
             .map(|peer| peer.session.outbound.deadline()))
-        .fold(self.hello_at.min(work.max(self.rests_until)), Mono::min)
+        .fold(self.next_hello_at.min(work.max(self.backoff_until)), Mono::min)
     }
 
     /// Processes a received datagram.
@@ -183,10 +183,10 @@ impl SyncStateMachine {
             Some((_, entries)) => {
                 self.stock.extend(entries.into_iter().take(IPVS_QUEUE_MAX - self.stock.len()));
                 let is_other = self
-                    .stock_heard
+                    .last_ipvs_peer
                     .is_some_and(|(old, at)| old != from && now.since(at) < 10 * DISCOVERY_TIME);
                 if !is_other {
-                    self.stock_heard = Some((from, now));
+                    self.last_ipvs_peer = Some((from, now));
                 }
             }
         }
@@ -205,9 +205,10 @@ impl SyncStateMachine {
         if peer.session.is_proven && !peer.is_alive(now) {
             self.report.say(false, format!("the director at {} is heard again", from.ip()));
             peer.session.outbound.expedite();
-            (peer.is_ahead, peer.advanced_at) = (true, now);
+            (peer.is_ahead, peer.stream_progress_at) = (true, now);
         }
-        (peer.address, peer.counter, peer.heard_at, self.company_at) = (from, status.counter, now, now);
+        (peer.address, peer.counter, peer.last_received_at, self.peer_last_seen_at) =
+            (from, status.counter, now, now);
         (peer.entries, peer.is_whole, peer.has_left) = (status.entries, status.is_whole, status.leaves);
         if status.leaves && peer.session.is_proven {
             self.report.say(false, format!("the director at {} has left", from.ip()));
@@ -220,8 +221,8 @@ impl SyncStateMachine {
         }
         if ends.echo == peer.token {
             peer.session.outbound.acknowledged(status.next, status.held, now);
-            if status.hears_you {
-                peer.hears_at = Some(now);
+            if status.is_receiving_from_peer {
+                peer.reachability_confirmed_at = Some(now);
                 peer.is_ahead &= status.lags;
             }
             self.proven(ends.sender, now);
@@ -237,7 +238,7 @@ impl SyncStateMachine {
         };
         peer.is_owed = true;
         if peer.session.inbound.put(data, now) {
-            peer.advanced_at = now;
+            peer.stream_progress_at = now;
             self.proven(ends.sender, now);
         }
     }
@@ -246,8 +247,9 @@ impl SyncStateMachine {
     fn proven(&mut self, sender: u64, now: Mono) {
         let Some(peer) = self.peers.get_mut(&sender).filter(|peer| !peer.session.is_proven) else { return };
         peer.session.walk = Some(TableWalk { from: 0, is_first: true, is_stale: false });
-        (peer.session.is_proven, peer.is_owed, peer.met_at, peer.advanced_at) = (true, true, now, now);
-        self.changes_at = now;
+        (peer.session.is_proven, peer.is_owed, peer.peer_handshake_at, peer.stream_progress_at) =
+            (true, true, now, now);
+        self.next_change_poll_at = now;
         self.report.say(
             false,
             format!("the director at {} answers; it has {} entries", peer.address.ip(), peer.entries),
@@ -262,7 +264,7 @@ impl SyncStateMachine {
         if self.peers.len() >= PEERS_MAX {
             let spare = self.peers.iter().filter(|(_, peer)| !peer.session.is_proven || !peer.is_alive(now));
             if let Some((&id, _)) =
-                spare.filter(|(_, peer)| !peer.has_forwarded).min_by_key(|(_, peer)| peer.heard_at)
+                spare.filter(|(_, peer)| !peer.has_forwarded).min_by_key(|(_, peer)| peer.last_received_at)
             {
                 self.peers.remove(&id);
             }
@@ -288,7 +290,7 @@ impl SyncStateMachine {
         let times = if self.has_left() { GOODBYES } else { 1 };
         self.hellos = all.iter().cycle().take(times * all.len()).map(|to| (*to, hello.clone())).collect();
         self.peers.values_mut().for_each(|peer| peer.is_owed = true);
-        self.hello_at = now
+        self.next_hello_at = now
             + if now.since(self.started_at) < DISCOVERY_TIME {
                 INITIAL_HELLO_INTERVAL
             } else {
@@ -318,12 +320,16 @@ impl SyncStateMachine {
             if std::mem::take(&mut peer.is_owed) {
                 let (next, held) = (peer.session.inbound.next, peer.session.inbound.held());
                 let lags = peer.session.walk.is_some() || peer.session.outbound.lags(now);
-                let status = Status { next, held, lags, hears_you: peer.is_alive(now), ..status };
+                let status =
+                    Status { next, held, lags, is_receiving_from_peer: peer.is_alive(now), ..status };
                 return Some((to, self.wire.status(ends, &status)));
             }
             if let Some((number, piece)) = peer.session.outbound.transmit(now) {
-                let age_ms = now.since(piece.made_at).as_millis().try_into().unwrap_or(u32::MAX);
-                return Some((to, self.wire.data(ends, number, age_ms, piece.completes, &piece.records)));
+                let age_ms = now.since(piece.chunk_created_at).as_millis().try_into().unwrap_or(u32::MAX);
+                return Some((
+                    to,
+                    self.wire.data(ends, number, age_ms, piece.is_end_of_table, &piece.records),
+                ));
             }
         }
         None

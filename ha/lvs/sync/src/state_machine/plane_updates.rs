@@ -41,29 +41,29 @@ impl SyncStateMachine {
         if self.has_left() {
             return;
         }
-        if now >= self.rests_until
+        if now >= self.backoff_until
             && let Err(fault) = self.exchange(plane, now)
         {
             self.report.happened(IncidentKind::Plane, format!("connections are not exchanged: {fault}"), now);
-            self.rests_until = now + PLANE_RETRY_DELAY;
+            self.backoff_until = now + PLANE_RETRY_DELAY;
         }
         for peer in self.peers.values_mut().filter(|peer| !peer.is_alive(now)) {
             if peer.session.inbound.deadline() == Mono::NEVER && std::mem::take(&mut peer.has_forwarded) {
-                self.prolonging = Some(0);
+                self.extend_walk_cursor = Some(0);
             }
         }
-        self.peers.retain(|_, peer| now.since(peer.heard_at) < PEER_EXPIRY || peer.has_forwarded);
+        self.peers.retain(|_, peer| now.since(peer.last_received_at) < PEER_EXPIRY || peer.has_forwarded);
         self.join(now);
         if let RunPhase::Leaves(until) = self.life {
             let waits = |peer: &Peer| peer.session.walk.is_some() || !peer.session.outbound.is_empty();
             if now >= until || !self.peers.values().any(|peer| peer.is_alive(now) && waits(peer)) {
-                (self.life, self.hello_at) = (RunPhase::Left, now);
+                (self.life, self.next_hello_at) = (RunPhase::Left, now);
                 if let Err(fault) = plane.watch(false) {
                     self.report.say(true, format!("changes are still gathered: {fault}"));
                 }
             }
         }
-        if now >= self.hello_at {
+        if now >= self.next_hello_at {
             self.entries = plane.path().entries;
             self.send_hello(now);
             self.report.log(self.problems(now));
@@ -71,13 +71,13 @@ impl SyncStateMachine {
     }
 
     fn exchange(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
-        if !self.is_watching {
+        if !self.is_tracking_changes {
             plane.watch(true)?;
-            self.is_watching = true;
+            self.is_tracking_changes = true;
         }
-        if now >= self.changes_at {
+        if now >= self.next_change_poll_at {
             let has_company = self.peers.values().any(Peer::accepts_sync_data);
-            self.changes_at =
+            self.next_change_poll_at =
                 now + if has_company { CHANGE_POLL_INTERVAL } else { IDLE_CHANGE_POLL_INTERVAL };
             self.send_changes(plane, now)?;
         }
@@ -89,8 +89,8 @@ impl SyncStateMachine {
             self.report.received += told.len() as u64;
             adopt(plane, &told, &mut self.report, now)?;
         }
-        if now >= self.walk_at {
-            self.walk_at = now + WALK_INTERVAL;
+        if now >= self.next_walk_step_at {
+            self.next_walk_step_at = now + WALK_INTERVAL;
             self.walk(plane, now)?;
             self.extend_expiry(plane, now)?;
         }
@@ -144,9 +144,12 @@ impl SyncStateMachine {
                 peer.is_owed = true;
                 peer.session.received += came as u64;
                 self.report.received += came as u64;
-                if data.completes && !std::mem::replace(&mut peer.session.is_complete, true) {
-                    let (entries, from, ms) =
-                        (peer.session.received, peer.address.ip(), now.since(peer.met_at).as_millis());
+                if data.is_end_of_table && !std::mem::replace(&mut peer.session.is_complete, true) {
+                    let (entries, from, ms) = (
+                        peer.session.received,
+                        peer.address.ip(),
+                        now.since(peer.peer_handshake_at).as_millis(),
+                    );
                     self.report
                         .say(false, format!("{entries} entries came from the director at {from} in {ms} ms"));
                     self.has_joined = true;
@@ -181,13 +184,13 @@ impl SyncStateMachine {
     }
 
     fn extend_expiry(&mut self, plane: &mut dyn Plane, now: Mono) -> Result<(), PlaneError> {
-        let Some(from) = self.prolonging else { return Ok(()) };
+        let Some(from) = self.extend_walk_cursor else { return Ok(()) };
         self.services.refresh(plane, now)?;
         let mut found = Vec::new();
         let next = plane.walk(from, now, &mut found)?;
         found.retain_mut(|c| std::mem::take(&mut c.is_adopted) && self.services.extend_expiry(c));
         adopt(plane, &found, &mut self.report, now)?;
-        self.prolonging = next;
+        self.extend_walk_cursor = next;
         Ok(())
     }
 }

@@ -113,7 +113,7 @@ impl HandshakeSimulation {
             min: latency,
             max: latency * 2,
             slow_one_in: [0, 20][random.below(2) as usize],
-            piece_max: 1 + random.below(100),
+            fragment_bytes_max: 1 + random.below(100),
             ..StreamConfig::default()
         };
         let node = |config| SimNode {

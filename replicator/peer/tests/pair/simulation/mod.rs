@@ -262,7 +262,7 @@ impl PairSimulation {
             config.rules.fencing = FencingPolicy::ResourceAndStonith;
         }
         if plan.ahead && plan.seed % 4 == 3 {
-            config.sent_bytes_max = 32 << 10;
+            config.unacked_write_bytes_max = 32 << 10;
         } else if plan.ahead {
             config.congestion = Some(CongestionPolicy { bytes: 32 << 10, extents: 6, disconnects: false });
         }

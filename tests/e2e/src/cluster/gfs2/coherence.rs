@@ -88,7 +88,7 @@ impl Descriptors {
         let (size, len) = (model.len(), bytes.len());
         match call {
             Call::Stat => {
-                ensure!(self.file.metadata()?.len() == size as u64, "fstat returns another size")
+                ensure!(self.file.metadata()?.len() == size as u64, "fstat returns another size");
             }
             Call::Read | Call::ReadTail => {
                 let (at, mut buffer) = (

@@ -177,7 +177,7 @@ impl VolumeSim {
             for life in &members.feared {
                 let early = GroupEvent::Harmless(life.clone());
                 self.call_locks(cluster, node, |dlm, now| {
-                    dlm.handle_group_event(now, &thread.group(), &early)
+                    dlm.handle_group_event(now, &thread.group(), &early);
                 });
             }
         }
