@@ -13,7 +13,7 @@ use tool::Terminal;
 use crate::daemon::DaemonState;
 
 const DMSETUP_PATHS: [&str; 2] = ["/usr/sbin/dmsetup", "/sbin/dmsetup"];
-/// Overrides the exit code for "the activation state is unknown". The LVM agents in ha/agents/src/volumes.rs set it, because
+/// Overrides the exit code for "the activation state is unknown". The LVM agents in ha/services/agents/src/volumes.rs set it, because
 /// the host's dmsetup also exits with 1.
 const UNKNOWN_STATE_VARIABLE: &str = "PLINTH_DMSETUP_UNKNOWN_STATE_CODE";
 const USAGE: &str = "usage: plinth dmsetup info -c --noheadings [--noflush] -S 'vg_name=VG [&& lv_name=LV]'\n\

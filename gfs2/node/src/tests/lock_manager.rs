@@ -1,4 +1,4 @@
-//! A model lock manager that follows the rules of ha/dlm. It has no notion of time; the simulation delivers its messages.
+//! A model lock manager that follows the rules of ha/locks/dlm. It has no notion of time; the simulation delivers its messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -24,11 +24,11 @@ mod tests {
     #[test]
     fn inline_tests_do_not_count_toward_file_length() {
         let lines = |n| "// x\n".repeat(n);
-        let check = |path: &str, text: String| check(&SourceFile::new("ha/link", path, text));
+        let check = |path: &str, text: String| check(&SourceFile::new("ha/cluster/link", path, text));
         assert_eq!(check("src/a.rs", lines(LINES_MAX)), None);
         assert_eq!(check("src/a.rs", lines(700) + "#[cfg(test)]\nmod tests {\n" + &lines(700) + "}\n"), None);
         assert_eq!(check("tests/a.rs", lines(900)), None);
         let wrong = check("src/a.rs", lines(801)).unwrap();
-        assert!(wrong.starts_with("ha/link/src/a.rs: 801 lines"), "{wrong}");
+        assert!(wrong.starts_with("ha/cluster/link/src/a.rs: 801 lines"), "{wrong}");
     }
 }

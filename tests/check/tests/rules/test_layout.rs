@@ -57,8 +57,9 @@ fn only_rust_code_blocks_are_doctests() {
 
 #[test]
 fn fuzz_code_needs_the_feature() {
-    let is_found =
-        |text: &str| has_ungated_fuzz_code(&SourceFile::new("ha/link", "src/lib.rs", text.to_owned()));
+    let is_found = |text: &str| {
+        has_ungated_fuzz_code(&SourceFile::new("ha/cluster/link", "src/lib.rs", text.to_owned()))
+    };
     assert!(is_found("mod api;\nmod fuzz;\n"));
     assert!(!is_found("#[cfg(feature = \"fuzzing\")]\nmod fuzz;\n"));
 }

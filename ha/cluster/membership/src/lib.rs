@@ -1,5 +1,5 @@
 //! Agreed views, and messages in one total order across all quorate views, for up to [`base::NODES_MAX`] nodes. This crate is
-//! sans-IO. It relies on links (ha/link) on which messages between two node incarnations arrive once and in order, or not at all.
+//! sans-IO. It relies on links (ha/cluster/link) on which messages between two node incarnations arrive once and in order, or not at all.
 //!
 //! ```text
 //!             a member fails, or a node joins or leaves

@@ -8,7 +8,7 @@
 //!     ◀─────────────── reply ───────────────────
 //! ```
 //!
-//! The handshake is `Noise_NNpsk0` (ha/link). Its first message proves the key but may be a replay, so it causes only a handshake
+//! The handshake is `Noise_NNpsk0` (ha/cluster/link). Its first message proves the key but may be a replay, so it causes only a handshake
 //! on the server. A request is accepted only if it is encrypted with the resulting session keys, which no recording can contain.
 //! A frame is a 2-byte big-endian length followed by that many bytes.
 

@@ -1,5 +1,5 @@
 //! The services that a host outside a cluster provides to it over one authenticated channel: it fences a lost node from its
-//! storage, and it acts as the witness that decides which of two nodes continues. This crate is sans-IO. ha/engine has the
+//! storage, and it acts as the witness that decides which of two nodes continues. This crate is sans-IO. ha/cluster/engine has the
 //! sockets, threads and files for both ends.
 //!
 //! | module | purpose |

@@ -1,5 +1,5 @@
 //! Fencing: a node that failed while it had state is provably fenced before another node takes over its resources. This sans-IO
-//! state machine builds on the views and ordered broadcasts of ha/membership (group `fence`), and outputs requests to fence
+//! state machine builds on the views and ordered broadcasts of ha/cluster/membership (group `fence`), and outputs requests to fence
 //! devices.
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! The client and server for the witness protocol (TCP port 5406). Its state machines are in ha/witness.
+//! The client and server for the witness protocol (TCP port 5406). Its state machines are in ha/cluster/witness.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -17,7 +17,7 @@ pub const PENDING_MAX: usize = 4096;
 /// The maximum length of a group name in bytes.
 pub const GROUP_BYTES_MAX: usize = 128;
 
-/// Decides which partition may continue (see ha/quorum). Its state, which is opaque to this crate, is exchanged in every view
+/// Decides which partition may continue (see ha/cluster/quorum). Its state, which is opaque to this crate, is exchanged in every view
 /// change.
 pub trait QuorumJudge {
     /// Returns this node's encoded quorum state, which initially comes from stable storage.

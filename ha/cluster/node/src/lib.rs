@@ -10,7 +10,7 @@
 //! [`group`] is the interface for the lock manager, services and replicas. `configuration` keeps cluster.conf the same on all
 //! running nodes.
 //!
-//! [`Node`] is sans-IO, so tests/sim can run whole clusters from one seed. ha/engine runs it on a real host.
+//! [`Node`] is sans-IO, so tests/sim can run whole clusters from one seed. ha/cluster/engine runs it on a real host.
 
 pub mod api;
 mod arbiter;
