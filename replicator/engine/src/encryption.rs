@@ -105,9 +105,7 @@ impl ReplicationEngine {
             (ConnectionStage::Asking, Ok(manner)) if manner.is_cluster_peer() != resource.guard.has_peer => {
                 // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
                 connection.stage = ConnectionStage::Waiting(now);
-                resource.guard.has_peer = manner.is_cluster_peer();
-                resource.configure();
-                self.guard(key);
+                self.update_guard(key, |guard| guard.has_peer = manner.is_cluster_peer());
                 self.due = now;
             }
             (ConnectionStage::Asking, Ok(manner)) => {
