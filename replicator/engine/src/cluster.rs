@@ -376,6 +376,10 @@ impl ReplicationEngine {
             let writes_alone =
                 resource.guard.is_service && resource.is_primary() && !resource.machine.is_connected();
             let connection = resource.states().first().map(|(_, state)| state.connection);
+            if is_guarded && replicator_cluster::awaits_cluster_verdict(&resource.states()) {
+                // I/O was suspended before the resource was guarded, so the cluster has not been asked yet.
+                self.cluster.hear(ReplicaEvent::Apart { resource: resource.name.clone() });
+            }
             self.refresh_now();
             self.guard(key);
             if let Some(connection) = connection.filter(|_| writes_alone) {

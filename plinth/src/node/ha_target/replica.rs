@@ -391,21 +391,29 @@ impl ReplicaAgent<'_> {
         let regains = |v: &VolumeStatus| {
             replicas::replicator(self.context).is_some_and(|replicator| replicator.regains_role(v.minor))
         };
+        // Connection attempts and promotions identify the peer too, so a recurring monitor need not resolve names.
+        let identify_peer = || {
+            self.is_probe
+                && self.has_cluster_peer().unwrap_or_else(|why| {
+                    tracing::warn!("drbd {}: cannot identify its peer: {why}", self.replica.name());
+                    false
+                })
+        };
         let r = loop {
-            let Some(r) = self.look()? else { return Ok(OcfCode::NotRunning) };
+            let Some(r) = self.look()? else {
+                // A disconnected primary needs the consent of a peer in the group, which gives it only for resources that it knows.
+                if replicas::is_in_group(self.context) {
+                    identify_peer();
+                }
+                return Ok(OcfCode::NotRunning);
+            };
             if r.role() == Role::Primary || !r.volumes.iter().any(regains) {
                 break r;
             }
             self.pause(POLL_INTERVAL * 5, "")
                 .map_err(|_| AgentOutcome::because(OcfCode::Late, "its disk is still growing"))?;
         };
-        // Connection attempts and promotions identify the peer too, so a recurring monitor need not resolve names.
-        let has_peer = self.is_probe
-            && self.has_cluster_peer().unwrap_or_else(|why| {
-                tracing::warn!("drbd {}: cannot identify its peer: {why}", self.replica.name());
-                false
-            });
-        self.guard(has_peer)?;
+        self.guard(identify_peer())?;
         if r.role() == Role::Primary {
             return Ok(OcfCode::Promoted);
         }

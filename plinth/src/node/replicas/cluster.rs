@@ -73,6 +73,10 @@ impl ReplicaClusterLink {
         self.put(WorkerInput::Claim(resource.to_owned()));
     }
 
+    pub fn is_in_group(&self) -> bool {
+        self.group.read().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     fn set_group(&self, group: Option<Arc<Group>>) {
         *self.group.write().unwrap_or_else(PoisonError::into_inner) = group;
     }

@@ -266,6 +266,11 @@ fn link(context: &NodeContext) -> Option<Arc<cluster::ReplicaClusterLink>> {
     lock(&context.state::<ReplicasState>()).watch.as_ref().map(|watch| Arc::clone(&watch.link))
 }
 
+/// Whether this node has joined the group that decides which replica continues.
+pub fn is_in_group(context: &NodeContext) -> bool {
+    link(context).is_some_and(|link| link.is_in_group())
+}
+
 /// Requests the cluster's verdict before promoting a disconnected secondary, just as a primary does after losing its peer.
 pub fn claim(context: &NodeContext, resource: &str) {
     link(context).iter().for_each(|link| link.claim(resource));

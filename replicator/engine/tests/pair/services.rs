@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use plinth_replicator_engine::PersistedConfig;
 use plinth_replicator_engine::cluster::{ClusterVerdict, ReplicaEvent, ServiceFencing};
-use replicator_conf::options::NetOptions;
+use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_conf::{HostAddress, TransportFamily};
 
@@ -165,6 +165,27 @@ fn primary_that_was_writing_alone_asks_the_cluster_when_it_becomes_a_service() {
     assert_eq!(a.replicator.mark_as_service("r0", true), Some(ServiceFencing::On));
     clusters[0].waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
     assert!(a.replicator.awaits_cluster_verdict("r0"));
+    a.stop();
+}
+
+#[test]
+fn primary_that_was_suspended_before_its_peer_was_identified_asks_the_cluster() {
+    let (directory, clusters) = (tempfile::tempdir().unwrap(), courts());
+    clusters[0].key.store(0, Ordering::Release);
+    let options = DiskOptions { fencing: Fencing::ResourceAndStonith, ..DiskOptions::default() };
+    let fails_to_fence = Arc::new(|name: &str, _| Some(i32::from(name == "fence-peer")));
+    let a = TestNode::of_cluster(directory.path(), 0, clusters[0].clone(), fails_to_fence).attached(options);
+    let (b, [one, two]) = (TestNode::start(directory.path(), 1), ports());
+    a.connect([one, two], false);
+    b.connect([two, one], false);
+    a.wait_for("the connection", |s| s.contains("peer-disk:Inconsistent"));
+    a.device(DeviceAction::NewCurrentUuid { clear_bitmap: true });
+    b.wait_for("equal disks", synced);
+    a.device(DeviceAction::Primary { force: false });
+    b.stop();
+    a.wait_for("the suspension", |s| s.contains("suspended"));
+    clusters[0].key.store(1, Ordering::Release);
+    clusters[0].waits_for(&ReplicaEvent::Apart { resource: "r0".into() });
     a.stop();
 }
 
