@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   cluster ── Gate::set ──▶ ┌ Gate ┐ ◀── one load per request ── channels of GatedDevice, on any thread ──▶ device
-//!           ◀─ when_settled ─┘      └──── notifies them ──▶ they release or reject waiting requests, and report
+//!           ◀─ when_drained ─┘      └──── notifies them ──▶ they release or reject waiting requests, and report
 //!                                                           when all requests that passed earlier have completed
 //! ```
 //!

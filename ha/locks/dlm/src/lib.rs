@@ -6,7 +6,7 @@
 //!                                     │ master?
 //!                     this node ◀─────┴─────▶ another node: Message, batched in frames ──▶ its Lockspace ──▶ Done, Blocks
 //!
-//!   ha_node's group ─ GroupEvent ─▶ handle_news: assigns masters, identically on all nodes        poll_word ─▶ the same group
+//!   ha_node's group ─ GroupEvent ─▶ handle_group_event: assigns masters, identically on all nodes        poll_broadcast ─▶ the same group
 //! ```
 //!
 //! [`Lockspace`] is one lockspace on one node, and [`Dlm`] holds all of a node's lockspaces. `core` has the tables and rules of
