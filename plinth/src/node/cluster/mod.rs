@@ -24,8 +24,7 @@ use super::membership::Membership;
 pub use super::membership::is_configured;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::{EnablingConfig, Subsystem};
-use member::ClusterMember;
-pub use member::MembershipStatus;
+pub use member::{ClusterMember, MembershipStatus};
 
 /// The subsystem that runs the cluster engine.
 pub struct Cluster;

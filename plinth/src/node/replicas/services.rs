@@ -20,8 +20,12 @@ pub(super) fn find(context: &NodeContext, name: &str) -> Option<String> {
 }
 
 fn find_in(cluster_conf: &str, name: &str) -> Option<String> {
-    // The service manager does not use an invalid file either.
-    let resources = ha_conf::rm::read(cluster_conf).ok()?.rm.resources;
+    let Ok(parsed) = ha_conf::rm::read(cluster_conf) else {
+        // Service managers keep using the last valid file, so any resource that this one names may be a service.
+        let is_named = cluster_conf.split(['"', '\'']).any(|value| value.trim() == name);
+        return is_named.then(|| DEFAULT_DRBD_CONF.to_owned());
+    };
+    let resources = parsed.rm.resources;
     resources.iter().filter(|resource| AGENTS.contains(&resource.agent.as_str())).find_map(|resource| {
         let parameter = |wanted: &str| {
             let found = resource.parameters.iter().find(|(key, _)| key == wanted);
@@ -52,9 +56,10 @@ pub(super) fn guard_promotion(context: &NodeContext, request: &ReplicatorRequest
     };
     let Some(replicator) = super::replicator(context) else { return Ok(()) };
     let name = replicator.with_persisted_config(|config| config.resource_of(minor).map(str::to_owned));
-    let Some((drbd_conf, name)) = name.and_then(|name| Some((find(context, &name)?, name))) else {
-        return Ok(());
-    };
+    let Some(name) = name else { return Ok(()) };
+    // The file may have been edited without being activated.
+    let in_active_config = || find_in(&context.state::<cluster::ClusterMember>().configuration()?, &name);
+    let Some(drbd_conf) = find(context, &name).or_else(in_active_config) else { return Ok(()) };
     let has_peer = has_cluster_peer(context, &name, &drbd_conf).map_err(|why| {
         format!("cannot promote {name}: it is a cluster service, and its peer is unknown: {why}")
     })?;
@@ -67,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replica_services_are_found_in_both_syntaxes() {
+    fn replica_services_are_found_in_both_syntaxes_and_in_an_invalid_file() {
         let text = r#"<cluster name="c" config_version="1">
             <clusternodes><clusternode name="a" nodeid="1"/></clusternodes><rm>
             <service name="web"><drbd name="r1" resource="r0"/></service>
@@ -76,5 +81,9 @@ mod tests {
         assert_eq!(find_in(text, "r0").as_deref(), Some(DEFAULT_DRBD_CONF));
         assert_eq!(find_in(text, "db").as_deref(), Some("/etc/db.conf"));
         assert_eq!(["r1", "r2"].map(|name| find_in(text, name)), [None, None]);
+
+        let invalid = text.replace("promotable=\"1\"", "promotable=\"maybe\"");
+        assert!(ha_conf::rm::read(&invalid).is_err());
+        assert_eq!(["r0", "db", "r9"].map(|name| find_in(&invalid, name).is_some()), [true, true, false]);
     }
 }
