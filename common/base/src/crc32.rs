@@ -1,55 +1,22 @@
 //! CRC-32 with the reflected IEEE 802.3 polynomial: zlib's `crc32`, and a building block for other variants.
-//!
-//! Some inputs are megabytes long, so this processes eight bytes at a time, with one table per byte position.
-
-const POLYNOMIAL: u32 = 0xedb8_8320;
-
-static TABLES: [[u32; 256]; 8] = tables();
-
-const fn tables() -> [[u32; 256]; 8] {
-    let mut tables = [[0; 256]; 8];
-    let mut byte = 0;
-    while byte < 256 {
-        let (mut value, mut bit) = (byte as u32, 0);
-        while bit < 8 {
-            value = if value & 1 == 1 { (value >> 1) ^ POLYNOMIAL } else { value >> 1 };
-            bit += 1;
-        }
-        tables[0][byte] = value;
-        byte += 1;
-    }
-    let mut place = 1;
-    while place < 8 {
-        let mut byte = 0;
-        while byte < 256 {
-            let before: u32 = tables[place - 1][byte];
-            tables[place][byte] = (before >> 8) ^ tables[0][(before & 0xff) as usize];
-            byte += 1;
-        }
-        place += 1;
-    }
-    tables
-}
 
 /// Updates `sum`, which may have any initial value, with `bytes`. Neither the input nor the result is inverted.
 pub fn extend(sum: u32, bytes: &[u8]) -> u32 {
-    let (eights, rest) = bytes.as_chunks::<8>();
-    let sum = eights.iter().fold(sum, |sum, eight| {
-        let word = u64::from_le_bytes(*eight) ^ u64::from(sum);
-        let parts = word.to_le_bytes();
-        (0..8).fold(0, |sum, place| sum ^ TABLES[7 - place][usize::from(parts[place])])
-    });
-    rest.iter().fold(sum, |sum, byte| (sum >> 8) ^ TABLES[0][usize::from(sum as u8 ^ byte)])
+    let mut hasher = crc32fast::Hasher::new_with_initial(!sum);
+    hasher.update(bytes);
+    !hasher.finalize()
 }
 
 /// zlib's `crc32`.
 pub fn crc32(bytes: &[u8]) -> u32 {
-    !extend(u32::MAX, bytes)
+    crc32fast::hash(bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const POLYNOMIAL: u32 = 0xedb8_8320;
 
     #[test]
     fn crc_matches_standard_check_value() {

@@ -1,10 +1,13 @@
 //! Basics for all crates: time and randomness as arguments, identifiers, limits, the configuration root, command-line switches,
-//! spelling suggestions, untrusted text, the format of persisted values, a checksum, percentages, locks and the latency
-//! histogram. Nothing here reads a clock, a file or the environment.
+//! spelling suggestions, untrusted text, the format of persisted values, byte and hex helpers, globs, a checksum,
+//! percentages, locks and the latency histogram. Nothing here reads a clock, a file or the environment.
 
 mod boolean;
+pub mod bytes;
 pub mod cluster;
 pub mod crc32;
+pub mod glob;
+pub mod hex;
 pub mod histogram;
 mod incarnation;
 pub mod limits;

@@ -10,8 +10,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::wire::{Failure, WireReply, WireRequest, read_line, write_line};
-use crate::{SOCKET, VERSION, VIEW_SOCKET};
+use crate::wire::{WireReply, WireRequest, read_line, write_line};
+use crate::{Failure, Operation, SOCKET, VERSION, VIEW_SOCKET};
 
 /// The reason why a control request failed.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +83,25 @@ impl ControlClient {
         let stream = UnixStream::connect(path)
             .map_err(|source| CallError::NoDaemon { path: path.to_owned(), source })?;
         Ok(ControlClient { stream: BufReader::new(stream) })
+    }
+
+    /// Sends a request for the operation `O`. `timeout` applies to each line of the reply.
+    pub fn request<O: Operation>(
+        &mut self,
+        request: &O::Request,
+        timeout: Duration,
+    ) -> Result<O::Reply, CallError> {
+        self.call(O::NAME, request, timeout)
+    }
+
+    /// Like `request`, but passes each progress line to `progress`.
+    pub fn request_with<O: Operation>(
+        &mut self,
+        request: &O::Request,
+        timeout: Duration,
+        progress: impl FnMut(Value),
+    ) -> Result<O::Reply, CallError> {
+        self.call_with(O::NAME, request, timeout, progress)
     }
 
     /// Sends the request `op` with `body`. `limit` is the timeout for each line of the reply.

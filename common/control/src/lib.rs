@@ -16,14 +16,20 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod client;
+mod failure;
+mod operation;
+mod request;
 mod server;
 /// The wire format, exposed for tests that supply their own lines.
 #[doc(hidden)]
 pub mod wire;
 
 pub use client::{CallError, ControlClient};
+pub use failure::{Failure, FailureKind};
+pub use operation::{Done, Operation};
+pub use request::ControlRequest;
 pub use server::{ControlHandler, ControlServer, PeerCredentials};
-pub use wire::{Failure, LINE_BYTES_MAX, VERSION};
+pub use wire::{LINE_BYTES_MAX, VERSION};
 
 /// The path of the control socket, below the configuration root.
 pub const SOCKET: &str = "/run/plinth/control";

@@ -12,8 +12,8 @@ use std::time::Duration;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde_json::Value;
 
-use crate::VERSION;
-use crate::wire::{Failure, WireReply, WireRequest, read_line, write_line};
+use crate::wire::{WireReply, WireRequest, read_line, write_line};
+use crate::{Failure, VERSION};
 
 /// The maximum number of concurrent connections. Further clients wait to be accepted.
 const CONNECTIONS_MAX: usize = 64;

@@ -5,39 +5,12 @@ use std::io::{self, BufRead, Read, Write};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::Failure;
+
 /// The protocol version, which must be the same on both ends.
 pub const VERSION: u32 = 1;
 /// The maximum length of a line.
 pub const LINE_BYTES_MAX: u64 = 16 << 20;
-
-/// An error reply, with a kind for programs and a message for people.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{message}")]
-pub struct Failure {
-    /// The error kind, in snake case. Each operation documents its kinds.
-    pub kind: String,
-    /// The message, which says what failed, where, and how to correct it.
-    pub message: String,
-    /// The version that is already in use, if an update was refused because it is not newer. The previous release does not send it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub current_version: Option<u64>,
-}
-
-impl Failure {
-    /// The client lacks permission.
-    pub const ACCESS: &str = "access";
-    /// The client uses a different [`VERSION`].
-    pub const VERSION: &str = "version";
-    /// The daemon has no such operation.
-    pub const UNKNOWN_OP: &str = "unknown_op";
-    /// Something is in use.
-    pub const BUSY: &str = "busy";
-
-    /// Creates a failure of the given `kind`.
-    pub fn new(kind: &str, message: impl Into<String>) -> Self {
-        Failure { kind: kind.to_owned(), message: message.into(), current_version: None }
-    }
-}
 
 /// A request from a command.
 #[derive(Debug, Serialize, Deserialize)]

@@ -70,6 +70,6 @@ mod tests {
         let refused = |kind| CallError::Refused(Failure::new(kind, "no"));
         let code = |e: CallError| ExitError::from(e).code;
         assert_eq!([code(absent(ErrorKind::NotFound)), code(absent(ErrorKind::PermissionDenied))], [20, 1]);
-        assert_eq!([code(refused(Failure::BUSY)), code(refused("other"))], [28, 1]);
+        assert_eq!([code(refused("busy")), code(refused("other"))], [28, 1]);
     }
 }

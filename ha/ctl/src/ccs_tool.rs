@@ -464,7 +464,7 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
         }
         Err(e) if is_not_in_cluster(&e) => update_locally(&installed, &path, &text, t),
         // These messages already describe the file's problem in ccs_tool's wording.
-        Err(CallError::Refused(f)) if matches!(&*f.kind, "not_newer" | "other_cluster" | "invalid") => {
+        Err(CallError::Refused(f)) if matches!(f.kind.name(), "not_newer" | "other_cluster" | "invalid") => {
             Err(CcsToolError::Say(f.message))
         }
         Err(e) => Err(failed(e.to_string())),

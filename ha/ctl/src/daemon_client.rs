@@ -24,8 +24,8 @@ pub fn fencing(root: &Root) -> Result<FenceDomain, CallError> {
 }
 
 /// Whether the failure means that the daemon is not in a cluster, or has no cluster engine.
-fn is_elsewhere(kind: &str) -> bool {
-    kind == NOT_JOINED || kind == Failure::UNKNOWN_OP
+fn is_elsewhere(kind: &control::FailureKind) -> bool {
+    *kind == NOT_JOINED || *kind == Failure::UNKNOWN_OP
 }
 
 /// Whether this host has no cluster member: plinthd is not running, or is not in a cluster.

@@ -35,9 +35,9 @@ fn fault(e: &CallError) -> AdmError {
         CallError::NoDaemon { .. } => AdmExitCode::NoDaemon,
         CallError::TimedOut { .. } => AdmExitCode::RequestTimeout,
         CallError::Broken { .. } => AdmExitCode::Communication,
-        CallError::Refused(failure) => match failure.kind.as_str() {
-            Failure::ACCESS => AdmExitCode::Access,
-            Failure::VERSION => AdmExitCode::Communication,
+        CallError::Refused(failure) => match failure.kind.name() {
+            "access" => AdmExitCode::Access,
+            "version" => AdmExitCode::Communication,
             kind => serde_json::from_value::<InitiatorErrorKind>(kind.into())
                 .map_or(AdmExitCode::Other, AdmExitCode::from),
         },

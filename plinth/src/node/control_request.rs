@@ -1,50 +1,9 @@
-//! Control socket requests and their replies.
+//! TRANSITIONAL
 
+pub use control::ControlRequest;
 use control::Failure;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-
-/// A request on the control socket.
-pub struct ControlRequest<'a> {
-    /// The operation, such as `iscsi.login`.
-    pub op: &'a str,
-    /// The PID of the client, or 0 if it is unknown.
-    pub pid: i32,
-    /// Whether the client has read-only access.
-    pub is_read_only_client: bool,
-    body: Value,
-    progress: &'a mut dyn FnMut(Value),
-}
-
-impl<'a> ControlRequest<'a> {
-    /// Creates a request for `op` with its arguments. `progress` receives the progress reports of a long operation.
-    pub fn new(op: &'a str, body: Value, progress: &'a mut dyn FnMut(Value)) -> ControlRequest<'a> {
-        ControlRequest { op, pid: 0, is_read_only_client: false, body, progress }
-    }
-
-    /// Sets the client's PID, and whether it has read-only access.
-    #[must_use]
-    pub fn by(self, pid: i32, is_read_only_client: bool) -> ControlRequest<'a> {
-        ControlRequest { pid, is_read_only_client, ..self }
-    }
-
-    /// Takes and parses the request's arguments.
-    pub fn body<T: DeserializeOwned>(&mut self) -> Result<T, Failure> {
-        serde_json::from_value(self.body.take())
-            .map_err(|e| Failure::new("invalid", format!("`{}`: {e}", self.op)))
-    }
-
-    /// Sends a progress report to the client.
-    pub fn tell(&mut self, now: impl Serialize) {
-        (self.progress)(json!(now));
-    }
-
-    /// The error for an unknown operation.
-    pub fn unknown(&self) -> Failure {
-        Failure::new(Failure::UNKNOWN_OP, format!("this daemon has no operation `{}`", self.op))
-    }
-}
 
 /// Serializes a reply.
 pub fn answer(content: impl Serialize) -> Result<Value, Failure> {

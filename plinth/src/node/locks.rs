@@ -153,7 +153,7 @@ impl Cluster for LocksClusterLink {
 
 fn refused(trouble: &LockManagerError) -> Failure {
     let kind = match trouble {
-        LockManagerError::Busy(_) => Failure::BUSY,
+        LockManagerError::Busy(_) => "busy",
         LockManagerError::Deadlock(_) => api::DEADLOCK,
         LockManagerError::Lost(_)
         | LockManagerError::Refused(LockRefusal::NoQuorum | LockRefusal::NoMember) => api::SUSPENDED,

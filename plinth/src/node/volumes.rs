@@ -162,7 +162,7 @@ impl VolumeHost for VolumeEnvironment {
 }
 
 fn refused(refused: &VolumeError) -> Failure {
-    Failure::new(if refused.is_busy { Failure::BUSY } else { "volumes" }, refused.words.clone())
+    Failure::new(if refused.is_busy { "busy" } else { "volumes" }, refused.words.clone())
 }
 
 fn running(context: &NodeContext) -> Option<Arc<VolumeEngine>> {

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::{CallError, ControlClient, Failure};
+use control::{CallError, ControlClient};
 use ha_conf::draft::Draft;
 use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus, op};
 use ha_node::api::{NOT_JOINED, NodeStanding};
@@ -138,10 +138,10 @@ impl Poller {
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
 fn heard<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
-    let absent = [NOT_JOINED, Failure::UNKNOWN_OP, AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
+    let absent = [NOT_JOINED, "unknown_op", AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
     match answer {
         Ok(answer) => Ok(Some(answer)),
-        Err(CallError::Refused(failure)) if absent.contains(&failure.kind.as_str()) => Ok(None),
+        Err(CallError::Refused(failure)) if absent.contains(&failure.kind.name()) => Ok(None),
         Err(CallError::NoDaemon { .. }) => Err(PollError::Closed),
         Err(e) => Err(PollError::Failed(e.to_string())),
     }

@@ -158,10 +158,10 @@ impl LockArgs {
 
     fn refused(&self, e: &CallError, t: &Terminal<'_>) -> ExitError {
         match e {
-            CallError::Refused(Failure { kind, message, .. }) if kind == Failure::BUSY => {
+            CallError::Refused(Failure { kind, message, .. }) if *kind == Failure::BUSY => {
                 ExitError::new(self.conflict_exit_code, self.obstacle(t).unwrap_or_else(|| message.clone()))
             }
-            CallError::Refused(Failure { kind, message, .. }) if kind == api::DEADLOCK => {
+            CallError::Refused(Failure { kind, message, .. }) if *kind == api::DEADLOCK => {
                 ExitError::new(self.conflict_exit_code, message.clone())
             }
             other => {

@@ -1,6 +1,5 @@
 //! Tests of what `plinth lock` and `dlm_tool` report for a degraded cluster.
 
-use control::Failure;
 use ha_locks::api;
 use serde_json::{Value, json};
 
@@ -8,7 +7,7 @@ use super::{TestHost, bad, domain, four};
 
 #[test]
 fn lock_refusal_reports_pending_fencing() {
-    let machine = TestHost::refusing(&[api::REQUEST_LOCK], Failure::BUSY, "vg is in use");
+    let machine = TestHost::refusing(&[api::REQUEST_LOCK], "busy", "vg is in use");
     for waits_for in [json!(["the fencing of node 3"]), json!([])] {
         machine
             .answer(api::WHY, json!({ "master": 1, "holders": [], "waiters": [], "waits_for": waits_for }));

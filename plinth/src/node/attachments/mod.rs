@@ -54,7 +54,7 @@ struct DetachRequest {
 impl From<AttachmentError> for Failure {
     fn from(error: AttachmentError) -> Failure {
         let kind = match &error {
-            _ if error.is_busy() => Failure::BUSY,
+            _ if error.is_busy() => "busy",
             AttachmentError::Kernel(AttachError::NotAttached(_)) => "not_attached",
             AttachmentError::Kernel(AttachError::Unsupported(_)) => "unsupported",
             AttachmentError::NoDevice { .. } | AttachmentError::Remote(_) => "no_device",
