@@ -65,6 +65,8 @@ impl Failure {
     pub const NO_DEVICE: FailureKind = FailureKind::new("no_device");
     /// A system call failed.
     pub const SYSTEM: FailureKind = FailureKind::new("system");
+    /// The daemon is shutting down.
+    pub const STOPPING: FailureKind = FailureKind::new("stopping");
     /// No other kind applies.
     pub const OTHER: FailureKind = FailureKind::new("other");
 

@@ -16,6 +16,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod client;
+mod daemon;
 mod failure;
 mod operation;
 mod request;
@@ -25,6 +26,7 @@ mod server;
 pub mod wire;
 
 pub use client::{CallError, ControlClient};
+pub use daemon::{GetStatus, LogLevel, SetLogLevel};
 pub use failure::{Failure, FailureKind};
 pub use operation::{Done, Operation};
 pub use request::ControlRequest;

@@ -126,7 +126,7 @@ impl ControlServer {
                 }
             }
         };
-        std::thread::Builder::new().name("control".into()).spawn(body)?;
+        task::detach("control", body)?;
         Ok(ControlServer { path: owned, stopping, connect: connect.to_owned() })
     }
 }
@@ -176,7 +176,7 @@ fn start(
         }
         count.fetch_sub(1, Ordering::AcqRel);
     };
-    if let Err(e) = std::thread::Builder::new().name("control-client".into()).spawn(body) {
+    if let Err(e) = task::detach("control-client", body) {
         tracing::error!("no thread for a control connection: {e}");
         open.fetch_sub(1, Ordering::AcqRel);
     }

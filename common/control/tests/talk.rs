@@ -32,7 +32,7 @@ impl ControlHandler for Echo {
                 drop(STALL.lock());
                 Ok(body)
             }
-            _ => Err(Failure::new("unknown_op", format!("there is no `{op}`"))),
+            _ => Err(Failure::new(Failure::UNKNOWN_OP, format!("there is no `{op}`"))),
         }
     }
 }
@@ -49,7 +49,7 @@ fn control_socket_handles_replies_progress_errors_and_limits() {
     let said: Value = client.call_with("echo", &json!({"a": [1]}), limit, |p| steps.push(p)).unwrap();
     assert_eq!((said, steps), (json!({"a": [1]}), vec![json!(1), json!(2)]));
     let refused = client.call::<Value>("nothing", &(), limit).unwrap_err();
-    assert!(matches!(refused, CallError::Refused(f) if f.kind == "unknown_op"));
+    assert!(matches!(refused, CallError::Refused(f) if f.kind == Failure::UNKNOWN_OP));
     let stall = STALL.lock().unwrap();
     let late = client.call::<Value>("sleep", &(), Duration::from_millis(50)).unwrap_err();
     assert!(matches!(late, CallError::TimedOut { .. }), "{late}");

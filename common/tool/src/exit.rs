@@ -54,6 +54,12 @@ impl From<CallError> for ExitError {
     }
 }
 
+impl From<anyhow::Error> for ExitError {
+    fn from(e: anyhow::Error) -> ExitError {
+        ExitError::new(1, format!("{e:#}"))
+    }
+}
+
 impl From<serde_json::Error> for ExitError {
     fn from(e: serde_json::Error) -> ExitError {
         ExitError::new(1, e.to_string())
@@ -70,6 +76,6 @@ mod tests {
         let refused = |kind| CallError::Refused(Failure::new(kind, "no"));
         let code = |e: CallError| ExitError::from(e).code;
         assert_eq!([code(absent(ErrorKind::NotFound)), code(absent(ErrorKind::PermissionDenied))], [20, 1]);
-        assert_eq!([code(refused("busy")), code(refused("other"))], [28, 1]);
+        assert_eq!([code(refused(Failure::BUSY)), code(refused(Failure::OTHER))], [28, 1]);
     }
 }

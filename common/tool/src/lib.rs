@@ -6,12 +6,16 @@
 //!
 //! ```
 //! use plinth_tool::getopt::{OptionSpec, JSON, LongOption};
-//! use plinth_tool::{ParsedArgs, SHORT_REQUEST_TIMEOUT, ExitError, Table, Terminal, size};
+//! use plinth_tool::{ParsedArgs, ExitError, Table, Terminal, query, size};
 //!
 //! #[derive(serde::Serialize, serde::Deserialize)]
-//! struct Volume {
+//! pub struct Volume {
 //!     name: String,
 //!     size_bytes: u64,
+//! }
+//!
+//! control::operations! {
+//!     ListVolumes = "volumes": () => Vec<Volume>;
 //! }
 //!
 //! const GRAMMAR: OptionSpec = OptionSpec { long: &[LongOption::flag("noheadings", 'n')], ..OptionSpec::short("h") };
@@ -24,7 +28,7 @@
 //!
 //! fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 //!     // Where no daemon answers, `?` ends the command with the exit code for that.
-//!     let all: Vec<Volume> = t.ask("volumes", &(), SHORT_REQUEST_TIMEOUT)?;
+//!     let all = query::<ListVolumes>(&t.root)?;
 //!     if given.has(JSON) {
 //!         return Ok(t.json(&all)?);
 //!     }

@@ -1,0 +1,30 @@
+//! The operations that the daemon handles itself, because they belong to no subsystem.
+
+use std::marker::PhantomData;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::{Done, Operation};
+
+/// Returns the node's status. `R` has the fields that the client needs, because the full type depends on every subsystem.
+#[derive(Debug)]
+pub struct GetStatus<R>(PhantomData<R>);
+
+impl<R: Serialize + DeserializeOwned> Operation for GetStatus<R> {
+    const NAME: &'static str = "status";
+    type Request = ();
+    type Reply = R;
+}
+
+crate::operations! {
+    /// Turns debug messages on or off.
+    SetLogLevel = "log.level": LogLevel => Done;
+}
+
+/// The arguments of [`SetLogLevel`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct LogLevel {
+    /// Whether to log debug messages.
+    pub debug: bool,
+}
