@@ -3,6 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context as _, Result, anyhow, bail};
+
 use crate::input;
 use crate::plan::PlannedFile;
 
@@ -13,27 +15,27 @@ const BACKUPS_MAX: usize = 100;
 
 /// Backs up all existing files before replacing any. After an interruption, each file is either old or new, and rerunning the
 /// command completes the import.
-pub fn apply(files: &mut [PlannedFile]) -> Result<(), String> {
+pub fn apply(files: &mut [PlannedFile]) -> Result<()> {
     let mut locks = Vec::new();
     for file in files.iter() {
         let folder = file.path.parent().unwrap_or(Path::new("/"));
         if locks.iter().all(|(locked, _)| locked != folder) {
-            state::make_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
-            locks.push((folder.to_owned(), ha_ctl::conf_file::lock(&file.path)?));
+            state::make_dir(folder).with_context(|| folder.display().to_string())?;
+            locks.push((folder.to_owned(), ha_ctl::conf_file::lock(&file.path).map_err(|e| anyhow!(e))?));
         }
         if input::bytes(&file.path).ok() != file.before {
-            return Err(format!("{} has changed meanwhile; run this again", file.path.display()));
+            bail!("{} has changed meanwhile; run this again", file.path.display());
         }
     }
     for file in files.iter_mut() {
         let kept = file.before.as_ref().map(|before| keep(&file.path, before)).transpose();
-        file.kept = kept.map_err(|e| format!("{} cannot be kept: {e}", file.path.display()))?;
+        file.kept = kept.with_context(|| format!("{} cannot be kept", file.path.display()))?;
     }
     for file in files {
         // Write through a symlink instead of replacing it.
         let real = std::fs::canonicalize(&file.path).unwrap_or_else(|_| file.path.clone());
         state::write_durably(&real, file.text.as_bytes(), MODE)
-            .map_err(|e| format!("{}: {e}", real.display()))?;
+            .with_context(|| real.display().to_string())?;
         file.is_written = true;
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! Checks a DRBD setup. Plinth reads drbd.conf and 8.4 metadata unchanged, so the import only verifies that they are usable. It
 //! never writes to disks.
 
+use control::{Done, GetStatus};
 use replicator_conf::options::{OptionSection, idle};
 use replicator_conf::{
     Configuration, LocalHost, MetaDisk, ParsedConfig, ResourceSection, TransportFamily, VolumeSection, dump,
@@ -158,7 +159,7 @@ fn metadata(resource: &str, volume: &VolumeSection, machine: &HostInfo, plan: &m
     };
     let (minor, what) = (volume.device.minor, format!("{resource}/{} on {disk}", volume.number));
     if is_listed(machine, "/run/plinth/proc/drbd", minor)
-        && tool::view::<serde_json::Value>(&machine.root, "status").is_ok()
+        && tool::query::<GetStatus<Done>>(&machine.root).is_ok()
     {
         return plan.carried(format!("{what}: Plinth has it already"));
     }

@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use anyhow::{Context as _, Result, bail};
 use base::Root;
 use regex_lite::Regex;
 use serde::Serialize;
@@ -120,25 +121,25 @@ pub struct InputFile {
 }
 
 impl InputFile {
-    pub fn of(path: &Path, bytes: &[u8]) -> Result<InputFile, String> {
+    pub fn of(path: &Path, bytes: &[u8]) -> Result<InputFile> {
         let whole = decoded(bytes);
         let text = whole.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n");
         let name = path.display().to_string();
         if text.trim().is_empty() {
-            return Err(format!("{name} is empty"));
+            bail!("{name} is empty");
         }
         let text: String = text.lines().flat_map(|line| [line.trim_end(), "\n"]).collect();
         if is_crm_syntax(&text) {
-            return Err(format!(
+            bail!(
                 "{name} is in the syntax of `crm configure`, which cannot be imported: run `cibadmin --query > cib.xml` on the old cluster, \
                  and import that CIB instead"
-            ));
+            );
         }
         // Almost any sentence matches the haresources pattern, so require further evidence.
         let is_plausible = |kind: &InputKind| {
             *kind != InputKind::Haresources || name.contains("haresources") || has_resource(&text)
         };
-        let kind = InputKind::of(&text).filter(is_plausible).ok_or_else(|| {
+        let kind = InputKind::of(&text).filter(is_plausible).with_context(|| {
             format!("{name} is none of saveconfig.json, targets.conf, tgt's dump or show, drbd.conf, cluster.conf, ha.cf, haresources, authkeys, corosync.conf, a CIB or commands of pcs")
         })?;
         Ok(InputFile {
@@ -149,8 +150,8 @@ impl InputFile {
         })
     }
 
-    fn read(path: &Path) -> Result<InputFile, String> {
-        let bytes = bytes(path).map_err(|e| format!("{}: {e}", path.display()))?;
+    fn read(path: &Path) -> Result<InputFile> {
+        let bytes = bytes(path).with_context(|| path.display().to_string())?;
         InputFile::of(&std::path::absolute(path).unwrap_or_else(|_| path.into()), &bytes)
     }
 
@@ -214,7 +215,7 @@ pub fn named(paths: &[PathBuf], plan: &mut ImportPlan) -> Vec<InputFile> {
         match InputFile::read(path) {
             Ok(_) if all.iter().any(|other| other.is_at(path)) => {}
             Ok(input) => all.push(input),
-            Err(why) => plan.error(why),
+            Err(why) => plan.error(format!("{why:#}")),
         }
     }
     all

@@ -56,15 +56,16 @@ pub fn outcome(plan: &ImportPlan) -> String {
     }
 }
 
-pub fn json(plan: &ImportPlan, failure: Option<&String>) -> Value {
+pub fn json(plan: &ImportPlan, failure: Option<&anyhow::Error>) -> Value {
     let file = |file: &PlannedFile| {
         json!({
             "path": file.path.to_string_lossy(), "is_new": file.before.is_none(), "text": tool::secret::hidden(&file.text),
             "difference": difference(file), "written": file.is_written, "kept": file.kept.as_ref().map(|kept| kept.to_string_lossy()),
         })
     };
+    let failure = failure.map(|error| format!("{error:#}"));
     let mut errors = notes(plan, NoteLevel::Error);
-    errors.extend(failure.map(String::as_str));
+    errors.extend(failure.as_deref());
     json!({
         "version": VERSION,
         "read": plan.read.iter().map(|(name, kind)| json!({ "name": name, "kind": kind })).collect::<Value>(),

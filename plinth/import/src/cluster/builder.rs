@@ -1,6 +1,7 @@
 //! Builds a cluster.conf incrementally. The daemon's parsers validate each addition, so an invalid item is dropped without
 //! affecting the others.
 
+use anyhow::{Error, Result, anyhow, bail};
 use ha_conf::draft::{Draft, Element, is_resource};
 
 use crate::HostInfo;
@@ -42,7 +43,7 @@ impl ClusterBasics {
         self.set("cman", "expected_votes", "1");
     }
 
-    fn text(&self, settings: &[&(&str, &str, String)]) -> Result<String, String> {
+    fn text(&self, settings: &[&(&str, &str, String)]) -> Result<String> {
         let is_id = |id: &str| id.parse::<i32>().is_ok_and(|id| id > 0);
         let has_ids = self.nodes.iter().all(|node| node.id.as_deref().is_some_and(is_id));
         let mut nodes = Element::new("clusternodes");
@@ -53,21 +54,21 @@ impl ClusterBasics {
             node.other_names.iter().for_each(|name| element.push(Element::new("altname").with("name", name)));
             nodes.push(element);
         }
-        let mut draft =
-            Draft::open("<?xml version=\"1.0\"?>\n<cluster/>\n").map_err(|problem| problem.message)?;
+        let mut draft = Draft::open("<?xml version=\"1.0\"?>\n<cluster/>\n")
+            .map_err(|problem| Error::msg(problem.message))?;
         let cluster = draft.cluster_mut();
         *cluster = Element::new("cluster")
             .with("name", self.name.as_deref().unwrap_or("cluster"))
             .with("config_version", "1");
         settings.iter().for_each(|(section, name, value)| cluster.section(section).set(name, value));
         cluster.push(nodes);
-        draft.text()
+        draft.text().map_err(Error::msg)
     }
 }
 
-fn judge(text: &str) -> Result<(), String> {
+fn validate(text: &str) -> Result<()> {
     let problems = ha_conf::rm::read(text).err().unwrap_or_default();
-    problems.into_iter().next().map_or(Ok(()), |problem| Err(problem.message))
+    problems.into_iter().next().map_or(Ok(()), |problem| Err(Error::msg(problem.message)))
 }
 
 pub struct ClusterConfBuilder<'a> {
@@ -79,27 +80,23 @@ pub struct ClusterConfBuilder<'a> {
 }
 
 impl<'a> ClusterConfBuilder<'a> {
-    pub fn new(
-        members: &ClusterBasics,
-        machine: &'a HostInfo,
-        plan: &'a mut ImportPlan,
-    ) -> Result<Self, String> {
+    pub fn new(members: &ClusterBasics, machine: &'a HostInfo, plan: &'a mut ImportPlan) -> Result<Self> {
         if members.nodes.is_empty() {
-            return Err("no file names the cluster's nodes: give the CIB as well".into());
+            bail!("no file names the cluster's nodes: give the CIB as well");
         }
-        judge(&members.text(&[])?)?;
+        validate(&members.text(&[])?)?;
         let mut settings: Vec<_> = members.settings.iter().collect();
-        if judge(&members.text(&settings)?).is_err() {
+        if validate(&members.text(&settings)?).is_err() {
             settings.clear();
             for setting @ (_, name, _) in &members.settings {
                 settings.push(setting);
-                if let Err(why) = judge(&members.text(&settings)?) {
-                    plan.lost(format!("{name}: {why}"));
+                if let Err(why) = validate(&members.text(&settings)?) {
+                    plan.lost(format!("{name}: {why:#}"));
                     settings.pop();
                 }
             }
         }
-        let draft = Draft::open(&members.text(&settings)?).map_err(|problem| problem.message)?;
+        let draft = Draft::open(&members.text(&settings)?).map_err(|problem| Error::msg(problem.message))?;
         Ok(ClusterConfBuilder { empty: draft.clone(), draft, plan, machine })
     }
 
@@ -108,26 +105,28 @@ impl<'a> ClusterConfBuilder<'a> {
     }
 
     /// Applies `edit` if the result is valid.
-    pub fn change(&mut self, edit: impl FnOnce(&mut Draft)) -> Result<(), String> {
+    pub fn change(&mut self, edit: impl FnOnce(&mut Draft)) -> Result<()> {
         let mut next = self.draft.clone();
         edit(&mut next);
-        judge(&next.text()?)?;
+        validate(&next.text().map_err(Error::msg)?)?;
         self.draft = next;
         Ok(())
     }
 
     /// Checks whether a resource is valid on its own.
-    pub fn allows(&self, resource: Element) -> Result<(), String> {
+    pub fn allows(&self, resource: Element) -> Result<()> {
         let mut alone = self.empty.clone();
         alone.add(resource);
-        judge(&alone.text()?)
+        validate(&alone.text().map_err(Error::msg)?)
     }
 
     /// Applies a pcs command to the draft, and returns the warnings about its omitted parts.
-    pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>, String> {
-        let (text, warnings) =
-            ha_pcs::apply(words, &self.draft.text()?, &|agent| self.machine.fence_agent(agent))?;
-        self.draft = Draft::open(&text).map_err(|problem| problem.message)?;
+    pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>> {
+        let (text, warnings) = ha_pcs::apply(words, &self.draft.text().map_err(Error::msg)?, &|agent| {
+            self.machine.fence_agent(agent)
+        })
+        .map_err(|e| anyhow!(e))?;
+        self.draft = Draft::open(&text).map_err(|problem| Error::msg(problem.message))?;
         Ok(warnings)
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use ha_conf::draft::Element;
 use ha_conf::rm::{is_default, is_property};
 use roxmltree::{Document, Node as Xml, ParsingOptions};
@@ -23,7 +24,7 @@ const CRITICAL_META_ATTRIBUTES: [&str; 7] =
 const INFO_PROPERTIES: [&str; 4] =
     ["dc-version", "cluster-infrastructure", "cluster-name", "last-lrm-refresh"];
 
-pub fn open(input: &InputFile) -> Result<Document<'_>, String> {
+pub fn open(input: &InputFile) -> Result<Document<'_>> {
     let mut depth = 0_usize;
     for tag in input.text.split('<').skip(1).filter(|tag| !tag.starts_with(['?', '!'])) {
         depth = if tag.starts_with('/') {
@@ -32,13 +33,13 @@ pub fn open(input: &InputFile) -> Result<Document<'_>, String> {
             depth + usize::from(!tag.contains("/>"))
         };
         if depth > DEPTH_MAX {
-            return Err(format!("{}: more than {DEPTH_MAX} elements in each other", input.name));
+            bail!("{}: more than {DEPTH_MAX} elements in each other", input.name);
         }
     }
     let options = ParsingOptions { nodes_limit: NODES_MAX, ..ParsingOptions::default() };
     let document = Document::parse_with_options(input.text.trim_start(), options)
-        .map_err(|e| format!("{}: {e}", input.name))?;
-    configuration(&document).ok_or_else(|| format!("{} has no configuration", input.name))?;
+        .map_err(|e| anyhow!("{}: {e}", input.name))?;
+    configuration(&document).with_context(|| format!("{} has no configuration", input.name))?;
     Ok(document)
 }
 
@@ -153,12 +154,12 @@ struct CibReader<'a, 'b> {
     omitted_resources: BTreeSet<String>,
 }
 
-pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) -> Result<(), String> {
+pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) -> Result<()> {
     let is_piece = |node: &Xml| {
         matches!(tag(*node), "primitive" | "resource_ref" | "fencing-level") || tag(*node).starts_with("rsc_")
     };
     if configuration(document).iter().flat_map(Xml::descendants).filter(is_piece).count() > ITEMS_MAX {
-        return Err(format!("the CIB has more than {ITEMS_MAX} resources and constraints"));
+        bail!("the CIB has more than {ITEMS_MAX} resources and constraints");
     }
     let mut reader = CibReader {
         document,
@@ -172,7 +173,7 @@ pub fn convert(document: &Document<'_>, builder: &mut ClusterConfBuilder<'_>) ->
     for node in section(document, "resources").filter(|node| tag(*node) != "template") {
         let Some(resource) = reader.resource(node, &|own| own) else { continue };
         if let Err(why) = reader.builder.change(|draft| draft.add(resource)) {
-            reader.builder.plan.lost(format!("{}: {why}", id(node)));
+            reader.builder.plan.lost(format!("{}: {why:#}", id(node)));
         }
     }
     let CibReader { held, omitted_resources, .. } = reader;
@@ -245,12 +246,12 @@ impl<'a> CibReader<'a, '_> {
         }
         for (name, value) in own {
             if let Err(why) = self.builder.change(|draft| draft.rm_mut().set(&name, &value)) {
-                self.builder.plan.lost(why);
+                self.builder.plan.lost(format!("{why:#}"));
             }
         }
         for (name, value) in of_ops {
             if let Err(why) = self.builder.change(|draft| draft.set_op_default(&name, &value)) {
-                self.builder.plan.lost(why);
+                self.builder.plan.lost(format!("{why:#}"));
             }
         }
         for node in self.builder.nodes() {
@@ -306,11 +307,13 @@ impl<'a> CibReader<'a, '_> {
             let next = element.clone().with(name, value);
             match self.builder.allows(around(next.clone())) {
                 Ok(()) => element = next,
-                Err(why) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => self.miss(node, &why),
+                Err(why) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
+                    self.miss(node, &format!("{why:#}"));
+                }
                 Err(why) => self.builder.plan.lost(format!(
                     "{}: {}",
                     id(node),
-                    why.split("; it has ").next().unwrap_or_default()
+                    format!("{why:#}").split("; it has ").next().unwrap_or_default()
                 )),
             }
         }
@@ -391,11 +394,11 @@ impl<'a> CibReader<'a, '_> {
         let agent = new.map_or(agent, |(new, _)| new.into());
         let element = primitive(id(node), &agent, &parameters);
         let allowed = match class == "ocf" && UNSUPPORTED_AGENTS.contains(&kind) {
-            true => Err(format!("{agent} needs attributes of nodes or notifications, which there are not")),
+            true => Err(anyhow!("{agent} needs attributes of nodes or notifications, which there are not")),
             false => self.builder.allows(around(element.clone())),
         };
         if let Err(why) = allowed {
-            self.miss(node, &why);
+            self.miss(node, &format!("{why:#}"));
             return None;
         }
         if is_ruled {
@@ -444,7 +447,9 @@ impl<'a> CibReader<'a, '_> {
                 }
             }
         }
-        refused.iter().for_each(|why| self.builder.plan.lost(format!("{}, op {name}: {why}", element.id())));
+        refused
+            .iter()
+            .for_each(|why| self.builder.plan.lost(format!("{}, op {name}: {why:#}", element.id())));
         if is_kept { element.around(new) } else { element }
     }
 }

@@ -4,6 +4,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use anyhow::{Result, anyhow, bail};
 use ha_conf::draft::{Element, within};
 use ha_conf::rm::Score;
 use roxmltree::{Document, Node as Xml};
@@ -97,10 +98,10 @@ impl<'a> ConstraintReader<'a, '_> {
         self.made += 1;
         let added = match self.made {
             0..=ITEMS_MAX => self.builder.change(|draft| draft.rm_mut().push(constraint)),
-            _ => Err(format!("there are more than {ITEMS_MAX} constraints")),
+            _ => Err(anyhow!("there are more than {ITEMS_MAX} constraints")),
         };
         if let Err(why) = added {
-            self.miss(node, &why, held);
+            self.miss(node, &format!("{why:#}"), held);
         }
     }
 
@@ -133,7 +134,7 @@ impl<'a> ConstraintReader<'a, '_> {
             let nodes = match self.nodes(rule) {
                 Ok(nodes) => nodes,
                 Err(why) => {
-                    self.miss(node, &why, &held);
+                    self.miss(node, &format!("{why:#}"), &held);
                     continue;
                 }
             };
@@ -160,9 +161,9 @@ impl<'a> ConstraintReader<'a, '_> {
     }
 
     /// The nodes that a location or its rule matches.
-    fn nodes(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<String>, String> {
+    fn nodes(&mut self, rule: Xml<'a, 'a>) -> Result<Vec<String>> {
         if rule.has_attribute("score-attribute") {
-            return Err("its score is an attribute of nodes, which there are not".into());
+            bail!("its score is an attribute of nodes, which there are not");
         }
         if let Some(name) = rule.attribute("node") {
             let known = self.builder.draft.node(name);
@@ -178,13 +179,13 @@ impl<'a> ConstraintReader<'a, '_> {
         Ok(all)
     }
 
-    fn holds(&self, rule: Xml<'a, 'a>, node: &str, depth: usize) -> Result<bool, String> {
+    fn holds(&self, rule: Xml<'a, 'a>, node: &str, depth: usize) -> Result<bool> {
         let part = |part: Xml<'a, 'a>| match tag(part) {
             "rule" if depth < RULE_DEPTH_MAX && !part.has_attribute("id-ref") => {
                 self.holds(part, node, depth + 1)
             }
             "expression" => self.is_true(part, node),
-            other => Err(format!("its rule has a {other}, and only those about nodes can be decided now")),
+            other => Err(anyhow!("its rule has a {other}, and only those about nodes can be decided now")),
         };
         let parts: Vec<bool> = rule.children().filter(Xml::is_element).map(part).collect::<Result<_, _>>()?;
         Ok(if rule.attribute("boolean-op") == Some("or") {
@@ -194,7 +195,7 @@ impl<'a> ConstraintReader<'a, '_> {
         })
     }
 
-    fn is_true(&self, expression: Xml<'_, '_>, node: &str) -> Result<bool, String> {
+    fn is_true(&self, expression: Xml<'_, '_>, node: &str) -> Result<bool> {
         let [name, operation, wanted] =
             ["attribute", "operation", "value"].map(|name| expression.attribute(name).unwrap_or_default());
         let of = |node: &str| value(&node_attributes(self.document, node), name).map(str::to_owned);
@@ -202,12 +203,12 @@ impl<'a> ConstraintReader<'a, '_> {
             "#uname" => Some(node.to_owned()),
             "#kind" => Some("cluster".into()),
             _ if self.builder.nodes().iter().any(|node| of(node).is_some()) => of(node),
-            _ => return Err(format!("its rule asks for {name}, which agents set while they run")),
+            _ => bail!("its rule asks for {name}, which agents set while they run"),
         };
         if expression.attribute("value-source").is_some_and(|source| source != "literal")
             || expression.attribute("type") == Some("version")
         {
-            return Err("its rule compares versions, or with a parameter".into());
+            bail!("its rule compares versions, or with a parameter");
         }
         let is_number =
             expression.attribute("type").map_or(!matches!(operation, "eq" | "ne"), |kind| kind != "string");
@@ -226,7 +227,7 @@ impl<'a> ConstraintReader<'a, '_> {
             "lte" => order.is_some_and(Ordering::is_le),
             "gt" => order.is_some_and(Ordering::is_gt),
             "gte" => order.is_some_and(Ordering::is_ge),
-            other => return Err(format!("its rule has the operation '{other}'")),
+            other => bail!("its rule has the operation '{other}'"),
         })
     }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, Result, anyhow};
+
 use super::builder::{ClusterBasics, Member};
 use crate::input::InputFile;
 use crate::plan::ImportPlan;
@@ -27,12 +29,12 @@ const DIRECT_MAPPINGS: [(&str, &str, &str); 10] = [
 type Values = BTreeMap<String, String>;
 
 /// Returns the global values by their dotted names, and each node's values. The first value of each name wins.
-fn parse(input: &InputFile) -> Result<(Values, Vec<Values>), String> {
+fn parse(input: &InputFile) -> Result<(Values, Vec<Values>)> {
     let (mut values, mut nodes, mut open) = (Values::new(), Vec::<Values>::new(), Vec::<&str>::new());
     let lines = input.lines();
     for (number, line) in &lines {
         for part in line.split_inclusive(['{', '}']).map(str::trim).filter(|part| !part.is_empty()) {
-            let wrong = |why: &str| format!("{}:{number}: {why}", input.name);
+            let wrong = |why: &str| anyhow!("{}:{number}: {why}", input.name);
             if let Some(section) = part.strip_suffix('{') {
                 open.push(section.trim());
                 nodes.extend((open == ["nodelist", "node"]).then(Values::new));
@@ -61,18 +63,18 @@ fn parse(input: &InputFile) -> Result<(Values, Vec<Values>), String> {
         }
     }
     open.last().map_or(Ok((values, nodes)), |section| {
-        Err(format!("{}: the section {section} has no }}", input.name))
+        Err(anyhow!("{}: the section {section} has no }}", input.name))
     })
 }
 
-pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics, String> {
+pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics> {
     let (mut values, nodes) = parse(input)?;
     let mut members = ClusterBasics { name: values.remove("totem.cluster_name"), ..ClusterBasics::default() };
     for mut node in nodes {
         let mut rings: Vec<String> =
             (0..8).filter_map(|ring| node.remove(&format!("ring{ring}_addr"))).collect();
         let name = node.remove("name").or(rings.first().cloned());
-        let name = name.ok_or_else(|| format!("{}: a node has neither name nor ring0_addr", input.name))?;
+        let name = name.with_context(|| format!("{}: a node has neither name nor ring0_addr", input.name))?;
         if !rings.contains(&name) {
             plan.changed("nodes talk at the addresses of their names as well as at those of the rings");
         }
@@ -89,7 +91,7 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<ClusterBasics, S
         Some(text) => text
             .parse::<u32>()
             .map(u64::from)
-            .map_err(|_| format!("{}: {name} is '{text}'; a number is right", input.name)),
+            .map_err(|_| anyhow!("{}: {name} is '{text}'; a number is right", input.name)),
         None => Ok(usual),
     };
     let beyond_two = members.nodes.len().saturating_sub(2) as u64;

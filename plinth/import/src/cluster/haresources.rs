@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use ha_conf::draft::Element;
 
 use super::builder::{ClusterConfBuilder, ITEMS_MAX, primitive};
@@ -47,7 +48,7 @@ fn address(text: &str) -> Option<Parameters> {
 }
 
 /// Returns the agent and parameters for one word of a line.
-fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Parameters), String> {
+fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Parameters)> {
     let (name, rest) = word.split_once("::").unwrap_or((word, ""));
     let is_address = matches!(name, "IPaddr" | "IPaddr2" | "IPv6addr");
     if let Some(parameters) = address(if is_address { rest } else { word }) {
@@ -76,11 +77,11 @@ fn agent(word: &str, builder: &mut ClusterConfBuilder<'_>) -> Result<(String, Pa
             || name == "drbddisk"
             || has("/etc/ha.d/resource.d") && !has("/etc/init.d") =>
         {
-            Err("a script has to be in /etc/init.d, and drbddisk needs the name of its resource".into())
+            Err(anyhow!("a script has to be in /etc/init.d, and drbddisk needs the name of its resource"))
         }
         [] => Ok((format!("service:{name}"), Vec::new())),
-        _ if is_address => Err("its argument is no address".into()),
-        _ => Err("scripts get no arguments; an OCF agent takes them as parameters".into()),
+        _ if is_address => Err(anyhow!("its argument is no address")),
+        _ => Err(anyhow!("scripts get no arguments; an OCF agent takes them as parameters")),
     }
 }
 
@@ -93,14 +94,10 @@ fn plain(text: &str) -> String {
         .collect()
 }
 
-pub fn convert(
-    input: &InputFile,
-    fails_back: bool,
-    builder: &mut ClusterConfBuilder<'_>,
-) -> Result<(), String> {
+pub fn convert(input: &InputFile, fails_back: bool, builder: &mut ClusterConfBuilder<'_>) -> Result<()> {
     let lines = input.lines();
     if lines.iter().map(|(_, line)| line.split_whitespace().count()).sum::<usize>() > ITEMS_MAX {
-        return Err(format!("{} has more than {ITEMS_MAX} words", input.name));
+        bail!("{} has more than {ITEMS_MAX} words", input.name);
     }
     builder.change(|draft| {
         draft.rm_mut().set("resource-stickiness", if fails_back { "0" } else { "INFINITY" });
@@ -110,10 +107,11 @@ pub fn convert(
     for (index, (number, line)) in (1..).zip(&lines) {
         let at = format!("{}:{number}", input.name);
         let words: Vec<&str> = line.split_whitespace().collect();
-        let node =
-            builder.draft.node(words[0]).ok_or_else(|| format!("{at}: {} is no node of ha.cf", words[0]))?;
-        group(builder, &format!("group{index}"), &node, &words[1..], &at)
-            .map_err(|why| format!("{at}: {why}"))?;
+        let node = builder
+            .draft
+            .node(words[0])
+            .with_context(|| format!("{at}: {} is no node of ha.cf", words[0]))?;
+        group(builder, &format!("group{index}"), &node, &words[1..], &at).context(at)?;
     }
     builder.plan.changed("as with heartbeat, no resource but a replica is monitored; `pcs resource op add ID monitor interval=10s` has one watched");
     builder.plan.changed(
@@ -122,13 +120,7 @@ pub fn convert(
     Ok(())
 }
 
-fn group(
-    builder: &mut ClusterConfBuilder<'_>,
-    id: &str,
-    node: &str,
-    words: &[&str],
-    at: &str,
-) -> Result<(), String> {
+fn group(builder: &mut ClusterConfBuilder<'_>, id: &str, node: &str, words: &[&str], at: &str) -> Result<()> {
     let (mut is_whole, mut replicas) = (true, Vec::new());
     for word in words {
         if let Some(resource) = word.strip_prefix("drbddisk::").or(word.strip_prefix("datadisk::")) {
@@ -147,7 +139,7 @@ fn group(
         });
         if let Err(why) = added {
             // Omit the arguments, because they may contain passwords.
-            builder.plan.lost(format!("{at}: {}: {why}", word.split("::").next().unwrap_or_default()));
+            builder.plan.lost(format!("{at}: {}: {why:#}", word.split("::").next().unwrap_or_default()));
             is_whole = false;
         }
     }
@@ -179,7 +171,7 @@ fn group(
 
 /// Adds a promotable clone for a DRBD resource, and returns its ID. Unlike `drbddisk`, which only changed the role, the clone
 /// also brings the resource up.
-fn replica(builder: &mut ClusterConfBuilder<'_>, resource: &str) -> Result<String, String> {
+fn replica(builder: &mut ClusterConfBuilder<'_>, resource: &str) -> Result<String> {
     let id = builder.draft.unused_id(&format!("drbd-{}", plain(resource)));
     let monitor = |interval| Element::new("op").with("name", "monitor").with("interval", interval);
     // Give both nodes the same promotion score if both have the data, so that the group's location preference decides.

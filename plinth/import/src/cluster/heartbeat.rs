@@ -1,5 +1,7 @@
 //! Reads Heartbeat's ha.cf.
 
+use anyhow::{Result, bail};
+
 use super::builder::{ClusterBasics, ClusterConfBuilder, Member};
 use super::stonith;
 use crate::input::InputFile;
@@ -25,7 +27,7 @@ fn time(word: &str) -> String {
     }
 }
 
-pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat, String> {
+pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat> {
     let members = ClusterBasics { name: Some("linux-ha".into()), ..ClusterBasics::default() };
     let mut read = Heartbeat { members, has_crm: false, fails_back: true, devices: Vec::new() };
     // Heartbeat's defaults.
@@ -50,7 +52,7 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat, Strin
             ("nice_failback", [word]) => read.fails_back = !is_on(word),
             ("crm" | "pacemaker", [word]) => read.has_crm = is_on(word),
             ("keepalive" | "warntime" | "deadtime" | "initdead" | "udpport" | "auto_failback" | "nice_failback" | "crm" | "pacemaker", _) => {
-                return Err(format!("{at}: {directive} takes one value"));
+                bail!("{at}: {directive} takes one value");
             }
             ("stonith_host", [_, device @ ..]) => read.devices.push(device.iter().map(|word| (*word).into()).collect()),
             ("stonith", [kind, ..]) => plan.lost(format!("{at}: stonith {kind}: make a fence device of it with `pcs stonith create`")),
@@ -63,7 +65,7 @@ pub fn read(input: &InputFile, plan: &mut ImportPlan) -> Result<Heartbeat, Strin
             }
             ("respawn" | "failfast", [_, program, ..]) => plan.lost(format!("{at}: {program} is not started")),
             ("watchdog", _) => plan.lost(format!("{at}: watchdog: a node that hangs is fenced by the others")),
-            ("include", _) => return Err(format!("{at}: include is not followed: put the lines of that file in its place")),
+            ("include", _) => bail!("{at}: include is not followed: put the lines of that file in its place"),
             _ => idle.push(directive),
         }
     }

@@ -10,6 +10,7 @@ mod heartbeat;
 mod pcs;
 mod stonith;
 
+use anyhow::{Error, Result, anyhow, bail};
 use ha_conf::Diagnostic;
 use ha_conf::draft::{Draft, within};
 use ha_ctl::conf_file::CONFIG_PATH;
@@ -24,11 +25,11 @@ const BUILT_IN: [&str; 9] = ["service", "ip", "fs", "clusterfs", "netfs", "lvm",
 
 pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     if let Err(why) = make(inputs, machine, plan) {
-        plan.error(why);
+        plan.error(format!("{why:#}"));
     }
 }
 
-fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
+fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
     let kinds = [
         InputKind::ClusterConf,
         InputKind::Corosync,
@@ -62,10 +63,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
         [None, commands, haresources],
     ] {
         if let [first, second, ..] = rivals.into_iter().flatten().collect::<Vec<_>>()[..] {
-            return Err(format!(
-                "{} and {} are not of one cluster: name the files of one",
-                first.name, second.name
-            ));
+            bail!("{} and {} are not of one cluster: name the files of one", first.name, second.name);
         }
     }
     if let Some(input) = rhcs {
@@ -82,10 +80,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
             (ClusterBasics::default(), "pacemaker corosync pcsd")
         }
         (.., Some(input)) => {
-            return Err(format!(
-                "{} does not name the nodes: give corosync.conf or ha.cf as well",
-                input.name
-            ));
+            bail!("{} does not name the nodes: give corosync.conf or ha.cf as well", input.name);
         }
         _ => return Ok(()),
     };
@@ -111,20 +106,20 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     conclude(draft, "the new cluster.conf", old, machine, plan)
 }
 
-fn import_rhcs_config(input: &InputFile, machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
-    let open = |text: &str| Draft::open(text).map_err(|problem| format!("{}: {problem}", input.name));
+fn import_rhcs_config(input: &InputFile, machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
+    let open = |text: &str| Draft::open(text).map_err(|problem| anyhow!("{}: {problem}", input.name));
     let mut draft = open(&input.text)?;
     if draft.nodes().any(|node| node.get("nodeid").is_none()) {
         let (text, given) =
-            ha_conf::add_node_ids(&input.text, 1).map_err(|e| format!("{}: {e}", input.name))?;
+            ha_conf::add_node_ids(&input.text, 1).map_err(|e| anyhow!("{}: {e}", input.name))?;
         plan.idle("nodes get ids", given.iter().map(|(name, id)| format!("{name} {id}")));
         draft = open(&text)?;
     }
     if draft.devices().any(|device| device.text("agent") == "fence_pcmk") {
-        return Err(format!(
+        bail!(
             "{} leaves fencing and resources to pacemaker (fence_pcmk): name the CIB in its place",
             input.name
-        ));
+        );
     }
     conclude(draft, &input.name, "rgmanager gfs2 clvmd cman", machine, plan)
 }
@@ -137,7 +132,7 @@ fn conclude(
     old: &str,
     machine: &HostInfo,
     plan: &mut ImportPlan,
-) -> Result<(), String> {
+) -> Result<()> {
     let path = machine.root.join(CONFIG_PATH);
     if let Some(present) =
         input::bytes(&path).ok().and_then(|bytes| Draft::open(&input::decoded(&bytes)).ok())
@@ -152,7 +147,7 @@ fn conclude(
             draft
         };
     }
-    let text = draft.text()?;
+    let text = draft.text().map_err(Error::msg)?;
     let placed = |problem: &Diagnostic| format!("{name}: {problem}");
     let (file, services) = match ha_conf::read(&text).and_then(|file| Ok((file, ha_conf::rm::read(&text)?))) {
         Ok(both) => both,

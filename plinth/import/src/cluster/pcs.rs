@@ -1,6 +1,8 @@
 //! Converts pcs commands, as printed by `pcs config --output-format=cmd` and similar. They only edit the new file; nothing is
 //! executed.
 
+use anyhow::{Result, anyhow, bail};
+
 use super::builder::{ClusterConfBuilder, ITEMS_MAX};
 use super::{agents, stonith};
 use crate::input::InputFile;
@@ -38,10 +40,10 @@ fn substitute_builtin_agent(mut words: Vec<String>, plan: &mut ImportPlan) -> Ve
     words
 }
 
-pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Result<(), String> {
-    let commands = ha_pcs::commands(&input.text).map_err(|why| format!("{}: {why}", input.name))?;
+pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Result<()> {
+    let commands = ha_pcs::commands(&input.text).map_err(|why| anyhow!("{}: {why:#}", input.name))?;
     if commands.len() > ITEMS_MAX {
-        return Err(format!("{} has more than {ITEMS_MAX} commands", input.name));
+        bail!("{} has more than {ITEMS_MAX} commands", input.name);
     }
     let mut is_whole = true;
     for (line, words) in commands {
@@ -72,14 +74,14 @@ pub fn convert(input: &InputFile, builder: &mut ClusterConfBuilder<'_>) -> Resul
                     warnings.iter().for_each(|warning| builder.plan.changed(format!("{at}: {warning}")));
                 }
                 Err(why) => {
-                    builder.plan.lost(format!("{at}: {why}"));
+                    builder.plan.lost(format!("{at}: {why:#}"));
                     is_whole = false;
                 }
             },
             _ => {
-                return Err(format!(
+                bail!(
                     "{at}: this is no command of pcs; import the CIB (`pcs cluster cib`) in the place of a script"
-                ));
+                );
             }
         }
     }

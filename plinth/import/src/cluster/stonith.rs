@@ -1,6 +1,8 @@
 //! Converts Pacemaker and Heartbeat fence devices. A device is omitted if it might report success without having reached the
 //! node. The cluster then waits for an administrator instead.
 
+use anyhow::{Result, anyhow, bail};
+
 use super::builder::ClusterConfBuilder;
 
 pub type Pairs = Vec<(String, String)>;
@@ -28,7 +30,7 @@ pub fn add(builder: &mut ClusterConfBuilder<'_>, id: &str, agent: &str, paramete
     let before = builder.draft.clone();
     if let Err(why) = try_add_fence_device(builder, id, agent, parameters, unfences) {
         builder.draft = before;
-        builder.plan.lost(format!("fence device {id}: {why}"));
+        builder.plan.lost(format!("fence device {id}: {why:#}"));
     }
 }
 
@@ -38,14 +40,14 @@ fn try_add_fence_device(
     agent: &str,
     parameters: Pairs,
     unfences: bool,
-) -> Result<(), String> {
+) -> Result<()> {
     let (agent, parameters) = match agent {
         "external/ipmi" => ("fence_ipmilan", translate_ipmi_params(parameters)),
         _ if agent.starts_with("fence_") => (agent, parameters),
         _ => {
-            return Err(format!(
+            bail!(
                 "{agent} is a plugin of cluster-glue; `pcs stonith create` takes an agent of fence-agents for it"
-            ));
+            );
         }
     };
     let has_hosts = parameters
@@ -58,9 +60,9 @@ fn try_add_fence_device(
     }
     let warnings = builder.pcs(&words)?;
     if !has_hosts && !can_identify_nodes(builder, id) {
-        return Err(format!(
+        bail!(
             "pacemaker asked {agent} whom it can fence, and here that has to be said: give it pcmk_host_list or pcmk_host_map"
-        ));
+        );
     }
     // Problems with the agent itself are reported later, for the whole file.
     warnings.iter().for_each(|warning| builder.plan.changed(format!("fence device {id}: {warning}")));
@@ -91,13 +93,13 @@ pub fn add_level(builder: &mut ClusterConfBuilder<'_>, node: &str, index: &str, 
     let fences =
         |name: &&str| builder.draft.fenced_by(name).iter().any(|(own, _)| base::text::same_name(own, node));
     let added = match names.iter().find(|name| !fences(name)) {
-        Some(name) => Err(format!("{name} does not fence it")),
+        Some(name) => Err(anyhow!("{name} does not fence it")),
         None => {
             builder.pcs(&["pcs", "stonith", "level", "add", index, node, &names.join(",")].map(String::from))
         }
     };
     if let Err(why) = added {
-        builder.plan.lost(format!("fencing level {index} of {node}, with all of its devices: {why}"));
+        builder.plan.lost(format!("fencing level {index} of {node}, with all of its devices: {why:#}"));
         if let Some(node) = builder.draft.node(node) {
             let levels = builder.draft.levels();
             let is_alone =

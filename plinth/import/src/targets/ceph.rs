@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anyhow::{Result, bail};
 use target_control::config::ALLOW_IN_USE;
 
 use super::conf::{LunSection, TargetSection, set};
@@ -16,16 +17,12 @@ fn key(option: &str) -> &str {
 }
 
 /// Converts a tcmu-runner LUN. `config` has the form `POOL/IMAGE[;OPTION=VALUE]...`.
-pub(super) fn convert_tcmu_lun(
-    config: &str,
-    what: &str,
-    plan: &mut ImportPlan,
-) -> Result<LunSection, String> {
+pub(super) fn convert_tcmu_lun(config: &str, what: &str, plan: &mut ImportPlan) -> Result<LunSection> {
     let mut words = config.split(';');
     let image = words.next().unwrap_or_default();
     let is_image = image.split('/').map(str::is_empty).eq([false, false]) && !image.contains('@');
     if !is_image || config.contains([':', ',']) {
-        return Err("its config has to be rbd/POOL/IMAGE, without a colon, a comma or an @".into());
+        bail!("its config has to be rbd/POOL/IMAGE, without a colon, a comma or an @");
     }
     let (own, idle): (Vec<&str>, Vec<&str>) =
         words.filter(|word| !word.is_empty()).partition(|word| ["conf", "id"].contains(&key(word)));

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Context as _, Result, anyhow, bail};
 use serde::Deserialize;
 use serde_json::Value;
 use target_control::config::ALLOW_IN_USE;
@@ -150,11 +151,11 @@ pub(super) fn convert(
     input: &InputFile,
     machine: &HostInfo,
     plan: &mut ImportPlan,
-) -> Result<TargetsConfModel, String> {
+) -> Result<TargetsConfModel> {
     // Hide serde's message, because it would quote a value of the wrong type, which may be a password.
     let saved: SaveConfig = serde_json::from_str(&input.text).map_err(|e| match e.is_data() {
-        true => format!("{}: line {}: this is not what rtslib writes there", input.name, e.line()),
-        false => format!("{}: {e}", input.name),
+        true => anyhow!("{}: line {}: this is not what rtslib writes there", input.name, e.line()),
+        false => anyhow!("{}: {e}", input.name),
     })?;
     let mut conf = TargetsConfModel::default();
     saved.fabric_modules.iter().try_for_each(|module| lio_access::discovery(module, &mut conf))?;
@@ -166,7 +167,7 @@ pub(super) fn convert(
             }
             Err(refusal) => plan.lost(format!("target {name}: {}", refusal.detail)),
             Ok(()) if conf.targets.contains_key(name) => {
-                return Err(format!("{}: {name} is there twice", input.name));
+                bail!("{}: {name} is there twice", input.name);
             }
             Ok(()) => {
                 let target = target(fabric, &saved, &mut conf, machine, plan);
@@ -247,7 +248,7 @@ fn target(
     for lun in &group.luns {
         let what = format!("{name} LUN {}", lun.index);
         let object = saved.storage_objects.iter().find(|object| object.path() == lun.storage_object);
-        let unit = object.ok_or_else(|| format!("there is no {}", lun.storage_object)).and_then(|object| {
+        let unit = object.with_context(|| format!("there is no {}", lun.storage_object)).and_then(|object| {
             let unit = object.unit(lun, &what, plan)?;
             look_at(&what, &unit.path, object.size.filter(|_| object.plugin == "fileio"), machine, plan);
             Ok(unit)
@@ -268,7 +269,7 @@ fn target(
                 numbers.insert(lun.index, number);
                 target.units.insert(number, unit);
             }
-            Err(why) => plan.lost(format!("{what}: {why}")),
+            Err(why) => plan.lost(format!("{what}: {why:#}")),
         }
     }
     lio_access::initiators(name, group, &numbers, &mut target, conf, plan);
@@ -285,7 +286,7 @@ impl StorageObject {
     }
 
     /// Returns the LUN with its backing store, and LIO's product name for that kind of store.
-    fn store(&self, what: &str, plan: &mut ImportPlan) -> Result<(LunSection, &'static str), String> {
+    fn store(&self, what: &str, plan: &mut ImportPlan) -> Result<(LunSection, &'static str)> {
         if let Some(config) = self.config.strip_prefix("rbd/").filter(|_| self.plugin == "user") {
             return Ok((ceph::convert_tcmu_lun(config, what, plan)?, TCMU));
         }
@@ -304,23 +305,20 @@ impl StorageObject {
                 "IBLOCK"
             }
             other => {
-                return Err(format!(
-                    "{} is {other}; files, block devices and images of Ceph can be units",
-                    self.path()
-                ));
+                bail!("{} is {other}; files, block devices and images of Ceph can be units", self.path());
             }
         };
         if !self.dev.starts_with('/') || self.dev.contains(',') {
-            return Err(format!("{} needs a whole path without a comma", self.path()));
+            bail!("{} needs a whole path without a comma", self.path());
         }
         Ok((unit, model))
     }
 
-    fn unit(&self, lun: &Lun, what: &str, plan: &mut ImportPlan) -> Result<LunSection, String> {
+    fn unit(&self, lun: &Lun, what: &str, plan: &mut ImportPlan) -> Result<LunSection> {
         let (mut unit, model) = self.store(what, plan)?;
         // tgtadm's parameters are separated by commas.
         if self.wwn.contains(',') || model.contains(',') {
-            return Err(format!("{} needs a wwn and a product name without a comma", self.path()));
+            bail!("{} needs a wwn and a product name without a comma", self.path());
         }
         let options = &mut unit.options;
         // For these LUNs, tcmu-runner answers INQUIRY instead of the kernel.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 use target_control::initiator_access::{self, NO_INITIATORS, OTHER_INITIATORS};
 use target_control::{check_target_parameter, service_targets::covers};
@@ -36,16 +37,14 @@ impl Chap {
     }
 
     /// Adds the accounts to `conf`, and returns their user names.
-    fn users(&self, conf: &mut TargetsConfModel) -> Result<ChapUsers, String> {
+    fn users(&self, conf: &mut TargetsConfModel) -> Result<ChapUsers> {
         let Some(incoming) = &self.incoming else { return Ok(ChapUsers::default()) };
         for (user, password) in [incoming].into_iter().chain(&self.outgoing) {
             if user == NO_USER || user.contains(|c: char| c.is_whitespace() || ",/'\"".contains(c)) {
-                return Err(format!("the user '{user}' has a blank, a comma, a slash or a quote in it"));
+                bail!("the user '{user}' has a blank, a comma, a slash or a quote in it");
             }
             if conf.accounts.entry(user.clone()).or_insert_with(|| password.clone()) != password {
-                return Err(format!(
-                    "the user {user} has another password elsewhere, and a user has one here"
-                ));
+                bail!("the user {user} has another password elsewhere, and a user has one here");
             }
         }
         Ok(ChapUsers {
@@ -55,14 +54,12 @@ impl Chap {
     }
 }
 
-pub(super) fn discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<(), String> {
+pub(super) fn discovery(module: &Map, conf: &mut TargetsConfModel) -> Result<()> {
     if flag(module.get("discovery_enable_auth")) == Some(true) {
-        conf.discovery =
-            Chap::of(module, "discovery_").users(conf).map_err(|why| format!("discovery: {why}"))?;
+        conf.discovery = Chap::of(module, "discovery_").users(conf).context("discovery")?;
         if conf.discovery.incoming.is_empty() {
-            return Err(
+            bail!(
                 "discovery asks for CHAP and has no account: give it discovery_userid and discovery_password"
-                    .into(),
             );
         }
     }
@@ -259,7 +256,7 @@ fn accounts(
                 Some(users)
             }
             Err(why) => {
-                plan.lost(format!("{name}: {who} cannot log in: {why}"));
+                plan.lost(format!("{name}: {who} cannot log in: {why:#}"));
                 None
             }
         }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Error, Result, bail};
 use target_control::config::{ConfigFileSource, LoadedConfig, load};
 use target_ctl::texts::SystemFiles;
 
@@ -32,8 +33,8 @@ struct Overlay {
 }
 
 impl Overlay {
-    fn load(&self, path: &Path) -> Result<LoadedConfig, String> {
-        load(path, self).map_err(|e| e.to_string())
+    fn load(&self, path: &Path) -> Result<LoadedConfig> {
+        load(path, self).map_err(Error::msg)
     }
 }
 
@@ -65,11 +66,11 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
     if inputs.iter().any(is_ours)
         && let Err(why) = make(inputs, machine, plan)
     {
-        plan.error(why);
+        plan.error(format!("{why:#}"));
     }
 }
 
-fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<(), String> {
+fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Result<()> {
     let main = machine.root.join(TARGETS_CONF);
     let main = std::path::absolute(&main).unwrap_or(main);
     let own = main.with_file_name(LIO_FILE);
@@ -77,7 +78,7 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
     let present = match input::bytes(&main) {
         Ok(bytes) => input::decoded(&bytes),
         Err(e) if e.kind() == io::ErrorKind::NotFound => files.files.entry(main.clone()).or_default().clone(),
-        Err(e) => return Err(format!("{}: {e}", main.display())),
+        Err(e) => bail!("{}: {e}", main.display()),
     };
     let include = format!("include {LIO_FILE}");
     let includes = |text: &str| text.lines().any(|line| line.trim() == include);
@@ -110,15 +111,12 @@ fn make(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) -> Resu
 }
 
 /// Verifies that the daemon parses the new files as intended.
-fn check<'a>(read: &LoadedConfig, meant: impl Iterator<Item = &'a TargetsConfModel>) -> Result<(), String> {
+fn check<'a>(read: &LoadedConfig, meant: impl Iterator<Item = &'a TargetsConfModel>) -> Result<()> {
     let found = TargetsConfModel::of(&read.conf);
     for conf in meant {
         for (name, target) in &conf.targets {
             if let Some(e) = read.conf.refused.get(name) {
-                return Err(format!(
-                    "{name} would be refused: {}; is it in targets.conf already?",
-                    e.message
-                ));
+                bail!("{name} would be refused: {}; is it in targets.conf already?", e.message);
             }
             let plain = |t: &conf::TargetSection| {
                 let paths: Vec<_> = t
@@ -129,18 +127,13 @@ fn check<'a>(read: &LoadedConfig, meant: impl Iterator<Item = &'a TargetsConfMod
                 (paths, t.users.clone(), t.names.clone(), t.addresses.len())
             };
             if found.targets.get(name).map(plain) != Some(plain(target)) {
-                return Err(format!(
-                    "{name} is in targets.conf already, or has a name or a path that cannot stand there"
-                ));
+                bail!("{name} is in targets.conf already, or has a name or a path that cannot stand there");
             }
         }
         if let Some(login) = conf::logins(&read.conf)
             .find(|l| conf.accounts.get(&l.user).is_some_and(|own| *own != l.password))
         {
-            return Err(format!(
-                "{} has another password in targets.conf, or one that cannot stand there",
-                login.user
-            ));
+            bail!("{} has another password in targets.conf, or one that cannot stand there", login.user);
         }
     }
     Ok(())

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use anyhow::{Error, Result, anyhow, bail};
 use target_control::backend::{LunSpec, StoreType};
 use target_control::config::TargetsConf;
 use target_control::lun_params::LUN_PARAMETERS;
@@ -26,7 +27,7 @@ pub(super) fn convert(
     files: &mut Overlay,
     machine: &HostInfo,
     plan: &mut ImportPlan,
-) -> Result<Option<TargetsConfModel>, String> {
+) -> Result<Option<TargetsConfModel>> {
     let sources =
         inputs.iter().filter(|input| matches!(input.kind, InputKind::TargetsConf | InputKind::TgtDump));
     let (mut sources, shown): (Vec<&InputFile>, _) =
@@ -99,8 +100,8 @@ pub(super) fn convert(
 }
 
 /// Dropping the last discovery user would open discovery to everyone, so the import fails instead.
-fn unknown_discovery_password(user: &str) -> String {
-    format!(
+fn unknown_discovery_password(user: &str) -> Error {
+    anyhow!(
         "discovery requires CHAP, but tgtd does not reveal the password: add `incomingdiscoveryuser {user} PASSWORD` to targets.conf"
     )
 }
@@ -145,7 +146,7 @@ fn globals(
     read: &TargetsConf,
     imported: &[String],
     plan: &mut ImportPlan,
-) -> Result<(), String> {
+) -> Result<()> {
     let new = TargetsConfModel::of(read);
     // A user has one password for all targets.
     let kept = conf.targets.iter().filter(|(name, _)| !imported.contains(name));
@@ -157,9 +158,9 @@ fn globals(
             passwords.is_some_and(|(old, new)| old != new && new != NO_PASSWORD)
         };
         if let Some(user) = users.all().find(changes) {
-            return Err(format!(
+            bail!(
                 "the import would change the password of {user}, who is also a user of {name}: rename the user, or use the same password"
-            ));
+            );
         }
     }
     for login in logins(read).filter(|login| new.accounts.get(&login.user) != Some(&login.password)) {
@@ -201,11 +202,7 @@ fn drop_passwordless_users(
 }
 
 /// Updates the targets to match the daemon's state, and returns their names.
-fn from_daemon(
-    input: &InputFile,
-    conf: &mut TargetsConfModel,
-    plan: &mut ImportPlan,
-) -> Result<Vec<String>, String> {
+fn from_daemon(input: &InputFile, conf: &mut TargetsConfModel, plan: &mut ImportPlan) -> Result<Vec<String>> {
     let portals =
         input.text.lines().filter_map(|line| Some(line.strip_prefix("Portal: ")?.trim().replace(',', "/")));
     let mut portals: Vec<String> = portals.collect();
@@ -227,10 +224,11 @@ fn from_daemon(
     let mut names = Vec::new();
     for (shown, strange) in parse_target_show(&input.text) {
         if shown.luns.is_empty() {
-            return Err(format!(
+            bail!(
                 "{}: {} has no LUN 0; the text is not whole, or has lost its indentation",
-                input.name, shown.name
-            ));
+                input.name,
+                shown.name
+            );
         }
         for (lun, kind) in strange {
             plan.lost(format!("{} LUN {lun}: there is no {kind} here", shown.name));
