@@ -5,20 +5,23 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use ha_conf::draft::Draft;
 use ha_manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest, op};
+use replicator_wire::ConnectionState;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};
 use crate::explain::typed;
+use crate::facts::HostRole;
 use crate::guard::ApiError;
 use crate::peer_channel::PeerRequest;
 use crate::routes::AppState;
 use crate::status_cache::StatusCache;
 use crate::timeline::{EventKind, event};
-use crate::{aside, lock, now_ms, overview, pollers};
+use crate::{lock, now_ms, overview, pollers, run_blocking};
 
 /// The maximum number of jobs that are listed, and that run concurrently.
 const JOBS_MAX: usize = 20;
@@ -64,8 +67,8 @@ impl Jobs {
     }
 }
 
-fn ask<T: DeserializeOwned>(station: &StatusCache, op: &str, body: &impl Serialize) -> Result<T, String> {
-    tool::ask(&station.options.root, op, body, tool::SHORT_REQUEST_TIMEOUT).map_err(|e| e.to_string())
+fn ask<T: DeserializeOwned>(cache: &StatusCache, op: &str, body: &impl Serialize) -> Result<T> {
+    tool::ask(&cache.options.root, op, body, tool::SHORT_REQUEST_TIMEOUT).map_err(Error::msg)
 }
 
 fn command(action: &Action) -> Vec<&str> {
@@ -81,42 +84,43 @@ fn command(action: &Action) -> Vec<&str> {
 /// Plans `action` against the current state, without changing anything.
 pub async fn plan(site: &AppState, action: &Action) -> Result<Plan, ApiError> {
     site.peers.watch().await;
-    let (all, station, action) =
-        (overview::of(&site.peers.sights()), Arc::clone(&site.station), action.clone());
+    let (all, cache, action) =
+        (overview::of(&site.peers.snapshots()), Arc::clone(&site.cache), action.clone());
     let work = move || {
-        let silent = station.unresponsive_subsystems().remove(pollers::SERVICES);
+        let silent = cache.unresponsive_subsystems().remove(pollers::SERVICES);
         let plan = match (&action, silent) {
             (Action::Verify { machine, resource }, _) => plan_verify(&all, machine, resource),
             (Action::Drill, _) => plan_drill(&all),
-            (_, Some(why)) => Err(why),
-            (Action::Move { service, to }, _) => plan_move(&station, &all, service, to),
-            (Action::Drain { node }, _) => plan_drain(&station, &all, node, true),
-            (Action::Undrain { node }, _) => plan_drain(&station, &all, node, false),
+            (_, Some(why)) => Err(Error::msg(why)),
+            (Action::Move { service, to }, _) => plan_move(&cache, &all, service, to),
+            (Action::Drain { node }, _) => plan_drain(&cache, &all, node, true),
+            (Action::Undrain { node }, _) => plan_drain(&cache, &all, node, false),
         };
         Ok(Plan { command: typed(&command(&action)), ..plan? })
     };
-    aside(work).await.map_err(ApiError::Refused)
+    run_blocking(work).await.map_err(|error| ApiError::Refused(format!("{error:#}")))
 }
 
-fn check_node(all: &Overview, name: &str) -> Result<(), String> {
-    let is_known = all.machines.iter().any(|machine| machine.name == name && machine.role == "node");
-    if is_known && !name.starts_with('-') { Ok(()) } else { Err(format!("the cluster has no node {name:?}")) }
+fn check_node(all: &Overview, name: &str) -> Result<()> {
+    let is_known =
+        all.machines.iter().any(|machine| machine.name == name && machine.role == HostRole::Node.name());
+    if is_known && !name.starts_with('-') { Ok(()) } else { Err(anyhow!("the cluster has no node {name:?}")) }
 }
 
-fn steps(station: &StatusCache, preview: &PreviewRequest) -> Result<Vec<String>, String> {
-    let waves: Vec<Vec<String>> = ask(station, op::PREVIEW, preview)?;
+fn steps(cache: &StatusCache, preview: &PreviewRequest) -> Result<Vec<String>> {
+    let waves: Vec<Vec<String>> = ask(cache, op::PREVIEW, preview)?;
     Ok(waves.iter().map(|wave| wave.join(", ")).collect())
 }
 
-fn plan_move(station: &StatusCache, all: &Overview, service: &str, to: &str) -> Result<Plan, String> {
+fn plan_move(cache: &StatusCache, all: &Overview, service: &str, to: &str) -> Result<Plan> {
     check_node(all, to)?;
     if !all.services.iter().any(|known| known.name == service) {
-        return Err(format!("the cluster has no service {service:?}"));
+        bail!("the cluster has no service {service:?}");
     }
     let wish = AdminRequest::Move { service: service.to_owned(), node: Some(to.to_owned()) };
-    let steps = steps(station, &PreviewRequest { text: None, wish: Some(wish) })?;
+    let steps = steps(cache, &PreviewRequest { text: None, wish: Some(wish) })?;
     let mut warnings = vec!["Its users wait until it has started there.".to_owned()];
-    let rm = ha_conf::rm::read(&ask::<String>(station, op::OUTLINE, &json!({}))?).map(|reading| reading.rm);
+    let rm = ha_conf::rm::read(&ask::<String>(cache, op::OUTLINE, &json!({}))?).map(|reading| reading.rm);
     if rm.iter().flat_map(|rm| &rm.services).any(|known| known.name == service && known.tree.is_none()) {
         warnings.push(format!(
             "No constraint is left: where its scores prefer another node to {to}, it goes back."
@@ -125,18 +129,18 @@ fn plan_move(station: &StatusCache, all: &Overview, service: &str, to: &str) -> 
     Ok(Plan { title: format!("Move {service} to {to}"), steps, warnings, ..Plan::default() })
 }
 
-fn plan_drain(station: &StatusCache, all: &Overview, node: &str, on: bool) -> Result<Plan, String> {
+fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Result<Plan> {
     check_node(all, node)?;
     if !all.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
-        return Err("without quorum the cluster's configuration cannot be changed".into());
+        bail!("without quorum the cluster's configuration cannot be changed");
     }
-    let text: String = ask(station, op::CONFIGURATION, &json!({}))?;
-    let mut draft = Draft::open(&text).map_err(|problem| problem.to_string())?;
+    let text: String = ask(cache, op::CONFIGURATION, &json!({}))?;
+    let mut draft = Draft::open(&text).map_err(Error::msg)?;
     if draft.is_node_in_mode(node, "standby") == on {
-        return Err(format!("{node} is {}", if on { "drained already" } else { "not drained" }));
+        bail!("{node} is {}", if on { "drained already" } else { "not drained" });
     }
     draft.set_node_mode(node, "standby", on);
-    let follow = steps(station, &PreviewRequest { text: Some(draft.text()?), wish: None })?;
+    let follow = steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), wish: None })?;
     let (title, first) = match on {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
         false => (
@@ -156,15 +160,15 @@ fn plan_drain(station: &StatusCache, all: &Overview, node: &str, on: bool) -> Re
     Ok(Plan { title, steps: [vec![first], follow].concat(), warnings, ..Plan::default() })
 }
 
-fn plan_verify(all: &Overview, machine: &str, resource: &str) -> Result<Plan, String> {
+fn plan_verify(all: &Overview, machine: &str, resource: &str) -> Result<Plan> {
     if machine != all.machine {
         check_node(all, machine)?;
     }
     let mut steps = Vec::new();
     for replica in all.replicas.iter().filter(|replica| replica.resource == resource) {
         let Some(side) = replica.sides.iter().find(|side| side.machine == machine) else { continue };
-        if side.connection != "Connected" {
-            return Err(format!("{} is {}, and has to be Connected", side.device, side.connection));
+        if side.connection != ConnectionState::Connected.to_string() {
+            bail!("{} is {}, and has to be Connected", side.device, side.connection);
         }
         let size = tool::size::text(replica.size_bytes);
         steps.push(format!(
@@ -173,15 +177,15 @@ fn plan_verify(all: &Overview, machine: &str, resource: &str) -> Result<Plan, St
         ));
     }
     if steps.is_empty() {
-        return Err(format!("{machine} tells of no resource {resource:?}"));
+        bail!("{machine} tells of no resource {resource:?}");
     }
     steps.push("mark the blocks that differ; nothing is copied".into());
     let warnings = vec!["The device stays in use, and is slower meanwhile.".into()];
     Ok(Plan { title: format!("Verify {resource} from {machine}"), steps, warnings, ..Plan::default() })
 }
 
-fn plan_drill(all: &Overview) -> Result<Plan, String> {
-    all.cluster.as_ref().ok_or("this machine is in no cluster")?;
+fn plan_drill(all: &Overview) -> Result<Plan> {
+    all.cluster.as_ref().context("this machine is in no cluster")?;
     let step = |node: &crate::api::Machine| match node.fence_methods.as_slice() {
         [] => format!("find no method that would fence {}", node.name),
         methods => format!(
@@ -190,15 +194,16 @@ fn plan_drill(all: &Overview) -> Result<Plan, String> {
             methods.join(", ")
         ),
     };
-    let steps = all.machines.iter().filter(|machine| machine.role == "node").map(step).collect();
+    let steps =
+        all.machines.iter().filter(|machine| machine.role == HostRole::Node.name()).map(step).collect();
     let warnings = vec!["Nobody is fenced.".into()];
     Ok(Plan { title: format!("Fence drill from {}", all.machine), steps, warnings, ..Plan::default() })
 }
 
-fn note(station: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
+fn note(cache: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
     let text = format!("{}: {what}", job.title);
     tracing::info!("web: {}: {}", job.user, base::text::shown(&text));
-    station.timeline.add([Event {
+    cache.timeline.add([Event {
         at_ms: now_ms(),
         user: Some(job.user.clone()),
         ..event(EventKind::Action, level, text)
@@ -219,17 +224,17 @@ pub async fn begin(
         ));
     }
     let job = site.jobs.add(user, &confirmed.title)?;
-    note(&site.station, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
+    note(&site.cache, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
     let (site, begun) = (Arc::clone(site), job.clone());
     tokio::spawn(async move {
-        let result = carry_out(&site, action).await;
+        let result = execute(&site, action).await;
         let (state, level, word) = match result {
             Ok(_) => (JobState::Done, HealthLevel::Ok, "done"),
             Err(_) => (JobState::Failed, HealthLevel::Bad, "failed"),
         };
-        let result = result.unwrap_or_else(|why| why);
+        let result = result.unwrap_or_else(|error| format!("{error:#}"));
         note(
-            &site.station,
+            &site.cache,
             &job,
             level,
             &format!("{word}. {}", result.trim().lines().last().unwrap_or_default()),
@@ -241,58 +246,61 @@ pub async fn begin(
     Ok(begun)
 }
 
-async fn carry_out(site: &AppState, action: Action) -> Result<String, String> {
+async fn execute(site: &AppState, action: Action) -> Result<String> {
     if let Action::Verify { machine, resource } = &action {
         return verify(site, machine, resource).await;
     }
-    let station = Arc::clone(&site.station);
-    aside(move || {
-        let (is_done, said) = station.run(&command(&action), ACTION_TIMEOUT)?;
+    let cache = Arc::clone(&site.cache);
+    run_blocking(move || {
+        let (is_done, output) = cache.run(&command(&action), ACTION_TIMEOUT)?;
         match &action {
-            _ if !is_done => Err(said),
-            Action::Move { service, to } => arrived(&station, service, to),
-            Action::Drain { node } => emptied(&station, node),
+            _ if !is_done => Err(Error::msg(output)),
+            Action::Move { service, to } => arrived(&cache, service, to),
+            Action::Drain { node } => emptied(&cache, node),
             Action::Undrain { node } => Ok(format!("{node} takes services again.")),
-            Action::Verify { .. } | Action::Drill => Ok(said),
+            Action::Verify { .. } | Action::Drill => Ok(output),
         }
     })
     .await
 }
 
-fn settled(station: &StatusCache) -> Result<ManagerStatus, String> {
+fn settled(cache: &StatusCache) -> Result<ManagerStatus> {
     let wait = WaitRequest { config_version: 0, limit_ms: ACTION_TIMEOUT.as_millis() as u64 };
-    tool::ask(&station.options.root, op::WAIT, &wait, ACTION_TIMEOUT + tool::SHORT_REQUEST_TIMEOUT)
-        .map_err(|e| e.to_string())
+    tool::ask(&cache.options.root, op::WAIT, &wait, ACTION_TIMEOUT + tool::SHORT_REQUEST_TIMEOUT)
+        .map_err(Error::msg)
 }
 
 /// Checks that the service runs on `to`, because the command succeeds if any node has taken it.
-fn arrived(station: &StatusCache, name: &str, to: &str) -> Result<String, String> {
-    let status = settled(station)?;
-    let service =
-        status.services.iter().find(|service| service.name == name).ok_or(format!("{name} is gone."))?;
+fn arrived(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
+    let status = settled(cache)?;
+    let service = status
+        .services
+        .iter()
+        .find(|service| service.name == name)
+        .with_context(|| format!("{name} is gone."))?;
     let owners = if service.owners.is_empty() { "no node".to_owned() } else { service.owners.join(", ") };
     let text = format!("{name} is {} on {owners}.", service.state.word());
     if service.state == ServiceState::Started && service.owners.iter().any(|owner| owner == to) {
         Ok(text)
     } else {
-        Err(text)
+        Err(Error::msg(text))
     }
 }
 
-fn emptied(station: &StatusCache, node: &str) -> Result<String, String> {
-    let status = settled(station)?;
+fn emptied(cache: &StatusCache, node: &str) -> Result<String> {
+    let status = settled(cache)?;
     let left = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
     match left.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {
         [] => Ok(format!("{node} runs no service, and takes none.")),
-        left => Err(format!("{node} is in standby, and still has {}.", left.join(", "))),
+        left => Err(anyhow!("{node} is in standby, and still has {}.", left.join(", "))),
     }
 }
 
-async fn verify(site: &AppState, machine: &str, resource: &str) -> Result<String, String> {
+async fn verify(site: &AppState, machine: &str, resource: &str) -> Result<String> {
     site.peers
         .ask::<()>(machine, PeerRequest::Verify(resource.to_owned()))
         .await
-        .map_err(ApiError::into_error_message)?;
+        .map_err(|error| Error::msg(error.into_error_message()))?;
     let mut silences = 0;
     loop {
         tokio::time::sleep(VERIFY_POLL_INTERVAL).await;
@@ -301,11 +309,11 @@ async fn verify(site: &AppState, machine: &str, resource: &str) -> Result<String
             Ok(Some(0)) => return Ok("The comparison has ended, and no block is marked as different.".into()),
             Ok(Some(bytes)) => {
                 let size = tool::size::text(bytes);
-                return Err(format!("{size} differ; `plinth replica explain {resource}` says what to do."));
+                bail!("{size} differ; `plinth replica explain {resource}` says what to do.");
             }
             Err(ApiError::Unavailable(_)) if silences < MISSED_POLLS_MAX => silences += 1,
             Err(refusal) => {
-                return Err(format!("It has begun, and has no result: {}", refusal.into_error_message()));
+                bail!("It has begun, and has no result: {}", refusal.into_error_message());
             }
         }
     }

@@ -8,7 +8,7 @@ use ha_node::api::{FenceProof, MembershipState, NodeStanding, NodeStatus};
 use crate::api::{
     Arbiter, Budget, Cluster, HealthLevel, LockWait, Machine, Party, Place, Problem, Service, TopicKind,
 };
-use crate::facts::{ClusterFacts, NodeFacts};
+use crate::facts::{ClusterFacts, HostRole, NodeFacts};
 use crate::report::topic;
 
 /// A lock wait that lasts longer than this is reported as a problem.
@@ -145,7 +145,7 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
         let spare = spare_votes(view).filter(|_| node.standing == NodeStanding::Member);
         nodes.push(Machine {
             name: node.name.clone(),
-            role: "node".into(),
+            role: HostRole::Node.name().into(),
             level,
             state: state.into(),
             drained: facts.drained.1.contains(&node.name),

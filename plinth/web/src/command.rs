@@ -10,7 +10,7 @@ use serde_json::json;
 use tool::{ExitError, Table, Terminal, arguments};
 
 use crate::users::{self, PASSWORD_BYTES_MAX};
-use crate::{STATUS, WebEndpoint};
+use crate::{GetEndpoint, WebEndpoint};
 
 const NO_USER: &str = "Nobody can log in: `plinth web passwd USER` makes a user.\n";
 
@@ -73,7 +73,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let listening: Option<WebEndpoint> = match tool::view(&t.root, STATUS) {
+    let listening = match tool::query::<GetEndpoint>(&t.root) {
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => None,
         answer => answer?,
     };

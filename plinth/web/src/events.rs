@@ -1,6 +1,6 @@
 //! Derives events by comparing a subsystem's previous and current replies.
 
-use gfs2_fs::api::MountStatus;
+use gfs2_fs::api::{MountState, MountStatus};
 use ha_manager::api::{ManagerStatus, ServiceState};
 use ha_node::api::{FenceProof, NodeStanding, NodeStatus};
 use initiator_engine::api::DiskView;
@@ -167,7 +167,11 @@ pub fn mounts(before: &[MountStatus], now: &[MountStatus]) -> Vec<Event> {
         if old.is_none_or(|old| old.state != mount.state) {
             match &mount.why {
                 Some(why) => say(mount, HealthLevel::Bad, format!("is {}: {why}", mount.state)),
-                None => say(mount, level(mount.state != "frozen"), format!("is {}", mount.state)),
+                None => say(
+                    mount,
+                    level(mount.mount_state() != Some(MountState::Frozen)),
+                    format!("is {}", mount.state),
+                ),
             }
         }
         if old.is_some_and(|old| old.counts.replays < mount.counts.replays) {

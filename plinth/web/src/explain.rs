@@ -3,10 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow, bail};
+
 use crate::api::{ExplainTopic, Explanation, TopicKind};
 use crate::report::HostReport;
 use crate::status_cache::StatusCache;
-use crate::{aside, lock, pollers};
+use crate::{lock, pollers, run_blocking};
 
 /// The timeout for a command that is read-only or only starts an operation.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
@@ -43,10 +45,10 @@ pub fn typed(words: &[&str]) -> String {
 }
 
 /// Extracts one target's section from tgtadm's output, without the CHAP user names.
-fn filter_by_target(said: &str, name: &str) -> String {
+fn filter_by_target(output: &str, name: &str) -> String {
     let is_heading = |line: &str| line.starts_with("Target ");
     let mut lines =
-        said.lines().skip_while(|line| !(is_heading(line) && line.ends_with(&format!(": {name}"))));
+        output.lines().skip_while(|line| !(is_heading(line) && line.ends_with(&format!(": {name}"))));
     let Some(heading) = lines.next() else { return format!("There is no target {name} any more.\n") };
     let mut is_account = false;
     let is_shown = |line: &&str| {
@@ -59,29 +61,28 @@ fn filter_by_target(said: &str, name: &str) -> String {
     std::iter::once(heading).chain(own).flat_map(|line| [line, "\n"]).collect()
 }
 
-pub async fn run(station: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explanation, String> {
-    if topic.name.starts_with('-') || !HostReport::of(station, &topic.machine).has(&topic) {
-        return Err(format!("{} has no such thing now: {:?}", topic.machine, topic.name));
+pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explanation> {
+    if topic.name.starts_with('-') || !HostReport::of(cache, &topic.machine).has(&topic) {
+        bail!("{} has no such thing now: {:?}", topic.machine, topic.name);
     }
     // If the poller's request is already blocked, another request would block too.
-    let waits =
-        lock(&station.facts).disk_read_block_reason().filter(|_| topic.kind == TopicKind::VolumeGroup);
-    if let Some(why) = waits.or_else(|| station.unresponsive_subsystems().remove(command(&topic).1)) {
-        return Err(why);
+    let waits = lock(&cache.facts).disk_read_block_reason().filter(|_| topic.kind == TopicKind::VolumeGroup);
+    if let Some(why) = waits.or_else(|| cache.unresponsive_subsystems().remove(command(&topic).1)) {
+        bail!(why);
     }
-    let turn = Arc::clone(&station.explain_permits).try_acquire_owned();
-    let turn = turn.map_err(|_| "other explanations are being made; ask again in a moment")?;
-    let station = Arc::clone(station);
-    aside(move || {
+    let turn = Arc::clone(&cache.explain_permits).try_acquire_owned();
+    let turn = turn.map_err(|_| anyhow!("other explanations are being made; ask again in a moment"))?;
+    let cache = Arc::clone(cache);
+    run_blocking(move || {
         let (_turn, (words, _)) = (turn, command(&topic));
         // A non-zero exit code only reflects the state, which the text also describes.
-        let (is_well, said) = station.run(&words, COMMAND_TIMEOUT)?;
-        let said = if topic.kind == TopicKind::Target && is_well {
-            filter_by_target(&said, &topic.name)
+        let (is_well, output) = cache.run(&words, COMMAND_TIMEOUT)?;
+        let output = if topic.kind == TopicKind::Target && is_well {
+            filter_by_target(&output, &topic.name)
         } else {
-            said
+            output
         };
-        let text = said.chars().take(TEXT_CHARS_MAX).collect();
+        let text = output.chars().take(TEXT_CHARS_MAX).collect();
         Ok(Explanation { machine: topic.machine.clone(), command: typed(&words), text })
     })
     .await

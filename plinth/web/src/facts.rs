@@ -45,6 +45,26 @@ impl NodeFacts {
     }
 }
 
+/// A host's relationship to the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum HostRole {
+    Node,
+    /// Not in a cluster, but serves this one.
+    Storage,
+    Standalone,
+}
+
+impl HostRole {
+    /// The value of [`api::Machine::role`], which is text because later releases may add values.
+    pub fn name(self) -> &'static str {
+        match self {
+            HostRole::Node => "node",
+            HostRole::Storage => "storage",
+            HostRole::Standalone => "alone",
+        }
+    }
+}
+
 /// The cluster, as this node sees it.
 #[derive(Clone)]
 pub struct ClusterFacts {
@@ -60,7 +80,7 @@ impl ClusterFacts {
 }
 
 /// The fields that the UI needs from `plinth status`.
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub struct StatusSummary {
     pub uptime_s: u64,
     pub engines: Vec<EngineStatus>,
@@ -68,13 +88,13 @@ pub struct StatusSummary {
     pub degraded: Vec<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub struct EngineStatus {
     pub engine: String,
     pub running: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub struct SessionSummary {
     pub sid: initiator_engine::api::Sid,
     pub target: String,

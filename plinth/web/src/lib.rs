@@ -47,7 +47,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, Result, anyhow};
 use base::{Root, lock};
 use serde::{Deserialize, Serialize};
 
@@ -61,10 +61,13 @@ pub use overview::fuzz as fuzz_report;
 use routes::AppState;
 use status_cache::StatusCache;
 
-/// The control socket operation that returns [`WebEndpoint`], or null.
-pub const STATUS: &str = "web.status";
-/// The control socket operation that returns a [`ServedTarget`] for each target.
-pub const TARGETS: &str = "web.targets";
+control::operations! {
+    /// Returns the web UI's address, or `None` if it is not running.
+    GetEndpoint = "web.status": () => Option<WebEndpoint>;
+    /// Returns this host's targets with their I/O counters.
+    ListTargets = "web.targets": () => Vec<ServedTarget>;
+}
+
 /// The TCP port on which hosts exchange their status, next to the witness's 5406.
 pub const PEERS_PORT: u16 = 5407;
 
@@ -97,20 +100,21 @@ pub struct WebEndpoint {
 
 /// A running server, which stops on drop.
 pub struct WebServer {
-    station: Arc<StatusCache>,
+    cache: Arc<StatusCache>,
     listening: WebEndpoint,
     _end: tokio::sync::oneshot::Sender<()>,
 }
 
 /// Parses `ADDRESS:PORT`, or a bare `PORT`, which means loopback.
-pub fn address(text: &str) -> Result<SocketAddr, String> {
+pub fn address(text: &str) -> Result<SocketAddr> {
     let port = text.parse::<u16>().map(|port| (Ipv4Addr::LOCALHOST, port).into());
-    port.or_else(|_| text.parse()).map_err(|_| "as in 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443".into())
+    port.or_else(|_| text.parse())
+        .map_err(|_| anyhow!("as in 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443"))
 }
 
 impl WebServer {
     /// Starts listening, and starts polling the node.
-    pub fn start(mut options: WebOptions) -> anyhow::Result<WebServer> {
+    pub fn start(mut options: WebOptions) -> Result<WebServer> {
         // Commands run in a different working directory, so the root must be absolute.
         options.root = Root::new(std::path::absolute(options.root.dir())?);
         let asked = options.address;
@@ -119,29 +123,29 @@ impl WebServer {
         options.address = listener.local_addr()?;
         let tls = is_encrypted(asked).then(|| tls::load(&options.root, asked.ip())).transpose()?;
         let (acceptor, fingerprint) = tls.unzip();
-        let station = Arc::new(StatusCache::new(options)?);
-        let url = station.url(&station.host);
+        let cache = Arc::new(StatusCache::new(options)?);
+        let url = cache.url(&cache.host);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS_MAX)
             .thread_name("web-waits")
             .on_thread_start(service::panics::isolate_thread)
             .build()?;
-        let site = Arc::new(AppState::new(Arc::clone(&station)));
+        let site = Arc::new(AppState::new(Arc::clone(&cache)));
         {
             let _within = runtime.enter();
             runtime.spawn(http::serve(listener.try_into()?, acceptor, site));
-            runtime.spawn(peer_server::serve(Arc::clone(&station)));
+            runtime.spawn(peer_server::serve(Arc::clone(&cache)));
         }
         let (end, ended) = tokio::sync::oneshot::channel();
-        let server = WebServer { station, listening: WebEndpoint { url, fingerprint }, _end: end };
+        let server = WebServer { cache, listening: WebEndpoint { url, fingerprint }, _end: end };
         let body = move || {
             service::panics::isolate_thread();
             let _ = runtime.block_on(ended);
             runtime.shutdown_background();
         };
-        std::thread::Builder::new().name("web".into()).spawn(body)?;
-        pollers::start(&server.station)?;
+        task::detach("web", body)?;
+        pollers::start(&server.cache)?;
         Ok(server)
     }
 
@@ -152,13 +156,13 @@ impl WebServer {
 
     /// Problems with the server itself.
     pub fn problems(&self) -> Vec<String> {
-        lock(&self.station.own_problems).values().cloned().collect()
+        lock(&self.cache.own_problems).values().cloned().collect()
     }
 }
 
 impl Drop for WebServer {
     fn drop(&mut self) {
-        self.station.end();
+        self.cache.end();
     }
 }
 
@@ -175,12 +179,10 @@ fn now_ms() -> u64 {
 fn token() -> std::io::Result<String> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).map_err(|e| std::io::Error::other(format!("no randomness: {e}")))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(base::hex::encode(&bytes))
 }
 
 /// Runs blocking work outside the server's thread.
-async fn aside<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| Err(e.to_string()))
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await?
 }

@@ -1,7 +1,11 @@
 //! Merges the reports of all hosts into one overview.
 
+use std::sync::Arc;
+
+use gfs2_fs::api::MountState;
+
 use crate::api::{ExplainTopic, HealthLevel, Machine, Overview, Problem, TopicKind};
-use crate::facts::IdentifiedGroup;
+use crate::facts::{HostRole, IdentifiedGroup};
 use crate::now_ms;
 use crate::report::{HostReport, topic};
 
@@ -13,10 +17,9 @@ const FULL_DIVISOR: u64 = 50;
 /// What is known about one host.
 pub struct HostSnapshot {
     pub name: String,
-    /// The host's role; see [`Machine::role`].
-    pub role: String,
+    pub role: HostRole,
     /// `None` while the first request is still in flight.
-    pub report: Option<Result<HostReport, String>>,
+    pub report: Option<Result<HostReport, Arc<anyhow::Error>>>,
 }
 
 impl HostSnapshot {
@@ -25,35 +28,37 @@ impl HostSnapshot {
     }
 }
 
-/// Builds the overview. The first of `sights` must be this host.
-pub fn of(sights: &[HostSnapshot]) -> Overview {
-    let reports = || sights.iter().filter_map(HostSnapshot::told);
-    let machine = sights.first().map(|own| own.name.clone()).unwrap_or_default();
+/// Builds the overview. The first of `snapshots` must be this host.
+pub fn of(snapshots: &[HostSnapshot]) -> Overview {
+    let reports = || snapshots.iter().filter_map(HostSnapshot::told);
+    let machine = snapshots.first().map(|own| own.name.clone()).unwrap_or_default();
     let mut all = Overview { at_ms: now_ms(), machine, ..Overview::default() };
     // Use the first node that has a view, so that a node that has left its cluster can still show it.
-    let mut views =
-        sights.iter().filter(|sight| sight.role == "node").filter_map(|sight| sight.told()?.common.clone());
+    let mut views = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.role == HostRole::Node)
+        .filter_map(|snapshot| snapshot.told()?.common.clone());
     if let Some(common) = views.next() {
         (all.cluster, all.machines, all.problems) = (Some(common.cluster), common.nodes, common.problems);
         (all.services, all.lock_waits) = (common.services, common.lock_waits);
     }
-    sights.iter().for_each(|sight| add_host_overview(&mut all, sight));
-    let pending = sights
-        .iter()
-        .filter(|sight| sight.report.is_none() || sight.told().is_some_and(|report| report.is_behind));
-    all.pending = pending.map(|sight| sight.name.clone()).collect();
+    snapshots.iter().for_each(|snapshot| add_host_overview(&mut all, snapshot));
+    let pending = snapshots.iter().filter(|snapshot| {
+        snapshot.report.is_none() || snapshot.told().is_some_and(|report| report.is_behind)
+    });
+    all.pending = pending.map(|snapshot| snapshot.name.clone()).collect();
     let mut groups = Vec::new();
     reports().for_each(|report| add_storage(&mut all, &mut groups, report.clone()));
     all.volume_groups = groups.into_iter().map(|group| group.group).collect();
     all.replicas.iter_mut().for_each(|replica| replica.sides.sort_by(|a, b| a.machine.cmp(&b.machine)));
     all.file_systems.iter_mut().for_each(|system| system.mounts.sort_by(|a, b| a.machine.cmp(&b.machine)));
     all.problems.extend(troubles(&all));
-    for sight in sights {
-        sight
+    for snapshot in snapshots {
+        snapshot
             .told()
             .iter()
             .flat_map(|report| &report.degraded)
-            .for_each(|line| add_host_problem(&mut all, &sight.name, line));
+            .for_each(|line| add_host_problem(&mut all, &snapshot.name, line));
     }
     all.problems.sort_by_key(|problem| std::cmp::Reverse(problem.level));
     if let Some(more) = all.problems.len().checked_sub(PROBLEMS_MAX).filter(|more| *more > 0) {
@@ -68,17 +73,17 @@ pub fn of(sights: &[HostSnapshot]) -> Overview {
     all
 }
 
-fn add_host_overview(all: &mut Overview, sight: &HostSnapshot) {
-    let name = &sight.name;
+fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
+    let name = &snapshot.name;
     let known = all.machines.iter().position(|machine| machine.name == *name);
     let at = known.unwrap_or_else(|| {
-        let is_node = sight.role == "node";
-        let (state, level) = match &sight.report {
+        let is_node = snapshot.role == HostRole::Node;
+        let (state, level) = match &snapshot.report {
             _ if is_node => ("away", HealthLevel::Bad),
             Some(Err(_)) => ("silent", HealthLevel::Warn),
             _ => ("up", HealthLevel::Ok),
         };
-        let (role, explain) = (sight.role.clone(), topic(TopicKind::Machine, name, ""));
+        let (role, explain) = (snapshot.role.name().into(), topic(TopicKind::Machine, name, ""));
         if is_node {
             let text = format!("{name} is not in the cluster");
             all.problems.push(Problem { level, machines: Vec::new(), text, explain: Some(explain.clone()) });
@@ -94,14 +99,14 @@ fn add_host_overview(all: &mut Overview, sight: &HostSnapshot) {
         all.machines.len() - 1
     });
     let machine = &mut all.machines[at];
-    match &sight.report {
+    match &snapshot.report {
         None => machine.silent = Some("it is being asked".into()),
         Some(Err(why)) => {
-            machine.silent = Some(why.clone());
+            machine.silent = Some(format!("{why:#}"));
             // Do not report silence from a node that is already known to be down.
             if machine.level < HealthLevel::Bad {
                 machine.level = HealthLevel::Warn;
-                let text = format!("{name} does not tell its part: {why}");
+                let text = format!("{name} does not tell its part: {why:#}");
                 all.problems.push(Problem { level: HealthLevel::Warn, text, ..Problem::default() });
             }
         }
@@ -213,7 +218,7 @@ fn troubles(all: &Overview) -> Vec<Problem> {
         .flat_map(|system| &system.mounts)
         .filter(|mount| mount.level > HealthLevel::Ok)
     {
-        let what = if mount.state == "mounted" {
+        let what = if mount.state == MountState::Mounted.name() {
             "has its users wait".to_owned()
         } else {
             format!("is {}", mount.state)
@@ -279,12 +284,12 @@ pub fn fuzz(input: &[u8]) {
     );
     let events = told.events.unwrap_or_default();
     assert!(crate::timeline::merge(vec![("a".into(), events.clone())]).len() <= events.len());
-    let sight = |name: &str| HostSnapshot {
+    let snapshot = |name: &str| HostSnapshot {
         name: name.into(),
-        role: "node".into(),
+        role: HostRole::Node,
         report: Some(Ok(told.report.clone())),
     };
-    let all = of(&[sight("a"), sight("b")]);
+    let all = of(&[snapshot("a"), snapshot("b")]);
     assert!(
         all.problems.len() <= PROBLEMS_MAX + 1
             && all.problems.iter().all(|one| one.level <= all.level.max(HealthLevel::Warn))
@@ -297,7 +302,7 @@ mod tests {
     use crate::api::{FileSystem, Mount};
 
     fn overview(report: HostReport) -> Overview {
-        of(&[HostSnapshot { name: "a".into(), role: "single".into(), report: Some(Ok(report)) }])
+        of(&[HostSnapshot { name: "a".into(), role: HostRole::Standalone, report: Some(Ok(report)) }])
     }
 
     #[test]

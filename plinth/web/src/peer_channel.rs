@@ -2,8 +2,9 @@
 //! (`ha_witness::channel`), which do not require either end to be a node. A message is JSON, split across as many frames as
 //! needed and terminated by an empty frame.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use ha_witness::channel::{
     ChannelCipher, ChannelError, ClientHandshake, ClusterKeys, FrameBuffer, MESSAGE_BYTES_MAX, accept, first,
@@ -21,7 +22,7 @@ use crate::report::HostReport;
 const MESSAGE_PREFIX: &[u8] = b"plinth web 1\n";
 const BYTES_MAX: usize = 8 << 20;
 
-/// A request to another host. Its reply is a `Result` with either the documented value or an error message.
+/// A request to another host. Its reply is a [`PeerReply`] with the documented value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerRequest {
@@ -33,6 +34,48 @@ pub enum PeerRequest {
     Verify(String),
     /// Returns the number of bytes that differ, or `None` while the verify is running.
     Verified(String),
+}
+
+/// The reply to a [`PeerRequest`].
+pub type PeerReply<T> = Result<T, PeerRefusal>;
+
+/// A host's message for a request that it rejected, as it is sent.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[serde(transparent)]
+#[error("{0}")]
+pub struct PeerRefusal(String);
+
+impl From<anyhow::Error> for PeerRefusal {
+    fn from(error: anyhow::Error) -> PeerRefusal {
+        PeerRefusal(format!("{error:#}"))
+    }
+}
+
+/// The reason why a connection to another host failed.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Channel(#[from] ChannelError),
+    #[error("this machine has no key of {cluster}")]
+    NoLocalKey { cluster: String },
+    #[error("it has no key of {cluster}")]
+    NoRemoteKey { cluster: String },
+    #[error("no plinthd with --web and the cluster's key listens")]
+    NotListening,
+    #[error("it has closed the connection")]
+    Closed,
+    #[error("it speaks another version")]
+    UnsupportedVersion,
+    #[error(transparent)]
+    Encode(serde_json::Error),
+    #[error("what it says makes no sense: {0}")]
+    Decode(serde_json::Error),
+    #[error("it says more than {BYTES_MAX} bytes at once")]
+    MessageTooLarge,
+    #[error("no answer within {} s", .0.as_secs())]
+    TimedOut(Duration),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -59,12 +102,12 @@ impl FramedSocket {
         FramedSocket { stream, frames: FrameBuffer::default() }
     }
 
-    async fn write(&self, mut bytes: &[u8]) -> Result<(), String> {
+    async fn write(&self, mut bytes: &[u8]) -> Result<(), PeerError> {
         while !bytes.is_empty() {
             match self.stream.writable().await.and_then(|()| self.stream.try_write(bytes)) {
                 Ok(written) => bytes = &bytes[written..],
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-                Err(e) => return Err(e.to_string()),
+                Err(e) => return Err(e.into()),
             }
         }
         Ok(())
@@ -73,18 +116,18 @@ impl FramedSocket {
     async fn read(
         &mut self,
         mut take: impl FnMut(&mut FrameBuffer) -> Result<Option<Vec<u8>>, ChannelError>,
-    ) -> Result<Vec<u8>, String> {
+    ) -> Result<Vec<u8>, PeerError> {
         loop {
-            if let Some(frame) = take(&mut self.frames).map_err(|fault| fault.to_string())? {
+            if let Some(frame) = take(&mut self.frames)? {
                 return Ok(frame);
             }
-            self.stream.readable().await.map_err(|e| e.to_string())?;
+            self.stream.readable().await?;
             let mut piece = [0; 8192];
             match self.stream.try_read(&mut piece) {
-                Ok(0) => return Err("it has closed the connection".into()),
+                Ok(0) => return Err(PeerError::Closed),
                 Ok(count) => self.frames.put(&piece[..count]),
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-                Err(e) => return Err(e.to_string()),
+                Err(e) => return Err(e.into()),
             }
         }
     }
@@ -97,57 +140,54 @@ pub struct PeerChannel {
 }
 
 impl PeerChannel {
-    pub async fn call(to: SocketAddr, cluster: &str, keys: &ClusterKeys) -> Result<PeerChannel, String> {
-        let key = keys.get(cluster).ok_or_else(|| format!("this machine has no key of {cluster}"))?;
+    pub async fn call(to: SocketAddr, cluster: &str, keys: &ClusterKeys) -> Result<PeerChannel, PeerError> {
+        let key = keys.get(cluster).ok_or_else(|| PeerError::NoLocalKey { cluster: cluster.to_owned() })?;
         let mut socket = FramedSocket::new(TcpStream::connect(to).await.map_err(|e| match e.kind() {
-            ErrorKind::ConnectionRefused => "no plinthd with --web and the cluster's key listens".to_owned(),
-            _ => e.to_string(),
+            ErrorKind::ConnectionRefused => PeerError::NotListening,
+            _ => e.into(),
         })?);
-        let (greeting, hello) =
-            ClientHandshake::begin(cluster, key, &mut SystemEntropy).map_err(|e| e.to_string())?;
+        let (greeting, hello) = ClientHandshake::begin(cluster, key, &mut SystemEntropy)?;
         socket.write(&hello).await?;
-        let sealed = greeting.finish(&socket.read(first).await?).map_err(|fault| match fault {
-            ChannelError::UnknownCluster(_) => format!("it has no key of {cluster}"),
-            fault => fault.to_string(),
+        let sealed = greeting.finish(&socket.read(first).await?).map_err(|error| match error {
+            ChannelError::UnknownCluster(_) => PeerError::NoRemoteKey { cluster: cluster.to_owned() },
+            error => error.into(),
         })?;
         Ok(PeerChannel { socket, sealed })
     }
 
     /// Accepts a connection, and returns the cluster whose key the caller used. The caller is authenticated only by its first
     /// message, because the greeting could be a replay.
-    pub async fn answer(stream: TcpStream, keys: &ClusterKeys) -> Result<(PeerChannel, String), String> {
+    pub async fn answer(stream: TcpStream, keys: &ClusterKeys) -> Result<(PeerChannel, String), PeerError> {
         let mut socket = FramedSocket::new(stream);
         let hello = socket.read(first).await?;
         match accept(&hello, keys, &mut SystemEntropy) {
             Ok((cluster, sealed, answer)) => {
                 socket.write(&answer).await.map(|()| (PeerChannel { socket, sealed }, cluster))
             }
-            Err(fault) => {
-                socket.write(&fault.farewell().unwrap_or_default()).await.and(Err(fault.to_string()))
-            }
+            Err(error) => socket.write(&error.farewell().unwrap_or_default()).await.and(Err(error.into())),
         }
     }
 
-    pub async fn send(&mut self, message: &impl Serialize) -> Result<(), String> {
+    pub async fn send(&mut self, message: &impl Serialize) -> Result<(), PeerError> {
         let mut bytes = MESSAGE_PREFIX.to_vec();
-        serde_json::to_writer(&mut bytes, message).map_err(|e| e.to_string())?;
+        serde_json::to_writer(&mut bytes, message).map_err(PeerError::Encode)?;
         let pieces = bytes.chunks(MESSAGE_BYTES_MAX).chain([&[][..]]);
         let frames: Result<Vec<Vec<u8>>, ChannelError> =
             pieces.map(|piece| self.sealed.seal(piece)).collect();
-        self.socket.write(&frames.map_err(|fault| fault.to_string())?.concat()).await
+        self.socket.write(&frames?.concat()).await
     }
 
-    pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, String> {
+    pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, PeerError> {
         let mut bytes = Vec::new();
         loop {
             let piece = self.socket.read(|frames| self.sealed.open(frames)).await?;
             if piece.is_empty() {
-                let json = bytes.strip_prefix(MESSAGE_PREFIX).ok_or("it speaks another version")?;
-                return serde_json::from_slice(json).map_err(|e| format!("what it says makes no sense: {e}"));
+                let json = bytes.strip_prefix(MESSAGE_PREFIX).ok_or(PeerError::UnsupportedVersion)?;
+                return serde_json::from_slice(json).map_err(PeerError::Decode);
             }
             bytes.extend(piece);
             if bytes.len() > BYTES_MAX {
-                return Err(format!("it says more than {BYTES_MAX} bytes at once"));
+                return Err(PeerError::MessageTooLarge);
             }
         }
     }

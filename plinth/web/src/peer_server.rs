@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use base::Root;
 use ha_engine::witness::{is_configured, read_keys};
 use ha_witness::channel::ClusterKeys;
@@ -15,13 +16,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use crate::api::TopicKind;
-use crate::peer_channel::{PeerChannel, PeerRequest, ReportReply};
+use crate::peer_channel::{PeerChannel, PeerRefusal, PeerRequest, ReportReply};
 use crate::report::HostReport;
 use crate::status_cache::{StatusCache, ViewerPresence};
 use crate::storage_view::is_verifying;
 use crate::throttle::ConnectionLimiter;
 use crate::timeline::EventKind;
-use crate::{PEERS_PORT, aside, explain, history, http, lock, now_ms};
+use crate::{PEERS_PORT, explain, history, http, lock, now_ms, run_blocking};
 
 const CONNECTIONS_MAX: usize = 128;
 const CONNECTIONS_PER_CLIENT_MAX: usize = 16;
@@ -60,13 +61,13 @@ impl Keyring {
 struct KeyringCache(tokio::sync::Mutex<Option<(Instant, Arc<Keyring>)>>);
 
 impl KeyringCache {
-    async fn now(&self, station: &StatusCache) -> Arc<Keyring> {
+    async fn now(&self, cache: &StatusCache) -> Arc<Keyring> {
         let mut last = self.0.lock().await;
         if let Some((_, ring)) = last.as_ref().filter(|(read, _)| read.elapsed() < RETRY_INTERVAL) {
             return Arc::clone(ring);
         }
-        let root = station.options.root.clone();
-        let ring = Arc::new(aside(move || Ok(Keyring::read(&root))).await.unwrap_or_default());
+        let root = cache.options.root.clone();
+        let ring = Arc::new(run_blocking(move || Ok(Keyring::read(&root))).await.unwrap_or_default());
         *last = Some((Instant::now(), Arc::clone(&ring)));
         ring
     }
@@ -82,16 +83,16 @@ async fn listen(at: Option<SocketAddr>) -> std::io::Result<TcpListener> {
 }
 
 /// Listens for other hosts as soon as this host has a key.
-pub async fn serve(station: Arc<StatusCache>) {
+pub async fn serve(cache: Arc<StatusCache>) {
     let listener = loop {
-        let (root, at) = (station.options.root.clone(), station.options.peers);
-        if aside(move || Ok(is_configured(&root))).await == Ok(true) {
+        let (root, at) = (cache.options.root.clone(), cache.options.peers);
+        if run_blocking(move || Ok(is_configured(&root))).await.is_ok_and(|has_key| has_key) {
             let bound = listen(at).await;
             let port = at.map_or(PEERS_PORT, |at| at.port());
             let problem = bound.as_ref().err().map(|e| {
                 format!("pages of other machines lack this one: TCP port {port}: {e}; `plinthd --web-peers` takes another one")
             });
-            station.set_problem("peers", problem);
+            cache.set_problem("peers", problem);
             if let Ok(listener) = bound {
                 break listener;
             }
@@ -106,87 +107,83 @@ pub async fn serve(station: Arc<StatusCache>) {
             continue;
         };
         let Some(seat) = seats.take(from.ip()) else { continue };
-        let (station, rings) = (Arc::clone(&station), Arc::clone(&rings));
+        let (cache, rings) = (Arc::clone(&cache), Arc::clone(&rings));
         tokio::spawn(async move {
             let _seat = seat;
-            if let Err(why) = talk(&station, stream, &rings).await {
-                tracing::debug!("web: {from}: {why}");
+            if let Err(why) = serve_connection(&cache, stream, &rings).await {
+                tracing::debug!("web: {from}: {why:#}");
             }
         });
     }
 }
 
-async fn talk(station: &Arc<StatusCache>, stream: TcpStream, rings: &KeyringCache) -> Result<(), String> {
-    let late = |_| "it has said nothing in time".to_owned();
-    let first = rings.now(station).await;
+async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &KeyringCache) -> Result<()> {
+    let late = |_| anyhow!("it has said nothing in time");
+    let first = rings.now(cache).await;
     let (mut channel, cluster) =
         timeout(PEER_TIMEOUT, PeerChannel::answer(stream, &first.0)).await.map_err(late)??;
     let key = |ring: &Keyring| ring.0.get(&cluster).map(|key| key.0);
     loop {
-        let question: Value = timeout(PEER_TIMEOUT, channel.receive()).await.map_err(late)??;
+        let request: Value = timeout(PEER_TIMEOUT, channel.receive()).await.map_err(late)??;
         // Recheck on each request, because connections are long-lived: the key may have been removed, or this host may have
         // joined a cluster.
-        let ring = rings.now(station).await;
+        let ring = rings.now(cache).await;
         if key(&ring) != key(&first) {
-            return Err(format!("its key of {cluster} counts no more"));
+            bail!("its key of {cluster} counts no more");
         }
-        let asker = match &ring.1 {
+        let requester = match &ring.1 {
             Some(own) if *own == cluster => Requester::Own,
             Some(_) => Requester::Guest,
             None => Requester::Served,
         };
-        let answer = match serde_json::from_value(question) {
-            Ok(question) => answer(station, asker, question).await,
+        let answer = match serde_json::from_value(request) {
+            Ok(request) => answer(cache, requester, request).await,
             Err(e) => {
-                Err(format!("its plinthd {} does not know the question: {e}", env!("CARGO_PKG_VERSION")))
+                Err(anyhow!("its plinthd {} does not know the question: {e}", env!("CARGO_PKG_VERSION")))
             }
         };
-        timeout(PEER_TIMEOUT, channel.send(&answer)).await.map_err(late)??;
+        timeout(PEER_TIMEOUT, channel.send(&answer.map_err(PeerRefusal::from))).await.map_err(late)??;
     }
 }
 
-fn value(content: impl Serialize) -> Result<Value, String> {
-    serde_json::to_value(content).map_err(|e| e.to_string())
+fn value(content: impl Serialize) -> Result<Value> {
+    Ok(serde_json::to_value(content)?)
 }
 
-pub async fn answer(
-    station: &Arc<StatusCache>,
-    asker: Requester,
-    question: PeerRequest,
-) -> Result<Value, String> {
-    station.wake(ViewerPresence::Elsewhere);
-    station.wait_for_fresh_status().await;
-    let own = Arc::clone(station);
-    match question {
+pub async fn answer(cache: &Arc<StatusCache>, requester: Requester, request: PeerRequest) -> Result<Value> {
+    cache.wake(ViewerPresence::Elsewhere);
+    cache.wait_for_fresh_status().await;
+    let own = Arc::clone(cache);
+    match request {
         PeerRequest::Report { called, clock_ms, mark } => {
-            value(tell(station, asker, &called, clock_ms, mark))
+            value(build_report(cache, requester, &called, clock_ms, mark))
         }
-        PeerRequest::Explain(topic) if asker != Requester::Guest || topic.kind == TopicKind::Target => {
-            value(explain::run(station, topic).await?)
+        PeerRequest::Explain(topic) if requester != Requester::Guest || topic.kind == TopicKind::Target => {
+            value(explain::run(cache, topic).await?)
         }
-        PeerRequest::Verify(resource) if asker == Requester::Own => {
-            value(aside(move || verify(&own, &resource)).await?)
+        PeerRequest::Verify(resource) if requester == Requester::Own => {
+            value(run_blocking(move || verify(&own, &resource)).await?)
         }
-        PeerRequest::Verified(resource) if asker == Requester::Own => {
-            value(aside(move || verified(&own, &resource)).await?)
+        PeerRequest::Verified(resource) if requester == Requester::Own => {
+            value(run_blocking(move || verified(&own, &resource)).await?)
         }
-        _ => Err("this machine is no node of that cluster: its own page can do that".into()),
+        _ => Err(anyhow!("this machine is no node of that cluster: its own page can do that")),
     }
 }
 
-fn tell(
-    station: &StatusCache,
-    asker: Requester,
+fn build_report(
+    cache: &StatusCache,
+    requester: Requester,
     called: &str,
     last_ms: Option<u64>,
     mark: Option<u64>,
 ) -> ReportReply {
     let clock_ms = now_ms();
     let from_ms = last_ms.filter(|last| *last <= clock_ms).unwrap_or(0).saturating_sub(OVERLAP_MS);
-    let (mark, mut events) = station.timeline.since(mark);
-    let mut traces = lock(&station.history).since(from_ms);
-    let mut report = HostReport::of(station, called);
-    if asker == Requester::Guest {
+    let (mark, mut events) = cache.timeline.since(mark);
+    let mut traces = lock(&cache.history).since(from_ms);
+    let mut report = HostReport::of(cache, called);
+    if requester == Requester::Guest {
         report = report.redact_for_guests();
         traces.retain(|trace| trace.kind == history::TARGET);
         events.iter_mut().for_each(|all| all.retain(|event| event.kind == EventKind::Daemon.word()));
@@ -194,30 +191,32 @@ fn tell(
     ReportReply { report, clock_ms, traces, mark, events }
 }
 
-fn resource(station: &StatusCache, name: &str) -> Result<ResourceStatus, String> {
-    let all: Vec<ResourceStatus> = tool::view(&station.options.root, VIEW).map_err(|e| e.to_string())?;
-    all.into_iter().find(|resource| resource.name == name).ok_or_else(|| format!("it has no resource {name}"))
+fn resource(cache: &StatusCache, name: &str) -> Result<ResourceStatus> {
+    let all: Vec<ResourceStatus> = tool::view(&cache.options.root, VIEW).map_err(Error::msg)?;
+    all.into_iter()
+        .find(|resource| resource.name == name)
+        .with_context(|| format!("it has no resource {name}"))
 }
 
-fn verify(station: &StatusCache, name: &str) -> Result<(), String> {
-    for volume in resource(station, name)?.volumes {
-        let (is_done, said) =
-            station.run(&["drbdsetup", "verify", &volume.minor.to_string()], explain::COMMAND_TIMEOUT)?;
+fn verify(cache: &StatusCache, name: &str) -> Result<()> {
+    for volume in resource(cache, name)?.volumes {
+        let (is_done, output) =
+            cache.run(&["drbdsetup", "verify", &volume.minor.to_string()], explain::COMMAND_TIMEOUT)?;
         if !is_done {
-            return Err(said.trim().to_owned());
+            bail!("{}", output.trim());
         }
     }
     Ok(())
 }
 
-fn verified(station: &StatusCache, name: &str) -> Result<Option<u64>, String> {
-    let volumes = resource(station, name)?.volumes;
+fn verified(cache: &StatusCache, name: &str) -> Result<Option<u64>> {
+    let volumes = resource(cache, name)?.volumes;
     if volumes.iter().any(is_verifying) {
         return Ok(None);
     }
     match volumes.iter().find(|volume| volume.state.connection != ConnectionState::Connected) {
         Some(cut) => {
-            Err(format!("the comparison was broken off: {} is {}", cut.device, cut.state.connection))
+            Err(anyhow!("the comparison was broken off: {} is {}", cut.device, cut.state.connection))
         }
         None => Ok(volumes.iter().map(|volume| volume.out_of_sync_bytes).sum()),
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use anyhow::{Error, Result, anyhow};
 use base::Root;
 use ha_witness::channel::ClusterKeys;
 use serde::de::DeserializeOwned;
@@ -11,15 +12,16 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::api::{self, Event};
+use crate::facts::HostRole;
 use crate::guard::ApiError;
 use crate::history::History;
 use crate::overview::HostSnapshot;
-use crate::peer_channel::{PeerChannel, PeerRequest, ReportReply};
+use crate::peer_channel::{PeerChannel, PeerError, PeerRefusal, PeerReply, PeerRequest, ReportReply};
 use crate::peer_server::{self, Requester};
 use crate::report::HostReport;
 use crate::status_cache::{FRESH_POLL_INTERVAL, StatusCache, ViewerPresence};
 use crate::timeline::{self, EVENTS_MAX};
-use crate::{PEERS_PORT, aside, explain, lock, now_ms};
+use crate::{PEERS_PORT, explain, lock, now_ms, run_blocking};
 
 const HOSTS_MAX: usize = 2 * base::NODES_MAX;
 /// The maximum number of addresses to try per host.
@@ -85,7 +87,7 @@ impl Roster {
 struct PeerData {
     /// When the task that polls the host started.
     followed: Option<Instant>,
-    report: Option<Result<HostReport, String>>,
+    report: Option<Result<HostReport, Arc<Error>>>,
     clock_ms: Option<u64>,
     history: History,
     mark: Option<u64>,
@@ -93,7 +95,7 @@ struct PeerData {
 }
 
 pub struct Peers {
-    station: Arc<StatusCache>,
+    cache: Arc<StatusCache>,
     /// When cluster.conf was last read. The lock is held during the read.
     read: tokio::sync::Mutex<Option<Instant>>,
     roster: Mutex<Arc<Roster>>,
@@ -101,9 +103,9 @@ pub struct Peers {
 }
 
 impl Peers {
-    pub fn new(station: Arc<StatusCache>) -> Peers {
+    pub fn new(cache: Arc<StatusCache>) -> Peers {
         Peers {
-            station,
+            cache,
             read: tokio::sync::Mutex::default(),
             roster: Mutex::default(),
             heard: Mutex::default(),
@@ -115,13 +117,13 @@ impl Peers {
     }
 
     fn others(&self) -> Vec<ConfiguredHost> {
-        let me = self.station.name();
+        let me = self.cache.name();
         self.roster().machines.iter().filter(|machine| machine.name != me).cloned().collect()
     }
 
     /// Registers a viewer. Starts polling all hosts, and waits briefly for those that were not being polled.
     pub async fn watch(self: &Arc<Self>) {
-        self.station.wake(ViewerPresence::Here);
+        self.cache.wake(ViewerPresence::Here);
         self.reread().await;
         let others = self.others();
         {
@@ -137,7 +139,7 @@ impl Peers {
                 }
             }
         }
-        self.station.wait_for_fresh_status().await;
+        self.cache.wait_for_fresh_status().await;
         let is_due = |heard: &PeerData| {
             heard.report.is_none() && heard.followed.is_some_and(|since| since.elapsed() < FRESH_DATA_TIMEOUT)
         };
@@ -151,26 +153,29 @@ impl Peers {
         if read.is_some_and(|read| read.elapsed() < 2 * POLL_INTERVAL) {
             return;
         }
-        let station = Arc::clone(&self.station);
-        let Ok(roster) = aside(move || Ok(Roster::read(&station.options.root, &station.host))).await else {
+        let cache = Arc::clone(&self.cache);
+        let Ok(roster) = run_blocking(move || Ok(Roster::read(&cache.options.root, &cache.host))).await
+        else {
             return;
         };
-        let mut facts = lock(&self.station.facts);
+        let mut facts = lock(&self.cache.facts);
         facts.name = facts.name.take().or_else(|| roster.me.clone());
         *lock(&self.roster) = Arc::new(roster);
         *read = Some(Instant::now());
     }
 
-    async fn call(&self, machine: &ConfiguredHost) -> Result<PeerChannel, String> {
-        let (roster, port) = (self.roster(), self.station.options.peers.map_or(PEERS_PORT, |at| at.port()));
-        let mut why = String::new();
+    async fn call(&self, machine: &ConfiguredHost) -> Result<PeerChannel> {
+        let (roster, port) = (self.roster(), self.cache.options.peers.map_or(PEERS_PORT, |at| at.port()));
+        let mut why = anyhow!("{} has no address", machine.name);
         for host in machine.hosts.clone() {
-            let addresses = aside(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT)).await;
+            let addresses =
+                run_blocking(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT).map_err(Error::msg))
+                    .await;
             for address in addresses.map_err(|e| why = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {
                 match within(PEER_TIMEOUT, PeerChannel::call(address, &roster.cluster, &roster.keys)).await {
                     Ok(channel) => return Ok(channel),
-                    Err(e) => why = format!("{address}: {e}"),
+                    Err(e) => why = Error::new(e).context(address),
                 }
             }
         }
@@ -179,21 +184,21 @@ impl Peers {
 
     async fn follow(self: Arc<Self>, machine: ConfiguredHost) {
         let mut open = None;
-        while self.station.interest() == ViewerPresence::Here && self.others().contains(&machine) {
+        while self.cache.interest() == ViewerPresence::Here && self.others().contains(&machine) {
             let known = lock(&self.heard).get(&machine.name).map(|heard| (heard.clock_ms, heard.mark));
             let (clock_ms, mark) = known.unwrap_or_default();
-            let question = PeerRequest::Report { called: machine.name.clone(), clock_ms, mark };
-            let told = async {
+            let request = PeerRequest::Report { called: machine.name.clone(), clock_ms, mark };
+            let reply = async {
                 let mut channel = match open.take() {
                     Some(channel) => channel,
                     None => self.call(&machine).await?,
                 };
-                let told = within(PEER_TIMEOUT, exchange(&mut channel, &question)).await?;
+                let reply = within(PEER_TIMEOUT, exchange(&mut channel, &request)).await?;
                 open = Some(channel);
-                told
+                anyhow::Ok(reply?)
             };
-            let told = told.await;
-            self.take(&machine, told);
+            let reply = reply.await;
+            self.take(&machine, reply);
             sleep(POLL_INTERVAL).await;
         }
         if let Some(heard) = lock(&self.heard).get_mut(&machine.name) {
@@ -201,33 +206,34 @@ impl Peers {
         }
     }
 
-    fn take(&self, machine: &ConfiguredHost, told: Result<ReportReply, String>) {
-        let told = told.and_then(|told| match &told.report.node {
+    fn take(&self, machine: &ConfiguredHost, reply: Result<ReportReply>) {
+        let reply = reply.and_then(|reply| match &reply.report.node {
             Some(other) if machine.is_node && *other != machine.name => {
-                Err(format!("{other} answers in its place"))
+                Err(anyhow!("{other} answers in its place"))
             }
-            None if machine.is_node && told.report.instance == self.station.instance => {
-                lock(&self.station.facts).name = Some(machine.name.clone());
-                Ok(told)
+            None if machine.is_node && reply.report.instance == self.cache.instance => {
+                lock(&self.cache.facts).name = Some(machine.name.clone());
+                Ok(reply)
             }
-            _ => Ok(told),
+            _ => Ok(reply),
         });
         let mut all = lock(&self.heard);
         let Some(heard) = all.get_mut(&machine.name) else { return };
-        heard.report = Some(told.map(|ReportReply { report, clock_ms, traces, mark, events }| {
-            (heard.clock_ms, heard.mark) = (Some(clock_ms), Some(mark));
-            heard.history.extend(traces);
-            if let Some(events) = events {
-                heard.events = events.into_iter().take(EVENTS_MAX).collect();
-            }
-            report
-        }));
+        heard.report =
+            Some(reply.map_err(Arc::new).map(|ReportReply { report, clock_ms, traces, mark, events }| {
+                (heard.clock_ms, heard.mark) = (Some(clock_ms), Some(mark));
+                heard.history.extend(traces);
+                if let Some(events) = events {
+                    heard.events = events.into_iter().take(EVENTS_MAX).collect();
+                }
+                report
+            }));
     }
 
     /// Calls `what` with each other host's data. A host that has two names in cluster.conf counts once.
     fn each<T>(&self, mut what: impl FnMut(&ConfiguredHost, &PeerData) -> T) -> Vec<T> {
         let (others, all, unasked) = (self.others(), lock(&self.heard), PeerData::default());
-        let mut seen = vec![self.station.instance.as_str()];
+        let mut seen = vec![self.cache.instance.as_str()];
         let mut found = Vec::new();
         for other in &others {
             let heard = all.get(&other.name).unwrap_or(&unasked);
@@ -241,27 +247,27 @@ impl Peers {
     }
 
     /// The latest report of every host, starting with this one.
-    pub fn sights(&self) -> Vec<HostSnapshot> {
-        let name = self.station.name();
-        let report = HostReport::of(&self.station, &name);
-        let role = if report.node.is_some() { "node" } else { "alone" }.to_owned();
+    pub fn snapshots(&self) -> Vec<HostSnapshot> {
+        let name = self.cache.name();
+        let report = HostReport::of(&self.cache, &name);
+        let role = if report.node.is_some() { HostRole::Node } else { HostRole::Standalone };
         let others = self.each(|machine, heard| HostSnapshot {
             name: machine.name.clone(),
-            role: if machine.is_node { "node" } else { "storage" }.into(),
+            role: if machine.is_node { HostRole::Node } else { HostRole::Storage },
             report: heard.report.clone(),
         });
         std::iter::once(HostSnapshot { name, role, report: Some(Ok(report)) }).chain(others).collect()
     }
 
     pub fn history(&self) -> api::History {
-        let name = self.station.name();
-        let mut series = lock(&self.station.history).series(&name);
+        let name = self.cache.name();
+        let mut series = lock(&self.cache.history).series(&name);
         series.extend(self.each(|machine, heard| heard.history.series(&machine.name)).concat());
         api::History { at_ms: now_ms(), series }
     }
 
     pub fn events(&self) -> api::Events {
-        let mut all = vec![(self.station.name(), self.station.timeline.since(None).1.unwrap_or_default())];
+        let mut all = vec![(self.cache.name(), self.cache.timeline.since(None).1.unwrap_or_default())];
         all.extend(self.each(|machine, heard| (machine.name.clone(), heard.events.clone())));
         api::Events { events: timeline::merge(all) }
     }
@@ -270,35 +276,38 @@ impl Peers {
     pub async fn ask<T: DeserializeOwned>(
         self: &Arc<Self>,
         name: &str,
-        question: PeerRequest,
+        request: PeerRequest,
     ) -> Result<T, ApiError> {
         self.watch().await;
-        let answer = if name == self.station.name() {
-            peer_server::answer(&self.station, Requester::Own, question).await
+        let answer = if name == self.cache.name() {
+            peer_server::answer(&self.cache, Requester::Own, request).await.map_err(PeerRefusal::from)
         } else {
             let machine = self.others().into_iter().find(|machine| machine.name == name);
             let machine =
                 machine.ok_or_else(|| ApiError::NotFound(format!("there is no machine {name:?}")))?;
             let asked = async {
                 let mut channel = self.call(&machine).await?;
-                within(explain::COMMAND_TIMEOUT + PEER_TIMEOUT, exchange::<Value>(&mut channel, &question))
-                    .await
+                let limit = explain::COMMAND_TIMEOUT + PEER_TIMEOUT;
+                anyhow::Ok(within(limit, exchange::<Value>(&mut channel, &request)).await?)
             };
-            asked.await.map_err(|why| ApiError::Unavailable(format!("{name} does not answer: {why}")))?
+            asked.await.map_err(|why| ApiError::Unavailable(format!("{name} does not answer: {why:#}")))?
         };
-        serde_json::from_value(answer.map_err(ApiError::Refused)?)
+        serde_json::from_value(answer.map_err(|refusal| ApiError::Refused(refusal.to_string()))?)
             .map_err(|e| ApiError::Unavailable(format!("what {name} says makes no sense: {e}")))
     }
 }
 
 async fn exchange<T: DeserializeOwned>(
     channel: &mut PeerChannel,
-    question: &PeerRequest,
-) -> Result<Result<T, String>, String> {
-    channel.send(question).await?;
+    request: &PeerRequest,
+) -> Result<PeerReply<T>, PeerError> {
+    channel.send(request).await?;
     channel.receive().await
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    timeout(limit, work).await.unwrap_or_else(|_| Err(format!("no answer within {} s", limit.as_secs())))
+async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = Result<T, PeerError>>,
+) -> Result<T, PeerError> {
+    timeout(limit, work).await.unwrap_or(Err(PeerError::TimedOut(limit)))
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::{CallError, ControlClient};
+use control::{CallError, ControlClient, Failure, GetStatus, Operation};
 use ha_conf::draft::Draft;
 use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus, op};
 use ha_node::api::{NOT_JOINED, NodeStanding};
@@ -18,11 +18,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::facts::{ClusterFacts, ServedTarget};
+use crate::facts::{ClusterFacts, StatusSummary};
 use crate::history::{BALANCER, FILE_SYSTEM, REPLICA, TARGET};
 use crate::status_cache::{StatusCache, ViewerPresence};
 use crate::storage_view::file_system_name;
-use crate::{TARGETS, events, lock, now_ms, volume_groups};
+use crate::{ListTargets, events, lock, now_ms, volume_groups};
 
 const SECOND: Duration = Duration::from_secs(1);
 const NO_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
@@ -44,10 +44,20 @@ pub const UNITS: &str = "targets";
 pub const BALANCERS: &str = "the load balancer";
 
 /// Why a poll failed.
+#[derive(Debug, thiserror::Error)]
 enum PollError {
     /// The control socket is not open yet, or has been closed.
+    #[error("the node daemon is starting or ending")]
     Closed,
-    Failed(String),
+    #[error("{0}")]
+    Request(CallError),
+    #[error("{0}")]
+    InvalidReply(serde_json::Error),
+    #[error("{0}")]
+    InvalidConfiguration(ha_conf::Diagnostic),
+    /// The error is shared, because it is reported again until the next attempt.
+    #[error("{0:#}")]
+    VolumeGroups(Arc<anyhow::Error>),
 }
 
 type PollResult = Result<(), PollError>;
@@ -61,7 +71,7 @@ struct PollerState {
     cache_fingerprint: String,
     due: BTreeMap<String, Instant>,
     failures: u32,
-    problem: Option<String>,
+    problem: Option<Arc<anyhow::Error>>,
 }
 
 struct Poller {
@@ -104,32 +114,29 @@ static POLLERS: [Poller; 11] = [
     when(ViewerPresence::Here, LOCKS, locks),
 ];
 
-pub fn start(station: &Arc<StatusCache>) -> io::Result<()> {
-    POLLERS.iter().try_for_each(|lookout| {
-        let station = Arc::clone(station);
-        std::thread::Builder::new().name("web-lookout".into()).spawn(move || lookout.keep(&station)).map(drop)
+pub fn start(cache: &Arc<StatusCache>) -> io::Result<()> {
+    POLLERS.iter().try_for_each(|poller| {
+        let cache = Arc::clone(cache);
+        task::detach("web-lookout", move || poller.run(&cache))
     })
 }
 
 impl Poller {
-    fn keep(&self, station: &StatusCache) {
-        let mut memory = PollerState::default();
+    fn run(&self, cache: &StatusCache) {
+        let mut state = PollerState::default();
         loop {
             let mut period = SECOND * self.idle_s;
-            let awakening = station.look(self.part, |interest| {
+            let awakening = cache.look(self.part, |interest| {
                 if interest < self.from {
                     return Ok(());
                 }
-                let looked = (self.look)(station, &mut memory);
-                if interest > ViewerPresence::Nobody || matches!(looked, Err(PollError::Closed)) {
+                let result = (self.look)(cache, &mut state);
+                if interest > ViewerPresence::Nobody || matches!(result, Err(PollError::Closed)) {
                     period = SECOND;
                 }
-                looked.map_err(|missed| match missed {
-                    PollError::Closed => "the node daemon is starting or ending".to_owned(),
-                    PollError::Failed(why) => why,
-                })
+                result
             });
-            if !station.rest(awakening, period) {
+            if !cache.rest(awakening, period) {
                 return;
             }
         }
@@ -137,45 +144,50 @@ impl Poller {
 }
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
-fn heard<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
-    let absent = [NOT_JOINED, "unknown_op", AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
+fn optional_reply<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
+    let absent = [NOT_JOINED, AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
     match answer {
         Ok(answer) => Ok(Some(answer)),
+        Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(None),
         Err(CallError::Refused(failure)) if absent.contains(&failure.kind.name()) => Ok(None),
         Err(CallError::NoDaemon { .. }) => Err(PollError::Closed),
-        Err(e) => Err(PollError::Failed(e.to_string())),
+        Err(e) => Err(PollError::Request(e)),
     }
 }
 
+fn query<O: Operation<Request = ()>>(cache: &StatusCache) -> Result<Option<O::Reply>, PollError> {
+    optional_reply(tool::request::<O>(&cache.options.root, &(), NO_TIMEOUT))
+}
+
 fn ask_for<T: DeserializeOwned>(
-    station: &StatusCache,
+    cache: &StatusCache,
     op: &str,
     body: &impl Serialize,
 ) -> Result<Option<T>, PollError> {
-    heard(tool::ask(&station.options.root, op, body, NO_TIMEOUT))
+    optional_reply(tool::ask(&cache.options.root, op, body, NO_TIMEOUT))
 }
 
-fn ask<T: DeserializeOwned>(station: &StatusCache, op: &str) -> Result<Option<T>, PollError> {
-    ask_for(station, op, &json!({}))
+fn ask<T: DeserializeOwned>(cache: &StatusCache, op: &str) -> Result<Option<T>, PollError> {
+    ask_for(cache, op, &json!({}))
 }
 
-fn sample(station: &StatusCache, kind: &str, name: &str, counters: Vec<u64>) {
-    lock(&station.history).add(kind, name, (now_ms(), counters));
+fn sample(cache: &StatusCache, kind: &str, name: &str, counters: Vec<u64>) {
+    lock(&cache.history).add(kind, name, (now_ms(), counters));
 }
 
-fn status(station: &StatusCache, _: &mut PollerState) -> PollResult {
-    let status = ask(station, "status")?;
-    lock(&station.facts).status = status;
+fn status(cache: &StatusCache, _: &mut PollerState) -> PollResult {
+    let status = query::<GetStatus<StatusSummary>>(cache)?;
+    lock(&cache.facts).status = status;
     Ok(())
 }
 
-fn cluster(station: &StatusCache, _: &mut PollerState) -> PollResult {
-    let view = match ask(station, "cluster.status")? {
-        Some(cluster) => ask(station, "fence.status")?.map(|fencing| ClusterFacts { cluster, fencing }),
+fn cluster(cache: &StatusCache, _: &mut PollerState) -> PollResult {
+    let view = match ask(cache, "cluster.status")? {
+        Some(cluster) => ask(cache, "fence.status")?.map(|fencing| ClusterFacts { cluster, fencing }),
         None => None,
     };
-    let mut facts = lock(&station.facts);
-    station.timeline.add(events::cluster(facts.view.as_ref(), view.as_ref()));
+    let mut facts = lock(&cache.facts);
+    cache.timeline.add(events::cluster(facts.view.as_ref(), view.as_ref()));
     if let Some(view) = &view {
         facts.name = Some(view.name_of(view.cluster.me));
         let members = view.cluster.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
@@ -185,13 +197,13 @@ fn cluster(station: &StatusCache, _: &mut PollerState) -> PollResult {
     Ok(())
 }
 
-fn services(station: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Option<ha_manager::api::ManagerStatus> = ask(station, op::STATUS)?;
-    let known = lock(&station.facts).drained.0;
+fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
+    let now: Option<ha_manager::api::ManagerStatus> = ask(cache, op::STATUS)?;
+    let known = lock(&cache.facts).drained.0;
     if let Some(now) = now.as_ref().filter(|now| now.config_version != known)
-        && let Some(outline) = ask::<String>(station, op::OUTLINE)?
+        && let Some(outline) = ask::<String>(cache, op::OUTLINE)?
     {
-        let draft = Draft::open(&outline).map_err(|problem| PollError::Failed(problem.to_string()))?;
+        let draft = Draft::open(&outline).map_err(PollError::InvalidConfiguration)?;
         let drained = now
             .nodes
             .iter()
@@ -201,44 +213,44 @@ fn services(station: &StatusCache, _: &mut PollerState) -> PollResult {
         let owner = |(at, resource): (usize, &ha_conf::rm::Resource)| {
             (resource.name.clone(), rm.service_of(at).name.clone())
         };
-        let mut facts = lock(&station.facts);
+        let mut facts = lock(&cache.facts);
         facts.drained = (draft.version(), drained.collect());
         facts.owners = rm.resources.iter().enumerate().map(owner).collect();
     }
-    let mut facts = lock(&station.facts);
+    let mut facts = lock(&cache.facts);
     if let (Some(before), Some(now)) = (&facts.services, &now) {
-        station.timeline.add(events::services(before, now));
+        cache.timeline.add(events::services(before, now));
     }
     facts.services = now;
     Ok(())
 }
 
-fn places(station: &StatusCache, memory: &mut PollerState) -> PollResult {
-    let Some(status) = lock(&station.facts).services.clone() else { return Ok(()) };
+fn places(cache: &StatusCache, state: &mut PollerState) -> PollResult {
+    let Some(status) = lock(&cache.facts).services.clone() else { return Ok(()) };
     let owners: Vec<_> = status.services.iter().map(|service| &service.owners).collect();
     let cache_fingerprint =
         format!("{:?}", (status.config_version, &status.nodes, owners, status.failures.len()));
-    if memory.cache_fingerprint != cache_fingerprint {
-        memory.cache_fingerprint = cache_fingerprint;
-        memory.due.clear();
+    if state.cache_fingerprint != cache_fingerprint {
+        state.cache_fingerprint = cache_fingerprint;
+        state.due.clear();
         // Do not load the service manager during a failover.
         if !status.settled {
             return Ok(());
         }
     }
-    lock(&station.facts).places.retain(|name, _| status.services.iter().any(|service| service.name == *name));
+    lock(&cache.facts).places.retain(|name, _| status.services.iter().any(|service| service.name == *name));
     let mut due: Vec<&ServiceStatus> = status.services.iter().collect();
-    due.retain(|service| memory.due.get(&service.name).is_none_or(|due| *due <= Instant::now()));
-    due.sort_by_key(|service| memory.due.get(&service.name).copied());
+    due.retain(|service| state.due.get(&service.name).is_none_or(|due| *due <= Instant::now()));
+    due.sort_by_key(|service| state.due.get(&service.name).copied());
     for ServiceStatus { name, .. } in due.into_iter().take(PLACEMENTS_MAX) {
         // This fails without quorum, which the cluster's state already shows.
         let explained =
-            ask_for(station, op::EXPLAIN, &ExplainRequest { service: name.clone(), without: Vec::new() });
-        let mut facts = lock(&station.facts);
+            ask_for(cache, op::EXPLAIN, &ExplainRequest { service: name.clone(), without: Vec::new() });
+        let mut facts = lock(&cache.facts);
         match explained {
             Ok(Some(explained)) => {
                 facts.places.insert(name.clone(), explained);
-                memory.due.insert(name.clone(), Instant::now() + REFRESH_INTERVAL);
+                state.due.insert(name.clone(), Instant::now() + REFRESH_INTERVAL);
             }
             _ => drop(facts.places.remove(name)),
         }
@@ -246,120 +258,118 @@ fn places(station: &StatusCache, memory: &mut PollerState) -> PollResult {
     Ok(())
 }
 
-fn locks(station: &StatusCache, _: &mut PollerState) -> PollResult {
-    let locks = ask(station, ha_locks::api::EXPLAIN)?;
-    lock(&station.facts).locks = locks.unwrap_or_default();
+fn locks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
+    let locks = ask(cache, ha_locks::api::EXPLAIN)?;
+    lock(&cache.facts).locks = locks.unwrap_or_default();
     Ok(())
 }
 
-fn replicas(station: &StatusCache, memory: &mut PollerState) -> PollResult {
+fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     // If the replicator is not running, the node has no replicas, and its status says why.
     let all: Vec<ResourceStatus> =
-        match tool::ask(&station.options.root, replicator_engine::api::VIEW, &(), NO_TIMEOUT) {
+        match tool::ask(&cache.options.root, replicator_engine::api::VIEW, &(), NO_TIMEOUT) {
             Err(CallError::Refused(_)) => Vec::new(),
-            answer => heard(answer)?.unwrap_or_default(),
+            answer => optional_reply(answer)?.unwrap_or_default(),
         };
     for (resource, volume) in all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
         let done = volume.done;
         let counters = vec![done.read_bytes, done.written_bytes, done.sent_bytes, done.received_bytes];
-        sample(station, REPLICA, &format!("{}/{}", resource.name, volume.number), counters);
+        sample(cache, REPLICA, &format!("{}/{}", resource.name, volume.number), counters);
     }
     let has_any = !all.is_empty();
-    lock(&station.facts).replicas = all;
+    lock(&cache.facts).replicas = all;
     if has_any {
-        let since = EventsRequest { next: memory.next, wait_ms: 0 };
-        let told: EventBatch = ask_for(station, replicator_engine::api::EVENTS, &since)?.unwrap_or_default();
-        memory.next = Some(told.next);
-        station.timeline.add(told.events.iter().filter_map(events::replica));
+        let since = EventsRequest { next: state.next, wait_ms: 0 };
+        let told: EventBatch = ask_for(cache, replicator_engine::api::EVENTS, &since)?.unwrap_or_default();
+        state.next = Some(told.next);
+        cache.timeline.add(told.events.iter().filter_map(events::replica));
     }
     Ok(())
 }
 
 /// Polls the volumes. The delay doubles after each failure, because the commands time out on a hung disk while the daemon stays
 /// blocked.
-fn volumes(station: &StatusCache, memory: &mut PollerState) -> PollResult {
-    let active: Vec<clvm_engine::api::ActiveVolume> =
-        ask(station, clvm_engine::api::LIST)?.unwrap_or_default();
+fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
+    let active: Vec<clvm_engine::api::ActiveVolume> = ask(cache, clvm_engine::api::LIST)?.unwrap_or_default();
     let cache_fingerprint: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
     let waits = {
-        let mut facts = lock(&station.facts);
+        let mut facts = lock(&cache.facts);
         facts.active = active;
         facts.disk_read_block_reason()
     };
-    let is_due = memory.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
-    if waits.is_none() && (is_due || (memory.cache_fingerprint != cache_fingerprint && memory.failures == 0))
-    {
-        memory.problem =
-            volume_groups::read(station).map(|groups| lock(&station.facts).groups = groups).err();
-        memory.failures = if memory.problem.is_some() { (memory.failures + 1).min(16) } else { 0 };
-        memory.cache_fingerprint = cache_fingerprint;
-        memory.due.insert(
+    let is_due = state.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
+    if waits.is_none() && (is_due || (state.cache_fingerprint != cache_fingerprint && state.failures == 0)) {
+        state.problem =
+            volume_groups::read(cache).map(|groups| lock(&cache.facts).groups = groups).err().map(Arc::new);
+        state.failures = if state.problem.is_some() { (state.failures + 1).min(16) } else { 0 };
+        state.cache_fingerprint = cache_fingerprint;
+        state.due.insert(
             VOLUMES.into(),
-            Instant::now() + (REFRESH_INTERVAL * (1 << memory.failures)).min(BACKOFF_MAX),
+            Instant::now() + (REFRESH_INTERVAL * (1 << state.failures)).min(BACKOFF_MAX),
         );
     }
-    memory.problem.clone().map_or(Ok(()), |why| Err(PollError::Failed(why)))
+    state.problem.clone().map_or(Ok(()), |error| Err(PollError::VolumeGroups(error)))
 }
 
-fn mounts(station: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Vec<gfs2_fs::api::MountStatus> = ask(station, gfs2_fs::api::LIST)?.unwrap_or_default();
+fn mounts(cache: &StatusCache, _: &mut PollerState) -> PollResult {
+    let now: Vec<gfs2_fs::api::MountStatus> = ask(cache, gfs2_fs::api::LIST)?.unwrap_or_default();
     for mount in &now {
         sample(
-            station,
+            cache,
             FILE_SYSTEM,
             &file_system_name(mount),
             vec![mount.counts.requests, mount.counts.lock_waits],
         );
     }
-    let mut facts = lock(&station.facts);
-    station.timeline.add(events::mounts(facts.mounts.as_deref().unwrap_or_default(), &now));
+    let mut facts = lock(&cache.facts);
+    cache.timeline.add(events::mounts(facts.mounts.as_deref().unwrap_or_default(), &now));
     facts.mounts = Some(now);
     Ok(())
 }
 
-fn targets(station: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Vec<ServedTarget> = ask(station, TARGETS)?.unwrap_or_default();
+fn targets(cache: &StatusCache, _: &mut PollerState) -> PollResult {
+    let now = query::<ListTargets>(cache)?.unwrap_or_default();
     for one in &now {
-        sample(station, TARGET, &one.target.name, [one.bytes, one.commands, one.nanoseconds].concat());
+        sample(cache, TARGET, &one.target.name, [one.bytes, one.commands, one.nanoseconds].concat());
     }
-    let mut facts = lock(&station.facts);
-    station.timeline.add(events::targets(facts.targets.as_deref().unwrap_or_default(), &now));
+    let mut facts = lock(&cache.facts);
+    cache.timeline.add(events::targets(facts.targets.as_deref().unwrap_or_default(), &now));
     facts.targets = Some(now);
     Ok(())
 }
 
-fn disks(station: &StatusCache, _: &mut PollerState) -> PollResult {
+fn disks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     // If the initiator is not running, the node has no disks, and its status says why.
-    let now: Vec<_> = match tool::ask(&station.options.root, "iscsi.disks", &(), NO_TIMEOUT) {
+    let now: Vec<_> = match tool::ask(&cache.options.root, "iscsi.disks", &(), NO_TIMEOUT) {
         Err(CallError::Refused(_)) => Vec::new(),
-        answer => heard(answer)?.unwrap_or_default(),
+        answer => optional_reply(answer)?.unwrap_or_default(),
     };
-    let mut facts = lock(&station.facts);
-    station.timeline.add(events::disks(facts.disks.as_deref().unwrap_or_default(), &now));
+    let mut facts = lock(&cache.facts);
+    cache.timeline.add(events::disks(facts.disks.as_deref().unwrap_or_default(), &now));
     facts.disks = Some(now);
     Ok(())
 }
 
-fn balancers(station: &StatusCache, _: &mut PollerState) -> PollResult {
+fn balancers(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     let mut pieces = Vec::new();
     let call = |mut client: ControlClient| {
         client.call_with::<serde_json::Value>(lvs_engine::api::op::STATUS, &(), NO_TIMEOUT, |piece| {
             pieces.push(piece);
         })
     };
-    heard(ControlClient::connect(&station.options.root).and_then(call))?;
+    optional_reply(ControlClient::connect(&cache.options.root).and_then(call))?;
     let pieces: Result<Vec<Vec<ServiceReport>>, _> = pieces.into_iter().map(serde_json::from_value).collect();
-    let now = pieces.map_err(|e| PollError::Failed(e.to_string()))?.concat();
+    let now = pieces.map_err(PollError::InvalidReply)?.concat();
     for ServiceReport { service, counters, .. } in &now {
         sample(
-            station,
+            cache,
             BALANCER,
             &service.key.to_string(),
             vec![counters.connections, counters.in_bytes, counters.out_bytes],
         );
     }
-    let mut facts = lock(&station.facts);
-    station.timeline.add(events::balancers(facts.balancers.as_deref().unwrap_or_default(), &now));
+    let mut facts = lock(&cache.facts);
+    cache.timeline.add(events::balancers(facts.balancers.as_deref().unwrap_or_default(), &now));
     facts.balancers = Some(now);
     Ok(())
 }

@@ -51,10 +51,10 @@ pub fn topic(kind: TopicKind, machine: &str, name: &str) -> ExplainTopic {
 
 impl HostReport {
     /// Builds the report. `me` is the requester's name for this host.
-    pub fn of(station: &StatusCache, me: &str) -> HostReport {
-        let silent = station.unresponsive_subsystems().into_values().chain(station.timeline.problem());
-        let is_behind = station.is_behind();
-        let facts = lock(&station.facts);
+    pub fn of(cache: &StatusCache, me: &str) -> HostReport {
+        let silent = cache.unresponsive_subsystems().into_values().chain(cache.timeline.problem());
+        let is_behind = cache.is_behind();
+        let facts = lock(&cache.facts);
         let common = facts.view.as_ref().map(|view| {
             let (nodes, problems) = cluster_view::nodes(&facts, view, me);
             let (services, lock_waits) =
@@ -63,9 +63,9 @@ impl HostReport {
         });
         let status = || facts.status.iter();
         HostReport {
-            instance: station.instance.clone(),
+            instance: cache.instance.clone(),
             node: facts.name.clone(),
-            page: is_encrypted(station.options.address).then(|| station.url(me)),
+            page: is_encrypted(cache.options.address).then(|| cache.url(me)),
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_s: facts.status.as_ref().map(|status| status.uptime_s),
             engines: status()

@@ -23,14 +23,14 @@ use crate::peers::Peers;
 use crate::sessions::{AuthenticatedUser, LoginSessions};
 use crate::status_cache::StatusCache;
 use crate::throttle::LoginThrottle;
-use crate::{aside, assets, is_encrypted, lock, overview, users};
+use crate::{assets, is_encrypted, lock, overview, run_blocking, users};
 
 type RouteResult = Result<Response, ApiError>;
 type AppStateExtractor = State<Arc<AppState>>;
 
 /// The state that all requests share.
 pub struct AppState {
-    pub station: Arc<StatusCache>,
+    pub cache: Arc<StatusCache>,
     pub peers: Arc<Peers>,
     pub jobs: Jobs,
     sessions: Mutex<LoginSessions>,
@@ -40,10 +40,10 @@ pub struct AppState {
 }
 
 impl AppState {
-    pub fn new(station: Arc<StatusCache>) -> AppState {
+    pub fn new(cache: Arc<StatusCache>) -> AppState {
         AppState {
-            peers: Arc::new(Peers::new(Arc::clone(&station))),
-            station,
+            peers: Arc::new(Peers::new(Arc::clone(&cache))),
+            cache,
             jobs: Jobs::default(),
             sessions: Mutex::default(),
             logins: Mutex::default(),
@@ -52,7 +52,7 @@ impl AppState {
     }
 
     fn cookie(&self, headers: &HeaderMap) -> SessionCookie {
-        SessionCookie::of(headers, is_encrypted(self.station.options.address))
+        SessionCookie::of(headers, is_encrypted(self.cache.options.address))
     }
 
     fn session(&self, who: AuthenticatedUser) -> Response {
@@ -60,7 +60,7 @@ impl AppState {
             user: who.name,
             view_only: who.user.view_only,
             csrf: who.csrf,
-            machine: self.station.name(),
+            machine: self.cache.name(),
             version: env!("CARGO_PKG_VERSION").into(),
         })
     }
@@ -75,13 +75,13 @@ pub fn router(site: Arc<AppState>) -> Router {
         .route("/explain", post(explain))
         .route("/plan", post(plan))
         .route("/confirm", post(confirm));
-    let guard = middleware::from_fn_with_state(is_encrypted(site.station.options.address), guard::around);
+    let guard = middleware::from_fn_with_state(is_encrypted(site.cache.options.address), guard::around);
     Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(site)
 }
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
 fn user_store_error(why: impl std::fmt::Display) -> ApiError {
-    tracing::error!("web: nobody can log in: {why}");
+    tracing::error!("web: nobody can log in: {why:#}");
     ApiError::Unavailable("the file of users cannot be read; the daemon's log says why".into())
 }
 
@@ -95,8 +95,8 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
         let token = site.cookie(&parts.headers).read(&parts.headers);
         let who = token.and_then(|token| lock(&site.sessions).find(token, Instant::now()));
         let who = who.ok_or(ApiError::Login("log in first"))?;
-        let root = site.station.options.root.clone();
-        if aside(move || users::read(&root)).await.map_err(user_store_error)?.get(&who.name)
+        let root = site.cache.options.root.clone();
+        if run_blocking(move || users::read(&root)).await.map_err(user_store_error)?.get(&who.name)
             != Some(&who.user)
         {
             lock(&site.sessions).end(&who.token);
@@ -134,12 +134,12 @@ async fn login(
     let LoginCredentials { user: name, password } = body(sent).await?;
     lock(&site.logins).begin(from, Instant::now()).map_err(ApiError::Throttled)?;
     let turn = Arc::clone(&site.hashing).acquire_owned().await;
-    let (root, asked) = (site.station.options.root.clone(), name.clone());
+    let (root, asked) = (site.cache.options.root.clone(), name.clone());
     let admit = move || {
         let _turn = turn;
         users::admit(&root, &asked, &password)
     };
-    let Some(user) = aside(admit).await.map_err(user_store_error)? else {
+    let Some(user) = run_blocking(admit).await.map_err(user_store_error)? else {
         // Do not log the name, because it may be a password typed in the wrong field.
         tracing::warn!("web: a wrong login from {from}");
         return Err(ApiError::Login("the name or the password is wrong"));
@@ -161,7 +161,7 @@ async fn logout(State(site): AppStateExtractor, who: AuthenticatedUser, headers:
 
 async fn overview(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {
     site.peers.watch().await;
-    json(&api::Overview { jobs: site.jobs.list(), ..overview::of(&site.peers.sights()) })
+    json(&api::Overview { jobs: site.jobs.list(), ..overview::of(&site.peers.snapshots()) })
 }
 
 async fn history(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use anyhow::{Result, anyhow};
 use base::root::ROOT_VARIABLE;
 use service::program::Program;
 use tokio::sync::Semaphore;
@@ -126,7 +128,7 @@ impl StatusCache {
     }
 
     /// Runs a Plinth command on this node. Returns whether it succeeded, and its output.
-    pub fn run(&self, command: &[&str], limit: Duration) -> Result<(bool, String), String> {
+    pub fn run(&self, command: &[&str], limit: Duration) -> Result<(bool, String)> {
         let root: [(&str, &OsStr); 1] = [(ROOT_VARIABLE, self.options.root.dir().as_os_str())];
         let program = Program {
             path: &self.options.program,
@@ -136,7 +138,7 @@ impl StatusCache {
             limit,
             output_bytes_max: OUTPUT_BYTES_MAX as u64,
         };
-        let ended = program.run().map_err(|e| format!("`{}`: {e}", command.join(" ")))?;
+        let ended = program.run().map_err(|e| anyhow!("`{}`: {e}", command.join(" ")))?;
         Ok((ended.status.success(), ended.first(OUTPUT_BYTES_MAX)))
     }
 
@@ -181,13 +183,17 @@ impl StatusCache {
     }
 
     /// Runs one poll of `part`, and returns the value to pass to [`StatusCache::rest`].
-    pub fn look(&self, part: &'static str, look: impl FnOnce(ViewerPresence) -> Result<(), String>) -> u64 {
+    pub fn look<E: Display>(
+        &self,
+        part: &'static str,
+        look: impl FnOnce(ViewerPresence) -> Result<(), E>,
+    ) -> u64 {
         let (interest, awakening) = {
             let mut watch = lock(&self.watch);
             watch.looks.entry(part).or_default().began = Some(Instant::now());
             (watch.interest(), watch.interest_increases)
         };
-        let problem = look(interest).err();
+        let problem = look(interest).err().map(|error| error.to_string());
         lock(&self.watch).looks.insert(part, PollRecord { began: None, answered: Some(awakening), problem });
         awakening
     }

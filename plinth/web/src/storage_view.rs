@@ -1,5 +1,6 @@
 //! Converts one host's replicas, volumes, file systems, targets, disks and load balancers for the web UI.
 
+use gfs2_fs::api::{MountState, MountStatus};
 use lvs_engine::api::{RealServerState, ServerReport, ServiceReport};
 use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_wire::{ConnectionState, DiskState};
@@ -79,19 +80,19 @@ pub fn groups(facts: &NodeFacts, me: &str) -> Vec<IdentifiedGroup> {
     groups
 }
 
-pub fn file_system_name(mount: &gfs2_fs::api::MountStatus) -> String {
+pub fn file_system_name(mount: &MountStatus) -> String {
     let table = mount.options.locktable.as_ref().filter(|table| !table.is_empty());
     table.unwrap_or(&mount.options.device).clone()
 }
 
 pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
-    let one = |mount: &gfs2_fs::api::MountStatus| {
+    let one = |mount: &MountStatus| {
         let why =
             mount.why.clone().or_else(|| mount.waits_for.as_ref().map(|what| format!("it waits for {what}")));
         let why = why.or_else(|| mount.corruption.as_ref().map(|fault| format!("it is corrupt: {fault}")));
-        let level = match (&why, mount.state.as_str()) {
+        let level = match (&why, mount.mount_state()) {
             (Some(_), _) => HealthLevel::Bad,
-            (None, "mounted") => HealthLevel::Ok,
+            (None, Some(MountState::Mounted)) => HealthLevel::Ok,
             (None, _) => HealthLevel::Warn,
         };
         FileSystem {

@@ -91,7 +91,7 @@ impl Timeline {
         let inner = TimelineState { events: read(&path), mark, written: mark, problem: None, is_over: false };
         let timeline = Arc::new(Timeline { inner: Mutex::new(inner), changed: Condvar::new() });
         let writer = Arc::clone(&timeline);
-        std::thread::Builder::new().name("web-timeline".into()).spawn(move || writer.write(&path))?;
+        task::detach("web-timeline", move || writer.write(&path))?;
         Ok(timeline)
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Error, Result, anyhow, bail};
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use base::Root;
@@ -36,53 +37,48 @@ impl state::Stored for Users {
     const VERSION: u32 = 1;
 }
 
-pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>, String> {
-    let users = state::read::<Users>(&root.join(FILE)).map_err(|e| e.to_string())?;
+pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>> {
+    let users = state::read::<Users>(&root.join(FILE)).map_err(Error::msg)?;
     Ok(users.unwrap_or_default().users)
 }
 
-fn change(
-    root: &Root,
-    edit: impl FnOnce(&mut BTreeMap<String, User>) -> Result<(), String>,
-) -> Result<(), String> {
+fn change(root: &Root, edit: impl FnOnce(&mut BTreeMap<String, User>) -> Result<()>) -> Result<()> {
     let began = Instant::now();
     let _alone = loop {
         match service::lock::take(&root.join(LOCK)) {
             Err(LockError::Taken { .. }) if began.elapsed() < LOCK_TIMEOUT => {
                 std::thread::sleep(tool::POLL_INTERVAL);
             }
-            taken => break taken.map_err(|e| e.to_string())?,
+            taken => break taken.map_err(Error::msg)?,
         }
     };
     let mut users = read(root)?;
     edit(&mut users)?;
-    state::write(&root.join(FILE), &Users { users }, 0o600).map_err(|e| e.to_string())
+    state::write(&root.join(FILE), &Users { users }, 0o600).map_err(Error::msg)
 }
 
-pub(crate) fn check_name(name: &str) -> Result<(), String> {
+pub(crate) fn check_name(name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(format!("a user's name has 1 to {NAME_BYTES_MAX} letters, digits or signs of ._-@"))
+    Err(anyhow!("a user's name has 1 to {NAME_BYTES_MAX} letters, digits or signs of ._-@"))
 }
 
 /// Creates a user or changes a password. If `view_only` is `None`, an existing user's rights are unchanged, and a new user gets
 /// full rights. Returns whether the user is view-only.
-pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> Result<bool, String> {
+pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> Result<bool> {
     check_name(name)?;
     if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
-        return Err(format!(
-            "a password has {PASSWORD_CHARS_MIN} signs at least, and {PASSWORD_BYTES_MAX} bytes at most"
-        ));
+        bail!("a password has {PASSWORD_CHARS_MIN} signs at least, and {PASSWORD_BYTES_MAX} bytes at most");
     }
     let mut salt = [0; 16];
-    getrandom::fill(&mut salt).map_err(|e| format!("no randomness: {e}"))?;
+    getrandom::fill(&mut salt).map_err(|e| anyhow!("no randomness: {e}"))?;
     let mut user = User { hash: hash(password, &salt)?, view_only: false };
     change(root, |users| {
         let old = users.get(name).map(|old| old.view_only);
         if old.is_none() && users.len() >= USERS_MAX {
-            return Err(format!("there are {USERS_MAX} users, and no more are possible"));
+            bail!("there are {USERS_MAX} users, and no more are possible");
         }
         user.view_only = view_only.or(old).unwrap_or(false);
         users.insert(name.to_owned(), user.clone());
@@ -92,25 +88,25 @@ pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> 
 }
 
 /// Removes a user.
-pub fn remove(root: &Root, name: &str) -> Result<(), String> {
+pub fn remove(root: &Root, name: &str) -> Result<()> {
     change(root, |users| {
         let gone = users.remove(name).map(drop);
-        gone.ok_or_else(|| format!("there is no user {name:?}; `plinth web users` lists them"))
+        gone.with_context(|| format!("there is no user {name:?}; `plinth web users` lists them"))
     })
 }
 
-fn hash(password: &str, salt: &[u8]) -> Result<String, String> {
-    let salt = SaltString::encode_b64(salt).map_err(|e| e.to_string())?;
+fn hash(password: &str, salt: &[u8]) -> Result<String> {
+    let salt = SaltString::encode_b64(salt).map_err(Error::msg)?;
     let hash = Argon2::default().hash_password(password.as_bytes(), &salt);
-    hash.map(|hash| hash.to_string()).map_err(|e| e.to_string())
+    hash.map(|hash| hash.to_string()).map_err(Error::msg)
 }
 
 /// Returns the user if the password is correct. The check takes the same time for an unknown name.
-pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<User>, String> {
+pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<User>> {
     let Some(user) = read(root)?.remove(name) else {
         return hash(password, &[0; 16]).map(|_| None);
     };
-    let hash = PasswordHash::new(&user.hash).map_err(|e| format!("{FILE}: the hash of {name}: {e}"))?;
+    let hash = PasswordHash::new(&user.hash).map_err(|e| anyhow!("{FILE}: the hash of {name}: {e}"))?;
     let fits = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
     Ok(fits.then_some(user))
 }

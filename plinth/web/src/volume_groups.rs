@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Result, anyhow};
 use serde::Deserialize;
 
 use crate::api::{HealthLevel, Volume, VolumeGroup};
@@ -18,7 +19,7 @@ struct LvmReports {
     report: Vec<BTreeMap<String, Vec<Row>>>,
 }
 
-fn rows(station: &StatusCache, command: &str, fields: &str) -> Result<Vec<Row>, String> {
+fn rows(cache: &StatusCache, command: &str, fields: &str) -> Result<Vec<Row>> {
     let words = [
         command,
         "--readonly",
@@ -31,12 +32,12 @@ fn rows(station: &StatusCache, command: &str, fields: &str) -> Result<Vec<Row>, 
         "-o",
         fields,
     ];
-    let (_, said) = station.run(&words, LVM_COMMAND_TIMEOUT)?;
+    let (_, output) = cache.run(&words, LVM_COMMAND_TIMEOUT)?;
     // Filter out warnings between the JSON lines, so that an unreadable group does not hide the others.
     let json: String =
-        said.lines().filter(|line| line.trim_start().starts_with(['{', '}', ']', '"'])).collect();
+        output.lines().filter(|line| line.trim_start().starts_with(['{', '}', ']', '"'])).collect();
     let reports: LvmReports = serde_json::from_str(&json)
-        .map_err(|_| format!("`{command}` says: {}", said.lines().next().unwrap_or("nothing").trim()))?;
+        .map_err(|_| anyhow!("`{command}` says: {}", output.lines().next().unwrap_or("nothing").trim()))?;
     Ok(reports.report.into_iter().flat_map(BTreeMap::into_values).flatten().collect())
 }
 
@@ -48,11 +49,11 @@ fn number<T: std::str::FromStr + Default>(row: &Row, field: &str) -> T {
     text(row, field).parse().unwrap_or_default()
 }
 
-pub fn read(station: &StatusCache) -> Result<Vec<IdentifiedGroup>, String> {
+pub fn read(cache: &StatusCache) -> Result<Vec<IdentifiedGroup>> {
     let fields = "vg_uuid,vg_name,vg_clustered,vg_shared,vg_size,vg_free,pv_count,vg_missing_pv_count";
-    let groups = rows(station, "vgs", fields)?;
+    let groups = rows(cache, "vgs", fields)?;
     let volumes =
-        if groups.is_empty() { Vec::new() } else { rows(station, "lvs", "vg_uuid,lv_name,lv_size,segtype")? };
+        if groups.is_empty() { Vec::new() } else { rows(cache, "lvs", "vg_uuid,lv_name,lv_size,segtype")? };
     let group = |row: &Row| {
         let (uuid, missing_volumes) = (text(row, "vg_uuid"), number(row, "vg_missing_pv_count"));
         let volume = |row: &Row| Volume {

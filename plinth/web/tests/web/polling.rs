@@ -2,6 +2,8 @@
 
 use std::net::{SocketAddr, TcpListener};
 
+use control::Operation;
+use plinth_web::ListTargets;
 use serde_json::{Value, json};
 use testkit::wait::wait_for;
 
@@ -12,7 +14,7 @@ use crate::rig::TestHost;
 fn only_graphs_and_timeline_are_polled_without_viewers() {
     let mut machine = TestHost::new();
     let stranger = machine.serve();
-    wait_for("a second look", || machine.node.asked(plinth_web::TARGETS) >= 2);
+    wait_for("a second look", || machine.node.asked(ListTargets::NAME) >= 2);
     for op in ["status", "lock.explain", "volumes.list"] {
         assert_eq!(machine.node.asked(op), 0, "{op}");
     }
@@ -61,7 +63,7 @@ fn timeline_survives_restart_and_bad_file_does_not_block_login() {
     ann.until("events", |all| find(&all["events"], "text", "iqn.i has logged in to iqn.t").is_object());
     let file = machine.folder.path("/var/lib/plinth/web/timeline");
     wait_for("the file", || std::fs::read_to_string(&file).is_ok_and(|kept| kept.contains("iqn.i")));
-    machine.node.hang(&[plinth_web::TARGETS]);
+    machine.node.hang(&[ListTargets::NAME]);
     let events = machine.serve().login("ann").get("events").json();
     assert!(find(&events["events"], "text", "iqn.i has logged in").is_object(), "{events}");
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex};
 
-use control::{ControlHandler, Failure, PeerCredentials};
-use plinth_web::{WebOptions, WebServer, users};
+use control::{ControlHandler, Failure, Operation, PeerCredentials};
+use plinth_web::{ListTargets, WebOptions, WebServer, users};
 use serde_json::{Value, json};
 use world::TestDir;
 
@@ -47,7 +47,7 @@ impl ControlHandler for MockNode {
         let count = self.asked(op);
         match op {
             "status" => Ok(json!({ "uptime_s": 7, "engines": [], "sessions": [], "degraded": [] })),
-            plinth_web::TARGETS => Ok(json!([{
+            ListTargets::NAME => Ok(json!([{
                 "target": { "name": "iqn.t", "sessions": [{ "id": 1, "initiator": "iqn.i" }] },
                 "bytes": [count << 20, 0], "commands": [count, 0], "nanoseconds": [count * 250_000, 0],
             }])),
