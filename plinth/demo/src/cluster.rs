@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use control::{ControlHandler, ControlRequest, ControlServer, Failure, Operation, PeerCredentials};
 use serde_json::Value;
 use service::{ShutdownReason, ShutdownReceiver, ShutdownSender};
 
@@ -14,7 +14,7 @@ use crate::directory::DemoDir;
 use crate::machine::{MachineHandle, init};
 use crate::plan::{self, ClusterParams, SiteSettings, Step, StepAction};
 use crate::process::COMMAND_TIMEOUT;
-use crate::protocol::{self, MachineAction, MachineInfo, Overview};
+use crate::protocol::{FAILED, GetOverview, MachineAction, MachineInfo, Overview, StopDemo, SwitchMachine};
 use crate::rack::Rack;
 
 /// The timeout for one step on one machine.
@@ -189,21 +189,6 @@ impl Demo {
         }
         self.with(|room| room.machine(name))
     }
-
-    fn answer(&self, op: &str, body: Value) -> Result<Value> {
-        Ok(match op {
-            protocol::OVERVIEW => serde_json::to_value(self.overview()?)?,
-            protocol::SWITCH => {
-                let (what, name): (MachineAction, String) = serde_json::from_value(body)?;
-                serde_json::to_value(self.switch(what, &name)?)?
-            }
-            protocol::STOP => {
-                self.teller.end(ShutdownReason::Request);
-                Value::Null
-            }
-            _ => bail!("the demo that runs does not know `{op}`"),
-        })
-    }
 }
 
 impl ControlHandler for Demo {
@@ -212,9 +197,21 @@ impl ControlHandler for Demo {
         _: PeerCredentials,
         op: &str,
         body: Value,
-        _: &mut dyn FnMut(Value),
+        progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        self.answer(op, body).map_err(|e| Failure::new("failed", format!("{e:#}")))
+        let failed = |error: anyhow::Error| Failure::new(FAILED, format!("{error:#}"));
+        let mut request = ControlRequest::new(op, body, progress);
+        match op {
+            GetOverview::NAME => request.serve::<GetOverview>(|(), _| self.overview().map_err(failed)),
+            SwitchMachine::NAME => {
+                request.serve::<SwitchMachine>(|(action, name), _| self.switch(action, &name).map_err(failed))
+            }
+            StopDemo::NAME => request.serve::<StopDemo>(|(), _| {
+                self.teller.end(ShutdownReason::Request);
+                Ok(())
+            }),
+            _ => Err(Failure::new(FAILED, format!("the demo that runs does not know `{op}`"))),
+        }
     }
 }
 

@@ -7,13 +7,11 @@ use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use control::{CallError, ControlClient};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use control::{CallError, ControlClient, Operation};
 use tool::ExitError;
 
 use crate::directory::DemoDir;
-use crate::protocol::{self, MachineAction, MachineInfo, Overview};
+use crate::protocol::{self, GetOverview, MachineAction, Overview, StopDemo, SwitchMachine};
 
 /// The exit code if no demo is running. It is the same as for an unreachable daemon.
 pub const EXIT_NO_DEMO: i32 = 20;
@@ -23,7 +21,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The caller's environment variables that are passed to a command on a machine.
 const FORWARDED_VARIABLES: [&str; 2] = ["TERM", "NO_COLOR"];
 
-fn ask<T: DeserializeOwned>(folder: &DemoDir, op: &str, body: &impl Serialize) -> Result<T> {
+fn request<O: Operation>(folder: &DemoDir, body: &O::Request) -> Result<O::Reply> {
     crate::requirements::root()?;
     let none = || {
         let (dir, demo) = (folder.dir().display(), folder.command());
@@ -36,7 +34,7 @@ fn ask<T: DeserializeOwned>(folder: &DemoDir, op: &str, body: &impl Serialize) -
         Err(e) if e.kind() == ErrorKind::NotFound => return Err(none().into()),
         socket => socket.with_context(|| folder.dir().display().to_string())?,
     };
-    match ControlClient::connect_to(&socket).and_then(|mut demo| demo.call(op, body, REQUEST_TIMEOUT)) {
+    match ControlClient::connect_to(&socket).and_then(|mut demo| demo.request::<O>(body, REQUEST_TIMEOUT)) {
         Err(CallError::NoDaemon { .. } | CallError::Broken { .. }) => Err(none().into()),
         answer => Ok(answer?),
     }
@@ -47,7 +45,7 @@ pub fn is_no_demo_error(error: &anyhow::Error) -> bool {
 }
 
 pub fn overview(folder: &DemoDir) -> Result<Overview> {
-    ask(folder, protocol::OVERVIEW, &())
+    request::<GetOverview>(folder, &())
 }
 
 /// Replaces this process with a command that runs on the machine `name`.
@@ -65,7 +63,7 @@ pub fn on(folder: &DemoDir, name: &str, words: &[OsString]) -> Result<Infallible
 }
 
 pub fn switch(folder: &DemoDir, what: MachineAction, name: &str, json: bool) -> Result<()> {
-    let machine: MachineInfo = ask(folder, protocol::SWITCH, &(what, name))?;
+    let machine = request::<SwitchMachine>(folder, &(what, name.to_owned()))?;
     match what {
         _ if json => say!("{}", serde_json::to_string_pretty(&machine)?),
         MachineAction::Kill => say!("{name} is off."),
@@ -81,7 +79,7 @@ pub fn switch(folder: &DemoDir, what: MachineAction, name: &str, json: bool) -> 
 pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
     let (was_there, until) = (folder.is_used(), Instant::now() + STOP_TIMEOUT);
     loop {
-        match ask::<()>(folder, protocol::STOP, &()) {
+        match request::<StopDemo>(folder, &()) {
             Err(e) if !was_there || !is_no_demo_error(&e) => return Err(e),
             _ if !folder.is_used() => break,
             _ if !folder.is_held() => {

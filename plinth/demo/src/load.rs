@@ -165,7 +165,7 @@ fn interrupt_flag() -> Result<Arc<AtomicBool>> {
     let (ending, is_over) = (ShutdownReceiver::default(), Arc::new(AtomicBool::new(false)));
     let (hung_up, set) = (ending.teller(), Arc::clone(&is_over));
     ending.serve_signals(move || hung_up.end(ShutdownReason::Request))?;
-    std::thread::Builder::new().spawn(move || set.store(ending.wait().is_ok(), Ordering::Release))?;
+    task::detach("interrupt", move || set.store(ending.wait().is_ok(), Ordering::Release))?;
     Ok(is_over)
 }
 

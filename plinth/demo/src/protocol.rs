@@ -2,16 +2,22 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use control::FailureKind;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::MachineHandle;
 
-/// Requests the [`Overview`].
-pub const OVERVIEW: &str = "overview";
-/// Takes a [`MachineAction`] and a machine's name, and returns the updated [`MachineInfo`].
-pub const SWITCH: &str = "switch";
-/// Stops the demo.
-pub const STOP: &str = "stop";
+control::operations! {
+    /// Returns the state of the demo and its machines.
+    GetOverview = "overview": () => Overview;
+    /// Applies an action to the named machine, and returns its new state.
+    SwitchMachine = "switch": (MachineAction, String) => MachineInfo;
+    /// Stops the demo.
+    StopDemo = "stop": () => ();
+}
+
+/// The kind of all of the demo's failures.
+pub const FAILED: FailureKind = FailureKind::new("failed");
 
 /// An action on a machine's power or network cable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
