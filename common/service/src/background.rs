@@ -124,13 +124,14 @@ fn spawn_in_background(how: StartOptions<'_>) -> Result<()> {
         .spawn()
         .context("cannot start the daemon")?;
     let Some(mut out) = child.stdout.take() else { bail!("the daemon has no standard output") };
-    let (tell, told) = sync_channel(1);
-    std::thread::spawn(move || {
-        let mut said = [0; READY.len()];
-        let _ = tell.send(io::Read::read_exact(&mut out, &mut said).map(|()| said));
-    });
-    match told.recv_timeout(READY_TIMEOUT) {
-        Ok(Ok(said)) if said == *READY => Ok(()),
+    let (sender, receiver) = sync_channel(1);
+    let read_ready = move || {
+        let mut received = [0; READY.len()];
+        let _ = sender.send(io::Read::read_exact(&mut out, &mut received).map(|()| received));
+    };
+    task::detach("daemon-ready", read_ready).context("cannot wait for the daemon")?;
+    match receiver.recv_timeout(READY_TIMEOUT) {
+        Ok(Ok(received)) if received == *READY => Ok(()),
         Ok(_) => {
             let status = child.wait().context("cannot wait for the daemon")?;
             bail!("the daemon ended at its start ({status})")

@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod background;
+pub mod host_shutdown;
 pub mod lock;
 mod log_queue;
 pub mod logging;
@@ -22,7 +23,9 @@ mod shutdown;
 pub mod socket_activation;
 mod syslog;
 pub mod watchdog;
+mod watchdog_feeder;
 
 pub use background::{StartOptions, StartingDaemon, run};
 pub use pid_file::{PidFile, PidFileError};
 pub use shutdown::{ShutdownReason, ShutdownReceiver, ShutdownSender};
+pub use watchdog_feeder::WatchdogFeeder;

@@ -48,7 +48,7 @@ impl LogQueue {
         let (queue, lines) = sync_channel(LINES_MAX);
         let counts = Arc::<QueueCounts>::default();
         let theirs = Arc::clone(&counts);
-        std::thread::Builder::new().name("log".into()).spawn(move || write_all(&lines, &theirs, out))?;
+        task::detach("log", move || write_all(&lines, &theirs, out))?;
         Ok(LogQueue { counts, queue })
     }
 

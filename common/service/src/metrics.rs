@@ -47,7 +47,7 @@ fn serve_at(address: SocketAddr, registry: Registry) -> Result<SocketAddr> {
         crate::panics::isolate_thread();
         runtime.block_on(accept(listener, app));
     };
-    std::thread::Builder::new().name("metrics".into()).spawn(body)?;
+    task::detach("metrics", body)?;
     Ok(address)
 }
 

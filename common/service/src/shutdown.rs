@@ -89,6 +89,6 @@ impl ShutdownReceiver {
                 teller.end(ShutdownReason::Signal(number));
             }
         };
-        std::thread::Builder::new().name("signals".into()).spawn(body).map(drop)
+        task::detach("signals", body)
     }
 }

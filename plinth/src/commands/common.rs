@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use base::Root;
 use clap::{Args, Parser};
-use control::CallError;
+use control::{CallError, Operation};
 use ha_node::api::{ClusterStatus, NOT_JOINED};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,6 +27,11 @@ pub struct CommonArgs {
 }
 
 impl CommonArgs {
+    /// Sends the read-only operation `O`, which is also open to users with read-only access.
+    pub fn query<O: Operation<Request = ()>>(&self) -> Result<O::Reply, CallError> {
+        tool::query::<O>(&self.root())
+    }
+
     /// Sends a request and waits at most `limit` for the reply.
     pub fn ask<T: DeserializeOwned>(
         &self,

@@ -10,7 +10,7 @@ use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
 use super::status::evicted_text;
-use crate::node::status::DaemonStatus;
+use crate::node::status::{DaemonStatus, GetStatus, ProblemSubject};
 
 /// Says what stands behind a device, and why its requests wait, where they do.
 #[derive(Debug, Parser)]
@@ -25,7 +25,7 @@ struct Arguments {
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("explain", arguments, |a: Arguments| {
-        let status: DaemonStatus = a.common.view("status")?;
+        let status = a.common.query::<GetStatus>()?;
         let sessions: Vec<SessionView> = match status.sessions.is_empty() {
             true => Vec::new(),
             false => a.common.view("iscsi.sessions")?,
@@ -78,7 +78,8 @@ fn explain(
         );
         return Ok(lines);
     }
-    let is_awaited = remote::is_name(name) && status.degraded.iter().any(|d| d.contains(name));
+    let problems = device_problems(status, name);
+    let is_awaited = remote::is_name(name) && !problems.is_empty();
     match disk {
         None if is_awaited => {}
         Some(disk) => lines.extend(explain_disk(disk, sessions)),
@@ -93,9 +94,26 @@ fn explain(
         }
         None => {}
     }
-    // Add other problems that mention the device, such as a start that is still being retried or a failed attach.
-    lines.extend(status.degraded.iter().filter(|d| d.contains(name) && disk.is_none()).cloned());
+    // Add the device's other problems, such as a start that is still being retried or a failed attach.
+    if disk.is_none() {
+        lines.extend(problems);
+    }
     Ok(lines)
+}
+
+/// The problems that are about the device `name`.
+fn device_problems(status: &DaemonStatus, name: &str) -> Vec<String> {
+    let is_about = |problem: &&String| match status.problem_subjects.get(problem) {
+        Some(ProblemSubject::Device { name: subject }) => subject == name || remote::is_same(subject, name),
+        Some(ProblemSubject::Unknown) | None => untyped_problem_mentions(problem, name),
+    };
+    status.degraded.iter().filter(is_about).cloned().collect()
+}
+
+/// The fallback for a problem without a subject. The previous release sends no subjects, and messages that are relayed from
+/// resource agents or health probes can name any device.
+fn untyped_problem_mentions(problem: &str, device: &str) -> bool {
+    problem.contains(device)
 }
 
 /// The status lines about a logical volume and the pool that contains it.
@@ -167,6 +185,23 @@ mod tests {
             size_bytes: 1 << 30,
             paths: vec![path],
         }
+    }
+
+    #[test]
+    fn problems_are_selected_by_subject_and_otherwise_by_mention() {
+        let mut status = DaemonStatus::default();
+        let own = status.problem_subjects.device("/dev/vg/lv1", "the volume is missing".into());
+        let other = status.problem_subjects.device("/dev/vg/lv10", "/dev/vg/lv10 is missing".into());
+        status.degraded = vec![own.clone(), other.clone()];
+        let mut reply = serde_json::to_value(&status).unwrap();
+        let select = |reply: &serde_json::Value| {
+            device_problems(&serde_json::from_value(reply.clone()).unwrap(), "/dev/vg/lv1")
+        };
+        assert_eq!(select(&reply), [own.as_str()]);
+        reply["problem_subjects"][&other] = serde_json::json!({ "kind": "added_later", "id": 7 });
+        assert_eq!(select(&reply), [own.as_str(), other.as_str()]);
+        reply.as_object_mut().unwrap().remove("problem_subjects");
+        assert_eq!(select(&reply), [other], "the previous release sends no subjects");
     }
 
     #[test]

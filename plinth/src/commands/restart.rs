@@ -19,7 +19,7 @@ use tool::SHORT_REQUEST_TIMEOUT;
 
 use super::common::{CommonArgs, command, print_json};
 use crate::node::ha_target::TARGET_AGENT;
-use crate::node::status::DaemonStatus;
+use crate::node::status::{DaemonStatus, GetStatus};
 
 const SYSTEMD_UNIT: &str = "plinthd.service";
 /// The timeout for systemctl. It exceeds the unit's stop and start timeouts.
@@ -89,7 +89,7 @@ struct NodeSnapshot {
 
 impl NodeSnapshot {
     fn ask(common: &CommonArgs) -> Result<NodeSnapshot, CallError> {
-        Ok(NodeSnapshot { status: common.view("status")?, cluster: common.cluster()? })
+        Ok(NodeSnapshot { status: common.query::<GetStatus>()?, cluster: common.cluster()? })
     }
 
     fn obstacles(&self, common: &CommonArgs) -> Result<Vec<String>> {

@@ -10,7 +10,7 @@ use tool::output::{self, CheckedStdout};
 use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
-use crate::node::status::{DaemonStatus, EvictionRecord};
+use crate::node::status::{DaemonStatus, EvictionRecord, GetStatus};
 
 /// Shows what the node daemon does. Exit code 3: it runs, and something is not as it should be.
 #[derive(Debug, Parser)]
@@ -31,7 +31,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let mut degraded = false;
     let code = command("status", arguments, |a: Arguments| {
         loop {
-            let status: DaemonStatus = a.common.view("status")?;
+            let status = a.common.query::<GetStatus>()?;
             degraded = !status.degraded.is_empty();
             if a.watch && !a.common.json && std::io::stdout().is_terminal() {
                 // Move the cursor to the top left and clear the screen.

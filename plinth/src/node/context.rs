@@ -58,8 +58,12 @@ impl NodeContext {
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut states = lock(&self.states);
         let state = states.entry(TypeId::of::<T>()).or_insert_with(|| Arc::new(T::default()));
-        // The downcast cannot fail, because the entry is keyed by its type.
-        Arc::clone(state).downcast().unwrap_or_default()
+        Arc::clone(state).downcast().unwrap_or_else(|_| {
+            let name = std::any::type_name::<T>();
+            tracing::error!("internal error: the state for {name} has a different type");
+            debug_assert!(false, "each state is keyed by its type");
+            Arc::default()
+        })
     }
 
     /// Records why the subsystem `name` is not running.

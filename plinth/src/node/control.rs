@@ -2,10 +2,9 @@
 
 use std::sync::Weak;
 
-use control::{ControlHandler, Failure, PeerCredentials};
+use control::{ControlHandler, ControlRequest, Failure, PeerCredentials};
 use serde_json::Value;
 
-use super::control_request::ControlRequest;
 use super::subsystems::Subsystems;
 
 /// Dispatches requests to the node's subsystems while they exist.
@@ -21,7 +20,8 @@ impl ControlDispatcher {
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         tracing::debug!("process {} of user {} asks {op}", peer.pid, peer.uid);
-        let parts = self.0.upgrade().ok_or_else(|| Failure::new("stopping", "the node daemon is ending"))?;
+        let parts =
+            self.0.upgrade().ok_or_else(|| Failure::new(Failure::STOPPING, "the node daemon is ending"))?;
         parts.answer(&mut ControlRequest::new(op, body, progress).by(peer.pid, is_read_only_client))
     }
 }

@@ -82,7 +82,7 @@ impl Daemon {
             drop(pid_file);
             let _ = done.send(());
         };
-        std::thread::Builder::new().name("end".into()).spawn(body)?;
+        task::detach("end", body)?;
         match ended.recv_timeout(limit) {
             Ok(()) => {
                 tracing::info!("plinthd ended");

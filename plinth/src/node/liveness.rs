@@ -40,7 +40,7 @@ pub fn watch_reactor(context: &Arc<NodeContext>) -> std::io::Result<()> {
             std::thread::sleep(PING_INTERVAL);
         }
     };
-    std::thread::Builder::new().name("reactor-ping".into()).spawn(body).map(drop)
+    task::detach("reactor-ping", body)
 }
 
 /// Runs status requests with a timeout, because any subsystem may be stuck.
@@ -75,7 +75,7 @@ impl StatusCollectors {
             // The requester may have timed out.
             drop(send.send(result));
         };
-        if let Err(error) = std::thread::Builder::new().name("status".into()).spawn(body) {
+        if let Err(error) = task::detach("status", body) {
             tracing::error!("cannot start a thread for the status: {error}");
         }
         let result = receive.recv_timeout(timeout).map_err(|_| *lock(&step));
@@ -84,7 +84,7 @@ impl StatusCollectors {
     }
 }
 
-/// Writes the health verdict as metrics.
+/// Writes the health verdict and the running tasks as metrics.
 pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     // Several threads may each have a probe for one subject.
     let mut subjects = BTreeMap::<String, (bool, Duration)>::new();
@@ -97,12 +97,21 @@ pub fn metrics(encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
     let healthy = rows().map(|(labels, state)| (labels, i64::from(state.0)));
     gauge(encoder, "healthy", "0 if a thread, device or connection has failed or stalled", healthy)?;
     let ages = rows().map(|(labels, state)| (labels, state.1.as_secs_f64()));
-    gauge(encoder, "oldest_request_seconds", "How long its oldest unanswered request has waited", ages)
+    gauge(encoder, "oldest_request_seconds", "How long its oldest unanswered request has waited", ages)?;
+    let tasks = task::running().into_iter().map(|(name, count)| (vec![("name", name)], count as i64));
+    gauge(encoder, "tasks", "The number of running control-plane threads", tasks)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn scrape() -> String {
+        let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
+        registry.register_collector(crate::node::metrics::written(|mut encoder| metrics(&mut encoder)));
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        text
+    }
 
     #[test]
     fn subject_label_is_escaped_once() {
@@ -113,10 +122,17 @@ mod tests {
             stall_timeout: Duration::MAX,
             remedy: String::new(),
         });
-        let (mut registry, mut text) = (prometheus_client::registry::Registry::default(), String::new());
-        registry.register_collector(crate::node::metrics::written(|mut encoder| metrics(&mut encoder)));
-        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        let text = scrape();
         assert!(text.contains(r#"healthy{subject="a\"b\\c\nd"} 1"#), "{text}");
+    }
+
+    #[test]
+    fn running_tasks_are_counted_by_name() {
+        let start =
+            || task::Worker::start("test-gauge", |signal| while !signal.wait(PING_INTERVAL) {}).unwrap();
+        let _workers = [start(), start()];
+        let text = scrape();
+        assert!(text.contains(r#"tasks{name="test-gauge"} 2"#), "{text}");
     }
 
     #[test]

@@ -39,14 +39,12 @@ pub(crate) mod remotes;
 mod replicas;
 mod services;
 mod shared_volumes;
-mod shutdown;
 pub(crate) mod status;
 mod subsystem;
 mod subsystems;
 mod supervisor;
 mod target;
 mod volumes;
-mod watchdog;
 mod web;
 mod witness;
 
@@ -58,11 +56,10 @@ use std::time::Duration;
 
 use base::Root;
 use clap::Parser;
-use service::{ShutdownReceiver, StartOptions, notify};
+use service::{ShutdownReceiver, StartOptions, WatchdogFeeder, notify};
 
 use context::NodeSettings;
 use daemon::{Daemon, DaemonOptions};
-use watchdog::WatchdogFeeder;
 
 /// The node daemon: the iSCSI target and initiator of this machine, and devices attached to it.
 #[derive(Debug, Parser)]

@@ -1,5 +1,6 @@
 //! Read-only access. Members of a group can query the node's state, and nothing else, through a separate socket.
 
+use std::io::ErrorKind;
 use std::sync::Arc;
 
 use base::Root;
@@ -39,7 +40,12 @@ pub fn serve(
     group: Option<&str>,
     control: ControlDispatcher,
 ) -> anyhow::Result<Option<ControlServer>> {
-    let groups = std::fs::read_to_string(GROUP_FILE).unwrap_or_default();
+    let groups = std::fs::read_to_string(GROUP_FILE).unwrap_or_else(|error| {
+        if error.kind() != ErrorKind::NotFound {
+            tracing::warn!("cannot read {GROUP_FILE}: {error}");
+        }
+        String::new()
+    });
     let number = number_of(&groups, group.unwrap_or(DEFAULT_VIEW_GROUP));
     let number = match (number, group) {
         (Some(number), _) => number,
@@ -87,10 +93,10 @@ mod tests {
         for op in
             ["attach", "detach", "log.level", "iscsi.login", "iscsi.logout", "cluster.join", "fence.node"]
         {
-            assert_eq!(ask(op), "access", "{op}");
+            assert_eq!(ask(op), Failure::ACCESS, "{op}");
         }
         for op in ["status", "devices", "attachments", "iscsi.sessions", "iscsi.disks", "volumes.read"] {
-            assert_eq!(ask(op), "stopping", "{op}");
+            assert_eq!(ask(op), Failure::STOPPING, "{op}");
         }
     }
 }

@@ -7,6 +7,9 @@ use initiator_engine::api::{DiskView, Sid};
 use serde::{Deserialize, Serialize};
 use target_control::summary::TargetSummary;
 
+/// The operation that returns the full status.
+pub type GetStatus = control::GetStatus<DaemonStatus>;
+
 /// A node's status.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DaemonStatus {
@@ -39,6 +42,9 @@ pub struct DaemonStatus {
     pub evicted: Option<EvictionRecord>,
     /// The current problems, with their causes.
     pub degraded: Vec<String>,
+    /// What the problems in `degraded` are about, if known. The previous release does not send this.
+    #[serde(default, skip_serializing_if = "ProblemSubjects::is_empty")]
+    pub problem_subjects: ProblemSubjects,
     /// Summary lines of other subsystems, by section title. Their own commands show the details.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub more: BTreeMap<String, Vec<String>>,
@@ -53,12 +59,48 @@ pub struct Problems {
     pub missing: Vec<String>,
     /// Things whose backing device is missing.
     pub without_device: Vec<String>,
+    /// What these problems are about.
+    pub subjects: ProblemSubjects,
 }
 
 impl Problems {
     /// All problems, in order.
     pub fn into_lines(self) -> impl Iterator<Item = String> {
         self.lost.into_iter().chain(self.missing).chain(self.without_device)
+    }
+}
+
+/// The object that a problem is about.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum ProblemSubject {
+    /// A device that is in the registry, or should be.
+    Device { name: String },
+    /// A kind of subject that a later release has added.
+    #[serde(other)]
+    Unknown,
+}
+
+/// The subjects of problems, keyed by the problem's message.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ProblemSubjects(BTreeMap<String, ProblemSubject>);
+
+impl ProblemSubjects {
+    /// Records that `problem` is about the device `name`. Returns `problem`, for the caller to add to its group.
+    #[must_use]
+    pub fn device(&mut self, name: &str, problem: String) -> String {
+        self.0.insert(problem.clone(), ProblemSubject::Device { name: name.to_owned() });
+        problem
+    }
+
+    /// The subject of `problem`, if one was recorded.
+    pub fn get(&self, problem: &str) -> Option<&ProblemSubject> {
+        self.0.get(problem)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 }
 

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::Root;
-use control::Failure;
+use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
 use super::context::NodeContext;
-use super::control_request::ControlRequest;
 use super::status::{DaemonStatus, Problems};
 
 /// A subsystem of the node. It keeps its state in the [`NodeContext`], keyed by type.
@@ -55,9 +54,9 @@ pub trait Subsystem: Sync {
     fn answer(
         &self,
         _context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
+        request: &mut ControlRequest<'_>,
     ) -> Result<Value, Failure> {
-        Err(question.unknown())
+        Err(request.unknown())
     }
 
     /// Adds its state to `status`, which already contains that of the preceding subsystems.

@@ -6,15 +6,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use base::{Root, lock};
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use control::Failure;
+use control::{ControlRequest, Done, Failure, Operation, SetLogLevel};
 use prometheus_client::registry::Registry;
-use serde::Deserialize;
 use serde_json::Value;
 
-use super::attachments::Attachments;
+use super::attachments::{self, Attachments};
 use super::cluster::{Cluster, QuorumDisk};
 use super::context::{NodeContext, NodeSettings};
-use super::control_request::{ControlRequest, answer, done};
 use super::file_systems::FileSystems;
 use super::initiator::Initiator;
 use super::liveness::{self, StatusCollectors};
@@ -25,7 +23,7 @@ use super::metrics::{gauge, written};
 use super::remotes::Remotes;
 use super::replicas::Replicas;
 use super::services::Services;
-use super::status::{DaemonStatus, EngineView, Problems};
+use super::status::{DaemonStatus, EngineView, GetStatus, Problems};
 use super::subsystem::Subsystem;
 use super::target::Target;
 use super::volumes::LogicalVolumes;
@@ -68,7 +66,7 @@ pub fn engines() -> PossibleValuesParser {
 
 /// Whether `op` changes nothing and reveals no secrets.
 pub fn is_read_only_op(op: &str) -> bool {
-    op == "status" || SUBSYSTEMS.iter().any(|part| part.views().contains(&op))
+    op == GetStatus::NAME || SUBSYSTEMS.iter().any(|part| part.views().contains(&op))
 }
 
 /// Whether `known` equals `op`, or is a prefix of it that ends in a dot.
@@ -85,11 +83,6 @@ pub struct Subsystems {
     /// Held while subsystems are starting.
     starting: Mutex<()>,
     collectors: StatusCollectors,
-}
-
-#[derive(Deserialize)]
-struct LogLevel {
-    debug: bool,
 }
 
 /// Collects each subsystem's status, calling `step` with its name first.
@@ -110,6 +103,7 @@ fn collect_status(
         status.engines.push(EngineView { engine: part.name().into(), running, why });
     }
     let stopped = stopped.iter().map(|(name, why)| format!("the {name} does not run: {why}"));
+    status.problem_subjects = std::mem::take(&mut problems.subjects);
     status.degraded = stopped.chain(problems.into_lines()).collect();
     status
 }
@@ -165,22 +159,22 @@ impl Subsystems {
                 tracing::error!("{e:#}");
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("reread".into()).spawn(body) {
+        if let Err(e) = task::detach("reread", body) {
             tracing::error!("the configuration is not read again: {e}");
         }
     }
 
     /// Dispatches a control socket request.
-    pub fn answer(&self, question: &mut ControlRequest<'_>) -> Result<Value, Failure> {
-        let op = question.op;
+    pub fn answer(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        let op = request.op;
         match SUBSYSTEMS.iter().find(|part| part.operations().iter().any(|known| covers(known, op))) {
-            Some(part) => part.answer(&self.context, question),
-            None if op == "status" => answer(self.status()),
-            None if op == "log.level" => {
-                service::logging::set_debug(question.body::<LogLevel>()?.debug);
-                Ok(done())
-            }
-            None => Err(question.unknown()),
+            Some(part) => part.answer(&self.context, request),
+            None if op == GetStatus::NAME => request.serve::<GetStatus>(|(), _| Ok(self.status())),
+            None if op == SetLogLevel::NAME => request.serve::<SetLogLevel>(|level, _| {
+                service::logging::set_debug(level.debug);
+                Ok(Done {})
+            }),
+            None => Err(request.unknown()),
         }
     }
 
@@ -255,7 +249,12 @@ impl Subsystems {
     /// Calls [`Subsystem::hand_over`] on every subsystem, and then runs the shutdown unmounts.
     pub fn hand_over(&self) {
         SUBSYSTEMS.iter().for_each(|part| part.hand_over(&self.context));
-        super::shutdown::unmount(&self.context);
+        let Some(attached) = attachments::attached(&self.context) else { return };
+        service::host_shutdown::unmount(|| {
+            // Skip attachments that are waiting for their device, because the unmount would hang.
+            let disks = attached.list().into_iter().filter(|disk| !disk.waiting);
+            disks.flat_map(|disk| attach::usage::places(&disk.path)).collect()
+        });
     }
 
     /// Stops all subsystems within about `limit`. Reports each stage to `waits_for`.
@@ -304,7 +303,8 @@ mod tests {
         for (i, one) in operations.iter().enumerate() {
             let others = operations.iter().skip(i + 1);
             assert!(
-                !["status", "log.level"].contains(one) && others.clone().all(|other| other != one),
+                ![GetStatus::NAME, SetLogLevel::NAME].contains(one)
+                    && others.clone().all(|other| other != one),
                 "{one}"
             );
         }

@@ -20,13 +20,10 @@ pub(super) fn start(parts: &Arc<Subsystems>) -> std::io::Result<()> {
         // Use half of the supervisor's timeout, as sd_watchdog_enabled(3) recommends.
         let (parts, interval) = (Arc::downgrade(parts), (limit / 2).min(STATUS_INTERVAL));
         let body = move || run_watchdog_notifier(&parts, interval);
-        std::thread::Builder::new().name("watchdog".into()).spawn(body)?;
+        task::detach("watchdog", body)?;
     }
     let parts = Arc::downgrade(parts);
-    std::thread::Builder::new()
-        .name("status-line".into())
-        .spawn(move || run_status_notifier(&parts))
-        .map(drop)
+    task::detach("status-line", move || run_status_notifier(&parts))
 }
 
 fn run_watchdog_notifier(parts: &Weak<Subsystems>, interval: Duration) {

@@ -4,16 +4,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::lock;
-use control::Failure;
+use control::{ControlRequest, Failure, Operation};
 use serde_json::Value;
 use target_control::backend::SessionView;
 use target_control::summary::{TargetView, UnitView};
 use target_daemon::TargetActivity;
 use web::api::{Target, TargetSession, Unit};
-use web::{STATUS, ServedTarget, TARGETS, WebOptions, WebServer};
+use web::{GetEndpoint, ListTargets, ServedTarget, WebOptions, WebServer};
 
 use super::context::NodeContext;
-use super::control_request::{ControlRequest, answer};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 use super::target::RunningTarget;
@@ -91,22 +90,22 @@ impl Subsystem for Web {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[STATUS, TARGETS]
+        &[GetEndpoint::NAME, ListTargets::NAME]
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[STATUS, TARGETS]
+        &[GetEndpoint::NAME, ListTargets::NAME]
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        match question.op {
-            STATUS => answer(lock(&context.state::<WebState>()).as_ref().map(WebServer::listening)),
-            TARGETS => answer(targets(&context.state::<RunningTarget>())),
-            _ => Err(question.unknown()),
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        match request.op {
+            GetEndpoint::NAME => request.serve::<GetEndpoint>(|(), _| {
+                Ok(lock(&context.state::<WebState>()).as_ref().map(|server| server.listening().clone()))
+            }),
+            ListTargets::NAME => {
+                request.serve::<ListTargets>(|(), _| Ok(targets(&context.state::<RunningTarget>())))
+            }
+            _ => Err(request.unknown()),
         }
     }
 

@@ -4,12 +4,13 @@
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use health::{FailureScope, InFlight, Probe, ProbeSubject};
-use service::watchdog::Watchdog;
+use task::Task;
+
+use crate::watchdog::Watchdog;
 
 /// How often the watchdog is fed within its timeout.
 const FEEDS_PER_TIMEOUT: u32 = 4;
@@ -19,7 +20,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The thread that feeds the watchdog. If this is dropped, the watchdog stays armed and resets the host.
 pub struct WatchdogFeeder {
     disarm: SyncSender<()>,
-    thread: JoinHandle<()>,
+    task: Task,
     startup: Option<InFlight>,
 }
 
@@ -44,10 +45,8 @@ impl WatchdogFeeder {
             remedy: "see `journalctl -u plinthd`".into(),
         });
         let (disarm, disarmed) = sync_channel(1);
-        let thread = std::thread::Builder::new()
-            .name("hw-watchdog".into())
-            .spawn(move || feed(watchdog, &disarmed))?;
-        Ok(WatchdogFeeder { disarm, thread, startup: Some(startup.begin()) })
+        let task = task::spawn("hw-watchdog", move || feed(watchdog, &disarmed))?;
+        Ok(WatchdogFeeder { disarm, task, startup: Some(startup.begin()) })
     }
 
     /// Records that the daemon has started, which ends the startup timeout.
@@ -57,7 +56,7 @@ impl WatchdogFeeder {
 
     /// Disarms the watchdog. Call this only if the daemon exits and leaves nothing running that the cluster will start elsewhere.
     pub fn disarm(self) {
-        if self.disarm.send(()).is_err() || self.thread.join().is_err() {
+        if self.disarm.send(()).is_err() || self.task.join().is_none() {
             tracing::error!("cannot disarm the watchdog: it will reset this machine");
         }
     }
