@@ -255,11 +255,19 @@ impl Subsystem for Remotes {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         for disk in remote::all() {
             let view = disk.view();
-            problems.lost.extend(view.trouble.iter().map(|why| format!("{}: {why}", disk.name())));
+            problems.lost.extend(
+                view.trouble
+                    .iter()
+                    .map(|why| problems.subjects.device(&disk.name(), format!("{}: {why}", disk.name()))),
+            );
             status.remotes.push(view);
         }
         let missing = lock(&context.state::<RemotesState>().missing).clone();
-        problems.missing.extend(missing.iter().map(|(name, why)| format!("{name} is not there: {why}")));
+        problems.missing.extend(
+            missing
+                .iter()
+                .map(|(name, why)| problems.subjects.device(name, format!("{name} is not there: {why}"))),
+        );
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

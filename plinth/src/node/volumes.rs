@@ -356,13 +356,14 @@ impl Subsystem for LogicalVolumes {
             status.more.insert("Volumes".to_owned(), lines);
         }
         let trouble = |active: &ActiveVolume| {
-            Some(format!("/dev/{}/{}: {}", active.group, active.name, active.trouble.as_ref()?))
+            let name = format!("/dev/{}/{}", active.group, active.name);
+            Some(problems.subjects.device(&name, format!("{name}: {}", active.trouble.as_ref()?)))
         };
         problems.lost.extend(all.iter().filter(seen).filter_map(trouble));
         let awaited = volumes.awaited().into_iter();
-        problems
-            .missing
-            .extend(awaited.map(|(name, why)| format!("{name} was in use before, and is waited for: {why}")));
+        problems.missing.extend(awaited.map(|(name, why)| {
+            problems.subjects.device(&name, format!("{name} was in use before, and is waited for: {why}"))
+        }));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

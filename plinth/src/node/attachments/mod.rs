@@ -126,16 +126,20 @@ impl Subsystem for Attachments {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(attached) = attached(context) else { return };
         status.attachments = attached.list();
-        let failed =
-            attached.failed().into_iter().map(|(name, why)| format!("{name} is not attached: {why}"));
+        let failed = attached
+            .failed()
+            .into_iter()
+            .map(|(name, why)| problems.subjects.device(&name, format!("{name} is not attached: {why}")));
+        problems.without_device.extend(failed);
         let waiting = status.attachments.iter().filter(|a| a.waiting).map(|a| {
-            format!(
+            let problem = format!(
                 "{} waits for {}, which is not there; `plinth detach --force` gives it up",
                 a.path.display(),
                 a.name
-            )
+            );
+            problems.subjects.device(&a.name, problem)
         });
-        problems.without_device.extend(failed.chain(waiting));
+        problems.without_device.extend(waiting);
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
