@@ -130,7 +130,7 @@ impl CommandAttempt<'_> {
                 Some(old) => format!("cluster.conf has this mistake already: {old}"),
                 None => problem.message,
             };
-            Error::Said(problems.into_iter().map(said).collect())
+            Error::refused(problems.into_iter().map(said).collect())
         })?;
         if found.len() >= PROBLEMS_MAX {
             self.report.warn(
@@ -149,7 +149,7 @@ impl CommandAttempt<'_> {
     /// Reports all errors and warnings for the current configuration.
     pub fn verify(&mut self) -> Result {
         let found = findings(&self.conf.text()?)
-            .map_err(|all| Error::Said(all.iter().map(ToString::to_string).collect()))?;
+            .map_err(|all| Error::refused(all.iter().map(ToString::to_string).collect()))?;
         found.into_iter().for_each(|message| self.report.warn(message));
         Ok(())
     }

@@ -6,51 +6,71 @@ use ha_ctl::conf_file::is_not_in_cluster;
 /// Other programs match on this exact text.
 pub const NOT_RUNNING: &str = "cluster is not currently running on this node";
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why a command failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The arguments do not match the command's syntax.
+    #[error("there is no such command here")]
     Usage,
-    /// All problems, one sentence each.
-    Said(Vec<String>),
+    /// The command was refused.
+    #[error("{}", self.messages().join("; "))]
+    Refused {
+        /// The script line that has the command, or `None` for the command line.
+        line: Option<usize>,
+        /// All problems, one sentence each.
+        problems: Vec<String>,
+    },
 }
 
 impl Error {
-    /// Prefixes each message with a script's line number, unless it already has one. Line 0 is the command line.
-    pub fn at(self, line: usize) -> Error {
-        let placed = |one: String| match one.split_once(": ").map(|(first, _)| first.parse::<usize>()) {
-            Some(Ok(_)) => one,
-            _ if line == 0 => one,
-            _ => format!("{line}: {one}"),
-        };
-        match self {
-            Error::Said(all) => Error::Said(all.into_iter().map(placed).collect()),
-            Error::Usage => Error::Usage,
+    pub(crate) fn refused(problems: Vec<String>) -> Error {
+        Error::Refused { line: None, problems }
+    }
+
+    /// Attributes the error to a script line, unless it already has one. Line 0 is the command line.
+    pub(crate) fn at(mut self, number: usize) -> Error {
+        if let Error::Refused { line, .. } = &mut self
+            && number != 0
+        {
+            line.get_or_insert(number);
         }
+        self
     }
 
     /// Appends another sentence.
-    pub fn and(self, more: &str) -> Error {
+    pub(crate) fn and(mut self, more: &str) -> Error {
+        if let Error::Refused { problems, .. } = &mut self {
+            problems.push(more.into());
+        }
+        self
+    }
+
+    /// The problems, each prefixed with the script line if there is one. A usage error has none.
+    pub(crate) fn messages(&self) -> Vec<String> {
         match self {
-            Error::Said(all) => Error::Said([all, vec![more.into()]].concat()),
-            Error::Usage => Error::Usage,
+            Error::Usage => Vec::new(),
+            Error::Refused { line: None, problems } => problems.clone(),
+            Error::Refused { line: Some(line), problems } => {
+                problems.iter().map(|problem| format!("{line}: {problem}")).collect()
+            }
         }
     }
 }
 
-pub type Result<T = ()> = std::result::Result<T, Error>;
+pub type Result<T = (), E = Error> = std::result::Result<T, E>;
 
 pub fn refuse<T>(why: impl Into<String>) -> Result<T> {
-    Err(Error::Said(vec![why.into()]))
+    Err(Error::refused(vec![why.into()]))
 }
 
 /// Fails with all messages in `all`, or succeeds if there are none.
 pub fn refuse_all(all: Vec<String>) -> Result {
-    if all.is_empty() { Ok(()) } else { Err(Error::Said(all)) }
+    if all.is_empty() { Ok(()) } else { Err(Error::refused(all)) }
 }
 
 impl From<String> for Error {
     fn from(why: String) -> Error {
-        Error::Said(vec![why])
+        Error::refused(vec![why])
     }
 }
 
@@ -69,4 +89,16 @@ pub fn quoted<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
 /// The plural suffix for `count`.
 pub fn plural(count: usize) -> &'static str {
     if count == 1 { "" } else { "s" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn innermost_line_is_reported_regardless_of_the_text() {
+        let error = Error::refused(vec!["7: No such command".into(), "other".into()]);
+        assert_eq!(error.clone().at(0), error);
+        assert_eq!(error.at(2).at(5).to_string(), "2: 7: No such command; 2: other");
+    }
 }

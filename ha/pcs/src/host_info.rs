@@ -13,9 +13,20 @@ use ha_manager::api::{ManagerStatus, op};
 use ha_node::api::ClusterStatus;
 use serde_json::json;
 
+use crate::error::{Result, refuse};
+
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum AgentMetadataError {
+    /// The reason that the agent catalog gave. It is text so that it can be cached.
+    #[error("{0}")]
+    Unavailable(String),
+    #[error("it is not asked")]
+    NotQueried,
+}
+
 pub trait HostInfo {
     /// Returns a resource agent's metadata.
-    fn agent(&self, name: &str) -> Result<OcfMetadata, String>;
+    fn agent(&self, name: &str) -> Result<OcfMetadata, AgentMetadataError>;
     /// Lists all resource agents by their full names.
     fn agents(&self) -> Vec<String>;
     /// Returns a fence agent's metadata.
@@ -25,7 +36,7 @@ pub trait HostInfo {
     /// The name of this node in that cluster.
     fn own_node(&self) -> Option<String>;
     /// Reads a file that the command line names.
-    fn read(&self, path: &str) -> Result<String, String>;
+    fn read(&self, path: &str) -> Result<String>;
     /// The current time, in seconds since 1970.
     fn now(&self) -> u64;
 }
@@ -35,8 +46,8 @@ pub struct LocalHost {
     root: Root,
     is_live: bool,
     /// Results are cached, because a change may have to be retried.
-    agents: RefCell<BTreeMap<String, Result<OcfMetadata, String>>>,
-    files: RefCell<BTreeMap<String, Result<String, String>>>,
+    agents: RefCell<BTreeMap<String, Result<OcfMetadata, AgentMetadataError>>>,
+    files: RefCell<BTreeMap<String, Result<String>>>,
 }
 
 impl LocalHost {
@@ -46,9 +57,15 @@ impl LocalHost {
 }
 
 impl HostInfo for LocalHost {
-    fn agent(&self, name: &str) -> Result<OcfMetadata, String> {
+    fn agent(&self, name: &str) -> Result<OcfMetadata, AgentMetadataError> {
         let mut known = self.agents.borrow_mut();
-        known.entry(name.into()).or_insert_with(|| ha_agents::describe(&self.root, name)).clone()
+        known
+            .entry(name.into())
+            .or_insert_with(|| {
+                ha_agents::describe(&self.root, name)
+                    .map_err(|error| AgentMetadataError::Unavailable(format!("{error:#}")))
+            })
+            .clone()
     }
 
     fn agents(&self) -> Vec<String> {
@@ -89,10 +106,15 @@ impl HostInfo for LocalHost {
         cluster.nodes.into_iter().find(|node| node.id == cluster.me).map(|node| node.name)
     }
 
-    fn read(&self, path: &str) -> Result<String, String> {
+    fn read(&self, path: &str) -> Result<String> {
         let mut known = self.files.borrow_mut();
         let file = if path == "-" { "/dev/stdin" } else { path };
-        known.entry(path.into()).or_insert_with(|| ha_ctl::conf_file::read(Path::new(file))).clone()
+        known
+            .entry(path.into())
+            .or_insert_with(|| {
+                ha_ctl::conf_file::read(Path::new(file)).map_err(|error| format!("{error:#}").into())
+            })
+            .clone()
     }
 
     fn now(&self) -> u64 {
@@ -108,7 +130,7 @@ pub struct MockHost<'a> {
 
 #[cfg(feature = "fuzzing")]
 impl HostInfo for MockHost<'_> {
-    fn agent(&self, name: &str) -> Result<OcfMetadata, String> {
+    fn agent(&self, name: &str) -> Result<OcfMetadata, AgentMetadataError> {
         Ok(OcfMetadata { name: name.into(), ..OcfMetadata::default() })
     }
 
@@ -128,7 +150,7 @@ impl HostInfo for MockHost<'_> {
         None
     }
 
-    fn read(&self, _: &str) -> Result<String, String> {
+    fn read(&self, _: &str) -> Result<String> {
         Ok(self.file.into())
     }
 
@@ -141,8 +163,8 @@ impl HostInfo for MockHost<'_> {
 pub struct FenceAgentsOnly<'a>(pub &'a dyn Fn(&str) -> AgentProbe);
 
 impl HostInfo for FenceAgentsOnly<'_> {
-    fn agent(&self, _: &str) -> Result<OcfMetadata, String> {
-        Err("it is not asked".into())
+    fn agent(&self, _: &str) -> Result<OcfMetadata, AgentMetadataError> {
+        Err(AgentMetadataError::NotQueried)
     }
 
     fn agents(&self) -> Vec<String> {
@@ -161,8 +183,8 @@ impl HostInfo for FenceAgentsOnly<'_> {
         None
     }
 
-    fn read(&self, path: &str) -> Result<String, String> {
-        Err(format!("{path} is not read"))
+    fn read(&self, path: &str) -> Result<String> {
+        refuse(format!("{path} is not read"))
     }
 
     fn now(&self) -> u64 {

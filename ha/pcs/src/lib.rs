@@ -26,6 +26,7 @@ use std::ffi::OsString;
 use tool::Terminal;
 
 use crate::attempt::{CommandAttempt, MessageLevel};
+pub use crate::error::Error as CommandError;
 use crate::host_info::FenceAgentsOnly;
 
 /// The entry point of `pcs`.
@@ -67,23 +68,16 @@ pub fn apply(
     words: &[String],
     text: &str,
     fence_agent: &dyn Fn(&str) -> ha_conf::AgentProbe,
-) -> Result<(String, Vec<String>), String> {
+) -> Result<(String, Vec<String>), CommandError> {
     let tried = CommandAttempt::attempt(text, 0, &FenceAgentsOnly(fence_agent), true, &|work| {
         dry_run_command_line(work, words)
     });
-    let next = tried.next.map_err(sentence)?.map_or_else(|| text.to_owned(), |(next, _)| next);
+    let next = tried.next?.map_or_else(|| text.to_owned(), |(next, _)| next);
     let warning = |remark| if let MessageLevel::Omitted(text) = remark { Some(text) } else { None };
     Ok((next, tried.report.remarks.into_iter().filter_map(warning).collect()))
 }
 
 /// Splits a script into commands, each with its line number.
-pub fn commands(script: &str) -> Result<Vec<(usize, Vec<String>)>, String> {
-    arguments::script(script).map_err(sentence)
-}
-
-fn sentence(error: error::Error) -> String {
-    match error {
-        error::Error::Usage => "there is no such command here".into(),
-        error::Error::Said(all) => all.join("; "),
-    }
+pub fn commands(script: &str) -> Result<Vec<(usize, Vec<String>)>, CommandError> {
+    arguments::script(script)
 }

@@ -61,7 +61,7 @@ fn location_text(rm: &Rm, status: &ManagerStatus, id: &str) -> String {
 }
 
 fn diagnostics_to_error(all: Vec<ha_conf::Diagnostic>) -> Error {
-    Error::Said(all.into_iter().map(|problem| problem.to_string()).collect())
+    Error::refused(all.into_iter().map(|problem| problem.to_string()).collect())
 }
 
 impl Session<'_, '_> {
@@ -174,7 +174,7 @@ impl Session<'_, '_> {
                 });
                 let all =
                     std::iter::once("waiting timeout".to_owned()).chain(busy).chain(status.notices.clone());
-                return Err(Error::Said(all.collect()));
+                return Err(Error::refused(all.collect()));
             }
             std::thread::sleep(POLL_INTERVAL);
         }

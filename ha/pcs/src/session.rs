@@ -80,7 +80,7 @@ impl<'a, 't> Session<'a, 't> {
         let errors = match done {
             Ok(()) => &[][..],
             Err(Error::Usage) => &[usage.trim_end().to_owned()],
-            Err(Error::Said(all)) => all,
+            Err(error) => &error.messages(),
         };
         let begin = if *done == Err(Error::Usage) { "" } else { self.message_prefixes.error };
         errors.iter().for_each(|error| self.t.complain(&harmless(&format!("{begin}{error}\n"))));

@@ -184,7 +184,7 @@ pub fn load(work: &mut CommandAttempt, words: &[String]) -> Result {
         match STATEMENT_KINDS.iter().position(|own| *own == kind) {
             Some(rank) => statements.push((rank, line, words)),
             None if kind == "commit" => {}
-            None => return refuse(format!("{line}: {kind}: No such command")),
+            None => return Err(Error::from(format!("{kind}: No such command")).at(line)),
         }
     }
     statements.sort();

@@ -213,8 +213,8 @@ impl CrmShell<'_, '_> {
                     return refuse("there was no commit: nothing more was changed");
                 }
                 Ok(_) => return Ok(()),
-                Err(Error::Said(all)) if typed => {
-                    all.iter().for_each(|one| {
+                Err(error @ Error::Refused { .. }) if typed => {
+                    error.messages().iter().for_each(|one| {
                         self.session.t.complain(&format!("{}{one}\n", MESSAGE_PREFIXES.error));
                     });
                 }

@@ -1,5 +1,7 @@
 //! `pcs resource create` and `update`.
 
+use std::fmt::Display;
+
 use ha_agents::OcfMetadata;
 use ha_conf::draft::{Element, is_clone_attribute};
 
@@ -78,7 +80,7 @@ pub fn agent_name(around: &dyn HostInfo, name: &str, report: &mut CommandReport)
     }
 }
 
-pub fn not_installed(agent: &str, why: &str) -> String {
+pub fn not_installed(agent: &str, why: &(impl Display + ?Sized)) -> String {
     format!("Agent '{agent}' is not installed or does not provide valid metadata: {why}")
 }
 
