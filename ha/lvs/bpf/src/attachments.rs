@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use interfaces::{Link, RtnetlinkSocket};
 use lvs_model::Scheduling;
 use zerocopy::{FromZeros, transmute};
 
 use crate::asm::R0;
+use crate::attach_error::AttachError;
 use crate::hooks::{Hooks, InterfaceInfo};
 use crate::layout::{self, LINK_ROWS, link};
 use crate::maps::Maps;
@@ -34,7 +36,7 @@ struct ServedInterface {
     /// Why the interface does not use a faster hook.
     why: Option<String>,
     /// The MTU at which the driver refused XDP, and the error. Retrying may briefly interrupt the link.
-    refusal: Option<(u32, String)>,
+    refusal: Option<(u32, AttachError)>,
 }
 
 pub(crate) struct ProgramAttachments {
@@ -125,17 +127,13 @@ pub fn withdraw() -> io::Result<()> {
 }
 
 /// Returns the reason not to try XDP on this device, if any.
-fn objection(hook: Hook, device: &InterfaceInfo) -> Option<String> {
+fn objection(hook: Hook, device: &InterfaceInfo) -> Option<AttachError> {
     match (hook, device.kind.as_deref(), device.bus.as_deref()) {
-        (Hook::Tc, ..) => Some("tc was asked for".to_owned()),
+        (Hook::Tc, ..) => Some(AttachError::TcRequested),
         (Hook::Xdp, ..) | (Hook::Auto, None, Some("pci")) => None,
-        (Hook::Auto, Some("veth"), _) => {
-            Some("a veth: XDP would cut large packets, and needs a peer that is set up for it".to_owned())
-        }
-        (Hook::Auto, Some(kind), _) => Some(format!("a {kind} device: XDP is for cards")),
-        (Hook::Auto, None, bus) => {
-            Some(format!("a card on {}: XDP may lose what it offloads", bus.unwrap_or("no bus")))
-        }
+        (Hook::Auto, Some("veth"), _) => Some(AttachError::Veth),
+        (Hook::Auto, Some(kind), _) => Some(AttachError::VirtualDevice(kind.into())),
+        (Hook::Auto, None, bus) => Some(AttachError::NotPci(bus.map(Into::into))),
     }
 }
 
@@ -276,17 +274,17 @@ impl ProgramAttachments {
         let tc = self.ensure_tc_attached(link.index);
         let xdp = self.ensure_xdp_attached(maps, place, link, device);
         (place.has_tc, place.has_xdp) = (tc.is_ok(), xdp.is_ok());
-        place.why = xdp.err().map(|why| tc.err().map_or(why.clone(), |too| format!("{why}; {too}")));
+        place.why = xdp.err().map(|why| tc.err().map_or(why.to_string(), |too| format!("{why}; {too}")));
     }
 
-    fn ensure_tc_attached(&self, link: u32) -> Result<(), String> {
-        let failed = |e| format!("tc does not take the program: {e}");
+    fn ensure_tc_attached(&self, link: u32) -> Result<(), AttachError> {
+        let failed = |e| AttachError::TcRejected(Arc::new(e));
         let id = self.hooks.tc(link).map_err(failed)?;
         if id == Some(self.tc.id) {
             return Ok(());
         }
         match HookOwner::of(id) {
-            HookOwner::Other(other) => Err(format!("program {other} has our place at tc")),
+            HookOwner::Other(other) => Err(AttachError::TcOccupied(other)),
             _ => self.hooks.set_tc(link, &self.tc).map_err(failed),
         }
     }
@@ -297,7 +295,7 @@ impl ProgramAttachments {
         place: &mut ServedInterface,
         link: &Link,
         device: &InterfaceInfo,
-    ) -> Result<(), String> {
+    ) -> Result<(), AttachError> {
         if device.xdp.is_some() && device.xdp == self.xdp.as_ref().map(|program| program.id) {
             return Ok(());
         }
@@ -306,22 +304,20 @@ impl ProgramAttachments {
         let refusal = place.refusal.clone().filter(|(mtu, _)| *mtu == link.mtu).map(|(_, why)| why);
         let why = match (objection(self.hook, device).or(refusal), &holder) {
             (Some(why), _) => why,
-            (None, HookOwner::Other(other)) => format!("XDP is taken by program {other}"),
+            (None, HookOwner::Other(other)) => AttachError::XdpOccupied(other.clone()),
             (None, _) => {
                 let loaded = self.program(maps, ProgramType::Xdp).map(drop);
                 let why = match loaded.and_then(|()| self.hooks.set_xdp(link.index, old, self.xdp.as_ref())) {
                     Ok(()) => return Ok(()),
-                    Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-                        "its driver has no XDP".to_owned()
-                    }
-                    Err(e) => format!("its driver refuses XDP, with an MTU of {}: {e}", link.mtu),
+                    Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => AttachError::XdpUnsupported,
+                    Err(e) => AttachError::XdpRejected { mtu: link.mtu, error: Arc::new(e) },
                 };
                 place.refusal.insert((link.mtu, why)).1.clone()
             }
         };
         // Otherwise the old program would keep forwarding with a table that no daemon maintains.
         match old.map(|old| self.hooks.set_xdp(link.index, Some(old), None)) {
-            Some(Err(e)) => Err(format!("{why}; an earlier program stays at XDP: {e}")),
+            Some(Err(e)) => Err(AttachError::StaleXdpProgram { reason: Box::new(why), error: Arc::new(e) }),
             _ => Err(why),
         }
     }

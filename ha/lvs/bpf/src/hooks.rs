@@ -59,7 +59,7 @@ impl InterfaceInfo {
         let fields = message.attributes(LINK_BYTES);
         let text = |kind| fields.nested(IFLA_LINKINFO)?.text(kind).map(str::to_owned);
         Some(InterfaceInfo {
-            index: u32::from_ne_bytes(*message.body.get(4..)?.first_chunk()?),
+            index: base::bytes::ne32(&message.body, 4)?,
             kind: text(IFLA_INFO_KIND),
             bus: fields.text(IFLA_PARENT_DEV_BUS_NAME).map(str::to_owned),
             has_master: fields.u32(IFLA_MASTER).is_some(),

@@ -14,11 +14,27 @@
 //! packet themselves, unless its address family has a firewall mark service.
 //!
 //! Programs and maps stay in the kernel when the daemon exits, and the next daemon takes them over. Requires Linux 6.1.
+//!
+//! # Why the programs are assembled by hand
+//!
+//! The usual way is to compile C or Rust to an ELF object and load it with libbpf or aya. This crate emits the instructions at
+//! run time instead:
+//!
+//! - **No BPF toolchain.** Plinth builds with its pinned stable Rust and the host's C compiler. It needs no compiler for the BPF
+//!   target, no prebuilt object and no ELF loader. Instructions refer to maps by file descriptor, so nothing is relocated.
+//! - **One source for all variants.** The same Rust functions emit the XDP, tc and control programs, specialized for each address
+//!   family and for the scheduling mode. The daemon and the packet path therefore change entries and counters with the same code.
+//! - **One definition of the data.** Each map layout is declared once, as a Rust struct that also provides the program's memory
+//!   operands. Limits and connection states come from `lvs_model`, so there is no C header to keep in sync.
+//!
+//! The cost is that the author allocates registers and stack slots, and that only the kernel's verifier checks the result. To
+//! compensate, `tests/lvs_bpf/differential.rs` compares the loaded programs with `lvs_table`, packet by packet.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod accelerator;
 pub mod asm;
+mod attach_error;
 mod attachments;
 mod connections;
 mod conversions;

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use lvs_model::check::{Check, CheckHealth};
 use reactor::clock::now;
+use task::Task;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -24,7 +24,7 @@ const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Runs health checks until it is dropped.
 pub struct Checker {
     shared: Arc<CheckerShared>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Task>,
 }
 
 struct CheckerShared {
@@ -41,7 +41,7 @@ impl Checker {
         let (rhythm, news, ends, last_warning_at) = Default::default();
         let shared = Arc::new(CheckerShared { rhythm, news, ends, wake, last_warning_at });
         let (runtime, theirs) = (runtime()?, shared.clone());
-        let thread = std::thread::Builder::new().name("lvs-checks".into()).spawn(move || {
+        let thread = task::spawn("lvs-checks", move || {
             service::panics::isolate_thread();
             runtime.block_on(serve(theirs));
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
@@ -65,9 +65,7 @@ impl Drop for Checker {
     fn drop(&mut self) {
         self.shared.ends.store(true, Ordering::SeqCst);
         self.shared.news.notify_one();
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        self.thread.take().and_then(Task::join);
     }
 }
 

@@ -18,5 +18,5 @@ mod tls;
 
 pub use checker::{Checker, once};
 pub use notify::notify;
-pub use script::run_script;
+pub use script::{ScriptError, run_script};
 pub use system_files::SystemFiles;

@@ -21,7 +21,7 @@ pub fn notify(name: &str, script: Script) {
 fn begin(name: &str, script: Script, patience: Duration) {
     let what = format!("{name}: the notify script {}", script.words.first().map_or("", String::as_str));
     let ((runs, ended), own) = (sync_channel::<()>(0), what.clone());
-    let thread = std::thread::Builder::new().name("lvs-notify".into()).spawn(move || {
+    let thread = task::detach("lvs-notify", move || {
         match run_script(&script, NOTIFY_SCRIPT_TIMEOUT) {
             Ok(0) => {}
             Ok(code) => tracing::warn!("{own} ended with status {code}"),

@@ -1,5 +1,6 @@
 //! Runs the programs named in configuration files: check scripts and notify scripts.
 
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -9,29 +10,81 @@ use std::time::{Duration, Instant};
 use lvs_model::desired::Script;
 use rustix::process::{getegid, geteuid};
 
-use crate::failure::{ProbeFailure, ProbeResult, fail, own, reason};
+use crate::failure::{ProbeFailure, reason};
 use crate::sys;
 
 /// The search path for programs if the daemon has no `DEFAULT_PATH`.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const SYMLINKS_MAX: usize = 40;
-pub(crate) const SCRIPT_SECURITY_HINT: &str = ", and enable_script_security is on";
+
+/// A script that did not start or did not exit normally.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {failure}", base::text::shown(program))]
+pub struct ScriptError {
+    program: String,
+    failure: ScriptFailure,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ScriptFailure {
+    #[error("it names no program")]
+    EmptyCommand,
+    #[error("there is no such program")]
+    ProgramNotFound,
+    #[error("there is no user {}", base::text::shown(.0))]
+    UnknownUser(String),
+    #[error("there is no group {}", base::text::shown(.0))]
+    UnknownGroup(String),
+    #[error("{database}: {}", reason(error))]
+    Lookup { database: &'static str, error: io::Error },
+    #[error("{0}, and enable_script_security is on")]
+    Insecure(InsecurePath),
+    #[error("{}", reason(.0))]
+    Spawn(io::Error),
+    #[error("ended by signal {0}")]
+    Signal(i32),
+    #[error("no end within {} s", .0.as_secs_f32())]
+    Timeout(Duration),
+}
+
+impl From<ScriptFailure> for ProbeFailure {
+    fn from(failure: ScriptFailure) -> ProbeFailure {
+        match failure {
+            ScriptFailure::Spawn(error) => error.into(),
+            ScriptFailure::Lookup { .. } => ProbeFailure::Own(failure.to_string()),
+            _ => ProbeFailure::Server(failure.to_string()),
+        }
+    }
+}
+
+/// Why a program is not safe to run as root.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InsecurePath {
+    #[error("{name}: {}", reason(error))]
+    Inaccessible { name: String, error: io::Error },
+    #[error("others than root may change {0}")]
+    Writable(String),
+    #[error("its path has more than {SYMLINKS_MAX} links")]
+    TooManyLinks,
+}
 
 /// Runs a script to completion and returns its exit code. After `limit`, its process group is killed. Its output is discarded.
-pub fn run_script(script: &Script, limit: Duration) -> Result<i32, String> {
-    run(script, limit, || true).map_err(|failure| {
-        let (ProbeFailure::Server(why) | ProbeFailure::Own(why) | ProbeFailure::Said(why, _)) = failure;
-        format!("{}: {why}", base::text::shown(script.words.first().map_or("", String::as_str)))
-    })
+pub fn run_script(script: &Script, limit: Duration) -> Result<i32, ScriptError> {
+    let program = script.words.first().map_or("", String::as_str);
+    run(script, limit, || true).map_err(|failure| ScriptError { program: program.into(), failure })
 }
 
 /// Like `run_script`, but also kills the script when `is_wanted` returns false.
-pub(crate) fn run(script: &Script, limit: Duration, is_wanted: impl Fn() -> bool) -> ProbeResult<i32> {
-    let Some((name, arguments)) = script.words.split_first() else { return fail("it names no program") };
-    let Some(program) = locate(name) else { return fail("there is no such program") };
+pub(crate) fn run(
+    script: &Script,
+    limit: Duration,
+    is_wanted: impl Fn() -> bool,
+) -> Result<i32, ScriptFailure> {
+    let (name, arguments) = script.words.split_first().ok_or(ScriptFailure::EmptyCommand)?;
+    let program = locate(name).ok_or(ScriptFailure::ProgramNotFound)?;
     let (user, group) = identity(script)?;
     if let Some(why) = danger(&program).filter(|_| script.is_guarded && user == 0) {
-        return fail(why + SCRIPT_SECURITY_HINT);
+        return Err(ScriptFailure::Insecure(why));
     }
     let home = script.user.as_ref().and_then(|name| sys::home(name).ok()?);
     let start = |mut command: Command| {
@@ -54,10 +107,10 @@ pub(crate) fn run(script: &Script, limit: Duration, is_wanted: impl Fn() -> bool
         }
         ended => ended,
     };
-    match ended?.map(|status| (status.code(), status.signal())) {
+    match ended.map_err(ScriptFailure::Spawn)?.map(|status| (status.code(), status.signal())) {
         Some((Some(code), _)) => Ok(code),
-        Some((None, signal)) => fail(format!("ended by signal {}", signal.unwrap_or_default())),
-        None => fail(format!("no end within {} s", limit.as_secs_f32())),
+        Some((None, signal)) => Err(ScriptFailure::Signal(signal.unwrap_or_default())),
+        None => Err(ScriptFailure::Timeout(limit)),
     }
 }
 
@@ -79,18 +132,21 @@ pub(crate) fn locate(name: &str) -> Option<PathBuf> {
 }
 
 /// Returns the UID and GID that the script runs as.
-pub(crate) fn identity(script: &Script) -> ProbeResult<(u32, u32)> {
-    let unknown = |what: &str, name: &str| {
-        ProbeFailure::Server(format!("there is no {what} {}", base::text::shown(name)))
-    };
+pub(crate) fn identity(script: &Script) -> Result<(u32, u32), ScriptFailure> {
+    let lookup = |database| move |error| ScriptFailure::Lookup { database, error };
     let (user, group) = match &script.user {
-        Some(name) => sys::user(name).map_err(|e| own("users", e))?.ok_or_else(|| unknown("user", name))?,
+        Some(name) => sys::user(name)
+            .map_err(lookup("users"))?
+            .ok_or_else(|| ScriptFailure::UnknownUser(name.clone()))?,
         None => (geteuid().as_raw(), getegid().as_raw()),
     };
     match &script.group {
-        Some(name) => {
-            Ok((user, sys::group(name).map_err(|e| own("groups", e))?.ok_or_else(|| unknown("group", name))?))
-        }
+        Some(name) => Ok((
+            user,
+            sys::group(name)
+                .map_err(lookup("groups"))?
+                .ok_or_else(|| ScriptFailure::UnknownGroup(name.clone()))?,
+        )),
         None => Ok((user, group)),
     }
 }
@@ -101,7 +157,7 @@ pub(crate) fn is_open(file: &std::fs::Metadata) -> bool {
 }
 
 /// Returns how a user other than root could change the file that this path resolves to, if that is possible.
-pub(crate) fn danger(program: &Path) -> Option<String> {
+pub(crate) fn danger(program: &Path) -> Option<InsecurePath> {
     let mut paths = vec![program.to_owned()];
     for _ in 0..SYMLINKS_MAX {
         let path = paths.pop()?;
@@ -109,17 +165,17 @@ pub(crate) fn danger(program: &Path) -> Option<String> {
             let name = base::text::shown(&part.to_string_lossy()).into_owned();
             let file = match part.symlink_metadata() {
                 Ok(file) => file,
-                Err(error) => return Some(format!("{name}: {}", reason(&error))),
+                Err(error) => return Some(InsecurePath::Inaccessible { name, error }),
             };
             // In a sticky directory, other users cannot replace root's files.
             let is_sticky = file.is_dir() && file.mode() & 0o1000 != 0;
             if file.uid() != 0 || (is_open(&file) && !is_sticky && !file.is_symlink()) {
-                return Some(format!("others than root may change {name}"));
+                return Some(InsecurePath::Writable(name));
             }
             if let (Ok(target), Some(folder)) = (part.read_link(), part.parent()) {
                 paths.push(folder.join(target));
             }
         }
     }
-    Some(format!("its path has more than {SYMLINKS_MAX} links"))
+    Some(InsecurePath::TooManyLinks)
 }

@@ -6,11 +6,11 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 
-use lvs_conf::{FILE_BYTES_MAX, HostAccess, ScriptProblem};
+use lvs_conf::{FILE_BYTES_MAX, FileError, HostAccess, ScriptProblem};
 use lvs_model::desired::Script;
 
-use crate::failure::{ProbeFailure, reason};
-use crate::script::{self, SCRIPT_SECURITY_HINT};
+use crate::failure::reason;
+use crate::script::{self, ScriptFailure};
 use crate::sys;
 
 /// Maximum number of entries read from a directory.
@@ -35,30 +35,30 @@ pub(crate) fn read_file_prefix(path: &str, bytes_max: usize) -> io::Result<Vec<u
 }
 
 impl HostAccess for SystemFiles {
-    fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, String> {
+    fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, FileError> {
         self.seen.push(path.into());
         match read_file_prefix(path, FILE_BYTES_MAX + 1) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(reason(&error)),
+            Err(error) => Err(FileError::System(reason(&error))),
         }
     }
 
-    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, String> {
+    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, FileError> {
         self.seen.push(folder.into());
         let entries = match fs::read_dir(folder) {
             Ok(entries) => entries,
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => {
                 return Ok(Vec::new());
             }
-            Err(error) => return Err(reason(&error)),
+            Err(error) => return Err(FileError::System(reason(&error))),
         };
         let mut names = Vec::new();
         for entry in entries {
-            let entry = entry.map_err(|error| reason(&error))?;
+            let entry = entry.map_err(|error| FileError::System(reason(&error)))?;
             names.push((entry.file_name().to_string_lossy().into_owned(), entry.path().is_dir()));
             if names.len() > NAMES_MAX {
-                return Err(format!("it has more than {NAMES_MAX} names"));
+                return Err(FileError::TooManyEntries(NAMES_MAX));
             }
         }
         Ok(names)
@@ -87,9 +87,7 @@ impl HostAccess for SystemFiles {
     fn unfit(&mut self, script: &Script) -> Option<ScriptProblem> {
         let user = match script::identity(script) {
             Ok((user, _)) => user,
-            Err(ProbeFailure::Server(why) | ProbeFailure::Own(why) | ProbeFailure::Said(why, _)) => {
-                return Some(ScriptProblem::Refused(why));
-            }
+            Err(failure) => return Some(ScriptProblem::Refused(failure.to_string())),
         };
         let program = script::locate(script.words.first()?);
         let is_program =
@@ -97,9 +95,9 @@ impl HostAccess for SystemFiles {
         let Some(program) = program.filter(is_program) else { return Some(ScriptProblem::Missing) };
         let why = script::danger(&program).filter(|_| user == 0)?;
         Some(if script.is_guarded {
-            ScriptProblem::Refused(format!("{why}{SCRIPT_SECURITY_HINT}"))
+            ScriptProblem::Refused(ScriptFailure::Insecure(why).to_string())
         } else {
-            ScriptProblem::Exposed(why)
+            ScriptProblem::Exposed(why.to_string())
         })
     }
 

@@ -1,6 +1,7 @@
 //! Errors and notices, with their locations.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::rc::Rc;
 
 use base::text::shown;
@@ -50,10 +51,10 @@ impl SourceLocation {
         format!("{}:{}", self.file, self.line)
     }
 
-    pub fn error(&self, message: impl AsRef<str>) -> Error {
+    pub fn error(&self, message: impl Display) -> Error {
         let place =
             if self.line == 0 { self.file.to_string() } else { format!("{}:{}", self.short(), self.column) };
-        Error { place, message: shown(message.as_ref()).into_owned() }
+        Error { place, message: shown(&message.to_string()).into_owned() }
     }
 }
 

@@ -1,16 +1,16 @@
 //! Decodes a file into text, whatever encoding and line endings an editor used.
 
 use crate::diagnostics::{Result, SourceLocation};
-use crate::host_access::{FILE_BYTES_MAX, HostAccess};
+use crate::host_access::{FILE_BYTES_MAX, FileError, HostAccess};
 
 /// The maximum length of a line, without its comment and after variable substitution.
 pub(crate) const LINE_BYTES_MAX: usize = 8192;
 
 /// Reads a file and normalises its line endings to `\n`. Invalid UTF-8 becomes U+FFFD, because comments may be in any encoding.
-pub(crate) fn read(path: &str, files: &mut dyn HostAccess) -> std::result::Result<Option<String>, String> {
+pub(crate) fn read(path: &str, files: &mut dyn HostAccess) -> std::result::Result<Option<String>, FileError> {
     let Some(bytes) = files.read(path)? else { return Ok(None) };
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!("it has more than {} MiB", FILE_BYTES_MAX >> 20));
+        return Err(FileError::TooLarge);
     }
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         String::from_utf16_lossy(&bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect::<Vec<_>>())

@@ -1,18 +1,28 @@
 //! Glob patterns for `include`: `*`, `?`, `[a-z]`, `{a,b}`.
 
-use regex_lite::Regex;
-
-use crate::host_access::HostAccess;
+use crate::host_access::{FileError, HostAccess};
 
 const ALTERNATIVES_MAX: usize = 256;
 const MATCHES_MAX: usize = 4096;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum GlobError {
+    #[error("its braces stand for more than {ALTERNATIVES_MAX} names")]
+    TooManyAlternatives,
+    #[error("it finds more than {MATCHES_MAX} files")]
+    TooManyMatches,
+    #[error("its brackets are no set of characters")]
+    InvalidSet,
+    #[error("{directory}: {error}")]
+    List { directory: String, error: FileError },
+}
 
 pub(crate) fn is_pattern(text: &str) -> bool {
     text.contains(['*', '?', '['])
 }
 
 /// Expands the braces in a pattern, in order.
-pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, String> {
+pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, GlobError> {
     let (mut open, mut done) = (vec![pattern.to_owned()], Vec::new());
     while let Some(text) = open.pop() {
         let innermost =
@@ -24,7 +34,7 @@ pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, String> {
             None => done.push(text),
         }
         if open.len() + done.len() > ALTERNATIVES_MAX {
-            return Err(format!("its braces stand for more than {ALTERNATIVES_MAX} names"));
+            return Err(GlobError::TooManyAlternatives);
         }
     }
     let mut seen = std::collections::BTreeSet::new();
@@ -33,7 +43,7 @@ pub(crate) fn alternatives(pattern: &str) -> Result<Vec<String>, String> {
 }
 
 /// Returns the files that match a pattern without braces, sorted. A leading dot in a name must be matched explicitly.
-pub(crate) fn find(pattern: &str, files: &mut dyn HostAccess) -> Result<Vec<String>, String> {
+pub(crate) fn find(pattern: &str, files: &mut dyn HostAccess) -> Result<Vec<String>, GlobError> {
     let parts: Vec<&str> = pattern.split('/').collect();
     let mut found = vec![String::new()];
     for (at, part) in parts.iter().enumerate() {
@@ -43,19 +53,18 @@ pub(crate) fn find(pattern: &str, files: &mut dyn HostAccess) -> Result<Vec<Stri
             found.iter_mut().for_each(|path| *path += &format!("{part}/"));
             continue;
         }
-        let fits = regex(part)?;
-        for folder in std::mem::take(&mut found) {
-            let names = files.list(if folder.is_empty() { "." } else { &folder });
-            for (name, is_folder) in names.map_err(|why| format!("{folder}: {why}"))? {
-                if is_folder != is_last
-                    && fits.is_match(&name)
-                    && (part.starts_with('.') || !name.starts_with('.'))
-                {
-                    found.push(format!("{folder}{name}{end}"));
+        let component = checked_component(part)?;
+        for directory in std::mem::take(&mut found) {
+            let names = files.list(if directory.is_empty() { "." } else { &directory });
+            for (name, is_directory) in
+                names.map_err(|error| GlobError::List { directory: directory.clone(), error })?
+            {
+                if is_directory != is_last && base::glob::matches(&component, &name) {
+                    found.push(format!("{directory}{name}{end}"));
                 }
             }
             if found.len() > MATCHES_MAX {
-                return Err(format!("it finds more than {MATCHES_MAX} files"));
+                return Err(GlobError::TooManyMatches);
             }
         }
     }
@@ -63,20 +72,47 @@ pub(crate) fn find(pattern: &str, files: &mut dyn HostAccess) -> Result<Vec<Stri
     Ok(found)
 }
 
-fn regex(part: &str) -> Result<Regex, String> {
-    let (mut text, mut in_set) = (String::from("(?s)^"), false);
-    for c in part.chars() {
-        match c {
-            '*' if !in_set => text += ".*",
-            '?' if !in_set => text.push('.'),
-            '!' | '^' if in_set && text.ends_with('[') => text.push('^'),
-            '-' if in_set => text.push(c),
-            '[' | ']' if in_set == (c == ']') => {
-                in_set = !in_set;
-                text.push(c);
-            }
-            c => text += &regex_lite::escape(c.encode_utf8(&mut [0; 4])),
+/// Prepares a path component for [`base::glob::matches`]. Here, a backslash is an ordinary character, and a malformed set is an
+/// error instead of a pattern that silently matches nothing.
+fn checked_component(mut rest: &str) -> Result<String, GlobError> {
+    let escaped = |text: &str| text.replace('\\', r"\\");
+    let mut pattern = String::new();
+    while let Some((before, opened)) = rest.split_once('[') {
+        let (set, after) = opened.split_once(']').ok_or(GlobError::InvalidSet)?;
+        let members: Vec<char> = set.strip_prefix(['!', '^']).unwrap_or(set).chars().collect();
+        if members.is_empty() || has_reversed_range(&members) {
+            return Err(GlobError::InvalidSet);
+        }
+        pattern += &format!("{}[{set}]", escaped(before));
+        rest = after;
+    }
+    Ok(pattern + &escaped(rest))
+}
+
+fn has_reversed_range(mut members: &[char]) -> bool {
+    loop {
+        members = match members {
+            [first, '-', last, ..] if first > last => return true,
+            [_, '-', _, rest @ ..] | [_, rest @ ..] => rest,
+            [] => return false,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::InMemoryHost;
+
+    #[test]
+    fn backslash_is_literal_and_malformed_sets_are_rejected() {
+        let files = ["/d/a1", "/d/b2", r"/d/c\3", "/d/.a"].map(|path| (path.into(), Vec::new())).into();
+        let mut host = InMemoryHost { files, ..InMemoryHost::default() };
+        assert_eq!(find("/d/*", &mut host).unwrap(), ["/d/a1", "/d/b2", r"/d/c\3"]);
+        assert_eq!(find("/d/[!b-c]?", &mut host).unwrap(), ["/d/a1"]);
+        assert_eq!(find(r"/d/c\*", &mut host).unwrap(), [r"/d/c\3"]);
+        for pattern in ["/d/[a", "/d/[]", "/d/[!]", "/d/[z-a]"] {
+            assert!(matches!(find(pattern, &mut host), Err(GlobError::InvalidSet)), "{pattern}");
         }
     }
-    Regex::new(&(text + "$")).map_err(|_| "its brackets are no set of characters".into())
 }

@@ -8,12 +8,26 @@ use lvs_model::desired::Script;
 /// The maximum size of a configuration file.
 pub const FILE_BYTES_MAX: usize = 16 << 20;
 
+/// Why a file or directory cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// The operating system's description of the error.
+    #[error("{0}")]
+    System(String),
+    /// The file is larger than [`FILE_BYTES_MAX`].
+    #[error("it has more than {} MiB", FILE_BYTES_MAX >> 20)]
+    TooLarge,
+    /// The directory has more than this number of entries.
+    #[error("it has more than {0} names")]
+    TooManyEntries(usize),
+}
+
 /// Access to files, host names and users.
 pub trait HostAccess {
     /// Reads a file, or returns `None` if it does not exist. Reading may stop one byte past [`FILE_BYTES_MAX`].
-    fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, String>;
+    fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, FileError>;
     /// Lists a directory's entries, each with whether it is a directory. The list is empty if the directory does not exist.
-    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, String>;
+    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, FileError>;
     /// Returns this host's name.
     fn hostname(&mut self) -> String;
     /// Resolves a host name to its addresses.
@@ -59,11 +73,11 @@ pub struct InMemoryHost {
 }
 
 impl HostAccess for InMemoryHost {
-    fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, String> {
+    fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, FileError> {
         Ok(self.files.get(path).cloned())
     }
 
-    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, String> {
+    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, FileError> {
         let folder = format!("{}/", folder.trim_end_matches('/'));
         let inside = self.files.keys().filter_map(|path| path.strip_prefix(&folder));
         let names = inside

@@ -14,11 +14,12 @@ mod ldirectord;
 mod perl_regex;
 mod services;
 mod value;
+mod value_error;
 
 use lvs_model::desired::DesiredConfig;
 
 pub use diagnostics::Error;
-pub use host_access::{FILE_BYTES_MAX, HostAccess, InMemoryHost, ScriptProblem};
+pub use host_access::{FILE_BYTES_MAX, FileError, HostAccess, InMemoryHost, ScriptProblem};
 
 /// Parses a file and its includes. The format is ldirectord's if the name ends in `.cf`, and keepalived's otherwise.
 pub fn read(path: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig, Error> {

@@ -6,8 +6,18 @@ use regex_lite::Regex;
 /// Perl's `$` also matches before a final newline.
 const END_ANCHOR: &str = r"(?:\n?\z)";
 
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RegexError {
+    #[error("the regular expression cannot be used ({0}): write it otherwise, or check with a script")]
+    Unsupported(regex_lite::Error),
+    #[error("the regular expression ends in a backslash")]
+    TrailingBackslash,
+    #[error("the regular expression has a [ without its ]")]
+    UnclosedSet,
+}
+
 /// Translates `perl`. `flags` are letters from `(?imsxU)`.
-pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, String> {
+pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, RegexError> {
     let mut out = if flags.is_empty() { String::new() } else { format!("(?{flags})") };
     let is_multiline = flags.contains('m')
         || perl
@@ -25,12 +35,7 @@ pub(crate) fn translate(perl: &str, flags: &str) -> Result<String, String> {
             c => out.push(c),
         }
     }
-    match Regex::new(&out) {
-        Ok(_) => Ok(out),
-        Err(error) => Err(format!(
-            "the regular expression cannot be used ({error}): write it otherwise, or check with a script"
-        )),
-    }
+    Regex::new(&out).map(|_| out).map_err(RegexError::Unsupported)
 }
 
 fn take(rest: &mut &str) -> Option<char> {
@@ -48,8 +53,8 @@ fn is_repetition_count(rest: &str) -> bool {
     })
 }
 
-fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), String> {
-    match take(rest).ok_or("the regular expression ends in a backslash")? {
+fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), RegexError> {
+    match take(rest).ok_or(RegexError::TrailingBackslash)? {
         'Q' => {
             let (plain, after) = rest.split_once(r"\E").unwrap_or((rest, ""));
             *out += &regex_lite::escape(plain);
@@ -68,14 +73,14 @@ fn escape(rest: &mut &str, out: &mut String, in_set: bool) -> Result<(), String>
     Ok(())
 }
 
-fn set(rest: &mut &str, out: &mut String) -> Result<(), String> {
+fn set(rest: &mut &str, out: &mut String) -> Result<(), RegexError> {
     out.push('[');
     if rest.starts_with('^') {
         out.extend(take(rest));
     }
     let start = out.len();
     loop {
-        match take(rest).ok_or("the regular expression has a [ without its ]")? {
+        match take(rest).ok_or(RegexError::UnclosedSet)? {
             ']' if out.len() > start => break,
             '\\' => escape(rest, out, true)?,
             '[' if rest.starts_with(':') && rest.contains(":]") => {

@@ -7,9 +7,10 @@ use std::str::FromStr;
 
 use lvs_model::{Family, Scheduler, SchedulerFlags};
 
-use crate::diagnostics::{hint, quoted};
+use crate::diagnostics::hint;
+use crate::value_error::ValueError;
 
-pub(crate) type ValueResult<T> = Result<T, String>;
+pub(crate) type ValueResult<T> = Result<T, ValueError>;
 
 /// The longest duration that a file may specify: 31 days, as in ip_vs.
 pub(crate) const SECONDS_MAX: u32 = 31 * 86_400;
@@ -22,8 +23,10 @@ pub(crate) fn number<T: FromStr + PartialOrd + Display>(
     range: RangeInclusive<T>,
 ) -> ValueResult<T> {
     let number = text.parse().ok().filter(|number| range.contains(number));
-    number.ok_or_else(|| {
-        format!("{} is not a whole number from {} to {}", quoted(text), range.start(), range.end())
+    number.ok_or_else(|| ValueError::Number {
+        text: text.into(),
+        min: range.start().to_string(),
+        max: range.end().to_string(),
     })
 }
 
@@ -32,10 +35,7 @@ pub(crate) fn seconds(text: &str, least_ms: u32) -> ValueResult<u32> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     match text.parse::<f64>().map(|seconds| (seconds * 1000.0).round()) {
         Ok(ms) if is_plain && ms >= least_ms.into() && ms <= f64::from(SECONDS_MAX) * 1000.0 => Ok(ms as u32),
-        _ => {
-            let least = f64::from(least_ms) / 1000.0;
-            Err(format!("{} is not a number of seconds from {least} to {SECONDS_MAX}", quoted(text)))
-        }
+        _ => Err(ValueError::Seconds { text: text.into(), min: f64::from(least_ms) / 1000.0 }),
     }
 }
 
@@ -43,13 +43,10 @@ pub(crate) fn seconds(text: &str, least_ms: u32) -> ValueResult<u32> {
 pub(crate) fn choice<T: Copy>(text: &str, choices: &[(&str, T)]) -> ValueResult<T> {
     let names = || choices.iter().map(|(name, _)| *name);
     let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)).map(|(_, value)| *value);
-    found.ok_or_else(|| {
-        format!(
-            "{} is none of {}{}",
-            quoted(text),
-            names().collect::<Vec<_>>().join(", "),
-            hint(text, names())
-        )
+    found.ok_or_else(|| ValueError::Choice {
+        text: text.into(),
+        choices: names().map(Into::into).collect(),
+        hint: hint(text, names()),
     })
 }
 
@@ -61,7 +58,7 @@ pub(crate) fn switch(text: &str) -> ValueResult<bool> {
 }
 
 pub(crate) fn ip(text: &str) -> ValueResult<IpAddr> {
-    text.parse().map_err(|_| format!("{} is not an IP address", quoted(text)))
+    text.parse().map_err(|_| ValueError::IpAddress(text.into()))
 }
 
 pub(crate) fn bits(ip: IpAddr) -> u8 {
@@ -91,10 +88,10 @@ pub(crate) fn network(text: &str) -> ValueResult<(IpAddr, u8)> {
 pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> ValueResult<Vec<IpAddr>> {
     let (from, to) = (as_number(first), as_number(last));
     if first.is_ipv4() != last.is_ipv4() || to < from {
-        return Err(format!("{first} to {last} is no range: the lower address comes first"));
+        return Err(ValueError::InvalidRange { first, last });
     }
     if to - from >= most as u128 {
-        return Err(format!("{first} to {last} are more than the {most} addresses that there is room for"));
+        return Err(ValueError::RangeTooLarge { first, last, max: most });
     }
     let address = |n| {
         if first.is_ipv4() { Ipv4Addr::from_bits(n as u32).into() } else { Ipv6Addr::from_bits(n).into() }
@@ -111,7 +108,7 @@ pub(crate) fn range(text: &str, most: usize) -> ValueResult<Vec<IpAddr>> {
     let (first, length) = network(text)?;
     let hosts = u128::MAX.checked_shr(u32::from(128 - (bits(first) - length))).unwrap_or(0);
     match first {
-        _ if as_number(first) & hosts != 0 => Err(format!("{first} is not the first address of a /{length}")),
+        _ if as_number(first) & hosts != 0 => Err(ValueError::HostBitsSet { address: first, prefix: length }),
         IpAddr::V4(ip) => between(first, Ipv4Addr::from_bits(ip.to_bits() | hosts as u32).into(), most),
         IpAddr::V6(ip) => between(first, Ipv6Addr::from_bits(ip.to_bits() | hosts).into(), most),
     }
@@ -121,9 +118,7 @@ pub(crate) fn range(text: &str, most: usize) -> ValueResult<Vec<IpAddr>> {
 pub(crate) fn mask(text: &str) -> ValueResult<IpAddr> {
     let length = || number(text, 1..=128).map(|bits| Family::Inet6.mask(bits));
     let mask = text.parse::<Ipv4Addr>().map(IpAddr::from).or_else(|_| length());
-    mask.map_err(|_| {
-        format!("{} is neither a mask like 255.255.255.0 nor, for IPv6, a length from 1 to 128", quoted(text))
-    })
+    mask.map_err(|_| ValueError::Netmask(text.into()))
 }
 
 pub(crate) fn scheduler(text: &str) -> ValueResult<Scheduler> {
@@ -151,11 +146,7 @@ pub(crate) fn scheduler_flag(text: &str, flags: &mut SchedulerFlags) -> ValueRes
 
 pub(crate) fn interface(text: &str) -> ValueResult<String> {
     let is_name = (1..=15).contains(&text.len()) && !text.contains(|c: char| c == '/' || c.is_whitespace());
-    if is_name {
-        Ok(text.into())
-    } else {
-        Err(format!("{} is no name of an interface: that has 1 to 15 characters", quoted(text)))
-    }
+    if is_name { Ok(text.into()) } else { Err(ValueError::InterfaceName(text.into())) }
 }
 
 /// Parses a name that is valid in a DNS query.
@@ -163,7 +154,7 @@ pub(crate) fn domain(text: &str) -> ValueResult<String> {
     let labels = text.strip_suffix('.').unwrap_or(text);
     let is_name = labels.is_empty()
         || (labels.len() <= 253 && labels.split('.').all(|label| (1..=63).contains(&label.len())));
-    if is_name { Ok(text.into()) } else { Err(format!("{} is no name of the DNS", quoted(text))) }
+    if is_name { Ok(text.into()) } else { Err(ValueError::DomainName(text.into())) }
 }
 
 /// Returns the SNI name for a virtual host. SNI allows neither an address nor a port.
@@ -186,7 +177,7 @@ pub(crate) fn target(text: &str) -> String {
 
 pub(crate) fn iscsi_name(text: &str) -> ValueResult<String> {
     let is_name = (1..=223).contains(&text.len()) && !text.contains(char::is_whitespace);
-    if is_name { Ok(text.into()) } else { Err(format!("{} is no iSCSI name", quoted(text))) }
+    if is_name { Ok(text.into()) } else { Err(ValueError::IscsiName(text.into())) }
 }
 
 /// Parses an address. Like keepalived, it ignores a prefix length.

@@ -1,24 +1,23 @@
 //! Requests whose reply delivers its services in chunks.
 
 use base::Root;
-use control::{CallError, ControlClient};
+use control::{CallError, ControlClient, Operation};
 use serde::de::DeserializeOwned;
 use tool::LONG_REQUEST_TIMEOUT;
 
-/// Calls `op` and assembles the chunks. This also works for a user with read-only access.
-pub fn gather<T: DeserializeOwned, S: DeserializeOwned>(
+/// Requests `O` and assembles the chunks. This also works for a user with read-only access.
+pub fn gather<O: Operation, S: DeserializeOwned>(
     root: &Root,
-    op: &str,
-    request: &impl serde::Serialize,
-    services: fn(&mut T) -> &mut Vec<S>,
-) -> Result<T, CallError> {
+    request: &O::Request,
+    services: fn(&mut O::Reply) -> &mut Vec<S>,
+) -> Result<O::Reply, CallError> {
     let mut pieces = Vec::new();
     let piece = |piece| pieces.push(serde_json::from_value::<Vec<S>>(piece));
-    let mut whole: T =
-        ControlClient::connect_read_only(root)?.call_with(op, request, LONG_REQUEST_TIMEOUT, piece)?;
+    let mut whole =
+        ControlClient::connect_read_only(root)?.request_with::<O>(request, LONG_REQUEST_TIMEOUT, piece)?;
     for piece in pieces {
         services(&mut whole)
-            .extend(piece.map_err(|e| CallError::Broken { op: op.into(), source: e.into() })?);
+            .extend(piece.map_err(|e| CallError::Broken { op: O::NAME.into(), source: e.into() })?);
     }
     Ok(whole)
 }

@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use base::Root;
-use control::{ControlHandler, Failure, PeerCredentials};
-use lvs_model::api::{CHANGES_MAX, ServerView, ServiceView, TableChange, TableChangeError, TableView, op};
+use control::{ControlHandler, Failure, Operation, PeerCredentials};
+use lvs_engine::api::op;
+use lvs_model::api::{CHANGES_MAX, ServerView, ServiceView, TableChange, TableChangeError, TableView};
 use lvs_model::*;
 use plinth_lvs_ctl::ipvsadm::{self, CommandLineError, IpvsadmAction, NameResolver, read, rules};
 use proptest::prelude::*;
@@ -29,10 +30,10 @@ impl ControlHandler for MockDaemon {
         body: Value,
         progress: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
-        if op == op::CONNECTIONS {
+        if op == op::Connections::NAME {
             self.connections.iter().for_each(|c| progress(json!([c])));
             return Ok(Value::Null);
-        } else if op == op::TABLE {
+        } else if op == op::Table::NAME {
             return Ok(json!(self.table));
         }
         let changes: Vec<TableChange> = serde_json::from_value(body).unwrap();

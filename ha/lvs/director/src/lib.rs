@@ -26,6 +26,7 @@ use std::net::SocketAddr;
 use base::Mono;
 #[cfg(doc)]
 use lvs_model::Plane;
+use lvs_model::api::TableChangeError;
 use lvs_model::check::{Check, CheckHealth};
 use lvs_model::desired::{DesiredConfig, DesiredService, Script};
 use lvs_model::{ALL_SERVERS_MAX, Counters, SERVICES_MAX, ServiceKey, ServiceStats, Timeouts};
@@ -36,6 +37,41 @@ use crate::retained_state::ManualChanges;
 pub use crate::retained_state::{DrainedServer, RetainedState, ServiceRecord};
 pub use crate::server_state::RealServerState;
 use crate::server_state::{ServiceHistory, ServicePlan};
+
+/// Why the services of a set of files are rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum ServiceConfigError {
+    /// A service has settings that no plane could implement.
+    #[error("{location}: {key}: {problem}")]
+    Invalid {
+        /// `FILE:LINE`
+        location: String,
+        /// The service.
+        key: ServiceKey,
+        /// The invalid setting.
+        problem: TableChangeError,
+    },
+    /// A service is defined twice.
+    #[error("{location}: {key} is at {first_location} already; a service stands once")]
+    Duplicate {
+        /// The location of the second definition.
+        location: String,
+        /// The service.
+        key: ServiceKey,
+        /// The location of the first definition.
+        first_location: String,
+    },
+    /// The files exceed the limit on services or on real servers.
+    #[error(
+        "the files have {services} services with {servers} real servers; {SERVICES_MAX} with {ALL_SERVERS_MAX} are the most"
+    )]
+    TooLarge {
+        /// The number of services.
+        services: usize,
+        /// The number of real servers.
+        servers: usize,
+    },
+}
 
 /// An action that the director's caller must perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,7 +172,7 @@ impl Director {
     }
 
     /// Replaces the complete set of files. On error, nothing changes.
-    pub fn set_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), String> {
+    pub fn set_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         self.set_partial_files(files)?;
         let wanted = &self.wanted;
         self.hand.retain(|key, hand| hand.over.is_none() || wanted.contains_key(key));
@@ -146,7 +182,7 @@ impl Director {
     }
 
     /// Uses the files that could be read at the start. The last daemon's other services stay as they are until [`Self::set_files`].
-    pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), String> {
+    pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         let wanted = merged(files)?;
         let is_same = |path: &String| {
             files.iter().any(|file| file.path == *path && self.kept.prints.get(path) == Some(&file.print))
@@ -178,7 +214,7 @@ impl Director {
     }
 
     /// Checks that these files can be used together.
-    pub fn check_files(files: &[LoadedConfigFile]) -> Result<(), String> {
+    pub fn check_files(files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         merged(files).map(drop)
     }
 
@@ -265,23 +301,30 @@ fn over(said: Timeouts, old: Timeouts) -> Timeouts {
     }
 }
 
-fn merged(files: &[LoadedConfigFile]) -> Result<BTreeMap<ServiceKey, (String, DesiredService)>, String> {
+fn merged(
+    files: &[LoadedConfigFile],
+) -> Result<BTreeMap<ServiceKey, (String, DesiredService)>, ServiceConfigError> {
     let mut all = BTreeMap::new();
     for file in files {
         for wanted in &file.wanted.services {
-            let (key, place) = (wanted.service.key, &wanted.place);
-            validate::wanted(wanted).map_err(|why| format!("{place}: {key}: {why}"))?;
+            let (key, location) = (wanted.service.key, || wanted.place.clone());
+            validate::wanted(wanted).map_err(|problem| ServiceConfigError::Invalid {
+                location: location(),
+                key,
+                problem,
+            })?;
             if let Some((_, other)) = all.insert(key, (file.path.clone(), wanted.clone())) {
-                return Err(format!("{place}: {key} is at {} already; a service stands once", other.place));
+                return Err(ServiceConfigError::Duplicate {
+                    location: location(),
+                    key,
+                    first_location: other.place,
+                });
             }
         }
     }
     let servers: usize = all.values().map(|(_, service)| service.servers.len()).sum();
     if all.len() > SERVICES_MAX || servers > ALL_SERVERS_MAX {
-        let count = all.len();
-        return Err(format!(
-            "the files have {count} services with {servers} real servers; {SERVICES_MAX} with {ALL_SERVERS_MAX} are the most"
-        ));
+        return Err(ServiceConfigError::TooLarge { services: all.len(), servers });
     }
     Ok(all)
 }

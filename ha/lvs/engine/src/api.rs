@@ -1,4 +1,4 @@
-//! The requests that `plinth lvs` sends to the node daemon.
+//! The requests that `ipvsadm` and `plinth lvs` send to the node daemon.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,22 +9,39 @@ use lvs_model::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The operations in addition to those of ipvsadm ([`lvs_model::api::op`]).
+/// The load balancer's operations on the control socket.
 pub mod op {
-    /// Returns a [`super::DirectorStatus`]. Lists of its services may arrive first, as progress messages.
-    pub const STATUS: &str = "lvs.status";
-    /// Takes a [`super::ExplainClientRequest`] and returns an [`super::ClientExplanation`].
-    pub const EXPLAIN: &str = "lvs.explain";
-    /// Reloads the files and returns a [`super::LoadedFilesSummary`].
-    pub const RELOAD: &str = "lvs.reload";
-    /// Adds a file's path, then reloads.
-    pub const USE: &str = "lvs.use";
-    /// Removes a file's path, then reloads.
-    pub const FORGET: &str = "lvs.forget";
-    /// Takes a [`super::DrainRequest`].
-    pub const DRAIN: &str = "lvs.drain";
-    /// Takes [`super::PathSettings`].
-    pub const PATH: &str = "lvs.path";
+    use control::Done;
+    use lvs_model::ServiceKey;
+    use lvs_model::api::{TableChange, TableChangeError, TableView};
+
+    use super::{
+        ClientExplanation, DirectorStatus, DrainRequest, ExplainClientRequest, LoadedFilesSummary,
+        PathSettings,
+    };
+
+    control::operations! {
+        /// Applies ipvsadm's changes, and returns the error of each. A rejected change does not stop the others.
+        Change = "lvs.change": Vec<TableChange> => Vec<Option<TableChangeError>>;
+        /// Returns the table, or one of its services. Lists of its services may arrive first, as progress messages.
+        Table = "lvs.table": Option<ServiceKey> => TableView;
+        /// Streams lists of [`lvs_model::Connection`] as progress messages.
+        Connections = "lvs.connections": () => Done;
+        /// Returns the status. Lists of its services may arrive first, as progress messages.
+        Status = "lvs.status": () => DirectorStatus;
+        /// Explains which server a client is sent to.
+        Explain = "lvs.explain": ExplainClientRequest => ClientExplanation;
+        /// Reloads the files.
+        Reload = "lvs.reload": () => LoadedFilesSummary;
+        /// Adds the file with this path, then reloads.
+        AddFile = "lvs.use": String => LoadedFilesSummary;
+        /// Removes the file with this path, then reloads.
+        RemoveFile = "lvs.forget": String => LoadedFilesSummary;
+        /// Drains or undrains a real server.
+        Drain = "lvs.drain": DrainRequest => Done;
+        /// Switches the data path.
+        SetPath = "lvs.path": PathSettings => Done;
+    }
 }
 
 /// The data path that forwards packets.

@@ -14,10 +14,11 @@ use lvs_model::desired::DesiredConfig;
 use lvs_model::{sync, vrrp};
 
 use crate::api::LoadedFilesSummary;
+use crate::error::ConfigError;
 
 /// The directory, relative to the root.
 pub const CONFIG_DIR: &str = "/etc/plinth/lvs";
-const FILES_MAX: usize = 256;
+pub const FILES_MAX: usize = 256;
 const FILE_EXTENSIONS: [&str; 2] = ["conf", "cf"];
 
 /// The combined contents of all files.
@@ -28,7 +29,7 @@ pub struct CombinedConfig {
     pub sync: Option<sync::SyncSettings>,
     pub loaded: LoadedFilesSummary,
     /// Why a file was skipped; see [`read_at_start`].
-    pub first_error: Option<String>,
+    pub first_error: Option<ConfigError>,
 }
 
 /// The metadata that reveals a change to a file: inode, size and ctime.
@@ -96,12 +97,12 @@ impl WatchedFiles {
     }
 }
 
-fn entries(root: &Root) -> Result<Vec<PathBuf>, String> {
-    let folder = root.join(CONFIG_DIR);
-    let found = std::fs::read_dir(&folder).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+fn entries(root: &Root) -> Result<Vec<PathBuf>, ConfigError> {
+    let directory = root.join(CONFIG_DIR);
+    let found = std::fs::read_dir(&directory).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
     let mut all: Vec<PathBuf> = match found {
         Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
-        found => found.map_err(|e| format!("{}: {e}", folder.display()))?,
+        found => found.map_err(|e| ConfigError::Io(directory.clone(), e))?,
     };
     let is_hidden =
         |path: &PathBuf| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
@@ -109,10 +110,7 @@ fn entries(root: &Root) -> Result<Vec<PathBuf>, String> {
         !is_hidden(path) && path.extension().is_some_and(|e| FILE_EXTENSIONS.iter().any(|own| e == *own))
     });
     if all.len() > FILES_MAX {
-        return Err(format!(
-            "{} has more than {FILES_MAX} files; let one include the others",
-            folder.display()
-        ));
+        return Err(ConfigError::TooManyFiles(directory));
     }
     all.sort();
     Ok(all)
@@ -124,59 +122,55 @@ fn target(entry: &Path) -> PathBuf {
 }
 
 /// Lists the paths of all the director's files.
-pub fn listed(root: &Root) -> Result<Vec<String>, String> {
+pub fn listed(root: &Root) -> Result<Vec<String>, ConfigError> {
     Ok(entries(root)?.iter().map(|entry| target(entry).display().to_string()).collect())
 }
 
 /// Creates a link to `path` and returns it. Returns `None` if `path` is already one of the director's files.
-pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, String> {
+pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, ConfigError> {
     if listed(root)?.iter().any(|own| own == path) {
         return Ok(None);
     }
-    let (folder, to) = (root.join(CONFIG_DIR), Path::new(path));
-    let stem = to
-        .file_stem()
-        .filter(|_| to.is_absolute())
-        .ok_or_else(|| format!("{path} is no whole path of a file"))?;
+    let (directory, to) = (root.join(CONFIG_DIR), Path::new(path));
+    let stem =
+        to.file_stem().filter(|_| to.is_absolute()).ok_or_else(|| ConfigError::InvalidPath(path.into()))?;
     let stem = stem.to_string_lossy();
     let (stem, ending) = (stem.trim_start_matches('.'), if path.ends_with(".cf") { "cf" } else { "conf" });
     let name = |n: usize| {
-        folder.join(if n == 1 { format!("{stem}.{ending}") } else { format!("{stem}-{n}.{ending}") })
+        directory.join(if n == 1 { format!("{stem}.{ending}") } else { format!("{stem}-{n}.{ending}") })
     };
     let link = (1..=FILES_MAX).map(name).find(|link| link.symlink_metadata().is_err());
-    let link = link.ok_or_else(|| format!("{} is full", folder.display()))?;
-    let made = state::make_dir(&folder).and_then(|()| std::os::unix::fs::symlink(to, &link));
-    made.and_then(|()| std::fs::File::open(&folder)?.sync_all())
-        .map_err(|e| format!("{}: {e}", link.display()))?;
+    let link = link.ok_or_else(|| ConfigError::DirectoryFull(directory.clone()))?;
+    let made = state::make_dir(&directory).and_then(|()| std::os::unix::fs::symlink(to, &link));
+    made.and_then(|()| std::fs::File::open(&directory)?.sync_all())
+        .map_err(|e| ConfigError::Io(link.clone(), e))?;
     Ok(Some(link))
 }
 
 /// Finds the link that points to `path`.
-pub fn link_to(root: &Root, path: &str) -> Result<PathBuf, String> {
+pub fn link_to(root: &Root, path: &str) -> Result<PathBuf, ConfigError> {
     let found =
         entries(root)?.into_iter().find(|entry| entry == Path::new(path) || target(entry) == Path::new(path));
     match found {
         Some(link) if link.is_symlink() => Ok(link),
-        Some(file) => {
-            Err(format!("{} is no link; move it elsewhere, then `plinth lvs reload`", file.display()))
-        }
-        None => Err(format!("{path} is none of the director's files; `plinth lvs status` lists them")),
+        Some(file) => Err(ConfigError::NotALink(file)),
+        None => Err(ConfigError::UnknownFile(path.into())),
     }
 }
 
-pub fn unlink(link: &Path) -> Result<(), String> {
+pub fn unlink(link: &Path) -> Result<(), ConfigError> {
     let removed =
         std::fs::remove_file(link).and_then(|()| std::fs::File::open(link.with_file_name(""))?.sync_all());
-    removed.map_err(|e| format!("{}: {e}", link.display()))
+    removed.map_err(|e| ConfigError::Io(link.into(), e))
 }
 
 /// Summarises these files, if they can be used together.
-pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, String> {
+pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, ConfigError> {
     read(paths, &mut WatchedFiles::default()).map(|read| read.loaded)
 }
 
 /// Like [`read`], but leaves out the files that cannot be read, such as one with a host name that does not resolve yet.
-pub fn read_at_start(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, String> {
+pub fn read_at_start(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, ConfigError> {
     read(paths, watched).or_else(|why| {
         let (readable, unread): (Vec<_>, Vec<_>) =
             paths.iter().cloned().partition(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok());
@@ -188,20 +182,20 @@ pub fn read_at_start(paths: &[String], watched: &mut WatchedFiles) -> Result<Com
     })
 }
 
-pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, String> {
+pub fn read(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, ConfigError> {
     // An invalid file is retried when it next changes.
     watched.read = stamps(&watched.paths);
     let (mut all, mut to_watch, mut applied_files) = (CombinedConfig::default(), Vec::new(), Vec::new());
     for path in paths {
         let mut system = SystemFiles::default();
-        let wanted = lvs_conf::read(path, &mut system).map_err(|e| e.to_string())?;
+        let wanted = lvs_conf::read(path, &mut system)?;
         let texts = system.seen.iter().filter_map(|path| std::fs::read(path).ok());
         let print = texts.fold(0, |sum, text| crc32c::crc32c_append(sum, &text));
         all.vrrp.merge(wanted.vrrp.clone())?;
         if let (Some(old), Some(new)) = (&all.sync, &wanted.sync)
             && old != new
         {
-            return Err(format!("{path}: another file has another lvs_sync_daemon; a director has one"));
+            return Err(ConfigError::ConflictingSyncDaemon(path.clone()));
         }
         all.sync = all.sync.or(wanted.sync.clone());
         let parts = Vec::from_iter(system.seen);

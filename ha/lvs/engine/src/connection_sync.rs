@@ -11,16 +11,28 @@ use crate::DirectorHost;
 /// How long a director that lacks some connections refrains from taking the virtual address.
 const TAKEOVER_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The result of a lookup is cached, so its error can be reported more than once.
+type SharedHostError = Arc<dyn std::error::Error + Send + Sync>;
+
+#[derive(Debug, thiserror::Error)]
+pub enum SyncError {
+    #[error("{0}")]
+    Host(SharedHostError),
+    #[error(transparent)]
+    Start(#[from] std::io::Error),
+    #[error(transparent)]
+    Kernel(#[from] lvs_model::PlaneError),
+}
+
 /// The node's information about other directors.
-#[derive(Clone, PartialEq, Eq)]
 pub struct SyncPeers {
-    key: Result<Option<Vec<u8>>, String>,
-    peers: Result<Option<sync::SyncSettings>, String>,
+    key: Result<Option<Vec<u8>>, SharedHostError>,
+    peers: Result<Option<sync::SyncSettings>, SharedHostError>,
 }
 
 impl SyncPeers {
     pub fn of(node: &dyn DirectorHost) -> SyncPeers {
-        SyncPeers { key: node.key(), peers: node.peers() }
+        SyncPeers { key: node.key().map_err(Arc::from), peers: node.peers().map_err(Arc::from) }
     }
 
     /// Keeps the previous peers if the lookup failed, so that a brief name service outage does not stop the sync.
@@ -47,15 +59,15 @@ impl ConnectionSync {
         chosen: Option<&sync::SyncSettings>,
         others: &SyncPeers,
         plane: &SharedPlane,
-    ) -> Result<(), String> {
-        let wanted = || -> Result<_, String> {
+    ) -> Result<(), SyncError> {
+        let wanted = || -> Result<_, SharedHostError> {
             let settings = chosen.map_or_else(|| others.peers.clone(), |chosen| Ok(Some(chosen.clone())))?;
             settings.map(|settings| Ok((settings, others.key.clone()?))).transpose()
         };
         let wanted = wanted();
         if self.running.as_ref().map(|(_, s, key)| (s.clone(), key.clone())) == wanted.clone().unwrap_or(None)
         {
-            return wanted.map(drop);
+            return wanted.map(drop).map_err(SyncError::Host);
         }
         let had_key = self.running.take().is_some_and(|(.., key)| key.is_some());
         if had_key && matches!(wanted, Ok(Some((_, None)))) {
@@ -63,9 +75,8 @@ impl ConnectionSync {
                 "lvs: the key is gone: whoever is on the directors' network can put connections into the table"
             );
         }
-        let Some((settings, key)) = wanted? else { return Ok(()) };
-        let handover =
-            Handover::start(&settings, key.clone(), Arc::clone(plane)).map_err(|e| e.to_string())?;
+        let Some((settings, key)) = wanted.map_err(SyncError::Host)? else { return Ok(()) };
+        let handover = Handover::start(&settings, key.clone(), Arc::clone(plane))?;
         self.running = Some((handover, settings, key));
         Ok(())
     }

@@ -7,11 +7,14 @@ use std::sync::{Arc, Mutex};
 
 use lvs_bpf::{Accelerator, Hook};
 use lvs_kernel::Ipvs;
-use lvs_model::{Connection, ForwardMethod, Scheduling, Server, Service, ServiceKey, SharedPlane};
+use lvs_model::{
+    Connection, ForwardMethod, PlaneError, Scheduling, Server, Service, ServiceKey, SharedPlane,
+};
 use lvs_table::Table;
 use lvs_trap::{BlockedService, Trap};
 
 use crate::api::{DataPathKind, PathSettings, PathStatus};
+use crate::error::DataPathError;
 use crate::lock;
 
 /// Number of connections loaded into a plane per lock acquisition, because packets wait meanwhile.
@@ -31,21 +34,20 @@ pub struct DataPath {
 
 impl DataPath {
     /// Opens a data path when none existed before. If the host cannot support a trap, nothing else is set up either.
-    pub fn first(settings: &PathSettings) -> Result<DataPath, String> {
+    pub fn first(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         if settings.way == DataPathKind::Kernel {
             return DataPath::open(settings);
         }
-        let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)
-            .map_err(|e| e.to_string())?;
+        let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)?;
         DataPath::open(settings).map_err(|why| match trial.close() {
             Ok(()) => why,
-            Err(e) => format!("{why}; {e}"),
+            Err(e) => DataPathError::CloseTrialTrap(Box::new(why), e),
         })
     }
 
     /// Opens the plane. The trap starts with [`Self::catch`]: until then, an earlier daemon's trap keeps packets away from the
     /// kernel.
-    pub fn open(settings: &PathSettings) -> Result<DataPath, String> {
+    pub fn open(settings: &PathSettings) -> Result<DataPath, DataPathError> {
         let scheduling = settings.scheduling;
         let of = |plane: SharedPlane, way| DataPath {
             plane,
@@ -67,8 +69,7 @@ impl DataPath {
             DataPathKind::Tc => Hook::Tc,
             DataPathKind::Packet => return Ok(own(None)),
             DataPathKind::Kernel => {
-                let kernel =
-                    Arc::new(Mutex::new(Ipvs::open().map_err(|e| format!("the kernel's ip_vs: {e}"))?));
+                let kernel = Arc::new(Mutex::new(Ipvs::open().map_err(DataPathError::OpenIpvs)?));
                 return Ok(DataPath {
                     kernel: Some(Arc::clone(&kernel)),
                     ..of(kernel, DataPathKind::Kernel)
@@ -87,7 +88,7 @@ impl DataPath {
                 tracing::warn!("lvs: the daemon forwards all packets itself, which is slower: {e}");
                 Ok(own(Some(e.to_string())))
             }
-            Err(e) => Err(format!("{}: {e}", settings.way.word())),
+            Err(e) => Err(DataPathError::OpenAccelerator(settings.way, e)),
         }
     }
 
@@ -96,7 +97,7 @@ impl DataPath {
         &mut self,
         services: &[(Service, Vec<Server>)],
         closed: BTreeSet<ServiceKey>,
-    ) -> Result<(), String> {
+    ) -> Result<(), DataPathError> {
         if self.kernel.is_some() {
             return Ok(());
         }
@@ -106,21 +107,19 @@ impl DataPath {
         }
         let trap = match &mut self.trap {
             Some(trap) => trap,
-            none => {
-                none.insert(Trap::start(Arc::clone(&self.plane), self.scheduling).map_err(|e| e.to_string())?)
-            }
+            none => none.insert(Trap::start(Arc::clone(&self.plane), self.scheduling)?),
         };
         trap.set_closing_services(closed);
-        trap.set(services).map_err(|e| e.to_string())
+        trap.set(services).map_err(DataPathError::Io)
     }
 
     /// Captures these services' packets in addition to the others. Returns false if [`Self::catch`] must be called first.
-    pub fn extend_capture(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, String> {
+    pub fn extend_capture(&mut self, services: &[(Service, Vec<Server>)]) -> Result<bool, DataPathError> {
         if let Some(table) = &self.table {
             let sources = sources(services)?;
             lock(table).add_sources(sources);
         }
-        self.trap.as_mut().map_or(Ok(false), |trap| trap.add(services)).map_err(|e| e.to_string())
+        self.trap.as_mut().map_or(Ok(false), |trap| trap.add(services)).map_err(DataPathError::Io)
     }
 
     /// See [`Trap::is_flushed`].
@@ -141,7 +140,7 @@ impl DataPath {
     pub fn absent_addresses(
         &self,
         services: impl Iterator<Item = ServiceKey>,
-    ) -> Result<Vec<IpAddr>, String> {
+    ) -> Result<Vec<IpAddr>, DataPathError> {
         const LOOKUPS_MAX: usize = 256;
         if self.kernel.is_none() && self.scheduling == Scheduling::BeforeFirewall {
             return Ok(Vec::new());
@@ -149,10 +148,9 @@ impl DataPath {
         let address =
             |key| if let ServiceKey::Port { address, .. } = key { Some(address.ip()) } else { None };
         let addresses: BTreeSet<IpAddr> = services.filter_map(address).collect();
-        let kernel = interfaces::RtnetlinkSocket::open()
-            .map_err(|e| format!("cannot look up the virtual addresses: {e}"))?;
-        let is_not_in_cluster = |ip: &IpAddr| !kernel.route(*ip).is_ok_and(|route| route.is_local);
-        Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_not_in_cluster).collect())
+        let kernel = interfaces::RtnetlinkSocket::open().map_err(DataPathError::AddressLookup)?;
+        let is_not_local = |ip: &IpAddr| !kernel.route(*ip).is_ok_and(|route| route.is_local);
+        Ok(addresses.into_iter().take(LOOKUPS_MAX).filter(is_not_local).collect())
     }
 
     /// Stops the daemon's forwarding. From now on, the rules drop the packets that the daemon would have received.
@@ -170,69 +168,69 @@ impl DataPath {
     }
 
     /// Activates this data path's programs, and removes those of any earlier daemon.
-    pub fn attach(&self) -> Result<(), String> {
+    pub fn attach(&self) -> Result<(), DataPathError> {
         if self.table.is_some() || self.kernel.is_some() {
             return detach_stale_programs();
         }
-        lock(&self.plane).tend(reactor::clock::now()).map_err(|fault| fault.0)
+        lock(&self.plane).tend(reactor::clock::now()).map_err(DataPathError::Plane)
     }
 
     /// Loads connections into the plane, and returns how many did not fit.
-    pub fn adopt(&self, connections: &[Connection]) -> Result<usize, String> {
-        let adopt = |piece| lock(&self.plane).adopt(piece, reactor::clock::now()).map_err(|fault| fault.0);
+    pub fn adopt(&self, connections: &[Connection]) -> Result<usize, DataPathError> {
+        let adopt =
+            |piece| lock(&self.plane).adopt(piece, reactor::clock::now()).map_err(DataPathError::Plane);
         connections.chunks(CONNECTIONS_PER_BATCH).map(adopt).sum()
     }
 
     /// Removes the data path from the kernel. With `trap_stays`, the trap drops the services' packets until the next data path is
     /// ready.
-    pub fn close(mut self, owned: &[ServiceKey], trap_stays: bool) -> Result<(), String> {
+    pub fn close(mut self, owned: &[ServiceKey], trap_stays: bool) -> Result<(), DataPathError> {
         if self.kernel.is_some() {
             let mut plane = lock(&self.plane);
             let removed = owned.iter().try_for_each(|key| plane.remove_service(key));
-            return removed.and(plane.close()).map_err(|fault| fault.0);
+            return removed.and(plane.close()).map_err(DataPathError::Plane);
         }
         let mut untrapped = Ok(());
         if !trap_stays {
             // This also removes an earlier daemon's trap.
             let trap =
                 self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane), self.scheduling), Ok);
-            untrapped = trap.and_then(|trap| trap.close()).map_err(|e| e.to_string());
+            untrapped = trap.and_then(|trap| trap.close()).map_err(DataPathError::Io);
         }
         drop(self.trap.take());
-        let closed = lock(&self.plane).close().map_err(|fault| fault.0);
+        let closed = lock(&self.plane).close().map_err(DataPathError::Plane);
         closed.and(untrapped).and(if self.table.is_some() { detach_stale_programs() } else { Ok(()) })
     }
 }
 
-fn detach_stale_programs() -> Result<(), String> {
-    lvs_bpf::withdraw().map_err(|e| format!("the programs of an earlier daemon: {e}"))
+fn detach_stale_programs() -> Result<(), DataPathError> {
+    lvs_bpf::withdraw().map_err(DataPathError::DetachStalePrograms)
 }
 
-pub fn connections(plane: &SharedPlane) -> Result<Vec<Connection>, String> {
+pub fn connections(plane: &SharedPlane) -> Result<Vec<Connection>, DataPathError> {
     let mut all = Vec::new();
     walk(plane, &mut |piece| all.extend_from_slice(piece))?;
     Ok(all)
 }
 
 /// Returns this host's source address for each full NAT server that it has a route to.
-fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAddr>, String> {
+fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAddr>, DataPathError> {
     let servers =
         services.iter().flat_map(|(_, servers)| servers).filter(|s| s.forward == ForwardMethod::FullNat);
     let servers: BTreeSet<IpAddr> = servers.map(|server| server.address.ip()).collect();
     if servers.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let kernel =
-        interfaces::RtnetlinkSocket::open().map_err(|e| format!("the routes to real servers: {e}"))?;
+    let kernel = interfaces::RtnetlinkSocket::open().map_err(DataPathError::RouteLookup)?;
     Ok(servers.into_iter().filter_map(|ip| Some((ip, kernel.route(ip).ok()?.source?))).collect())
 }
 
 /// Passes all connections to `piece` in chunks, without holding the plane's lock during the callback.
-pub fn walk(plane: &SharedPlane, piece: &mut dyn FnMut(&[Connection])) -> Result<(), String> {
+pub fn walk(plane: &SharedPlane, piece: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
     let (mut from, mut found) = (Some(0), Vec::new());
     while let Some(at) = from {
         found.clear();
-        from = lock(plane).walk(at, reactor::clock::now(), &mut found).map_err(|fault| fault.0)?;
+        from = lock(plane).walk(at, reactor::clock::now(), &mut found)?;
         if !found.is_empty() {
             piece(&found);
         }

@@ -7,6 +7,7 @@ use lvs_model::{Connection, PredictedServer, Scheduler, SharedPlane, Tuple};
 use crate::api::{
     ClientExplanation, DirectorStatus, ExplainClientRequest, RealServerState, ServerReport, ServiceReport,
 };
+use crate::error::ExplainError;
 use crate::{data_path, lock};
 
 /// Maximum number of the client's connections that are shown.
@@ -15,19 +16,19 @@ const CONNECTIONS_SHOWN_MAX: usize = 20;
 pub fn explain(
     plane: Option<&SharedPlane>,
     status: &DirectorStatus,
-    question: &ExplainClientRequest,
-) -> Result<ClientExplanation, String> {
-    let ExplainClientRequest { service: key, protocol, client, destination } = *question;
+    request: &ExplainClientRequest,
+) -> Result<ClientExplanation, ExplainError> {
+    let ExplainClientRequest { service: key, protocol, client, destination } = *request;
     let report = status.services.iter().find(|report| report.service.key == key);
-    let (report, plane) = report.zip(plane).ok_or_else(|| format!("there is no service {key}"))?;
+    let (report, plane) = report.zip(plane).ok_or(ExplainError::UnknownService(key))?;
     if [client, destination].iter().any(|end| lvs_model::Family::of(end.ip()) != key.family()) {
-        return Err(format!("{} is of another family than {key}", client.ip()));
+        return Err(ExplainError::FamilyMismatch { client: client.ip(), service: key });
     }
     let tuple = Tuple { protocol, source: client, destination };
     let choice = if report.servers.is_empty() {
         PredictedServer::Nobody
     } else {
-        lock(plane).predict(&key, &tuple, reactor::clock::now()).map_err(|fault| fault.0)?
+        lock(plane).predict(&key, &tuple, reactor::clock::now())?
     };
     let mut connections = Vec::new();
     data_path::walk(plane, &mut |piece| {

@@ -11,12 +11,15 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod agent;
 pub mod api;
 mod config_files;
 mod connection_sync;
 mod data_path;
+mod error;
 mod explain;
 mod journal;
+mod requests;
 mod runtime;
 mod script_queue;
 mod shared_flags;
@@ -31,14 +34,17 @@ use std::time::{Duration, Instant};
 use base::{Root, lock};
 use health::{FailureScope, Probe, ProbeSubject};
 use lvs_model::api::{TableChange, TableChangeError, TableView};
-use lvs_model::{Connection, HEALTH_SCOPE, STALL_TIMEOUT, ServiceKey, sync};
+use lvs_model::{Connection, HEALTH_SCOPE, PlaneError, STALL_TIMEOUT, ServiceKey, sync};
 use lvs_trap::{FlushWatcher, Trap};
 
+pub use crate::agent::LvsAgent;
 use crate::api::{
     ClientExplanation, DirectorStatus, DrainRequest, ExplainClientRequest, LoadedFilesSummary, PathSettings,
 };
 use crate::config_files::WatchedFiles;
 pub use crate::config_files::{CONFIG_DIR, check};
+pub use crate::error::{ConfigError, DataPathError, HostError, WithdrawError};
+use crate::error::{DrainError, ExplainError, LoadError, SwitchPathError};
 use crate::runtime::{DirectorRuntime, TOPIC_FILE_EDITED};
 use crate::shared_flags::SharedFlags;
 
@@ -54,12 +60,12 @@ const POLLS_PER_PEER_LOOKUP: u32 = 10;
 /// The services that the director needs from its node.
 pub trait DirectorHost: Send + Sync {
     /// The key that authenticates datagrams to other directors, or `None` if the node has no key.
-    fn key(&self) -> Result<Option<Vec<u8>>, String>;
+    fn key(&self) -> Result<Option<Vec<u8>>, HostError>;
     /// The other nodes of the cluster, or `None` if the node is not in a cluster.
-    fn peers(&self) -> Result<Option<sync::SyncSettings>, String>;
+    fn peers(&self) -> Result<Option<sync::SyncSettings>, HostError>;
     /// Asks the iSCSI sessions with these connections to log out. Each connection is given as the target's end and the remote
     /// end.
-    fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), String>;
+    fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError>;
 }
 
 /// The load balancer of one node.
@@ -113,9 +119,8 @@ impl Engine {
         if running.is_at_work() {
             if let Some(woken) = lock(&self.woken).take() {
                 let (one, other) = (Arc::downgrade(self), Arc::downgrade(self));
-                let spawn = |name: &str| std::thread::Builder::new().name(name.into());
-                let spawned = spawn("lvs").spawn(move || tend(&one, &woken));
-                if let Err(e) = spawned.and_then(|_| spawn("lvs-files").spawn(move || look(&other))) {
+                let spawned = task::detach("lvs", move || tend(&one, &woken));
+                if let Err(e) = spawned.and_then(|()| task::detach("lvs-files", move || look(&other))) {
                     running.complain(
                         "threads",
                         Some(format!("no thread for the director: {e}; restart plinthd")),
@@ -143,7 +148,7 @@ impl Engine {
     }
 
     /// Applies changes from `ipvsadm`.
-    pub fn change(self: &Arc<Self>, changes: &[TableChange]) -> Vec<Option<TableChangeError>> {
+    fn change(self: &Arc<Self>, changes: &[TableChange]) -> Vec<Option<TableChangeError>> {
         if changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..))) {
             self.search();
         }
@@ -151,18 +156,18 @@ impl Engine {
     }
 
     /// Returns the table for `ipvsadm -L`.
-    pub fn table(&self, only: Option<ServiceKey>) -> Result<TableView, String> {
+    fn table(&self, only: Option<ServiceKey>) -> Result<TableView, DataPathError> {
         lock(&self.running).table(only)
     }
 
     /// Streams the connections for `ipvsadm -L -c`, in chunks.
-    pub fn connections(&self, piece: &mut dyn FnMut(&[Connection])) -> Result<(), String> {
+    fn connections(&self, piece: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
         let plane = lock(&self.running).plane();
         plane.map_or(Ok(()), |plane| data_path::walk(&plane, piece))
     }
 
     /// Returns the full status.
-    pub fn status(&self) -> DirectorStatus {
+    fn status(&self) -> DirectorStatus {
         lock(&self.running).status()
     }
 
@@ -188,20 +193,27 @@ impl Engine {
     }
 
     /// Explains which server a client is sent to, and why.
-    pub fn explain(&self, question: &ExplainClientRequest) -> Result<ClientExplanation, String> {
+    fn explain(&self, request: &ExplainClientRequest) -> Result<ClientExplanation, ExplainError> {
         let (plane, status) = {
             let mut running = lock(&self.running);
             (running.plane(), running.status())
         };
-        explain::explain(plane.as_ref(), &status, question)
+        explain::explain(plane.as_ref(), &status, request)
     }
 
     /// Reloads the files. If any file is invalid, nothing changes.
-    pub fn reload(self: &Arc<Self>) -> Result<LoadedFilesSummary, String> {
+    fn reload(self: &Arc<Self>) -> Result<LoadedFilesSummary, LoadError> {
         self.load(&mut lock(&self.watched))
     }
 
-    fn load(self: &Arc<Self>, watched: &mut WatchedFiles) -> Result<LoadedFilesSummary, String> {
+    /// Reloads the files after SIGHUP, and logs any error.
+    pub fn reload_or_log(self: &Arc<Self>) {
+        if let Err(error) = self.reload() {
+            tracing::error!("lvs: {error}");
+        }
+    }
+
+    fn load(self: &Arc<Self>, watched: &mut WatchedFiles) -> Result<LoadedFilesSummary, LoadError> {
         let read = config_files::listed(&self.root).and_then(|paths| config_files::read(&paths, watched));
         self.search();
         self.with(|running| running.load(read))
@@ -215,31 +227,31 @@ impl Engine {
     }
 
     /// Adds a file to the director's configuration.
-    pub fn add_config_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
+    fn add_config_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, LoadError> {
         let mut watched = lock(&self.watched);
         let link = config_files::link(&self.root, path)?;
         let read = config_files::listed(&self.root)
             .and_then(|paths| config_files::read(&paths, &mut WatchedFiles::default()));
         match (read, link) {
-            (Err(why), Some(link)) => config_files::unlink(&link).and(Err(why)),
+            (Err(why), Some(link)) => config_files::unlink(&link).and(Err(why)).map_err(LoadError::Config),
             _ => self.load(&mut watched),
         }
     }
 
     /// Removes a file from the director's configuration.
-    pub fn remove_config_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, String> {
+    fn remove_config_file(self: &Arc<Self>, path: &str) -> Result<LoadedFilesSummary, LoadError> {
         let mut watched = lock(&self.watched);
         config_files::unlink(&config_files::link_to(&self.root, path)?)?;
-        self.load(&mut watched).map_err(|why| format!("it is forgotten, and its services stay: {why}"))
+        self.load(&mut watched).map_err(|error| LoadError::AfterRemoval(Box::new(error)))
     }
 
     /// Drains or undrains a real server.
-    pub fn drain(self: &Arc<Self>, wish: &DrainRequest) -> Result<(), String> {
-        self.with(|running| running.drain(wish))
+    fn drain(self: &Arc<Self>, request: &DrainRequest) -> Result<(), DrainError> {
+        self.with(|running| running.drain(request))
     }
 
     /// Switches to another data path, keeping the existing connections.
-    pub fn set_path(self: &Arc<Self>, settings: PathSettings) -> Result<(), String> {
+    fn set_path(self: &Arc<Self>, settings: PathSettings) -> Result<(), SwitchPathError> {
         self.with(|running| running.set_path(settings))
     }
 
@@ -256,13 +268,12 @@ impl Engine {
 
 /// Removes the kernel state that a stopped daemon left behind, and discards ipvsadm's changes. Returns whether there was anything
 /// to remove.
-pub fn withdraw(root: &Root) -> Result<bool, String> {
-    let (left, _) = journal::read(root).map_err(|e| e.to_string())?;
+pub fn withdraw(root: &Root) -> Result<bool, WithdrawError> {
+    let (left, _) = journal::read(root)?;
     if !left.is_open {
-        return Trap::remove_stale_rules().map_err(|e| e.to_string());
+        return Ok(Trap::remove_stale_rules()?);
     }
-    let settings = state::read::<state_files::PersistedSettings>(&root.join(state_files::SETTINGS_PATH))
-        .map_err(|e| e.to_string())?;
+    let settings = state::read::<state_files::PersistedSettings>(&root.join(state_files::SETTINGS_PATH))?;
     let owned: Vec<_> = lvs_director::Director::new(left.director).owned().copied().collect();
     data_path::DataPath::open(&settings.unwrap_or_default().path)?.close(&owned, false)?;
     for path in [state_files::CONNECTIONS_PATH, state_files::JOURNAL_PATH, state_files::RESTART_STATE_PATH]
@@ -270,7 +281,7 @@ pub fn withdraw(root: &Root) -> Result<bool, String> {
         .iter()
         .filter(|path| path.exists())
     {
-        std::fs::remove_file(path).map_err(|e| format!("{}: {e}", path.display()))?;
+        std::fs::remove_file(path).map_err(|e| WithdrawError::RemoveFile(path.clone(), e))?;
     }
     Ok(true)
 }

@@ -23,11 +23,8 @@ impl ScriptQueue {
     pub fn later(&mut self, name: &str, job: impl FnOnce() + Send + 'static) {
         if self.0.is_none() {
             let (sender, jobs) = sync_channel::<Job>(QUEUED_JOBS_MAX);
-            match std::thread::Builder::new()
-                .name("lvs-scripts".into())
-                .spawn(|| jobs.into_iter().for_each(|job| job()))
-            {
-                Ok(_) => self.0 = Some(sender),
+            match task::detach("lvs-scripts", || jobs.into_iter().for_each(|job| job())) {
+                Ok(()) => self.0 = Some(sender),
                 Err(e) => return tracing::error!("lvs: {name} is left out: no thread for it: {e}"),
             }
         }

@@ -9,7 +9,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{Entropy, Mono, lock};
@@ -19,6 +18,7 @@ use lvs_sync::SyncStateMachine;
 use reactor::SystemEntropy;
 use reactor::clock::now;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
+use task::Task;
 
 use crate::socket::SyncSocket;
 
@@ -39,7 +39,7 @@ struct HandoverShared {
 /// second, which requires the plane's lock.
 pub struct Handover {
     between: Arc<HandoverShared>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Task>,
 }
 
 impl Handover {
@@ -72,7 +72,7 @@ impl Handover {
             failed: None,
             problem: None,
         };
-        let thread = std::thread::Builder::new().name("lvs-sync".into()).spawn(move || runner.run())?;
+        let thread = task::spawn("lvs-sync", move || runner.run())?;
         Ok(Handover { between, thread: Some(thread) })
     }
 
@@ -92,7 +92,7 @@ impl Drop for Handover {
         self.between.ends.store(true, Ordering::Release);
         // If this fails, the thread wakes for its next hello.
         let _ = rustix::io::write(&self.between.wake, &1u64.to_ne_bytes());
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        if self.thread.take().is_some_and(|thread| thread.join().is_none()) {
             tracing::error!("lvs: sync has ended by a fault");
         }
     }

@@ -6,18 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Counters, Server, Service, ServiceKey, Timeouts, sync};
 
-/// The operations.
-pub mod op {
-    /// Takes a list of [`super::TableChange`] and returns an `Option<`[`super::TableChangeError`]`>` for each. A refusal does not stop the
-    /// other changes.
-    pub const CHANGE: &str = "lvs.change";
-    /// Returns a [`super::TableView`], limited to one service if the request has a [`crate::ServiceKey`]. Lists of its services
-    /// may arrive first, as progress messages.
-    pub const TABLE: &str = "lvs.table";
-    /// Streams lists of [`crate::Connection`] as progress messages.
-    pub const CONNECTIONS: &str = "lvs.connections";
-}
-
 /// Maximum number of changes in one request.
 pub const CHANGES_MAX: usize = 8192;
 

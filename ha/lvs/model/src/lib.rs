@@ -15,6 +15,7 @@ mod plane;
 mod service;
 pub mod sync;
 pub mod vrrp;
+mod vrrp_error;
 
 pub use connection::{Connection, Direction, FlowState, TcpFlags, Timeouts, Tuple};
 pub use plane::{

@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use serde::{Deserialize, Serialize};
 
 use crate::desired::Script;
+use crate::vrrp_error::BlockProblem;
+pub use crate::vrrp_error::{InvalidVrrpBlock, VrrpConfigError};
 
 /// Maximum number of instances per host.
 pub const INSTANCES_MAX: usize = 1024;
@@ -43,7 +45,7 @@ pub struct VrrpConfig {
 
 impl VrrpConfig {
     /// Merges another file's configuration. Nothing changes if the two conflict.
-    pub fn merge(&mut self, other: VrrpConfig) -> Result<(), String> {
+    pub fn merge(&mut self, other: VrrpConfig) -> Result<(), VrrpConfigError> {
         let mut both = self.clone();
         both.instances.extend(other.instances);
         both.groups.extend(other.groups);
@@ -57,45 +59,53 @@ impl VrrpConfig {
         Ok(())
     }
 
-    /// Checks that the configuration is consistent. An error starts with the location.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks that the configuration is consistent.
+    pub fn check(&self) -> Result<(), VrrpConfigError> {
         if let Some(instance) = self.instances.get(INSTANCES_MAX) {
-            return Err(format!("{}: there is room for {INSTANCES_MAX} instances", instance.place));
+            return Err(VrrpConfigError::TooManyInstances(instance.place.clone()));
         }
         if self.scripts.len() + self.files.len() + self.processes.len() > TRACKERS_MAX {
-            return Err(format!("there is room for {TRACKERS_MAX} tracked scripts, files and processes"));
+            return Err(VrrpConfigError::TooManyTrackers);
         }
         if let Some(address) = self.static_addresses.iter().find(|address| address.interface.is_none()) {
-            return Err(format!("static_ipaddress: {} needs a dev", address.ip));
+            return Err(VrrpConfigError::StaticAddressWithoutInterface(address.ip));
         }
         for (at, instance) in self.instances.iter().enumerate() {
-            let refuse = |why| format!("{}: vrrp_instance {}: {why}", instance.place, instance.name);
+            let refuse =
+                |problem| VrrpConfigError::block(&instance.place, "vrrp_instance", &instance.name, problem);
             instance.check().and_then(|()| self.check_tracks(&instance.tracks)).map_err(refuse)?;
-            self.instances[..at].iter().try_for_each(|earlier| instance.beside(earlier)).map_err(refuse)?;
+            self.instances[..at]
+                .iter()
+                .try_for_each(|earlier| instance.check_conflicts(earlier))
+                .map_err(refuse)?;
         }
         for (at, group) in self.groups.iter().enumerate() {
-            self.check_group(group, &self.groups[..at])
-                .map_err(|why| format!("{}: vrrp_sync_group {}: {why}", group.place, group.name))?;
+            self.check_group(group, &self.groups[..at]).map_err(|problem| {
+                VrrpConfigError::block(&group.place, "vrrp_sync_group", &group.name, problem)
+            })?;
         }
         Ok(())
     }
 
-    fn check_group(&self, group: &SyncGroup, earlier: &[SyncGroup]) -> Result<(), String> {
+    fn check_group(&self, group: &SyncGroup, earlier: &[SyncGroup]) -> Result<(), BlockProblem> {
         if let Some(other) = earlier.iter().find(|other| other.name == group.name) {
-            return Err(format!("{} has that name already", other.place));
+            return Err(BlockProblem::DuplicateName { location: other.place.clone() });
         }
         for member in &group.members {
             if !self.instances.iter().any(|instance| instance.name == *member) {
-                return Err(format!("there is no vrrp_instance {member}"));
+                return Err(BlockProblem::UnknownMember(member.clone()));
             }
             if let Some(other) = earlier.iter().find(|other| other.members.contains(member)) {
-                return Err(format!("{member} is in {} already, and can be in one group only", other.name));
+                return Err(BlockProblem::MemberOfOtherGroup {
+                    member: member.clone(),
+                    group: other.name.clone(),
+                });
             }
         }
         self.check_tracks(&group.tracks)
     }
 
-    fn check_tracks(&self, tracks: &[Track]) -> Result<(), String> {
+    fn check_tracks(&self, tracks: &[Track]) -> Result<(), BlockProblem> {
         let is_known = |tracked: &Tracked| match tracked {
             Tracked::Interface(_) => true,
             Tracked::Script(name) => self.scripts.contains_key(name),
@@ -103,7 +113,7 @@ impl VrrpConfig {
             Tracked::Process(name) => self.processes.contains_key(name),
         };
         match tracks.iter().find(|track| !is_known(&track.what)) {
-            Some(track) => Err(format!("it tracks the {}, which is not defined", track.what)),
+            Some(track) => Err(BlockProblem::UndefinedTracker(track.what.clone())),
             None => Ok(()),
         }
     }
@@ -112,11 +122,11 @@ impl VrrpConfig {
 fn join<T: PartialEq>(
     ours: &mut BTreeMap<String, T>,
     theirs: BTreeMap<String, T>,
-    word: &str,
-) -> Result<(), String> {
+    keyword: &'static str,
+) -> Result<(), VrrpConfigError> {
     for (name, one) in theirs {
         if ours.get(&name).is_some_and(|other| *other != one) {
-            return Err(format!("two files have a {word} {name}, and they differ: rename one"));
+            return Err(VrrpConfigError::ConflictingDefinitions { keyword, name });
         }
         ours.insert(name, one);
     }
@@ -240,49 +250,49 @@ impl Instance {
         self.group.unwrap_or(if self.is_v6() { GROUP_V6.into() } else { GROUP_V4.into() })
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), BlockProblem> {
         let listed = self.addresses.iter().map(|address| address.ip);
         let mut all = listed.chain(self.peers.iter().copied()).chain(self.source).chain(self.group);
         let (step, most) = if self.advert_version() == 2 { (1000, 255_000) } else { (10, 40_950) };
-        let why = if self.interface.is_empty() {
-            "it needs an interface".into()
+        let problem = if self.interface.is_empty() {
+            BlockProblem::NoInterface
         } else if self.id == 0 {
-            "it needs a virtual_router_id from 1 to 255".into()
+            BlockProblem::NoRouterId
         } else if self.priority == 0 {
-            "its priority must be from 1 to 255".into()
+            BlockProblem::ZeroPriority
         } else if !matches!(self.version, 2 | 3) {
-            "its version must be 2 or 3".into()
+            BlockProblem::UnknownVersion
         } else if self.down_adverts == 0 {
-            "down_timer_adverts must be at least 1".into()
+            BlockProblem::ZeroDownAdverts
         } else if self.addresses.len() > ADDRESSES_MAX {
-            format!("there is room for {ADDRESSES_MAX} addresses in virtual_ipaddress")
+            BlockProblem::TooManyAddresses
         } else if self.addresses.is_empty() && (self.version == 3 || all.clone().any(|ip| ip.is_ipv6())) {
             // RFC 9568 5.2.5
-            "in version 3 and in IPv6 it needs a virtual_ipaddress: one that nobody uses will do".into()
+            BlockProblem::NoAddress
         } else if self.peers.len() > PEERS_MAX {
-            format!("there is room for {PEERS_MAX} unicast peers")
+            BlockProblem::TooManyPeers
         } else if let Some(ip) = all.find(|ip| ip.is_ipv6() != self.is_v6()) {
-            format!("{ip} is not of its first address's family, as only virtual_ipaddress_excluded may be")
+            BlockProblem::MixedFamilies(ip)
         } else if !(step..=most).contains(&self.advert_ms) || !self.advert_ms.is_multiple_of(step) {
-            "advert_int must be whole seconds up to 255 in version 2, or 0.01 to 40.95 in version 3".into()
+            BlockProblem::InvalidAdvertInterval
         } else {
             return Ok(());
         };
-        Err(why)
+        Err(problem)
     }
 
-    fn beside(&self, other: &Instance) -> Result<(), String> {
+    fn check_conflicts(&self, other: &Instance) -> Result<(), BlockProblem> {
         let can_run_in_parallel = !self.peers.is_empty()
             && !other.peers.is_empty()
             && !self.peers.iter().any(|peer| other.peers.contains(peer));
         let key = |one: &Instance| (one.interface.clone(), one.id, one.multicast_group());
         if self.name == other.name {
-            Err(format!("{} has that name already", other.place))
+            Err(BlockProblem::DuplicateName { location: other.place.clone() })
         } else if key(self) == key(other) && !can_run_in_parallel {
-            let Instance { name, place, id, interface, .. } = other;
-            Err(format!("{name} ({place}) has virtual_router_id {id} on {interface} already"))
+            let Instance { name, place: location, id, interface, .. } = other.clone();
+            Err(BlockProblem::DuplicateRouterId { name, location, id, interface })
         } else if let Some(vmac) = self.vmac.as_ref().filter(|_| self.vmac == other.vmac) {
-            Err(format!("{} has the interface {vmac} already: give use_vmac another name", other.name))
+            Err(BlockProblem::DuplicateVmac { instance: other.name.clone(), vmac: vmac.clone() })
         } else {
             Ok(())
         }

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use base::Mono;
+use base::bytes::be16;
 
 use crate::build::{measure, put};
-use crate::parse::{DONT_FRAGMENT, MORE_FRAGMENTS, number, u16_at};
+use crate::parse::{DONT_FRAGMENT, MORE_FRAGMENTS, number};
 use crate::{Fragment, Ip, PacketOrigin};
 
 /// The memory limit for fragments awaiting reassembly. The oldest datagrams are evicted.
@@ -61,7 +62,7 @@ impl PartialDatagram {
         if offset == 0 {
             let mut head = packet[..ip.header_bytes].to_vec();
             if ip.source.is_ipv4() {
-                let flags = u16_at(&head, 6)? & DONT_FRAGMENT;
+                let flags = be16(&head, 6)? & DONT_FRAGMENT;
                 put(&mut head, 6, flags);
             } else {
                 head.truncate(ip.cut.0);
@@ -177,7 +178,7 @@ pub(crate) fn cut(packet: &[u8], limit: usize, id: u32, each: &mut dyn FnMut(&[u
     let (head, data) = packet.split_at(if is_v4 { ip.header_bytes } else { ip.cut.0 });
     let room =
         Some(limit.checked_sub(head.len() + if is_v4 { 0 } else { 8 })? & !7).filter(|room| *room > 0)?;
-    let (flags, later) = (u16_at(head, 6)? & DONT_FRAGMENT, is_v4.then(|| later_fragment_header(head)));
+    let (flags, later) = (be16(head, 6)? & DONT_FRAGMENT, is_v4.then(|| later_fragment_header(head)));
     let mut fragment = Vec::with_capacity(limit);
     for (n, piece) in data.chunks(room).enumerate() {
         let (offset, has_more) = ((n * room) as u16, (n + 1) * room < data.len());

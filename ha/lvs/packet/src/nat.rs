@@ -3,11 +3,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use base::bytes::be16;
 use lvs_model::{Protocol, Tuple};
 
 use crate::build::{measure, put, seal};
 use crate::checksum::{OnesComplementSum, adjusted, for_udp};
-use crate::parse::u16_at;
 use crate::{Headers, Ip};
 
 /// The TCP option that carries the client's port and address, as DPVS writes it and the toa module reads it.
@@ -43,7 +43,7 @@ pub(crate) fn translate(packet: &mut [u8], ip: &Ip, old: &Tuple, new: &Tuple) {
             .fold(OnesComplementSum::default(), |sum, end| sum.address(end.ip()).word(end.port()))
     };
     let follow = |checksum| adjusted(checksum, sum(old), sum(new));
-    match (old.protocol, u16_at(header, 6), u16_at(header, TCP_CHECKSUM)) {
+    match (old.protocol, be16(header, 6), be16(header, TCP_CHECKSUM)) {
         (Protocol::Udp, Some(checksum @ 1..), _) => put(header, 6, for_udp(follow(checksum))),
         (Protocol::Tcp, _, Some(checksum)) => put(header, TCP_CHECKSUM, follow(checksum)),
         _ => {}
@@ -77,7 +77,7 @@ pub(crate) fn write_client_option(
 ) {
     let (at, mut end) = (headers.ip.header_bytes, headers.data_at);
     let sum = |packet: &[u8], end| OnesComplementSum::of(&packet[at..end]).word((packet.len() - at) as u16);
-    let checksum = u16_at(packet, at + TCP_CHECKSUM).unwrap_or(0);
+    let checksum = be16(packet, at + TCP_CHECKSUM).unwrap_or(0);
     let old = sum(packet, end);
     blank(&mut packet[at + TCP_BYTES..end]);
     if let Some(client) = client {

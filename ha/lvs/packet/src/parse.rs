@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use base::bytes::be16;
 use lvs_model::{Protocol, TcpFlags, Tuple};
 
 use crate::checksum::OnesComplementSum;
@@ -34,10 +35,6 @@ pub mod number {
 
 pub(crate) const DONT_FRAGMENT: u16 = 0x4000;
 pub(crate) const MORE_FRAGMENTS: u16 = 0x2000;
-
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
-}
 
 fn address_at<const N: usize>(bytes: &[u8], at: usize) -> Option<IpAddr>
 where
@@ -102,14 +99,14 @@ impl Ip {
 
     fn v4(packet: &[u8]) -> Option<Ip> {
         let header: &[u8; 20] = packet.first_chunk()?;
-        let (id, flags) = (u16_at(header, 4)?.into(), u16_at(header, 6)?);
+        let (id, flags) = (be16(header, 4)?.into(), be16(header, 6)?);
         let (offset, has_more) = (usize::from(flags & 0x1fff) * 8, flags & MORE_FRAGMENTS != 0);
         Some(Ip {
             source: address_at::<4>(header, 12)?,
             destination: address_at::<4>(header, 16)?,
             protocol: header[9],
             header_bytes: Some(usize::from(header[0] & 15) * 4).filter(|bytes| *bytes >= 20)?,
-            bytes: u16_at(header, 2)?.into(),
+            bytes: be16(header, 2)?.into(),
             ttl: header[8],
             class: header[1],
             may_fragment: flags & DONT_FRAGMENT == 0,
@@ -125,9 +122,9 @@ impl Ip {
             destination: address_at::<16>(header, 24)?,
             protocol: header[6],
             header_bytes: 40,
-            bytes: 40 + usize::from(u16_at(header, 4)?),
+            bytes: 40 + usize::from(be16(header, 4)?),
             ttl: header[7],
-            class: (u16_at(header, 0)? >> 4) as u8,
+            class: (be16(header, 0)? >> 4) as u8,
             may_fragment: false,
             fragment: None,
             cut: (40, 6),
@@ -168,8 +165,8 @@ impl Ip {
     pub fn tuple(&self, packet: &[u8]) -> Option<Tuple> {
         let protocol = Protocol::of(self.protocol).filter(|_| self.fragment.is_none_or(|f| f.offset == 0))?;
         let payload = self.payload(packet);
-        let source = SocketAddr::new(self.source, u16_at(payload, 0)?);
-        Some(Tuple { protocol, source, destination: SocketAddr::new(self.destination, u16_at(payload, 2)?) })
+        let source = SocketAddr::new(self.source, be16(payload, 0)?);
+        Some(Tuple { protocol, source, destination: SocketAddr::new(self.destination, be16(payload, 2)?) })
     }
 }
 
@@ -207,7 +204,7 @@ impl Headers {
     /// Whether the TCP or UDP checksum is correct, or is omitted in UDP over IPv4.
     pub fn is_intact(&self, packet: &[u8]) -> bool {
         let (ip, payload) = (&self.ip, self.ip.payload(packet));
-        if ip.protocol == number::UDP && u16_at(payload, 6) == Some(0) {
+        if ip.protocol == number::UDP && be16(payload, 6) == Some(0) {
             return ip.source.is_ipv4();
         }
         OnesComplementSum::pseudo(ip.source, ip.destination, ip.protocol, payload.len())

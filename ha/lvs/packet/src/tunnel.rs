@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use base::bytes::be16;
 use lvs_model::{Tunnel, TunnelChecksum, Tuple};
 
 use crate::Ip;
 use crate::build::{Header, put};
 use crate::checksum::{OnesComplementSum, for_udp};
-use crate::parse::{number, u16_at};
+use crate::parse::number;
 
 const GRE_HAS_CHECKSUM: u8 = 0x80;
 
@@ -83,7 +84,7 @@ pub(crate) fn inside<'a>(ip: &Ip, packet: &'a [u8]) -> Option<&'a [u8]> {
         _ if ip.fragment.is_some_and(|fragment| fragment.offset > 0) => return None,
         number::IPV4 | number::IPV6 => 0,
         number::GRE => between(Tunnel::Gre { checksum: payload.first()? & GRE_HAS_CHECKSUM != 0 }),
-        number::UDP if matches!(u16_at(payload, 8)?.to_be_bytes(), [0, number::IPV4 | number::IPV6]) => 12,
+        number::UDP if matches!(be16(payload, 8)?.to_be_bytes(), [0, number::IPV4 | number::IPV6]) => 12,
         _ => return None,
     };
     payload.get(at..)

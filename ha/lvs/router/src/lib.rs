@@ -19,10 +19,10 @@ mod trackers;
 
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 
 use base::lock;
 use lvs_model::vrrp::{VrrpConfig, VrrpInstanceView};
+use task::Task;
 
 use crate::engine::VrrpEngine;
 use crate::shared::VrrpShared;
@@ -30,7 +30,7 @@ use crate::shared::VrrpShared;
 /// The virtual routers of a host, in the network namespace of the thread that starts them. They stop when this value is dropped.
 pub struct Routers {
     shared: Arc<VrrpShared>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<Task>>,
 }
 
 impl Routers {
@@ -39,7 +39,7 @@ impl Routers {
     pub fn start(may_take_over: Arc<dyn Fn() -> bool + Send + Sync>) -> io::Result<Routers> {
         let shared = Arc::new(VrrpShared::new()?);
         let engine = VrrpEngine::new(shared.clone(), may_take_over)?;
-        let thread = std::thread::Builder::new().name("vrrp".into()).spawn(move || engine.run())?;
+        let thread = task::spawn("vrrp", move || engine.run())?;
         Ok(Routers { shared, thread: Mutex::new(Some(thread)) })
     }
 
@@ -59,7 +59,7 @@ impl Routers {
     pub fn stop(&self) {
         lock(&self.shared.orders).ends = true;
         self.shared.wake();
-        if lock(&self.thread).take().is_some_and(|thread| thread.join().is_err()) {
+        if lock(&self.thread).take().is_some_and(|thread| thread.join().is_none()) {
             tracing::error!("vrrp: its thread has failed; the addresses go with their lease");
         }
     }

@@ -32,11 +32,8 @@ impl Notifier {
             }
             Entry::Vacant(none) => {
                 let (queues, whose) = (self.0.clone(), name.to_owned());
-                match std::thread::Builder::new()
-                    .name("vrrp-notify".into())
-                    .spawn(move || work(&queues, &whose))
-                {
-                    Ok(_) => drop(none.insert([script].into())),
+                match task::detach("vrrp-notify", move || work(&queues, &whose)) {
+                    Ok(()) => drop(none.insert([script].into())),
                     Err(e) => tracing::warn!("vrrp: {name}: a notify script cannot be run: {e}"),
                 }
             }

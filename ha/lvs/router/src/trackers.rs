@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use lvs_model::vrrp::{
     ArgumentMatch, TRACKERS_MAX, Tracked, TrackedFile, TrackedProcess, TrackedScript, VrrpConfig,
 };
 use lvs_vrrp::TrackerReading;
+use task::Worker;
 
 use crate::shared::VrrpShared;
 
@@ -32,7 +33,7 @@ struct TrackerThread {
     /// Distinguishes this tracker's readings from those of the tracker that it replaced.
     number: u64,
     /// The thread ends when this is dropped.
-    _shutdown_guard: Sender<()>,
+    _worker: Worker,
 }
 
 pub struct Trackers {
@@ -77,27 +78,25 @@ impl Trackers {
 
     fn start(&mut self, what: &Tracked, job: TrackerJob) -> io::Result<()> {
         self.started += 1;
-        let (leash, held) = channel::<()>();
-        let running = TrackerThread { job: job.clone(), number: self.started, _shutdown_guard: leash };
+        let polled = job.clone();
         let (shared, sender, its, number) =
             (self.shared.clone(), self.sender.clone(), what.clone(), self.started);
-        std::thread::Builder::new().name("vrrp-track".into()).spawn(move || {
+        let worker = Worker::start("vrrp-track", move |stop| {
             let mut last = None;
             loop {
                 let began = Instant::now();
-                let (reading, pause) = job.look(last.as_ref());
+                let (reading, pause) = polled.look(last.as_ref());
                 if sender.send((its.clone(), number, reading.clone())).is_err() {
                     return;
                 }
                 shared.wake();
                 last = Some(reading);
-                if held.recv_timeout(pause.saturating_sub(began.elapsed())) != Err(RecvTimeoutError::Timeout)
-                {
+                if stop.wait(pause.saturating_sub(began.elapsed())) {
                     return;
                 }
             }
         })?;
-        self.running.insert(what.clone(), running);
+        self.running.insert(what.clone(), TrackerThread { job, number, _worker: worker });
         Ok(())
     }
 
@@ -114,9 +113,11 @@ impl TrackerJob {
         match self {
             TrackerJob::Script(one) => {
                 let limit = Duration::from_millis(one.timeout_ms.unwrap_or(one.interval_ms).into());
-                let ended = lvs_checks::run_script(&one.script, limit)
-                    .and_then(|code| if code == 0 { Ok(()) } else { Err(format!("status {code}")) });
-                (TrackerReading::Ran(ended), Duration::from_millis(one.interval_ms.max(10).into()))
+                let reading = match lvs_checks::run_script(&one.script, limit) {
+                    Ok(code) => TrackerReading::Exited(code),
+                    Err(error) => TrackerReading::ScriptFailed(error.to_string()),
+                };
+                (reading, Duration::from_millis(one.interval_ms.max(10).into()))
             }
             TrackerJob::File(file) => {
                 if let (None, Err(e)) = (last, if last.is_none() { initialise(file) } else { Ok(()) }) {

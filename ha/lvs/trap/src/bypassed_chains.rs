@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 
+use base::bytes::ne32;
 use netlink::{Message, ReceivedAttributes, Socket};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 
@@ -132,16 +133,15 @@ fn is_legacy_used(domain: AddressFamily, level: i32, entry_bytes: usize) -> Opti
         buffer[32..36].copy_from_slice(&size.to_ne_bytes());
         sys::get_option(&socket, level, name, &mut buffer).ok().map(|()| buffer)
     };
-    let number = |bytes: &[u8], at: usize| bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
     // struct ipt_getinfo
     let info = ask(IPT_SO_GET_INFO, 84, 0)?;
-    let (first, last, size) = (number(&info, 40)?, number(&info, 60)?, number(&info, 80)?);
+    let (first, last, size) = (ne32(&info, 40)?, ne32(&info, 60)?, ne32(&info, 80)?);
     if first != last || size as usize > LEGACY_BYTES_MAX {
         return Some(true);
     }
     // In the `struct ipt_get_entries`, the verdict follows a `struct xt_entry_target`, and is -1 for DROP.
     let entries = ask(IPT_SO_GET_ENTRIES, 40 + size as usize, size)?;
-    Some(number(&entries, 40 + last as usize + entry_bytes + 32)? == u32::MAX)
+    Some(ne32(&entries, 40 + last as usize + entry_bytes + 32)? == u32::MAX)
 }
 
 /// Lists the matching legacy iptables chains. Only existing tables are inspected, because querying a table would create it.

@@ -7,7 +7,6 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use base::Mono;
@@ -18,6 +17,7 @@ use lvs_packet::{
 use reactor::clock;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::Errno;
+use task::Task;
 
 use crate::raw_output::{RawSockets, RouteCache};
 use crate::reinject::Reinjector;
@@ -81,7 +81,7 @@ impl PacketThreadShared {
 /// The packet thread. It stops when this value is dropped.
 pub struct PacketThread {
     common: Arc<PacketThreadShared>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Task>,
 }
 
 impl PacketThread {
@@ -108,7 +108,7 @@ impl PacketThread {
             output: OutputPackets::default(),
             stamps: Vec::new(),
         };
-        let thread = thread::Builder::new().name("lvs-packets".into()).spawn(move || work.run())?;
+        let thread = task::spawn("lvs-packets", move || work.run())?;
         Ok(PacketThread { common, thread: Some(thread) })
     }
 
@@ -126,7 +126,7 @@ impl Drop for PacketThread {
         self.common.has_ended.store(true, Ordering::Relaxed);
         // If the wakeup fails, the thread notices within a second. The panic hook has already reported any panic.
         let _ = rustix::io::write(&self.common.wakeup_fd, &1_u64.to_ne_bytes());
-        let _ = self.thread.take().map(JoinHandle::join);
+        self.thread.take().and_then(Task::join);
     }
 }
 
@@ -200,7 +200,7 @@ impl PacketWorker {
             }
             // A device that is down reports an error continuously.
             if both[0].revents().contains(PollFlags::ERR) {
-                thread::sleep(ROUTE_CACHE_EXPIRY / 20);
+                std::thread::sleep(ROUTE_CACHE_EXPIRY / 20);
             }
         }
         Ok(())

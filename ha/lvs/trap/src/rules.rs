@@ -88,7 +88,7 @@ fn word(family: Family) -> &'static str {
 }
 
 fn hex(mac: &[u8; 6]) -> String {
-    format!("0x{}", mac.map(|byte| format!("{byte:02x}")).concat())
+    format!("0x{}", base::hex::encode(mac))
 }
 
 /// A rule that accepts frames which a bridge forwards to another host.

@@ -40,7 +40,7 @@ pub struct PacketStamp {
 /// Returns a frame's stamp, and its packet as it was before `dup` decremented the TTL and set DF.
 pub fn open(frame: &mut [u8]) -> Option<(PacketStamp, &[u8])> {
     let (header, packet) = frame.split_at_mut_checked(ETHERNET_BYTES)?;
-    let word = |at: usize| header[at..].first_chunk().copied().map(u32::from_be_bytes);
+    let word = |at| base::bytes::be32(header, at);
     let (priority, mark) = (word(0).filter(|priority| priority & KIND_MASK == CAPTURED)?, word(4)?);
     // The kernel's own frames, such as router solicitations, have the device's address here.
     word(8).filter(|padding| *padding == 0)?;

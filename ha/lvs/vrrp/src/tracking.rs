@@ -29,8 +29,10 @@ pub struct TrackedLink {
 /// The result of polling a tracked object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrackerReading {
-    /// A script succeeded, or failed for the given reason.
-    Ran(Result<(), String>),
+    /// A script exited with this code.
+    Exited(i32),
+    /// A script did not start or did not exit normally, for the given reason.
+    ScriptFailed(String),
     /// The number in a file.
     Number(i64),
     /// The number of running processes.
@@ -98,11 +100,14 @@ impl HostFacts {
                 let before = self.verdicts.insert(what.clone(), TrackerVerdict::Number(number));
                 return !matches!(before, Some(TrackerVerdict::Number(before)) if before == number);
             }
-            (Tracked::Script(name), TrackerReading::Ran(ended)) => {
-                let Some(script) = setup.scripts.get(name) else { return false };
-                let times = if ended.is_ok() { script.rise } else { script.fall };
-                (ended.err(), times, 0)
-            }
+            (Tracked::Script(name), reading) => match (setup.scripts.get(name), reading) {
+                (Some(script), TrackerReading::Exited(0)) => (None, script.rise, 0),
+                (Some(script), TrackerReading::Exited(code)) => {
+                    (Some(format!("status {code}")), script.fall, 0)
+                }
+                (Some(script), TrackerReading::ScriptFailed(reason)) => (Some(reason), script.fall, 0),
+                _ => return false,
+            },
             (Tracked::Process(name), TrackerReading::Count(count)) => match setup.processes.get(name) {
                 Some(one) if (one.quorum..=one.quorum_max).contains(&count) => (None, 1, one.up_delay_ms),
                 Some(one) => (Some(format!("{count} of it run")), 1, one.down_delay_ms),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use base::Root;
 use ha_agents::AddressLocality;
+use lvs_engine::HostError;
 use lvs_model::sync::{IPVS_SYNC_GROUP, SyncSettings, SyncTransport};
 use sha2::{Digest, Sha256};
 
@@ -33,7 +34,7 @@ impl DirectorEnvironment {
 
 impl lvs_engine::DirectorHost for DirectorEnvironment {
     /// Derives a key from the cluster key, which is not used directly because it has other purposes.
-    fn key(&self) -> Result<Option<Vec<u8>>, String> {
+    fn key(&self) -> Result<Option<Vec<u8>>, HostError> {
         if self
             .root
             .join(ha_engine::KEY_PATH)
@@ -43,15 +44,15 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
             return Ok(None);
         }
         self.warned.call_once(|| ha_engine::warn_if_key_exposed(&self.root.join(ha_engine::KEY_PATH)));
-        let key = ha_engine::read_key(&self.root).map_err(|e| e.to_string())?;
+        let key = ha_engine::read_key(&self.root)?;
         Ok(Some(Sha256::new().chain_update("plinth lvs sync 1").chain_update(key.0).finalize().to_vec()))
     }
 
-    fn peers(&self) -> Result<Option<SyncSettings>, String> {
+    fn peers(&self) -> Result<Option<SyncSettings>, HostError> {
         if !ha_engine::is_configured(&self.root) {
             return Ok(None);
         }
-        let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
+        let conf = ha_engine::configured(&self.root)?;
         let (mut own, mut others, mut unknown) = (None, Vec::new(), None);
         for node in &conf.nodes {
             let found = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT);
@@ -70,13 +71,13 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
             (Some(own), _) if !others.is_empty() => {
                 Ok(Some(SyncSettings { id: 0, reach: SyncTransport::Peers { own, others }, bytes_max: 0 }))
             }
-            (_, Some(why)) => Err(why),
+            (_, Some(error)) => Err(error.into()),
             (Some(_), None) => Ok(None),
             (None, None) => Err("no node of cluster.conf has an address of this machine".into()),
         }
     }
 
-    fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), String> {
-        ha_target::ask_away(&*self.context.upgrade().ok_or("the daemon is ending")?, connections)
+    fn ask_away(&self, connections: &[(SocketAddr, SocketAddr)]) -> Result<(), HostError> {
+        Ok(ha_target::ask_away(&*self.context.upgrade().ok_or("the daemon is ending")?, connections)?)
     }
 }

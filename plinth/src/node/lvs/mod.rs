@@ -1,6 +1,5 @@
 //! The load balancer (lvs_engine). It runs on every node, but is idle until it has a service or a configuration file.
 
-mod agent;
 mod environment;
 mod metrics;
 
@@ -8,23 +7,18 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use control::Failure;
+use control::{ControlRequest, Failure};
 use ha_agents::BuiltInAgent;
-use lvs_engine::Engine;
-use lvs_engine::api::op;
-use lvs_model::api::{TableChange, op as ipvsadm};
+use lvs_engine::{Engine, LvsAgent};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
 use super::context::NodeContext;
-use super::control_request::{ControlRequest, answer, done};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 
 /// The maximum number of load balancer problems in the node's status.
 const PROBLEMS_MAX: usize = 10;
-
-const SERVICES_PER_LINE: usize = 16;
 
 /// The subsystem that runs the load balancer.
 pub struct Lvs;
@@ -48,16 +42,7 @@ fn engine(context: &NodeContext) -> Option<Arc<Engine>> {
 pub fn agent(context: &Arc<NodeContext>) -> Arc<dyn BuiltInAgent> {
     let weak = Arc::downgrade(context);
     let engine = Box::new(move || engine(&*weak.upgrade()?));
-    Arc::new(agent::LvsAgent { root: context.root.clone(), engine })
-}
-
-/// Sends the services in chunks, because a large table does not fit in one line.
-fn tell(services: &[impl serde::Serialize], question: &mut ControlRequest<'_>) {
-    services.chunks(SERVICES_PER_LINE).for_each(|piece| question.tell(piece));
-}
-
-fn refused(why: String) -> Failure {
-    Failure::new("other", why)
+    Arc::new(LvsAgent { root: context.root.clone(), engine })
 }
 
 impl Subsystem for Lvs {
@@ -77,9 +62,9 @@ impl Subsystem for Lvs {
 
     fn read_files(&self, context: &NodeContext) {
         if context.state::<LvsState>().has_read.set(()).is_err()
-            && let Some(Err(why)) = engine(context).map(|engine| engine.reload())
+            && let Some(engine) = engine(context)
         {
-            tracing::error!("lvs: {why}");
+            engine.reload_or_log();
         }
     }
 
@@ -88,39 +73,13 @@ impl Subsystem for Lvs {
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[op::STATUS, op::EXPLAIN, ipvsadm::TABLE, ipvsadm::CONNECTIONS]
+        Engine::READ_ONLY_OPERATIONS
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        let engine =
-            engine(context).ok_or_else(|| refused("the load balancer has not started yet".into()))?;
-        match question.op {
-            ipvsadm::CHANGE => answer(engine.change(&question.body::<Vec<TableChange>>()?)),
-            ipvsadm::TABLE => {
-                let mut table = engine.table(question.body()?).map_err(refused)?;
-                tell(&std::mem::take(&mut table.services), question);
-                answer(table)
-            }
-            ipvsadm::CONNECTIONS => {
-                engine.connections(&mut |piece| question.tell(piece)).map(|()| done()).map_err(refused)
-            }
-            op::STATUS => {
-                let mut status = engine.status();
-                tell(&std::mem::take(&mut status.services), question);
-                answer(status)
-            }
-            op::EXPLAIN => answer(engine.explain(&question.body()?).map_err(refused)?),
-            op::RELOAD => answer(engine.reload().map_err(refused)?),
-            op::USE => answer(engine.add_config_file(&question.body::<String>()?).map_err(refused)?),
-            op::FORGET => answer(engine.remove_config_file(&question.body::<String>()?).map_err(refused)?),
-            op::DRAIN => engine.drain(&question.body()?).map(|()| done()).map_err(refused),
-            op::PATH => engine.set_path(question.body()?).map(|()| done()).map_err(refused),
-            _ => Err(question.unknown()),
-        }
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        engine(context)
+            .ok_or_else(|| Failure::new(Failure::OTHER, "the load balancer has not started yet"))?
+            .serve(request)
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {

@@ -3,13 +3,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use base::hex;
 use hmac::{Hmac, KeyInit, Mac};
 use lvs_model::check::{Check, Login, Udp};
 use md5::{Digest, Md5};
 use rustix::net::{SocketType, ipproto};
 use tokio::time::timeout;
 
-use super::{hex, random, xor};
+use super::{random, xor};
 use crate::failure::{ProbeFailure, ProbeResult, fail, said};
 use crate::socket::{self, DatagramSocket};
 use crate::stream::ProbeStream;
@@ -101,7 +102,7 @@ fn sip_status(line: &[u8]) -> Option<ProbeResult> {
 }
 
 pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> ProbeResult {
-    let call = hex(&random::<8>()?);
+    let call = hex::encode(&random::<8>()?);
     if over_tcp {
         let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
         stream.send(options(user, "TCP", stream.own_address()?, &call)).await?;

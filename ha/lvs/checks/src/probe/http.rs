@@ -1,9 +1,10 @@
 //! The HTTP probe (RFC 9112).
 
+use base::hex;
 use lvs_model::check::{BodyMatch, Check, Http, Tls};
 use md5::{Digest, Md5};
 
-use super::{TEXT_BYTES_MAX, find, hex};
+use super::{TEXT_BYTES_MAX, find};
 use crate::failure::{ProbeResult, fail, said};
 use crate::stream::ProbeStream;
 
@@ -109,7 +110,7 @@ async fn judge(http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> Pr
     if let (Some(wanted), Some(framed)) = (http.digest, stream.tap.take()) {
         let digest = std::mem::take(&mut body.digest).finalize();
         if digest[..] != wanted && framed.finalize()[..] != wanted {
-            return fail(format!("its digest is {}", hex(&digest)));
+            return fail(format!("its digest is {}", hex::encode(&digest)));
         }
     }
     match &http.text {

@@ -18,7 +18,7 @@ pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) 
     // If the check is cancelled, this is dropped and the script is killed.
     let wanted = Arc::new(());
     let (script, witness) = (script.clone(), Arc::downgrade(&wanted));
-    match aside(move || crate::script::run(&script, limit, || witness.strong_count() > 0)).await? {
+    match aside(move || Ok(crate::script::run(&script, limit, || witness.strong_count() > 0)?)).await? {
         0 => Ok(None),
         code @ 2.. if sets_weight => Ok(Some(code.unsigned_abs() - 2)),
         code => fail(format!("exit code {code}")),

@@ -1,12 +1,13 @@
 //! The PostgreSQL probe: a login, then a query (protocol version 3.0).
 
+use base::hex;
+use base64ct::{Base64, Encoding};
 use hmac::{Hmac, KeyInit, Mac};
-use iscsi::text::value::{Base64, binary};
 use lvs_model::check::{Login, SqlQuery, Tls};
 use md5::{Digest, Md5};
 use sha2::Sha256;
 
-use super::{ReplyReader, aside, hex, random, xor};
+use super::{ReplyReader, aside, random, xor};
 use crate::failure::{ProbeFailure, ProbeResult, fail, said};
 use crate::stream::ProbeStream;
 
@@ -74,8 +75,8 @@ async fn log_in(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
         (0, _) => return Ok(()),
         (3, _) => send(stream, b"p", &[password.as_bytes(), &[0]].concat()).await?,
         (5, salt) => {
-            let stored = hex(&Md5::digest(format!("{password}{}", login.user)));
-            let proof = hex(&Md5::digest([stored.as_bytes(), &salt].concat()));
+            let stored = hex::encode(&Md5::digest(format!("{password}{}", login.user)));
+            let proof = hex::encode(&Md5::digest([stored.as_bytes(), &salt].concat()));
             send(stream, b"p", format!("md5{proof}\0").as_bytes()).await?;
         }
         (10, methods) if methods.split(|byte| *byte == 0).any(|method| method == SCRAM) => {
@@ -95,14 +96,13 @@ fn hmac(key: &[u8], text: &[u8]) -> ProbeResult<Vec<u8>> {
     Ok(mac.finalize().into_bytes().to_vec())
 }
 
-/// Uses the iSCSI Base64 encoder and strips its `0b` prefix.
-fn base64(bytes: &[u8]) -> String {
-    Base64(bytes).to_string().split_off(2)
+fn decode_salt(text: &str) -> Option<Vec<u8>> {
+    Base64::decode_vec(text).ok().filter(|salt| (1..=SALT_BYTES_MAX).contains(&salt.len()))
 }
 
 /// RFC 5802 3, RFC 7677.
 async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
-    let ours = hex(&random::<16>()?);
+    let ours = hex::encode(&random::<16>()?);
     let first = format!("n=,r={ours}");
     send(
         stream,
@@ -114,7 +114,7 @@ async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
     let field = |name: &str| challenge.split(',').find_map(|field| field.strip_prefix(name));
     let (Some(nonce), Some(salt), Some(iterations @ 1..=ITERATIONS_MAX)) = (
         field("r=").filter(|nonce| nonce.starts_with(&ours)),
-        field("s=").and_then(|salt| binary(&format!("0b{salt}"), SALT_BYTES_MAX)),
+        field("s=").and_then(decode_salt),
         field("i=").and_then(|count| count.parse().ok()),
     ) else {
         return fail("its challenge of SCRAM is malformed, or wants too much work");
@@ -131,8 +131,9 @@ async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
     let (salted, last) = (salted.await?, format!("c=biws,r={nonce}"));
     let (key, said) = (hmac(&salted, b"Client Key")?, format!("{first},{challenge},{last}"));
     let proof = xor(&key, &hmac(&Sha256::digest(&key), said.as_bytes())?);
-    send(stream, b"p", format!("{last},p={}", base64(&proof)).as_bytes()).await?;
-    let theirs = format!("v={}", base64(&hmac(&hmac(&salted, b"Server Key")?, said.as_bytes())?));
+    send(stream, b"p", format!("{last},p={}", Base64::encode_string(&proof)).as_bytes()).await?;
+    let theirs =
+        format!("v={}", Base64::encode_string(&hmac(&hmac(&salted, b"Server Key")?, said.as_bytes())?));
     if request(stream).await?.1.starts_with(theirs.as_bytes()) {
         Ok(())
     } else {

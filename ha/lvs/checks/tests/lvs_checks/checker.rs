@@ -58,7 +58,7 @@ fn script_exit_status_sets_health_and_weight() {
     );
     assert_eq!([of("exit 12", false), of("kill -9 $$", true)], ["exit code 12", "ended by signal 9"]);
     assert_eq!(
-        run_script(&sh("sleep 600"), Duration::from_millis(50)).unwrap_err(),
+        run_script(&sh("sleep 600"), Duration::from_millis(50)).unwrap_err().to_string(),
         "sh: no end within 0.05 s"
     );
 }
@@ -69,8 +69,15 @@ fn script_runs_as_the_configured_user_needs_root() {
         user: Some(user.into()),
         ..sh("test $(id -un) = $USER -a $HOME = ~nobody -a $(id -G) = 65534")
     };
-    assert_eq!(run_script(&as_user("nobody"), TEST_TIMEOUT), Ok(0), "this needs root");
-    assert_eq!(run_script(&as_user("no one"), TEST_TIMEOUT).unwrap_err(), "sh: there is no user no one");
+    assert_eq!(
+        run_script(&as_user("nobody"), TEST_TIMEOUT).map_err(|error| error.to_string()),
+        Ok(0),
+        "this needs root"
+    );
+    assert_eq!(
+        run_script(&as_user("no one"), TEST_TIMEOUT).unwrap_err().to_string(),
+        "sh: there is no user no one"
+    );
 }
 
 #[test]
@@ -86,10 +93,15 @@ fn guarded_script_must_be_writable_only_by_root_needs_root() {
             TEST_TIMEOUT,
         )
     };
-    assert_eq!(run(true), Ok(0), "this needs root");
+    assert_eq!(run(true).map_err(|error| error.to_string()), Ok(0), "this needs root");
     fs::set_permissions(&inner, Permissions::from_mode(0o777)).unwrap();
-    assert!(run(true).unwrap_err().contains(&format!("others than root may change {}", inner.display())));
-    assert_eq!(run(false), Ok(0));
+    assert!(
+        run(true)
+            .unwrap_err()
+            .to_string()
+            .contains(&format!("others than root may change {}", inner.display()))
+    );
+    assert_eq!(run(false).map_err(|error| error.to_string()), Ok(0));
 
     let path = folder.path().join("a.conf").display().to_string();
     let service =

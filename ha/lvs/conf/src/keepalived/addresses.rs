@@ -8,6 +8,7 @@ use super::keywords::KeywordArgs;
 use crate::diagnostics::{Result, hint, quoted};
 use crate::encoding;
 use crate::value::{self, ValueResult};
+use crate::value_error::ValueError;
 
 const SCOPES: [(&str, u8); 5] = [("global", 0), ("universe", 0), ("site", 200), ("link", 253), ("host", 254)];
 const ADDRESS_KEYWORDS: [&str; 15] = [
@@ -61,8 +62,12 @@ pub(super) fn addresses(into: &mut Vec<Address>, args: &mut KeywordArgs<'_>) -> 
             (Some(word), None) => return Err(entry.error(format!("the address comes before {word}"))),
             (None, _) => {}
         }
-        let wrong = |text: &str, why| {
-            if text.contains(['.', ':']) { why } else { format!("{why}{}", hint(text, ADDRESS_KEYWORDS)) }
+        let wrong = |text: &str, error| {
+            if text.contains(['.', ':']) {
+                error
+            } else {
+                ValueError::WithHint { error: Box::new(error), hint: hint(text, ADDRESS_KEYWORDS) }
+            }
         };
         let (ip, prefix) = entry.parse(|text| value::network(text).map_err(|why| wrong(text, why)))?;
         into.extend(last.replace(Address { prefix, ..Address::new(ip) }));
@@ -84,9 +89,7 @@ fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Resu
             address.broadcast = Some(match args.one_of(&["+", "-"]) {
                 Some("+") => Ipv4Addr::from_bits(ip.to_bits() | hosts),
                 Some(_) => Ipv4Addr::from_bits(ip.to_bits() & !hosts),
-                None => args.parse(|text| {
-                    text.parse().map_err(|_| format!("{} is not an IPv4 address", quoted(text)))
-                })?,
+                None => args.parse(|text| text.parse().map_err(|_| ValueError::Ipv4Address(text.into())))?,
             });
         }
         "peer" | "use_vmac" | "autojoin" => {

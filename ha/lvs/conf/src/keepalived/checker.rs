@@ -13,6 +13,7 @@ use super::tracked::{self, TrackerDefinitions, TrackerReference};
 use crate::diagnostics::{Result, SourceLocation, quoted};
 use crate::perl_regex;
 use crate::value::{self, COUNT_MAX, DEFAULT_INITIATOR_NAME, ValueResult};
+use crate::value_error::ValueError;
 
 /// How often a tracked file is read.
 const FILE_INTERVAL_MS: u32 = 500;
@@ -301,14 +302,13 @@ fn regex_options(url: &mut Url, args: &mut KeywordArgs<'_>) -> Result {
 }
 
 fn sni(text: &str) -> ValueResult<String> {
-    value::server_name(text).ok_or_else(|| format!("{} is no name of a host", quoted(text)))
+    value::server_name(text).ok_or_else(|| ValueError::HostName(text.into()))
 }
 
 fn digest(text: &str) -> ValueResult<[u8; 16]> {
-    let digest = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32 && !text.starts_with('+'));
-    digest
-        .map(u128::to_be_bytes)
-        .ok_or_else(|| format!("{} is not an MD5 sum of 32 hexadecimal digits", quoted(text)))
+    base::hex::decode(text)
+        .and_then(|bytes| bytes.try_into().ok())
+        .ok_or_else(|| ValueError::Md5Digest(text.into()))
 }
 
 fn statuses(text: &str) -> ValueResult<(u16, u16)> {

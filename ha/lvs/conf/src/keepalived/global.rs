@@ -149,7 +149,7 @@ const KEYWORDS: Keywords<GlobalDefs> = &[
     (
         "router_id lvs_id",
         Set(|_, a| {
-            a.maybe(|_| Ok(()));
+            a.maybe(|_| Some(()));
             a.drop_rest();
             Ok(())
         }),
@@ -345,7 +345,7 @@ fn pem(args: &mut KeywordArgs<'_>, what: &str) -> Result<String> {
         Ok(Some(text)) if text.contains(&format!("{what}-----")) => return Ok(path),
         Ok(Some(_)) => format!("it has no {what} in PEM"),
         Ok(None) => "there is no such file".into(),
-        Err(why) => why,
+        Err(error) => error.to_string(),
     };
     Err(args.error(format!("{path}: {why}")))
 }

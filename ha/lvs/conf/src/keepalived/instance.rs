@@ -13,6 +13,7 @@ use super::keywords::{KeywordArgs, KeywordTable, Keywords};
 use super::tracked::{self, TrackerDefinitions, TrackerReference};
 use crate::diagnostics::{Notices, Result, SourceLocation};
 use crate::value;
+use crate::value_error::ValueError;
 
 pub(super) const BFD_HINT: &str = "let a BFD daemon (FRR's bfdd) keep the session, and ask it from a script";
 
@@ -173,8 +174,7 @@ pub(super) const AUTHENTICATION: KeywordTable<InstanceDraft> = KeywordTable {
 };
 
 fn multicast(text: &str) -> value::ValueResult<IpAddr> {
-    value::ip(text)
-        .and_then(|ip| if ip.is_multicast() { Ok(ip) } else { Err(format!("{ip} is no multicast group")) })
+    value::ip(text).and_then(|ip| if ip.is_multicast() { Ok(ip) } else { Err(ValueError::NotMulticast(ip)) })
 }
 
 fn peer(peers: &mut Vec<IpAddr>, args: &mut KeywordArgs<'_>) -> Result {

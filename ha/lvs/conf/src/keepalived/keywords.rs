@@ -203,8 +203,8 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// Consumes the next value if `parse` accepts it.
-    pub fn maybe<T>(&mut self, parse: impl FnOnce(&str) -> ValueResult<T>) -> Option<T> {
-        let value = parse(&self.rest.first()?.text()).ok()?;
+    pub fn maybe<T>(&mut self, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+        let value = parse(&self.rest.first()?.text())?;
         self.take().ok().map(|_| value)
     }
 
@@ -233,7 +233,7 @@ impl<'a> KeywordArgs<'a> {
     /// file has been working without the statement.
     pub fn is_miscased(&mut self, names: &[&str]) -> bool {
         let of = |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
-        let Some(name) = self.maybe(|text| of(text).ok_or_else(String::new)) else { return false };
+        let Some(name) = self.maybe(of) else { return false };
         let statement = format!("{} {}", self.word.raw, self.last.raw);
         self.notice(format!("{statement} has no effect, as in keepalived: write {name} if that is meant"));
         self.drop_rest();

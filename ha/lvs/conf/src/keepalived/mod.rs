@@ -14,7 +14,7 @@ mod tracked;
 mod virtual_server;
 
 use lvs_model::desired::{DesiredConfig, Script};
-use lvs_model::vrrp::{INSTANCES_MAX, VrrpConfig};
+use lvs_model::vrrp::{INSTANCES_MAX, VrrpConfig, VrrpConfigError};
 
 #[cfg(test)]
 pub(crate) use self::audit_contexts::contexts;
@@ -113,17 +113,18 @@ pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result
         address.interface.get_or_insert_with(|| global.default_interface.as_deref().unwrap_or("eth0").into());
     }
     definitions.hand_over(&mut setup, &mut reader.notices);
-    setup.check().map_err(|text| placed(path, &text))?;
+    setup.check().map_err(|error| locate(path, error))?;
     let sync = global.sync.map(|sync| sync.settings(&setup)).transpose()?;
     let (timeouts, notices) = (global.timeouts, reader.notices.lines);
     Ok(DesiredConfig { services: services.all, vrrp: setup, sync, timeouts, auto_reloads: false, notices })
 }
 
-/// Builds an error from a message that may start with the location of an instance or a group.
-fn placed(path: &str, text: &str) -> Error {
-    match text.find(": vrrp_") {
-        Some(at) => Error { place: text[..at].into(), ..SourceLocation::whole(path).error(&text[at + 2..]) },
-        None => SourceLocation::whole(path).error(text),
+/// Reports an error at its instance or group, or otherwise for the whole file.
+fn locate(path: &str, error: VrrpConfigError) -> Error {
+    let file = SourceLocation::whole(path);
+    match error {
+        VrrpConfigError::Block { location, block } => Error { place: location, ..file.error(block) },
+        error => file.error(error),
     }
 }
 

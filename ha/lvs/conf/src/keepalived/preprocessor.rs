@@ -186,10 +186,11 @@ impl Preprocessor<'_> {
 
     fn include(&mut self, kind: &str, name: &str, place: &SourceLocation, depth: usize) -> Result {
         let refuse = |why: String| place.error(format!("include {}: {why}", quoted(name)));
+        let glob_failed = |error: glob::GlobError| refuse(error.to_string());
         if name.is_empty() {
             return Err(place.error("include needs the name of a file"));
         }
-        let (patterns, mut found) = (glob::alternatives(name).map_err(refuse)?, 0);
+        let (patterns, mut found) = (glob::alternatives(name).map_err(glob_failed)?, 0);
         for pattern in &patterns {
             let is_pattern = glob::is_pattern(pattern);
             let relative = pattern.trim_start_matches("./");
@@ -198,7 +199,8 @@ impl Preprocessor<'_> {
             } else {
                 format!("{}/{relative}", self.folder())
             };
-            let paths = if is_pattern { glob::find(&path, self.files).map_err(refuse)? } else { vec![path] };
+            let paths =
+                if is_pattern { glob::find(&path, self.files).map_err(glob_failed)? } else { vec![path] };
             self.asked += paths.len() + 1;
             if self.asked > FILES_MAX {
                 return Err(refuse(format!("more than {FILES_MAX} files are asked for")));

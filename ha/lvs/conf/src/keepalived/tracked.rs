@@ -66,7 +66,7 @@ pub(super) const FILE: KeywordTable<TrackerDraft<TrackedFile>> = KeywordTable {
             "init_file",
             Set(|d, a| {
                 d.it.initial =
-                    Some(a.maybe(|text| value::number(text, i32::MIN..=i32::MAX)).unwrap_or(0).into());
+                    Some(a.maybe(|text| value::number(text, i32::MIN..=i32::MAX).ok()).unwrap_or(0).into());
                 d.it.overwrites = a.one_of(&["overwrite"]).is_some();
                 Ok(())
             }),

@@ -18,6 +18,7 @@ use super::tracked::TrackerDefinitions;
 use crate::diagnostics::{Notices, Result, SourceLocation, hint};
 use crate::services::{self, DEFAULT_PERSISTENCE_S, ServiceCollector};
 use crate::value::{self, SECONDS_MAX};
+use crate::value_error::ValueError;
 
 /// Maximum number of checks per real server.
 const CHECKS_MAX: usize = 64;
@@ -44,12 +45,12 @@ impl VirtualServerGroups {
             if args.one_of(&["fwmark"]).is_some() {
                 entries.push(VirtualAddressOrMark::Mark(
                     args.number(1..=u32::MAX)?,
-                    args.maybe(|text| value::choice(text, &FAMILIES)),
+                    args.maybe(|text| value::choice(text, &FAMILIES).ok()),
                 ));
                 return Ok(());
             }
             let range = args.parse(|text| value::range(text, SERVICES_MAX.saturating_sub(entries.len())))?;
-            let port = args.maybe(|text| value::number(text, 0..=u16::MAX)).unwrap_or(0);
+            let port = args.maybe(|text| value::number(text, 0..=u16::MAX).ok()).unwrap_or(0);
             entries
                 .extend(range.into_iter().map(|ip| VirtualAddressOrMark::Address(SocketAddr::new(ip, port))));
             Ok(())
@@ -254,7 +255,7 @@ pub(super) const REAL_SERVER: KeywordTable<RealServerDraft> = KeywordTable {
 
 fn address(args: &mut KeywordArgs<'_>) -> Result<SocketAddr> {
     let apart = |text: &str| match text.parse::<SocketAddr>() {
-        Ok(both) => Err(format!("write {} {}, with a space", both.ip(), both.port())),
+        Ok(both) => Err(ValueError::AttachedPort(both)),
         Err(_) => value::host(text),
     };
     Ok(SocketAddr::new(args.parse(apart)?, args.port()?))

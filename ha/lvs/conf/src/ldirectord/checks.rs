@@ -12,6 +12,7 @@ use crate::diagnostics::{Notices, Result, SourceLocation};
 use crate::host_access::ScriptProblem;
 use crate::perl_regex;
 use crate::value::{self, DEFAULT_INITIATOR_NAME};
+use crate::value_error::ValueError;
 
 /// Service names, each with the port from which it is inferred.
 const SERVICES: [(&str, u16); 22] = [
@@ -333,7 +334,7 @@ fn dns(request: &str, expect: String, over_tcp: bool) -> value::ValueResult<Prob
             12,
         ),
         Err(_) if request.is_empty() => {
-            return Err("a check of the DNS needs a request: a name or an address".into());
+            return Err(ValueError::MissingDnsRequest);
         }
         Err(_) => (value::domain(request)?, 1),
     };

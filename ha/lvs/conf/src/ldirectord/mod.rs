@@ -17,6 +17,7 @@ use self::settings::{CheckType, DeferredValue, KEYWORDS, KeywordScope, Ldirector
 use crate::diagnostics::{Notices, Result, SourceLocation, hint, quoted};
 use crate::host_access::HostAccess;
 use crate::services::{self, ServiceCollector};
+use crate::value_error::ValueError;
 use crate::{encoding, value};
 
 /// Keywords that may be repeated, and whose values accumulate.
@@ -187,9 +188,8 @@ impl VirtualSection {
                 SocketAddr::new(names.host(host, family).map_err(wrong)?, names.port(port).map_err(wrong)?)
             }
             (mark, None) => {
-                let mark = value::number(mark, 1..=u32::MAX).map_err(|_| {
-                    wrong(format!("{} is neither HOST:PORT nor a mark above 0", quoted(text)))
-                })?;
+                let mark = value::number(mark, 1..=u32::MAX)
+                    .map_err(|_| wrong(ValueError::VirtualService(text.into())))?;
                 return match &self.own.protocol {
                     Some((Some(_), place)) => Err(place.error("the protocol of a mark is fwm")),
                     _ => Ok(ServiceKey::Mark { mark, family }),
@@ -204,7 +204,7 @@ impl VirtualSection {
             None => Protocol::Tcp,
         };
         if address.port() == 0 && self.own.persistence_s.is_none() {
-            return Err(wrong("port 0, which stands for all, needs persistent=".into()));
+            return Err(wrong(ValueError::PortZeroNotPersistent));
         }
         Ok(ServiceKey::Port { protocol, address })
     }

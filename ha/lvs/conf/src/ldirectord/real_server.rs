@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use lvs_model::{Family, ForwardMethod, SERVERS_MAX, Server, Tunnel, WEIGHT_MAX};
 
 use super::resolver::{CachingResolver, split};
-use crate::diagnostics::quoted;
 use crate::value::{self, ValueResult};
+use crate::value_error::ValueError;
 
 const FORWARDING_METHODS: [(&str, ForwardMethod); 5] = [
     ("gate", ForwardMethod::Route),
@@ -41,7 +41,7 @@ pub(super) fn real(
     let all = value::between(names.host(first, family)?, names.host(last, family)?, SERVERS_MAX)?;
     let port = port.map_or(Ok(0), |port| names.port(port))?;
     if rest.is_empty() {
-        return Err("gate, masq or ipip must follow the address".into());
+        return Err(ValueError::MissingForwardMethod);
     }
     let mut server = Server::new(
         SocketAddr::new(family.mask(0), port),
@@ -64,8 +64,7 @@ pub(super) fn real(
         }
         rest = before.trim_end();
     }
-    let wrong =
-        || format!("{} is neither a weight, nor \"REQUEST\", \"RECEIVE\", nor l:N or u:N", quoted(rest));
+    let wrong = || ValueError::RealServerOptions(rest.into());
     let pair = if rest.is_empty() { None } else { Some(pair(rest).ok_or_else(wrong)?) };
     Ok(RealServerLine {
         servers: all.into_iter().map(|ip| Server { address: SocketAddr::new(ip, port), ..server }).collect(),

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 
 use lvs_model::Family;
 
-use crate::diagnostics::quoted;
 use crate::encoding;
 use crate::host_access::HostAccess;
 use crate::value::{self, ValueResult};
+use crate::value_error::ValueError;
 
 /// A caching resolver. Each name is looked up only once, because a name server may be slow.
 pub(super) struct CachingResolver<'a> {
@@ -40,7 +40,7 @@ impl<'a> CachingResolver<'a> {
         let all = match bare {
             Some(bare) => vec![value::ip(bare)?],
             None if text.contains(':') => {
-                return Err(format!("{}: an IPv6 address stands in brackets", quoted(text)));
+                return Err(ValueError::MissingBrackets(text.into()));
             }
             // The resolver would accept 10.1 or 010.0.0.1 as an address.
             None if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') => vec![value::ip(text)?],
@@ -49,9 +49,9 @@ impl<'a> CachingResolver<'a> {
         // Use the lowest address, so that a name with several addresses resolves the same way after a reload.
         all.iter().copied().filter(|ip| Family::of(*ip) == family).min().ok_or_else(|| {
             match (all.is_empty(), family) {
-                (true, _) => format!("no address is known for the host {}", quoted(text)),
-                (_, Family::Inet) => format!("{text} is not of IPv4: IPv6 has virtual6, real6 and fallback6"),
-                (_, Family::Inet6) => format!("{text} is not of IPv6: IPv4 has virtual, real and fallback"),
+                (true, _) => ValueError::UnknownHost(text.into()),
+                (_, Family::Inet) => ValueError::HostNotIpv4(text.into()),
+                (_, Family::Inet6) => ValueError::HostNotIpv6(text.into()),
             }
         })
     }
@@ -71,6 +71,6 @@ impl<'a> CachingResolver<'a> {
             let words: Vec<&str> = line.split('#').next()?.split_whitespace().collect();
             words.get(1).filter(|_| words.contains(&name))?.split('/').next()?.parse().ok()
         });
-        port.ok_or_else(|| format!("/etc/services has no port {}: give its number", quoted(name)))
+        port.ok_or_else(|| ValueError::UnknownPort(name.into()))
     }
 }

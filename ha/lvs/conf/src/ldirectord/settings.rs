@@ -8,6 +8,7 @@ use self::KeywordScope::{Both, Section, Top};
 use self::SettingAction::{Refuse, Set, Skip};
 use crate::diagnostics::SourceLocation;
 use crate::value::{self, COUNT_MAX, SECONDS_MAX, ValueResult};
+use crate::value_error::ValueError;
 
 /// A value that is interpreted once the rest of its section is known.
 #[derive(Clone, Debug)]
@@ -24,7 +25,7 @@ impl DeferredValue {
 
     fn unquoted(&self) -> ValueResult<Option<DeferredValue>> {
         if self.text.starts_with('"') && self.plain().len() == self.text.len() {
-            return Err("its quote is not closed at the end of the line".into());
+            return Err(ValueError::UnclosedQuote);
         }
         Ok(Some(DeferredValue { text: self.plain().into(), place: self.place.clone() }))
     }

@@ -6,6 +6,7 @@ use lvs_model::{
     Timeouts, Tunnel, TunnelChecksum, sync,
 };
 
+use super::error::CommandLineError;
 use super::listing::{Columns, ListingOptions};
 use super::options::{IpvsadmOptions, timeout};
 use super::resolver::NameResolver;
@@ -43,29 +44,6 @@ pub enum ListingKind {
     LocalAddresses(Option<ServiceKey>),
 }
 
-/// Why a command line is not executed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CommandLineError {
-    /// The line does not start with a command. Exits with status 255.
-    NoCommand,
-    /// The line is invalid. Exits with status 2.
-    Wrong(String),
-    /// The line has an unknown option or requests something unavailable. The status is 255, but a restore continues.
-    Refused(String),
-}
-
-impl From<String> for CommandLineError {
-    fn from(text: String) -> CommandLineError {
-        CommandLineError::Wrong(text)
-    }
-}
-
-impl From<&str> for CommandLineError {
-    fn from(text: &str) -> CommandLineError {
-        CommandLineError::Wrong(text.to_owned())
-    }
-}
-
 /// Parses the arguments that follow the program name.
 pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, CommandLineError> {
     let mut words = ArgTokenizer::new(line);
@@ -81,7 +59,7 @@ pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, Comman
     };
     let mut options = IpvsadmOptions::new();
     for word in words.by_ref() {
-        options.take(word.map_err(CommandLineError::Refused)?, names)?;
+        options.take(word?, names)?;
     }
     let (timeouts, rest) = match (command, words.operands.as_slice()) {
         (IpvsadmCommand::Set, [tcp, tcp_fin, udp, rest @ ..]) => {
@@ -133,17 +111,17 @@ pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, Comman
     }))
 }
 
-fn flags(text: &str, scheduler: &str) -> Result<SchedulerFlags, String> {
+fn flags(text: &str, scheduler: &str) -> Result<SchedulerFlags, CommandLineError> {
     let mut flags = SchedulerFlags::default();
     for flag in text.split(',').filter(|flag| !flag.is_empty()) {
         match flag {
             "flag-1" | "sh-fallback" | "mh-fallback" => flags.fallback = true,
             "flag-2" | "sh-port" | "mh-port" => flags.port = true,
             "flag-3" => flags.third = true,
-            _ => return Err(format!("invalid scheduler flag `{flag}'")),
+            _ => return Err(format!("invalid scheduler flag `{flag}'").into()),
         }
         if flag.split_once('-').is_some_and(|(whose, _)| whose != "flag" && whose != scheduler) {
-            return Err(format!("incompatible scheduler flag `{flag}'"));
+            return Err(format!("incompatible scheduler flag `{flag}'").into());
         }
     }
     Ok(flags)

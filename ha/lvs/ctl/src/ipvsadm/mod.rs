@@ -6,6 +6,7 @@
 //! ```
 
 mod command_line;
+mod error;
 mod listing;
 mod options;
 mod resolver;
@@ -16,10 +17,12 @@ mod tokenizer;
 use std::ffi::OsString;
 use std::io::{BufRead, Read};
 
-pub use command_line::{CommandLineError, IpvsadmAction, ListingKind, read};
+pub use command_line::{IpvsadmAction, ListingKind, read};
 use control::CallError;
+pub use error::CommandLineError;
 pub use listing::{Columns, ListingOptions};
-use lvs_model::api::{CHANGES_MAX, TableChange, TableChangeError, op};
+use lvs_engine::api::op;
+use lvs_model::api::{CHANGES_MAX, TableChange, TableChangeError};
 use lvs_model::{Protocol, ServiceKey};
 pub use resolver::NameResolver;
 pub use save::rules;
@@ -183,8 +186,8 @@ impl CommandBatch<'_, '_> {
         if changes.is_empty() {
             return Ok(());
         }
-        let answers: Vec<Option<TableChangeError>> =
-            self.t.ask(op::CHANGE, &changes, LONG_REQUEST_TIMEOUT).map_err(|e| unanswered(&e))?;
+        let answers = tool::request::<op::Change>(&self.t.root, &changes, LONG_REQUEST_TIMEOUT)
+            .map_err(|e| unanswered(&e))?;
         if answers.len() != changes.len() {
             let text = format!("the node daemon has answered {} of {} changes", answers.len(), changes.len());
             return Err(ExitError::new(EXIT_REJECTED, text));

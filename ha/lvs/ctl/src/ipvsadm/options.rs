@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use lvs_model::{Family, ForwardMethod, Protocol, ServiceKey, Tunnel, WEIGHT_MAX, sync};
 
+use super::error::CommandLineError;
 use super::resolver::{NameResolver, number};
 use super::tokenizer::{ArgToken, IpvsadmCommand, OptionKind, TokenKind};
 
@@ -88,21 +89,22 @@ fn company(command: IpvsadmCommand) -> AllowedOptions {
 }
 
 impl AllowedOptions {
-    fn check(&self, given: &BTreeSet<OptionKind>, whose: &str) -> Result<(), String> {
+    fn check(&self, given: &BTreeSet<OptionKind>, whose: &str) -> Result<(), CommandLineError> {
         let AllowedOptions(needs, takes, one_of) = self;
         let mut first: Option<&str> = None;
         for topic in given.iter().chain(*needs).collect::<BTreeSet<_>>() {
             let name = topic.name();
             if !given.contains(topic) {
-                return Err(format!("You need to supply the '{name}' option for the {whose}"));
+                return Err(format!("You need to supply the '{name}' option for the {whose}").into());
             } else if one_of.contains(topic) {
                 if let Some(first) = first.replace(name) {
                     return Err(format!(
                         "The option '{name}' conflicts with the '{first}' option in the {whose}"
-                    ));
+                    )
+                    .into());
                 }
             } else if !needs.contains(topic) && !takes.contains(topic) {
-                return Err(format!("Illegal '{name}' option with the {whose}"));
+                return Err(format!("Illegal '{name}' option with the {whose}").into());
             }
         }
         Ok(())
@@ -110,12 +112,13 @@ impl AllowedOptions {
 }
 
 /// Parses a timeout of at least `least` seconds.
-pub(super) fn timeout(text: &str, least: u32) -> Result<u32, String> {
-    number(text, least, TIMEOUT_S_MAX).ok_or_else(|| format!("invalid timeout value `{text}' specified"))
+pub(super) fn timeout(text: &str, least: u32) -> Result<u32, CommandLineError> {
+    number(text, least, TIMEOUT_S_MAX)
+        .ok_or_else(|| format!("invalid timeout value `{text}' specified").into())
 }
 
-fn illegal(what: &str) -> String {
-    format!("illegal {what} specified")
+fn illegal(what: &str) -> CommandLineError {
+    format!("illegal {what} specified").into()
 }
 
 impl<'a> IpvsadmOptions<'a> {
@@ -154,9 +157,9 @@ impl<'a> IpvsadmOptions<'a> {
     }
 
     /// Applies the next option. Its meaning may depend on a service given earlier on the line.
-    pub(super) fn take(&mut self, word: ArgToken<'a>, names: &NameResolver) -> Result<(), String> {
+    pub(super) fn take(&mut self, word: ArgToken<'a>, names: &NameResolver) -> Result<(), CommandLineError> {
         match (word.known.meaning, &mut self.key) {
-            (TokenKind::Command(_), _) => Err(format!("invalid option `{}'", word.typed)),
+            (TokenKind::Command(_), _) => Err(format!("invalid option `{}'", word.typed).into()),
             (TokenKind::Sort, _) => Ok(()),
             (TokenKind::Ipv6, Some(ServiceKey::Mark { family, .. })) => {
                 (*family, self.mask) = (Family::Inet6, None);
@@ -164,11 +167,18 @@ impl<'a> IpvsadmOptions<'a> {
             }
             (TokenKind::Ipv6, _) => Err("-6 used before -f\n".into()),
             (TokenKind::Topic(topic), _) if self.given.insert(topic) => self.value(topic, word, names),
-            (TokenKind::Topic(topic), _) => Err(format!("multiple '{}' options specified", topic.name())),
+            (TokenKind::Topic(topic), _) => {
+                Err(format!("multiple '{}' options specified", topic.name()).into())
+            }
         }
     }
 
-    fn value(&mut self, topic: OptionKind, word: ArgToken<'a>, names: &NameResolver) -> Result<(), String> {
+    fn value(
+        &mut self,
+        topic: OptionKind,
+        word: ArgToken<'a>,
+        names: &NameResolver,
+    ) -> Result<(), CommandLineError> {
         let text = word.value.unwrap_or_default();
         let count = |what| number(text, 0, WEIGHT_MAX).ok_or_else(|| illegal(what));
         let short = |what, most| number(text, 1, most).ok_or_else(|| illegal(what));
@@ -244,7 +254,7 @@ impl<'a> IpvsadmOptions<'a> {
         Ok(())
     }
 
-    fn service(&mut self, option: &str, text: &str, names: &NameResolver) -> Result<(), String> {
+    fn service(&mut self, option: &str, text: &str, names: &NameResolver) -> Result<(), CommandLineError> {
         if option == "fwmark-service" {
             let mark = number(text, 1, u32::MAX)
                 .ok_or_else(|| format!("invalid fwmark value `{text}' specified"))?;
@@ -261,12 +271,12 @@ impl<'a> IpvsadmOptions<'a> {
     }
 
     /// Checks that the options are valid with `command`.
-    pub(super) fn check(&self, command: IpvsadmCommand) -> Result<(), String> {
+    pub(super) fn check(&self, command: IpvsadmCommand) -> Result<(), CommandLineError> {
         company(command).check(&self.given, &format!("'{}' command", command.name()))
     }
 
     /// Checks that the tunnel options are valid with the tunnel type.
-    pub(super) fn check_tunnel(&self) -> Result<(), String> {
+    pub(super) fn check_tunnel(&self) -> Result<(), CommandLineError> {
         use OptionKind::{Checksum, NoChecksum, RemoteChecksum, TunnelPort};
         let company = match self.tunnel {
             "gue" => AllowedOptions(&[TunnelPort], &[], &[NoChecksum, Checksum, RemoteChecksum]),

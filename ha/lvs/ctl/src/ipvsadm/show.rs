@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use control::ControlClient;
-use lvs_model::api::{ServiceView, TableView, op};
+use lvs_engine::api::op;
+use lvs_model::api::{ServiceView, TableView};
 use lvs_model::{Connection, Server, ServiceKey};
 use serde_json::json;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal};
@@ -55,7 +56,7 @@ pub(super) fn show(
 }
 
 fn table(only: Option<ServiceKey>, t: &Terminal<'_>) -> Result<TableView, ExitError> {
-    crate::chunked_reply::gather(&t.root, op::TABLE, &only, |table: &mut TableView| &mut table.services)
+    crate::chunked_reply::gather::<op::Table, _>(&t.root, &only, |table| &mut table.services)
         .map_err(|e| unanswered(&e))
 }
 
@@ -82,9 +83,7 @@ fn walk(client: &mut ControlClient, mut each: impl FnMut(Vec<Connection>)) -> Re
         Ok(piece) => each(piece),
         Err(e) => unread = Err(format!("the node daemon's list of connections: {e}").into()),
     };
-    client
-        .call_with::<serde::de::IgnoredAny>(op::CONNECTIONS, &(), LONG_REQUEST_TIMEOUT, take)
-        .map_err(|e| unanswered(&e))?;
+    client.request_with::<op::Connections>(&(), LONG_REQUEST_TIMEOUT, take).map_err(|e| unanswered(&e))?;
     unread
 }
 

@@ -5,6 +5,8 @@ use std::slice::Iter;
 
 use ArgumentRule::{Argument, Nothing, Optional};
 
+use super::error::CommandLineError;
+
 /// The command that a line starts with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IpvsadmCommand {
@@ -229,17 +231,18 @@ impl<'a> ArgTokenizer<'a> {
         &mut self,
         known: Option<&'static OptionSpec>,
         joined: Option<&'a str>,
-    ) -> Result<ArgToken<'a>, String> {
+    ) -> Result<ArgToken<'a>, CommandLineError> {
         let typed = self.typed;
-        let known = known.ok_or_else(|| format!("{typed}: unknown option"))?;
+        let refused = |problem| CommandLineError::Refused(format!("{typed}: {problem}"));
+        let known = known.ok_or_else(|| refused("unknown option"))?;
         let is_followed = self.rest.as_slice().first().is_some_and(|next| !next.starts_with('-'));
         let value = match (known.takes, joined) {
-            (Nothing, Some(_)) => return Err(format!("{typed}: option does not take an argument")),
+            (Nothing, Some(_)) => return Err(refused("option does not take an argument")),
             (_, Some(joined)) => Some(joined),
             (Nothing, None) => None,
             (Optional, None) if !is_followed => None,
             (_, None) => {
-                self.typed = self.rest.next().ok_or_else(|| format!("{typed}: missing argument"))?;
+                self.typed = self.rest.next().ok_or_else(|| refused("missing argument"))?;
                 Some(self.typed)
             }
         };
@@ -248,7 +251,7 @@ impl<'a> ArgTokenizer<'a> {
 }
 
 impl<'a> Iterator for ArgTokenizer<'a> {
-    type Item = Result<ArgToken<'a>, String>;
+    type Item = Result<ArgToken<'a>, CommandLineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while self.cluster.is_empty() {

@@ -6,15 +6,13 @@ mod text;
 use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Parser, Subcommand};
-use lvs_engine::api::{
-    ClientExplanation, DataPathKind, DirectorStatus, DrainRequest, DrainedServer, LoadedFilesSummary, op,
-};
+use lvs_engine::api::{DataPathKind, DirectorStatus, DrainRequest, DrainedServer, LoadedFilesSummary, op};
 use lvs_model::Scheduling;
-use serde_json::{Value, json};
+use serde_json::json;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Progress, Terminal, arguments};
 
 pub use self::text::summary;
@@ -53,7 +51,7 @@ enum LvsCommand {
         /// ADDRESS:PORT, tcp:ADDRESS:PORT, udp:ADDRESS:PORT, fwm:MARK, or the name of a vrrp_instance
         service: String,
         /// ADDRESS or ADDRESS:PORT
-        #[arg(value_parser = names::end)]
+        #[arg(value_parser = names::endpoint)]
         client: Option<DrainedServer>,
         /// what the client sends to, where the service has a mark or all ports
         #[arg(long, value_name = "ADDRESS:PORT")]
@@ -80,7 +78,7 @@ enum LvsCommand {
     /// give a real server no new connections, and wait until its active ones have ended
     Drain {
         /// ADDRESS for all of its ports, or ADDRESS:PORT
-        #[arg(value_parser = names::end)]
+        #[arg(value_parser = names::endpoint)]
         server: DrainedServer,
         /// end with 1 after so many seconds; it stays drained
         #[arg(long, value_name = "SECONDS", conflicts_with = "no_wait")]
@@ -92,7 +90,7 @@ enum LvsCommand {
     /// give it connections again
     Undrain {
         /// as given to `drain`
-        #[arg(value_parser = names::end)]
+        #[arg(value_parser = names::endpoint)]
         server: DrainedServer,
     },
     /// show or choose who forwards; connections are taken along
@@ -162,24 +160,28 @@ pub fn lvs(args: &[OsString]) -> i32 {
 }
 
 fn run(LvsArgs { command, json }: LvsArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let whole = |file: &PathBuf| {
-        let path = std::path::absolute(file).map_err(|e| format!("{}: {e}", file.display()))?;
-        path.into_os_string().into_string().map_err(|_| format!("the path {} is no UTF-8", file.display()))
-    };
     let loaded: LoadedFilesSummary = match command.unwrap_or(LvsCommand::Status) {
         LvsCommand::Status => {
-            let status = asked(t)?;
+            let status = fetch_status(t)?;
             return show(&status, json, text::status, t);
         }
         LvsCommand::Watch { interval, count } => return watch(Duration::from_secs(interval), count, json, t),
         LvsCommand::Explain { service, client, to } => return explain(&service, client, to, json, t),
         LvsCommand::Drain { server, timeout, no_wait } => {
-            t.ask::<Value>(op::DRAIN, &DrainRequest { server, is_drained: true }, LONG_REQUEST_TIMEOUT)?;
+            tool::request::<op::Drain>(
+                &t.root,
+                &DrainRequest { server, is_drained: true },
+                LONG_REQUEST_TIMEOUT,
+            )?;
             let limit = if no_wait { None } else { Some(timeout.map_or(Duration::MAX, Duration::from_secs)) };
             return drained(server, limit, json, t);
         }
         LvsCommand::Undrain { server } => {
-            t.ask::<Value>(op::DRAIN, &DrainRequest { server, is_drained: false }, LONG_REQUEST_TIMEOUT)?;
+            tool::request::<op::Drain>(
+                &t.root,
+                &DrainRequest { server, is_drained: false },
+                LONG_REQUEST_TIMEOUT,
+            )?;
             return show(
                 &json!({ "server": server.to_string(), "drained": false }),
                 json,
@@ -187,13 +189,18 @@ fn run(LvsArgs { command, json }: LvsArgs, t: &mut Terminal<'_>) -> Result<(), E
                 t,
             );
         }
-        LvsCommand::Path(wish) => return path(wish, json, t),
+        LvsCommand::Path(args) => return path(args, json, t),
         LvsCommand::Withdraw => return withdraw(json, t),
-        LvsCommand::Use { file } => t.ask(op::USE, &whole(&file)?, LONG_REQUEST_TIMEOUT)?,
-        LvsCommand::Forget { file } => t.ask(op::FORGET, &whole(&file)?, LONG_REQUEST_TIMEOUT)?,
-        LvsCommand::Reload => t.ask(op::RELOAD, &(), LONG_REQUEST_TIMEOUT)?,
+        LvsCommand::Use { file } => {
+            tool::request::<op::AddFile>(&t.root, &absolute_path(&file)?, LONG_REQUEST_TIMEOUT)?
+        }
+        LvsCommand::Forget { file } => {
+            tool::request::<op::RemoveFile>(&t.root, &absolute_path(&file)?, LONG_REQUEST_TIMEOUT)?
+        }
+        LvsCommand::Reload => tool::request::<op::Reload>(&t.root, &(), LONG_REQUEST_TIMEOUT)?,
         LvsCommand::Check { files } => {
-            lvs_engine::check(&files.iter().map(whole).collect::<Result<Vec<_>, _>>()?)?
+            lvs_engine::check(&files.iter().map(|file| absolute_path(file)).collect::<Result<Vec<_>, _>>()?)
+                .map_err(|error| ExitError::new(1, error.to_string()))?
         }
     };
     if !json {
@@ -202,8 +209,13 @@ fn run(LvsArgs { command, json }: LvsArgs, t: &mut Terminal<'_>) -> Result<(), E
     show(&loaded, json, text::loaded, t)
 }
 
-fn asked(t: &Terminal<'_>) -> Result<DirectorStatus, control::CallError> {
-    crate::chunked_reply::gather(&t.root, op::STATUS, &(), |status: &mut DirectorStatus| &mut status.services)
+fn absolute_path(file: &Path) -> Result<String, ExitError> {
+    let path = std::path::absolute(file).map_err(|e| format!("{}: {e}", file.display()))?;
+    path.into_os_string().into_string().map_err(|_| format!("the path {} is no UTF-8", file.display()).into())
+}
+
+fn fetch_status(t: &Terminal<'_>) -> Result<DirectorStatus, control::CallError> {
+    crate::chunked_reply::gather::<op::Status, _>(&t.root, &(), |status| &mut status.services)
 }
 
 fn show<T: serde::Serialize>(
@@ -225,7 +237,7 @@ fn watch(interval: Duration, count: Option<u64>, json: bool, t: &mut Terminal<'_
     let clear = if std::io::stdout().is_terminal() { "\x1b[H\x1b[2J" } else { "" };
     for round in 0..count.unwrap_or(u64::MAX) {
         std::thread::sleep(if round == 0 { Duration::ZERO } else { interval });
-        let status = asked(t)?;
+        let status = fetch_status(t)?;
         let shown = if json {
             serde_json::to_string(&status)?
         } else {
@@ -246,7 +258,7 @@ fn explain(
     json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
-    let status = asked(t)?;
+    let status = fetch_status(t)?;
     match (client, status.routers.iter().find(|router| router.name == name)) {
         (None, Some(router)) => show(router, json, text::why, t),
         (None, None) => {
@@ -254,9 +266,8 @@ fn explain(
             Err(ExitError::new(2, format!("{key} is a service: give a client's address, too")))
         }
         (Some(client), _) => {
-            let explanation: ClientExplanation = control::ControlClient::connect_read_only(&t.root)?.call(
-                op::EXPLAIN,
-                &names::question(name, client, to, &status)?,
+            let explanation = control::ControlClient::connect_read_only(&t.root)?.request::<op::Explain>(
+                &names::explain_request(name, client, to, &status)?,
                 LONG_REQUEST_TIMEOUT,
             )?;
             show(&explanation, json, text::explanation, t)
@@ -273,7 +284,7 @@ fn drained(
 ) -> Result<(), ExitError> {
     let (began, progress, mut most) = (Instant::now(), Progress::steps("connections have ended", json), 0);
     let active = loop {
-        let status = asked(t)?;
+        let status = fetch_status(t)?;
         if !status.drains.contains(&server) {
             return Err(format!("somebody has ended the drain of {server}").into());
         }
@@ -307,7 +318,7 @@ fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         Err(stop) if stop.code != EXIT_NO_DAEMON => return Err(stop),
         Err(_) => {}
     }
-    let was_there = lvs_engine::withdraw(&t.root)?;
+    let was_there = lvs_engine::withdraw(&t.root).map_err(|error| ExitError::new(1, error.to_string()))?;
     let text = if was_there { "The data path is taken away.\n" } else { "No daemon has left a data path.\n" };
     if json {
         return Ok(t.json(&json!({ "withdrawn": was_there }))?);
@@ -316,8 +327,8 @@ fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     Ok(())
 }
 
-fn path(wish: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let DataPathKindArgs { auto, xdp, tc, packet, kernel } = wish.way;
+fn path(args: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
+    let DataPathKindArgs { auto, xdp, tc, packet, kernel } = args.way;
     let ways = [
         (auto, DataPathKind::Auto),
         (xdp, DataPathKind::Xdp),
@@ -326,23 +337,23 @@ fn path(wish: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), Exit
         (kernel, DataPathKind::Kernel),
     ];
     let way = ways.into_iter().find_map(|(is_chosen, way)| is_chosen.then_some(way));
-    let mut status = asked(t)?;
-    if way.is_some() || wish.connections.is_some() || wish.schedule.is_some() || !wish.interface.is_empty() {
+    let mut status = fetch_status(t)?;
+    if way.is_some() || args.connections.is_some() || args.schedule.is_some() || !args.interface.is_empty() {
         let mut settings = status.settings;
         settings.way = way.unwrap_or(settings.way);
-        settings.connections = wish.connections.unwrap_or(settings.connections);
-        settings.scheduling = match wish.schedule {
+        settings.connections = args.connections.unwrap_or(settings.connections);
+        settings.scheduling = match args.schedule {
             Some(SchedulingArg::AfterFirewall) => Scheduling::AfterFirewall,
             Some(SchedulingArg::BeforeFirewall) => Scheduling::BeforeFirewall,
             None => settings.scheduling,
         };
-        match wish.interface.as_slice() {
+        match args.interface.as_slice() {
             [] => {}
             [all] if all == "all" => settings.interfaces.clear(),
-            _ => settings.interfaces = wish.interface,
+            _ => settings.interfaces = args.interface,
         }
-        t.ask::<Value>(op::PATH, &settings, LONG_REQUEST_TIMEOUT)?;
-        status = asked(t)?;
+        tool::request::<op::SetPath>(&t.root, &settings, LONG_REQUEST_TIMEOUT)?;
+        status = fetch_status(t)?;
     }
     if json {
         return Ok(t.json(&json!({ "settings": status.settings, "path": status.path }))?);

@@ -2,19 +2,21 @@
 
 use std::net::SocketAddr;
 
+use anyhow::anyhow;
 use lvs_engine::api::{DirectorStatus, DrainedServer, ExplainClientRequest};
 use lvs_model::{Connection, Family, Protocol, ServiceKey};
+use tool::ExitError;
 
 /// Parses an address with an optional port.
-pub fn end(text: &str) -> Result<DrainedServer, String> {
+pub fn endpoint(text: &str) -> anyhow::Result<DrainedServer> {
     let with_port = text.parse().map(|at: SocketAddr| DrainedServer { ip: at.ip(), port: Some(at.port()) });
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let found = with_port.or_else(|_| bare.parse().map(|ip| DrainedServer { ip, port: None }));
-    found.map_err(|_| "an address is right, as 10.0.0.1, 10.0.0.1:80 or [fd00::1]:80".into())
+    found.map_err(|_| anyhow!("an address is right, as 10.0.0.1, 10.0.0.1:80 or [fd00::1]:80"))
 }
 
 /// Finds the service in `status` that `name` refers to. A firewall mark may exist in both address families.
-pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> Result<ServiceKey, String> {
+pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> Result<ServiceKey, ExitError> {
     let small = name.to_lowercase();
     let behind = |kind: &str| small.strip_prefix(kind).map(|rest| rest.trim_start_matches([':', ' ']));
     let (protocol, rest) = match (behind("tcp"), behind("udp"), behind("fwm")) {
@@ -36,18 +38,21 @@ pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> R
         [] => Err(format!(
             "'{}' is no service and no virtual router here; `plinth lvs status` lists them",
             base::text::shown(name)
-        )),
-        [ServiceKey::Port { .. }, _] => Err(format!("{rest} has TCP and UDP: say tcp:{rest} or udp:{rest}")),
+        )
+        .into()),
+        [ServiceKey::Port { .. }, _] => {
+            Err(format!("{rest} has TCP and UDP: say tcp:{rest} or udp:{rest}").into())
+        }
         [first, ..] => Ok(*first),
     }
 }
 
-pub fn question(
+pub fn explain_request(
     name: &str,
     client: DrainedServer,
     to: Option<SocketAddr>,
     status: &DirectorStatus,
-) -> Result<ExplainClientRequest, String> {
+) -> Result<ExplainClientRequest, ExitError> {
     let service = service(name, status, Some(Family::of(client.ip)))?;
     let own = Connection::template_tuple(&service, client.ip, client.ip);
     let (client, destination) =

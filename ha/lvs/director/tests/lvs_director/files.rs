@@ -105,7 +105,7 @@ fn invalid_config_files_leave_the_table_unchanged() {
     ];
     for (services, words) in wrong.iter().zip(["a service stands once", "stands twice", "needs persistence"])
     {
-        let why = rig.director.set_files(&[file(services)]).unwrap_err();
+        let why = rig.director.set_files(&[file(services)]).unwrap_err().to_string();
         assert!(why.starts_with("file:1: ") && why.contains(words), "{why}");
     }
     rig.round();

@@ -1,6 +1,7 @@
 //! Applies ipvsadm's changes. A change to one service reads, traps and records only that service.
 
 use std::collections::BTreeSet;
+use std::io;
 
 use lvs_director::{Director, RetainedState, ServiceRecord};
 use lvs_model::api::{CHANGES_MAX, TableChange, TableChangeError};
@@ -9,12 +10,25 @@ use reactor::clock::now;
 
 use super::{DirectorRuntime, switch_path};
 use crate::api::DataPathKind;
+use crate::connection_sync::SyncError;
+use crate::error::DataPathError;
 use crate::{journal, lock};
 
 /// The state before a batch of changes.
 enum UndoRecord {
     Services(Vec<ServiceRecord>),
     Table(RetainedState),
+}
+
+/// Why accepted changes did not reach the kernel or the state files.
+#[derive(Debug, thiserror::Error)]
+enum CommitError {
+    #[error(transparent)]
+    DataPath(#[from] DataPathError),
+    #[error(transparent)]
+    Save(#[from] io::Error),
+    #[error(transparent)]
+    Sync(#[from] SyncError),
 }
 
 impl DirectorRuntime {
@@ -38,7 +52,7 @@ impl DirectorRuntime {
             _ => Ok(()),
         };
         if let Err(why) = looked {
-            return all(why);
+            return all(why.to_string());
         }
         let undo = keys.as_ref().map_or_else(
             || UndoRecord::Table(self.director.kept()),
@@ -54,7 +68,7 @@ impl DirectorRuntime {
             changes.iter().map(|change| one(change).err()).collect();
         self.carry_out();
         let done = match &keys {
-            Some(keys) => self.capture_services(keys).and(self.record(keys)),
+            Some(keys) => self.commit_services(keys),
             None => self.commit_table(changes),
         };
         self.judge();
@@ -67,17 +81,27 @@ impl DirectorRuntime {
         };
         let why = if changes.iter().any(adds) {
             self.undo(undo);
-            why
+            why.to_string()
         } else {
             format!("it is gone, but may be back with the next daemon: {why}")
         };
         refusals.into_iter().map(|own| own.or_else(|| Some(TableChangeError::Failed(why.clone())))).collect()
     }
 
-    fn commit_table(&mut self, changes: &[TableChange]) -> Result<(), String> {
+    /// Attempts every step even if one fails, and returns the first error.
+    fn commit_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), CommitError> {
+        let (captured, recorded) = (self.capture_services(keys), self.record(keys));
+        captured?;
+        Ok(recorded?)
+    }
+
+    /// Like `commit_services`. A sync error counts only if a change starts a sync daemon.
+    fn commit_table(&mut self, changes: &[TableChange]) -> Result<(), CommitError> {
         let starts = changes.iter().any(|change| matches!(change, TableChange::StartDaemon(..)));
-        let shared = self.share();
-        self.catch().and(self.save()).and(shared.or_else(|why| if starts { Err(why) } else { Ok(()) }))
+        let (shared, captured, saved) = (self.share(), self.catch(), self.save());
+        captured?;
+        saved?;
+        if starts { Ok(shared?) } else { Ok(()) }
     }
 
     fn undo(&mut self, undo: UndoRecord) {
@@ -90,9 +114,9 @@ impl DirectorRuntime {
         self.round();
     }
 
-    pub(super) fn look_at(&mut self, key: &ServiceKey) -> Result<(), String> {
+    pub(super) fn look_at(&mut self, key: &ServiceKey) -> Result<(), DataPathError> {
         let figures = self.plane().map_or(Ok(None), |plane| lock(&plane).stats_for_service(key));
-        self.director.look_at(key, figures.map_err(|fault| fault.0)?);
+        self.director.look_at(key, figures?);
         Ok(())
     }
 
@@ -101,13 +125,13 @@ impl DirectorRuntime {
     }
 
     /// The trap keeps the rules of deleted services for a while, so only additions are urgent.
-    fn capture_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {
+    fn capture_services(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), DataPathError> {
         let services: Vec<_> = keys.iter().filter_map(|key| self.director.listed_service(key)).collect();
         let path = self.path.as_mut().filter(|_| self.initial_sync_since.is_none());
         if path.map_or(Ok(false), |path| path.extend_capture(&services))? { Ok(()) } else { self.catch() }
     }
 
-    fn record(&mut self, keys: &BTreeSet<ServiceKey>) -> Result<(), String> {
+    fn record(&mut self, keys: &BTreeSet<ServiceKey>) -> io::Result<()> {
         let has_base =
             self.left.is_open && self.left.generation != 0 && !self.complaints.contains_key("save");
         if has_base && self.journal_entries < journal::ENTRIES_MAX {

@@ -5,6 +5,7 @@ mod status;
 mod switch_path;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,8 +21,9 @@ use reactor::clock::now;
 
 use crate::api::{DrainRequest, LoadedFilesSummary};
 use crate::config_files::CombinedConfig;
-use crate::connection_sync::{ConnectionSync, SyncPeers};
+use crate::connection_sync::{ConnectionSync, SyncError, SyncPeers};
 use crate::data_path::{self, DataPath};
+use crate::error::{ConfigError, DataPathError, DrainError, HostError, LoadError};
 use crate::script_queue::ScriptQueue;
 use crate::shared_flags::SharedFlags;
 use crate::state_files::{
@@ -149,13 +151,16 @@ impl DirectorRuntime {
         self.others = others.map(|others| others.or(self.others.take()));
     }
 
-    pub fn load(&mut self, read: Result<CombinedConfig, String>) -> Result<LoadedFilesSummary, String> {
-        let unread = read.as_ref().ok().and_then(|read| read.first_error.clone());
-        let loaded = read.and_then(|read| self.apply_config_files(read));
+    pub fn load(
+        &mut self,
+        read: Result<CombinedConfig, ConfigError>,
+    ) -> Result<LoadedFilesSummary, LoadError> {
+        let unread = read.as_ref().ok().and_then(|read| read.first_error.as_ref()).map(ToString::to_string);
+        let loaded = read.map_err(LoadError::Config).and_then(|read| self.apply_config_files(read));
         if loaded.is_ok() {
             self.complaints.remove(TOPIC_FILE_EDITED);
         }
-        match loaded.as_ref().err().or(unread.as_ref()) {
+        match loaded.as_ref().err().map(ToString::to_string).or(unread) {
             None => self.complaints.remove("files"),
             Some(why) => {
                 self.complaints.insert("files", format!("the table is not what its files say: {why}"))
@@ -164,22 +169,22 @@ impl DirectorRuntime {
         self.judge();
         let loaded = loaded?;
         let fault = self.complaints.get(TOPIC_DATA_PATH).or(self.director.faults().next());
-        fault.map_or(Ok(loaded), |fault| Err(format!("the files are read, and {fault}")))
+        fault.map_or(Ok(loaded), |fault| Err(LoadError::NotApplied(fault.clone())))
     }
 
-    fn apply_config_files(&mut self, read: CombinedConfig) -> Result<LoadedFilesSummary, String> {
+    fn apply_config_files(&mut self, read: CombinedConfig) -> Result<LoadedFilesSummary, LoadError> {
         if self.has_ended {
-            return Err("the daemon is ending".into());
+            return Err(LoadError::ShuttingDown);
         }
         if self.checker.is_none() && read.loaded.checks > 0 {
             let signs = Arc::clone(&self.signs);
             let checker = Checker::start(Box::new(move || signs.notify_check_result()));
-            self.checker = Some(checker.map_err(|e| format!("no health check can be made: {e}"))?);
+            self.checker = Some(checker.map_err(LoadError::StartChecker)?);
         }
         if self.routers.is_none() && read.vrrp != lvs_model::vrrp::VrrpConfig::default() {
             let signs = Arc::clone(&self.signs);
             let routers = Routers::start(Arc::new(move || signs.is_ready.load(Ordering::Acquire)));
-            self.routers = Some(routers.map_err(|e| format!("VRRP cannot be spoken: {e}"))?);
+            self.routers = Some(routers.map_err(LoadError::StartVrrp)?);
         }
         if read.first_error.is_some() {
             self.director.set_partial_files(&read.files)?;
@@ -202,14 +207,14 @@ impl DirectorRuntime {
         Ok(self.loaded.clone())
     }
 
-    pub fn drain(&mut self, wish: &DrainRequest) -> Result<(), String> {
-        let (mut settings, server) = (self.settings.clone(), wish.server);
-        if wish.is_drained {
+    pub fn drain(&mut self, request: &DrainRequest) -> Result<(), DrainError> {
+        let (mut settings, server) = (self.settings.clone(), request.server);
+        if request.is_drained {
             let servers = self.director.services().into_iter().flat_map(|(_, servers)| servers);
             if !servers.into_iter().any(|own| server.covers(own.address))
                 || settings.drains.len() >= ALL_SERVERS_MAX
             {
-                return Err(format!("{server} is no real server here; `plinth lvs status` lists them"));
+                return Err(DrainError::UnknownServer(server));
             }
             settings.drains.extend((!settings.drains.contains(&server)).then_some(server));
         } else {
@@ -218,24 +223,21 @@ impl DirectorRuntime {
                 .retain(|own| own.ip != server.ip || server.port.is_some_and(|port| own.port != Some(port)));
             if let Some(whole) = settings.drains.iter().find(|own| own.ip == server.ip && own.port.is_none())
             {
-                return Err(format!(
-                    "all ports of {whole} are drained: `plinth lvs undrain {whole}` ends that"
-                ));
+                return Err(DrainError::AllPortsDrained(*whole));
             }
             if settings == self.settings {
-                return Err(format!("{server} is not drained"));
+                return Err(DrainError::NotDrained(server));
             }
             tracing::info!("lvs: {server} is not drained any more");
         }
         self.store(settings)?;
         self.director.set_drains(&self.settings.drains);
         self.round();
-        self.director.faults().next().map_or(Ok(()), |fault| Err(fault.clone()))
+        self.director.faults().next().map_or(Ok(()), |fault| Err(DrainError::NotApplied(fault.clone())))
     }
 
-    fn store(&mut self, settings: PersistedSettings) -> Result<(), String> {
-        state::write(&self.root.join(SETTINGS_PATH), &settings, STATE_FILE_MODE)
-            .map_err(|e| e.to_string())?;
+    fn store(&mut self, settings: PersistedSettings) -> io::Result<()> {
+        state::write(&self.root.join(SETTINGS_PATH), &settings, STATE_FILE_MODE)?;
         self.settings = settings;
         self.complain("settings", None);
         Ok(())
@@ -289,13 +291,13 @@ impl DirectorRuntime {
         self.last_round = (Instant::now(), began.elapsed());
     }
 
-    fn look(&mut self) -> Result<(), String> {
+    fn look(&mut self) -> Result<(), DataPathError> {
         let figures = self.plane().map_or(Ok(Vec::new()), |plane| lock(&plane).figures());
-        self.director.look(figures.map_err(|fault| fault.0)?, now());
+        self.director.look(figures?, now());
         Ok(())
     }
 
-    fn direct(&mut self) -> Result<(), String> {
+    fn direct(&mut self) -> Result<(), DataPathError> {
         self.look()?;
         self.director.set_health(self.checker.as_ref().map(Checker::health).unwrap_or_default());
         if let Some(path) = &self.path {
@@ -307,7 +309,7 @@ impl DirectorRuntime {
         Ok(())
     }
 
-    fn catch(&mut self) -> Result<(), String> {
+    fn catch(&mut self) -> Result<(), DataPathError> {
         if self.initial_sync_since.is_some_and(|since| since.elapsed() < INITIAL_SYNC_WAIT)
             && !self.conn_sync.is_done()
         {
@@ -319,7 +321,7 @@ impl DirectorRuntime {
             .map_or(Ok(()), |path| path.catch(&self.director.services(), self.director.closed_services()))
     }
 
-    fn share(&mut self) -> Result<(), String> {
+    fn share(&mut self) -> Result<(), SyncError> {
         let Some(path) = &self.path else { return Ok(()) };
         let by_hand = self.director.daemons();
         if let Some(kernel) = &path.kernel {
@@ -332,7 +334,7 @@ impl DirectorRuntime {
                 ];
             }
             if wanted != self.kernel_daemons {
-                lock(kernel).set_daemons(&wanted).map_err(|e| e.to_string())?;
+                lock(kernel).set_daemons(&wanted)?;
                 self.kernel_daemons = wanted;
             }
             return Ok(());
@@ -350,17 +352,16 @@ impl DirectorRuntime {
         self.signs.is_ready.store(is_ready && self.initial_sync_since.is_none(), Ordering::Release);
     }
 
-    fn save(&mut self) -> Result<(), String> {
+    fn save(&mut self) -> io::Result<()> {
         self.leave(self.path.is_some() || (self.left.is_open && self.empty_since.is_none()))
     }
 
-    fn leave(&mut self, is_open: bool) -> Result<(), String> {
+    fn leave(&mut self, is_open: bool) -> io::Result<()> {
         let mut left =
             RestartState { is_open, director: self.director.kept(), generation: self.left.generation };
         if left != self.left || self.journal_entries > 0 {
             left.generation += 1;
-            state::write_reserved(&self.root.join(RESTART_STATE_PATH), &left, STATE_FILE_MODE)
-                .map_err(|e| e.to_string())?;
+            state::write_reserved(&self.root.join(RESTART_STATE_PATH), &left, STATE_FILE_MODE)?;
             (self.left, self.journal_entries) = (left, 0);
             if let Err(e) = journal::remove(&self.root) {
                 tracing::warn!("lvs: cannot remove the obsolete journal: {e}");
@@ -427,7 +428,7 @@ impl DirectorRuntime {
             self.director.end();
             self.carry_out();
             self.close_if_empty();
-            if let Err(why) = self.save().and(self.save_connections()) {
+            if let Err(why) = self.save().map_err(DataPathError::Io).and(self.save_connections()) {
                 tracing::error!("lvs: {why}");
             }
         }
@@ -441,7 +442,7 @@ fn ask_away(
     node: &dyn DirectorHost,
     service: ServiceKey,
     server: SocketAddr,
-) -> Result<(), String> {
+) -> Result<(), HostError> {
     let mut ends = Vec::new();
     data_path::walk(plane, &mut |piece| {
         let theirs = piece

@@ -11,6 +11,7 @@ use lvs_trap::{BlockedService, Obstacle};
 use super::{DirectorRuntime, TOPIC_DATA_PATH};
 use crate::api::{DirectorStatus, RealServerState, ServiceReport};
 use crate::data_path::DataPath;
+use crate::error::DataPathError;
 
 /// How long a connection dropped by a full table is reported as a problem.
 const TABLE_FULL_REPORT_TIME: Duration = Duration::from_secs(60);
@@ -31,7 +32,7 @@ impl DirectorRuntime {
         self.complain("room", state.map(|state| format!("the table is {state}: {advice}")));
     }
 
-    pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, String> {
+    pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, DataPathError> {
         if let Some(key) = only.filter(|_| self.path.is_some()) {
             self.look_at(&key)?;
             return Ok(self.director.table_with(&key));
@@ -41,7 +42,7 @@ impl DirectorRuntime {
             let path = DataPath::open(&self.settings.path)?;
             let figures = crate::lock(&path.plane).figures();
             path.close(&[], true)?;
-            self.director.look(figures.map_err(|fault| fault.0)?, reactor::clock::now());
+            self.director.look(figures?, reactor::clock::now());
             return Ok(self.director.table());
         }
         self.look()?;
@@ -51,13 +52,13 @@ impl DirectorRuntime {
     pub(super) fn unfit(&self) -> Option<String> {
         let empty =
             || "this director has no service: `plinth lvs use FILE` or ipvsadm gives it some".to_owned();
-        let has_no_snapshot = self.director.is_table_empty();
-        let wrong_file = self.complaints.get("files").filter(|_| has_no_snapshot);
-        self.complaints.get(TOPIC_DATA_PATH).or(wrong_file).cloned().or_else(|| has_no_snapshot.then(empty))
+        let is_empty = self.director.is_table_empty();
+        let wrong_file = self.complaints.get("files").filter(|_| is_empty);
+        self.complaints.get(TOPIC_DATA_PATH).or(wrong_file).cloned().or_else(|| is_empty.then(empty))
     }
 
     pub fn status(&mut self) -> DirectorStatus {
-        let unseen = self.look().err();
+        let unseen = self.look().err().map(|error| error.to_string());
         let mut status = DirectorStatus {
             settings: self.settings.path.clone(),
             path: self.path.as_ref().map(DataPath::status),
@@ -75,7 +76,7 @@ impl DirectorRuntime {
         let keys = status.services.iter().map(|report| report.service.key);
         match self.path.as_ref().map_or(Ok(Vec::new()), |path| path.absent_addresses(keys)) {
             Ok(absent) => status.absent_addresses = absent,
-            Err(why) => status.problems.push(why),
+            Err(error) => status.problems.push(error.to_string()),
         }
         self.report_blocked(&mut status);
         if let Some(path) = &status.path {

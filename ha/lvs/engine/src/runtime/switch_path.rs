@@ -14,19 +14,18 @@ use super::DirectorRuntime;
 use crate::api::{DataPathKind, PathSettings};
 use crate::connection_sync::ConnectionSync;
 use crate::data_path::{self, DataPath};
+use crate::error::{CONNECTIONS_MIN, DataPathError, SwitchPathError};
 use crate::state_files::{CONNECTIONS_PATH, PersistedSettings, STATE_FILE_MODE, SavedConnections};
 
-const CONNECTIONS_MIN: u32 = 16;
 /// The maximum number of connections that fit into a `state` file.
 const SAVED_CONNECTIONS_MAX: usize = 300_000;
 
-fn has_interface(name: &str) -> Result<(), String> {
-    let links =
-        interfaces::RtnetlinkSocket::open().and_then(|kernel| kernel.links()).map_err(|e| e.to_string())?;
+fn has_interface(name: &str) -> Result<(), SwitchPathError> {
+    let links = interfaces::RtnetlinkSocket::open().and_then(|kernel| kernel.links())?;
     if links.iter().any(|link| link.name == name) {
         return Ok(());
     }
-    Err(format!("there is no interface {}", base::text::shown(name)))
+    Err(SwitchPathError::UnknownInterface(name.into()))
 }
 
 /// A sync daemon starts only with the first service, so errors that can be detected earlier are rejected here.
@@ -34,7 +33,7 @@ pub fn check_daemon(change: &TableChange) -> Result<(), TableChangeError> {
     match change {
         TableChange::StartDaemon(_, settings) => match &settings.reach {
             SyncTransport::Group { interface, .. } => {
-                has_interface(interface).map_err(TableChangeError::Invalid)
+                has_interface(interface).map_err(|error| TableChangeError::Invalid(error.to_string()))
             }
             SyncTransport::Peers { .. } => Ok(()),
         },
@@ -43,7 +42,7 @@ pub fn check_daemon(change: &TableChange) -> Result<(), TableChangeError> {
 }
 
 impl DirectorRuntime {
-    pub(super) fn open(&mut self) -> Result<(), String> {
+    pub(super) fn open(&mut self) -> Result<(), DataPathError> {
         if self.path.is_some() {
             return Ok(());
         }
@@ -62,7 +61,7 @@ impl DirectorRuntime {
     }
 
     /// Loads the connections before attaching the program, because their clients would otherwise be rescheduled.
-    fn begin(&mut self, path: DataPath, connections: &[Connection]) -> Result<(), String> {
+    fn begin(&mut self, path: DataPath, connections: &[Connection]) -> Result<(), DataPathError> {
         self.director.look(Vec::new(), now());
         self.path = Some(path);
         self.direct()?;
@@ -77,7 +76,7 @@ impl DirectorRuntime {
         path.attach()
     }
 
-    pub(super) fn close(&mut self, trap_stays: bool) -> Result<(), String> {
+    pub(super) fn close(&mut self, trap_stays: bool) -> Result<(), DataPathError> {
         (self.conn_sync, self.initial_sync_since) = (ConnectionSync::default(), None);
         let owned: Vec<ServiceKey> = self.director.owned().copied().collect();
         self.director.look(Vec::new(), now());
@@ -86,9 +85,9 @@ impl DirectorRuntime {
     }
 
     /// Switches the data path. If the new path does not work, the old path is restored.
-    pub fn set_path(&mut self, path: PathSettings) -> Result<(), String> {
+    pub fn set_path(&mut self, path: PathSettings) -> Result<(), SwitchPathError> {
         if !(CONNECTIONS_MIN..=CONNECTIONS_MAX).contains(&path.connections) {
-            return Err(format!("room for {CONNECTIONS_MIN} to {CONNECTIONS_MAX} connections is right"));
+            return Err(SwitchPathError::InvalidCapacity);
         }
         path.interfaces.iter().try_for_each(|name| has_interface(name))?;
         if path == self.settings.path && self.path.as_ref().is_none_or(|open| open.status().why.is_none()) {
@@ -100,14 +99,13 @@ impl DirectorRuntime {
             if !matches!(new.path.way, DataPathKind::Auto | DataPathKind::Packet) {
                 DataPath::open(&new.path)?.close(&[], true)?;
             }
-            return self.store(new).map(|()| self.round());
+            self.store(new)?;
+            self.round();
+            return Ok(());
         };
         let entries = open.status().view.entries;
         if entries > new.path.connections.into() {
-            return Err(format!(
-                "the table has {entries} entries now, which is more than {}",
-                new.path.connections
-            ));
+            return Err(SwitchPathError::CapacityTooSmall { entries, capacity: new.path.connections });
         }
         // The old path keeps forwarding during this test.
         if new.path.way == DataPathKind::Kernel {
@@ -119,7 +117,7 @@ impl DirectorRuntime {
             tracing::warn!("lvs: a crash during this change would lose all connections: {why}");
         }
         let mut connections = Vec::new();
-        let done = self.switch(&new.path, &mut connections).and_then(|()| self.store(new));
+        let done = self.switch(&new.path, &mut connections).and_then(|()| Ok(self.store(new)?));
         if done.is_err()
             && let Err(why) = self.switch(&old, &mut connections)
         {
@@ -131,7 +129,11 @@ impl DirectorRuntime {
     }
 
     /// If `connections` is empty, it is filled from the old path.
-    fn switch(&mut self, to: &PathSettings, connections: &mut Vec<Connection>) -> Result<(), String> {
+    fn switch(
+        &mut self,
+        to: &PathSettings,
+        connections: &mut Vec<Connection>,
+    ) -> Result<(), SwitchPathError> {
         let ipvs = self.path.take_if(|path| path.kernel.is_some() && to.way != DataPathKind::Kernel);
         // The old path's connections are read once no packet can change them. ip_vs must keep running until the trap is in front
         // of it.
@@ -141,18 +143,21 @@ impl DirectorRuntime {
             *connections = data_path::connections(&old)?;
         }
         self.begin(DataPath::open(to)?, connections)?;
-        self.director.faults().next().map_or(Ok(()), |fault| Err(fault.clone()))?;
+        self.director
+            .faults()
+            .next()
+            .map_or(Ok(()), |fault| Err(SwitchPathError::NotApplied(fault.clone())))?;
         self.catch()?;
         let (Some(ipvs), Some(new)) = (ipvs, &self.path) else { return Ok(()) };
         let mut late = data_path::connections(&ipvs.plane)?;
         late.iter_mut().for_each(|connection| connection.is_adopted = true);
         new.adopt(&late)?;
-        ipvs.close(&self.director.owned().copied().collect::<Vec<_>>(), false)
+        Ok(ipvs.close(&self.director.owned().copied().collect::<Vec<_>>(), false)?)
     }
 
     /// Saves the connections for the next daemon. This includes those in BPF maps, because the maps disappear with their last
     /// interface, and the next release may use a different layout.
-    pub(super) fn save_connections(&self) -> Result<(), String> {
+    pub(super) fn save_connections(&self) -> Result<(), DataPathError> {
         let Some(path) = self.path.as_ref().filter(|path| path.kernel.is_none()) else { return Ok(()) };
         let mut connections = data_path::connections(&path.plane)?;
         connections.sort_by_key(|connection| std::cmp::Reverse(connection.expires_ms));
@@ -164,7 +169,8 @@ impl DirectorRuntime {
             connections.truncate(SAVED_CONNECTIONS_MAX);
         }
         let left = SavedConnections { at_ns: now().as_nanos(), connections };
-        state::write(&self.root.join(CONNECTIONS_PATH), &left, STATE_FILE_MODE).map_err(|e| e.to_string())
+        state::write(&self.root.join(CONNECTIONS_PATH), &left, STATE_FILE_MODE)
+            .map_err(|error| DataPathError::Io(error.into()))
     }
 
     fn remove_saved_connections(&self) {

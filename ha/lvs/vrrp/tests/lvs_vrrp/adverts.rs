@@ -59,7 +59,7 @@ fn conflicting_config_files_are_not_merged() {
     let mut setup = alone(instance(100));
     let second = Instance { name: "W".into(), place: "other:7".into(), ..instance(100) };
     let refused = "other:7: vrrp_instance W: V (file:1) has virtual_router_id 51 on eth0 already";
-    assert_eq!(setup.merge(alone(second.clone())), Err(refused.into()));
+    assert_eq!(setup.merge(alone(second.clone())).unwrap_err().to_string(), refused);
     assert_eq!(setup, alone(instance(100)));
     assert_eq!(
         setup.merge(alone(Instance { addresses: vec![Address::new([9; 16].into())], ..second })),

@@ -22,8 +22,8 @@ fn plain() -> TrackedScript {
 
 /// Reports a result of the first router's script, and advances time.
 fn ran(lan: &mut Lan, is_well: bool, ms: u64) {
-    let ended = if is_well { Ok(()) } else { Err("status 1".into()) };
-    lan.routers[0].read(&Tracked::Script("api".into()), TrackerReading::Ran(ended), lan.now);
+    let reading = TrackerReading::Exited(i32::from(!is_well));
+    lan.routers[0].read(&Tracked::Script("api".into()), reading, lan.now);
     lan.pass(ms);
 }
 

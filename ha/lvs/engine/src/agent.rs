@@ -6,26 +6,29 @@ use std::time::{Duration, Instant};
 use base::Root;
 use ha_agents::{AgentCall, AgentOutcome, BuiltInAgent, OcfCode, StartMarker};
 use ha_conf::rm::Operation;
-use lvs_engine::Engine;
+
+use crate::Engine;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The built-in resource agent `ocf:plinth:LVS`.
 pub struct LvsAgent {
+    /// The configuration root.
     pub root: Root,
     /// Returns the load balancer engine, or `None` if it has not started yet.
     pub engine: Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>,
 }
 
 impl LvsAgent {
-    /// Waits until the director is running and, if `is_wanted` is set, until it is ready.
-    fn wait(&self, call: &AgentCall, is_wanted: bool) -> Result<(), AgentOutcome> {
+    /// Waits until the director is running and, if `until_ready` is set, until it is ready.
+    fn wait(&self, call: &AgentCall, until_ready: bool) -> Result<(), AgentOutcome> {
         let (began, limit) = (Instant::now(), Duration::from_millis(call.timeout_ms));
         while began.elapsed() < limit {
             if let Some(engine) = (self.engine)() {
                 if let Some(why) = engine.unfit() {
                     return Err(AgentOutcome::because(OcfCode::Error, &why));
                 }
-                if !is_wanted || engine.is_ready() {
+                if !until_ready || engine.is_ready() {
                     return Ok(());
                 }
             }

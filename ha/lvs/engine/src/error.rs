@@ -1,0 +1,160 @@
+//! The errors of the director's operations.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use lvs_director::{DrainedServer, ServiceConfigError};
+use lvs_model::vrrp::VrrpConfigError;
+use lvs_model::{CONNECTIONS_MAX, PlaneError, ServiceKey};
+
+use crate::api::DataPathKind;
+use crate::config_files::FILES_MAX;
+
+/// The minimum capacity of the connection table.
+pub const CONNECTIONS_MIN: u32 = 16;
+
+/// An error of another subsystem, passed on by a [`DirectorHost`](crate::DirectorHost).
+pub type HostError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why the configuration files cannot be listed, linked or read.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfigError {
+    /// An operation on this path failed.
+    #[error("{}: {}", .0.display(), .1)]
+    Io(PathBuf, io::Error),
+    /// The directory has too many files.
+    #[error("{} has more than {FILES_MAX} files; let one include the others", .0.display())]
+    TooManyFiles(PathBuf),
+    /// The directory has no free name for another link.
+    #[error("{} is full", .0.display())]
+    DirectoryFull(PathBuf),
+    /// The path is relative, or has no file name.
+    #[error("{0} is no whole path of a file")]
+    InvalidPath(String),
+    /// The directory entry is a file, which the director does not delete.
+    #[error("{} is no link; move it elsewhere, then `plinth lvs reload`", .0.display())]
+    NotALink(PathBuf),
+    /// The director does not use this file.
+    #[error("{0} is none of the director's files; `plinth lvs status` lists them")]
+    UnknownFile(String),
+    /// This file's sync settings differ from those of an earlier file.
+    #[error("{0}: another file has another lvs_sync_daemon; a director has one")]
+    ConflictingSyncDaemon(String),
+    /// A file is invalid.
+    #[error(transparent)]
+    Parse(#[from] lvs_conf::Error),
+    /// The files' virtual routers conflict.
+    #[error(transparent)]
+    Vrrp(#[from] VrrpConfigError),
+    /// The files' services are invalid or conflict.
+    #[error(transparent)]
+    Services(#[from] ServiceConfigError),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Services(#[from] ServiceConfigError),
+    #[error("the daemon is ending")]
+    ShuttingDown,
+    #[error("no health check can be made: {0}")]
+    StartChecker(io::Error),
+    #[error("VRRP cannot be spoken: {0}")]
+    StartVrrp(io::Error),
+    /// The files were loaded, but the director's status has this problem.
+    #[error("the files are read, and {0}")]
+    NotApplied(String),
+    #[error("it is forgotten, and its services stay: {0}")]
+    AfterRemoval(Box<LoadError>),
+}
+
+/// Why an operation on the data path failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DataPathError {
+    /// The trap or a state file failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The plane failed.
+    #[error(transparent)]
+    Plane(#[from] PlaneError),
+    /// ip_vs is not available.
+    #[error("the kernel's ip_vs: {0}")]
+    OpenIpvs(io::Error),
+    /// The BPF programs cannot be loaded.
+    #[error("{}: {}", .0.word(), .1)]
+    OpenAccelerator(DataPathKind, io::Error),
+    /// The data path cannot be opened, and the trial trap cannot be removed either.
+    #[error("{0}; {1}")]
+    CloseTrialTrap(Box<DataPathError>, io::Error),
+    /// An earlier daemon's programs cannot be detached.
+    #[error("the programs of an earlier daemon: {0}")]
+    DetachStalePrograms(io::Error),
+    /// The routes to the virtual addresses cannot be read.
+    #[error("cannot look up the virtual addresses: {0}")]
+    AddressLookup(io::Error),
+    /// The routes to the real servers cannot be read.
+    #[error("the routes to real servers: {0}")]
+    RouteLookup(io::Error),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum SwitchPathError {
+    #[error("room for {CONNECTIONS_MIN} to {CONNECTIONS_MAX} connections is right")]
+    InvalidCapacity,
+    #[error("the table has {entries} entries now, which is more than {capacity}")]
+    CapacityTooSmall { entries: u64, capacity: u32 },
+    #[error("there is no interface {}", base::text::shown(.0))]
+    UnknownInterface(String),
+    /// The first problem that the director recorded on the new data path.
+    #[error("{0}")]
+    NotApplied(String),
+    #[error(transparent)]
+    DataPath(#[from] DataPathError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum DrainError {
+    #[error("{0} is no real server here; `plinth lvs status` lists them")]
+    UnknownServer(DrainedServer),
+    #[error("all ports of {0} are drained: `plinth lvs undrain {0}` ends that")]
+    AllPortsDrained(DrainedServer),
+    #[error("{0} is not drained")]
+    NotDrained(DrainedServer),
+    /// The change was stored, but the director recorded this problem.
+    #[error("{0}")]
+    NotApplied(String),
+    #[error(transparent)]
+    Store(#[from] io::Error),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ExplainError {
+    #[error("there is no service {0}")]
+    UnknownService(ServiceKey),
+    #[error("{client} is of another family than {service}")]
+    FamilyMismatch { client: IpAddr, service: ServiceKey },
+    #[error(transparent)]
+    Plane(#[from] PlaneError),
+}
+
+/// Why a stopped daemon's state cannot be removed.
+#[derive(Debug, thiserror::Error)]
+pub enum WithdrawError {
+    /// The state files cannot be read, or stale rules cannot be removed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The settings cannot be read.
+    #[error(transparent)]
+    Settings(#[from] state::StateError),
+    /// The data path cannot be opened or closed.
+    #[error(transparent)]
+    DataPath(#[from] DataPathError),
+    /// This state file cannot be removed.
+    #[error("{}: {}", .0.display(), .1)]
+    RemoveFile(PathBuf, io::Error),
+}
