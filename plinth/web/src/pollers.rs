@@ -343,7 +343,7 @@ fn disks(station: &StatusCache, _: &mut PollerState) -> PollResult {
 fn balancers(station: &StatusCache, _: &mut PollerState) -> PollResult {
     let mut pieces = Vec::new();
     let call = |mut client: ControlClient| {
-        client.call_with::<serde_json::Value>(lvs_engine::api::op::STATUS, &(), NO_TIMEOUT, |piece| {
+        client.call_with::<serde_json::Value>(<lvs_engine::api::op::Status as control::Operation>::NAME, &(), NO_TIMEOUT, |piece| {
             pieces.push(piece);
         })
     };

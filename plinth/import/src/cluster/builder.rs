@@ -126,7 +126,8 @@ impl<'a> ClusterConfBuilder<'a> {
     /// Applies a pcs command to the draft, and returns the warnings about its omitted parts.
     pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>, String> {
         let (text, warnings) =
-            ha_pcs::apply(words, &self.draft.text()?, &|agent| self.machine.fence_agent(agent))?;
+            ha_pcs::apply(words, &self.draft.text()?, &|agent| self.machine.fence_agent(agent))
+                .map_err(|error| error.to_string())?;
         self.draft = Draft::open(&text).map_err(|problem| problem.message)?;
         Ok(warnings)
     }
