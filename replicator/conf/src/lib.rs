@@ -24,7 +24,6 @@
 mod diagnostics;
 mod dump;
 mod grammar;
-pub mod include_glob;
 mod local_host;
 mod model;
 pub mod options;

@@ -5,9 +5,6 @@ use serde::{Deserialize, Serialize};
 use crate::model::{HostAddress, MetaDisk};
 use crate::options::{DiskOptions, NetOptions, ResourceOptions};
 
-/// The control socket operation that takes a [`ReplicatorRequest`] and returns an [`ReplicatorReply`].
-pub const OPERATION: &str = "replicator.request";
-
 /// The reply to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicatorReply {

@@ -10,7 +10,7 @@ fn source(name: &str, text: &str) -> SourceFile {
 }
 
 fn reading(text: &str) -> Result<ParsedConfig, Vec<String>> {
-    let read = read(source("/f", text), &mut |pattern, _| Err(format!("no {pattern}")));
+    let read = read(source("/f", text), &mut |pattern, _| Err(format!("no {pattern}").into()));
     read.map_err(|problems| problems.iter().map(ToString::to_string).collect())
 }
 

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use control::{CallError, Failure};
-use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
-use replicator_engine::{PersistedConfig, api};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use control::{CallError, ControlClient, Failure, Operation};
+use replicator_conf::request::{DeviceAction, ReplicatorRequest};
+use replicator_engine::PersistedConfig;
+use replicator_engine::api::{self, op};
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
 
 /// The exit code for errors that have no specific code.
@@ -63,7 +62,7 @@ fn ignores_missing_object(request: &ReplicatorRequest) -> bool {
 
 /// Sends `request` and prints the node's output.
 pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-    let answer: ReplicatorReply = t.ask(OPERATION, request, LONG_REQUEST_TIMEOUT)?;
+    let answer = tool::request::<op::Request>(&t.root, request, LONG_REQUEST_TIMEOUT)?;
     t.print(&answer.said);
     match answer.code {
         0 => Ok(()),
@@ -76,24 +75,23 @@ pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), Requ
     }
 }
 
-fn about<T: DeserializeOwned>(
+/// Sends a query that users with read-only access may send too.
+pub fn query<O: Operation>(
     t: &Terminal<'_>,
-    op: &str,
-    body: &impl Serialize,
-    limit: Duration,
-) -> Result<T, CallError> {
-    // Users with read-only access may make these queries too.
-    control::ControlClient::connect_read_only(&t.root)?.call(op, body, limit)
+    request: &O::Request,
+    timeout: Duration,
+) -> Result<O::Reply, CallError> {
+    ControlClient::connect_read_only(&t.root)?.request::<O>(request, timeout)
 }
 
 /// All resources.
 pub fn view(t: &Terminal<'_>) -> Result<Vec<api::ResourceStatus>, CallError> {
-    about(t, api::VIEW, &(), SHORT_REQUEST_TIMEOUT)
+    tool::query::<op::View>(&t.root)
 }
 
 /// The full current state, as events.
 pub fn news(t: &Terminal<'_>) -> Result<api::EventBatch, CallError> {
-    about(t, api::EVENTS, &api::EventsRequest::default(), SHORT_REQUEST_TIMEOUT)
+    query::<op::Events>(t, &api::EventsRequest::default(), SHORT_REQUEST_TIMEOUT)
 }
 
 /// Returns the events from `next` on. Waits for one for at most `limit`, and never longer than [`api::EVENTS_POLL_TIMEOUT`].
@@ -104,7 +102,7 @@ pub fn poll_events_since(
 ) -> Result<api::EventBatch, CallError> {
     let wait = limit.map_or(api::EVENTS_POLL_TIMEOUT, |limit| limit.min(api::EVENTS_POLL_TIMEOUT));
     let wait_ms = u64::try_from(wait.as_millis()).unwrap_or_default();
-    about(t, api::EVENTS, &api::EventsRequest { next: Some(next), wait_ms }, wait + SHORT_REQUEST_TIMEOUT)
+    query::<op::Events>(t, &api::EventsRequest { next: Some(next), wait_ms }, wait + SHORT_REQUEST_TIMEOUT)
 }
 
 /// The volume with that minor, and its resource.
@@ -132,5 +130,5 @@ pub fn record_device_size(minor: u32, t: &mut Terminal<'_>) -> Result<(), Reques
 
 /// The node's persisted configuration.
 pub fn kept(t: &Terminal<'_>) -> Result<PersistedConfig, CallError> {
-    t.ask(api::CONFIGURATION, &(), SHORT_REQUEST_TIMEOUT)
+    tool::request::<op::Configuration>(&t.root, &(), SHORT_REQUEST_TIMEOUT)
 }

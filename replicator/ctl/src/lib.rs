@@ -38,7 +38,7 @@ pub fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<St
 ///
 /// # Errors
 /// The file is unreadable or invalid.
-pub fn local_backing_disks(root: &Root) -> Result<Vec<String>, String> {
+pub fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
     drbdadm::local_backing_disks(root)
 }
 

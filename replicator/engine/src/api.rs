@@ -3,24 +3,47 @@
 use std::fmt;
 use std::time::Duration;
 
+use control::{FailureKind, Operation};
 use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
-/// The control socket operation that returns every [`ResourceStatus`]. It is read-only and reveals no secrets.
-pub const VIEW: &str = "replicator.view";
-/// The read-only operation that takes [`EventsRequest`] and returns [`EventBatch`], immediately or as soon as there are events.
-pub const EVENTS: &str = "replicator.events";
-/// The longest that [`EVENTS`] waits if nothing happens.
-pub const EVENTS_POLL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The operation that returns [`crate::PersistedConfig`]: the configuration, including shared secrets.
-pub const CONFIGURATION: &str = "replicator.configuration";
+/// The replicator's control socket operations.
+pub mod op {
+    use replicator_conf::request::{ReplicatorReply, ReplicatorRequest};
 
-/// The read-only operation that takes [`DiffRequest`] and returns a [`DivergedWrites`] for each volume.
-pub const DIFF: &str = "replicator.diff";
-/// The read-only operation that returns [`DivergenceSnapshots`].
-pub const LIST_SNAPSHOTS: &str = "replicator.kept";
-/// The operation that takes [`DropSnapshotRequest`] and deletes a divergence snapshot.
-pub const DROP_SNAPSHOT: &str = "replicator.kept.drop";
+    use super::{
+        DiffRequest, DivergedWrites, DivergenceSnapshots, DropSnapshotRequest, EventBatch, EventsRequest,
+        ResourceStatus,
+    };
+    use crate::PersistedConfig;
+
+    control::operations! {
+        /// Runs a drbdsetup command.
+        Request = "replicator.request": ReplicatorRequest => ReplicatorReply;
+        /// Returns all resources. It is read-only and reveals no secrets.
+        View = "replicator.view": () => Vec<ResourceStatus>;
+        /// Returns events, immediately or as soon as there are any. It is read-only.
+        Events = "replicator.events": EventsRequest => EventBatch;
+        /// Returns the configuration, including shared secrets.
+        Configuration = "replicator.configuration": () => PersistedConfig;
+        /// Returns the diverged writes of each volume. It is read-only.
+        Diff = "replicator.diff": DiffRequest => Vec<DivergedWrites>;
+        /// Lists the divergence snapshots. It is read-only.
+        ListSnapshots = "replicator.kept": () => DivergenceSnapshots;
+        /// Deletes a divergence snapshot. Released commands accept only `null` as the reply.
+        DropSnapshot = "replicator.kept.drop": DropSnapshotRequest => ();
+    }
+}
+
+/// The name of [`op::View`].
+pub const VIEW: &str = op::View::NAME;
+/// The name of [`op::Events`].
+pub const EVENTS: &str = op::Events::NAME;
+/// The longest that [`op::Events`] waits if nothing happens.
+pub const EVENTS_POLL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The replicator is not running, does not reply, or cannot perform the request.
+pub const REPLICATOR_FAILURE: FailureKind = FailureKind::new("replicator");
 
 /// A resource.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -307,7 +330,7 @@ impl VolumeStatus {
     }
 }
 
-/// The argument of [`DIFF`].
+/// The argument of [`op::Diff`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffRequest {
     /// The resource.
@@ -355,6 +378,18 @@ pub struct DivergenceSnapshots {
     pub versions: Vec<DivergenceSnapshot>,
     /// What could not be retained since the daemon started, and why.
     pub problems: Vec<String>,
+    /// The entries of `problems` that concern one resource. Absent if there are no problems, and in the previous release's replies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resource_problems: Option<Vec<ResourceProblem>>,
+}
+
+/// Why a resource's data could not be retained.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResourceProblem {
+    /// The resource.
+    pub resource: String,
+    /// The message.
+    pub message: String,
 }
 
 /// A divergence snapshot: the contents of a disk at the moment when its data was discarded.
@@ -392,7 +427,7 @@ pub struct DivergenceSnapshot {
     pub file: String,
 }
 
-/// The argument of [`DROP_SNAPSHOT`].
+/// The argument of [`op::DropSnapshot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DropSnapshotRequest {
     /// The snapshot's number.

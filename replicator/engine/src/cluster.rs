@@ -27,6 +27,9 @@ use crate::resource::EngineResource;
 /// The poll interval for held replies and pending promotions.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// An error of the [`ClusterInterface`]'s implementation. The replicator only reports it.
+pub type ClusterError = Box<dyn std::error::Error + Send + Sync>;
+
 /// The interface to this node's cluster, if it has one.
 pub trait ClusterInterface: Send + Sync {
     /// Whether the other end of a resource's connection is a node of this node's cluster. May read files.
@@ -42,7 +45,7 @@ pub trait ClusterInterface: Send + Sync {
         resource: &str,
         local: &HostAddress,
         peer: &HostAddress,
-    ) -> Result<EncryptionMode, String>;
+    ) -> Result<EncryptionMode, ClusterError>;
     /// The latest incarnation of `node` that is known to have ended. Does not block.
     fn ended(&self, node: NodeId) -> Option<NodeIncarnation>;
     /// Whether this node holds a valid lease, and so may complete requests for a guarded resource. Called for each request; does
@@ -88,7 +91,7 @@ impl ClusterInterface for () {
         false
     }
 
-    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, String> {
+    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, ClusterError> {
         Ok(EncryptionMode::Plain)
     }
 

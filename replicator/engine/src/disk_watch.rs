@@ -271,7 +271,7 @@ impl OpenPaths {
                 me.check();
             }
         };
-        std::thread::Builder::new().name("replica-paths".into()).spawn(body)?;
+        task::detach("replica-paths", body)?;
         Ok(paths)
     }
 

@@ -15,7 +15,7 @@ use ha_stream::{
 use reactor::SystemEntropy;
 use replicator_peer::handshake::{AfterFailure, SocketId};
 
-use crate::cluster::EncryptionMode;
+use crate::cluster::{ClusterError, EncryptionMode};
 use crate::complaint::Complaint;
 use crate::connection::ConnectionStage;
 use crate::engine::ReplicationEngine;
@@ -76,7 +76,7 @@ impl ReplicationEngine {
                 engine.handle_encryption_mode(key, number, found, is_service);
             });
         };
-        let asked = std::thread::Builder::new().name("replica-peer".into()).spawn(body);
+        let asked = task::detach("replica-peer", body);
         if asked.is_err() && matches!(connection.stage, ConnectionStage::Asking) {
             connection.stage = ConnectionStage::Waiting(now + connection.pause());
         }
@@ -86,7 +86,7 @@ impl ReplicationEngine {
         &mut self,
         key: u32,
         number: u32,
-        found: Result<EncryptionMode, String>,
+        found: Result<EncryptionMode, ClusterError>,
         is_service: bool,
     ) {
         let now = self.now;
@@ -100,7 +100,7 @@ impl ReplicationEngine {
             (ConnectionStage::Greeting(_), found) => self.refresh_encryption_mode(key, found),
             (ConnectionStage::Asking, Err(why)) => {
                 connection.stage = ConnectionStage::Waiting(now + connection.pause());
-                self.complain(key, why);
+                self.complain(key, why.to_string());
             }
             (ConnectionStage::Asking, Ok(manner)) if manner.is_cluster_peer() != resource.guard.has_peer => {
                 // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
@@ -125,7 +125,7 @@ impl ReplicationEngine {
 
     /// Handles the cluster's answer after a failed connect. The cluster is asked again each time, because an attempt may last for
     /// days and its files may change.
-    fn refresh_encryption_mode(&mut self, key: u32, found: Result<EncryptionMode, String>) {
+    fn refresh_encryption_mode(&mut self, key: u32, found: Result<EncryptionMode, ClusterError>) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         let pause = connection.pause();
@@ -138,7 +138,7 @@ impl ReplicationEngine {
             }
             (Ok(EncryptionMode::PlainUntil(_)), Some(_)) => ("the peer does not encrypt".to_owned(), pause),
             (Ok(_), _) => ("the files of the cluster have changed".to_owned(), Duration::ZERO),
-            (Err(why), _) => (why, pause),
+            (Err(why), _) => (why.to_string(), pause),
         };
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
         self.handle_attempt_failed(key, why, AfterFailure::TryAgain(pause));

@@ -107,7 +107,7 @@ impl ReplicationEngine {
             }
             finish(code);
         };
-        if let Err(e) = std::thread::Builder::new().name(name.into()).spawn(body) {
+        if let Err(e) = task::detach(name, body) {
             tracing::error!("block drbd{minor}: the {name} helper cannot be started: {e}");
             fail(None);
         }
@@ -236,7 +236,7 @@ impl ReplicationEngine {
                     engine.unfence_peer(key, minor);
                 });
             };
-            if let Err(e) = std::thread::Builder::new().name("unfence-peer".into()).spawn(again) {
+            if let Err(e) = task::detach("unfence-peer", again) {
                 tracing::error!("block drbd{minor}: cannot schedule the retry of unfence-peer: {e}");
             }
         });

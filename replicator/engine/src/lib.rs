@@ -76,6 +76,7 @@ mod sync_progress;
 mod teardown;
 
 pub use config_journal::{ConfigDelta, ConfigJournal};
+pub use divergence::DivergenceError;
 pub use event_log::EventLog;
 pub use persisted_config::{PersistedConfig, PersistedConnection, PersistedVolume};
 pub use replicator::{HandlerFn, Replicator};

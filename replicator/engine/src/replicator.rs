@@ -578,7 +578,7 @@ impl Replicator {
                 }
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("replica-late".into()).spawn(body) {
+        if let Err(e) = task::detach("replica-late", body) {
             tracing::error!("{e}: what is not there yet needs `drbdadm adjust`");
         }
     }

@@ -103,7 +103,7 @@ impl Replicator {
                 }
             }
         };
-        std::thread::Builder::new().name("replica-grow".into()).spawn(body).map(drop)
+        task::detach("replica-grow", body)
     }
 
     /// Whether a device is only briefly secondary, because it is growing.
@@ -210,9 +210,10 @@ impl Replicator {
             if let ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } = *request
                 && kept.volumes(name).iter().any(|volume| volume.minor == minor)
             {
-                let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| {
-                    engine.schedule_repromotion(minor, peer)
-                });
+                let schedule = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
+                if let Err(e) = self.engine.ask(ENGINE_CALL_TIMEOUT, schedule) {
+                    tracing::error!("block drbd{minor}: cannot schedule its promotion after the resize: {e}");
+                }
             }
         }
         moved?;
@@ -260,21 +261,30 @@ impl Replicator {
     }
 }
 
+/// Why a disk is too small to attach. All sizes are in sectors.
+#[derive(Debug, thiserror::Error)]
+pub enum CapacityError {
+    #[error(
+        "Low.dev. smaller than requested DRBD-dev. size: the disk has room for {has} sectors, the device has {device_sectors}. \
+         A larger disk is needed; or `down` on both nodes, and a device that begins anew"
+    )]
+    SmallerThanDevice { has: u64, device_sectors: u64 },
+    #[error(
+        "refusing to truncate a consistent device: its data have {had} sectors, the disk has room for {has}. It became smaller \
+         since; make it as large as it was"
+    )]
+    WouldTruncate { has: u64, had: u64 },
+}
+
 /// Checks that a disk is large enough for the device, which cannot shrink, and for the data that the disk itself held.
-pub fn check_disk_capacity(device_sectors: u64, disk: &DiskAttachment) -> Result<(), String> {
+pub fn check_disk_capacity(device_sectors: u64, disk: &DiskAttachment) -> Result<(), CapacityError> {
     let has = disk.data_sectors;
     if has < device_sectors {
-        return Err(format!(
-            "Low.dev. smaller than requested DRBD-dev. size: the disk has room for {has} sectors, the device has {device_sectors}. \
-             A larger disk is needed; or `down` on both nodes, and a device that begins anew"
-        ));
+        return Err(CapacityError::SmallerThanDevice { has, device_sectors });
     }
     let had = disk.superblock.size_sectors;
     if has < had && disk.superblock.flags.has(SuperblockFlags::CONSISTENT) {
-        return Err(format!(
-            "refusing to truncate a consistent device: its data have {had} sectors, the disk has room for {has}. It became smaller \
-             since; make it as large as it was"
-        ));
+        return Err(CapacityError::WouldTruncate { has, had });
     }
     Ok(())
 }

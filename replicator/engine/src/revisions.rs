@@ -58,7 +58,7 @@ impl RevisionStore {
                 me.upgrade().inspect(|me| me.record());
             }
         };
-        std::thread::Builder::new().name("replica-revision".into()).spawn(body).map(drop)
+        task::detach("replica-revision", body)
     }
 
     /// Notes that a superblock with this revision is on stable storage. Does not block.

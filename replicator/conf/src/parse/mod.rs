@@ -37,7 +37,8 @@ pub struct SourceFile {
 
 /// Resolves an `include`, given its pattern and the including file. Returns the files sorted by name, or the reason why there are
 /// none.
-pub type IncludeResolver<'a> = dyn FnMut(&str, &str) -> Result<Vec<SourceFile>, String> + 'a;
+pub type IncludeResolver<'a> =
+    dyn FnMut(&str, &str) -> Result<Vec<SourceFile>, Box<dyn std::error::Error>> + 'a;
 
 /// A parsed configuration and its warnings.
 #[derive(Clone, Debug, PartialEq)]

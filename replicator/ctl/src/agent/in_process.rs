@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use base::Root;
 use replicator_engine::api::ResourceStatus;
 use tool::Terminal;
@@ -78,7 +79,7 @@ impl ServiceReplica {
     ///
     /// # Errors
     /// The resource is not in drbd.conf.
-    pub fn devices(&self) -> Result<Vec<String>, String> {
+    pub fn devices(&self) -> anyhow::Result<Vec<String>> {
         Ok(self.adm("sh-dev")?.lines().map(str::to_owned).collect())
     }
 
@@ -86,11 +87,11 @@ impl ServiceReplica {
     ///
     /// # Errors
     /// drbdadm's error message.
-    pub fn adjust(&self) -> Result<(), String> {
+    pub fn adjust(&self) -> anyhow::Result<()> {
         self.adm("adjust").map(drop)
     }
 
-    fn adm(&self, command: &str) -> Result<String, String> {
+    fn adm(&self, command: &str) -> anyhow::Result<String> {
         let (mut said, file) = (String::new(), self.root.join(&self.p.file));
         let (code, ..) = Terminal::capture(&self.root, "", |t| {
             t.variables.clone_from(&self.variables);
@@ -98,6 +99,6 @@ impl ServiceReplica {
             (code, said) = quietly(&["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource], t);
             code
         });
-        if code == 0 { Ok(said) } else { Err(said.lines().last().unwrap_or_default().to_owned()) }
+        if code == 0 { Ok(said) } else { Err(anyhow!(said.lines().last().unwrap_or_default().to_owned())) }
     }
 }

@@ -1,5 +1,6 @@
 //! The agent's parameters: their descriptions, parsing and OCF metadata.
 
+use anyhow::bail;
 use tool::Terminal;
 use tool::ocf::{AgentMetadata, AgentParameter, OcfCode, OcfError, is_true, meta};
 
@@ -156,7 +157,7 @@ impl AgentParameters {
         let primaries_max =
             meta(t, &["promoted_max", "master_max"]).and_then(|n| n.parse().ok()).unwrap_or(1);
         if action != "stop" {
-            validate_clone_meta(t, primaries_max).map_err(wrong)?;
+            validate_clone_meta(t, primaries_max).map_err(|e| wrong(format!("{e:#}")))?;
         }
         let is_quiet = matches!(action, "stop" | "monitor" | "status" | "validate-all");
         let hears = meta(t, &["notify"]).is_some_and(is_true) || meta(t, &["notify_start_uname"]).is_some();
@@ -190,7 +191,7 @@ impl AgentParameters {
 }
 
 /// Checks the clone's meta attributes. Replication supports at most two nodes.
-fn validate_clone_meta(t: &Terminal<'_>, primaries_max: u32) -> Result<(), String> {
+fn validate_clone_meta(t: &Terminal<'_>, primaries_max: u32) -> anyhow::Result<()> {
     let number = |names: &[&str]| meta(t, names).and_then(|n| n.parse::<u32>().ok());
     let limits = [
         ("clone-node-max", number(&["clone_node_max"]), 1),
@@ -200,7 +201,7 @@ fn validate_clone_meta(t: &Terminal<'_>, primaries_max: u32) -> Result<(), Strin
     ];
     for (name, value, most) in limits {
         if let Some(value) = value.filter(|value| *value > most) {
-            return Err(format!("the clone's meta attribute {name} is {value}; {most} is the most"));
+            bail!("the clone's meta attribute {name} is {value}; {most} is the most");
         }
     }
     Ok(())

@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
-use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
+use control::{ControlHandler, ControlServer, Failure, Operation, PeerCredentials};
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
 use replicator_engine::PersistedConfig;
 use replicator_engine::api::{self, EventBatch, ResourceStatus};
 use replicator_wire::{ConnectionState, DiskState, Role};
@@ -75,12 +75,12 @@ impl ControlHandler for MockDaemon {
     ) -> Result<Value, Failure> {
         let mut node = self.node();
         Ok(match op {
-            OPERATION => json!(node.ask(serde_json::from_value(body).unwrap())),
-            api::VIEW => json!(node.resource.iter().collect::<Vec<_>>()),
-            api::CONFIGURATION => {
+            api::op::Request::NAME => json!(node.ask(serde_json::from_value(body).unwrap())),
+            api::op::View::NAME => json!(node.resource.iter().collect::<Vec<_>>()),
+            api::op::Configuration::NAME => {
                 json!(PersistedConfig { requests: node.requests.clone(), ..PersistedConfig::default() })
             }
-            api::EVENTS => json!(EventBatch::default()),
+            api::op::Events::NAME => json!(EventBatch::default()),
             "attach" | "detach" => {
                 node.attached = op == "attach";
                 json!({ "path": "/dev/loop9" })

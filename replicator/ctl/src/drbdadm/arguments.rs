@@ -1,5 +1,6 @@
 //! Command-line parsing. Options may precede or follow the command, and some are passed to drbdsetup or drbdmeta.
 
+use anyhow::{anyhow, bail};
 use replicator_conf::options::{OptionKind, OptionSection};
 
 use super::command;
@@ -67,7 +68,7 @@ fn backend_options(command: Option<&str>) -> Vec<(&'static str, bool)> {
 
 impl DrbdadmArguments {
     /// Parses `args`, whose first element is the program name.
-    pub fn read(args: &[String]) -> Result<DrbdadmArguments, String> {
+    pub fn read(args: &[String]) -> anyhow::Result<DrbdadmArguments> {
         let mut given = DrbdadmArguments::default();
         let all = backend_options(None);
         // Backend options. They are checked at the end, when the command is known.
@@ -103,17 +104,17 @@ impl DrbdadmArguments {
         let known = backend_options(Some(command));
         match passed.into_iter().find(|name| !known.iter().any(|(known, _)| known == name)) {
             Some(name) if command::find(command).is_some() => {
-                Err(format!("{command} has no option --{name}; drbdadm help {command} has its options"))
+                Err(anyhow!("{command} has no option --{name}; drbdadm help {command} has its options"))
             }
             _ => Ok(given),
         }
     }
 
-    fn cluster(&mut self, cluster: &str, next: &mut dyn FnMut() -> Option<String>) -> Result<(), String> {
+    fn cluster(&mut self, cluster: &str, next: &mut dyn FnMut() -> Option<String>) -> anyhow::Result<()> {
         let mut letters = cluster.chars();
         while let Some(letter) = letters.next() {
             let Some((name, _, takes, _)) = GENERAL_OPTIONS.iter().find(|option| option.1 == letter) else {
-                return Err(format!("there is no option -{letter}; drbdadm help has all"));
+                bail!("there is no option -{letter}; drbdadm help has all");
             };
             let joined = Some(letters.as_str()).filter(|joined| *takes && !joined.is_empty());
             self.general(letter, *takes, name, joined.map(str::to_owned), next)?;
@@ -131,13 +132,13 @@ impl DrbdadmArguments {
         name: &str,
         value: Option<String>,
         next: &mut dyn FnMut() -> Option<String>,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         if !takes && value.is_some() {
-            return Err(format!("--{name} stands alone, without ="));
+            bail!("--{name} stands alone, without =");
         }
         let value = if takes { value.or_else(next) } else { None };
         if takes && value.is_none() {
-            return Err(format!("--{name} needs something behind it"));
+            bail!("--{name} needs something behind it");
         }
         match letter {
             'S' => self.stacked = true,
@@ -163,7 +164,7 @@ impl DrbdadmArguments {
         value: Option<&str>,
         known: &[(&'static str, bool)],
         next: &mut dyn FnMut() -> Option<String>,
-    ) -> Result<&'static str, String> {
+    ) -> anyhow::Result<&'static str> {
         let exact = known.iter().find(|(known, _)| *known == name);
         let begun: Vec<_> = known.iter().filter(|(known, _)| known.starts_with(name)).collect();
         let (name, needs) = match (exact, begun.as_slice()) {
@@ -174,16 +175,16 @@ impl DrbdadmArguments {
                     known.iter().map(|(name, _)| *name).chain(GENERAL_OPTIONS.iter().map(|option| option.0));
                 let hint =
                     base::nearest(name, names).map_or(String::new(), |near| format!("; is it --{near}?"));
-                return Err(format!("there is no option --{name}{hint}"));
+                bail!("there is no option --{name}{hint}");
             }
             (None, several) => {
                 let names: Vec<String> = several.iter().map(|(name, _)| format!("--{name}")).collect();
-                return Err(format!("--{name} may be {}", names.join(", ")));
+                bail!("--{name} may be {}", names.join(", "));
             }
         };
         let value = value.map(str::to_owned).or_else(|| if needs { next() } else { None });
         if needs && value.is_none() {
-            return Err(format!("--{name} needs something behind it"));
+            bail!("--{name} needs something behind it");
         }
         self.backend.push(value.map_or_else(|| format!("--{name}"), |value| format!("--{name}={value}")));
         Ok(name)

@@ -1,6 +1,7 @@
 //! Options after `--` or `-W`. DRBD's drbdadm leaves them to drbdsetup. Here drbdadm checks them itself, so that a command either
 //! uses an option or rejects it.
 
+use anyhow::{anyhow, bail};
 use replicator_conf::options::{OptionKind, OptionSection};
 
 use super::command::DrbdadmCommand;
@@ -26,7 +27,7 @@ pub(super) fn options(command: &DrbdadmCommand) -> Vec<(&'static str, bool)> {
 }
 
 /// Normalizes `words` to `--name` or `--name=value`, with full names. An error names the option that `command` does not accept.
-pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> Result<Vec<String>, String> {
+pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> anyhow::Result<Vec<String>> {
     if DRBDMETA_COMMANDS.contains(&command.name) {
         return Ok(words.to_vec());
     }
@@ -47,16 +48,16 @@ pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> Result<Vec<St
             known.iter().filter(|(name, _)| !typed.is_empty() && name.starts_with(typed)).collect();
         let only = begun.first().filter(|_| begun.len() == 1);
         let Some(&&(name, needs_value)) = begun.iter().find(|(name, _)| *name == typed).or(only) else {
-            return Err(format!("{0} has no option {word}; drbdadm help {0} has its options", command.name));
+            bail!("{0} has no option {word}; drbdadm help {0} has its options", command.name);
         };
         checked.push(match (value, needs_value) {
             (None, false) => format!("--{name}"),
             (Some(value @ ("yes" | "no")), false) | (Some(value), true) => format!("--{name}={value}"),
             (Some(value), false) => {
-                return Err(format!("invalid value \"{value}\" for --{name}: expected yes or no"));
+                bail!("invalid value \"{value}\" for --{name}: expected yes or no");
             }
             (None, true) => {
-                format!("--{name}={}", words.next().ok_or_else(|| format!("--{name} needs a value"))?)
+                format!("--{name}={}", words.next().ok_or_else(|| anyhow!("--{name} needs a value"))?)
             }
         });
     }

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use base::Root;
-use replicator_conf::include_glob::{is_pattern, matches};
+use base::{Root, glob};
 use replicator_conf::{ConfigDiagnostic, FILE_BYTES_MAX, FILES_MAX, ParsedConfig, SourceFile, read_all};
 use tool::ExitError;
 
@@ -43,7 +42,7 @@ pub(super) fn read(
     for path in tested {
         sources.push(source(Path::new(path))?);
     }
-    Ok(read_all(sources, &mut |pattern, from| include(root, pattern, from)))
+    Ok(read_all(sources, &mut |pattern, from| Ok(include(root, pattern, from)?)))
 }
 
 fn link(root: &Root, minor: u32) -> PathBuf {
@@ -93,7 +92,7 @@ fn text(file: impl Read) -> std::io::Result<String> {
 }
 
 /// Resolves an `include` in the file `from`.
-fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, String> {
+fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, ExitError> {
     let whole = match pattern.starts_with('/') {
         true => root.join(pattern),
         false => Path::new(from).parent().unwrap_or(Path::new(".")).join(pattern),
@@ -110,13 +109,20 @@ fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, St
     if is_pattern(pattern) {
         found.retain(|path| path.exists());
     }
-    found.iter().map(|path| source(path).map_err(|stop| stop.message)).collect()
+    found.iter().map(|path| source(path)).collect()
+}
+
+/// Whether a name contains wildcards.
+fn is_pattern(name: &str) -> bool {
+    name.contains(['*', '?', '['])
 }
 
 fn fitting(folder: &Path, pattern: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    let mut names: Vec<_> =
-        entries.map(|entry| entry.file_name()).filter(|n| matches(pattern, &n.to_string_lossy())).collect();
+    let mut names: Vec<_> = entries
+        .map(|entry| entry.file_name())
+        .filter(|n| glob::matches(pattern, &n.to_string_lossy()))
+        .collect();
     names.sort();
     names.into_iter().map(|name| folder.join(name)).collect()
 }

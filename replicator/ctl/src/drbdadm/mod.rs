@@ -20,6 +20,7 @@ mod show;
 #[cfg(test)]
 mod tests;
 
+use anyhow::anyhow;
 use base::Root;
 use replicator_conf::{Configuration, HostAddress, LocalHost};
 use tool::{ExitError, Terminal};
@@ -53,13 +54,13 @@ pub(crate) fn host_names(root: &Root, resource: &str, address: &HostAddress) -> 
 }
 
 /// See [`crate::local_backing_disks`].
-pub(crate) fn local_backing_disks(root: &Root) -> Result<Vec<String>, String> {
+pub(crate) fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
     if !config_files::is_there(root) {
         return Ok(Vec::new());
     }
-    let reading = config_files::read(root, None, &[]).map_err(|stop| stop.message)?;
+    let reading = config_files::read(root, None, &[])?;
     let reading =
-        reading.map_err(|problems| problems.first().map(ToString::to_string).unwrap_or_default())?;
+        reading.map_err(|problems| anyhow!(problems.first().map(ToString::to_string).unwrap_or_default()))?;
     let hosts = local_host_sections(reading.configuration, std::env::var(NODE_VARIABLE).ok())?;
     Ok(hosts.into_iter().flat_map(|(_, host)| host.volumes).map(|volume| volume.disk).collect())
 }
@@ -68,14 +69,14 @@ pub(crate) fn local_backing_disks(root: &Root) -> Result<Vec<String>, String> {
 ///
 /// # Errors
 /// The file is unreadable or invalid, or does not have the resource for this host.
-pub fn peer_address(root: &Root, file: &str, resource: &str) -> Result<Option<HostAddress>, String> {
+pub fn peer_address(root: &Root, file: &str, resource: &str) -> anyhow::Result<Option<HostAddress>> {
     let path = root.join(file).to_string_lossy().into_owned();
-    let configuration = read_files(root, &[path]).map_err(|all| all.join("; "))?.configuration;
+    let configuration = read_files(root, &[path]).map_err(|all| anyhow!(all.join("; ")))?.configuration;
     let hosts = configuration.resource(resource).map(|r| r.hosts.clone()).unwrap_or_default();
     let (_, own) = local_host_sections(configuration, std::env::var(NODE_VARIABLE).ok())?
         .into_iter()
         .find(|(name, _)| name == resource)
-        .ok_or_else(|| format!("{file} has no resource {resource} for this host"))?;
+        .ok_or_else(|| anyhow!("{file} has no resource {resource} for this host"))?;
     Ok(hosts.into_iter().map(|host| host.address).find(|address| *address != own.address))
 }
 
@@ -86,8 +87,8 @@ pub fn peer_address(root: &Root, file: &str, resource: &str) -> Result<Option<Ho
 pub fn local_host_sections(
     configuration: replicator_conf::Configuration,
     name: Option<String>,
-) -> Result<Vec<(String, replicator_conf::HostSection)>, String> {
-    let me = name.map_or_else(config_files::host_name, Ok).map_err(|stop| stop.message)?;
+) -> anyhow::Result<Vec<(String, replicator_conf::HostSection)>> {
+    let me = name.map_or_else(config_files::host_name, Ok)?;
     let own = config_files::addresses();
     let has_address = |address: &str| own.contains(&config_files::plain(address));
     let node = LocalHost { name: &me, has_address: &has_address };
@@ -113,7 +114,7 @@ pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
 /// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let done = DrbdadmArguments::read(args)
-        .map_err(|message| ExitError::new(1, message))
+        .map_err(|e| ExitError::new(1, format!("{e:#}")))
         .and_then(|given| work(&given, t));
     if t.variable(handler::NODE_CALLER_VARIABLE).is_some() {
         return handler::answer(done, t);
@@ -150,7 +151,7 @@ fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitE
         return Err("-t is for dump and sh-nop".into());
     }
     let arguments = &DrbdadmArguments {
-        backend: backend_options::check(command, &arguments.backend)?,
+        backend: backend_options::check(command, &arguments.backend).map_err(|e| format!("{e:#}"))?,
         ..arguments.clone()
     };
     let file = arguments.configuration.clone().or_else(|| config_files::of_device(&t.root, &arguments.names));

@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use control::{ControlHandler, ControlServer, Failure, Operation, PeerCredentials};
 use replicator_conf::options::Protocol;
-use replicator_conf::request::{DeviceAction, OPERATION, ReplicatorReply, ReplicatorRequest};
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
 use replicator_engine::{PersistedConfig, api};
 use replicator_wire::ConnectionState;
 use serde_json::{Value, json};
@@ -39,9 +39,9 @@ impl ControlHandler for MockDaemon {
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         match op {
-            api::VIEW => return Ok(json!([])),
-            api::CONFIGURATION => return Ok(json!(self.kept)),
-            _ => assert_eq!(op, OPERATION),
+            api::op::View::NAME => return Ok(json!([])),
+            api::op::Configuration::NAME => return Ok(json!(self.kept)),
+            _ => assert_eq!(op, api::op::Request::NAME),
         }
         self.asked.lock().unwrap().push(serde_json::from_value(body).unwrap());
         self.answer.clone().map(|answer| json!(answer))
@@ -306,7 +306,7 @@ fn handler_receives_its_event_and_returns_its_exit_code() {
 fn command_line_options_are_parsed() {
     let read = |line: &str| {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        DrbdadmArguments::read(&args)
+        DrbdadmArguments::read(&args).map_err(|e| e.to_string())
     };
     let given = read("drbdadm -dSc f up a --peer b -W=x -- c").unwrap();
     assert!(given.dry_run && given.stacked && !given.verbose);

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use anyhow::anyhow;
 use base::Root;
 use tool::Terminal;
 
@@ -24,16 +25,16 @@ impl From<u32> for Minor {
 }
 
 impl FromStr for Minor {
-    type Err = String;
+    type Err = anyhow::Error;
 
-    fn from_str(text: &str) -> Result<Minor, String> {
+    fn from_str(text: &str) -> anyhow::Result<Minor> {
         if text == "-" {
             return Ok(Minor(-1));
         }
         let number =
             ["/dev/drbd", "minor-"].iter().find_map(|prefix| text.strip_prefix(prefix)).unwrap_or(text);
         let minor = number.parse::<u32>().map(|minor| Minor(minor.into()));
-        minor.map_err(|_| format!("'{text}' is no minor: 0, minor-0, /dev/drbd0, or - for none"))
+        minor.map_err(|_| anyhow!("'{text}' is no minor: 0, minor-0, /dev/drbd0, or - for none"))
     }
 }
 

@@ -12,6 +12,7 @@ mod size;
 #[cfg(test)]
 mod tests;
 
+use anyhow::anyhow;
 use replicator_ondisk::{LogStripes, MetadataLayout, MetadataLocation, Superblock};
 use tool::getopt::{LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, Terminal};
@@ -177,7 +178,7 @@ fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i3
     if format != "v08" {
         return Err(usage(format!("metadata of format '{format}' are not known, only v08")));
     }
-    let minor: Minor = minor.parse().map_err(usage)?;
+    let minor: Minor = minor.parse().map_err(|e| usage(format!("{e:#}")))?;
     let place: MetadataLocation = place.parse().map_err(|e| usage(format!("{e}")))?;
     let find_pool_in_vg = name == "verify-dump";
     let Some(command) =
@@ -227,13 +228,11 @@ impl DrbdmetaContext<'_, '_> {
     }
 
     /// Reads the metadata as if the device had the size `bytes`.
-    fn find_in(&self, bytes: u64) -> Result<ExistingMetadata, String> {
+    fn find_in(&self, bytes: u64) -> anyhow::Result<ExistingMetadata> {
         // The superblock's offset does not depend on the stripes.
-        let layout =
-            MetadataLayout::new(self.place, bytes, LogStripes::default()).map_err(|e| e.to_string())?;
-        let block = self.device.read(layout.superblock, 4096).map_err(|stop| stop.message)?;
-        let (superblock, layout) =
-            Superblock::decode(&block, self.place, bytes).map_err(|e| e.to_string())?;
+        let layout = MetadataLayout::new(self.place, bytes, LogStripes::default())?;
+        let block = self.device.read(layout.superblock, 4096)?;
+        let (superblock, layout) = Superblock::decode(&block, self.place, bytes)?;
         Ok(ExistingMetadata { superblock, layout })
     }
 
@@ -284,10 +283,10 @@ impl DrbdmetaContext<'_, '_> {
 pub fn superblock_at(
     path: &str,
     place: replicator_ondisk::MetadataLocation,
-) -> Result<(Vec<u8>, u64), String> {
-    let device = device::MetadataDevice::look_at(path).map_err(|stop| stop.message)?;
+) -> anyhow::Result<(Vec<u8>, u64)> {
+    let device = device::MetadataDevice::look_at(path)?;
     let layout =
         replicator_ondisk::MetadataLayout::new(place, device.bytes, replicator_ondisk::LogStripes::default());
-    let at = layout.map_err(|e| format!("{path}: {e}"))?.superblock;
-    Ok((device.read(at, replicator_ondisk::BLOCK_BYTES).map_err(|stop| stop.message)?, device.bytes))
+    let at = layout.map_err(|e| anyhow!("{path}: {e}"))?.superblock;
+    Ok((device.read(at, replicator_ondisk::BLOCK_BYTES)?, device.bytes))
 }

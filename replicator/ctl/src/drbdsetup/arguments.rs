@@ -1,5 +1,6 @@
 //! Command-line parsing: `drbdsetup COMMAND ARGUMENT... OPTION...`, or with the device before the command, as in scripts for 8.3.
 
+use anyhow::{anyhow, bail};
 use replicator_conf::options::{OptionKind, OptionUnit, number};
 use replicator_conf::{HostAddress, TransportFamily};
 
@@ -17,15 +18,15 @@ pub(super) struct DrbdsetupArguments {
 
 impl DrbdsetupArguments {
     /// Parses `words`, which start with the command.
-    pub fn read(words: &[String]) -> Result<DrbdsetupArguments, String> {
-        let [name, rest @ ..] = words else { return Err("there is no command".into()) };
+    pub fn read(words: &[String]) -> anyhow::Result<DrbdsetupArguments> {
+        let [name, rest @ ..] = words else { bail!("there is no command") };
         let (command, mut given) = match (command::find(name), rest) {
             (Some(command), _) => (command, rest.to_vec()),
             (None, [second, rest @ ..]) if command::find(second).is_some() => {
                 let words = std::iter::once(name.clone()).chain(rest.iter().cloned()).collect();
-                (command::find(second).ok_or_else(|| unknown(name))?, words)
+                (command::find(second).ok_or_else(|| anyhow!(unknown(name)))?, words)
             }
-            _ => return Err(unknown(name)),
+            _ => bail!(unknown(name)),
         };
         let mut options = Vec::new();
         let mut arguments = Vec::new();
@@ -36,17 +37,14 @@ impl DrbdsetupArguments {
                 Some(long) => options.push(option(command, long, &mut || given.pop())?),
                 None if word == "-f" => options.push(option(command, "force", &mut || None)?),
                 None if word.starts_with('-') && word.len() > 1 => {
-                    return Err(format!(
-                        "there is no option {word}; drbdsetup help {} has all",
-                        command.name
-                    ));
+                    bail!("there is no option {word}; drbdsetup help {} has all", command.name);
                 }
                 None => arguments.push(word),
             }
         }
         let wanted = command.arguments.len();
         if arguments.len() > wanted {
-            return Err(format!("Excess arguments: {}", arguments.split_off(wanted).join(" ")));
+            bail!("Excess arguments: {}", arguments.split_off(wanted).join(" "));
         }
         // An omitted optional resource means all resources.
         let optional = matches!(
@@ -54,7 +52,7 @@ impl DrbdsetupArguments {
             [super::command::PositionalArgument::ResourceOrAll | super::command::PositionalArgument::Any]
         );
         match command.arguments.get(arguments.len()) {
-            Some(missing) if !optional => Err(format!("Missing argument '{}'", super::help::name(*missing))),
+            Some(missing) if !optional => Err(anyhow!("Missing argument '{}'", super::help::name(*missing))),
             _ => Ok(DrbdsetupArguments { command, arguments, options }),
         }
     }
@@ -80,9 +78,9 @@ impl DrbdsetupArguments {
     }
 
     /// The minor number in the argument at index `at`.
-    pub fn minor(&self, at: usize) -> Result<u32, String> {
+    pub fn minor(&self, at: usize) -> anyhow::Result<u32> {
         let text = self.argument(at);
-        let unknown = || format!("Cannot determine minor device number of device '{text}'");
+        let unknown = || anyhow!("Cannot determine minor device number of device '{text}'");
         minor(text).ok_or_else(unknown)
     }
 }
@@ -105,7 +103,7 @@ fn option(
     command: &DrbdsetupCommand,
     text: &str,
     next: &mut dyn FnMut() -> Option<String>,
-) -> Result<(&'static str, String), String> {
+) -> anyhow::Result<(&'static str, String)> {
     let (typed, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
     let all: Vec<_> = command.options().collect();
     let exact = all.iter().find(|(name, _)| *name == typed);
@@ -119,33 +117,33 @@ fn option(
         (None, []) => {
             let hint = base::nearest(typed, all.iter().map(|(name, _)| *name));
             let hint = hint.map_or(String::new(), |near| format!("; is it --{near}?"));
-            return Err(format!("{} has no option --{typed}{hint}", command.name));
+            bail!("{} has no option --{typed}{hint}", command.name);
         }
         (None, several) => {
             let names: Vec<String> = several.iter().map(|(name, _)| format!("--{name}")).collect();
-            return Err(format!("--{typed} may be {}", names.join(", ")));
+            bail!("--{typed} may be {}", names.join(", "));
         }
     };
     let value = match (takes, value) {
-        (OptionArgument::Nothing, Some(_)) => return Err(format!("--{name} stands alone, without =")),
+        (OptionArgument::Nothing, Some(_)) => bail!("--{name} stands alone, without ="),
         (OptionArgument::Nothing, None) | (OptionArgument::Value(OptionKind::Switch { .. }), None) => {
             "yes".to_owned()
         }
         // A flag in 8.3, which has taken a value since then.
         (OptionArgument::Text, None) if name == "wait-after-sb" => "yes".to_owned(),
         (_, Some(value)) => value.to_owned(),
-        (_, None) => next().ok_or_else(|| format!("--{name} needs something behind it"))?,
+        (_, None) => next().ok_or_else(|| anyhow!("--{name} needs something behind it"))?,
     };
     if let OptionArgument::Value(kind) = takes {
         kind.check(&value)
-            .map_err(|why| format!("Option --{name}: invalid argument '{value}': it is {why}"))?;
+            .map_err(|why| anyhow!("Option --{name}: invalid argument '{value}': it is {why}"))?;
     }
     Ok((name, value))
 }
 
 /// Parses `ipv4:10.0.0.1:7789` or `ipv6:[::1]:7789`. The family and the port are optional.
-pub(super) fn address(text: &str) -> Result<HostAddress, String> {
-    let wrong = || format!("{text}: an address such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789 is right");
+pub(super) fn address(text: &str) -> anyhow::Result<HostAddress> {
+    let wrong = || anyhow!("{text}: an address such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789 is right");
     let families =
         [TransportFamily::Ipv4, TransportFamily::Ipv6, TransportFamily::Ssocks, TransportFamily::Sdp];
     let named = families.into_iter().find_map(|f| Some((f, text.strip_prefix(f.name())?.strip_prefix(':')?)));
@@ -171,7 +169,7 @@ const DEFAULT_PORT: u16 = 7788;
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<DrbdsetupArguments, String> {
+    fn read(line: &str) -> anyhow::Result<DrbdsetupArguments> {
         DrbdsetupArguments::read(&line.split(' ').map(str::to_owned).collect::<Vec<_>>())
     }
 
@@ -183,7 +181,7 @@ mod tests {
         let options: Vec<_> = given.options.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(options, ["protocol=A", "timeout=30", "discard-my-data=yes"]);
         let old = read("/dev/drbd3 primary -f").unwrap();
-        assert_eq!((old.command.name, old.minor(0), old.has("force")), ("primary", Ok(3), true));
+        assert_eq!((old.command.name, old.minor(0).unwrap(), old.has("force")), ("primary", 3, true));
         assert!(read("primary 0 --overwrite-data-of-peer").unwrap().has("force"));
         assert!(!read("primary 0 --force=no").unwrap().has("force"));
         assert_eq!(read("verify 0 --start=1M").unwrap().sectors("start"), 2048);
@@ -206,7 +204,7 @@ mod tests {
             ("status --verbose=1", "--verbose stands alone, without ="),
             ("wait-connect 0 --wfc-timeout", "--wfc-timeout needs something behind it"),
         ] {
-            let said = read(line).unwrap_err();
+            let said = read(line).unwrap_err().to_string();
             assert!(said.starts_with(why), "{line}: {said}");
         }
     }

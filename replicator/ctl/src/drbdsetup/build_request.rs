@@ -1,5 +1,6 @@
 //! Translates a command line into a request to the node.
 
+use anyhow::{anyhow, bail};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::{DiskOptions, InvalidOptionValue, NetOptions, ResourceOptions};
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
@@ -7,7 +8,7 @@ use tool::Terminal;
 
 use super::arguments::{DrbdsetupArguments, address};
 
-pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<ReplicatorRequest, String> {
+pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<ReplicatorRequest> {
     let name = given.command.name;
     let resource = || given.argument(0).to_owned();
     Ok(match name {
@@ -24,7 +25,7 @@ pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Resul
         "new-minor" => {
             let volume = given.argument(2);
             let volume =
-                volume.parse().map_err(|_| format!("{volume}: a volume from 0 to 65535 is right"))?;
+                volume.parse().map_err(|_| anyhow!("{volume}: a volume from 0 to 65535 is right"))?;
             ReplicatorRequest::NewMinor { resource: resource(), minor: given.minor(1)?, volume }
         }
         "del-minor" => ReplicatorRequest::DelMinor { minor: given.minor(0)? },
@@ -44,30 +45,30 @@ pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Resul
     })
 }
 
-fn attach(given: &DrbdsetupArguments) -> Result<ReplicatorRequest, String> {
+fn attach(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
     let mut options = DiskOptions::default();
     set(given, |name, value| options.set(name, value))?;
     let (disk, meta, index) = (given.argument(1), given.argument(2), given.argument(3));
     let meta_disk = match index {
         "internal" | "flex-internal" if meta == disk => MetaDisk::Internal,
         "internal" | "flex-internal" => {
-            return Err(format!("{meta}: internal metadata are on the disk itself: {disk} is right"));
+            bail!("{meta}: internal metadata are on the disk itself: {disk} is right");
         }
         "flexible" | "flex-external" => MetaDisk::Whole(meta.to_owned()),
         index => {
             let index = index.parse();
-            let index = index.map_err(|_| "meta_data_index is internal, flexible, or a number".to_owned())?;
+            let index = index.map_err(|_| anyhow!("meta_data_index is internal, flexible, or a number"))?;
             MetaDisk::Indexed(meta.to_owned(), index)
         }
     };
     Ok(ReplicatorRequest::Attach { minor: given.minor(0)?, disk: disk.to_owned(), meta_disk, options })
 }
 
-fn connect(given: &DrbdsetupArguments) -> Result<ReplicatorRequest, String> {
+fn connect(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
     let mut options = NetOptions::default();
     set(given, |name, value| options.set(name, value))?;
     if given.option("alternate-address").or(given.option("alternate-peer-address")).is_some() {
-        return Err("a connection has one pair of addresses: --alternate-address is not there".into());
+        bail!("a connection has one pair of addresses: --alternate-address is not there");
     }
     Ok(ReplicatorRequest::Connect {
         resource: given.argument(0).to_owned(),
@@ -79,7 +80,7 @@ fn connect(given: &DrbdsetupArguments) -> Result<ReplicatorRequest, String> {
     })
 }
 
-fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<DeviceAction, String> {
+fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<DeviceAction> {
     Ok(match given.command.name {
         "primary" => DeviceAction::Primary { force: given.has("force") },
         "secondary" => DeviceAction::Secondary,
@@ -95,9 +96,10 @@ fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<DeviceActi
         "resume-io" => DeviceAction::ResumeIo,
         "resize" => {
             if given.option("al-stripes").or(given.option("al-stripe-size-kB")).is_some() {
-                return Err("the activity log gets another layout while nobody uses the disk: drbdmeta \
+                bail!(
+                    "the activity log gets another layout while nobody uses the disk: drbdmeta \
                             restore-md takes --al-stripes and --al-stripe-size-kB"
-                    .into());
+                );
             }
             DeviceAction::Resize {
                 size_sectors: given.sectors("size"),
@@ -115,7 +117,7 @@ fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<DeviceActi
         "dstate" => DeviceAction::DiskState,
         "show-gi" => DeviceAction::ShowGi,
         "get-gi" => DeviceAction::GetGi,
-        other => return Err(format!("{other}: this command cannot be carried out")),
+        other => bail!("{other}: this command cannot be carried out"),
     })
 }
 
@@ -123,11 +125,11 @@ fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<DeviceActi
 fn set(
     given: &DrbdsetupArguments,
     mut set: impl FnMut(&str, &str) -> Result<(), InvalidOptionValue>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     given
         .options
         .iter()
-        .try_for_each(|(name, value)| set(name, value).map_err(|why| format!("--{name} is {why}")))
+        .try_for_each(|(name, value)| set(name, value).map_err(|why| anyhow!("--{name} is {why}")))
 }
 
 fn changes(given: &DrbdsetupArguments) -> OptionChanges {

@@ -37,7 +37,7 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     let given = match DrbdsetupArguments::read(words) {
         Ok(given) => given,
         Err(why) => {
-            t.complain(&format!("drbdsetup: {why}\n"));
+            t.complain(&format!("drbdsetup: {why:#}\n"));
             return EXIT_OTHER_ERROR;
         }
     };
@@ -52,8 +52,8 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 /// The error for an invalid command line.
-fn usage(why: String) -> RequestFailure {
-    ExitError::new(EXIT_OTHER_ERROR, why).into()
+fn usage(why: impl std::fmt::Display) -> RequestFailure {
+    ExitError::new(EXIT_OTHER_ERROR, format!("{why:#}")).into()
 }
 
 fn work(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {

@@ -37,7 +37,7 @@ pub(super) fn status(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result
         None | Some("auto") => std::io::stdout().is_terminal() && t.variable("TERM") != Some("dumb"),
         Some("always") => true,
         Some("never") => false,
-        Some(_) => return Err(usage("unknown --color argument: always, auto or never is right".into())),
+        Some(_) => return Err(usage("unknown --color argument: always, auto or never is right")),
     };
     for resource in chosen(given, t)? {
         let text = show::status(&resource, style);

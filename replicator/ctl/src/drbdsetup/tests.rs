@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, Mutex};
 
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use control::{ControlHandler, ControlServer, Failure, Operation, PeerCredentials};
 use replicator_conf::options::{DiskOptions, NetOptions, ResourceOptions};
-use replicator_conf::request::{DeviceAction, OPERATION, OptionChanges, ReplicatorReply, ReplicatorRequest};
+use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorReply, ReplicatorRequest};
 use replicator_conf::{HostAddress, MetaDisk, TransportFamily};
 use replicator_engine::PersistedConfig;
 use replicator_engine::api::{
@@ -39,12 +39,12 @@ impl ControlHandler for MockDaemon {
             statistics: " more:1".into(),
         };
         Ok(match op {
-            OPERATION => {
+            api::op::Request::NAME => {
                 self.asked.lock().unwrap().push(serde_json::from_value(body).unwrap());
                 json!(self.answer)
             }
-            api::VIEW => json!(self.all),
-            api::CONFIGURATION => {
+            api::op::View::NAME => json!(self.all),
+            api::op::Configuration::NAME => {
                 let options = ResourceOptions::default();
                 json!(PersistedConfig {
                     requests: vec![ReplicatorRequest::NewResource { resource: "r0".into(), options }],
@@ -292,7 +292,7 @@ fn each_accepted_option_is_read_or_refused() {
                 ));
                 0
             });
-            request.unwrap()
+            request.unwrap().map_err(|e| e.to_string())
         };
         let plain = request(Vec::new());
         for (name, takes) in command.options() {

@@ -4,7 +4,8 @@ use std::fmt::Write;
 use std::fs::File;
 use std::io::Read;
 
-use replicator_engine::api::{DIFF, DeviceRange, DiffRequest, DivergedWrites};
+use anyhow::{anyhow, bail};
+use replicator_engine::api::{DeviceRange, DiffRequest, DivergedWrites, op};
 use serde::Serialize;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, size};
 
@@ -52,15 +53,15 @@ struct VolumeDiff {
 }
 
 /// Parses `RESOURCE[/VOLUME]`.
-pub(super) fn wanted(text: &str) -> Result<DiffRequest, String> {
+pub(super) fn wanted(text: &str) -> anyhow::Result<DiffRequest> {
     if text.starts_with('/') {
-        return Err("a resource is named, as r0, or r0/1 for one of its volumes, and no device".to_owned());
+        bail!("a resource is named, as r0, or r0/1 for one of its volumes, and no device");
     }
     let Some((resource, volume)) = text.split_once('/') else {
         return Ok(DiffRequest { resource: text.to_owned(), volume: None });
     };
     let volume =
-        volume.parse().map_err(|_| format!("{volume:?} is no volume: a number from 0 to 65535 would be"))?;
+        volume.parse().map_err(|_| anyhow!("{volume:?} is no volume: a number from 0 to 65535 would be"))?;
     Ok(DiffRequest { resource: resource.to_owned(), volume: Some(volume) })
 }
 
@@ -71,8 +72,7 @@ pub(super) fn run(
     json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<i32, ExitError> {
-    let own: Vec<DivergedWrites> =
-        control::ControlClient::connect_read_only(&t.root)?.call(DIFF, wanted, LONG_REQUEST_TIMEOUT)?;
+    let own: Vec<DivergedWrites> = crate::daemon_client::query::<op::Diff>(t, wanted, LONG_REQUEST_TIMEOUT)?;
     let Some(with) = with else {
         if json {
             t.json(&own)?;
@@ -141,22 +141,22 @@ fn tidy(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
 }
 
 /// Determines which node wrote each range.
-fn compare(own: &DivergedWrites, other: &DivergedWrites) -> Result<VolumeDiff, String> {
+fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<VolumeDiff> {
     // A node that was never written to while disconnected still has the common generation.
     let has_parted = |w: &DivergedWrites| w.parted_from.bytes().any(|digit| digit != b'0');
     // Two nodes never start the same generation.
     if has_parted(own) && own.generation == other.generation {
-        return Err(format!(
+        bail!(
             "this is the list of this node itself: `plinth replica diff --json {}` has to run on the other one",
             own.resource
-        ));
+        );
     }
     let [here, there] = [own, other].map(|w| if has_parted(w) { &w.parted_from } else { &w.generation });
     if here != there {
-        return Err(format!(
+        bail!(
             "the lists do not begin with the same data ({here} here, {there} there): one of them is old, or the nodes parted long ago, and \
              everything may differ"
-        ));
+        );
     }
     let listed_to = own.listed_to.min(other.listed_to);
     let lists = [&own.ranges, &other.ranges].map(|ranges| tidy(ranges, listed_to));
@@ -304,7 +304,7 @@ mod tests {
         let end = ranges.iter().map(|part| part.bytes.offset + part.bytes.bytes).max();
         assert_eq!((ranges.len(), end), (3, Some(1 << 20)), "{ranges:?}");
         let old = DivergedWrites { parted_from: "1".into(), ..wild };
-        assert!(compare(&own, &old).unwrap_err().contains("one of them is old"));
+        assert!(compare(&own, &old).unwrap_err().to_string().contains("one of them is old"));
     }
 
     #[test]
@@ -318,15 +318,15 @@ mod tests {
         assert_eq!(compare(&own, &idle).unwrap().ranges.len(), 1);
         let stranger = DivergedWrites { generation: "1".into(), ..idle };
         assert!(compare(&own, &stranger).is_err());
-        assert!(compare(&own, &own).unwrap_err().contains("this node itself"));
+        assert!(compare(&own, &own).unwrap_err().to_string().contains("this node itself"));
     }
 
     #[test]
     fn volume_argument_uses_drbdadm_syntax() {
-        assert_eq!(wanted("r0"), Ok(DiffRequest { resource: "r0".into(), volume: None }));
-        assert_eq!(wanted("r0/1"), Ok(DiffRequest { resource: "r0".into(), volume: Some(1) }));
-        assert!(wanted("r0/x").unwrap_err().contains("from 0 to 65535"));
-        assert!(wanted("/dev/drbd0").unwrap_err().contains("a resource is named"));
+        assert_eq!(wanted("r0").unwrap(), DiffRequest { resource: "r0".into(), volume: None });
+        assert_eq!(wanted("r0/1").unwrap(), DiffRequest { resource: "r0".into(), volume: Some(1) });
+        assert!(wanted("r0/x").unwrap_err().to_string().contains("from 0 to 65535"));
+        assert!(wanted("/dev/drbd0").unwrap_err().to_string().contains("a resource is named"));
     }
 
     #[test]

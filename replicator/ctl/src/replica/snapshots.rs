@@ -1,11 +1,9 @@
 //! `plinth replica kept`: divergence snapshots, which retain data that was discarded after a split brain.
 
 use clap::Subcommand;
-use replicator_engine::api::{
-    DROP_SNAPSHOT, DivergenceSnapshot, DivergenceSnapshots, DropSnapshotRequest, LIST_SNAPSHOTS,
-};
+use replicator_engine::api::{DivergenceSnapshot, DivergenceSnapshots, DropSnapshotRequest, op};
 use serde_json::{Value, json};
-use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Table, Terminal, size, time};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, size, time};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
@@ -24,11 +22,7 @@ pub(super) enum SnapshotCommand {
 
 /// This node's snapshots.
 pub(super) fn all(t: &Terminal<'_>) -> Result<DivergenceSnapshots, ExitError> {
-    Ok(control::ControlClient::connect_read_only(&t.root)?.call(
-        LIST_SNAPSHOTS,
-        &(),
-        SHORT_REQUEST_TIMEOUT,
-    )?)
+    Ok(tool::query::<op::ListSnapshots>(&t.root)?)
 }
 
 /// Runs the command.
@@ -40,7 +34,11 @@ pub(super) fn run(
     match command {
         Some(SnapshotCommand::Attach { id }) => attach(*id, json, t)?,
         Some(SnapshotCommand::Drop { id }) => {
-            let () = t.ask(DROP_SNAPSHOT, &DropSnapshotRequest { id: *id }, LONG_REQUEST_TIMEOUT)?;
+            tool::request::<op::DropSnapshot>(
+                &t.root,
+                &DropSnapshotRequest { id: *id },
+                LONG_REQUEST_TIMEOUT,
+            )?;
         }
         None if json => t.json(&all(t)?)?,
         None => t.print(&table(&all(t)?)),
@@ -133,14 +131,47 @@ pub(super) fn explain(kept: &DivergenceSnapshots, resource: &str) -> Vec<String>
             )
         })
         .collect();
-    let begin = format!("{resource}/");
-    said.extend(kept.problems.iter().filter(|problem| problem.starts_with(&begin)).cloned());
+    said.extend(problems_of(kept, resource));
     said
+}
+
+/// The messages of the problems that concern `resource`.
+fn problems_of(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<String> {
+    let Some(problems) = &snapshots.resource_problems else {
+        return problems_from_previous_release(&snapshots.problems, resource);
+    };
+    problems
+        .iter()
+        .filter(|problem| problem.resource == resource)
+        .map(|problem| problem.message.clone())
+        .collect()
+}
+
+/// The previous release's daemon names the resource only at the start of the message.
+fn problems_from_previous_release(messages: &[String], resource: &str) -> Vec<String> {
+    let prefix = format!("{resource}/");
+    messages.iter().filter(|message| message.starts_with(&prefix)).cloned().collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use replicator_engine::api::ResourceProblem;
+
     use super::*;
+
+    #[test]
+    fn problems_are_selected_by_resource_and_not_by_text() {
+        let message = "r1/0 is mentioned first".to_owned();
+        let snapshots = DivergenceSnapshots {
+            versions: Vec::new(),
+            problems: vec![message.clone()],
+            resource_problems: Some(vec![ResourceProblem {
+                resource: "r0".into(),
+                message: message.clone(),
+            }]),
+        };
+        assert_eq!((explain(&snapshots, "r0"), explain(&snapshots, "r1")), (vec![message], Vec::new()));
+    }
 
     #[test]
     fn snapshot_listing_shows_location_and_missing_data() {
@@ -163,7 +194,7 @@ mod tests {
         };
         let short = DivergenceSnapshot { id: 4, missing_bytes: 65536, is_whole: false, ..version.clone() };
         let problems = vec!["r0/1: this node's data are NOT kept: no space".to_owned()];
-        let kept = DivergenceSnapshots { versions: vec![version, short], problems };
+        let kept = DivergenceSnapshots { versions: vec![version, short], problems, resource_problems: None };
         let text = table(&kept);
         for said in ["r0/1", "whole", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT kept"] {
             assert!(text.contains(said), "{said}: {text}");
@@ -181,7 +212,7 @@ mod tests {
             ..kept.versions[0].clone()
         };
         let said =
-            explain(&DivergenceSnapshots { versions: vec![replaced], problems: Vec::new() }, "r0").concat();
+            explain(&DivergenceSnapshots { versions: vec![replaced], ..Default::default() }, "r0").concat();
         assert!(said.contains("its disk was replaced") && !said.contains("kept attach"), "{said}");
         assert_eq!((explain(&kept, "r1").len(), explain(&kept, "r0").len()), (0, 3));
     }

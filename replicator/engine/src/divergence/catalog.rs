@@ -17,7 +17,8 @@ use replicator_snapshot::{
     StoreLayout,
 };
 
-use crate::api::DivergenceSnapshot;
+use super::error::{CreateError, DivergenceError, LoadError};
+use crate::api::{DivergenceSnapshot, DivergenceSnapshots, ResourceProblem};
 
 /// Maximum number of snapshots per node. Each is an open file.
 const SNAPSHOTS_MAX: usize = 64;
@@ -39,8 +40,8 @@ pub(crate) struct SnapshotCatalog {
     last: Mutex<u32>,
     /// IDs whose snapshots were all deleted, but which a disk's metadata may still contain.
     deleted: Mutex<BTreeSet<u64>>,
-    /// Why snapshots could not be taken or cannot be read.
-    problems: Mutex<Vec<String>>,
+    /// Why snapshots could not be taken or cannot be read, each with the resource that it concerns.
+    problems: Mutex<Vec<(Option<String>, String)>>,
 }
 
 #[derive(Clone)]
@@ -160,30 +161,32 @@ impl SnapshotCatalog {
     }
 
     /// Logs a problem and retains it for later queries.
-    pub fn complain(&self, why: String) {
+    fn complain(&self, why: String) {
+        self.report(None, why);
+    }
+
+    /// Like `complain`, for a problem that may concern one resource.
+    pub fn report(&self, resource: Option<String>, why: String) {
         tracing::error!("replicator: {why}");
         let mut problems = lock(&self.problems);
         problems.truncate(SNAPSHOTS_MAX);
-        problems.insert(0, why);
+        problems.insert(0, (resource, why));
     }
 
     fn path(&self, id: u32) -> PathBuf {
         self.folder.join(id.to_string())
     }
 
-    fn load(&self, id: u32) -> Result<u32, String> {
+    fn load(&self, id: u32) -> Result<u32, LoadError> {
         let store = FileDevice::take_over(&self.path(id), &FileOptions::default(), Instant::now());
-        let store: Arc<dyn BlockDevice> = Arc::new(store.map_err(|e| e.to_string())?);
-        let blocking = BlockingDevice::open(Arc::clone(&store)).map_err(|e| e.to_string())?;
-        let read = |at, len: u64| blocking.read(at, len as usize).map_err(|e| e.to_string());
-        let header = StoreHeader::decode(&read(0, HEADER_BYTES)?).map_err(|e| e.to_string())?;
+        let store: Arc<dyn BlockDevice> = Arc::new(store?);
+        let blocking = BlockingDevice::open(Arc::clone(&store))?;
+        let read = |at, len: u64| blocking.read(at, len as usize);
+        let header = StoreHeader::decode(&read(0, HEADER_BYTES)?)?;
         let layout = header.layout();
         let found = store.geometry().size_bytes;
         if header.about.id != id || found < layout.bytes {
-            return Err(format!(
-                "it is not what its header says: number {}, {} bytes",
-                header.about.id, layout.bytes
-            ));
+            return Err(LoadError::HeaderMismatch { id: header.about.id, bytes: layout.bytes });
         }
         let is_cut_off = read(layout.invalidation_marker, PAGE_BYTES as u64)?.iter().any(|byte| *byte != 0);
         let newer = read(layout.newer, PAGE_BYTES as u64)?;
@@ -244,17 +247,18 @@ impl SnapshotCatalog {
         about: SnapshotOrigin,
         size_bytes: u64,
         block_bytes: u32,
-    ) -> Result<Arc<Snapshot>, String> {
+    ) -> Result<Arc<Snapshot>, CreateError> {
         let mut last = lock(&self.last);
         if lock(&self.all).len() >= SNAPSHOTS_MAX {
-            return Err(format!("there are {SNAPSHOTS_MAX} already: `plinth replica kept drop` makes room"));
+            return Err(CreateError::TooMany(SNAPSHOTS_MAX));
         }
         *last += 1;
         let (path, disk) = (self.path(*last), about.disk.clone());
         let header = StoreHeader::new(SnapshotOrigin { id: *last, ..about }, size_bytes, block_bytes);
-        let wrong = |e: &dyn std::fmt::Display| format!("{}: {e}", path.display());
-        self.create_snapshot_file(&path, &header).map_err(|e| wrong(&e))?;
-        let store = FileDevice::open(&path, FileOptions::default()).map_err(|e| wrong(&e))?;
+        self.create_snapshot_file(&path, &header)
+            .map_err(|cause| CreateError::Write { path: path.clone(), cause })?;
+        let store = FileDevice::open(&path, FileOptions::default())
+            .map_err(|cause| CreateError::Open { path, cause })?;
         if let Some(before) = self.newest(header.about.snapshot_uuid)
             && let Err(e) = mark(&before, before.layout.newer, &last.to_be_bytes())
         {
@@ -325,7 +329,7 @@ impl SnapshotCatalog {
         self.newest(uuid).filter(|newest| !newest.figures().is_cut_off)
     }
 
-    pub fn list(&self) -> (Vec<DivergenceSnapshot>, Vec<String>) {
+    pub fn list(&self) -> DivergenceSnapshots {
         let version = |entry: &CatalogEntry| {
             let (about, figures, disk) = (entry.about(), entry.snapshot.figures(), lock(&entry.disk).clone());
             DivergenceSnapshot {
@@ -346,22 +350,28 @@ impl SnapshotCatalog {
                 file: self.path(about.id).display().to_string(),
             }
         };
-        (lock(&self.all).iter().map(version).collect(), lock(&self.problems).clone())
+        let versions = lock(&self.all).iter().map(version).collect();
+        let problems = lock(&self.problems);
+        let of_resources = problems.iter().filter_map(|(resource, message)| {
+            Some(ResourceProblem { resource: resource.clone()?, message: message.clone() })
+        });
+        DivergenceSnapshots {
+            versions,
+            problems: problems.iter().map(|(_, message)| message.clone()).collect(),
+            resource_problems: (!problems.is_empty()).then(|| of_resources.collect()),
+        }
     }
 
     /// Removes a snapshot from the list. Older snapshots of the same disk must be removed first.
-    pub fn take(&self, id: u32) -> Result<Arc<Snapshot>, String> {
+    pub fn take(&self, id: u32) -> Result<Arc<Snapshot>, DivergenceError> {
         let mut all = lock(&self.all);
         let Some(at) = all.iter().position(|entry| entry.about().id == id) else {
-            return Err(format!("there is no kept version {id}; `plinth replica kept` lists them"));
+            return Err(DivergenceError::NoSnapshot(id));
         };
         let uuid = all[at].about().snapshot_uuid;
         let leans = |e: &&CatalogEntry| e.about().snapshot_uuid == uuid && !e.snapshot.figures().is_cut_off;
         if let Some(older) = all[..at].iter().find(leans) {
-            let older = older.about().id;
-            return Err(format!(
-                "version {older} is older, and needs what version {id} has: `plinth replica kept drop {older}` comes first"
-            ));
+            return Err(DivergenceError::NeededByOlder { id, older: older.about().id });
         }
         Ok(all.remove(at).snapshot)
     }
@@ -376,10 +386,10 @@ impl SnapshotCatalog {
     }
 
     /// Deletes the device and the file of a snapshot that has been removed from the list.
-    pub fn delete(&self, snapshot: &Snapshot) -> Result<(), String> {
+    pub fn delete(&self, snapshot: &Snapshot) -> Result<(), DivergenceError> {
         self.registry.remove(&device_name(&snapshot.header.about));
         let path = self.path(snapshot.header.about.id);
-        fs::remove_file(&path).map_err(|e| format!("{}: {e}", path.display()))
+        fs::remove_file(&path).map_err(|cause| DivergenceError::Remove { path, cause })
     }
 }
 

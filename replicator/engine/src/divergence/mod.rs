@@ -7,6 +7,7 @@
 //! ```
 
 mod catalog;
+mod error;
 mod queries;
 
 use std::sync::Arc;
@@ -23,6 +24,8 @@ use crate::replicator::{CONFLICT_RETRY_DELAY, ENGINE_CALL_TIMEOUT};
 use crate::requests::RequestRefusal;
 use crate::resource::DiskChannels;
 pub(crate) use catalog::SnapshotCatalog;
+use error::CreateError;
+pub use error::DivergenceError;
 
 /// The amount of data that one bitmap bit covers.
 const BLOCK_BYTES: u64 = 4096;
@@ -129,29 +132,29 @@ impl ReplicationEngine {
                 }
             });
         };
-        if let Err(e) = std::thread::Builder::new().name("replica-keep".into()).spawn(body) {
-            self.handle_store_created(key, number, Err(e.to_string()));
+        if let Err(e) = task::detach("replica-keep", body) {
+            self.handle_store_created(key, number, Err(CreateError::Spawn(e)));
         }
     }
 
     /// Resumes writes. The resync proceeds even without a store, because an administrator or a policy chose to discard this data.
-    fn handle_store_created(&mut self, key: u32, number: u16, made: Result<Arc<Snapshot>, String>) {
+    fn handle_store_created(&mut self, key: u32, number: u16, made: Result<Arc<Snapshot>, CreateError>) {
         let (Some(shelf), me) = (self.shelf.clone(), self.me.clone()) else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
-        let name = format!("{}/{number}", resource.name);
+        let name = resource.name.clone();
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let (minor, making) = (volume.minor, std::mem::take(&mut volume.making));
         let mut unkept = None;
         if let Some(disk) = &volume.disk {
             let kept = made.and_then(|snapshot| {
                 if snapshot.header.about.disk != disk.path {
-                    return Err("the device has another disk now".to_owned());
+                    return Err(CreateError::DiskReplaced);
                 }
                 let kept = disk.keep(minor, &snapshot, &shelf, me);
                 kept.map(|()| snapshot.header.about.id).map_err(|e| {
                     snapshot.cut_off();
                     unkept = Some(snapshot.header.about.snapshot_uuid);
-                    e.to_string()
+                    CreateError::CopyOnWrite(e)
                 })
             });
             match kept {
@@ -160,9 +163,10 @@ impl ReplicationEngine {
                 ),
                 Err(why) => {
                     disk.keeper.go_on();
-                    shelf.complain(format!(
-                        "{name}: this node's data are replaced by the peer's, and are NOT kept: {why}"
-                    ));
+                    let message = format!(
+                        "{name}/{number}: this node's data are replaced by the peer's, and are NOT kept: {why}"
+                    );
+                    shelf.report(Some(name), message);
                 }
             }
         }
@@ -175,18 +179,22 @@ impl ReplicationEngine {
 
 /// Waits until the snapshot ID is in the disk's metadata. A snapshot that its disk does not refer to is assumed to have missed
 /// writes.
-fn wait_for_snapshot_id(engine: &HandlerRef<ReplicationEngine>, key: u32, number: u16) -> Result<(), String> {
+fn wait_for_snapshot_id(
+    engine: &HandlerRef<ReplicationEngine>,
+    key: u32,
+    number: u16,
+) -> Result<(), CreateError> {
     let end = Instant::now() + ENGINE_CALL_TIMEOUT;
     while Instant::now() < end {
         let is_saved = move |engine: &mut ReplicationEngine| {
             engine.resources.get(key as usize).is_some_and(|resource| resource.machine.is_saved(number))
         };
-        if engine.ask(ENGINE_CALL_TIMEOUT, is_saved).map_err(|e| e.to_string())? {
+        if engine.ask(ENGINE_CALL_TIMEOUT, is_saved)? {
             return Ok(());
         }
         std::thread::sleep(CONFLICT_RETRY_DELAY);
     }
-    Err("the disk's metadata are not written in time".to_owned())
+    Err(CreateError::MetadataTimeout)
 }
 
 impl DiskChannels {

@@ -8,7 +8,7 @@ use replicator_ondisk::Superblock;
 use replicator_peer::OutOfSyncBatch;
 
 use crate::api::{DeviceRange, DiffRequest, DivergedWrites, DivergenceSnapshots};
-use crate::divergence::SnapshotCatalog;
+use crate::divergence::{DivergenceError, SnapshotCatalog};
 use crate::engine::ReplicationEngine;
 use crate::replicator::{ENGINE_CALL_TIMEOUT, Replicator};
 use crate::resource::EngineResource;
@@ -20,8 +20,6 @@ const BITMAP_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before polling again for a bitmap page that is being read.
 const BITMAP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-const TIMEOUT_MESSAGE: &str = "the replicator does not answer in time";
-
 impl Replicator {
     /// Stores divergence snapshots in the directory `folder`. Call this before creating resources.
     pub fn set_snapshot_dir(&self, folder: PathBuf) {
@@ -31,14 +29,14 @@ impl Replicator {
             .ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| engine.shelf = Some(shelf))
             .is_err()
         {
-            tracing::error!("replicator: {TIMEOUT_MESSAGE}: data that are given up are not kept");
+            tracing::error!("replicator: {}: data that are given up are not kept", DivergenceError::Timeout);
         }
     }
 
-    fn shelf(&self) -> Result<Arc<SnapshotCatalog>, String> {
+    fn shelf(&self) -> Result<Arc<SnapshotCatalog>, DivergenceError> {
         let shelf =
             self.engine.ask(ENGINE_CALL_TIMEOUT, |engine: &mut ReplicationEngine| engine.shelf.clone());
-        shelf.map_err(|_| TIMEOUT_MESSAGE.to_owned())?.ok_or_else(|| "this node keeps no versions".to_owned())
+        shelf.map_err(|_| DivergenceError::Timeout)?.ok_or(DivergenceError::NoCatalog)
     }
 
     /// Checks, before a disk is attached, whether it was written to without its snapshots.
@@ -54,16 +52,15 @@ impl Replicator {
     ///
     /// # Errors
     /// The engine does not reply in time.
-    pub fn list_divergence_snapshots(&self) -> Result<DivergenceSnapshots, String> {
-        let (versions, problems) = self.shelf()?.list();
-        Ok(DivergenceSnapshots { versions, problems })
+    pub fn list_divergence_snapshots(&self) -> Result<DivergenceSnapshots, DivergenceError> {
+        Ok(self.shelf()?.list())
     }
 
     /// Deletes a divergence snapshot, which must not be in use.
     ///
     /// # Errors
     /// The reason why it cannot be deleted.
-    pub fn delete_divergence_snapshot(&self, id: u32) -> Result<(), String> {
+    pub fn delete_divergence_snapshot(&self, id: u32) -> Result<(), DivergenceError> {
         let shelf = self.shelf()?;
         let snapshot = shelf.take(id)?;
         let forgotten = Arc::clone(&snapshot);
@@ -74,7 +71,7 @@ impl Replicator {
             none_left.into_iter().for_each(|uuid| engine.clear_snapshot_id(uuid));
         };
         // If this fails, copying continues into the unlinked file until the disk is detached.
-        let told = self.engine.ask(ENGINE_CALL_TIMEOUT, forget).map_err(|_| TIMEOUT_MESSAGE.to_owned());
+        let told = self.engine.ask(ENGINE_CALL_TIMEOUT, forget).map_err(|_| DivergenceError::Timeout);
         shelf.delete(&snapshot).and(told)
     }
 
@@ -82,17 +79,16 @@ impl Replicator {
     ///
     /// # Errors
     /// The resource, the volume or its bitmap is not available.
-    pub fn written(&self, wanted: &DiffRequest) -> Result<Vec<DivergedWrites>, String> {
-        let all = self.view().ok_or(TIMEOUT_MESSAGE)?;
+    pub fn written(&self, wanted: &DiffRequest) -> Result<Vec<DivergedWrites>, DivergenceError> {
+        let all = self.view().ok_or(DivergenceError::Timeout)?;
         let name = &wanted.resource;
         let found = all.iter().find(|resource| resource.name == *name);
-        let found =
-            found.ok_or_else(|| format!("this node has no resource {name}; `drbdadm up {name}` makes it"))?;
+        let found = found.ok_or_else(|| DivergenceError::NoResource(name.clone()))?;
         let is_wanted = |number: u16| wanted.volume.is_none_or(|volume| volume == number);
         let volumes: Vec<_> = found.volumes.iter().filter(|v| is_wanted(v.number)).collect();
         if volumes.is_empty() {
-            let there: Vec<String> = found.volumes.iter().map(|v| v.number.to_string()).collect();
-            return Err(format!("{name} has no such volume; it has {}", there.join(", ")));
+            let volumes = found.volumes.iter().map(|v| v.number).collect();
+            return Err(DivergenceError::NoVolume { resource: name.clone(), volumes });
         }
         volumes.into_iter().map(|v| self.diverged_writes(name, v)).collect()
     }
@@ -101,7 +97,7 @@ impl Replicator {
         &self,
         name: &str,
         volume: &crate::api::VolumeStatus,
-    ) -> Result<DivergedWrites, String> {
+    ) -> Result<DivergedWrites, DivergenceError> {
         let (end, number) = (Instant::now() + BITMAP_READ_TIMEOUT, volume.number);
         let mut written = DivergedWrites {
             resource: name.to_owned(),
@@ -120,12 +116,11 @@ impl Replicator {
             let most = RANGES_MAX.saturating_sub(written.ranges.len());
             let part =
                 self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.written(&name, number, from, most));
-            let (part, [generation, parted_from], blocks) = part.map_err(|_| TIMEOUT_MESSAGE)?.ok_or_else(|| {
-                format!(
-                    "{name}/{number} has no disk here whose bitmap could be read: `drbdadm attach {name}`",
-                    name = written.resource
-                )
-            })?;
+            let (part, [generation, parted_from], blocks) =
+                part.map_err(|_| DivergenceError::Timeout)?.ok_or_else(|| DivergenceError::NoBitmap {
+                    resource: written.resource.clone(),
+                    volume: number,
+                })?;
             (written.generation, written.parted_from) =
                 (format!("{generation:016X}"), format!("{parted_from:016X}"));
             written.bytes = blocks * 4096;
@@ -143,7 +138,7 @@ impl Replicator {
             }
             if next == Some(from) {
                 if Instant::now() >= end {
-                    return Err(format!("{}: its bitmap cannot be read in time", written.device));
+                    return Err(DivergenceError::BitmapTimeout(written.device));
                 }
                 std::thread::sleep(BITMAP_POLL_INTERVAL);
             }

@@ -96,7 +96,7 @@ fn diverged_writes_are_listed_while_both_nodes_are_standalone() {
     assert!(on_a.parted_from == on_b.parted_from && on_a.generation != on_b.generation, "{on_a:?} {on_b:?}");
     let wrong = |resource: &str, volume| {
         let wanted = DiffRequest { resource: resource.into(), volume };
-        a.replicator.written(&wanted).unwrap_err()
+        a.replicator.written(&wanted).unwrap_err().to_string()
     };
     assert!(wrong("r1", None).contains("no resource r1") && wrong("r0", Some(7)).contains("it has 0"));
     a.stop();
@@ -144,7 +144,9 @@ fn restart_during_resync_preserves_the_divergence_snapshot() {
             && b.registry.get(&version.device).is_none()
             && !Path::new(&version.file).exists()
     );
-    assert!(b.replicator.delete_divergence_snapshot(1).unwrap_err().contains("no kept version 1"));
+    assert!(
+        b.replicator.delete_divergence_snapshot(1).unwrap_err().to_string().contains("no kept version 1")
+    );
     a.writes(&[(0, MIB)], 4);
     assert_eq!(b.bytes(0, 4096), [4; 4096]);
     a.stop();
@@ -202,7 +204,9 @@ fn snapshot_is_incomplete_if_a_later_one_it_needs_is_missing() {
         a.disconnect([one, two]);
         b.disconnect([two, one]);
     }
-    assert!(b.replicator.delete_divergence_snapshot(2).unwrap_err().contains("drop 1` comes first"));
+    assert!(
+        b.replicator.delete_divergence_snapshot(2).unwrap_err().to_string().contains("drop 1` comes first")
+    );
     let before = b.kept(&b.versions()[0]);
     for is_there in [true, false] {
         b.stop();

@@ -9,7 +9,9 @@ use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use block::IoErrorKind;
 use ha_link::ClusterKey;
 use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
-use plinth_replicator_engine::cluster::{ClusterInterface, ClusterVerdict, EncryptionMode, ReplicaEvent};
+use plinth_replicator_engine::cluster::{
+    ClusterError, ClusterInterface, ClusterVerdict, EncryptionMode, ReplicaEvent,
+};
 use reactor::Ring;
 use replicator_conf::HostAddress;
 use replicator_conf::request::DeviceAction;
@@ -51,7 +53,7 @@ impl ClusterInterface for MockCluster {
         self.has_service.load(Ordering::Acquire)
     }
 
-    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, String> {
+    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, ClusterError> {
         let key = self.key.load(Ordering::Acquire);
         if key == 0 {
             return Ok(EncryptionMode::Plain);

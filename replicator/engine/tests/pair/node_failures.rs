@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::{NodeId, NodeIncarnation};
-use plinth_replicator_engine::cluster::{ClusterInterface, EncryptionMode, ReplicaEvent};
+use plinth_replicator_engine::cluster::{ClusterError, ClusterInterface, EncryptionMode, ReplicaEvent};
 use replicator_conf::options::{DiskOptions, Fencing, NetOptions};
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_conf::{HostAddress, TransportFamily};
@@ -125,7 +125,7 @@ impl ClusterInterface for FreezingCluster {
         false
     }
 
-    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, String> {
+    fn manner(&self, _: &str, _: &HostAddress, _: &HostAddress) -> Result<EncryptionMode, ClusterError> {
         Ok(EncryptionMode::Plain)
     }
 
