@@ -1,192 +1,47 @@
-//! `plinth ha init`: sets up a target on two hosts, so that it survives the failure of either.
-//!
-//! ```text
-//!   inspect each host ─▶ plan: what is missing, or a reason to refuse ─▶ steps: files and plain commands, locally and over ssh
-//! ```
-
-mod executor;
-mod facts;
-mod files;
-mod network;
-mod plan;
-#[cfg(test)]
-mod tests;
+//! `plinth ha`: connects ha_target::init to the daemon's queries.
 
 use std::ffi::OsString;
-use std::net::IpAddr;
-use std::str::FromStr;
 
-use clap::{Args, Parser, Subcommand};
-use tool::{ExitError, Terminal, arguments};
+use base::Root;
+use control::CallError;
+use ha_target::init::{self, DaemonFacts, DaemonQueries, DeviceFacts, EngineFacts};
+use target_cluster::LedgerReport;
+use tool::Terminal;
 
-use executor::{StepAction, StepHost};
-use plan::{HostRole, Step};
-
-/// Targets that survive their node.
-#[derive(Debug, Parser)]
-#[command(name = "plinth ha", version)]
-struct Arguments {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Debug, Subcommand)]
-enum Command {
-    /// makes a cluster of this machine and another one, a disk that both mirror, and a target for it that moves with its addresses.
-    /// What is there already stays
-    Init(Box<InitOptions>),
-    /// does one step of an init for another machine
-    #[command(hide = true)]
-    Step,
-}
-
-#[derive(Clone, Debug, Args)]
-struct InitOptions {
-    /// the other machine, which root reaches by ssh
-    #[arg(long, value_name = "HOST")]
-    peer: String,
-    /// the disk or file that is mirrored, on both machines
-    #[arg(long, value_name = "DEV")]
-    disk: String,
-    /// an address for initiators, which no machine has yet; may be given several times
-    #[arg(long, value_name = "IP[/PREFIX]", required = true)]
-    address: Vec<ServiceAddress>,
-    /// a third machine, which root reaches by ssh, too: it says who goes on, and fences
-    #[arg(long, value_name = "HOST", conflicts_with = "quorum_disk")]
-    witness: Option<String>,
-    /// in its place, a small disk with persistent reservations that both machines have by this name
-    #[arg(long, value_name = "DEV")]
-    quorum_disk: Option<String>,
-    /// the other machine's disk, where it has another name
-    #[arg(long, value_name = "DEV")]
-    peer_disk: Option<String>,
-    /// of the service and its replicated resource, and of a cluster that is made
-    #[arg(long, default_value = "san")]
-    name: String,
-    /// the target's name; without it, one that is made of the first address and the name
-    #[arg(long)]
-    iqn: Option<String>,
-    /// who may log in: an iSCSI name, an address or a network; may be given several times. Without it, everybody
-    #[arg(long, value_name = "RULE")]
-    initiator: Vec<String>,
-    /// this machine's disk has data, and they are what the target serves
-    #[arg(long)]
-    keep_data: bool,
-    /// data on the disks may be lost, but for those that --keep-data keeps
-    #[arg(long)]
-    overwrite: bool,
-    /// after so many milliseconds of silence a node of a new cluster is lost: more, where machines stand still now and then
-    #[arg(long, value_name = "MS", default_value_t = 500)]
-    token: u32,
-    /// what runs a command on another machine
-    #[arg(long, value_name = "COMMAND", default_value = "ssh")]
-    ssh: String,
-    /// print what would be done, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-    /// print JSON
-    #[arg(long)]
-    json: bool,
-}
-
-/// An address of the service.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ServiceAddress {
-    ip: IpAddr,
-    prefix: Option<u8>,
-}
-
-impl FromStr for ServiceAddress {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<ServiceAddress, &'static str> {
-        const RIGHT: &str = "10.0.0.5, 10.0.0.5/24 or fd00::5/64 would be right";
-        let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
-        let ip: IpAddr = ip.parse().map_err(|_| RIGHT)?;
-        let prefix = prefix.map(str::parse::<u8>).transpose().map_err(|_| RIGHT)?;
-        let fits = prefix.is_none_or(|bits| (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&bits));
-        if fits && !ip.is_unspecified() && !ip.is_multicast() {
-            Ok(ServiceAddress { ip, prefix })
-        } else {
-            Err(RIGHT)
-        }
-    }
-}
+use crate::node::status::{DaemonStatus, DeviceView};
 
 /// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
-    Terminal::run("plinth ha", args, |args, t| match arguments::<Arguments>(args, t) {
-        Ok(Arguments { command: Command::Init(wishes) }) => {
-            let done = init(&wishes, t);
-            t.end("plinth ha init", done.map(|()| 0))
-        }
-        Ok(Arguments { command: Command::Step }) => {
-            let done = executor::serve(t);
-            t.end("plinth ha step", done.map(|()| 0))
-        }
-        Err(code) => code,
-    })
+    Terminal::run("plinth ha", args, |args, t| init::run(args, t, &ControlSocket))
 }
 
-fn init(wishes: &InitOptions, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    plan::check(wishes).map_err(|why| ExitError::new(2, why))?;
-    let root = t.root.clone();
-    let machine = |place| match place {
-        HostRole::Here => StepHost::Here(&root),
-        HostRole::Peer => StepHost::There { ssh: &wishes.ssh, host: &wishes.peer },
-        HostRole::Witness => {
-            StepHost::There { ssh: &wishes.ssh, host: wishes.witness.as_deref().unwrap_or_default() }
-        }
-    };
-    let look = |place, disk: Option<&String>, toward: Option<&String>, host: Option<&String>| {
-        let names = [Some(&wishes.peer), wishes.witness.as_ref(), host].into_iter().flatten();
-        let about = facts::FactsRequest {
-            name: wishes.name.clone(),
-            disk: disk.cloned(),
-            quorum_disk: wishes.quorum_disk.clone().filter(|_| place != HostRole::Witness),
-            toward: toward.cloned(),
-            names: names.filter(|_| place != HostRole::Witness).cloned().collect(),
-            addresses: wishes.address.iter().map(|address| address.ip).collect(),
+struct ControlSocket;
+
+impl DaemonQueries for ControlSocket {
+    fn status(&self, root: &Root) -> Result<DaemonFacts, CallError> {
+        let status: DaemonStatus = tool::view(root, "status")?;
+        let engines = status.engines.into_iter().map(|e| EngineFacts {
+            name: e.engine,
+            is_running: e.running,
+            reason: e.why,
+        });
+        let witnessed = status.witness.into_iter().flat_map(|witness| witness.clusters);
+        Ok(DaemonFacts {
+            pid: status.pid,
+            engines: engines.collect(),
+            witnessed_clusters: witnessed.map(|cluster| cluster.name).collect(),
+        })
+    }
+
+    fn devices(&self, root: &Root) -> Result<Vec<DeviceFacts>, CallError> {
+        let facts = |device: DeviceView| DeviceFacts {
+            names: std::iter::once(device.name).chain(device.aliases).collect(),
+            attached: device.attached,
         };
-        machine(place).look(about)
-    };
-    let host = facts::host();
-    let here = look(HostRole::Here, Some(&wishes.disk), Some(&wishes.peer), Some(&host))?;
-    let peer =
-        look(HostRole::Peer, Some(wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)), None, Some(&host))?;
-    let witness = wishes.witness.as_ref().map(|_| look(HostRole::Witness, None, None, None)).transpose()?;
-    let mut key = [0; plan::KEY_BYTES];
-    getrandom::fill(&mut key).map_err(|e| format!("no random bytes for the key: {e}"))?;
-    let plan = plan::plan(wishes, &here, &peer, witness.as_ref(), key)?;
-    let mut shown = Vec::new();
-    for Step { at, order } in &plan.steps {
-        let name = plan.name_of(*at);
-        if let Some(text) = order.text() {
-            if !wishes.json {
-                t.print(&format!("{name}# {text}\n"));
-                let _ = t.out.flush();
-            }
-            shown.push(serde_json::json!({ "machine": name, "command": text }));
-        }
-        if !wishes.dry_run {
-            let again = "what was done stays, and the same command goes on from there";
-            machine(*at)
-                .carry_out(StepAction::clone(order))
-                .map_err(|why| format!("{name}: {why}\n{again}"))?;
-        }
+        Ok(tool::view::<Vec<DeviceView>>(root, "devices")?.into_iter().map(facts).collect())
     }
-    if wishes.json {
-        let all = serde_json::json!({ "target": plan.iqn, "done": !wishes.dry_run, "steps": shown, "remarks": plan.remarks });
-        return Ok(t.json(&all)?);
+
+    fn lun_state(&self, root: &Root) -> Result<LedgerReport, CallError> {
+        tool::ask(root, crate::unit::LIST, &serde_json::json!({}), tool::LONG_REQUEST_TIMEOUT)
     }
-    let first = if wishes.dry_run {
-        Some("Nothing was changed.")
-    } else {
-        shown.is_empty().then_some("All of it was there.")
-    };
-    first
-        .into_iter()
-        .chain(plan.remarks.iter().map(String::as_str))
-        .for_each(|text| t.print(&format!("\n{text}\n")));
-    Ok(())
 }

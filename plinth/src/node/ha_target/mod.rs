@@ -1,65 +1,73 @@
-//! The resource agents that run inside the daemon: for a replica's role, a target and its LUNs.
-//!
-//! ```text
-//!   replica promoted ─▶ target, closed ─▶ LUNs ─▶ the last LUN opens the target ─▶ address ─▶ old sessions are reset
-//!                                                                                                  ▲
-//!                          previous owner: its list of connections ── group "targets" ─────────────┘
-//! ```
+//! Connects the HA target's resource agents (ha_target::agents) to the target engine, the cluster and the attachments.
 
-mod check;
-mod configured;
-mod connections;
-mod parameters;
-mod portals;
-mod replica;
-mod target;
-mod tickle;
-
-use std::sync::{Arc, Mutex, Weak};
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use ha_agents::BuiltInAgent;
-use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use ha_manager::agent::{AgentCall, AgentOutcome};
+pub use ha_target::agents::TARGET_AGENT;
+use ha_target::agents::{self, AgentState, ConnectionAddresses, TargetHost};
+use replicator_daemon::{HostError, ReplicaHost};
+use target_daemon::ServiceTargets;
+use target_daemon::tgtd::TargetHandle;
 
-pub use self::check::check;
-pub use self::connections::ask_away;
-pub use self::replica::with_device;
 use super::context::NodeContext;
+use super::subsystem::Subsystem;
+use super::target::{RunningTarget, Target};
+use super::{attachments, cluster};
 
-/// The agent for a target that runs as a cluster service.
-pub const TARGET_AGENT: &str = "ocf:plinth:iSCSITarget";
-/// The agent for a LUN.
-const LUN_AGENT: &str = "ocf:plinth:iSCSILogicalUnit";
-
-/// Creates this node's built-in agents.
+/// Creates this node's built-in agents for replicas, targets and LUNs.
 pub fn built_in(context: &Arc<NodeContext>) -> Vec<Arc<dyn BuiltInAgent>> {
-    configured::announce(context);
-    vec![Arc::new(StorageAgents { context: Arc::downgrade(context), targets: Mutex::default() })]
+    let host: Arc<dyn TargetHost> = Arc::<NodeContext>::clone(context);
+    agents::built_in(&host)
 }
 
-struct StorageAgents {
-    context: Weak<NodeContext>,
-    /// Held during any operation on a target or LUN, because whether a target is open depends on all of its LUNs.
-    targets: Mutex<()>,
+/// [`agents::check`], with the signature that the service manager requires.
+pub fn check(old: &str, new: &str) -> Result<(), String> {
+    agents::check(old, new).map_err(|e| e.to_string())
 }
 
-impl BuiltInAgent for StorageAgents {
-    fn serves(&self, agent: &str) -> bool {
-        [TARGET_AGENT, LUN_AGENT].contains(&agent) || super::replicas::services::AGENTS.contains(&agent)
+/// [`agents::drain`], with the signature that the load balancer requires.
+pub fn ask_away(context: &NodeContext, connections: &[ConnectionAddresses]) -> Result<(), String> {
+    agents::drain(context, connections).map_err(|e| e.to_string())
+}
+
+/// Returns `call` with any `/dev/drbd/by-res` name in `path` replaced by the device's name.
+pub fn with_device(context: &NodeContext, call: &AgentCall) -> Result<AgentCall, AgentOutcome> {
+    agents::with_device(&context.replicas(), call)
+}
+
+impl TargetHost for NodeContext {
+    fn agent_state(&self) -> Arc<AgentState> {
+        self.state()
     }
 
-    fn run(&self, call: &AgentCall) -> AgentOutcome {
-        let Some(context) = self.context.upgrade() else {
-            return AgentOutcome::because(OcfCode::Error, "the daemon is ending");
-        };
-        let done = match call.agent.as_str() {
-            TARGET_AGENT | LUN_AGENT => target::run(&context, call, &self.targets),
-            _ => replica::run(&context, call),
-        };
-        done.unwrap_or_else(|failed| failed)
+    fn cluster_conf(&self) -> Option<String> {
+        cluster::configuration(self)
     }
-}
 
-/// A failure after which the same node may retry.
-fn error(why: impl AsRef<str>) -> AgentOutcome {
-    AgentOutcome::because(OcfCode::Error, why.as_ref())
+    fn service_targets(&self) -> Arc<ServiceTargets> {
+        self.state()
+    }
+
+    fn target_engine(&self) -> Option<TargetHandle> {
+        self.state::<RunningTarget>().handle()
+    }
+
+    fn start_target_engine(self: Arc<Self>) -> anyhow::Result<()> {
+        if !Target.is_running(&self) {
+            Target.start(&self)?;
+            self.set_running(Target.name());
+        }
+        Ok(())
+    }
+
+    fn can_attach(&self) -> bool {
+        attachments::attached(self).is_some()
+    }
+
+    fn attach(&self, device: &str) -> Result<PathBuf, HostError> {
+        let attached = attachments::attached(self).ok_or("nothing can be attached here")?;
+        Ok(attached.attach(device, attach::AttachOptions::default())?.path)
+    }
 }

@@ -10,13 +10,13 @@ use crate::node::metrics::{Labels, counter, gauge};
 
 type Row<T> = (Labels, T);
 
-/// One row per device, with the value that `figure` returns.
+/// One row per device, with the value that `value` returns.
 fn rows<'a, T>(
     all: &'a [ResourceStatus],
-    figure: impl Fn(&VolumeStatus) -> Option<T> + 'a,
+    value: impl Fn(&VolumeStatus) -> Option<T> + 'a,
 ) -> impl Iterator<Item = Row<T>> + 'a {
     let volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
-    volumes.filter_map(move |(r, v)| Some((device(r, v), figure(v)?)))
+    volumes.filter_map(move |(r, v)| Some((device(r, v), value(v)?)))
 }
 
 fn device(resource: &ResourceStatus, volume: &VolumeStatus) -> Labels {
@@ -26,12 +26,12 @@ fn device(resource: &ResourceStatus, volume: &VolumeStatus) -> Labels {
 /// One row per device, with its current state as a label and the value 1.
 fn state<'a>(
     all: &'a [ResourceStatus],
-    word: impl Fn(&VolumeStatus) -> &'static str + 'a,
+    label: impl Fn(&VolumeStatus) -> &'static str + 'a,
 ) -> impl Iterator<Item = Row<i64>> + 'a {
     let volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.map(move |(r, v)| {
         let mut labels = device(r, v);
-        labels.push(("state", word(v).to_owned()));
+        labels.push(("state", label(v).to_owned()));
         (labels, 1)
     })
 }
@@ -46,12 +46,12 @@ pub fn write(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Res
     gauge(to, "replica_up_to_date", "Whether this node's disk has all of the data", rows(all, whole))?;
     let suspended = |v: &VolumeStatus| Some(i64::from(v.waits()));
     gauge(to, "replica_suspended", "Whether requests to the device wait", rows(all, suspended))?;
-    let word = |v: &VolumeStatus| v.state.connection.word();
-    gauge(to, "replica_connection_state", "1 for the state that the connection is in", state(all, word))?;
-    let word = |v: &VolumeStatus| v.state.disk.word();
-    gauge(to, "replica_disk_state", "1 for the state that this node's disk is in", state(all, word))?;
-    let word = |v: &VolumeStatus| v.state.peer_disk.word();
-    gauge(to, "replica_peer_disk_state", "1 for the state that the peer's disk is in", state(all, word))?;
+    let label = |v: &VolumeStatus| v.state.connection.word();
+    gauge(to, "replica_connection_state", "1 for the state that the connection is in", state(all, label))?;
+    let label = |v: &VolumeStatus| v.state.disk.word();
+    gauge(to, "replica_disk_state", "1 for the state that this node's disk is in", state(all, label))?;
+    let label = |v: &VolumeStatus| v.state.peer_disk.word();
+    gauge(to, "replica_peer_disk_state", "1 for the state that the peer's disk is in", state(all, label))?;
     let behind = |v: &VolumeStatus| v.out_of_sync_bytes.map(|bytes| bytes as i64);
     gauge(to, "replica_out_of_sync_bytes", "Bytes that may differ from the peer's", rows(all, behind))?;
     let ratio = |v: &VolumeStatus| v.progress.map(|p| p.ratio());
@@ -72,8 +72,8 @@ pub fn write(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Res
 }
 
 fn counters(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    type Figure = fn(&VolumeStatus) -> u64;
-    let figures: [(&str, &str, Figure); 6] = [
+    type Value = fn(&VolumeStatus) -> u64;
+    let values: [(&str, &str, Value); 6] = [
         ("replica_sent_bytes", "Data sent to the peer", |v| v.done.sent_bytes),
         ("replica_received_bytes", "Data that came from the peer", |v| v.done.received_bytes),
         ("replica_written_bytes", "Data written to this node's disk", |v| v.done.written_bytes),
@@ -81,7 +81,7 @@ fn counters(all: &[ResourceStatus], to: &mut DescriptorEncoder<'_>) -> fmt::Resu
         ("replica_activity_log_writes", "Blocks written to the activity log", |v| v.done.log_writes),
         ("replica_bitmap_writes", "Blocks written to the bitmap", |v| v.done.bitmap_writes),
     ];
-    figures
+    values
         .into_iter()
-        .try_for_each(|(name, help, figure)| counter(to, name, help, rows(all, move |v| Some(figure(v)))))
+        .try_for_each(|(name, help, value)| counter(to, name, help, rows(all, move |v| Some(value(v)))))
 }

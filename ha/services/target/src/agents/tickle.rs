@@ -46,7 +46,7 @@ pub fn start(connections: Vec<ConnectionAddresses>, wanted: Weak<()>) -> io::Res
             );
         }
     };
-    std::thread::Builder::new().name("tickle".into()).spawn(body).map(drop)
+    task::detach("tickle", body)
 }
 
 fn run(mut connections: Vec<ConnectionAddresses>, wanted: &Weak<()>) -> io::Result<()> {

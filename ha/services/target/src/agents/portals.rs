@@ -10,6 +10,28 @@ use target_control::backend::Portal;
 /// The default iSCSI port.
 const PORT: u16 = 3260;
 
+/// Why the `portals` parameter is invalid, or does not fit this node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PortalError {
+    #[error(
+        "portals has '{0}'; 10.0.0.5, 10.0.0.5:3260, [fd00::5]:3260 or, with a group from 1 to 255, \
+         10.0.0.5:3260,2 would be right"
+    )]
+    Syntax(String),
+    #[error("portals has {0} twice")]
+    Duplicate(SocketAddr),
+    #[error("portals of a clone has an address of each of its nodes, as in \"10.0.0.1 10.0.0.2\"")]
+    CloneNeedsNodeAddresses,
+    #[error("portals has no address of this node; a clone needs one of each")]
+    NoneLocal,
+    #[error(
+        "all portals are addresses of this node, or ip_nonlocal_bind is on; a clone needs one of each node"
+    )]
+    AllLocal,
+    #[error("portals: group {} has {} and an address of this node; a group is one node's", .0.tag, .0.address)]
+    SharedGroup(Portal),
+}
+
 /// Parses `ADDRESS[:PORT][,TAG]`.
 fn portal(text: &str, default_tag: u16) -> Option<Portal> {
     let (at, tag) = match text.split_once(',') {
@@ -23,30 +45,24 @@ fn portal(text: &str, default_tag: u16) -> Option<Portal> {
 }
 
 /// Parses the words of the `portals` parameter.
-pub fn read<'w>(words: impl Iterator<Item = &'w str>, is_clone: bool) -> Result<Vec<Portal>, String> {
+pub fn read<'w>(words: impl Iterator<Item = &'w str>, is_clone: bool) -> Result<Vec<Portal>, PortalError> {
     let mut all: Vec<Portal> = Vec::new();
     for (word, number) in words.zip(1..=u16::MAX) {
-        let portal = portal(word, if is_clone { number } else { 1 }).ok_or_else(|| {
-            format!(
-                "portals has '{word}'; 10.0.0.5, 10.0.0.5:3260, [fd00::5]:3260 or, with a group from 1 to 255, \
-                 10.0.0.5:3260,2 would be right"
-            )
-        })?;
+        let portal = portal(word, if is_clone { number } else { 1 })
+            .ok_or_else(|| PortalError::Syntax(word.to_owned()))?;
         if all.iter().any(|other| other.address == portal.address) {
-            return Err(format!("portals has {} twice", portal.address));
+            return Err(PortalError::Duplicate(portal.address));
         }
         all.push(portal);
     }
     if is_clone && (all.len() < 2 || all.iter().any(|portal| portal.address.ip().is_unspecified())) {
-        return Err(
-            "portals of a clone has an address of each of its nodes, as in \"10.0.0.1 10.0.0.2\"".into()
-        );
+        return Err(PortalError::CloneNeedsNodeAddresses);
     }
     Ok(all)
 }
 
 /// Whether this host has the address.
-pub fn is_here(mut address: SocketAddr) -> bool {
+pub fn is_local(mut address: SocketAddr) -> bool {
     address.set_port(0);
     UdpSocket::bind(address).is_ok()
 }
@@ -54,22 +70,18 @@ pub fn is_here(mut address: SocketAddr) -> bool {
 /// Splits a clone's portals into those of this node and those of other nodes.
 pub fn split_local_remote_portals(
     all: &[Portal],
-    is_here: impl Fn(SocketAddr) -> bool,
-) -> Result<(Vec<Portal>, Vec<Portal>), String> {
-    let (here, elsewhere): (Vec<Portal>, Vec<Portal>) =
-        all.iter().partition(|portal| is_here(portal.address));
-    if here.is_empty() {
-        return Err("portals has no address of this node; a clone needs one of each".into());
+    is_local: impl Fn(SocketAddr) -> bool,
+) -> Result<(Vec<Portal>, Vec<Portal>), PortalError> {
+    let (local, remote): (Vec<Portal>, Vec<Portal>) = all.iter().partition(|portal| is_local(portal.address));
+    if local.is_empty() {
+        return Err(PortalError::NoneLocal);
     }
-    if elsewhere.is_empty() {
-        return Err("all portals are addresses of this node, or ip_nonlocal_bind is on; a clone needs one of each node".into());
+    if remote.is_empty() {
+        return Err(PortalError::AllLocal);
     }
-    match elsewhere.iter().find(|far| here.iter().any(|own| own.tag == far.tag)) {
-        Some(far) => Err(format!(
-            "portals: group {} has {} and an address of this node; a group is one node's",
-            far.tag, far.address
-        )),
-        None => Ok((here, elsewhere)),
+    match remote.iter().find(|far| local.iter().any(|own| own.tag == far.tag)) {
+        Some(far) => Err(PortalError::SharedGroup(*far)),
+        None => Ok((local, remote)),
     }
 }
 
@@ -82,10 +94,10 @@ mod tests {
     }
 
     /// The local and remote tags, as seen from the node that has the addresses 10.0.N.1.
-    fn clone_portal_tags(text: &str) -> Result<[Vec<u16>; 2], String> {
-        let is_here = |address: SocketAddr| address.ip().to_string().rsplit('.').next() == Some("1");
-        let (here, elsewhere) = split_local_remote_portals(&read(text.split_whitespace(), true)?, is_here)?;
-        Ok([tags(&here), tags(&elsewhere)])
+    fn clone_portal_tags(text: &str) -> Result<[Vec<u16>; 2], PortalError> {
+        let is_local = |address: SocketAddr| address.ip().to_string().rsplit('.').next() == Some("1");
+        let (local, remote) = split_local_remote_portals(&read(text.split_whitespace(), true)?, is_local)?;
+        Ok([tags(&local), tags(&remote)])
     }
 
     #[test]
@@ -107,7 +119,7 @@ mod tests {
             ("10.0.0.1,0 10.0.0.2", "1 to 255"),
             ("10.0.0.1,10.0.0.2", "would be right"),
         ] {
-            let why = clone_portal_tags(text).unwrap_err();
+            let why = clone_portal_tags(text).unwrap_err().to_string();
             assert!(why.contains(words), "{text}: {why}");
         }
     }

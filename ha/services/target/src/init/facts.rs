@@ -6,6 +6,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::net::{IpAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
 
+use anyhow::anyhow;
 use base::Root;
 use ha_agents::AddressLocality;
 use ha_engine::witness::KEYS_DIR;
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::executor::run;
 use super::files::{self, CLUSTER_CONF, DRBD_CONF, PENDING_CLUSTER_CONF, TARGETS_CONF};
-use crate::node::status::{DaemonStatus, DeviceView};
+use super::local_daemon::DaemonQueries;
 
 /// A disk counts as empty if this many bytes at each end are zero.
 pub const EMPTY_CHECK_BYTES: u64 = 1 << 20;
@@ -87,7 +88,8 @@ pub struct DiskFacts {
     pub bytes: u64,
     pub has_metadata: bool,
     /// Whether the metadata marks the disk as a consistent copy.
-    pub is_whole: bool,
+    #[serde(rename = "is_whole")]
+    pub is_consistent: bool,
     /// Whether the start or end of the disk has non-zero data.
     pub has_data: bool,
     /// Whether the start of the disk has non-zero data.
@@ -98,7 +100,7 @@ pub struct DiskFacts {
 
 impl DiskFacts {
     /// An upper bound on the capacity that remains after the metadata.
-    pub fn room(&self) -> u64 {
+    pub fn capacity(&self) -> u64 {
         self.bytes.saturating_sub(self.bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES_MIN)
     }
 }
@@ -109,32 +111,32 @@ pub fn host() -> String {
 }
 
 /// Gathers the facts about this host.
-pub fn look(root: &Root, about: &FactsRequest) -> Result<HostFacts, String> {
+pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -> anyhow::Result<HostFacts> {
     let mut facts = HostFacts { host: host(), ..HostFacts::default() };
     for path in
-        [CLUSTER_CONF, PENDING_CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &files::resource_path(&about.name)]
+        [CLUSTER_CONF, PENDING_CLUSTER_CONF, DRBD_CONF, TARGETS_CONF, &files::resource_path(&request.name)]
     {
         if let Some(bytes) = read(root, path)? {
-            facts.files.insert(path.to_owned(), ha_conf::text(&bytes).map_err(|e| format!("{path}: {e}"))?);
+            facts.files.insert(path.to_owned(), ha_conf::text(&bytes).map_err(|e| anyhow!("{path}: {e}"))?);
         }
     }
     let served = std::fs::read_dir(root.join(KEYS_DIR)).into_iter().flatten().flatten();
     let served = served.map(|entry| format!("{KEYS_DIR}/{}", entry.file_name().to_string_lossy()));
     // A request without a disk is for a witness. A node reveals only its own key.
     let keys: Vec<String> =
-        if about.disk.is_some() { vec![ha_engine::KEY_PATH.to_owned()] } else { served.collect() };
+        if request.disk.is_some() { vec![ha_engine::KEY_PATH.to_owned()] } else { served.collect() };
     for path in keys {
         facts.keys.extend(
-            read(root, &path)?.map(|key| (path, files::fingerprint_or_key(key, about.disk.is_some()))),
+            read(root, &path)?.map(|key| (path, files::fingerprint_or_key(key, request.disk.is_some()))),
         );
     }
-    if let Ok(status) = tool::view::<DaemonStatus>(root, "status") {
-        facts.engines = Some(status.engines.into_iter().filter(|e| e.running).map(|e| e.engine).collect());
+    if let Ok(status) = daemon.status(root) {
+        facts.engines = Some(status.engines.into_iter().filter(|e| e.is_running).map(|e| e.name).collect());
         facts.pid = status.pid;
-        facts.serves = status.witness.into_iter().flat_map(|w| w.clusters).map(|c| c.name).collect();
-        let all: Vec<api::ResourceStatus> = tool::view(root, api::VIEW).map_err(|e| e.to_string())?;
+        facts.serves = status.witnessed_clusters;
+        let all = tool::query::<api::op::View>(root).map_err(|e| anyhow!("{e}"))?;
         let volume =
-            all.into_iter().find(|r| r.name == about.name).and_then(|r| r.volumes.into_iter().next());
+            all.into_iter().find(|r| r.name == request.name).and_then(|r| r.volumes.into_iter().next());
         facts.replica_bytes = volume.as_ref().map_or(0, |volume| volume.size_bytes);
         facts.is_diskless = volume.as_ref().is_some_and(|volume| volume.state.disk == DiskState::Diskless);
         facts.replica = volume
@@ -142,39 +144,39 @@ pub fn look(root: &Root, about: &FactsRequest) -> Result<HostFacts, String> {
             .map(|volume| volume.state.disk);
     }
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
-    network(&mut facts, about).map_err(|e| format!("its interfaces cannot be listed: {e}"))?;
-    if let Some(peer) = &about.toward {
-        facts.ends = Some(ends(peer).map_err(|e| format!("no way to {peer}: {e}"))?);
+    network(&mut facts, request).map_err(|e| anyhow!("its interfaces cannot be listed: {e}"))?;
+    if let Some(peer) = &request.toward {
+        facts.ends = Some(ends(peer).map_err(|e| anyhow!("no way to {peer}: {e}"))?);
     }
-    if let Some(path) = &about.disk {
+    if let Some(path) = &request.disk {
         if facts.files.contains_key(DRBD_CONF) {
             facts.resources =
-                run(root, &["drbdadm", "dump"], "").map_err(|why| format!("{DRBD_CONF}: {why}"))?;
+                run(root, &["drbdadm", "dump"], "").map_err(|why| anyhow!("{DRBD_CONF}: {why:#}"))?;
         }
         facts.disk = disk(root, path, facts.replica).map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound if path.starts_with("/dev/") => format!(
+            io::ErrorKind::NotFound if path.starts_with("/dev/") => anyhow!(
                 "{path} does not exist. If it is a logical volume or an iSCSI disk, attach it first: `plinth provide --attach {path}`"
             ),
-            _ => format!("{path}: {e}"),
+            _ => anyhow!("{path}: {e}"),
         })?;
     }
-    if let Some(name) = about.quorum_disk.as_ref().filter(|_| !facts.files.contains_key(CLUSTER_CONF)) {
-        facts.quorum_disk_at = attached(root, name)?;
+    if let Some(name) = request.quorum_disk.as_ref().filter(|_| !facts.files.contains_key(CLUSTER_CONF)) {
+        facts.quorum_disk_at = attached(root, daemon, name)?;
         let path = facts.quorum_disk_at.as_ref().unwrap_or(name);
-        facts.quorum_disk_is_used = is_used(root, path, &about.name).map_err(|e| format!("{name}: {e}"))?;
+        facts.quorum_disk_is_used = is_used(root, path, &request.name).map_err(|e| anyhow!("{name}: {e}"))?;
     }
     Ok(facts)
 }
 
-fn network(facts: &mut HostFacts, about: &FactsRequest) -> io::Result<()> {
-    for &ip in &about.addresses {
+fn network(facts: &mut HostFacts, request: &FactsRequest) -> io::Result<()> {
+    for &ip in &request.addresses {
         match AddressLocality::of(ip)? {
             AddressLocality::Own => facts.has_addresses.push(ip),
             AddressLocality::Near => {}
             AddressLocality::Far => facts.far_addresses.push(ip),
         }
     }
-    for name in &about.names {
+    for name in &request.names {
         let all: Vec<IpAddr> =
             (name.as_str(), 0).to_socket_addrs().into_iter().flatten().map(|at| at.ip()).collect();
         for &ip in &all {
@@ -185,11 +187,11 @@ fn network(facts: &mut HostFacts, about: &FactsRequest) -> io::Result<()> {
     Ok(())
 }
 
-fn read(root: &Root, path: &str) -> Result<Option<Vec<u8>>, String> {
+fn read(root: &Root, path: &str) -> anyhow::Result<Option<Vec<u8>>> {
     match std::fs::read(root.join(path)) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(format!("{path}: {e}")),
+        Err(e) => Err(anyhow!("{path}: {e}")),
     }
 }
 
@@ -203,9 +205,9 @@ fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
 }
 
 fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
-    let mut room = vec![0; EMPTY_CHECK_BYTES as usize];
+    let mut buffer = vec![0; EMPTY_CHECK_BYTES as usize];
     while at < end {
-        let part = &mut room[..(end - at).min(EMPTY_CHECK_BYTES) as usize];
+        let part = &mut buffer[..(end - at).min(EMPTY_CHECK_BYTES) as usize];
         file.read_exact_at(part, at)?;
         if part.iter().any(|byte| *byte != 0) {
             return Ok(false);
@@ -263,15 +265,16 @@ fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts>
         // The output of `drbdmeta dstate` has DRBD's fixed format.
         None => of_metadata().map(|output| output.starts_with("Inconsistent")),
     };
-    let (has_metadata, is_whole) = (is_inconsistent.is_some(), is_inconsistent == Some(false));
-    Ok(DiskFacts { bytes, has_metadata, is_whole, has_data, begin_is_used, end_is_used })
+    let (has_metadata, is_consistent) = (is_inconsistent.is_some(), is_inconsistent == Some(false));
+    Ok(DiskFacts { bytes, has_metadata, is_consistent, has_data, begin_is_used, end_is_used })
 }
 
-fn attached(root: &Root, name: &str) -> Result<Option<String>, String> {
-    let all: Vec<DeviceView> = tool::view(root, "devices").unwrap_or_default();
-    let found = all.into_iter().find(|d| d.name == name || d.aliases.iter().any(|alias| alias == name));
+fn attached(root: &Root, daemon: &dyn DaemonQueries, name: &str) -> anyhow::Result<Option<String>> {
+    // Without a daemon, the name refers to a device of the kernel.
+    let all = daemon.devices(root).unwrap_or_default();
+    let found = all.into_iter().find(|d| d.names.iter().any(|known| known == name));
     let Some(device) = found else { return Ok(None) };
-    let path = device.attached.ok_or_else(|| format!("{name} is no block device: `plinth attach {name}`"))?;
+    let path = device.attached.ok_or_else(|| anyhow!("{name} is no block device: `plinth attach {name}`"))?;
     Ok(Some(path.to_string_lossy().into_owned()))
 }
 

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use anyhow::{Context as _, anyhow, bail};
 use ha_conf::ClusterConf;
 use ha_conf::rm::Resource;
 use ha_engine::KEY_PATH;
@@ -36,7 +37,7 @@ pub enum HostRole {
 #[derive(Clone, Debug)]
 pub struct Step {
     pub at: HostRole,
-    pub order: StepAction,
+    pub action: StepAction,
 }
 
 #[derive(Debug, Default)]
@@ -52,85 +53,82 @@ pub struct InitPlan {
 }
 
 /// Validates the options, so that they can be inserted into files and commands without escaping.
-pub fn check(wishes: &InitOptions) -> Result<(), String> {
+pub fn check(options: &InitOptions) -> anyhow::Result<()> {
     let is = |text: &str, more: &str| {
         !text.is_empty()
             && !text.starts_with('-')
             && text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
     };
-    let name = &wishes.name;
+    let name = &options.name;
     if !is(name, "-")
         || name.len() > ha_conf::NAME_BYTES_MAX
         || !name.starts_with(|c: char| c.is_ascii_alphabetic())
     {
-        return Err(format!(
-            "--name {name}: a letter, then letters, digits and '-', {} at most",
-            ha_conf::NAME_BYTES_MAX
-        ));
+        bail!("--name {name}: a letter, then letters, digits and '-', {} at most", ha_conf::NAME_BYTES_MAX);
     }
     if let Some(host) =
-        [Some(&wishes.peer), wishes.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:"))
+        [Some(&options.peer), options.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:"))
     {
-        return Err(format!("{host}: a host's name or address would be right"));
+        bail!("{host}: a host's name or address would be right");
     }
-    if wishes.witness.as_ref() == Some(&wishes.peer) {
-        return Err("the witness has to be a third machine".into());
+    if options.witness.as_ref() == Some(&options.peer) {
+        bail!("the witness has to be a third machine");
     }
-    let disks = [Some(&wishes.disk), wishes.peer_disk.as_ref(), wishes.quorum_disk.as_ref()];
+    let disks = [Some(&options.disk), options.peer_disk.as_ref(), options.quorum_disk.as_ref()];
     if let Some(disk) = disks.into_iter().flatten().find(|d| !is(d, "/._-:+") || !d.starts_with('/')) {
-        return Err(format!("{disk}: a whole path of letters, digits and /._-:+ would be right"));
+        bail!("{disk}: a whole path of letters, digits and /._-:+ would be right");
     }
-    if wishes.quorum_disk.is_some() && disks[..2].contains(&wishes.quorum_disk.as_ref()) {
-        return Err("the quorum disk has to be another one than the disk".into());
+    if options.quorum_disk.is_some() && disks[..2].contains(&options.quorum_disk.as_ref()) {
+        bail!("the quorum disk has to be another one than the disk");
     }
     let is_rule = |rule: &str| {
         let is_name = ["iqn.", "eui.", "naa."].iter().any(|kind| rule.starts_with(kind)) && is(rule, ".-:");
         is_name || target_control::acl::is_address_rule(rule)
     };
-    if let Some(rule) = wishes.initiator.iter().find(|rule| !is_rule(rule)) {
-        return Err(format!("--initiator {rule}: an iSCSI name, an address or 10.0.0.0/24 would be right"));
+    if let Some(rule) = options.initiator.iter().find(|rule| !is_rule(rule)) {
+        bail!("--initiator {rule}: an iSCSI name, an address or 10.0.0.0/24 would be right");
     }
     if let Some((_, twice)) =
-        (0..).zip(&wishes.address).find(|(at, a)| wishes.address[..*at].iter().any(|b| b.ip == a.ip))
+        (0..).zip(&options.address).find(|(at, a)| options.address[..*at].iter().any(|b| b.ip == a.ip))
     {
-        return Err(format!("--address {} is given twice", twice.ip));
+        bail!("--address {} is given twice", twice.ip);
     }
-    target_control::check_target_name(&files::iqn(wishes))
-        .map_err(|refusal| format!("--iqn: {}", refusal.detail))
+    target_control::check_target_name(&files::iqn(options))
+        .map_err(|refusal| anyhow!("--iqn: {}", refusal.detail))
 }
 
 /// Plans the remaining steps. `new_key` is used if the cluster has no key yet.
 pub fn plan(
-    wishes: &InitOptions,
+    options: &InitOptions,
     here: &HostFacts,
     peer: &HostFacts,
     witness: Option<&HostFacts>,
     new_key: [u8; KEY_BYTES],
-) -> Result<InitPlan, String> {
+) -> anyhow::Result<InitPlan> {
     let ends = here
         .ends
         .filter(|(own, far)| own != far)
-        .ok_or_else(|| format!("{} is this machine", wishes.peer))?;
+        .ok_or_else(|| anyhow!("{} is this machine", options.peer))?;
     let own = network::own_name(here, peer, ends.0);
-    network::check_names(wishes, [(&own, here), (&wishes.peer, peer)])?;
-    let names = [own, wishes.peer.clone(), wishes.witness.clone().unwrap_or_default()];
+    network::check_names(options, [(&own, here), (&options.peer, peer)])?;
+    let names = [own, options.peer.clone(), options.witness.clone().unwrap_or_default()];
     let mut plan = InitPlan {
-        iqn: files::iqn(wishes),
+        iqn: files::iqn(options),
         names,
-        is_guarded: !wishes.initiator.is_empty(),
+        is_guarded: !options.initiator.is_empty(),
         ..InitPlan::default()
     };
     let nodes = [(HostRole::Here, here), (HostRole::Peer, peer)];
-    let (text, conf) = plan.configuration(wishes, &nodes, ends)?;
+    let (text, conf) = plan.configuration(options, &nodes, ends)?;
     let key = match (here.keys.get(KEY_PATH), peer.keys.get(KEY_PATH)) {
         (Some(own), Some(other)) if own != other => {
-            return Err(format!("the machines have different keys in {KEY_PATH}"));
+            bail!("the machines have different keys in {KEY_PATH}");
         }
         (own, other) => own.or(other).cloned().unwrap_or_else(|| new_key.to_vec()),
     };
-    let minor = plan.disks(wishes, &nodes, ends)?;
+    let minor = plan.disks(options, &nodes, ends)?;
     if !nodes.iter().any(|(_, facts)| facts.files.contains_key(CLUSTER_CONF)) {
-        plan.quorum_disk(wishes, here)?;
+        plan.quorum_disk(options, here)?;
     }
     for (at, _) in nodes.iter().filter(|(_, facts)| !facts.keys.contains_key(KEY_PATH)) {
         plan.add(*at, StepAction::Key { path: KEY_PATH.into(), key: key.clone() });
@@ -143,15 +141,17 @@ pub fn plan(
         plan.write(at, facts, TARGETS_CONF, EMPTY_TARGETS_CONF, 0o600);
     }
     nodes.iter().for_each(|(at, facts)| plan.daemon(*at, facts, &["cluster", "target", "replicator"], false));
-    plan.service(wishes, (&nodes, witness), (&text, &conf), minor, ends)?;
-    plan.remark(wishes, &conf);
+    plan.service(options, (&nodes, witness), (&text, &conf), minor, ends)?;
+    plan.remark(options, &conf);
     Ok(plan)
 }
 
-fn read(text: &str) -> Result<ClusterConf, String> {
-    ha_conf::parse(text).map_err(|all| {
-        format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default())
-    })
+fn read(text: &str) -> anyhow::Result<ClusterConf> {
+    ha_conf::parse(text).map_err(first_diagnostic)
+}
+
+fn first_diagnostic(all: Vec<ha_conf::Diagnostic>) -> anyhow::Error {
+    anyhow!("{CLUSTER_CONF}: {}", all.into_iter().next().map(|first| first.to_string()).unwrap_or_default())
 }
 
 /// Whether a host's disk already belongs to the resource.
@@ -162,12 +162,12 @@ fn is_ours(name: &str, facts: &HostFacts) -> bool {
 type Nodes<'a> = [(HostRole, &'a HostFacts); 2];
 
 impl InitPlan {
-    pub fn name_of(&self, place: HostRole) -> &str {
-        &self.names[place as usize]
+    pub fn name_of(&self, role: HostRole) -> &str {
+        &self.names[role as usize]
     }
 
-    fn add(&mut self, at: HostRole, order: StepAction) {
-        self.steps.push(Step { at, order });
+    fn add(&mut self, at: HostRole, action: StepAction) {
+        self.steps.push(Step { at, action });
     }
 
     fn run(&mut self, at: HostRole, line: &str) {
@@ -198,36 +198,36 @@ impl InitPlan {
     /// Returns the newest existing cluster.conf, or generates an initial one.
     fn configuration(
         &mut self,
-        wishes: &InitOptions,
+        options: &InitOptions,
         nodes: &Nodes<'_>,
         ends: (IpAddr, IpAddr),
-    ) -> Result<(String, ClusterConf), String> {
+    ) -> anyhow::Result<(String, ClusterConf)> {
         let texts = nodes.iter().filter_map(|(_, facts)| facts.files.get(CLUSTER_CONF));
         let there: Vec<_> =
-            texts.map(|text| read(text).map(|conf| (text.clone(), conf))).collect::<Result<_, _>>()?;
+            texts.map(|text| read(text).map(|conf| (text.clone(), conf))).collect::<anyhow::Result<_>>()?;
         if let [(_, own), (_, other)] = &there[..]
             && own.name != other.name
         {
-            return Err(format!("the machines are in two clusters, {} and {}", own.name, other.name));
+            bail!("the machines are in two clusters, {} and {}", own.name, other.name);
         }
         let Some((text, conf)) = there.into_iter().max_by_key(|(_, conf)| conf.version) else {
-            let text = files::cluster(wishes, [self.name_of(HostRole::Here), self.name_of(HostRole::Peer)]);
+            let text = files::cluster(options, [self.name_of(HostRole::Here), self.name_of(HostRole::Peer)]);
             return read(&text).map(|conf| (text, conf));
         };
         if self.pair(&conf, nodes[0].1, ends).is_none() {
             let [own, peer, _] = &self.names;
-            return Err(format!(
+            bail!(
                 "{CLUSTER_CONF} is there, and does not have both {own} and {peer}: `ccs_tool addnode` adds one"
-            ));
+            );
         }
         let vote = conf.quorumd.as_ref().map(|q| (&q.witness, &q.device));
-        if wishes.witness.as_ref().or(wishes.quorum_disk.as_ref()).is_some()
-            && vote != Some((&wishes.witness, &wishes.quorum_disk))
+        if options.witness.as_ref().or(options.quorum_disk.as_ref()).is_some()
+            && vote != Some((&options.witness, &options.quorum_disk))
         {
-            return Err(format!(
+            bail!(
                 "the cluster {} is there, with another third vote or none: leave that option out, or change {CLUSTER_CONF}",
                 conf.name
-            ));
+            );
         }
         Ok((text, conf))
     }
@@ -235,12 +235,12 @@ impl InitPlan {
     /// Plans the preparation of both disks, and returns the resource's minor.
     fn disks(
         &mut self,
-        wishes: &InitOptions,
+        options: &InitOptions,
         nodes: &Nodes<'_>,
         ends: (IpAddr, IpAddr),
-    ) -> Result<u16, String> {
-        let (name, path) = (&wishes.name, files::resource_path(&wishes.name));
-        let paths = [&wishes.disk, wishes.peer_disk.as_ref().unwrap_or(&wishes.disk)];
+    ) -> anyhow::Result<u16> {
+        let (name, path) = (&options.name, files::resource_path(&options.name));
+        let paths = [&options.disk, options.peer_disk.as_ref().unwrap_or(&options.disk)];
         let mut hosts = [(ends.0, paths[0].as_str()), (ends.1, paths[1].as_str())];
         // Sort, so that running the init on either host generates the same file.
         hosts.sort_unstable();
@@ -253,17 +253,17 @@ impl InitPlan {
                     .iter()
                     .all(|(ip, disk)| text.contains(&ip.to_string()) && text.contains(&format!(" {disk};")));
                 minor.filter(|minor| has_all && *minor < MINORS).ok_or_else(|| {
-                    format!("{path} is there, for other machines or disks: --name makes another one")
+                    anyhow!("{path} is there, for other machines or disks: --name makes another one")
                 })?
             }
             None if says(format!("resource {name} ")) => {
-                return Err(format!("drbd.conf has a resource {name}: --name makes another one"));
+                bail!("drbd.conf has a resource {name}: --name makes another one");
             }
             None => {
                 let is_free = |minor: &u16| {
                     !says(format!("minor {minor};")) && !says(format!(":{}", FIRST_PORT + minor))
                 };
-                (0..MINORS).find(is_free).ok_or("no minor is free")?
+                (0..MINORS).find(is_free).context("no minor is free")?
             }
         };
         let text = nodes
@@ -272,7 +272,7 @@ impl InitPlan {
             .unwrap_or_else(|| files::resource(name, minor, hosts));
         for (&(at, facts), disk) in nodes.iter().zip(paths) {
             if facts.files.get(DRBD_CONF).is_some_and(|conf| !conf.contains("drbd.d/*.res")) {
-                return Err(format!("{}: {DRBD_CONF} needs the line {}", self.name_of(at), INCLUDE.trim()));
+                bail!("{}: {DRBD_CONF} needs the line {}", self.name_of(at), INCLUDE.trim());
             }
             if is_ours(name, facts) {
                 continue;
@@ -280,39 +280,36 @@ impl InitPlan {
             if facts.resources.contains(&format!(" {disk};")) && !facts.files.contains_key(&path)
                 || facts.replica.is_some()
             {
-                return Err(format!(
-                    "{}: {disk} is the disk of another resource of drbd.conf",
-                    self.name_of(at)
-                ));
+                bail!("{}: {disk} is the disk of another resource of drbd.conf", self.name_of(at));
             }
-            let keeps = at == HostRole::Here && wishes.keep_data;
+            let keeps = at == HostRole::Here && options.keep_data;
             if keeps && is_ours(name, nodes[1].1) {
-                return Err(format!(
+                bail!(
                     "{} has the data of {name}, and they would overwrite {disk}: leave --keep-data out",
-                    wishes.peer
-                ));
+                    options.peer
+                );
             }
-            self.clear(at, (disk, facts.disk), keeps, wishes.overwrite)?;
+            self.clear(at, (disk, facts.disk), keeps, options.overwrite)?;
             self.write(at, facts, DRBD_CONF, INCLUDE, 0o644);
             self.write(at, facts, &path, &text, 0o644);
             self.run(at, &format!("drbdadm -- --force create-md {name}"));
         }
-        self.sizes(wishes, nodes, paths).map(|()| minor)
+        self.sizes(options, nodes, paths).map(|()| minor)
     }
 
     /// Checks that each disk's data fits on the other disk.
-    fn sizes(&self, wishes: &InitOptions, nodes: &Nodes<'_>, paths: [&String; 2]) -> Result<(), String> {
+    fn sizes(&self, options: &InitOptions, nodes: &Nodes<'_>, paths: [&String; 2]) -> anyhow::Result<()> {
         for (new, old) in [(0, 1), (1, 0)] {
             let ((at, facts), other) = (nodes[new], nodes[old].1);
-            let is_kept = wishes.keep_data && at == HostRole::Peer;
-            if is_kept && facts.disk.bytes < other.disk.bytes || facts.disk.room() < other.replica_bytes {
-                return Err(format!(
+            let is_kept = options.keep_data && at == HostRole::Peer;
+            if is_kept && facts.disk.bytes < other.disk.bytes || facts.disk.capacity() < other.replica_bytes {
+                bail!(
                     "{} of {} has {} bytes, and the data need {}",
                     paths[new],
                     self.name_of(at),
                     facts.disk.bytes,
                     other.disk.bytes
-                ));
+                );
             }
         }
         Ok(())
@@ -325,19 +322,19 @@ impl InitPlan {
         (path, disk): (&str, DiskFacts),
         keeps: bool,
         overwrite: bool,
-    ) -> Result<(), String> {
+    ) -> anyhow::Result<()> {
         let name = self.name_of(at);
         if keeps && disk.end_is_used {
-            return Err(format!(
+            bail!(
                 "{name}: the end of {path} is in use, and metadata go there: make it larger, or what is on it smaller, by 1 MiB and 32 MiB for each TiB"
-            ));
+            );
         }
         if keeps || !disk.has_data {
             return Ok(());
         }
         if !overwrite {
             let keep = if at == HostRole::Here { "--keep-data serves them, " } else { "" };
-            return Err(format!("{name}: {path} has data; {keep}--overwrite gives them up"));
+            bail!("{name}: {path} has data; {keep}--overwrite gives them up");
         }
         if disk.has_metadata {
             self.run(at, &format!("drbdmeta --force - v08 {path} internal wipe-md"));
@@ -346,26 +343,26 @@ impl InitPlan {
         Ok(())
     }
 
-    fn quorum_disk(&mut self, wishes: &InitOptions, here: &HostFacts) -> Result<(), String> {
-        let Some(path) = &wishes.quorum_disk else { return Ok(()) };
-        if here.quorum_disk_is_used && !wishes.overwrite {
-            return Err(format!("{path} has data; --overwrite gives them up"));
+    fn quorum_disk(&mut self, options: &InitOptions, here: &HostFacts) -> anyhow::Result<()> {
+        let Some(path) = &options.quorum_disk else { return Ok(()) };
+        if here.quorum_disk_is_used && !options.overwrite {
+            bail!("{path} has data; --overwrite gives them up");
         }
         let path = here.quorum_disk_at.as_ref().unwrap_or(path);
-        let words = ["mkqdisk", "-c", path, "-l", &wishes.name].map(str::to_owned).to_vec();
+        let words = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
         self.add(HostRole::Here, StepAction::Run { words, input: "y\n".into() });
         Ok(())
     }
 
-    fn witness(&mut self, facts: &HostFacts, cluster: &str, key: &[u8]) -> Result<(), String> {
+    fn witness(&mut self, facts: &HostFacts, cluster: &str, key: &[u8]) -> anyhow::Result<()> {
         let path = format!("{KEYS_DIR}/{cluster}");
         match facts.keys.get(&path) {
             Some(known) if *known == files::fingerprint_or_key(key.to_vec(), false) => {}
             Some(_) => {
                 let name = self.name_of(HostRole::Witness);
-                return Err(format!(
+                bail!(
                     "{name} serves another cluster called {cluster} ({path}): --name gives this one another name"
-                ));
+                );
             }
             None => self.add(HostRole::Witness, StepAction::Key { path, key: key.to_vec() }),
         }
@@ -380,11 +377,11 @@ impl InitPlan {
         Ok(())
     }
 
-    /// Ensures that the daemon runs `engines`. `has_news` forces it to reload its files.
-    fn daemon(&mut self, at: HostRole, facts: &HostFacts, engines: &[&str], has_news: bool) {
+    /// Ensures that the daemon runs `engines`. `must_reload` forces it to reload its files.
+    fn daemon(&mut self, at: HostRole, facts: &HostFacts, engines: &[&str], must_reload: bool) {
         match &facts.engines {
             Some(running)
-                if !has_news && engines.iter().all(|engine| running.iter().any(|r| r == engine)) =>
+                if !must_reload && engines.iter().all(|engine| running.iter().any(|r| r == engine)) =>
             {
                 return;
             }
@@ -398,17 +395,14 @@ impl InitPlan {
     /// Plans the initial sync, and then the service.
     fn service(
         &mut self,
-        wishes: &InitOptions,
+        options: &InitOptions,
         (nodes, witness): (&Nodes<'_>, Option<&HostFacts>),
         (text, conf): (&str, &ClusterConf),
         minor: u16,
         ends: (IpAddr, IpAddr),
-    ) -> Result<(), String> {
-        let name = &wishes.name;
-        let first = |all: Vec<ha_conf::Diagnostic>| {
-            format!("{CLUSTER_CONF}: {}", all.first().map(ToString::to_string).unwrap_or_default())
-        };
-        let rm = ha_conf::rm::read(text).map_err(first)?.rm;
+    ) -> anyhow::Result<()> {
+        let name = &options.name;
+        let rm = ha_conf::rm::read(text).map_err(first_diagnostic)?.rm;
         if let Some(resources) = rm.named(name) {
             // The agent attaches a disk only when it starts the replica.
             for (at, _) in nodes.iter().filter(|(_, facts)| facts.is_diskless) {
@@ -422,7 +416,7 @@ impl InitPlan {
             for (at, _) in replaced.filter(|_| rm.named(&clone).is_some()) {
                 self.run(*at, &format!("pcs resource cleanup {clone}"));
             }
-            return self.check_existing_service(wishes, nodes[0].1, &rm.resources[resources]);
+            return self.check_existing_service(options, nodes[0].1, &rm.resources[resources]);
         }
         network::check_addresses(
             nodes.map(|(at, facts)| (self.name_of(at), facts)),
@@ -433,13 +427,13 @@ impl InitPlan {
             self.run(*at, &format!("drbdadm adjust {name}"));
         }
         self.run(HostRole::Here, &format!("drbdsetup wait-connect {minor} --wfc-timeout=120 --degr-wfc-timeout=120 --outdated-wfc-timeout=120"));
-        if !nodes.iter().any(|(_, facts)| is_ours(name, facts) && facts.disk.is_whole) {
+        if !nodes.iter().any(|(_, facts)| is_ours(name, facts) && facts.disk.is_consistent) {
             let peer = nodes[1].1;
-            if is_ours(name, peer) && peer.disk.begin_is_used && !wishes.overwrite {
-                return Err(format!(
+            if is_ours(name, peer) && peer.disk.begin_is_used && !options.overwrite {
+                bail!(
                     "the disk of {} has data that were never copied: run this there, or give them up with --overwrite",
-                    wishes.peer
-                ));
+                    options.peer
+                );
             }
             self.run(HostRole::Here, &format!("drbdadm primary --force {name}"));
         }
@@ -447,8 +441,8 @@ impl InitPlan {
         let pair = self.pair(conf, nodes[0].1, ends).unwrap_or_default();
         let others: Vec<&str> =
             conf.nodes.iter().map(|node| node.name.as_str()).filter(|node| !pair.contains(node)).collect();
-        let next = files::with_service(text, wishes, minor, &others)?;
-        ha_conf::rm::read(&next).map_err(first)?;
+        let next = files::with_service(text, options, minor, &others)?;
+        ha_conf::rm::read(&next).map_err(first_diagnostic)?;
         self.add(
             HostRole::Here,
             StepAction::Write { path: PENDING_CLUSTER_CONF.into(), text: next, mode: 0o600 },
@@ -462,28 +456,28 @@ impl InitPlan {
     /// Handles an existing service. It is left unchanged, so it must match the options.
     fn check_existing_service(
         &mut self,
-        wishes: &InitOptions,
+        options: &InitOptions,
         here: &HostFacts,
         resources: &[Resource],
-    ) -> Result<(), String> {
-        let name = &wishes.name;
+    ) -> anyhow::Result<()> {
+        let name = &options.name;
         let parameters = || resources.iter().flat_map(|resource| &resource.parameters);
         let has = |value: &str| parameters().any(|(_, v)| v == value);
-        if !has(&self.iqn) || !wishes.address.iter().all(|address| has(&address.ip.to_string())) {
-            return Err(format!(
+        if !has(&self.iqn) || !options.address.iter().all(|address| has(&address.ip.to_string())) {
+            bail!(
                 "the service {name} is there, with another target or other addresses: pcs changes it, --name makes another one"
-            ));
+            );
         }
         let words = |key: &'static str| {
             parameters().filter(move |(k, _)| k == key).flat_map(|(_, value)| value.split_whitespace())
         };
         let rules: BTreeSet<&str> = words("allowed_initiators").collect();
-        if !wishes.initiator.is_empty() && rules != wishes.initiator.iter().map(String::as_str).collect() {
-            return Err(format!(
+        if !options.initiator.is_empty() && rules != options.initiator.iter().map(String::as_str).collect() {
+            bail!(
                 "the service {name} is there, with other access rules or none: `pcs resource update {name}-target \
                  allowed_initiators='{}'` changes them",
-                wishes.initiator.join(" ")
-            ));
+                options.initiator.join(" ")
+            );
         }
         self.is_guarded = !rules.is_empty() && !rules.contains("ALL")
             || words("incoming_username").chain(words("incoming_accounts")).next().is_some();
@@ -494,8 +488,8 @@ impl InitPlan {
         Ok(())
     }
 
-    fn remark(&mut self, wishes: &InitOptions, conf: &ClusterConf) {
-        let first = wishes.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
+    fn remark(&mut self, options: &InitOptions, conf: &ClusterConf) {
+        let first = options.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
         let who = if self.is_guarded { "Those who are allowed log in" } else { "Everybody may log in" };
         self.remarks.push(format!(
             "The target is {}. {who}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\n\

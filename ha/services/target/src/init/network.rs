@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use anyhow::{anyhow, bail};
+
 use super::InitOptions;
 use super::facts::HostFacts;
 
@@ -12,25 +14,25 @@ pub fn own_name(here: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
 }
 
 /// Checks that the names on the command line refer to the same three hosts on both nodes. `nodes` has each node's name and facts.
-pub fn check_names(wishes: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> Result<(), String> {
-    let (peer, [(_, here), (_, there)]) = (&wishes.peer, nodes);
+pub fn check_names(options: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> anyhow::Result<()> {
+    let (peer, [(_, here), (_, there)]) = (&options.peer, nodes);
     if here.own_names.contains(peer) {
-        return Err(format!("{peer} is this machine"));
+        bail!("{peer} is this machine");
     }
     for (node, facts) in nodes {
-        let mut names = [Some(peer), wishes.witness.as_ref()].into_iter().flatten();
+        let mut names = [Some(peer), options.witness.as_ref()].into_iter().flatten();
         if let Some(name) = names.find(|name| facts.resolved.get(*name).is_some_and(Vec::is_empty)) {
-            return Err(format!(
+            bail!(
                 "{node} does not know the name {name}: put it into its /etc/hosts or the DNS, or give an address"
-            ));
+            );
         }
-        if let Some(name) = wishes.witness.as_ref().filter(|name| facts.own_names.contains(*name)) {
-            return Err(format!("{name} is {node}: the witness has to be a third machine"));
+        if let Some(name) = options.witness.as_ref().filter(|name| facts.own_names.contains(*name)) {
+            bail!("{name} is {node}: the witness has to be a third machine");
         }
     }
     match there.resolved.get(peer).and_then(|all| all.first()) {
         Some(ip) if !there.own_names.contains(peer) => {
-            Err(format!("{peer} is {ip} on that machine, which does not have this address"))
+            Err(anyhow!("{peer} is {ip} on that machine, which does not have this address"))
         }
         _ => Ok(()),
     }
@@ -40,16 +42,14 @@ pub fn check_names(wishes: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> Resu
 pub fn check_addresses(
     nodes: [(&str, &HostFacts); 2],
     witness: Option<(&str, &HostFacts)>,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     for (name, facts) in nodes.into_iter().chain(witness) {
         if let Some(ip) = facts.has_addresses.first() {
-            return Err(format!(
-                "{name} has the address {ip}: the service needs one of its own, which moves with it"
-            ));
+            bail!("{name} has the address {ip}: the service needs one of its own, which moves with it");
         }
     }
     match nodes.iter().find_map(|(name, facts)| Some((name, facts.far_addresses.first()?))) {
-        Some((name, ip)) => Err(format!("no interface of {name} is in the subnet of {ip}")),
+        Some((name, ip)) => Err(anyhow!("no interface of {name} is in the subnet of {ip}")),
         None => Ok(()),
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
 
+use anyhow::anyhow;
 use ha_conf::draft::{Draft, Element};
 use sha2::{Digest, Sha256};
 
@@ -33,10 +34,10 @@ pub fn fingerprint_or_key(key: Vec<u8>, whole: bool) -> Vec<u8> {
 
 /// The target's IQN. The default includes an address, which is unique wherever initiators could see two targets. This matters
 /// because the disk's identity derives from the IQN.
-pub fn iqn(wishes: &InitOptions) -> String {
+pub fn iqn(options: &InitOptions) -> String {
     let first =
-        wishes.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
-    wishes.iqn.clone().unwrap_or_else(|| format!("iqn.2026-01.dev.plinth:{}.{first}", wishes.name))
+        options.address.first().map(|address| address.ip.to_string().replace(':', "-")).unwrap_or_default();
+    options.iqn.clone().unwrap_or_else(|| format!("iqn.2026-01.dev.plinth:{}.{first}", options.name))
 }
 
 /// Generates the DRBD resource. It identifies both hosts by address, so host names do not matter.
@@ -54,8 +55,8 @@ pub fn resource(name: &str, minor: u16, hosts: [(IpAddr, &str); 2]) -> String {
 }
 
 /// Generates a cluster.conf without services.
-pub fn cluster(wishes: &InitOptions, nodes: [&str; 2]) -> String {
-    let (vote, device, unfence) = match (&wishes.witness, &wishes.quorum_disk) {
+pub fn cluster(options: &InitOptions, nodes: [&str; 2]) -> String {
+    let (vote, device, unfence) = match (&options.witness, &options.quorum_disk) {
         (Some(host), _) => (
             format!("<quorumd witness=\"{host}\"/>"),
             Some(format!("agent=\"fence_plinth\" ipaddr=\"{host}\"")),
@@ -70,7 +71,7 @@ pub fn cluster(wishes: &InitOptions, nodes: [&str; 2]) -> String {
     };
     let mut text = format!(
         "<?xml version=\"1.0\"?>\n<cluster name=\"{}\" config_version=\"1\">\n  <totem token=\"{}\"/>\n  {vote}\n  <clusternodes>\n",
-        wishes.name, wishes.token
+        options.name, options.token
     );
     for (id, node) in (1..).zip(nodes) {
         let rest = match device {
@@ -87,8 +88,13 @@ pub fn cluster(wishes: &InitOptions, nodes: [&str; 2]) -> String {
 }
 
 /// Returns the next version of a cluster.conf, with the service added. `others` are the cluster nodes that do not have the disk.
-pub fn with_service(text: &str, wishes: &InitOptions, minor: u16, others: &[&str]) -> Result<String, String> {
-    let (name, iqn) = (wishes.name.as_str(), iqn(wishes));
+pub fn with_service(
+    text: &str,
+    options: &InitOptions,
+    minor: u16,
+    others: &[&str],
+) -> anyhow::Result<String> {
+    let (name, iqn) = (options.name.as_str(), iqn(options));
     let element = |tag: &str, attributes: &[(&str, &str)]| {
         let given = attributes.iter().filter(|(_, value)| !value.is_empty());
         given.fold(Element::new(tag), |element, (name, value)| element.with(name, value))
@@ -108,22 +114,22 @@ pub fn with_service(text: &str, wishes: &InitOptions, minor: u16, others: &[&str
     let replica = primitive("disk", "drbd", &replica, "1s").around(monitor("2s", "Promoted"));
     let disk = format!("{name}-disk-clone");
     let portals: Vec<String> =
-        wishes.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
+        options.address.iter().map(|a| SocketAddr::new(a.ip, ISCSI_PORT).to_string()).collect();
     let target = [
         ("iqn", iqn.as_str()),
         ("portals", &portals.join(" ")),
-        ("allowed_initiators", &wishes.initiator.join(" ")),
+        ("allowed_initiators", &options.initiator.join(" ")),
     ];
     let unit = [("target_iqn", iqn.as_str()), ("lun", "1"), ("path", &format!("/dev/drbd{minor}"))];
     let mut group = element("group", &[("id", name), ("resource-stickiness", "100")])
         .around(primitive("target", "iSCSITarget", &target, "2s"))
         .around(primitive("lun1", "iSCSILogicalUnit", &unit, "2s"));
-    for (number, address) in (1..).zip(&wishes.address) {
+    for (number, address) in (1..).zip(&options.address) {
         let prefix = address.prefix.map(|bits| bits.to_string()).unwrap_or_default();
         let parameters = [("ip", &*address.ip.to_string()), ("cidr_netmask", &prefix), ("lease", "1")];
         group.push(primitive(&format!("address{number}"), "IPaddr2", &parameters, "2s"));
     }
-    let mut draft = Draft::open(text).map_err(|problem| problem.to_string())?;
+    let mut draft = Draft::open(text).map_err(|problem| anyhow!("{problem}"))?;
     let rm = draft.rm_mut();
     if rm.children().next().is_none() && rm.get("no-quorum-policy").is_none() {
         // Freezing is safe: without quorum, the replica completes no I/O and the address leases expire. A replica that had been
@@ -141,5 +147,5 @@ pub fn with_service(text: &str, wishes: &InitOptions, minor: u16, others: &[&str
         rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")]));
     });
     draft.set_version(draft.version() + 1);
-    draft.text()
+    draft.text().map_err(|e| anyhow!("{e}"))
 }

@@ -3,20 +3,32 @@
 
 use replicator_conf::request::{DeviceAction, ReplicatorRequest};
 
-use crate::node::cluster;
-use crate::node::context::NodeContext;
+use crate::{PeerError, ReplicaHost};
 
+/// The name of Plinth's OCF agent.
+pub const PLINTH_AGENT: &str = "ocf:plinth:drbd";
+/// The name of LINBIT's OCF agent.
+pub const LINBIT_AGENT: &str = "ocf:linbit:drbd";
 /// The name of rgmanager's agent.
 pub const RGMANAGER_AGENT: &str = "drbd";
 /// All agents that manage a replica's role.
-pub const AGENTS: [&str; 3] = ["ocf:plinth:drbd", "ocf:linbit:drbd", RGMANAGER_AGENT];
+pub const AGENTS: [&str; 3] = [PLINTH_AGENT, LINBIT_AGENT, RGMANAGER_AGENT];
 /// The default of the agents' `drbdconf` parameter.
 pub const DEFAULT_DRBD_CONF: &str = "/etc/drbd.conf";
 
+/// Why a service cannot be promoted by hand.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PromotionError {
+    #[error("cannot promote {resource}: it is a cluster service, and its peer is unknown: {cause}")]
+    UnknownPeer { resource: String, cause: Box<PeerError> },
+    #[error("the replicator does not answer in time")]
+    Timeout,
+}
+
 /// If the resource `name` is a service, returns the path of its drbd.conf. A node that has left its cluster has no services.
-pub(super) fn find(context: &NodeContext, name: &str) -> Option<String> {
-    let bytes = std::fs::read(context.root.join(ha_engine::CONF_PATH)).ok()?;
-    find_in(&ha_conf::text(&bytes).ok()?, name).filter(|_| !cluster::has_left(context))
+pub(crate) fn find(host: &dyn ReplicaHost, name: &str) -> Option<String> {
+    let bytes = std::fs::read(host.root().join(ha_engine::CONF_PATH)).ok()?;
+    find_in(&ha_conf::text(&bytes).ok()?, name).filter(|_| !host.has_left_cluster())
 }
 
 fn find_in(cluster_conf: &str, name: &str) -> Option<String> {
@@ -37,34 +49,37 @@ fn find_in(cluster_conf: &str, name: &str) -> Option<String> {
 }
 
 /// Whether a resource's peer is a node of this cluster. Without a connection, its address comes from the file `drbd_conf`.
-pub fn has_cluster_peer(context: &NodeContext, name: &str, drbd_conf: &str) -> Result<bool, String> {
-    let (Some(replicator), Some(link)) = (super::replicator(context), super::link(context)) else {
+pub fn has_cluster_peer(host: &dyn ReplicaHost, name: &str, drbd_conf: &str) -> Result<bool, PeerError> {
+    let (Some(replicator), Some(link)) = (host.replicas().replicator(), host.replicas().link()) else {
         return Ok(false);
     };
-    let peer =
-        match replicator.with_persisted_config(|config| config.connection(name).map(|c| c.peer.clone())) {
-            Some(peer) => Some(peer),
-            None => replicator_ctl::peer_address(&context.root, drbd_conf, name)?,
-        };
+    let peer = match replicator
+        .with_persisted_config(|config| config.connection(name).map(|c| c.peer.clone()))
+    {
+        Some(peer) => Some(peer),
+        None => replicator_ctl::peer_address(host.root(), drbd_conf, name).map_err(PeerError::DrbdConf)?,
+    };
     peer.map_or(Ok(false), |peer| link.is_cluster_peer(name, &peer))
 }
 
 /// Enables the fencing of a service before `request` promotes it by hand. Does nothing for other requests.
-pub(super) fn guard_promotion(context: &NodeContext, request: &ReplicatorRequest) -> Result<(), String> {
+pub(crate) fn guard_promotion(
+    host: &dyn ReplicaHost,
+    request: &ReplicatorRequest,
+) -> Result<(), PromotionError> {
     let &ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } = request else {
         return Ok(());
     };
-    let Some(replicator) = super::replicator(context) else { return Ok(()) };
+    let Some(replicator) = host.replicas().replicator() else { return Ok(()) };
     let name = replicator.with_persisted_config(|config| config.resource_of(minor).map(str::to_owned));
     let Some(name) = name else { return Ok(()) };
     // The file may have been edited without being activated.
-    let in_active_config = || find_in(&context.state::<cluster::ClusterMember>().configuration()?, &name);
-    let Some(drbd_conf) = find(context, &name).or_else(in_active_config) else { return Ok(()) };
-    let has_peer = has_cluster_peer(context, &name, &drbd_conf).map_err(|why| {
-        format!("cannot promote {name}: it is a cluster service, and its peer is unknown: {why}")
-    })?;
+    let in_active_config = || find_in(&host.active_cluster_conf()?, &name);
+    let Some(drbd_conf) = find(host, &name).or_else(in_active_config) else { return Ok(()) };
+    let has_peer = has_cluster_peer(host, &name, &drbd_conf)
+        .map_err(|cause| PromotionError::UnknownPeer { resource: name.clone(), cause: Box::new(cause) })?;
     let marked = replicator.mark_as_service(&name, has_peer);
-    marked.map(drop).ok_or_else(|| "the replicator does not answer in time".to_owned())
+    marked.map(drop).ok_or(PromotionError::Timeout)
 }
 
 #[cfg(test)]

@@ -2,52 +2,84 @@
 //! the terms for the replicator's handshake with that node.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation, Root, lock};
 use ha_conf::ClusterConf;
+use ha_engine::SetupError;
 use ha_node::group::GroupEvent;
 use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
 use replicator_conf::HostAddress;
 
-use crate::node::membership::Membership;
+use crate::host::{Evicted, IncarnationSource};
+
+/// Why a resource's peer, or the terms of the handshake with it, cannot be determined.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    /// cluster.conf or the cluster key is unreadable or invalid.
+    #[error(transparent)]
+    Cluster(#[from] SetupError),
+    /// drbd.conf is unreadable or invalid, or does not have the resource.
+    #[error("{0:#}")]
+    DrbdConf(anyhow::Error),
+    /// This node may not connect until it has rejoined.
+    #[error(transparent)]
+    Evicted(#[from] Evicted),
+    /// No node of cluster.conf has the resource's local address.
+    #[error("{0}: cluster.conf names the peer, and no node with this address: add this node to it")]
+    UnknownLocalAddress(HostAddress),
+    /// A node's name does not resolve, so that node may have the address.
+    #[error(
+        "whether {address} is a node of the cluster cannot be known ({name}: {cause}): name the peer behind `on` in drbd.conf as \
+         cluster.conf does, or put that name into /etc/hosts"
+    )]
+    Unresolved {
+        /// The address in drbd.conf.
+        address: HostAddress,
+        /// The name in cluster.conf.
+        name: String,
+        /// The resolver's error.
+        cause: io::Error,
+    },
+}
 
 /// Maps the peers of resources to cluster nodes.
 pub struct PeerResolver {
     root: Root,
-    membership: Arc<Membership>,
+    incarnation: IncarnationSource,
     /// The last peer address and node found for each resource.
     known: Mutex<BTreeMap<String, (HostAddress, NodeId)>>,
     /// The latest incarnation of each node that has ended.
     ended: Mutex<BTreeMap<NodeId, NodeIncarnation>>,
     /// The peers outside this cluster for which a warning has been logged.
-    strangers: Mutex<BTreeMap<String, HostAddress>>,
+    foreign_peers: Mutex<BTreeMap<String, HostAddress>>,
 }
 
 impl PeerResolver {
-    pub fn new(root: &Root, membership: Arc<Membership>) -> PeerResolver {
+    pub fn new(root: &Root, incarnation: IncarnationSource) -> PeerResolver {
         PeerResolver {
             root: root.clone(),
-            membership,
+            incarnation,
             known: Mutex::default(),
             ended: Mutex::default(),
-            strangers: Mutex::default(),
+            foreign_peers: Mutex::default(),
         }
     }
 
     /// Returns the node that is a resource's peer, and whether it was newly found. `None` if the peer is not in this cluster, or
     /// there is no cluster. Fails if that cannot be determined, because a name service outage must not result in an unencrypted
     /// connection.
-    pub fn find(&self, resource: &str, peer: &HostAddress) -> Result<Option<(NodeId, bool)>, String> {
+    pub fn find(&self, resource: &str, peer: &HostAddress) -> Result<Option<(NodeId, bool)>, PeerError> {
         if !ha_engine::is_configured(&self.root) {
             return Ok(None);
         }
-        let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
+        let conf = ha_engine::configured(&self.root)?;
         let before =
             lock(&self.known).get(resource).filter(|(address, _)| address == peer).map(|(_, id)| *id);
-        let found = match self.named(&conf, resource, peer) {
+        let found = match self.find_node_by_name(&conf, resource, peer) {
             Some(node) => Some(node),
             // Keep an earlier result as long as the files do not contradict it.
             None => match before.filter(|id| conf.nodes.iter().any(|node| node.id == *id)) {
@@ -57,10 +89,10 @@ impl PeerResolver {
         };
         let Some(node) = found else {
             lock(&self.known).remove(resource);
-            self.is_unknown_peer(resource, peer);
+            self.warn_about_foreign_peer(resource, peer);
             return Ok(None);
         };
-        lock(&self.strangers).remove(resource);
+        lock(&self.foreign_peers).remove(resource);
         lock(&self.known).insert(resource.to_owned(), (peer.clone(), node));
         Ok(Some((node, before != Some(node))))
     }
@@ -76,8 +108,8 @@ impl PeerResolver {
     }
 
     /// Warns once about a peer outside the cluster, because the administrator may have meant a cluster node.
-    fn is_unknown_peer(&self, resource: &str, peer: &HostAddress) {
-        if lock(&self.strangers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {
+    fn warn_about_foreign_peer(&self, resource: &str, peer: &HostAddress) {
+        if lock(&self.foreign_peers).insert(resource.to_owned(), peer.clone()).as_ref() == Some(peer) {
             return;
         }
         let [names, _] = replicator_ctl::host_names(&self.root, resource, peer);
@@ -89,7 +121,7 @@ impl PeerResolver {
     }
 
     /// Finds the node whose name in cluster.conf matches the host name in drbd.conf, with or without its domain.
-    fn named(&self, conf: &ClusterConf, resource: &str, at: &HostAddress) -> Option<NodeId> {
+    fn find_node_by_name(&self, conf: &ClusterConf, resource: &str, at: &HostAddress) -> Option<NodeId> {
         let [names, others] = replicator_ctl::host_names(&self.root, resource, at);
         let node = names.iter().find_map(|name| conf.node_of_host(name))?;
         // Reject an ambiguous match: `db` may be this cluster's db.north, while its replica is on db.south.
@@ -104,20 +136,16 @@ impl PeerResolver {
         resource: &str,
         local: &HostAddress,
         peer: NodeId,
-    ) -> Result<HandshakeParams, String> {
-        let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
-        let key = ha_engine::read_key(&self.root).map_err(|e| e.to_string())?;
-        let evicted =
-            |_| "this node was evicted from its cluster, and connects again once it is back".to_owned();
-        let life = match self.membership.for_session().map_err(evicted)? {
-            Some(life) => life,
+    ) -> Result<HandshakeParams, PeerError> {
+        let conf = ha_engine::configured(&self.root)?;
+        let key = ha_engine::read_key(&self.root)?;
+        let own = match (self.incarnation)()? {
+            Some(own) => own,
             None => {
                 let found = self
-                    .named(&conf, resource, local)
+                    .find_node_by_name(&conf, resource, local)
                     .map_or_else(|| find_node_by_address(&conf, local), |id| Ok(Some(id)));
-                let node = found?.ok_or_else(|| {
-                    format!("{local}: cluster.conf names the peer, and no node with this address: add this node to it")
-                })?;
+                let node = found?.ok_or_else(|| PeerError::UnknownLocalAddress(local.clone()))?;
                 NodeIncarnation {
                     cluster: conf.name.clone(),
                     node,
@@ -132,7 +160,7 @@ impl PeerResolver {
         };
         Ok(HandshakeParams {
             key,
-            own: NodeIdentity { name: name(life.node), life },
+            own: NodeIdentity { name: name(own.node), life: own },
             peer: (peer, name(peer)),
             ended: self.ended(peer),
             ciphers: Cipher::preferred_on_this_host().to_vec(),
@@ -141,20 +169,21 @@ impl PeerResolver {
 
     /// Whether the administrator allows unencrypted connections to a node that cannot encrypt yet.
     pub fn allows_plaintext(&self, name: &str) -> bool {
-        self.permission(name).is_some_and(|file| file.exists())
+        self.plaintext_permit_path(name).is_some_and(|file| file.exists())
     }
 
     /// The path of the empty file that grants this permission for the node `name`.
-    fn permission(&self, name: &str) -> Option<PathBuf> {
+    fn plaintext_permit_path(&self, name: &str) -> Option<PathBuf> {
         (!name.contains('/')).then(|| self.root.join(format!("/etc/cluster/{name}.plain")))
     }
 
     /// Removes a node's permission for unencrypted connections once it has proven that it can encrypt, so that the administrator
     /// need not remember to.
-    pub fn encrypts(&self, node: NodeId) {
+    pub fn revoke_plaintext(&self, node: NodeId) {
         let Ok(conf) = ha_engine::configured(&self.root) else { return };
         let node = conf.nodes.iter().find(|known| known.id == node);
-        let Some(file) = node.and_then(|node| self.permission(&node.name)).filter(|file| file.exists())
+        let Some(file) =
+            node.and_then(|node| self.plaintext_permit_path(&node.name)).filter(|file| file.exists())
         else {
             return;
         };
@@ -172,29 +201,30 @@ impl PeerResolver {
     }
 
     /// Records the ended incarnations that a cluster event implies.
-    pub fn hear(&self, news: &GroupEvent) {
-        match news {
-            GroupEvent::Harmless(life) => self.is_over(life.clone()),
+    pub fn handle_group_event(&self, event: &GroupEvent) {
+        match event {
+            GroupEvent::Harmless(fenced) => self.record_ended(fenced.clone()),
             // If a node joins as a new incarnation, all of its earlier ones have ended.
-            GroupEvent::Members(members) => members.joined.iter().for_each(|life| {
-                let incarnation = Incarnation(life.incarnation.0.saturating_sub(1));
-                self.is_over(NodeIncarnation { incarnation, epoch: Epoch(u64::MAX), ..life.clone() });
+            GroupEvent::Members(members) => members.joined.iter().for_each(|joined| {
+                let incarnation = Incarnation(joined.incarnation.0.saturating_sub(1));
+                self.record_ended(NodeIncarnation { incarnation, epoch: Epoch(u64::MAX), ..joined.clone() });
             }),
             _ => {}
         }
     }
 
-    fn is_over(&self, life: NodeIncarnation) {
+    fn record_ended(&self, latest: NodeIncarnation) {
         let mut ended = lock(&self.ended);
-        let is_later = |old: &NodeIncarnation| (old.incarnation, old.epoch) < (life.incarnation, life.epoch);
-        if ended.get(&life.node).is_none_or(is_later) {
-            ended.insert(life.node, life);
+        let is_later =
+            |old: &NodeIncarnation| (old.incarnation, old.epoch) < (latest.incarnation, latest.epoch);
+        if ended.get(&latest.node).is_none_or(is_later) {
+            ended.insert(latest.node, latest);
         }
     }
 }
 
 /// Finds the node with a name that resolves to this address.
-fn find_node_by_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<NodeId>, String> {
+fn find_node_by_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<NodeId>, PeerError> {
     let Ok(ip) = at.ip.parse::<IpAddr>() else { return Ok(None) };
     let mut unknown = None;
     for node in &conf.nodes {
@@ -205,25 +235,37 @@ fn find_node_by_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<N
                         return Ok(Some(node.id));
                     }
                 }
-                Err(e) => unknown = Some(format!("{name}: {e}")),
+                Err(e) => unknown = Some((name.clone(), e)),
             }
         }
     }
-    let advice =
-        "name the peer behind `on` in drbd.conf as cluster.conf does, or put that name into /etc/hosts";
-    unknown.map_or(Ok(None), |e| {
-        Err(format!("whether {at} is a node of the cluster cannot be known ({e}): {advice}"))
-    })
+    unknown.map_or(Ok(None), |(name, cause)| Err(PeerError::Unresolved { address: at.clone(), name, cause }))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use ha_node::group::GroupMembers;
 
     use super::*;
 
-    fn peers(root: &Root) -> PeerResolver {
-        PeerResolver::new(root, Arc::default())
+    /// What the membership reports about this node.
+    enum Standing {
+        Outside,
+        Evicted,
+        Member(&'static str),
+    }
+
+    fn resolver(root: &Root) -> (PeerResolver, Arc<Mutex<Standing>>) {
+        let standing = Arc::new(Mutex::new(Standing::Outside));
+        let current = Arc::clone(&standing);
+        let incarnation = move || match *lock(&current) {
+            Standing::Outside => Ok(None),
+            Standing::Evicted => Err(Evicted),
+            Standing::Member(text) => Ok(Some(text.parse().unwrap())),
+        };
+        (PeerResolver::new(root, Box::new(incarnation)), standing)
     }
 
     fn address(ip: &str) -> HostAddress {
@@ -252,19 +294,19 @@ mod tests {
 
     #[test]
     fn peer_handshake_uses_the_current_config_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let root = Root::new(folder.path());
-        let (peers, [local, peer]) = (peers(&root), ["10.1.0.1", "10.1.0.2"].map(address));
+        let directory = tempfile::tempdir().unwrap();
+        let root = Root::new(directory.path());
+        let ((peers, standing), [local, peer]) = (resolver(&root), ["10.1.0.1", "10.1.0.2"].map(address));
         write(&root, "/etc/drbd.conf", DRBD_CONF.as_bytes());
-        assert_eq!(peers.find("r0", &peer), Ok(None), "no cluster");
+        assert_eq!(peers.find("r0", &peer).unwrap(), None, "no cluster");
         configure(&root, ["127.0.0.8", "127.0.0.9"]);
-        assert_eq!(peers.find("r0", &peer), Ok(None), "a cluster.conf without a key");
+        assert_eq!(peers.find("r0", &peer).unwrap(), None, "a cluster.conf without a key");
         write(&root, ha_engine::KEY_PATH, &[7; 32]);
-        assert_eq!(peers.find("r0", &peer), Ok(None), "a peer outside");
+        assert_eq!(peers.find("r0", &peer).unwrap(), None, "a peer outside");
         configure(&root, ["alice.north", "Bob.example.com"]);
-        assert_eq!(peers.find("r0", &peer), Ok(Some((NodeId(2), true))), "the same name with a domain");
+        assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), true)), "the same name with a domain");
         configure(&root, ["alice", "bob"]);
-        assert_eq!(peers.find("r0", &peer), Ok(Some((NodeId(2), false))));
+        assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), false)));
         let terms = peers.terms("r0", &local, NodeId(2)).unwrap();
         assert_eq!((terms.own.to_string(), terms.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
         assert_eq!((terms.key.0, terms.ended), ([7; 32], None));
@@ -277,13 +319,13 @@ mod tests {
                 && !peers.allows_plaintext("alice")
                 && !peers.allows_plaintext("../cluster/bob")
         );
-        peers.encrypts(NodeId(1));
+        peers.revoke_plaintext(NodeId(1));
         assert!(peers.allows_plaintext("bob"));
-        peers.encrypts(NodeId(2));
+        peers.revoke_plaintext(NodeId(2));
         assert!(!peers.allows_plaintext("bob"));
-        peers.membership.end("c/1/4/9".parse().unwrap(), "others went on");
-        assert!(peers.terms("r0", &local, NodeId(2)).is_err_and(|why| why.contains("evicted")));
-        peers.membership.begin(&"c/1/4/12".parse().unwrap());
+        *lock(&standing) = Standing::Evicted;
+        assert!(peers.terms("r0", &local, NodeId(2)).is_err_and(|why| why.to_string().contains("evicted")));
+        *lock(&standing) = Standing::Member("c/1/4/12");
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().own.to_string(), "alice (c/1/4/12)");
         // A broken file must not result in an unencrypted connection.
         write(&root, ha_engine::KEY_PATH, &[8; 31]);
@@ -294,14 +336,14 @@ mod tests {
 
     #[test]
     fn incarnations_end_on_fence_and_membership_events() {
-        let folder = tempfile::tempdir().unwrap();
-        let peers = peers(&Root::new(folder.path()));
+        let directory = tempfile::tempdir().unwrap();
+        let (peers, _) = resolver(&Root::new(directory.path()));
         let over =
             |text: &str| lock(&peers.ended).get(&NodeId(2)).map(ToString::to_string).as_deref() == Some(text);
-        peers.hear(&GroupEvent::Harmless("c/2/4/9".parse().unwrap()));
+        peers.handle_group_event(&GroupEvent::Harmless("c/2/4/9".parse().unwrap()));
         assert!(over("c/2/4/9"));
         let joined = vec!["c/2/5/12".parse().unwrap()];
-        peers.hear(&GroupEvent::Members(GroupMembers {
+        peers.handle_group_event(&GroupEvent::Members(GroupMembers {
             place: 1,
             all: vec![NodeId(2)],
             joined,
@@ -309,7 +351,7 @@ mod tests {
             feared: vec![],
         }));
         assert!(over(&format!("c/2/4/{}", u64::MAX)));
-        peers.hear(&GroupEvent::Harmless("c/2/4/11".parse().unwrap()));
+        peers.handle_group_event(&GroupEvent::Harmless("c/2/4/11".parse().unwrap()));
         assert!(!over("c/2/4/11"), "an earlier one changes nothing");
     }
 }

@@ -3,7 +3,16 @@
 use ha_conf::rm::{self, Operation};
 use ha_manager::agent::AgentCall;
 
-use super::{LUN_AGENT, TARGET_AGENT, parameters};
+use super::parameters::{self, ParameterError};
+use super::{LUN_AGENT, TARGET_AGENT};
+
+/// A target or LUN whose parameters are invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{resource} could not start: {cause}")]
+pub struct InvalidResource {
+    resource: String,
+    cause: ParameterError,
+}
 
 /// The start calls of all targets and LUNs, as far as the file determines them.
 fn starts(text: &str) -> Vec<AgentCall> {
@@ -27,7 +36,7 @@ fn starts(text: &str) -> Vec<AgentCall> {
 }
 
 /// Validates only the resources that `new` changes, so that an existing mistake does not block other fixes.
-pub fn check(old: &str, new: &str) -> Result<(), String> {
+pub fn check(old: &str, new: &str) -> Result<(), InvalidResource> {
     let before = starts(old);
     starts(new).iter().filter(|call| !before.contains(call)).try_for_each(|call| {
         let read = if call.agent == TARGET_AGENT {
@@ -35,7 +44,7 @@ pub fn check(old: &str, new: &str) -> Result<(), String> {
         } else {
             parameters::unit(call).map(drop)
         };
-        read.map_err(|why| format!("{} could not start: {why}", call.resource))
+        read.map_err(|cause| InvalidResource { resource: call.resource.clone(), cause })
     })
 }
 
@@ -54,9 +63,11 @@ mod tests {
         };
         let open = r#"additional_parameters="AuthMethod=None""#;
         assert_eq!(check("", &with(1, open)), Ok(()));
-        assert!(check(&with(1, ""), &with(0, "")).unwrap_err().starts_with("u could not start: "));
+        assert!(
+            check(&with(1, ""), &with(0, "")).unwrap_err().to_string().starts_with("u could not start: ")
+        );
         assert_eq!(check(&with(0, ""), &with(0, open)), Ok(()));
         let guarded = format!(r#"{open} incoming_username="a" incoming_password="b""#);
-        assert!(check("", &with(1, &guarded)).unwrap_err().contains("AuthMethod"));
+        assert!(check("", &with(1, &guarded)).unwrap_err().to_string().contains("AuthMethod"));
     }
 }

@@ -4,26 +4,27 @@
 //! that has missed writes therefore knows it, and is never promoted. The service manager also owns the role: the replicator does
 //! not become primary again on its own.
 
-use std::path::Path;
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base::root::ROOT_VARIABLE;
+use control::Failure;
 use ha_conf::rm::{Operation, Score};
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use replicator_conf::options::Fencing;
 use replicator_conf::request::{DeviceAction, OptionChanges, ReplicatorRequest};
 use replicator_ctl::in_process::{self, ServiceReplica, link_to};
+use replicator_daemon::services::{self, DEFAULT_DRBD_CONF, RGMANAGER_AGENT};
+use replicator_daemon::{HostError, PeerError, ReplicaHost, ReplicaManager};
 use replicator_engine::api::{ResourceStatus, VolumeStatus};
 use replicator_engine::cluster::ServiceFencing;
 use replicator_wire::{ConnectionState, DiskState, Role};
 use service::program::Program;
 use tool::ocf::OcfError;
 
-use super::{error, parameters};
-use crate::node::context::NodeContext;
-use crate::node::replicas::services::{self, DEFAULT_DRBD_CONF, RGMANAGER_AGENT};
-use crate::node::{attachments, replicas};
+use super::{TargetHost, error, parameters};
 
 /// The poll interval for an imminent state change.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -32,20 +33,34 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for the resync after reconnecting to enable fencing.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why a step of a role change failed.
+#[derive(Debug, thiserror::Error)]
+enum StepError {
+    #[error(transparent)]
+    Replicator(#[from] Failure),
+    /// The error output of the replicator's reply.
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    Detach(HostError),
+    #[error("{}: {cause}", .link.display())]
+    Unlink { link: PathBuf, cause: std::io::Error },
+}
+
 struct ReplicaAgent<'a> {
-    context: &'a Arc<NodeContext>,
+    host: &'a Arc<dyn TargetHost>,
     replica: ServiceReplica,
     /// The path of drbd.conf.
     file: &'a str,
     /// The call is the first monitor, which finds resources that were set up by hand.
     is_probe: bool,
-    began: Instant,
+    started: Instant,
     /// The deadline. It is early enough to report a failure before the service manager times out.
     until: Instant,
 }
 
 /// Runs an agent call.
-pub fn run(context: &Arc<NodeContext>, call: &AgentCall) -> Result<AgentOutcome, AgentOutcome> {
+pub fn run(host: &Arc<dyn TargetHost>, call: &AgentCall) -> Result<AgentOutcome, AgentOutcome> {
     let mut variables: std::collections::BTreeMap<String, String> = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
         .collect();
@@ -56,23 +71,23 @@ pub fn run(context: &Arc<NodeContext>, call: &AgentCall) -> Result<AgentOutcome,
     if let Some(name) = parameters::given(call, "resource").filter(|_| call.agent == RGMANAGER_AGENT) {
         variables.insert("OCF_RESKEY_drbd_resource".into(), name.into());
     }
-    let replica =
-        match (ServiceReplica::read(&context.root, call.operation.word(), variables), call.operation) {
-            (Ok(replica), _) => replica,
-            // With invalid parameters, the resource can never have been started.
-            (Err(_), Operation::Stop) => return Ok(AgentOutcome::of(OcfCode::Ok)),
-            (Err(OcfError(code, why)), _) => {
-                return Err(AgentOutcome::because(OcfCode::of(code as i32), &why));
-            }
-        };
-    let (began, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or(DEFAULT_DRBD_CONF));
+    let replica = match (ServiceReplica::read(host.root(), call.operation.word(), variables), call.operation)
+    {
+        (Ok(replica), _) => replica,
+        // With invalid parameters, the resource can never have been started.
+        (Err(_), Operation::Stop) => return Ok(AgentOutcome::of(OcfCode::Ok)),
+        (Err(OcfError(code, why)), _) => {
+            return Err(AgentOutcome::because(OcfCode::of(code as i32), &why));
+        }
+    };
+    let (started, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or(DEFAULT_DRBD_CONF));
     let agent = ReplicaAgent {
-        context,
+        host,
         replica,
         file,
         is_probe: call.operation == Operation::Monitor && call.interval_ms == 0,
-        began,
-        until: began + Duration::from_millis(call.timeout_ms / 10 * 9),
+        started,
+        until: started + Duration::from_millis(call.timeout_ms / 10 * 9),
     };
     let done = match (call.agent == RGMANAGER_AGENT, call.operation) {
         (true, Operation::Start) => agent.up().and_then(|()| agent.promote()),
@@ -114,11 +129,11 @@ fn parse_by_res_path(path: &str) -> Option<(&str, u16)> {
 }
 
 /// Returns `call` with any `/dev/drbd/by-res` name in `path` replaced by the device's name.
-pub fn with_device(context: &NodeContext, call: &AgentCall) -> Result<AgentCall, AgentOutcome> {
+pub fn with_device(replicas: &ReplicaManager, call: &AgentCall) -> Result<AgentCall, AgentOutcome> {
     let mut call = call.clone();
     for (_, path) in call.parameters.iter_mut().filter(|(name, _)| name == "path") {
         let Some((name, number)) = parse_by_res_path(path.trim()) else { continue };
-        let resources = replicas::replicator(context).and_then(|replicator| replicator.view());
+        let resources = replicas.replicator().and_then(|replicator| replicator.view());
         let volumes = resources.into_iter().flatten().filter(|r| r.name == name).flat_map(|r| r.volumes);
         let device = volumes.filter(|volume| volume.number == number).map(|volume| volume.device).next();
         *path = device.ok_or_else(|| {
@@ -142,15 +157,15 @@ fn no_reply() -> AgentOutcome {
 
 impl ReplicaAgent<'_> {
     /// The resource's current state, or `None` if it is not up.
-    fn look(&self) -> Result<Option<ResourceStatus>, AgentOutcome> {
-        let Some(replicator) = replicas::replicator(self.context) else { return Ok(None) };
+    fn status(&self) -> Result<Option<ResourceStatus>, AgentOutcome> {
+        let Some(replicator) = self.host.replicas().replicator() else { return Ok(None) };
         let all = replicator.view().ok_or_else(no_reply)?;
         Ok(all.into_iter().find(|r| r.name == self.replica.name() && !r.volumes.is_empty()))
     }
 
     fn score(&self) -> Option<Score> {
         match self
-            .look()
+            .status()
             .ok()?
             .map_or(in_process::PromotionScore::None, |resource| self.replica.score(&resource))
         {
@@ -160,20 +175,21 @@ impl ReplicaAgent<'_> {
         }
     }
 
-    fn ask(&self, request: &ReplicatorRequest) -> Result<(), String> {
-        let answer = replicas::call(self.context, request, 0).map_err(|failure| failure.message)?;
-        if answer.code == 0 { Ok(()) } else { Err(answer.complaint) }
+    fn request(&self, request: &ReplicatorRequest) -> Result<(), StepError> {
+        let replica_host: Arc<dyn ReplicaHost> = Arc::<dyn TargetHost>::clone(self.host);
+        let reply = replicator_daemon::call(&replica_host, request, 0)?;
+        if reply.code == 0 { Ok(()) } else { Err(StepError::Refused(reply.complaint)) }
     }
 
-    fn each(&self, resource: &ResourceStatus, action: &DeviceAction) -> Result<(), String> {
-        let ask = |v: &VolumeStatus| {
-            self.ask(&ReplicatorRequest::Device { minor: v.minor, action: action.clone() })
+    fn apply_to_volumes(&self, resource: &ResourceStatus, action: &DeviceAction) -> Result<(), StepError> {
+        let apply = |v: &VolumeStatus| {
+            self.request(&ReplicatorRequest::Device { minor: v.minor, action: action.clone() })
         };
-        resource.volumes.iter().try_for_each(ask)
+        resource.volumes.iter().try_for_each(apply)
     }
 
     /// Sleeps for `time`, or fails with `why` if that would pass the deadline.
-    fn pause(&self, time: Duration, why: &str) -> Result<(), AgentOutcome> {
+    fn pause(&self, time: Duration, why: impl Display) -> Result<(), AgentOutcome> {
         if Instant::now() + time >= self.until {
             return Err(error(format!("{}: {why}", self.replica.name())));
         }
@@ -182,15 +198,15 @@ impl ReplicaAgent<'_> {
     }
 
     /// Whether the peer is a node of this cluster.
-    fn has_cluster_peer(&self) -> Result<bool, String> {
-        services::has_cluster_peer(self.context, self.replica.name(), self.file)
+    fn has_cluster_peer(&self) -> Result<bool, PeerError> {
+        services::has_cluster_peer(&**self.host, self.replica.name(), self.file)
     }
 
     /// Marks the resource as a service. Returns whether the cluster decides which replica continues, which it does if `has_peer`
     /// is set or a connection attempt has identified the peer as a cluster node.
     fn guard(&self, has_peer: bool) -> Result<bool, AgentOutcome> {
         let name = self.replica.name();
-        let Some(replicator) = replicas::replicator(self.context) else { return Ok(false) };
+        let Some(replicator) = self.host.replicas().replicator() else { return Ok(false) };
         match replicator.mark_as_service(name, has_peer).ok_or_else(no_reply)? {
             ServiceFencing::Off if has_peer => {
                 return Err(error(format!(
@@ -204,7 +220,7 @@ impl ReplicaAgent<'_> {
                 let until = self.until.min(Instant::now() + RECONNECT_TIMEOUT);
                 let is_synced =
                     |r: &ResourceStatus| all(r, |v| v.state.connection == ConnectionState::Connected);
-                while Instant::now() < until && self.look()?.is_some_and(|r| !is_synced(&r)) {
+                while Instant::now() < until && self.status()?.is_some_and(|r| !is_synced(&r)) {
                     std::thread::sleep(POLL_INTERVAL * 5);
                 }
             }
@@ -219,7 +235,7 @@ impl ReplicaAgent<'_> {
         {
             let settings = vec![("fencing".to_owned(), "resource-and-stonith".to_owned())];
             let changes = OptionChanges { set_defaults: false, settings };
-            self.ask(&ReplicatorRequest::DiskOptions { minor: volume.minor, changes }).map_err(error)?;
+            self.request(&ReplicatorRequest::DiskOptions { minor: volume.minor, changes }).map_err(error)?;
         }
         Ok(true)
     }
@@ -231,7 +247,7 @@ impl ReplicaAgent<'_> {
             let program = Program {
                 path: Path::new("/proc/self/exe"),
                 arguments,
-                variables: &[(ROOT_VARIABLE, self.context.root.dir().as_os_str())],
+                variables: &[(ROOT_VARIABLE, self.host.root().dir().as_os_str())],
                 input: "",
                 limit: self.until.saturating_duration_since(Instant::now()) / 2,
                 output_bytes_max: 64 << 10,
@@ -242,7 +258,7 @@ impl ReplicaAgent<'_> {
                 Err(e) => Err(e.to_string()),
             }
         };
-        let file = self.context.root.join(self.file);
+        let file = self.host.root().join(self.file);
         let disks = plinth(&["drbdadm", "-c", &file.to_string_lossy(), "sh-ll-dev", self.replica.name()]);
         let is_volume =
             |disk: &&str| disk.strip_prefix("/dev/").is_some_and(|rest| rest.matches('/').count() == 1);
@@ -259,17 +275,19 @@ impl ReplicaAgent<'_> {
     /// current.
     fn up(&self) -> Result<(), AgentOutcome> {
         let is_up = |r: &ResourceStatus| r.connection.is_some() && all(r, |v| v.disk.is_some());
-        if !self.look()?.is_some_and(|r| is_up(&r)) {
-            self.replica.devices().map_err(|why| AgentOutcome::because(OcfCode::NotInstalled, &why))?;
+        if !self.status()?.is_some_and(|r| is_up(&r)) {
+            self.replica
+                .devices()
+                .map_err(|why| AgentOutcome::because(OcfCode::NotInstalled, &why.to_string()))?;
             // drbdadm needs the daemon's control socket, and the daemon may still be starting.
-            while control::ControlClient::connect(&self.context.root).is_err() {
+            while control::ControlClient::connect(self.host.root()).is_err() {
                 self.pause(RETRY_DELAY, "the daemon's control socket does not answer")?;
             }
             self.activate_backing_volumes();
             self.replica.adjust().map_err(error)?;
         }
-        let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
-        let has_two = kept.connection(self.replica.name()).is_some_and(|c| c.options.allow_two_primaries);
+        let config = self.host.replicas().config();
+        let has_two = config.connection(self.replica.name()).is_some_and(|c| c.options.allow_two_primaries);
         if self.replica.primaries_max() > 1 && !has_two {
             let why = format!(
                 "promoted-max is 2, but {} has no allow-two-primaries in drbd.conf",
@@ -278,11 +296,11 @@ impl ReplicaAgent<'_> {
             return Err(AgentOutcome::because(OcfCode::NotConfigured, &why));
         }
         self.guard(false)?;
-        let until = self.until.min(self.began + self.replica.patience());
+        let until = self.until.min(self.started + self.replica.patience());
         let is_alone = |r: &ResourceStatus| {
             all(r, |v| v.state.disk == DiskState::UpToDate && v.state.peer_disk <= DiskState::Outdated)
         };
-        while Instant::now() < until && self.look()?.is_some_and(|r| !is_connected(&r) && !is_alone(&r)) {
+        while Instant::now() < until && self.status()?.is_some_and(|r| !is_connected(&r) && !is_alone(&r)) {
             std::thread::sleep(POLL_INTERVAL * 5);
         }
         Ok(())
@@ -290,15 +308,15 @@ impl ReplicaAgent<'_> {
 
     fn promote(&self) -> Result<OcfCode, AgentOutcome> {
         let name = self.replica.name();
-        let look = || self.look()?.ok_or_else(|| error(format!("{name} was not started")));
+        let status = || self.status()?.ok_or_else(|| error(format!("{name} was not started")));
         // An unreachable peer that cannot be identified may have newer data.
-        let was_connected = is_connected(&look()?);
+        let was_connected = is_connected(&status()?);
         let has_peer =
             self.has_cluster_peer().or_else(|why| if was_connected { Ok(false) } else { Err(why) });
         let guarded = self.guard(has_peer.map_err(error)?)?;
         let mut claimed: Option<Instant> = None;
         loop {
-            let r = look()?;
+            let r = status()?;
             if all(&r, |v| v.state.role == Role::Primary) {
                 break;
             }
@@ -322,12 +340,12 @@ impl ReplicaAgent<'_> {
                 self.pause(POLL_INTERVAL, "the peer is primary")?;
             } else if guarded && is_unknown {
                 if claimed.is_none_or(|at| at.elapsed() > RETRY_DELAY) {
-                    replicas::claim(self.context, name);
+                    self.host.replicas().claim(name);
                     claimed = Some(Instant::now());
                 }
                 self.pause(POLL_INTERVAL, "the cluster has not said that the peer is harmless")?;
-            } else if let Err(why) = self.each(&r, &DeviceAction::Primary { force: false }) {
-                self.pause(RETRY_DELAY, &why)?;
+            } else if let Err(why) = self.apply_to_volumes(&r, &DeviceAction::Primary { force: false }) {
+                self.pause(RETRY_DELAY, why)?;
             }
         }
         if self.replica.attaches() {
@@ -338,27 +356,31 @@ impl ReplicaAgent<'_> {
 
     /// Attaches the volumes as block devices of the host, under the names in drbd.conf.
     fn attach(&self) -> Result<(), AgentOutcome> {
-        let attached =
-            attachments::attached(self.context).ok_or_else(|| error("nothing can be attached here"))?;
+        if !self.host.can_attach() {
+            return Err(error("nothing can be attached here"));
+        }
         for device in self.replica.devices().map_err(error)? {
-            let made = attached.attach(&device, attach::AttachOptions::default());
-            let made =
-                made.map_err(|e| error(format!("{device}: {e}; attach_devices=false leaves that out")))?;
-            let link = self.context.root.join(&device);
-            link_to(&link, &made.path).map_err(|e| error(format!("{}: {e}", link.display())))?;
+            let path = self
+                .host
+                .attach(&device)
+                .map_err(|e| error(format!("{device}: {e}; attach_devices=false leaves that out")))?;
+            let link = self.host.root().join(&device);
+            link_to(&link, &path).map_err(|e| error(format!("{}: {e}", link.display())))?;
         }
         Ok(())
     }
 
-    fn detach(&self, resource: &ResourceStatus) -> Result<(), String> {
-        let Some(attached) = attachments::attached(self.context) else { return Ok(()) };
+    fn detach(&self, resource: &ResourceStatus) -> Result<(), StepError> {
+        if !self.host.can_attach() {
+            return Ok(());
+        }
         for VolumeStatus { device, .. } in &resource.volumes {
-            if attached.list().iter().any(|one| one.name == *device) {
-                attached.detach(device, false).map_err(|e| e.to_string())?;
+            if self.host.is_attached(device) {
+                self.host.detach(device).map_err(StepError::Detach)?;
             }
-            let link = self.context.root.join(device);
+            let link = self.host.root().join(device);
             if link.is_symlink() {
-                std::fs::remove_file(&link).map_err(|e| format!("{}: {e}", link.display()))?;
+                std::fs::remove_file(&link).map_err(|cause| StepError::Unlink { link, cause })?;
             }
         }
         Ok(())
@@ -366,10 +388,10 @@ impl ReplicaAgent<'_> {
 
     /// Demotes the resource. This also applies to a secondary, which may be waiting to become primary again.
     fn demote(&self) -> Result<OcfCode, AgentOutcome> {
-        while let Some(r) = self.look()? {
-            match self.detach(&r).and_then(|()| self.each(&r, &DeviceAction::Secondary)) {
+        while let Some(r) = self.status()? {
+            match self.detach(&r).and_then(|()| self.apply_to_volumes(&r, &DeviceAction::Secondary)) {
                 Ok(()) => break,
-                Err(why) => self.pause(RETRY_DELAY, &why)?,
+                Err(why) => self.pause(RETRY_DELAY, why)?,
             }
         }
         Ok(OcfCode::Ok)
@@ -378,10 +400,10 @@ impl ReplicaAgent<'_> {
     fn stop(&self) -> Result<OcfCode, AgentOutcome> {
         self.demote()?;
         let resource = self.replica.name().to_owned();
-        let kept = || replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
-        while kept().resources().any(|(name, _)| name == resource) {
-            if let Err(why) = self.ask(&ReplicatorRequest::Down { resource: resource.clone() }) {
-                self.pause(RETRY_DELAY, &why)?;
+        let config = || self.host.replicas().config();
+        while config().resources().any(|(name, _)| name == resource) {
+            if let Err(why) = self.request(&ReplicatorRequest::Down { resource: resource.clone() }) {
+                self.pause(RETRY_DELAY, why)?;
             }
         }
         Ok(OcfCode::Ok)
@@ -389,7 +411,7 @@ impl ReplicaAgent<'_> {
 
     fn monitor(&self) -> Result<OcfCode, AgentOutcome> {
         let regains = |v: &VolumeStatus| {
-            replicas::replicator(self.context).is_some_and(|replicator| replicator.regains_role(v.minor))
+            self.host.replicas().replicator().is_some_and(|replicator| replicator.regains_role(v.minor))
         };
         // Connection attempts and promotions identify the peer too, so a recurring monitor need not resolve names.
         let identify_peer = || {
@@ -400,9 +422,9 @@ impl ReplicaAgent<'_> {
                 })
         };
         let r = loop {
-            let Some(r) = self.look()? else {
+            let Some(r) = self.status()? else {
                 // A disconnected primary needs the consent of a peer in the group, which gives it only for resources that it knows.
-                if replicas::is_in_group(self.context) {
+                if self.host.replicas().is_in_group() {
                     identify_peer();
                 }
                 return Ok(OcfCode::NotRunning);
@@ -417,11 +439,11 @@ impl ReplicaAgent<'_> {
         if r.role() == Role::Primary {
             return Ok(OcfCode::Promoted);
         }
-        let kept = replicas::replicator(self.context).map(|r| r.kept()).unwrap_or_default();
-        if !all(&r, |v| !kept.is_primary(v.minor)) {
+        let config = self.host.replicas().config();
+        if !all(&r, |v| !config.is_primary(v.minor)) {
             // It was primary until the daemon exited or it demoted itself. Demote it explicitly, or it would retake the role as
             // soon as that is free.
-            self.each(&r, &DeviceAction::Secondary).map_err(error)?;
+            self.apply_to_volumes(&r, &DeviceAction::Secondary).map_err(error)?;
         }
         Ok(OcfCode::Ok)
     }

@@ -19,14 +19,14 @@ const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 
 /// Keeps the file up to date as long as `replicator` exists, and then removes it.
-pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
+pub fn publish(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
     let path = root.join(FILE);
     path.parent().map_or(Ok(()), state::make_dir)?;
-    let (replicator, news) = (Arc::downgrade(replicator), replicator.news());
+    let (replicator, events) = (Arc::downgrade(replicator), replicator.news());
     let body = move || {
         let mut last = String::new();
         loop {
-            let next = news.next();
+            let next = events.next();
             let Some(text) = text(&replicator) else { break };
             let limit = if text == last { IDLE_REFRESH_INTERVAL } else { BUSY_REFRESH_INTERVAL };
             if text != last {
@@ -39,12 +39,12 @@ pub fn keep(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
             std::thread::sleep(
                 BUSY_REFRESH_INTERVAL.min(PAUSE_PER_BYTE * u32::try_from(last.len()).unwrap_or(u32::MAX)),
             );
-            news.read(next, limit);
+            events.read(next, limit);
         }
         // The file may already be gone.
         let _ = fs::remove_file(&path);
     };
-    std::thread::Builder::new().name("replica-proc".into()).spawn(body).map(drop)
+    task::detach("replica-proc", body)
 }
 
 /// The file's text, or `None` once the replicator has been dropped.

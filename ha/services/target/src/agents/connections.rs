@@ -12,15 +12,12 @@ use std::time::Duration;
 use base::limits::TARGETS_MAX;
 use base::lock;
 use ha_engine::Group;
-use ha_node::group::GroupEvent;
+use ha_node::group::{GroupEvent, GroupSendError};
 use serde::{Deserialize, Serialize};
 use target_control::service_targets::ServiceTargetOp;
-use target_daemon::{ServiceCluster, ServiceTargets};
+use target_daemon::ServiceCluster;
 
-use super::tickle;
-use crate::node::cluster;
-use crate::node::context::NodeContext;
-use crate::node::target::RunningTarget;
+use super::{TargetHost, tickle};
 
 const GROUP: &str = "targets";
 /// The version of [`ConnectionUpdate`] messages.
@@ -37,6 +34,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A connection's target and initiator addresses.
 pub type ConnectionAddresses = (SocketAddr, SocketAddr);
 
+/// Why sessions could not be asked to log out.
+#[derive(Debug, thiserror::Error)]
+pub enum DrainError {
+    /// This node has none of the sessions, and is not in the group through which it could reach other nodes.
+    #[error("only this node's target, and targets that are services of its cluster, can be told")]
+    Unreachable,
+    /// The cluster refused the message.
+    #[error("the cluster does not take the message: {0:?}")]
+    Send(GroupSendError),
+    /// The message cannot be serialized.
+    #[error("cannot encode the drain message: {0}")]
+    Encode(serde_json::Error),
+}
+
 #[derive(Serialize, Deserialize)]
 struct ConnectionUpdate {
     version: u32,
@@ -48,13 +59,14 @@ struct ConnectionUpdate {
 #[derive(Serialize, Deserialize)]
 struct DrainNotice {
     version: u32,
-    away: Vec<ConnectionAddresses>,
+    #[serde(rename = "away")]
+    connections: Vec<ConnectionAddresses>,
 }
 
 #[derive(Default)]
 struct ConnectionLists {
     /// The last reported connections of each target.
-    heard: BTreeMap<String, Vec<ConnectionAddresses>>,
+    reported: BTreeMap<String, Vec<ConnectionAddresses>>,
     /// The targets that are open on this node, each with a token that keeps its tickle thread running.
     open: BTreeMap<String, Arc<()>>,
     /// The open targets whose connection list needs to be sent.
@@ -62,11 +74,11 @@ struct ConnectionLists {
 }
 
 #[derive(Default)]
-struct ConnectionTracker {
-    listens: AtomicBool,
+pub struct ConnectionTracker {
+    is_listening: AtomicBool,
     group: RwLock<Option<Arc<Group>>>,
     lists: Mutex<ConnectionLists>,
-    more: Condvar,
+    has_changes: Condvar,
 }
 
 impl ServiceCluster for ConnectionTracker {
@@ -83,65 +95,61 @@ impl ServiceCluster for ConnectionTracker {
         // Ignore changes while a target is closing, because the next node needs the list from before the close.
         if lists.open.contains_key(target) {
             lists.changed.insert(target.to_owned());
-            self.more.notify_one();
+            self.has_changes.notify_one();
         }
     }
 }
 
 /// Keeps this node in the group whenever it is a cluster member.
-pub fn listen(context: &Arc<NodeContext>) -> io::Result<()> {
-    let sessions = context.state::<ConnectionTracker>();
-    if sessions.listens.swap(true, Ordering::AcqRel) {
+pub fn listen(host: &Arc<dyn TargetHost>) -> io::Result<()> {
+    let tracker = Arc::clone(&host.agent_state().connections);
+    if tracker.is_listening.swap(true, Ordering::AcqRel) {
         return Ok(());
     }
-    context.state::<ServiceTargets>().set_cluster(Arc::clone(&sessions) as _);
-    let thread = |name: &str, body: fn(&ConnectionTracker, &Weak<NodeContext>)| {
-        let (sessions, context) = (Arc::clone(&sessions), Arc::downgrade(context));
-        std::thread::Builder::new().name(name.into()).spawn(move || body(&sessions, &context)).map(drop)
+    host.service_targets().set_cluster(Arc::clone(&tracker) as _);
+    let thread = |name: &str, body: fn(&ConnectionTracker, &Weak<dyn TargetHost>)| {
+        let (tracker, host) = (Arc::clone(&tracker), Arc::downgrade(host));
+        task::detach(name, move || body(&tracker, &host))
     };
-    thread("targets-say", ConnectionTracker::say)
-        .and_then(|()| thread("targets-hear", ConnectionTracker::hear))
-        .inspect_err(|_| sessions.listens.store(false, Ordering::Release))
+    thread("targets-say", ConnectionTracker::publish_updates)
+        .and_then(|()| thread("targets-hear", ConnectionTracker::receive_events))
+        .inspect_err(|_| tracker.is_listening.store(false, Ordering::Release))
 }
 
 /// Call this before opening a target. It resets the target's previous connections as soon as their addresses arrive on this node.
-pub fn opens(context: &NodeContext, target: &str) {
-    let (sessions, wanted) = (context.state::<ConnectionTracker>(), Arc::new(()));
-    let mut lists = lock(&sessions.lists);
-    let old = lists.heard.get(target).cloned().unwrap_or_default();
-    if let Err(e) = tickle::start(old, Arc::downgrade(&wanted)) {
+pub fn before_open(host: &dyn TargetHost, target: &str) {
+    let (tracker, token) = (Arc::clone(&host.agent_state().connections), Arc::new(()));
+    let mut lists = lock(&tracker.lists);
+    let old = lists.reported.get(target).cloned().unwrap_or_default();
+    if let Err(e) = tickle::start(old, Arc::downgrade(&token)) {
         tracing::warn!("{target}: its initiators have to find out by themselves that it has moved: {e}");
     }
-    lists.open.insert(target.to_owned(), wanted);
+    lists.open.insert(target.to_owned(), token);
 }
 
 /// Call this before closing a target. It stops the target's tickles and connection reports.
-pub fn closes(context: &NodeContext, target: &str) {
-    let sessions = context.state::<ConnectionTracker>();
-    let mut lists = lock(&sessions.lists);
+pub fn before_close(host: &dyn TargetHost, target: &str) {
+    let tracker = Arc::clone(&host.agent_state().connections);
+    let mut lists = lock(&tracker.lists);
     lists.open.remove(target);
     lists.changed.remove(target);
 }
 
 /// Asks the sessions with these connections to log out, on whichever node they are.
-pub fn ask_away(context: &NodeContext, connections: &[ConnectionAddresses]) -> Result<(), String> {
-    let group =
-        context.state::<ConnectionTracker>().group.read().unwrap_or_else(PoisonError::into_inner).clone();
+pub fn drain(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> Result<(), DrainError> {
+    let group = host.agent_state().connections.group.read().unwrap_or_else(PoisonError::into_inner).clone();
     let Some(group) = group else {
-        let why = "only this node's target, and targets that are services of its cluster, can be told";
-        return if send_away(context, connections) > 0 { Ok(()) } else { Err(why.into()) };
+        return if drain_locally(host, connections) > 0 { Ok(()) } else { Err(DrainError::Unreachable) };
     };
-    connections.chunks(CONNECTIONS_MAX).try_for_each(|away| {
-        let bytes =
-            serde_json::to_vec(&DrainNotice { version: VERSION, away: away.to_vec() }).unwrap_or_default();
-        group
-            .send(&bytes, tool::SHORT_REQUEST_TIMEOUT)
-            .map_err(|e| format!("the cluster does not take the message: {e:?}"))
+    connections.chunks(CONNECTIONS_MAX).try_for_each(|chunk| {
+        let bytes = serde_json::to_vec(&DrainNotice { version: VERSION, connections: chunk.to_vec() })
+            .map_err(DrainError::Encode)?;
+        group.send(&bytes, tool::SHORT_REQUEST_TIMEOUT).map_err(DrainError::Send)
     })
 }
 
-fn send_away(context: &NodeContext, connections: &[ConnectionAddresses]) -> usize {
-    let asked = context.state::<RunningTarget>().handle().map_or(0, |daemon| daemon.ask_away(connections));
+fn drain_locally(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> usize {
+    let asked = host.target_engine().map_or(0, |daemon| daemon.ask_away(connections));
     if asked > 0 {
         tracing::info!("{asked} sessions are asked to log out: a load balancer drains this node");
     }
@@ -150,22 +158,23 @@ fn send_away(context: &NodeContext, connections: &[ConnectionAddresses]) -> usiz
 
 /// Starts a thread that asks sessions to log out, and returns its queue. The target may be busy, and must not delay the group's
 /// events.
-fn usher(context: Weak<NodeContext>) -> SyncSender<Vec<ConnectionAddresses>> {
+fn start_drain_worker(host: Weak<dyn TargetHost>) -> SyncSender<Vec<ConnectionAddresses>> {
     let (to, from) = sync_channel::<Vec<ConnectionAddresses>>(DRAINS_MAX);
     let work = move || {
-        for (away, context) in from.iter().map_while(|away| Some((away, context.upgrade()?))) {
-            send_away(&context, &away);
+        for (connections, host) in from.iter().map_while(|connections| Some((connections, host.upgrade()?))) {
+            drain_locally(&*host, &connections);
         }
     };
-    if let Err(e) = std::thread::Builder::new().name("targets-away".into()).spawn(work) {
+    if let Err(e) = task::detach("targets-away", work) {
         tracing::warn!("no thread to ask sessions to log out: {e}");
     }
     to
 }
 
-fn handle_drain_notice(usher: &SyncSender<Vec<ConnectionAddresses>>, bytes: &[u8]) {
-    let said = serde_json::from_slice::<DrainNotice>(bytes).ok().filter(|said| said.version == VERSION);
-    if let Some(Err(e)) = said.map(|said| usher.try_send(said.away)) {
+fn handle_drain_notice(drain_queue: &SyncSender<Vec<ConnectionAddresses>>, bytes: &[u8]) {
+    let message =
+        serde_json::from_slice::<DrainNotice>(bytes).ok().filter(|message| message.version == VERSION);
+    if let Some(Err(e)) = message.map(|message| drain_queue.try_send(message.connections)) {
         tracing::warn!("sessions are not asked to log out: {e}");
     }
 }
@@ -175,27 +184,27 @@ impl ConnectionTracker {
         *self.group.write().unwrap_or_else(PoisonError::into_inner) = group;
     }
 
-    fn hear(&self, context: &Weak<NodeContext>) {
-        let usher = usher(context.clone());
-        while let Some(joined) = context.upgrade().map(|context| cluster::join(&context, GROUP)) {
-            let Ok(group) = joined.map(Arc::new) else {
+    fn receive_events(&self, host: &Weak<dyn TargetHost>) {
+        let drain_queue = start_drain_worker(host.clone());
+        while let Some(joined) = host.upgrade().map(|host| host.join_group(GROUP)) {
+            let Some(group) = joined.map(Arc::new) else {
                 std::thread::sleep(RETRY_DELAY);
                 continue;
             };
             self.set_group(Some(Arc::clone(&group)));
-            while let Some(news) = group.next(Duration::MAX) {
-                match news {
+            while let Some(event) = group.next(Duration::MAX) {
+                match event {
                     GroupEvent::Message { bytes, .. } => {
-                        self.note(&bytes);
-                        handle_drain_notice(&usher, &bytes);
+                        self.record_update(&bytes);
+                        handle_drain_notice(&drain_queue, &bytes);
                     }
                     GroupEvent::Members(members) if !members.joined.is_empty() => {
                         let mut lists = lock(&self.lists);
                         lists.changed = lists.open.keys().cloned().collect();
-                        self.more.notify_one();
+                        self.has_changes.notify_one();
                     }
                     GroupEvent::Evicted { .. } => {
-                        context.upgrade().iter().for_each(|context| close_all(context));
+                        host.upgrade().iter().for_each(|host| close_all(&**host));
                         group.released();
                     }
                     _ => {}
@@ -205,24 +214,25 @@ impl ConnectionTracker {
         }
     }
 
-    fn note(&self, bytes: &[u8]) {
-        let Some(mut said) =
-            serde_json::from_slice::<ConnectionUpdate>(bytes).ok().filter(|said| said.version == VERSION)
+    fn record_update(&self, bytes: &[u8]) {
+        let Some(mut message) = serde_json::from_slice::<ConnectionUpdate>(bytes)
+            .ok()
+            .filter(|message| message.version == VERSION)
         else {
             return;
         };
-        said.connections.truncate(CONNECTIONS_MAX);
-        let heard = &mut lock(&self.lists).heard;
-        if heard.len() < TARGETS_MAX || heard.contains_key(&said.target) {
-            heard.insert(said.target, said.connections);
+        message.connections.truncate(CONNECTIONS_MAX);
+        let reported = &mut lock(&self.lists).reported;
+        if reported.len() < TARGETS_MAX || reported.contains_key(&message.target) {
+            reported.insert(message.target, message.connections);
         }
     }
 
-    fn say(&self, context: &Weak<NodeContext>) {
+    fn publish_updates(&self, host: &Weak<dyn TargetHost>) {
         loop {
-            let lists = self.more.wait_while(lock(&self.lists), |lists| lists.changed.is_empty());
+            let lists = self.has_changes.wait_while(lock(&self.lists), |lists| lists.changed.is_empty());
             let changed = std::mem::take(&mut lists.unwrap_or_else(PoisonError::into_inner).changed);
-            let Some(services) = context.upgrade().map(|context| context.state::<ServiceTargets>()) else {
+            let Some(services) = host.upgrade().map(|host| host.service_targets()) else {
                 return;
             };
             for target in changed {
@@ -233,9 +243,11 @@ impl ConnectionTracker {
                 let Some(group) = group.filter(|_| lock(&self.lists).open.contains_key(&target)) else {
                     continue;
                 };
-                let said = ConnectionUpdate { version: VERSION, target, connections };
-                if group.send(&serde_json::to_vec(&said).unwrap_or_default(), RETRY_DELAY).is_err() {
-                    self.sessions_changed(&said.target);
+                let message = ConnectionUpdate { version: VERSION, target, connections };
+                match serde_json::to_vec(&message).map(|bytes| group.send(&bytes, RETRY_DELAY)) {
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => self.sessions_changed(&message.target),
+                    Err(e) => tracing::error!("cannot encode the connection list of {}: {e}", message.target),
                 }
             }
             std::thread::sleep(UPDATE_INTERVAL_MIN);
@@ -244,10 +256,10 @@ impl ConnectionTracker {
 }
 
 /// Closes all targets after an eviction, because other nodes may have taken them over.
-fn close_all(context: &NodeContext) {
-    let Some(daemon) = context.state::<RunningTarget>().handle() else { return };
+fn close_all(host: &dyn TargetHost) {
+    let Some(daemon) = host.target_engine() else { return };
     for view in daemon.served() {
-        closes(context, &view.target.name);
+        before_close(host, &view.target.name);
         if let Err(refusal) = daemon.serve(&view.target.name, &ServiceTargetOp::Closed) {
             tracing::error!("{} stays open on a node that was evicted: {refusal}", view.target.name);
         }
@@ -263,7 +275,7 @@ mod tests {
         let (queue, busy_target) = sync_channel(DRAINS_MAX);
         let ends = |port| (SocketAddr::from(([10, 0, 0, 1], 3260)), SocketAddr::from(([10, 0, 0, 2], port)));
         for port in 0..1000 {
-            let message = DrainNotice { version: VERSION, away: vec![ends(port)] };
+            let message = DrainNotice { version: VERSION, connections: vec![ends(port)] };
             handle_drain_notice(&queue, &serde_json::to_vec(&message).unwrap());
         }
         let queued: Vec<ConnectionAddresses> = busy_target.try_iter().flatten().collect();
@@ -273,16 +285,18 @@ mod tests {
     #[test]
     fn latest_valid_connection_list_wins_and_largest_fits_a_message() {
         let far: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
-        let said = |version, count| {
-            let said =
+        let message = |version, count| {
+            let message =
                 ConnectionUpdate { version, target: "t".repeat(223), connections: vec![(far, far); count] };
-            serde_json::to_vec(&said).unwrap()
+            serde_json::to_vec(&message).unwrap()
         };
-        assert!(said(VERSION, CONNECTIONS_MAX).len() <= ha_node::group::MESSAGE_BYTES_MAX);
-        let sessions = ConnectionTracker::default();
-        for bytes in [said(VERSION, 5), said(VERSION, 2), said(VERSION + 1, 3), b"{".to_vec(), Vec::new()] {
-            sessions.note(&bytes);
+        assert!(message(VERSION, CONNECTIONS_MAX).len() <= ha_node::group::MESSAGE_BYTES_MAX);
+        let tracker = ConnectionTracker::default();
+        for bytes in
+            [message(VERSION, 5), message(VERSION, 2), message(VERSION + 1, 3), b"{".to_vec(), Vec::new()]
+        {
+            tracker.record_update(&bytes);
         }
-        assert_eq!(lock(&sessions.lists).heard.values().map(Vec::len).collect::<Vec<_>>(), [2]);
+        assert_eq!(lock(&tracker.lists).reported.values().map(Vec::len).collect::<Vec<_>>(), [2]);
     }
 }

@@ -9,7 +9,6 @@
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{NodeId, NodeIncarnation, lock};
@@ -19,13 +18,13 @@ use reactor::clock;
 use replicator_cluster::{ArbiterAction, ReplicaArbiter};
 use replicator_conf::HostAddress;
 use replicator_engine::Replicator;
-use replicator_engine::cluster::{ClusterInterface, EncryptionMode, ReplicaEvent};
+use replicator_engine::cluster::{ClusterError, ClusterInterface, EncryptionMode, ReplicaEvent};
+use task::Task;
 
-use super::backlog::Backlog;
-use super::notify::{self, DeviceEvent};
-use super::peers::PeerResolver;
-use crate::node::cluster;
-use crate::node::context::NodeContext;
+use crate::backlog::Backlog;
+use crate::notify::{self, DeviceEvent};
+use crate::peers::{PeerError, PeerResolver};
+use crate::{ReplicaHost, services};
 
 /// The group of all nodes with a replicator.
 const GROUP: &str = "replicas";
@@ -35,42 +34,42 @@ const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 enum WorkerInput {
-    News(GroupEvent),
-    Happened(ReplicaEvent),
-    Known(String, NodeId),
+    Group(GroupEvent),
+    Replica(ReplicaEvent),
+    PeerFound(String, NodeId),
     Claim(String),
     Stop,
 }
 
 /// The replicator's interface to this node's cluster.
 pub struct ReplicaClusterLink {
-    context: Weak<NodeContext>,
+    host: Weak<dyn ReplicaHost>,
     peers: PeerResolver,
     group: RwLock<Option<Arc<Group>>>,
     inbox: Mutex<Sender<WorkerInput>>,
 }
 
 impl ReplicaClusterLink {
-    fn put(&self, input: WorkerInput) {
+    fn send(&self, input: WorkerInput) {
         // Without a cluster, there is no receiver.
         let _ = lock(&self.inbox).send(input);
     }
 
-    pub fn is_cluster_peer(&self, resource: &str, peer: &HostAddress) -> Result<bool, String> {
+    pub fn is_cluster_peer(&self, resource: &str, peer: &HostAddress) -> Result<bool, PeerError> {
         Ok(self.peers.knows(resource, peer) || self.find(resource, peer)?.is_some())
     }
 
     /// Looks up the node that is a resource's peer, and registers it with the arbiter if it is new.
-    fn find(&self, resource: &str, peer: &HostAddress) -> Result<Option<NodeId>, String> {
+    fn find(&self, resource: &str, peer: &HostAddress) -> Result<Option<NodeId>, PeerError> {
         let Some((node, is_new)) = self.peers.find(resource, peer)? else { return Ok(None) };
         if is_new {
-            self.put(WorkerInput::Known(resource.to_owned(), node));
+            self.send(WorkerInput::PeerFound(resource.to_owned(), node));
         }
         Ok(Some(node))
     }
 
     pub fn claim(&self, resource: &str) {
-        self.put(WorkerInput::Claim(resource.to_owned()));
+        self.send(WorkerInput::Claim(resource.to_owned()));
     }
 
     pub fn is_in_group(&self) -> bool {
@@ -87,13 +86,13 @@ impl ClusterInterface for ReplicaClusterLink {
         // Ignore errors. The lookup is repeated before each connection attempt, which reports them.
         let node = self.peers.find(resource, peer).ok().flatten().map(|(node, _)| node);
         if let Some(node) = node {
-            self.put(WorkerInput::Known(resource.to_owned(), node));
+            self.send(WorkerInput::PeerFound(resource.to_owned(), node));
         }
         node.is_some()
     }
 
     fn is_service(&self, resource: &str) -> bool {
-        self.context.upgrade().is_some_and(|context| super::services::find(&context, resource).is_some())
+        self.host.upgrade().is_some_and(|host| services::find(&*host, resource).is_some())
     }
 
     fn manner(
@@ -101,7 +100,7 @@ impl ClusterInterface for ReplicaClusterLink {
         resource: &str,
         local: &HostAddress,
         peer: &HostAddress,
-    ) -> Result<EncryptionMode, String> {
+    ) -> Result<EncryptionMode, ClusterError> {
         let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Plain) };
         let terms = self.peers.terms(resource, local, node)?;
         let allowed = self.peers.allows_plaintext(&terms.peer.1);
@@ -117,8 +116,8 @@ impl ClusterInterface for ReplicaClusterLink {
         group.as_ref().is_some_and(|group| group.may_act())
     }
 
-    fn hear(&self, happened: ReplicaEvent) {
-        self.put(WorkerInput::Happened(happened));
+    fn hear(&self, event: ReplicaEvent) {
+        self.send(WorkerInput::Replica(event));
     }
 }
 
@@ -126,16 +125,16 @@ impl ClusterInterface for ReplicaClusterLink {
 pub struct ClusterWorkerHandle {
     pub link: Arc<ReplicaClusterLink>,
     inputs: Option<Receiver<WorkerInput>>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Task>,
 }
 
 impl ClusterWorkerHandle {
     /// Creates the link with which the replicator is started. The thread does not run yet.
-    pub fn new(context: &Arc<NodeContext>) -> ClusterWorkerHandle {
+    pub fn new(host: &Arc<dyn ReplicaHost>) -> ClusterWorkerHandle {
         let (inbox, inputs) = channel();
-        let peers = PeerResolver::new(&context.root, context.state());
+        let peers = PeerResolver::new(host.root(), host.incarnation_source());
         let link = ReplicaClusterLink {
-            context: Arc::downgrade(context),
+            host: Arc::downgrade(host),
             peers,
             group: RwLock::default(),
             inbox: Mutex::new(inbox),
@@ -144,41 +143,44 @@ impl ClusterWorkerHandle {
     }
 
     /// Starts the thread unless it is already running.
-    pub fn start(&mut self, context: &Arc<NodeContext>, replicator: &Arc<Replicator>) -> std::io::Result<()> {
+    pub fn start(
+        &mut self,
+        host: &Arc<dyn ReplicaHost>,
+        replicator: &Arc<Replicator>,
+    ) -> std::io::Result<()> {
         let Some(inputs) = self.inputs.take() else { return Ok(()) };
-        let users = notify::start(Arc::downgrade(context), Arc::clone(replicator))?;
-        let node = Arc::downgrade(context);
+        let users = notify::start(Arc::downgrade(host), Arc::clone(replicator))?;
+        let node = Arc::downgrade(host);
         let config_saver = Backlog::start("replica-saver", move |()| {
-            if let Some(context) = node.upgrade() {
-                lock(&context.state::<super::ReplicasState>()).save(&context.root);
+            if let Some(host) = node.upgrade() {
+                host.replicas().save(host.root());
             }
         })?;
         let worker = ClusterWorker {
-            context: Arc::downgrade(context),
+            host: Arc::downgrade(host),
             link: Arc::clone(&self.link),
             replicator: Arc::clone(replicator),
-            referee: ReplicaArbiter::default(),
+            arbiter: ReplicaArbiter::default(),
             users,
             config_saver,
         };
         let body = move || worker.run(&inputs);
-        self.thread = Some(std::thread::Builder::new().name("replica-cluster".into()).spawn(body)?);
+        self.thread = Some(task::spawn("replica-cluster", body)?);
         Ok(())
     }
 
     /// Demotes the devices and then leaves the group, so that the other nodes continue immediately.
     pub fn stop(self) {
-        self.link.put(WorkerInput::Stop);
-        // A panic in the thread has already been logged.
-        let _ = self.thread.map(JoinHandle::join);
+        self.link.send(WorkerInput::Stop);
+        self.thread.and_then(Task::join);
     }
 }
 
 struct ClusterWorker {
-    context: Weak<NodeContext>,
+    host: Weak<dyn ReplicaHost>,
     link: Arc<ReplicaClusterLink>,
     replicator: Arc<Replicator>,
-    referee: ReplicaArbiter,
+    arbiter: ReplicaArbiter,
     users: Backlog<DeviceEvent>,
     /// Writes the replicator's configuration, because this thread must wait neither for the state's lock nor for a disk.
     config_saver: Backlog<()>,
@@ -189,64 +191,64 @@ impl ClusterWorker {
         let mut group: Option<Arc<Group>> = None;
         loop {
             // Most nodes have no clustered resource, and need not join the group.
-            let needed = self.referee.has_resources();
+            let needed = self.arbiter.has_resources();
             if group.is_none() && needed {
                 group = self.join();
             }
-            let search = if needed && group.is_none() { JOIN_RETRY_DELAY } else { Duration::MAX };
-            let input = inputs.recv_timeout(search.min(self.referee.due().since(clock::now())));
+            let retry_delay = if needed && group.is_none() { JOIN_RETRY_DELAY } else { Duration::MAX };
+            let input = inputs.recv_timeout(retry_delay.min(self.arbiter.due().since(clock::now())));
             let now = clock::now();
-            let acts = match input {
-                Ok(WorkerInput::News(news)) => {
-                    self.link.peers.hear(&news);
-                    if news == GroupEvent::Suspended {
-                        self.referee.set_two_node(self.link.peers.is_two_node());
+            let actions = match input {
+                Ok(WorkerInput::Group(event)) => {
+                    self.link.peers.handle_group_event(&event);
+                    if event == GroupEvent::Suspended {
+                        self.arbiter.set_two_node(self.link.peers.is_two_node());
                     }
-                    let acts = self.referee.hear(now, &news);
-                    if matches!(news, GroupEvent::Ended { .. }) {
-                        self.carry_out(group.as_deref(), acts);
+                    let actions = self.arbiter.hear(now, &event);
+                    if matches!(event, GroupEvent::Ended { .. }) {
+                        self.execute(group.as_deref(), actions);
                         self.link.set_group(None);
                         group = None;
                         continue;
                     }
-                    acts
+                    actions
                 }
-                Ok(WorkerInput::Happened(happened)) => self.happened(happened),
-                Ok(WorkerInput::Claim(resource)) => self.referee.report_peer_lost(now, &resource),
-                Ok(WorkerInput::Known(resource, peer)) => self.referee.know(now, &resource, peer),
-                Err(RecvTimeoutError::Timeout) if self.referee.due() <= now => {
-                    self.referee.tick(now, |resource| self.replicator.awaits_cluster_verdict(resource))
+                Ok(WorkerInput::Replica(event)) => self.handle_replica_event(event),
+                Ok(WorkerInput::Claim(resource)) => self.arbiter.report_peer_lost(now, &resource),
+                Ok(WorkerInput::PeerFound(resource, peer)) => self.arbiter.know(now, &resource, peer),
+                Err(RecvTimeoutError::Timeout) if self.arbiter.due() <= now => {
+                    self.arbiter.tick(now, |resource| self.replicator.awaits_cluster_verdict(resource))
                 }
                 Err(RecvTimeoutError::Timeout) => Vec::new(),
                 Ok(WorkerInput::Stop) | Err(RecvTimeoutError::Disconnected) => {
-                    let acts = self.referee.give_up("the daemon ends");
-                    self.carry_out(group.as_deref(), acts);
+                    let actions = self.arbiter.give_up("the daemon ends");
+                    self.execute(group.as_deref(), actions);
                     return self.link.set_group(None);
                 }
             };
-            self.carry_out(group.as_deref(), acts);
+            self.execute(group.as_deref(), actions);
         }
     }
 
     /// Joins the group. Returns `None` if this node is not in its cluster yet.
     fn join(&mut self) -> Option<Arc<Group>> {
-        let context = self.context.upgrade()?;
-        let group = Arc::new(cluster::join(&context, GROUP).ok()?);
+        let host = self.host.upgrade()?;
+        let group = Arc::new(host.join_group(GROUP)?);
         let (reader, link) = (Arc::clone(&group), Arc::clone(&self.link));
         let body = move || {
-            while let Some(news) = reader.next(Duration::MAX) {
-                link.put(WorkerInput::News(news));
+            while let Some(event) = reader.next(Duration::MAX) {
+                link.send(WorkerInput::Group(event));
             }
         };
-        std::thread::Builder::new().name("replica-group".into()).spawn(body).ok()?;
+        task::detach("replica-group", body).ok()?;
         self.link.set_group(Some(Arc::clone(&group)));
         Some(group)
     }
 
-    fn carry_out(&self, group: Option<&Group>, acts: Vec<ArbiterAction>) {
-        for act in acts {
-            match (act, group) {
-                (ArbiterAction::Tell(resource, word), _) => self.replicator.heed(&resource, &word),
+    fn execute(&self, group: Option<&Group>, actions: Vec<ArbiterAction>) {
+        for action in actions {
+            match (action, group) {
+                (ArbiterAction::Tell(resource, verdict), _) => self.replicator.heed(&resource, &verdict),
                 (ArbiterAction::Say(message), Some(group)) => {
                     if let Err(e) = group.send(&message, SEND_TIMEOUT) {
                         tracing::warn!("replicated devices: {e}; it is said again");
@@ -258,12 +260,12 @@ impl ClusterWorker {
         }
     }
 
-    fn happened(&mut self, happened: ReplicaEvent) -> Vec<ArbiterAction> {
-        match happened {
-            ReplicaEvent::Encrypted { peer } => self.link.peers.encrypts(peer),
+    fn handle_replica_event(&mut self, event: ReplicaEvent) -> Vec<ArbiterAction> {
+        match event {
+            ReplicaEvent::Encrypted { peer } => self.link.peers.revoke_plaintext(peer),
             ReplicaEvent::Apart { resource } => {
                 if self.replicator.awaits_cluster_verdict(&resource) {
-                    return self.referee.report_peer_lost(clock::now(), &resource);
+                    return self.arbiter.report_peer_lost(clock::now(), &resource);
                 }
             }
             ReplicaEvent::DiskFailed { minor } => {

@@ -8,19 +8,20 @@ use super::*;
 const EMPTY: DiskFacts = DiskFacts {
     bytes: 1 << 30,
     has_metadata: false,
-    is_whole: false,
+    is_consistent: false,
     has_data: false,
     begin_is_used: false,
     end_is_used: false,
 };
 const USED: DiskFacts = DiskFacts { has_data: true, begin_is_used: true, ..EMPTY };
 /// A disk that belongs to a replicated resource.
-const REPLICATED: DiskFacts = DiskFacts { has_metadata: true, is_whole: true, end_is_used: true, ..USED };
+const REPLICATED: DiskFacts =
+    DiskFacts { has_metadata: true, is_consistent: true, end_is_used: true, ..USED };
 
-fn wishes(more: &str) -> InitOptions {
+fn options(more: &str) -> InitOptions {
     let line = format!("ha init --peer 10.0.0.2 --disk /dev/sdb --address 10.0.0.5/24 {more}");
     match Arguments::try_parse_from(line.split_whitespace()).unwrap().command {
-        Command::Init(wishes) => *wishes,
+        Command::Init(options) => *options,
         Command::Step => unreachable!(),
     }
 }
@@ -35,22 +36,22 @@ impl SimulatedHosts {
         SimulatedHosts([here, peer, HostFacts::default()])
     }
 
-    fn plan(&self, more: &str) -> Result<InitPlan, String> {
-        let (wishes, [here, peer, witness]) = (wishes(more), &self.0);
-        check(&wishes)?;
-        plan(&wishes, here, peer, wishes.witness.as_ref().map(|_| witness), [7; 32])
+    fn plan(&self, more: &str) -> anyhow::Result<InitPlan> {
+        let (options, [here, peer, witness]) = (options(more), &self.0);
+        check(&options)?;
+        plan(&options, here, peer, options.witness.as_ref().map(|_| witness), [7; 32])
     }
 
     /// Returns one line for each step that is shown to the user.
     fn lines(&self, more: &str) -> Vec<String> {
-        let line = |step: &Step| Some(format!("{:?} {}", step.at, step.order.text()?.lines().next()?));
+        let line = |step: &Step| Some(format!("{:?} {}", step.at, step.action.text()?.lines().next()?));
         self.plan(more).unwrap().steps.iter().filter_map(line).collect()
     }
 
     /// Applies the effects of a step that a later probe of the hosts would see.
-    fn take(&mut self, Step { at, order }: &Step) {
+    fn take(&mut self, Step { at, action }: &Step) {
         let facts = &mut self.0[*at as usize];
-        match order {
+        match action {
             StepAction::Write { path, text, .. } => drop(facts.files.insert(path.clone(), text.clone())),
             StepAction::Key { path, key } => {
                 facts
@@ -67,7 +68,7 @@ impl SimulatedHosts {
                     facts.disk =
                         DiskFacts { has_metadata: true, has_data: true, end_is_used: true, ..facts.disk }
                 }
-                "drbdadm primary --force san" => facts.disk.is_whole = true,
+                "drbdadm primary --force san" => facts.disk.is_consistent = true,
                 line if line.starts_with("rm ") => drop(facts.files.remove(&words[1])),
                 line if line.starts_with("ccs_tool update") => {
                     let text = facts.files[&words[2]].clone();
@@ -82,9 +83,9 @@ impl SimulatedHosts {
     }
 
     fn after(disks: [DiskFacts; 2], more: &str) -> SimulatedHosts {
-        let mut machines = SimulatedHosts::with(disks);
-        machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
-        machines
+        let mut hosts = SimulatedHosts::with(disks);
+        hosts.plan(more).unwrap().steps.iter().for_each(|step| hosts.take(step));
+        hosts
     }
 }
 
@@ -93,14 +94,14 @@ fn generated_config_is_valid_for_every_tiebreaker() {
     for (more, agent) in
         [("--witness san1", "fence_plinth"), ("--quorum-disk /dev/sdc", "fence_scsi"), ("", "two_node")]
     {
-        let machines =
+        let hosts =
             SimulatedHosts::after([EMPTY; 2], &format!("--address fd00::5 --initiator 10.0.0.0/24 {more}"));
-        let text = &machines.0[1].files[CLUSTER_CONF];
+        let text = &hosts.0[1].files[CLUSTER_CONF];
         let reading = ha_conf::rm::read(text).unwrap();
         assert!(text.contains(agent) && text.contains("10.0.0.5:3260 [fd00::5]:3260"), "{text}");
         assert_eq!((reading.rm.resources.len(), reading.warnings), (5, Vec::new()), "{text}");
         assert_eq!(
-            machines.plan(more).unwrap().remarks.iter().any(|r| r.contains("fence_ack_manual")),
+            hosts.plan(more).unwrap().remarks.iter().any(|r| r.contains("fence_ack_manual")),
             more.is_empty()
         );
     }
@@ -111,12 +112,12 @@ fn init_resumes_after_interruption_at_any_step() {
     let more = "--witness san1 --keep-data --overwrite";
     let whole = SimulatedHosts::with([USED, REPLICATED]).plan(more).unwrap();
     for cut in 0..=whole.steps.len() {
-        let mut machines = SimulatedHosts::with([USED, REPLICATED]);
-        whole.steps[..cut].iter().for_each(|step| machines.take(step));
-        let rest = machines.lines(more);
+        let mut hosts = SimulatedHosts::with([USED, REPLICATED]);
+        whole.steps[..cut].iter().for_each(|step| hosts.take(step));
+        let rest = hosts.lines(more);
         let before: Vec<String> = whole.steps[..cut]
             .iter()
-            .filter_map(|step| Some(format!("{:?} {}", step.at, step.order.text()?)))
+            .filter_map(|step| Some(format!("{:?} {}", step.at, step.action.text()?)))
             .collect();
         let count = |words: &str| before.iter().chain(&rest).filter(|line| line.starts_with(words)).count();
         let counts = [
@@ -128,9 +129,9 @@ fn init_resumes_after_interruption_at_any_step() {
         ]
         .map(count);
         assert_eq!(counts, [0, 1, 1, 1, 1], "after {cut} steps: {rest:#?}");
-        machines.plan(more).unwrap().steps.iter().for_each(|step| machines.take(step));
-        assert_eq!(machines.lines(more), [""; 0], "after {cut} steps");
-        assert!(!machines.0[0].files.contains_key(files::PENDING_CLUSTER_CONF), "after {cut} steps");
+        hosts.plan(more).unwrap().steps.iter().for_each(|step| hosts.take(step));
+        assert_eq!(hosts.lines(more), [""; 0], "after {cut} steps");
+        assert!(!hosts.0[0].files.contains_key(files::PENDING_CLUSTER_CONF), "after {cut} steps");
     }
 }
 
@@ -144,49 +145,49 @@ fn existing_data_is_overwritten_only_with_an_explicit_option() {
         ([DiskFacts { end_is_used: true, ..USED }, EMPTY], "--keep-data --overwrite", "make it larger"),
         ([USED, small], "--keep-data", "the data need"),
     ] {
-        let why = SimulatedHosts::with(disks).plan(more).unwrap_err();
+        let why = SimulatedHosts::with(disks).plan(more).unwrap_err().to_string();
         assert!(why.contains(words), "{more}: {why}");
     }
 }
 
 #[test]
 fn reinstalled_host_gets_config_and_data_from_its_peer() {
-    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
-    machines.0[1].disk = REPLICATED;
-    machines.0[1].keys.insert(ha_engine::KEY_PATH.into(), vec![9; 32]);
-    machines.0[0] = SimulatedHosts::with([USED; 2]).0[0].clone();
-    assert!(machines.plan("--keep-data").unwrap_err().contains("leave --keep-data out"));
-    let plan = machines.plan("--overwrite").unwrap();
+    let mut hosts = SimulatedHosts::after([EMPTY; 2], "");
+    hosts.0[1].disk = REPLICATED;
+    hosts.0[1].keys.insert(ha_engine::KEY_PATH.into(), vec![9; 32]);
+    hosts.0[0] = SimulatedHosts::with([USED; 2]).0[0].clone();
+    assert!(hosts.plan("--keep-data").unwrap_err().to_string().contains("leave --keep-data out"));
+    let plan = hosts.plan("--overwrite").unwrap();
     assert!(plan.steps.iter().all(|step| step.at == HostRole::Here));
-    assert!(!machines.lines("--overwrite").iter().any(|line| line.contains("primary")));
-    plan.steps.iter().for_each(|step| machines.take(step));
+    assert!(!hosts.lines("--overwrite").iter().any(|line| line.contains("primary")));
+    plan.steps.iter().for_each(|step| hosts.take(step));
     assert_eq!(
-        (&machines.0[0].keys, &machines.0[0].files[CLUSTER_CONF]),
-        (&machines.0[1].keys, &machines.0[1].files[CLUSTER_CONF])
+        (&hosts.0[0].keys, &hosts.0[0].files[CLUSTER_CONF]),
+        (&hosts.0[1].keys, &hosts.0[1].files[CLUSTER_CONF])
     );
 }
 
 #[test]
 fn replaced_disk_gets_metadata_before_resource_cleanup() {
-    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
-    machines.0[1].disk = EMPTY;
-    let lines = machines.lines("");
-    let place = |end: &str| lines.iter().position(|line| line.starts_with("Peer") && line.ends_with(end));
-    let made = place("create-md san");
-    assert!(made.is_some() && made < place("pcs resource cleanup san-disk-clone"), "{lines:?}");
+    let mut hosts = SimulatedHosts::after([EMPTY; 2], "");
+    hosts.0[1].disk = EMPTY;
+    let lines = hosts.lines("");
+    let position = |end: &str| lines.iter().position(|line| line.starts_with("Peer") && line.ends_with(end));
+    let made = position("create-md san");
+    assert!(made.is_some() && made < position("pcs resource cleanup san-disk-clone"), "{lines:?}");
 }
 
 #[test]
 fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
-    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
-    for facts in &mut machines.0[..2] {
+    let mut hosts = SimulatedHosts::after([EMPTY; 2], "");
+    for facts in &mut hosts.0[..2] {
         (facts.resources, facts.disk) = (facts.files["/etc/drbd.d/san.res"].clone(), EMPTY);
     }
-    assert!(machines.plan("--name two").unwrap_err().contains("another resource"));
-    let mut wishes = wishes("--name two");
-    (wishes.disk, wishes.address) = ("/dev/sdc".into(), vec!["10.0.0.6".parse().unwrap()]);
-    let plan = plan(&wishes, &machines.0[0], &machines.0[1], None, [1; 32]).unwrap();
-    let all: String = plan.steps.iter().filter_map(|step| step.order.text()).collect();
+    assert!(hosts.plan("--name two").unwrap_err().to_string().contains("another resource"));
+    let mut options = options("--name two");
+    (options.disk, options.address) = ("/dev/sdc".into(), vec!["10.0.0.6".parse().unwrap()]);
+    let plan = plan(&options, &hosts.0[0], &hosts.0[1], None, [1; 32]).unwrap();
+    let all: String = plan.steps.iter().filter_map(|step| step.action.text()).collect();
     assert!(
         all.contains("minor 1;") && all.contains("10.0.0.2:7790") && all.contains("config_version=\"3\""),
         "{all}"
@@ -195,8 +196,8 @@ fn a_second_service_gets_a_minor_and_a_port_of_its_own() {
 
 #[test]
 fn repeated_init_reports_the_existing_initiator_acl() {
-    let says = |machines: &SimulatedHosts, more| {
-        machines.plan(more).map(|plan| plan.remarks[0].contains("Everybody"))
+    let says = |hosts: &SimulatedHosts, more| {
+        hosts.plan(more).map(|plan| plan.remarks[0].contains("Everybody")).map_err(|e| e.to_string())
     };
     let (open, guarded) =
         (SimulatedHosts::after([EMPTY; 2], ""), SimulatedHosts::after([EMPTY; 2], "--initiator iqn.a"));
@@ -204,54 +205,56 @@ fn repeated_init_reports_the_existing_initiator_acl() {
         [says(&open, ""), says(&guarded, ""), says(&guarded, "--initiator iqn.a")],
         [true, false, false].map(Ok)
     );
-    for machines in [open, guarded] {
-        assert!(says(&machines, "--initiator iqn.b").unwrap_err().contains("allowed_initiators='iqn.b'"));
+    for hosts in [open, guarded] {
+        assert!(
+            says(&hosts, "--initiator iqn.b").unwrap_err().to_string().contains("allowed_initiators='iqn.b'")
+        );
     }
 }
 
 #[test]
 fn names_and_addresses_are_validated_on_each_host() {
     let ip = |text: &str| vec![text.parse::<IpAddr>().unwrap()];
-    let said = |at: usize, change: &dyn Fn(&mut HostFacts)| {
-        let mut machines = SimulatedHosts::with([EMPTY; 2]);
-        change(&mut machines.0[at]);
-        machines.plan("--witness san3").unwrap_err()
+    let error_after = |at: usize, change: &dyn Fn(&mut HostFacts)| {
+        let mut hosts = SimulatedHosts::with([EMPTY; 2]);
+        change(&mut hosts.0[at]);
+        hosts.plan("--witness san3").unwrap_err().to_string()
     };
     for (why, words) in [
         (
-            said(1, &|f| f.resolved = [("san3".into(), Vec::new())].into()),
+            error_after(1, &|f| f.resolved = [("san3".into(), Vec::new())].into()),
             "10.0.0.2 does not know the name san3",
         ),
         (
-            said(1, &|f| f.resolved = [("10.0.0.2".into(), ip("10.0.0.9"))].into()),
+            error_after(1, &|f| f.resolved = [("10.0.0.2".into(), ip("10.0.0.9"))].into()),
             "does not have this address",
         ),
         (
-            said(1, &|f| f.own_names = ["san3".into()].into()),
+            error_after(1, &|f| f.own_names = ["san3".into()].into()),
             "san3 is 10.0.0.2: the witness has to be a third",
         ),
-        (said(0, &|f| f.own_names = ["10.0.0.2".into()].into()), "is this machine"),
-        (said(2, &|f| f.has_addresses = ip("10.0.0.5")), "san3 has the address 10.0.0.5"),
-        (said(1, &|f| f.far_addresses = ip("10.0.0.5")), "no interface of 10.0.0.2 is in the subnet"),
+        (error_after(0, &|f| f.own_names = ["10.0.0.2".into()].into()), "is this machine"),
+        (error_after(2, &|f| f.has_addresses = ip("10.0.0.5")), "san3 has the address 10.0.0.5"),
+        (error_after(1, &|f| f.far_addresses = ip("10.0.0.5")), "no interface of 10.0.0.2 is in the subnet"),
     ] {
         assert!(why.contains(words), "{why}");
     }
-    let mut machines = SimulatedHosts::with([EMPTY; 2]);
-    (machines.0[0].host, machines.0[0].own_names) = ("san1".into(), ["san1".into()].into());
+    let mut hosts = SimulatedHosts::with([EMPTY; 2]);
+    (hosts.0[0].host, hosts.0[0].own_names) = ("san1".into(), ["san1".into()].into());
     for (found, name) in [(Vec::new(), "10.0.0.1"), (ip("10.0.0.9"), "10.0.0.1"), (ip("10.0.0.1"), "san1")] {
-        machines.0[1].resolved = [("san1".into(), found)].into();
-        assert_eq!(machines.plan("").unwrap().name_of(HostRole::Here), name);
+        hosts.0[1].resolved = [("san1".into(), found)].into();
+        assert_eq!(hosts.plan("").unwrap().name_of(HostRole::Here), name);
     }
 }
 
 #[test]
 fn reinstalled_host_needs_enough_capacity_for_the_data() {
-    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
-    (machines.0[0].replica_bytes, machines.0[1]) =
-        (EMPTY.room(), SimulatedHosts::with([EMPTY; 2]).0[1].clone());
-    assert!(machines.plan("").is_ok());
-    machines.0[1].disk.bytes -= 1 << 20;
-    assert!(machines.plan("").unwrap_err().contains("/dev/sdb of 10.0.0.2 has 1072693248 bytes"));
+    let mut hosts = SimulatedHosts::after([EMPTY; 2], "");
+    (hosts.0[0].replica_bytes, hosts.0[1]) =
+        (EMPTY.capacity(), SimulatedHosts::with([EMPTY; 2]).0[1].clone());
+    assert!(hosts.plan("").is_ok());
+    hosts.0[1].disk.bytes -= 1 << 20;
+    assert!(hosts.plan("").unwrap_err().to_string().contains("/dev/sdb of 10.0.0.2 has 1072693248 bytes"));
 }
 
 #[test]
@@ -275,7 +278,7 @@ fn invalid_setup_is_rejected_before_any_step() {
     let mut foreign = SimulatedHosts::with([EMPTY; 2]);
     foreign.0[0].files.insert(DRBD_CONF.into(), "global { }".into());
     let made = SimulatedHosts::after([EMPTY; 2], "");
-    for (machines, more, words) in [
+    for (hosts, more, words) in [
         (&fresh, "--name a/b", "--name"),
         (&fresh, "--witness 10.0.0.2", "third machine"),
         (&fresh, "--peer-disk sdb", "whole path"),
@@ -289,7 +292,7 @@ fn invalid_setup_is_rejected_before_any_step() {
         (&made, "--peer-disk /dev/sdc", "other machines or disks"),
         (&made, "--witness san1", "another third vote"),
     ] {
-        let why = machines.plan(more).unwrap_err();
+        let why = hosts.plan(more).unwrap_err().to_string();
         assert!(why.contains(words), "{more}: {why}");
     }
     assert!(
@@ -301,12 +304,12 @@ fn invalid_setup_is_rejected_before_any_step() {
 
 #[test]
 fn diskless_replica_is_attached_even_after_an_interrupted_run() {
-    let mut machines = SimulatedHosts::after([EMPTY; 2], "");
-    machines.0[1].is_diskless = true;
-    assert_eq!(machines.lines(""), ["Peer drbdadm attach san"]);
-    machines.0[1].disk = EMPTY;
+    let mut hosts = SimulatedHosts::after([EMPTY; 2], "");
+    hosts.0[1].is_diskless = true;
+    assert_eq!(hosts.lines(""), ["Peer drbdadm attach san"]);
+    hosts.0[1].disk = EMPTY;
     assert_eq!(
-        machines.lines(""),
+        hosts.lines(""),
         [
             "Peer drbdadm -- --force create-md san",
             "Peer drbdadm attach san",

@@ -5,9 +5,9 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread::JoinHandle;
 
 use base::lock;
+use task::Task;
 
 struct Queue<T> {
     items: VecDeque<T>,
@@ -17,7 +17,7 @@ struct Queue<T> {
 /// Dropping it waits until the worker has handled all items.
 pub struct Backlog<T> {
     shared: Arc<(Mutex<Queue<T>>, Condvar)>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<Task>,
 }
 
 impl<T: PartialEq + Send + 'static> Backlog<T> {
@@ -30,7 +30,7 @@ impl<T: PartialEq + Send + 'static> Backlog<T> {
             own.1.wait_while(lock(&own.0), is_idle).unwrap_or_else(PoisonError::into_inner).items.pop_front()
         };
         let body = move || std::iter::from_fn(next).for_each(&mut handle);
-        Ok(Backlog { shared, thread: Some(std::thread::Builder::new().name(name.into()).spawn(body)?) })
+        Ok(Backlog { shared, thread: Some(task::spawn(name, body)?) })
     }
 
     pub fn push(&self, item: T) {
@@ -45,8 +45,7 @@ impl<T> Drop for Backlog<T> {
     fn drop(&mut self) {
         lock(&self.shared.0).is_closed = true;
         self.shared.1.notify_one();
-        // The panic hook has already reported a panic.
-        let _ = self.thread.take().map(JoinHandle::join);
+        self.thread.take().and_then(Task::join);
     }
 }
 

@@ -3,9 +3,10 @@
 use ha_manager::agent::AgentCall;
 use target_control::acl::is_address_rule;
 use target_control::backend::{Account, AuthSnapshot, LunSpec, Secret};
+use target_control::error::MgmtError;
 use target_control::service_targets::{ServiceTarget, service_lun_spec};
 
-use super::portals;
+use super::portals::{self, PortalError};
 
 /// The iSCSI key for how long an initiator waits before it logs in again.
 const TIME2WAIT: &str = "DefaultTime2Wait";
@@ -23,26 +24,57 @@ const TGTADM_PARAMETERS: [&str; 8] = [
     "bps_limit",
 ];
 
+/// Why the parameters of a target or LUN are invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParameterError {
+    #[error("the parameter {0} is missing")]
+    Missing(&'static str),
+    #[error("{name} is '{value}'; a number is right")]
+    NotANumber { name: &'static str, value: String },
+    #[error("{0}_username and {0}_password are given together, or not at all")]
+    IncompleteAccount(&'static str),
+    #[error("incoming_accounts has USER=PASSWORD, with blanks between them")]
+    AccountSyntax,
+    #[error("an outgoing account needs an incoming one")]
+    OnlyOutgoingAccount,
+    #[error("the outgoing account has the password of an incoming one, which CHAP forbids")]
+    ReusedPassword,
+    #[error("iser_portals: there is no iSER, only TCP")]
+    Iser,
+    #[error("allowed_initiators has '{0}'; an iSCSI name, an address or 10.0.0.0/24 would be right")]
+    InitiatorRule(String),
+    #[error("additional_parameters has '{0}'; NAME=VALUE would be right")]
+    SettingSyntax(String),
+    #[error("allowed_initiators: all units of a target are for the same initiators; give it to the target")]
+    InitiatorsOnLun,
+    #[error("tgt_device_type is '{0}'; a unit is a disk")]
+    DeviceType(String),
+    #[error(transparent)]
+    Portals(#[from] PortalError),
+    #[error("{}", .0.detail)]
+    Refused(MgmtError),
+}
+
 /// The value of a parameter, or `None` if it is unset or empty.
 pub fn given<'c>(call: &'c AgentCall, name: &str) -> Option<&'c str> {
     let found = call.parameters.iter().find(|(key, _)| key == name);
     found.map(|(_, value)| value.trim()).filter(|value| !value.is_empty())
 }
 
-pub fn required<'c>(call: &'c AgentCall, name: &str) -> Result<&'c str, String> {
-    given(call, name).ok_or_else(|| format!("the parameter {name} is missing"))
+pub fn required<'c>(call: &'c AgentCall, name: &'static str) -> Result<&'c str, ParameterError> {
+    given(call, name).ok_or(ParameterError::Missing(name))
 }
 
 fn words<'c>(call: &'c AgentCall, name: &str) -> impl Iterator<Item = &'c str> {
     given(call, name).unwrap_or_default().split_whitespace()
 }
 
-fn number<T: std::str::FromStr>(name: &str, text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| format!("{name} is '{text}'; a number is right"))
+fn number<T: std::str::FromStr>(name: &'static str, text: &str) -> Result<T, ParameterError> {
+    text.parse().map_err(|_| ParameterError::NotANumber { name, value: text.to_owned() })
 }
 
 /// The LUN's number.
-pub fn lun(call: &AgentCall) -> Result<u64, String> {
+pub fn lun(call: &AgentCall) -> Result<u64, ParameterError> {
     number("lun", required(call, "lun")?)
 }
 
@@ -51,55 +83,52 @@ pub fn is_clone(call: &AgentCall) -> bool {
     call.meta.iter().any(|(name, value)| name == "clone_max" && value != "1")
 }
 
-/// Reads `WAY_username` and `WAY_password`, where `WAY` is `incoming` or `outgoing`.
-fn account(call: &AgentCall, way: &str) -> Result<Option<Account>, String> {
-    match (given(call, &format!("{way}_username")), given(call, &format!("{way}_password"))) {
+/// Reads `DIRECTION_username` and `DIRECTION_password`, where `DIRECTION` is `incoming` or `outgoing`.
+fn account(call: &AgentCall, direction: &'static str) -> Result<Option<Account>, ParameterError> {
+    match (given(call, &format!("{direction}_username")), given(call, &format!("{direction}_password"))) {
         (Some(user), Some(password)) => {
             Ok(Some(Account { user: user.into(), password: Secret(password.into()) }))
         }
         (None, None) => Ok(None),
-        _ => Err(format!("{way}_username and {way}_password are given together, or not at all")),
+        _ => Err(ParameterError::IncompleteAccount(direction)),
     }
 }
 
-fn accounts(call: &AgentCall) -> Result<AuthSnapshot, String> {
+fn accounts(call: &AgentCall) -> Result<AuthSnapshot, ParameterError> {
     let mut incoming: Vec<Account> = account(call, "incoming")?.into_iter().collect();
     for word in words(call, "incoming_accounts") {
         let parts = word.split_once('=').filter(|(user, password)| !user.is_empty() && !password.is_empty());
-        let (user, password) =
-            parts.ok_or("incoming_accounts has USER=PASSWORD, with blanks between them")?;
+        let (user, password) = parts.ok_or(ParameterError::AccountSyntax)?;
         incoming.push(Account { user: user.into(), password: Secret(password.into()) });
     }
     let outgoing = account(call, "outgoing")?;
     match &outgoing {
-        Some(_) if incoming.is_empty() => Err("an outgoing account needs an incoming one".into()),
+        Some(_) if incoming.is_empty() => Err(ParameterError::OnlyOutgoingAccount),
         Some(own) if incoming.iter().any(|theirs| theirs.password == own.password) => {
-            Err("the outgoing account has the password of an incoming one, which CHAP forbids".into())
+            Err(ParameterError::ReusedPassword)
         }
         _ => Ok(AuthSnapshot { incoming, outgoing, required: false }),
     }
 }
 
 /// Parses a target's parameters.
-pub fn target(call: &AgentCall) -> Result<ServiceTarget, String> {
+pub fn target(call: &AgentCall) -> Result<ServiceTarget, ParameterError> {
     if given(call, "iser_portals").is_some() {
-        return Err("iser_portals: there is no iSER, only TCP".into());
+        return Err(ParameterError::Iser);
     }
     let is_name =
         |rule: &String| ["iqn.", "eui.", "naa."].iter().any(|kind| rule.to_lowercase().starts_with(kind));
     let (initiators, mut addresses): (Vec<_>, Vec<_>) =
         words(call, "allowed_initiators").map(str::to_owned).partition(is_name);
     if let Some(rule) = addresses.iter().find(|rule| !is_address_rule(rule)) {
-        return Err(format!(
-            "allowed_initiators has '{rule}'; an iSCSI name, an address or 10.0.0.0/24 would be right"
-        ));
+        return Err(ParameterError::InitiatorRule(rule.clone()));
     }
     if initiators.is_empty() && addresses.is_empty() {
         addresses.push("ALL".into());
     }
     let setting = |word: &str| {
         let parts = word.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-        parts.ok_or_else(|| format!("additional_parameters has '{word}'; NAME=VALUE would be right"))
+        parts.ok_or_else(|| ParameterError::SettingSyntax(word.to_owned()))
     };
     let mut parameters: Vec<_> =
         words(call, "additional_parameters").map(setting).collect::<Result<_, _>>()?;
@@ -121,7 +150,7 @@ pub fn target(call: &AgentCall) -> Result<ServiceTarget, String> {
         remote_portals: Vec::new(),
         parameters,
     };
-    target.check().map_err(|refusal| refusal.detail)?;
+    target.check().map_err(ParameterError::Refused)?;
     Ok(target)
 }
 
@@ -130,29 +159,26 @@ fn store_options(call: &AgentCall) -> String {
     let own = given(call, "tgt_bsopts").unwrap_or_default();
     // For a Ceph image, `cluster=` before the first colon is Ceph's own option.
     let is_rbd = given(call, "tgt_bstype") == Some("rbd");
-    let names_memory = |(at, option): (usize, &str)| {
+    let names_state = |(at, option): (usize, &str)| {
         option.starts_with("shared=") || (option.starts_with("cluster=") && (at > 0 || !is_rbd))
     };
-    if own.split(':').enumerate().any(names_memory) {
+    if own.split(':').enumerate().any(names_state) {
         return own.to_owned();
     }
     let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
     let skip = call.resource.chars().count().saturating_sub(STATE_NAME_BYTES_MAX);
     let name: String = call.resource.chars().skip(skip).map(plain).collect();
-    let memory = format!("{}={name}", if is_clone(call) { "shared" } else { "cluster" });
-    if own.is_empty() && !is_rbd { memory } else { format!("{own}:{memory}") }
+    let state_option = format!("{}={name}", if is_clone(call) { "shared" } else { "cluster" });
+    if own.is_empty() && !is_rbd { state_option } else { format!("{own}:{state_option}") }
 }
 
 /// Parses a LUN's parameters.
-pub fn unit(call: &AgentCall) -> Result<LunSpec, String> {
+pub fn unit(call: &AgentCall) -> Result<LunSpec, ParameterError> {
     if given(call, "allowed_initiators").is_some() {
-        return Err(
-            "allowed_initiators: all units of a target are for the same initiators; give it to the target"
-                .into(),
-        );
+        return Err(ParameterError::InitiatorsOnLun);
     }
     if let Some(kind) = given(call, "tgt_device_type").filter(|kind| *kind != "disk") {
-        return Err(format!("tgt_device_type is '{kind}'; a unit is a disk"));
+        return Err(ParameterError::DeviceType(kind.to_owned()));
     }
     let mut options = format!("path={},bsopts={}", required(call, "path")?, store_options(call));
     for (name, option) in
@@ -167,7 +193,7 @@ pub fn unit(call: &AgentCall) -> Result<LunSpec, String> {
     let more = words(call, "additional_parameters").map(str::to_owned);
     let parameters: Vec<String> = named.chain(more).collect();
     service_lun_spec(required(call, "target_iqn")?, lun(call)?, &options, &parameters)
-        .map_err(|refusal| refusal.detail)
+        .map_err(ParameterError::Refused)
 }
 
 #[cfg(test)]
@@ -242,7 +268,7 @@ mod tests {
             ("iqn=iqn.a|additional_parameters=state=ready", "state"),
             ("iqn=iqn.a|additional_parameters=Zork=1", "Zork"),
         ] {
-            let why = target(&call(parameters)).unwrap_err();
+            let why = target(&call(parameters)).unwrap_err().to_string();
             assert!(why.contains(word), "{parameters}: {why}");
         }
         for (more, word) in [
@@ -252,7 +278,7 @@ mod tests {
             ("lun=1|path=/a|bps_limit=fast", "bps_limit"),
             ("lun=1|path=/a|allowed_initiators=iqn.host", "to the target"),
         ] {
-            let why = unit(&call(&format!("target_iqn=iqn.a|{more}"))).unwrap_err();
+            let why = unit(&call(&format!("target_iqn=iqn.a|{more}"))).unwrap_err().to_string();
             assert!(why.contains(word), "{more}: {why}");
         }
     }

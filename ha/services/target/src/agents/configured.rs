@@ -5,11 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use base::lock;
 use ha_conf::rm::{Resource, Rm};
-use target_daemon::ServiceTargets;
 
-use super::{LUN_AGENT, TARGET_AGENT};
-use crate::node::cluster;
-use crate::node::context::NodeContext;
+use super::{LUN_AGENT, TARGET_AGENT, TargetHost};
 
 /// Maps each target's lowercase name to its LUN numbers.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -17,7 +14,7 @@ pub struct ConfiguredTargets(BTreeMap<String, BTreeSet<u64>>);
 
 /// The last valid cluster.conf text, and the targets that it defines.
 #[derive(Default)]
-struct ConfigCache(Mutex<(String, Arc<ConfiguredTargets>)>);
+pub struct ConfigCache(Mutex<(String, Arc<ConfiguredTargets>)>);
 
 impl ConfiguredTargets {
     fn of(rm: &Rm) -> ConfiguredTargets {
@@ -29,31 +26,31 @@ impl ConfiguredTargets {
         let mut all: BTreeMap<_, _> =
             of(TARGET_AGENT).filter_map(|r| Some((given(r, "iqn")?, BTreeSet::new()))).collect();
         for unit in of(LUN_AGENT).filter(|unit| !unit.meta.stopped) {
-            let units = given(unit, "target_iqn").and_then(|target| all.get_mut(&target));
-            if let (Some(units), Some(lun)) = (units, given(unit, "lun").and_then(|lun| lun.parse().ok())) {
-                units.insert(lun);
+            let luns = given(unit, "target_iqn").and_then(|target| all.get_mut(&target));
+            if let (Some(luns), Some(lun)) = (luns, given(unit, "lun").and_then(|lun| lun.parse().ok())) {
+                luns.insert(lun);
             }
         }
         ConfiguredTargets(all)
     }
 
     /// The LUNs that a target needs before it accepts logins, or `None` if there is no such target.
-    pub fn units(&self, target: &str) -> Option<&BTreeSet<u64>> {
+    pub fn luns(&self, target: &str) -> Option<&BTreeSet<u64>> {
         self.0.get(&target.to_lowercase())
     }
 }
 
 /// Returns the current configuration, and passes the target names to the target engine.
-pub fn announce(context: &NodeContext) -> Arc<ConfiguredTargets> {
-    let text = cluster::configuration(context);
-    let last = context.state::<ConfigCache>();
-    let mut last = lock(&last.0);
+pub fn announce(host: &dyn TargetHost) -> Arc<ConfiguredTargets> {
+    let text = host.cluster_conf();
+    let state = host.agent_state();
+    let mut last = lock(&state.config.0);
     // Ignore an invalid text, because the service manager also keeps using the last valid `rm`.
     if let Some(text) = text.filter(|text| *text != last.0)
-        && let Ok(reading) = ha_conf::rm::read(&text)
+        && let Ok(parsed) = ha_conf::rm::read(&text)
     {
-        let configured = ConfiguredTargets::of(&reading.rm);
-        context.state::<ServiceTargets>().set_names(configured.0.keys().map(String::as_str));
+        let configured = ConfiguredTargets::of(&parsed.rm);
+        host.service_targets().set_names(configured.0.keys().map(String::as_str));
         *last = (text, Arc::new(configured));
     }
     Arc::clone(&last.1)
@@ -79,6 +76,6 @@ mod tests {
             unit("other", "iqn.b", 4, "")
         );
         let configured = ConfiguredTargets::of(&ha_conf::rm::read(&text).unwrap().rm);
-        assert_eq!((configured.units("IQN.a"), configured.units("iqn.b")), (Some(&[1, 3].into()), None));
+        assert_eq!((configured.luns("IQN.a"), configured.luns("iqn.b")), (Some(&[1, 3].into()), None));
     }
 }

@@ -14,70 +14,68 @@ use target_control::service_targets::{ServiceTargetOp, ServiceTargetView};
 use target_daemon::tgtd::TargetHandle;
 
 use super::configured::{self, ConfiguredTargets};
-use super::{TARGET_AGENT, connections, error, parameters, portals, replica};
-use crate::node::context::NodeContext;
-use crate::node::subsystem::Subsystem;
-use crate::node::target::{RunningTarget, Target};
+use super::parameters::{self, ParameterError};
+use super::{TARGET_AGENT, TargetHost, connections, error, portals, replica};
 
 /// A target of this node's engine, which may not exist yet.
 struct ManagedTarget<'a> {
-    context: &'a Arc<NodeContext>,
+    host: &'a dyn TargetHost,
     daemon: TargetHandle,
     name: &'a str,
     configured: &'a ConfiguredTargets,
 }
 
-/// Runs a call of either agent while holding `alone`.
+/// Runs a call of either agent while holding `operation_lock`.
 pub fn run(
-    context: &Arc<NodeContext>,
+    host: &Arc<dyn TargetHost>,
     call: &AgentCall,
-    alone: &Mutex<()>,
+    operation_lock: &Mutex<()>,
 ) -> Result<AgentOutcome, AgentOutcome> {
-    let wrong = |why: String| AgentOutcome::because(OcfCode::NotConfigured, &why);
-    let configured = configured::announce(context);
+    let not_configured =
+        |why: ParameterError| AgentOutcome::because(OcfCode::NotConfigured, &why.to_string());
+    let configured = configured::announce(&**host);
     // Even a node that runs no target must receive the connection lists.
-    connections::listen(context).map_err(|e| error(e.to_string()))?;
+    connections::listen(host).map_err(error)?;
     let is_target = call.agent == TARGET_AGENT;
     let name = parameters::required(call, if is_target { "iqn" } else { "target_iqn" });
     let lun = if is_target { Ok(0) } else { parameters::lun(call) };
-    let nothing = match call.operation {
+    let code_if_absent = match call.operation {
         Operation::Stop => Some(OcfCode::Ok),
         Operation::Monitor => Some(OcfCode::NotRunning),
         Operation::Start => None,
         Operation::Promote | Operation::Demote => return Err(AgentOutcome::of(OcfCode::Unimplemented)),
     };
     // A resource without a valid name never ran. Its stop must succeed, because a failed stop gets the node fenced.
-    let (name, lun) = match (name, lun, nothing) {
+    let (name, lun) = match (name, lun, code_if_absent) {
         (Ok(name), Ok(lun), _) => (name, lun),
         (.., Some(code)) => return Ok(AgentOutcome::of(code)),
-        (Err(why), ..) | (_, Err(why), _) => return Err(wrong(why)),
+        (Err(why), ..) | (_, Err(why), _) => return Err(not_configured(why)),
     };
     let start = match call.operation {
         Operation::Start if is_target => {
-            let mut target = parameters::target(call).map_err(wrong)?;
+            let mut target = parameters::target(call).map_err(not_configured)?;
             if parameters::is_clone(call) {
                 (target.portals, target.remote_portals) =
-                    portals::split_local_remote_portals(&target.portals, portals::is_here).map_err(error)?;
+                    portals::split_local_remote_portals(&target.portals, portals::is_local).map_err(error)?;
             }
             Some(ServiceTargetOp::Target(Box::new(target)))
         }
         Operation::Start => {
-            let call = replica::with_device(context, call)?;
-            Some(ServiceTargetOp::Unit(Box::new(parameters::unit(&call).map_err(wrong)?)))
+            let call = replica::with_device(&host.replicas(), call)?;
+            Some(ServiceTargetOp::Unit(Box::new(parameters::unit(&call).map_err(not_configured)?)))
         }
         _ => None,
     };
-    let _alone = lock(alone);
-    if start.is_some() && !Target.is_running(context) {
-        Target.start(context).map_err(|e| error(format!("{e:#}")))?;
-        context.set_running(Target.name());
+    let _guard = lock(operation_lock);
+    if start.is_some() {
+        Arc::clone(host).start_target_engine().map_err(|e| error(format!("{e:#}")))?;
     }
-    let Some(daemon) = context.state::<RunningTarget>().handle() else {
-        return nothing.map(AgentOutcome::of).ok_or_else(|| error("the target's engine has ended"));
+    let Some(daemon) = host.target_engine() else {
+        return code_if_absent.map(AgentOutcome::of).ok_or_else(|| error("the target's engine has ended"));
     };
-    let served = ManagedTarget { context, daemon, name, configured: &configured };
+    let served = ManagedTarget { host: &**host, daemon, name, configured: &configured };
     match (start, call.operation) {
-        (Some(what), _) => served.serve(&what).and_then(|()| served.open_if_all_luns_present())?,
+        (Some(operation), _) => served.serve(&operation).and_then(|()| served.open_if_all_luns_present())?,
         (None, Operation::Stop) if is_target => {
             served.close().and_then(|()| served.serve(&ServiceTargetOp::NoTarget))?;
         }
@@ -98,17 +96,17 @@ impl ManagedTarget<'_> {
         self.daemon.served().into_iter().find(|view| same_name(&view.target.name, self.name))
     }
 
-    fn serve(&self, what: &ServiceTargetOp) -> Result<(), AgentOutcome> {
-        self.daemon.serve(self.name, what).map_err(|refusal| error(refusal.detail))
+    fn serve(&self, operation: &ServiceTargetOp) -> Result<(), AgentOutcome> {
+        self.daemon.serve(self.name, operation).map_err(|refusal| error(refusal.detail))
     }
 
     fn open_if_all_luns_present(&self) -> Result<(), AgentOutcome> {
         let Some(view) = self.view().filter(|view| !view.is_open) else { return Ok(()) };
-        let needed = self.configured.units(self.name);
+        let needed = self.configured.luns(self.name);
         if needed.is_some_and(|needed| needed.iter().all(|lun| view.units.contains_key(lun))) {
             // A clone's addresses do not move, so no other node inherits stale connections from it.
             if view.target.remote_portals.is_empty() {
-                connections::opens(self.context, &view.target.name);
+                connections::before_open(self.host, &view.target.name);
             }
             self.serve(&ServiceTargetOp::Open)?;
             tracing::info!("{}: open, with {} units", self.name, view.units.len());
@@ -119,7 +117,7 @@ impl ManagedTarget<'_> {
     fn close(&self) -> Result<(), AgentOutcome> {
         if let Some(view) = self.view().filter(|view| view.is_open) {
             tracing::info!("{}: closed; its sessions are reset", self.name);
-            connections::closes(self.context, &view.target.name);
+            connections::before_close(self.host, &view.target.name);
         }
         self.serve(&ServiceTargetOp::Closed)
     }
@@ -128,8 +126,8 @@ impl ManagedTarget<'_> {
         if !self.view().is_some_and(|view| view.units.contains_key(&lun)) {
             return Ok(());
         }
-        let is_given_up = self.configured.units(self.name).is_some_and(|needed| !needed.contains(&lun));
-        if !is_given_up {
+        let is_unconfigured = self.configured.luns(self.name).is_some_and(|needed| !needed.contains(&lun));
+        if !is_unconfigured {
             self.close()?;
         }
         self.serve(&ServiceTargetOp::NoUnit(lun))

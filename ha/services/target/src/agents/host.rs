@@ -1,0 +1,36 @@
+//! What the agents need from the daemon's other subsystems.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use replicator_daemon::{HostError, ReplicaHost};
+use target_daemon::ServiceTargets;
+use target_daemon::tgtd::TargetHandle;
+
+use super::configured::ConfigCache;
+use super::connections::ConnectionTracker;
+
+/// The state that all agents of a daemon share.
+#[derive(Default)]
+pub struct AgentState {
+    pub(super) config: ConfigCache,
+    pub(super) connections: Arc<ConnectionTracker>,
+}
+
+/// The daemon in which the agents run. Threads hold only weak references to it.
+pub trait TargetHost: ReplicaHost {
+    /// The daemon's single instance of the shared state.
+    fn agent_state(&self) -> Arc<AgentState>;
+    /// The text of the cluster.conf that this node uses, or will use when it joins.
+    fn cluster_conf(&self) -> Option<String>;
+    /// The target engine's table of the targets that are services.
+    fn service_targets(&self) -> Arc<ServiceTargets>;
+    /// The target engine, if it is running.
+    fn target_engine(&self) -> Option<TargetHandle>;
+    /// Starts the target engine unless it is running.
+    fn start_target_engine(self: Arc<Self>) -> anyhow::Result<()>;
+    /// Whether the daemon can attach devices to the kernel.
+    fn can_attach(&self) -> bool;
+    /// Attaches a device to the kernel, and returns the path of its block device.
+    fn attach(&self, device: &str) -> Result<PathBuf, HostError>;
+}

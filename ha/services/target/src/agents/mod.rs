@@ -1,0 +1,68 @@
+//! The resource agents that run inside the daemon: for a replica's role, a target and its LUNs.
+//!
+//! ```text
+//!   replica promoted ─▶ target, closed ─▶ LUNs ─▶ the last LUN opens the target ─▶ address ─▶ old sessions are reset
+//!                                                                                                  ▲
+//!                          previous owner: its list of connections ── group "targets" ─────────────┘
+//! ```
+
+mod check;
+mod configured;
+mod connections;
+mod host;
+mod parameters;
+mod portals;
+mod replica;
+mod target;
+mod tickle;
+
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, Weak};
+
+use ha_agents::BuiltInAgent;
+use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
+use replicator_daemon::services;
+
+pub use self::check::{InvalidResource, check};
+pub use self::connections::{ConnectionAddresses, DrainError, drain};
+pub use self::host::{AgentState, TargetHost};
+pub use self::replica::with_device;
+
+/// The agent for a target that runs as a cluster service.
+pub const TARGET_AGENT: &str = "ocf:plinth:iSCSITarget";
+/// The agent for a LUN.
+pub const LUN_AGENT: &str = "ocf:plinth:iSCSILogicalUnit";
+
+/// Creates this node's built-in agents.
+pub fn built_in(host: &Arc<dyn TargetHost>) -> Vec<Arc<dyn BuiltInAgent>> {
+    configured::announce(&**host);
+    vec![Arc::new(StorageAgents { host: Arc::downgrade(host), targets: Mutex::default() })]
+}
+
+struct StorageAgents {
+    host: Weak<dyn TargetHost>,
+    /// Held during any operation on a target or LUN, because whether a target is open depends on all of its LUNs.
+    targets: Mutex<()>,
+}
+
+impl BuiltInAgent for StorageAgents {
+    fn serves(&self, agent: &str) -> bool {
+        [TARGET_AGENT, LUN_AGENT].contains(&agent) || services::AGENTS.contains(&agent)
+    }
+
+    fn run(&self, call: &AgentCall) -> AgentOutcome {
+        let Some(host) = self.host.upgrade() else {
+            return AgentOutcome::because(OcfCode::Error, "the daemon is ending");
+        };
+        let done = match call.agent.as_str() {
+            TARGET_AGENT | LUN_AGENT => target::run(&host, call, &self.targets),
+            _ => replica::run(&host, call),
+        };
+        done.unwrap_or_else(|failed| failed)
+    }
+}
+
+/// A failure after which the same node may retry.
+fn error(why: impl Display) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::Error, &why.to_string())
+}

@@ -1,0 +1,276 @@
+//! Runs a step on a host: either locally, or through `ssh HOST plinth ha step`, which reads the step as JSON.
+
+use std::io::Read;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, bail};
+use base::Root;
+use base::root::ROOT_VARIABLE;
+use control::CallError;
+use ha_manager::api::{self, ServiceState};
+use serde::{Deserialize, Serialize};
+use service::program::{run_while, scratch};
+use tool::Terminal;
+
+use super::facts::{self, FactsRequest, HostFacts};
+use super::local_daemon::DaemonQueries;
+
+/// The protocol version of [`VersionedRequest`] and its reply.
+const VERSION: u32 = 2;
+/// The timeout for a step. It allows time for typing a password.
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long to wait for the cluster to reach a state.
+const CLUSTER_WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum size of a request or reply.
+const BYTES_MAX: u64 = 16 << 20;
+/// The external programs that a step may run. Any other command is a Plinth subcommand.
+const EXTERNAL_PROGRAMS: [&str; 4] = ["systemctl", "kill", "dd", "rm"];
+
+/// An action to perform on a host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepAction {
+    /// Writes a text file. `mode` restricts it to root if it may contain passwords.
+    Write { path: String, text: String, mode: u32 },
+    /// Installs the cluster key.
+    Key { path: String, key: Vec<u8> },
+    /// Runs a command with the given standard input.
+    Run { words: Vec<String>, input: String },
+    /// Waits until the daemon runs these engines.
+    Engines(Vec<String>),
+    /// Waits until the named service runs.
+    Runs(String),
+}
+
+impl StepAction {
+    /// Builds a command from a line of words separated by spaces.
+    pub fn run(line: &str) -> StepAction {
+        StepAction::Run { words: line.split(' ').map(str::to_owned).collect(), input: String::new() }
+    }
+
+    /// The equivalent shell command, with passwords masked. `None` for a step that only waits.
+    pub fn text(&self) -> Option<String> {
+        match self {
+            StepAction::Write { path, text, .. } => {
+                Some(format!("cat > {path} <<'END'\n{}END", tool::secret::hidden(text)))
+            }
+            StepAction::Key { path, .. } => {
+                Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes everywhere"))
+            }
+            StepAction::Run { words, input } if input.is_empty() => Some(words.join(" ")),
+            StepAction::Run { words, input } => Some(format!("echo {} | {}", input.trim(), words.join(" "))),
+            StepAction::Engines(_) | StepAction::Runs(_) => None,
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum StepRequest {
+    Look(FactsRequest),
+    Do(StepAction),
+}
+
+#[derive(Serialize, Deserialize)]
+struct VersionedRequest {
+    version: u32,
+    #[serde(rename = "question")]
+    request: StepRequest,
+}
+
+/// The error is text, because it is sent to another host.
+type StepReply = Result<Option<HostFacts>, String>;
+
+/// The host on which a step runs.
+pub enum StepHost<'a> {
+    Here(&'a Root, &'a dyn DaemonQueries),
+    There { ssh: &'a str, host: &'a str },
+}
+
+impl StepHost<'_> {
+    pub fn gather(&self, facts_request: FactsRequest) -> anyhow::Result<HostFacts> {
+        let facts =
+            self.ask(StepRequest::Look(facts_request)).and_then(|facts| facts.context("it said nothing"));
+        facts.map_err(|why| {
+            if let StepHost::There { host, .. } = self { why.context((*host).to_owned()) } else { why }
+        })
+    }
+
+    pub fn execute(&self, action: StepAction) -> anyhow::Result<()> {
+        self.ask(StepRequest::Do(action)).map(drop)
+    }
+
+    fn ask(&self, request: StepRequest) -> anyhow::Result<Option<HostFacts>> {
+        let (ssh, host) = match self {
+            StepHost::Here(root, daemon) => return perform(root, *daemon, request),
+            StepHost::There { ssh, host } => (ssh, host),
+        };
+        let input = serde_json::to_string(&VersionedRequest { version: VERSION, request })?;
+        let mut words = ssh.split_whitespace();
+        let mut command = Command::new(words.next().unwrap_or("ssh"));
+        command.args(words).args([host, "plinth", "ha", "step"]);
+        let advice = format!("`{ssh} {host} plinth --version` has to work, as root and with this version");
+        let reply = output(command, &input, true).map_err(|why| anyhow!("{why:#}; {advice}"))?;
+        // The remote shell's startup files may print other lines first.
+        let last = reply.lines().last().unwrap_or_default();
+        serde_json::from_str::<StepReply>(last)
+            .map_err(|e| anyhow!("its answer makes no sense ({e}); {advice}"))?
+            .map_err(anyhow::Error::msg)
+    }
+}
+
+/// Runs `plinth ha step`: reads one request, performs it, and prints the reply.
+pub fn serve(t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> anyhow::Result<()> {
+    let received: VersionedRequest = serde_json::from_reader(Read::take(&mut *t.input, BYTES_MAX))?;
+    if received.version != VERSION {
+        bail!("a step of version {}; this plinth knows {VERSION}", received.version);
+    }
+    let reply: StepReply = perform(&t.root, daemon, received.request).map_err(|e| format!("{e:#}"));
+    let reply = serde_json::to_string(&reply)?;
+    t.print(&format!("{reply}\n"));
+    Ok(())
+}
+
+fn perform(
+    root: &Root,
+    daemon: &dyn DaemonQueries,
+    request: StepRequest,
+) -> anyhow::Result<Option<HostFacts>> {
+    let action = match request {
+        StepRequest::Look(facts_request) => return facts::gather(root, daemon, &facts_request).map(Some),
+        StepRequest::Do(action) => action,
+    };
+    match action {
+        StepAction::Write { path, text, mode } => write(root, &path, text.as_bytes(), mode),
+        StepAction::Key { path, key } => write(root, &path, &key, 0o600),
+        StepAction::Run { words, input } => {
+            run(root, &words.iter().map(String::as_str).collect::<Vec<_>>(), &input).map(drop)
+        }
+        StepAction::Engines(wanted) => until(|| engines(root, daemon, &wanted)),
+        StepAction::Runs(service) => until(|| runs(root, daemon, &service)),
+    }
+    .map(|()| None)
+}
+
+fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
+    let file = root.join(path);
+    let made = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+    made.and_then(|()| state::write_durably(&file, bytes, mode)).map_err(|e| anyhow!("{path}: {e}"))
+}
+
+/// Resolves an argument that names a configuration file relative to the root.
+fn below(root: &Root, word: &str) -> PathBuf {
+    if word.starts_with("/etc/") { root.join(word) } else { word.into() }
+}
+
+/// Runs a command and returns its output.
+pub fn run(root: &Root, words: &[&str], input: &str) -> anyhow::Result<String> {
+    let mut command = match words.first() {
+        Some(first) if EXTERNAL_PROGRAMS.contains(first) => Command::new(first),
+        first => {
+            let mut own = Command::new(std::env::current_exe()?);
+            own.args(first);
+            own
+        }
+    };
+    command.args(words.iter().skip(1).map(|word| below(root, word))).env(ROOT_VARIABLE, root.dir());
+    output(command, input, false).with_context(|| words.join(" "))
+}
+
+/// Runs `command` and returns its output. If `may_prompt` is set, it may prompt on the terminal, and so stays in this process group.
+fn output(mut command: Command, input: &str, may_prompt: bool) -> anyhow::Result<String> {
+    let files = || Ok::<_, std::io::Error>([scratch(input)?, scratch("")?, scratch("")?]);
+    let [input, out, err] = files()?;
+    let copy = |file: &std::fs::File| file.try_clone().map(Stdio::from);
+    command.stdin(input).stdout(copy(&out)?).stderr(copy(&err)?);
+    let status = if may_prompt {
+        command.status().map(Some)
+    } else {
+        run_while(&mut command, Instant::now() + STEP_TIMEOUT, || true)
+    };
+    let text = |mut file: std::fs::File| {
+        let mut bytes = Vec::new();
+        std::io::Seek::rewind(&mut file)
+            .and_then(|()| file.take(BYTES_MAX).read_to_end(&mut bytes))
+            .context("cannot read the command's output")?;
+        anyhow::Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
+    };
+    match status.map_err(|e| anyhow!("{}: {e}", command.get_program().to_string_lossy()))? {
+        Some(status) if status.success() => text(out),
+        Some(status) => {
+            let message = [text(err)?, text(out)?].into_iter().find(|t| !t.is_empty());
+            Err(anyhow!(message.unwrap_or_else(|| status.to_string())))
+        }
+        None => Err(anyhow!("no end within {} s", STEP_TIMEOUT.as_secs())),
+    }
+}
+
+/// Why an awaited state has not been reached.
+enum NotReady {
+    /// Further waiting could help.
+    Pending(anyhow::Error),
+    Failed(anyhow::Error),
+}
+
+impl From<CallError> for NotReady {
+    fn from(e: CallError) -> NotReady {
+        NotReady::Pending(anyhow!("{e}"))
+    }
+}
+
+/// Polls `check` until it succeeds, fails or times out.
+fn until(check: impl Fn() -> Result<(), NotReady>) -> anyhow::Result<()> {
+    let end = Instant::now() + CLUSTER_WAIT_TIMEOUT;
+    loop {
+        match check() {
+            Ok(()) => return Ok(()),
+            Err(NotReady::Pending(_)) if Instant::now() < end => std::thread::sleep(POLL_INTERVAL),
+            Err(NotReady::Pending(e) | NotReady::Failed(e)) => return Err(e),
+        }
+    }
+}
+
+fn engines(root: &Root, daemon: &dyn DaemonQueries, wanted: &[String]) -> Result<(), NotReady> {
+    let status = daemon.status(root)?;
+    let Some(missing) = status.engines.iter().find(|e| !e.is_running && wanted.contains(&e.name)) else {
+        return Ok(());
+    };
+    let why = missing.reason.as_deref().unwrap_or_default();
+    Err(NotReady::Pending(anyhow!(
+        "the {} does not run: {why}; --engines of plinthd has to have it",
+        missing.name
+    )))
+}
+
+/// Checks that the target accepts logins. A running target defers them until the reservations of its LUNs are known.
+fn accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotReady> {
+    match daemon.lun_state(root)?.unknown {
+        Some(why) => Err(NotReady::Pending(anyhow!("the target runs, and takes no logins yet: {why}"))),
+        None => Ok(()),
+    }
+}
+
+fn runs(root: &Root, daemon: &dyn DaemonQueries, service: &str) -> Result<(), NotReady> {
+    let status: api::ManagerStatus =
+        tool::ask(root, api::op::STATUS, &serde_json::json!({}), tool::SHORT_REQUEST_TIMEOUT)?;
+    let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
+    let own = status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
+    let not_running = || anyhow!("{service} does not run: `plinth service explain {service}` says why");
+    match own.filter(|_| status.settled) {
+        _ if !status.settled => Err(NotReady::Pending(anyhow!(
+            "{service} is still on its way: `plinth service explain {service}`"
+        ))),
+        Some(f) if !status.instances.iter().any(|instance| instance.resource == f.resource) => {
+            Err(NotReady::Failed(anyhow!(
+                "{} failed on {}: {}; `pcs resource cleanup` tries again",
+                f.resource,
+                f.node,
+                f.reason
+            )))
+        }
+        _ if state == Some(ServiceState::Started) => accepts_logins(root, daemon),
+        _ if state == Some(ServiceState::Disabled) => Err(NotReady::Failed(not_running())),
+        _ => Err(NotReady::Pending(not_running())),
+    }
+}

@@ -1,0 +1,198 @@
+//! `plinth ha init`: sets up a target on two hosts, so that it survives the failure of either.
+//!
+//! ```text
+//!   inspect each host ─▶ plan: what is missing, or a reason to refuse ─▶ steps: files and plain commands, locally and over ssh
+//! ```
+
+mod executor;
+mod facts;
+mod files;
+mod local_daemon;
+mod network;
+mod plan;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use anyhow::anyhow;
+use clap::{Args, Parser, Subcommand};
+use tool::{ExitError, Terminal, arguments};
+
+use executor::{StepAction, StepHost};
+pub use local_daemon::{DaemonFacts, DaemonQueries, DeviceFacts, EngineFacts};
+use plan::{HostRole, Step};
+
+/// Targets that survive their node.
+#[derive(Debug, Parser)]
+#[command(name = "plinth ha", version)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// makes a cluster of this machine and another one, a disk that both mirror, and a target for it that moves with its addresses.
+    /// What is there already stays
+    Init(Box<InitOptions>),
+    /// does one step of an init for another machine
+    #[command(hide = true)]
+    Step,
+}
+
+#[derive(Clone, Debug, Args)]
+struct InitOptions {
+    /// the other machine, which root reaches by ssh
+    #[arg(long, value_name = "HOST")]
+    peer: String,
+    /// the disk or file that is mirrored, on both machines
+    #[arg(long, value_name = "DEV")]
+    disk: String,
+    /// an address for initiators, which no machine has yet; may be given several times
+    #[arg(long, value_name = "IP[/PREFIX]", required = true)]
+    address: Vec<ServiceAddress>,
+    /// a third machine, which root reaches by ssh, too: it says who goes on, and fences
+    #[arg(long, value_name = "HOST", conflicts_with = "quorum_disk")]
+    witness: Option<String>,
+    /// in its place, a small disk with persistent reservations that both machines have by this name
+    #[arg(long, value_name = "DEV")]
+    quorum_disk: Option<String>,
+    /// the other machine's disk, where it has another name
+    #[arg(long, value_name = "DEV")]
+    peer_disk: Option<String>,
+    /// of the service and its replicated resource, and of a cluster that is made
+    #[arg(long, default_value = "san")]
+    name: String,
+    /// the target's name; without it, one that is made of the first address and the name
+    #[arg(long)]
+    iqn: Option<String>,
+    /// who may log in: an iSCSI name, an address or a network; may be given several times. Without it, everybody
+    #[arg(long, value_name = "RULE")]
+    initiator: Vec<String>,
+    /// this machine's disk has data, and they are what the target serves
+    #[arg(long)]
+    keep_data: bool,
+    /// data on the disks may be lost, but for those that --keep-data keeps
+    #[arg(long)]
+    overwrite: bool,
+    /// after so many milliseconds of silence a node of a new cluster is lost: more, where machines stand still now and then
+    #[arg(long, value_name = "MS", default_value_t = 500)]
+    token: u32,
+    /// what runs a command on another machine
+    #[arg(long, value_name = "COMMAND", default_value = "ssh")]
+    ssh: String,
+    /// print what would be done, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// An address of the service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ServiceAddress {
+    ip: IpAddr,
+    prefix: Option<u8>,
+}
+
+impl FromStr for ServiceAddress {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ServiceAddress, &'static str> {
+        const RIGHT: &str = "10.0.0.5, 10.0.0.5/24 or fd00::5/64 would be right";
+        let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
+        let ip: IpAddr = ip.parse().map_err(|_| RIGHT)?;
+        let prefix = prefix.map(str::parse::<u8>).transpose().map_err(|_| RIGHT)?;
+        let fits = prefix.is_none_or(|bits| (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&bits));
+        if fits && !ip.is_unspecified() && !ip.is_multicast() {
+            Ok(ServiceAddress { ip, prefix })
+        } else {
+            Err(RIGHT)
+        }
+    }
+}
+
+/// Runs the command and returns its exit code.
+pub fn run(args: &[String], t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> i32 {
+    let (name, result) = match arguments::<Arguments>(args, t) {
+        Ok(Arguments { command: Command::Init(options) }) => match plan::check(&options) {
+            Ok(()) => ("plinth ha init", init(&options, t, daemon).map_err(exit_with(1))),
+            Err(e) => ("plinth ha init", Err(exit_with(2)(e))),
+        },
+        Ok(Arguments { command: Command::Step }) => {
+            ("plinth ha step", executor::serve(t, daemon).map_err(exit_with(1)))
+        }
+        Err(code) => return code,
+    };
+    t.end(name, result.map(|()| 0))
+}
+
+fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> ExitError {
+    move |e| ExitError::new(code, format!("{e:#}"))
+}
+
+fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> anyhow::Result<()> {
+    let root = t.root.clone();
+    let host_of = |role| match role {
+        HostRole::Here => StepHost::Here(&root, daemon),
+        HostRole::Peer => StepHost::There { ssh: &options.ssh, host: &options.peer },
+        HostRole::Witness => {
+            StepHost::There { ssh: &options.ssh, host: options.witness.as_deref().unwrap_or_default() }
+        }
+    };
+    let gather = |role, disk: Option<&String>, toward: Option<&String>, host: Option<&String>| {
+        let names = [Some(&options.peer), options.witness.as_ref(), host].into_iter().flatten();
+        let request = facts::FactsRequest {
+            name: options.name.clone(),
+            disk: disk.cloned(),
+            quorum_disk: options.quorum_disk.clone().filter(|_| role != HostRole::Witness),
+            toward: toward.cloned(),
+            names: names.filter(|_| role != HostRole::Witness).cloned().collect(),
+            addresses: options.address.iter().map(|address| address.ip).collect(),
+        };
+        host_of(role).gather(request)
+    };
+    let host = facts::host();
+    let here = gather(HostRole::Here, Some(&options.disk), Some(&options.peer), Some(&host))?;
+    let peer =
+        gather(HostRole::Peer, Some(options.peer_disk.as_ref().unwrap_or(&options.disk)), None, Some(&host))?;
+    let witness =
+        options.witness.as_ref().map(|_| gather(HostRole::Witness, None, None, None)).transpose()?;
+    let mut key = [0; plan::KEY_BYTES];
+    getrandom::fill(&mut key).map_err(|e| anyhow!("no random bytes for the key: {e}"))?;
+    let plan = plan::plan(options, &here, &peer, witness.as_ref(), key)?;
+    let mut shown = Vec::new();
+    for Step { at, action } in &plan.steps {
+        let name = plan.name_of(*at);
+        if let Some(text) = action.text() {
+            if !options.json {
+                t.print(&format!("{name}# {text}\n"));
+                let _ = t.out.flush();
+            }
+            shown.push(serde_json::json!({ "machine": name, "command": text }));
+        }
+        if !options.dry_run {
+            let again = "what was done stays, and the same command goes on from there";
+            host_of(*at)
+                .execute(StepAction::clone(action))
+                .map_err(|why| anyhow!("{name}: {why:#}\n{again}"))?;
+        }
+    }
+    if options.json {
+        let all = serde_json::json!({ "target": plan.iqn, "done": !options.dry_run, "steps": shown, "remarks": plan.remarks });
+        return Ok(t.json(&all)?);
+    }
+    let first = if options.dry_run {
+        Some("Nothing was changed.")
+    } else {
+        shown.is_empty().then_some("All of it was there.")
+    };
+    first
+        .into_iter()
+        .chain(plan.remarks.iter().map(String::as_str))
+        .for_each(|text| t.print(&format!("\n{text}\n")));
+    Ok(())
+}

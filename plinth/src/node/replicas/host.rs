@@ -1,0 +1,107 @@
+//! Connects the replicator to the cluster, the target and the attachments.
+
+use std::sync::Arc;
+
+use attach::Attachment;
+use base::Root;
+use block::Registry;
+use ha_engine::Group;
+use reactor::ReactorThread;
+use replicator_daemon::{DeviceUsers, Evicted, HostError, IncarnationSource, ReplicaHost, ReplicaManager};
+
+use crate::node::context::{NodeContext, names_of};
+use crate::node::membership::Membership;
+use crate::node::target::RunningTarget;
+use crate::node::{attachments, cluster, device_users};
+
+impl ReplicaHost for NodeContext {
+    fn root(&self) -> &Root {
+        &self.root
+    }
+
+    fn reactor(&self) -> &ReactorThread {
+        &self.home
+    }
+
+    fn registry(&self) -> &Arc<Registry> {
+        &self.registry
+    }
+
+    fn replicas(&self) -> Arc<ReplicaManager> {
+        self.state()
+    }
+
+    fn incarnation_source(&self) -> IncarnationSource {
+        let membership = self.state::<Membership>();
+        Box::new(move || membership.for_session().map_err(|_| Evicted))
+    }
+
+    fn join_group(&self, name: &str) -> Option<Group> {
+        cluster::join(self, name).ok()
+    }
+
+    fn has_left_cluster(&self) -> bool {
+        cluster::has_left(self)
+    }
+
+    fn active_cluster_conf(&self) -> Option<String> {
+        self.state::<cluster::ClusterMember>().configuration()
+    }
+}
+
+impl DeviceUsers for NodeContext {
+    fn device_user(&self, device: &str) -> Option<String> {
+        device_users::of(self, device).into_iter().next()
+    }
+
+    fn is_attached(&self, device: &str) -> bool {
+        attachments::attached(self)
+            .is_some_and(|attached| attached.list().iter().any(|one| one.name == device))
+    }
+
+    fn attachment_in_use(&self, device: &str) -> Option<String> {
+        attachments::attached(self)?.in_use(device)
+    }
+
+    fn detach(&self, device: &str) -> Result<(), HostError> {
+        if let Some(attached) = attachments::attached(self) {
+            attached.detach(device, false)?;
+        }
+        Ok(())
+    }
+
+    fn device_appeared(&self, device: &str) {
+        self.state::<RunningTarget>().came(&names_of(&self.registry, device));
+        if let Some(attached) = attachments::attached(self) {
+            attached.came(device);
+        }
+    }
+
+    fn device_changed(&self, device: &str) {
+        self.state::<RunningTarget>().follow(device);
+    }
+
+    fn device_opened(&self, device: &str, detached: Option<&Attachment>) {
+        self.state::<RunningTarget>().renew(device);
+        if let (Some(attachment), Some(attached)) = (detached, attachments::attached(self)) {
+            attached.restore(attachment);
+        }
+    }
+
+    fn device_closed(&self, device: &str) -> Option<Attachment> {
+        match attachments::attached(self)?.detach(device, true) {
+            Ok(attachment) => {
+                tracing::warn!(
+                    "{} was detached by force: what uses it gets errors",
+                    attachment.path.display()
+                );
+                Some(attachment)
+            }
+            Err(e) if e.is_not_attached() => None,
+            Err(e) => {
+                tracing::error!("{device}: {e}");
+                None
+            }
+        }
+    }
+}

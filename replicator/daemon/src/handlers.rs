@@ -1,0 +1,53 @@
+//! Runs the programs in drbd.conf's `handlers` section.
+
+use std::path::Path;
+use std::time::Duration;
+
+use base::Root;
+use base::root::ROOT_VARIABLE;
+use replicator_ctl::handler;
+use service::program::Program;
+
+/// How many trailing bytes of a failed handler's output are logged.
+const HANDLER_OUTPUT_BYTES_MAX: usize = 500;
+/// The timeout for a handler.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Runs a drbd.conf handler for a device through `drbdadm HANDLER minor-N`, as the kernel does.
+pub fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
+    let device = format!("minor-{minor}");
+    let arguments = ["drbdadm", name, &device];
+    let program = Program {
+        // This resolves to the running program, even if a package upgrade has replaced its file.
+        path: Path::new("/proc/self/exe"),
+        arguments: &arguments,
+        variables: &[(ROOT_VARIABLE, root.dir().as_os_str()), (handler::NODE_CALLER_VARIABLE, name.as_ref())],
+        input: "",
+        limit: HANDLER_TIMEOUT,
+        output_bytes_max: 1 << 20,
+    };
+    match program.run() {
+        Ok(done) => {
+            let output = done.last(HANDLER_OUTPUT_BYTES_MAX);
+            if done.status.code() == Some(handler::EXIT_HANDLER_NOT_RUN) {
+                tracing::warn!(
+                    "block drbd{minor}: no {name} handler is run: {}",
+                    ha_conf::fence_agent::plain(output.trim())
+                );
+                // A handler that could not run does not veto a resync, but has not fenced or unfenced anything either.
+                return Some(i32::from(!name.starts_with("before-resync")));
+            }
+            if !done.status.success() && !output.trim().is_empty() {
+                tracing::info!(
+                    "block drbd{minor}: {name} helper said: {}",
+                    ha_conf::fence_agent::plain(output.trim())
+                );
+            }
+            done.status.code()
+        }
+        Err(e) => {
+            tracing::error!("block drbd{minor}: helper command {name}: {e}");
+            None
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! What the replicator needs from the daemon's other subsystems.
+
+use std::sync::Arc;
+
+use attach::Attachment;
+use base::{NodeIncarnation, Root};
+use block::Registry;
+use ha_engine::Group;
+use reactor::ReactorThread;
+
+use crate::ReplicaManager;
+
+/// Another subsystem's error, which is only reported.
+pub type HostError = Box<dyn std::error::Error + Send + Sync>;
+
+/// This node was evicted from its cluster and has not rejoined.
+#[derive(Debug, thiserror::Error)]
+#[error("this node was evicted from its cluster, and connects again once it is back")]
+pub struct Evicted;
+
+/// Returns the incarnation that a new connection must present, or `None` if this node is not in a cluster.
+pub type IncarnationSource = Box<dyn Fn() -> Result<Option<NodeIncarnation>, Evicted> + Send + Sync>;
+
+/// The daemon in which the replicator runs. Threads hold only weak references to it.
+pub trait ReplicaHost: DeviceUsers + Send + Sync {
+    /// The root of all files.
+    fn root(&self) -> &Root;
+    /// The thread on which the replicator runs.
+    fn reactor(&self) -> &ReactorThread;
+    /// The node's block devices.
+    fn registry(&self) -> &Arc<Registry>;
+    /// The daemon's single manager.
+    fn replicas(&self) -> Arc<ReplicaManager>;
+    /// The source of this node's incarnation. It must not keep the daemon alive.
+    fn incarnation_source(&self) -> IncarnationSource;
+    /// Joins a cluster group. Returns `None` if this node is not in its cluster yet.
+    fn join_group(&self, name: &str) -> Option<Group>;
+    /// Whether this node was told to leave its cluster, and has not been told to join again.
+    fn has_left_cluster(&self) -> bool;
+    /// The text of the cluster.conf that the running cluster engine uses.
+    fn active_cluster_conf(&self) -> Option<String>;
+}
+
+/// The subsystems that use replicated devices, such as the target and the attachments.
+pub trait DeviceUsers {
+    /// Describes the first subsystem that uses a device, such as a LUN.
+    fn device_user(&self, device: &str) -> Option<String>;
+    /// Whether a device is attached to the kernel.
+    fn is_attached(&self, device: &str) -> bool;
+    /// Describes how a device's attachment is in use, if it is.
+    fn attachment_in_use(&self, device: &str) -> Option<String>;
+    /// Detaches a device from the kernel, unless it is in use.
+    fn detach(&self, device: &str) -> Result<(), HostError>;
+    /// Reports a device that users may be waiting for.
+    fn device_appeared(&self, device: &str);
+    /// Reports a change of a device, such as its size.
+    fn device_changed(&self, device: &str);
+    /// Reports that a device's I/O gate has opened. `detached` is the attachment to restore.
+    fn device_opened(&self, device: &str, detached: Option<&Attachment>);
+    /// Reports that a device's I/O gate has closed. Detaches the device by force, and returns its former attachment.
+    fn device_closed(&self, device: &str) -> Option<Attachment>;
+}

@@ -1,0 +1,35 @@
+//! Runs the replicator inside the node daemon, and connects it to the cluster and to the users of its devices. Like kernel DRBD
+//! devices, replicated devices exist until they are taken down, so the next daemon recreates them.
+//!
+//! The daemon implements [`ReplicaHost`] and owns one [`ReplicaManager`].
+//!
+//! | module | contents |
+//! |---|---|
+//! | `manager` | starts and stops the replicator, and saves its configuration |
+//! | `requests` | the control socket operations |
+//! | `handlers` | runs the handlers of drbd.conf |
+//! | `cluster` | the group through which nodes decide which replica continues |
+//! | `peers` | maps the peers of resources to cluster nodes |
+//! | [`services`] | the replicas that cluster.conf makes services |
+//! | `notify` | notifies the users of a device |
+//! | `backlog` | a worker whose queue never blocks the sender |
+//! | `proc` | the replacement for /proc/drbd |
+//! | [`status`] | the lines in the daemon's status |
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod backlog;
+mod cluster;
+mod handlers;
+mod host;
+mod manager;
+mod notify;
+mod peers;
+mod proc;
+mod requests;
+pub mod services;
+pub mod status;
+
+pub use host::{DeviceUsers, Evicted, HostError, IncarnationSource, ReplicaHost};
+pub use manager::{ReplicaManager, is_configured, start};
+pub use peers::PeerError;
+pub use requests::{OPERATIONS, READ_ONLY_OPERATIONS, call, serve};

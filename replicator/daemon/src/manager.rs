@@ -1,0 +1,173 @@
+//! Starts and stops the replicator, and saves its configuration for the next daemon.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use base::{Root, lock};
+use replicator_conf::request::ReplicatorRequest;
+use replicator_engine::api::ResourceStatus;
+use replicator_engine::{ConfigJournal, PersistedConfig, Replicator};
+
+use crate::cluster::{ClusterWorkerHandle, ReplicaClusterLink};
+use crate::handlers::run_handler;
+use crate::{ReplicaHost, notify, proc};
+
+/// The directory for divergence snapshots, which hold the data discarded after a split brain.
+const DIVERGENCE_SNAPSHOT_DIR: &str = "/var/lib/plinth/kept";
+/// The directory that records each disk's revision, which is used to detect a rollback.
+const REVISIONS_DIRECTORY: &str = "/var/lib/plinth/replica-revisions";
+/// DRBD's configuration files. Even without one, an earlier daemon may have left resources.
+const CONFIGURATION: &[&str] = &["/etc/drbd-84.conf", "/etc/drbd-83.conf", "/etc/drbd.conf"];
+
+#[derive(Default)]
+struct RunningReplicator {
+    replicator: Option<Arc<Replicator>>,
+    cluster_worker: Option<ClusterWorkerHandle>,
+    problems: Vec<String>,
+    journal: ConfigJournal,
+}
+
+impl RunningReplicator {
+    fn save(&mut self, root: &Root) {
+        let Some(replicator) = &self.replicator else { return };
+        let mut change = replicator.with_persisted_config(|config| self.journal.changes_since_save(config));
+        if let Err(e) = self.journal.save(root, &mut change) {
+            tracing::error!("{e}: a daemon that follows this one will not know of the replicated devices");
+        }
+        for (minor, disk, bytes) in self.journal.disks_of(&change) {
+            if let Err(e) = replicator_ctl::save_last_known_size(root, minor, disk, bytes) {
+                tracing::error!(
+                    "{e}: after {disk} has grown and this machine has crashed, its metadata will not be found"
+                );
+            }
+        }
+    }
+}
+
+/// A node's replicator, which may not be running.
+#[derive(Default)]
+pub struct ReplicaManager(Mutex<RunningReplicator>);
+
+impl ReplicaManager {
+    /// The replicator, if it is running.
+    pub fn replicator(&self) -> Option<Arc<Replicator>> {
+        lock(&self.0).replicator.clone()
+    }
+
+    /// All resources, or `None` if the replicator does not reply. A node without a replicator has no resources.
+    pub fn view(&self) -> Option<Vec<ResourceStatus>> {
+        self.replicator().map_or(Some(Vec::new()), |replicator| replicator.view())
+    }
+
+    /// The replicator's configuration. Empty if it is not running.
+    pub fn config(&self) -> PersistedConfig {
+        self.replicator().map(|replicator| replicator.kept()).unwrap_or_default()
+    }
+
+    /// The names of the replicated devices whose backing disk is `name`.
+    pub fn devices_on(&self, name: &str) -> Vec<String> {
+        let config = self.config();
+        let volumes = config.resources().flat_map(|(resource, _)| config.volumes(resource));
+        let on_disk = volumes.filter(|volume| volume.disk.is_some_and(|(disk, ..)| disk == name));
+        on_disk.map(|volume| format!("/dev/drbd{}", volume.minor)).collect()
+    }
+
+    /// Why devices of the previous daemon could not be restored.
+    pub fn restore_problems(&self) -> Vec<String> {
+        lock(&self.0).problems.clone()
+    }
+
+    /// Whether this node has joined the group that decides which replica continues.
+    pub fn is_in_group(&self) -> bool {
+        self.link().is_some_and(|link| link.is_in_group())
+    }
+
+    /// Requests the cluster's verdict before promoting a disconnected secondary, just as a primary does after losing its peer.
+    pub fn claim(&self, resource: &str) {
+        self.link().iter().for_each(|link| link.claim(resource));
+    }
+
+    pub(crate) fn link(&self) -> Option<Arc<ReplicaClusterLink>> {
+        lock(&self.0).cluster_worker.as_ref().map(|cluster_worker| Arc::clone(&cluster_worker.link))
+    }
+
+    pub(crate) fn save(&self, root: &Root) {
+        lock(&self.0).save(root);
+    }
+
+    /// Stops the replicator. `limit` bounds the wait for its peers.
+    pub fn stop(&self, root: &Root, limit: Duration) {
+        let (cluster_worker, replicator) = {
+            let mut running = lock(&self.0);
+            if let Err(e) = running.journal.close(root) {
+                tracing::error!("{e}: a daemon of an older release will not know of all replicated devices");
+            }
+            (running.cluster_worker.take(), running.replicator.take())
+        };
+        // Stop the cluster worker first, because it needs the replicator to demote the clustered devices.
+        cluster_worker.into_iter().for_each(ClusterWorkerHandle::stop);
+        if let Some(replicator) = replicator {
+            replicator.stand_down(limit / 2);
+        }
+    }
+}
+
+/// Whether the files below `root` require a replicator.
+pub fn is_configured(root: &Root) -> bool {
+    CONFIGURATION.iter().any(|file| root.join(file).exists()) || root.join(PersistedConfig::FILE).exists()
+}
+
+/// The minor to which a request attaches a disk, if it is an attach request.
+pub(crate) fn attached_minor(request: &ReplicatorRequest) -> Option<u32> {
+    if let ReplicatorRequest::Attach { minor, .. } = request { Some(*minor) } else { None }
+}
+
+/// Starts the replicator unless it is running, and restores the previous daemon's devices.
+pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
+    let manager = host.replicas();
+    let mut running = lock(&manager.0);
+    if running.replicator.is_some() {
+        return Ok(());
+    }
+    let mut cluster_worker = ClusterWorkerHandle::new(host);
+    let link = Arc::clone(&cluster_worker.link);
+    let mut minors = Vec::new();
+    let root = host.root().clone();
+    let handler = Arc::new(move |name: &str, minor: u32| run_handler(&root, name, minor));
+    let replicator = Replicator::start(host.reactor(), host.registry(), handler, link);
+    let replicator = Arc::new(replicator.context("the replicator cannot be started")?);
+    cluster_worker.start(host, &replicator).context("nobody listens to the cluster")?;
+    running.cluster_worker = Some(cluster_worker);
+    replicator.set_snapshot_dir(host.root().join(DIVERGENCE_SNAPSHOT_DIR));
+    replicator
+        .set_revision_dir(host.root().join(REVISIONS_DIRECTORY))
+        .context("cannot start the thread that records revisions")?;
+    match PersistedConfig::load(host.root()) {
+        Ok(None) => {}
+        Ok(Some(found)) => {
+            running.problems = replicator.restore(&found);
+            minors = found.requests.iter().filter_map(attached_minor).collect();
+        }
+        Err(e) => running.problems = vec![format!("{e}: `drbdadm up all` makes the devices again")],
+    }
+    running.problems.iter().for_each(|problem| tracing::error!("replicator: {problem}"));
+    let weak_host = Arc::downgrade(host);
+    let save = move || {
+        if let Some(host) = weak_host.upgrade() {
+            host.replicas().save(host.root());
+        }
+    };
+    if let Err(e) = replicator.follow_peer_resizes(save) {
+        tracing::error!("{e}: a device whose peer grows needs `drbdadm resize` on this node, too");
+    }
+    if let Err(e) = proc::publish(host.root(), &replicator) {
+        tracing::error!("{}: {e}: programs that read /proc/drbd find nothing", proc::FILE);
+    }
+    running.replicator = Some(Arc::clone(&replicator));
+    // The disks may have grown since the last save.
+    running.save(host.root());
+    drop(running);
+    minors.into_iter().for_each(|minor| notify::disk_appeared(&**host, &replicator, minor));
+    Ok(())
+}

@@ -1,0 +1,58 @@
+//! Tells the users of replicated devices when a device opens, closes or changes.
+//!
+//! This has its own thread because it waits for the target. The target may be waiting for requests that only the cluster's verdict can
+//! end, so the thread that delivers verdicts must never wait for it.
+
+use std::collections::BTreeMap;
+use std::iter;
+use std::sync::{Arc, Weak};
+
+use attach::Attachment;
+use replicator_engine::{Replicator, api};
+
+use crate::ReplicaHost;
+use crate::backlog::Backlog;
+
+/// An event on a device. See [`replicator_engine::cluster::ReplicaEvent`].
+#[derive(PartialEq)]
+pub enum DeviceEvent {
+    Appeared { minor: u32 },
+    Changed(String),
+    Opened(String),
+    Closed(String),
+}
+
+/// Starts the thread.
+pub fn start(
+    host: Weak<dyn ReplicaHost>,
+    replicator: Arc<Replicator>,
+) -> std::io::Result<Backlog<DeviceEvent>> {
+    // The attachments of closed devices, so that they can be restored.
+    let mut detached: BTreeMap<String, Attachment> = BTreeMap::new();
+    Backlog::start("replica-users", move |event| {
+        let Some(host) = host.upgrade() else { return };
+        match event {
+            DeviceEvent::Appeared { minor } => disk_appeared(&*host, &replicator, minor),
+            DeviceEvent::Changed(device) => host.device_changed(&device),
+            DeviceEvent::Opened(device) => host.device_opened(&device, detached.remove(&device).as_ref()),
+            DeviceEvent::Closed(device) => {
+                if let Some(attachment) = host.device_closed(&device) {
+                    detached.insert(device, attachment);
+                }
+            }
+        }
+    })
+}
+
+/// Notifies the users that are waiting for a device that now has its disk, or for that disk's divergence snapshots.
+pub fn disk_appeared(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
+    let snapshots = replicator.list_divergence_snapshots().map(|list| list.versions).unwrap_or_else(|e| {
+        tracing::warn!("block drbd{minor}: cannot notify the users of its divergence snapshots: {e}");
+        Vec::new()
+    });
+    let is_readable = |snapshot: &api::DivergenceSnapshot| snapshot.disk.is_some() || snapshot.is_cut_off;
+    let readable = snapshots.into_iter().filter(is_readable).map(|snapshot| snapshot.device);
+    for device in iter::once(format!("/dev/drbd{minor}")).chain(readable) {
+        host.device_appeared(&device);
+    }
+}

@@ -1,0 +1,194 @@
+//! Handles the replicator's control socket operations.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use control::{ControlRequest, Failure, Operation};
+use replicator_conf::request::{DeviceAction, ReplicatorReply, ReplicatorRequest};
+use replicator_engine::api::{
+    self, DiffRequest, DivergedWrites, DivergenceSnapshots, EventBatch, EventsRequest, REPLICATOR_FAILURE, op,
+};
+use replicator_engine::{CallingProcess, DivergenceError, Replicator};
+use replicator_wire::Role;
+use serde_json::Value;
+
+use crate::manager::{attached_minor, start};
+use crate::{ReplicaHost, notify, services};
+
+/// The operations that [`serve`] handles.
+pub const OPERATIONS: &[&str] = &[
+    op::Request::NAME,
+    op::View::NAME,
+    op::Events::NAME,
+    op::Configuration::NAME,
+    op::Diff::NAME,
+    op::ListSnapshots::NAME,
+    op::DropSnapshot::NAME,
+];
+/// The operations that change nothing and reveal no secrets.
+pub const READ_ONLY_OPERATIONS: &[&str] =
+    &[op::View::NAME, op::Events::NAME, op::Diff::NAME, op::ListSnapshots::NAME];
+/// How long a demotion waits for the device's users to close it.
+const DEMOTE_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn failure(message: impl std::fmt::Display) -> Failure {
+    Failure::new(REPLICATOR_FAILURE, message)
+}
+
+fn timeout() -> Failure {
+    failure("the replicator does not answer in time")
+}
+
+/// Handles one of [`OPERATIONS`]. A node without a replicator has no resources.
+pub fn serve(host: &Arc<dyn ReplicaHost>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+    let replicas = host.replicas();
+    match request.op {
+        op::Request::NAME => request.serve::<op::Request>(|body, request| {
+            services::guard_promotion(&**host, &body).map_err(failure)?;
+            call(host, &body, request.pid)
+        }),
+        op::View::NAME => request.serve::<op::View>(|(), _| replicas.view().ok_or_else(timeout)),
+        op::Events::NAME => request.serve::<op::Events>(|body, _| events(replicas.replicator(), body)),
+        op::Configuration::NAME => request.serve::<op::Configuration>(|(), _| Ok(replicas.config())),
+        op::Diff::NAME => request.serve::<op::Diff>(|body, _| diff(replicas.replicator(), &body)),
+        op::ListSnapshots::NAME => request.serve::<op::ListSnapshots>(|(), _| {
+            let replicator = replicas.replicator();
+            replicator
+                .map_or(Ok(DivergenceSnapshots::default()), |r| r.list_divergence_snapshots())
+                .map_err(failure)
+        }),
+        op::DropSnapshot::NAME => {
+            request.serve::<op::DropSnapshot>(|body, _| delete_divergence_snapshot(&**host, body.id))
+        }
+        _ => Err(request.unknown()),
+    }
+}
+
+/// Performs a request from the process `pid`.
+pub fn call(
+    host: &Arc<dyn ReplicaHost>,
+    request: &ReplicatorRequest,
+    pid: i32,
+) -> Result<ReplicatorReply, Failure> {
+    // Start the replicator on demand, even if there is no configuration file yet.
+    start(host).map_err(|e| failure(format!("{e:#}")))?;
+    let replicator = host.replicas().replicator().ok_or_else(|| failure("the replicator has ended"))?;
+    // The state is not locked here, so other requests are served in the meantime.
+    let reply = reject_demotion_if_open(&**host, &replicator, request).unwrap_or_else(|| {
+        detach_before_down(&**host, &replicator, request);
+        let suspends = matches!(
+            request,
+            ReplicatorRequest::Device { action: DeviceAction::SuspendIo | DeviceAction::ResumeIo, .. }
+        );
+        replicator.call_on_behalf_of(
+            request,
+            &if suspends { CallingProcess::of(pid) } else { CallingProcess::default() },
+        )
+    });
+    host.replicas().save(host.root());
+    if let Some(minor) = attached_minor(request).filter(|_| reply.code == 0) {
+        notify::disk_appeared(&**host, &replicator, minor);
+    }
+    Ok(reply)
+}
+
+fn minors_of(replicator: &Replicator, resource: &str) -> Vec<u32> {
+    replicator
+        .with_persisted_config(|config| config.volumes(resource).iter().map(|volume| volume.minor).collect())
+}
+
+/// Rejects a demotion if the device is still in use, after a short wait for transient users to close it.
+fn reject_demotion_if_open(
+    host: &dyn ReplicaHost,
+    replicator: &Replicator,
+    request: &ReplicatorRequest,
+) -> Option<ReplicatorReply> {
+    let minors: Vec<u32> = match request {
+        ReplicatorRequest::Device { minor, action: DeviceAction::Secondary } => vec![*minor],
+        ReplicatorRequest::Down { resource } => minors_of(replicator, resource),
+        _ => return None,
+    };
+    let all = replicator.view()?;
+    let is_primary = |minor: u32| {
+        let mut volumes = all.iter().flat_map(|resource| &resource.volumes);
+        volumes.any(|volume| volume.minor == minor && volume.state.role == Role::Primary)
+    };
+    let holder = |minor: &u32| {
+        let name = format!("/dev/drbd{minor}");
+        let user = host.device_user(&name);
+        let attached = host.attachment_in_use(&name);
+        let by = attached.or_else(|| user.map(|user| format!("is used by {user}")))?;
+        Some((*minor, format!("{name} {by}")))
+    };
+    let end = Instant::now() + DEMOTE_CLOSE_TIMEOUT;
+    loop {
+        let (minor, by) = minors.iter().filter(|minor| is_primary(**minor)).find_map(holder)?;
+        if Instant::now() >= end {
+            let complaint =
+                format!("{minor}: State change failed: (-12) Device is held open by someone\n{by}\n");
+            return Some(ReplicatorReply {
+                code: 11,
+                said: String::new(),
+                complaint,
+                absent: false,
+                cause: None,
+            });
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Detaches the block devices of a resource that is being taken down. They are not in use.
+fn detach_before_down(host: &dyn ReplicaHost, replicator: &Replicator, request: &ReplicatorRequest) {
+    let ReplicatorRequest::Down { resource } = request else { return };
+    for minor in minors_of(replicator, resource) {
+        let name = format!("/dev/drbd{minor}");
+        if host.is_attached(&name)
+            && let Err(e) = host.detach(&name)
+        {
+            tracing::warn!("{name} stays attached: {e}");
+        }
+    }
+}
+
+fn diff(replicator: Option<Arc<Replicator>>, request: &DiffRequest) -> Result<Vec<DivergedWrites>, Failure> {
+    let replicator =
+        replicator.ok_or_else(|| failure("this node has no resources; `drbdadm up all` makes them"))?;
+    replicator.written(request).map_err(failure)
+}
+
+fn events(replicator: Option<Arc<Replicator>>, request: EventsRequest) -> Result<EventBatch, Failure> {
+    let Some(next) = request.next else {
+        let state = replicator.map_or(Some(EventBatch::default()), |r| r.initial_state_events());
+        return state.ok_or_else(timeout);
+    };
+    // Keep only the event log, so that a waiting listener does not delay the replicator's shutdown.
+    let log = replicator.map(|r| r.news());
+    let limit = Duration::from_millis(request.wait_ms).min(api::EVENTS_POLL_TIMEOUT);
+    match log {
+        Some(log) => Ok(log.read(next, limit)),
+        None => {
+            std::thread::sleep(limit.min(Duration::from_secs(1)));
+            Ok(EventBatch { next: 0, anew: next > 0, events: Vec::new() })
+        }
+    }
+}
+
+/// Deletes a divergence snapshot, unless it is in use.
+fn delete_divergence_snapshot(host: &dyn ReplicaHost, id: u32) -> Result<(), Failure> {
+    let replicator = host.replicas().replicator().ok_or_else(|| failure(DivergenceError::NoCatalog))?;
+    let snapshots = replicator.list_divergence_snapshots().map_err(failure)?.versions;
+    if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.id == id) {
+        let name = &snapshot.device;
+        if host.is_attached(name) {
+            return Err(Failure::new(
+                Failure::BUSY,
+                format!("{name} is attached; `plinth detach {name}` comes first"),
+            ));
+        }
+        if let Some(user) = host.device_user(name) {
+            return Err(Failure::new(Failure::BUSY, format!("{name} is used by {user}")));
+        }
+    }
+    replicator.delete_divergence_snapshot(id).map_err(failure)
+}

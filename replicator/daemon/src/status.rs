@@ -1,0 +1,30 @@
+//! Describes resources for the daemon's status.
+
+use replicator_engine::api::{self, ResourceStatus};
+use replicator_wire::{ConnectionState, DiskState};
+
+/// A one-line summary of a resource.
+pub fn summary(resource: &ResourceStatus) -> String {
+    let states = resource.volumes.iter().map(|v| format!("{} {}", v.device, v.state.disk));
+    let states: Vec<String> = states.collect();
+    let connection = resource.volumes.first().map_or(resource.connection_state(), |v| v.state.connection);
+    format!("{}: {}, {connection}, {}", resource.name, resource.role(), states.join(", "))
+}
+
+/// What is wrong with a resource, and the command that repairs it.
+pub fn problem(resource: &ResourceStatus) -> String {
+    let name = &resource.name;
+    let any = |is: fn(&api::VolumeStatus) -> bool| resource.volumes.iter().any(is);
+    let advice = if any(|volume| volume.disk_stalled_seconds.is_some()) {
+        format!("has a disk that does not answer: check the disk, or run `drbdadm detach --force {name}`")
+    } else if any(|volume| volume.state.disk == DiskState::Diskless) {
+        format!("has no disk on this node: once the disk works, run `drbdadm attach {name}`")
+    } else if resource.connection_state() == ConnectionState::StandAlone {
+        format!("is not connected: unless it has a split brain, run `drbdadm connect {name}`")
+    } else {
+        return format!(
+            "{name} is not the same on both nodes, or not connected: `plinth replica explain {name}`"
+        );
+    };
+    format!("{name} {advice}; `plinth replica explain {name}` has the details")
+}
