@@ -251,7 +251,7 @@ impl PersistedConfig {
 
 /// Applies the option changes in `by` to `made`. The values are valid, because the engine has accepted them.
 fn change(made: &mut ReplicatorRequest, by: &ReplicatorRequest) {
-    let _ = match (made, by) {
+    let applied = match (made, by) {
         (
             ReplicatorRequest::NewResource { resource, options },
             ReplicatorRequest::ResourceOptions { resource: of, changes },
@@ -278,4 +278,7 @@ fn change(made: &mut ReplicatorRequest, by: &ReplicatorRequest) {
         }
         _ => Ok(()),
     };
+    if let Err(e) = applied {
+        tracing::error!("cannot record an option change, so the next daemon will not apply it: {e}");
+    }
 }
