@@ -41,7 +41,7 @@ pub fn plan(inputs: &[InputFile], machine: &HostInfo, plan: &mut ImportPlan) {
         return plan.carried(format!("{} has no resource", given.join(", ")));
     }
     let own = local_host_sections(configuration.clone(), machine.variables.get("__DRBD_NODE__").cloned());
-    let own = own.map_err(|why| plan.error(why)).unwrap_or_default();
+    let own = own.map_err(|why| plan.error(format!("{why:#}"))).unwrap_or_default();
     plan.add_todo("on each node of DRBD, the secondary first: stop what uses the devices, then `drbdadm down all` with DRBD's own drbdadm, and `systemctl disable drbd`");
     for resource in &configuration.resources {
         let name = &resource.name;

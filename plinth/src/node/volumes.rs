@@ -48,6 +48,7 @@ impl VolumeHost for VolumeEnvironment {
 
     fn promised(&self) -> Result<Vec<String>, String> {
         replicator_ctl::local_backing_disks(&self.0.upgrade().ok_or("the node daemon ends")?.root)
+            .map_err(|e| format!("{e:#}"))
     }
 
     fn meet(&self, patience: Duration) -> Result<bool, String> {

@@ -7,7 +7,7 @@ const MANUAL: &str = include_str!("../../../../../docs/reference/resource-agents
 const ADDRESS: &str = include_str!("../../src/address/spec.rs");
 const FILESYSTEM: &str = include_str!("../../src/filesystem.rs");
 const VOLUMES: &str = include_str!("../../src/volumes.rs");
-const TARGET: &str = include_str!("../../../../../plinth/src/node/ha_target/parameters.rs");
+const TARGET: &str = include_str!("../../../target/src/agents/parameters.rs");
 
 #[test]
 fn every_parameter_is_read_or_documented_as_ignored() {
