@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use base::{Epoch, Incarnation, Mono, NodeId, NodeIncarnation, lock};
 use ha_link::ClusterKey;
-use ha_locks::{Cluster, GroupMember, LockManager};
-use ha_node::group::{GroupEvent, GroupMembers};
+use ha_locks::{Cluster, ClusterError, GroupMember, LockManager};
+use ha_node::group::{GroupEvent, GroupMembers, GroupSendError};
 use ha_stream::{Cipher, HandshakeParams, NodeIdentity};
 
 /// Counts the addresses that this process has used. They are not reused, because a lock manager listens until the process exits.
@@ -79,7 +79,7 @@ impl GroupMember for MockGroupMember {
         news
     }
 
-    fn send(&self, bytes: &[u8]) -> Result<(), String> {
+    fn send(&self, bytes: &[u8]) -> Result<(), GroupSendError> {
         let order = lock(&self.order);
         if order.groups[&self.group].contains_key(&self.me) {
             order.publish(&self.group, &GroupEvent::Message { from: self.me, bytes: bytes.to_vec().into() });
@@ -97,15 +97,16 @@ impl GroupMember for MockGroupMember {
 }
 
 impl Cluster for Node {
-    fn me(&self) -> Result<NodeId, String> {
+    fn me(&self) -> Result<NodeId, ClusterError> {
         Ok(self.me)
     }
 
-    fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, String> {
+    fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, ClusterError> {
         let (me, (tell, news), mut order) = (self.me, channel(), lock(&self.order));
         order.groups.entry(group.to_owned()).or_default().insert(me, tell.clone());
         order.regroup(group, vec![life(me)], Vec::new());
-        tell.send(GroupEvent::Active { life: life(me), epoch: Epoch(1) }).map_err(|e| e.to_string())?;
+        tell.send(GroupEvent::Active { life: life(me), epoch: Epoch(1) })
+            .map_err(|_| ClusterError::Exiting)?;
         let (order, has_released) = (Arc::clone(&self.order), Arc::clone(&self.has_released));
         Ok(Arc::new(MockGroupMember {
             me,
@@ -116,7 +117,7 @@ impl Cluster for Node {
         }))
     }
 
-    fn terms(&self, peer: NodeId) -> Result<HandshakeParams, String> {
+    fn terms(&self, peer: NodeId) -> Result<HandshakeParams, ClusterError> {
         Ok(HandshakeParams {
             key: ClusterKey([1; 32]),
             own: NodeIdentity { life: life(self.me), name: format!("node{}", self.me) },
@@ -141,18 +142,19 @@ pub struct Nodes {
 
 impl Nodes {
     /// Starts `count` nodes that have not joined any lockspace.
-    pub fn start(count: u32) -> Result<Nodes, String> {
+    pub fn start(count: u32) -> anyhow::Result<Nodes> {
         let (first_address, order) = (ADDRESSES_USED.fetch_add(count, Ordering::Relaxed), Arc::default());
-        if first_address + count >= u32::from(u8::MAX) {
-            return Err("this process has used all of its addresses".into());
-        }
+        anyhow::ensure!(
+            first_address + count < u32::from(u8::MAX),
+            "this process has used all of its addresses"
+        );
         let start = |node| {
             let has_released = Arc::<AtomicBool>::default();
             let (me, order) = (NodeId(node), Arc::clone(&order));
             let node = Node { me, first_address, order, has_released: Arc::clone(&has_released) };
             Ok((LockManager::start(Arc::new(node))?, has_released))
         };
-        Ok(Nodes { all: (1..=count).map(start).collect::<Result<_, String>>()?, order })
+        Ok(Nodes { all: (1..=count).map(start).collect::<anyhow::Result<_>>()?, order })
     }
 
     /// Returns a node's lock manager.

@@ -7,12 +7,11 @@ use std::os::fd::AsRawFd;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, ensure};
 use clap::Parser;
 use control::{CallError, Failure};
 use ha_dlm::Mode;
-use ha_locks::api::{
-    self, GrantedLock, HeldLockRef, LockQuery, PolledLockRequest, ResourceContention, TakeLockRequest,
-};
+use ha_locks::api::{self, GrantedLock, HeldLockRef, LockQuery, PolledLockRequest, TakeLockRequest};
 use ha_locks::waiter::{PollResult, Waiter};
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments};
 
@@ -37,7 +36,7 @@ const DELAY_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const FOREVER_MS: u64 = 86_400_000;
 /// The environment variable that holds the lock value block as text. It is unset if the value has been lost.
 const ENV_LOCK_VALUE: &str = "PLINTH_LOCK_VALUE";
-/// The environment variable that gives a nested `plinth lock` the PID of the enclosing one.
+/// The environment variable that lock_ref a nested `plinth lock` the PID of the enclosing one.
 const ENV_LOCK_PID: &str = "PLINTH_LOCK_PID";
 
 /// Runs a command while this node has a lock of the cluster, and ends with its exit code (128 and the signal's number where one ended it); with
@@ -77,37 +76,33 @@ struct LockArgs {
     command: Vec<String>,
 }
 
-pub(crate) fn mode(word: &str) -> Result<Mode, String> {
+fn mode(word: &str) -> anyhow::Result<Mode> {
     let is_it = |mode: &Mode| mode.name().eq_ignore_ascii_case(word);
-    Mode::ALL.into_iter().find(is_it).ok_or_else(|| "NL, CR, CW, PR, PW or EX would be right".to_owned())
+    Mode::ALL.into_iter().find(is_it).context("NL, CR, CW, PR, PW or EX would be right")
 }
 
 fn unavailable(why: &impl ToString) -> ExitError {
     ExitError::new(EXIT_UNAVAILABLE, why.to_string())
 }
 
-pub(crate) fn name(word: &str) -> Result<String, String> {
+pub(crate) fn name(word: &str) -> anyhow::Result<String> {
     text(word, ha_dlm::NAME_BYTES_MAX)
 }
 
-fn lockspace(word: &str) -> Result<String, String> {
+fn lockspace(word: &str) -> anyhow::Result<String> {
     text(word, ha_dlm::LOCKSPACE_BYTES_MAX)
 }
 
 /// Validates a name. It must be UTF-8, because lossy conversion could map two different names to the same lock.
-fn text(word: &str, most: usize) -> Result<String, String> {
-    if word.contains(char::REPLACEMENT_CHARACTER) {
-        Err("it has to be UTF-8".into())
-    } else if !(1..=most).contains(&word.len()) {
-        Err(format!("it has {} bytes, and 1 to {most} would be right", word.len()))
-    } else {
-        Ok(word.into())
-    }
+fn text(word: &str, most: usize) -> anyhow::Result<String> {
+    ensure!(!word.contains(char::REPLACEMENT_CHARACTER), "it has to be UTF-8");
+    ensure!((1..=most).contains(&word.len()), "it has {} bytes, and 1 to {most} would be right", word.len());
+    Ok(word.into())
 }
 
-fn seconds(word: &str) -> Result<Duration, String> {
+fn seconds(word: &str) -> anyhow::Result<Duration> {
     let number = word.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    number.ok_or_else(|| "seconds from 0 on would be right".to_owned())
+    number.context("seconds from 0 on would be right")
 }
 
 /// Runs the command and returns its exit code.
@@ -152,7 +147,7 @@ impl LockArgs {
     /// Describes what blocks all grants, such as pending fencing. Other holders do not count.
     fn obstacle(&self, t: &Terminal<'_>) -> Option<String> {
         let about = LockQuery { lockspace: self.lockspace.clone(), name: self.name.clone() };
-        let why: ResourceContention = t.ask(api::WHY, &about, SHORT_REQUEST_TIMEOUT).ok()?;
+        let why = tool::request::<api::ExplainContention>(&t.root, &about, SHORT_REQUEST_TIMEOUT).ok()?;
         Some(format!("{} is not granted before {}", self.name, why.waits_for.first()?))
     }
 
@@ -239,12 +234,12 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     command.args(&words[1..]).env(ENV_LOCK_PID, std::process::id().to_string());
     export_value_block(&a.name, &held, &mut command, t);
     let _ = t.out.flush();
-    let gives = HeldLockRef { lockspace: a.lockspace.clone(), lock: held.lock, value: None };
-    let running = match SupervisedCommand::start(&mut command, &t.root, &gives, heirs) {
+    let lock_ref = HeldLockRef { lockspace: a.lockspace.clone(), lock: held.lock, value: None };
+    let running = match SupervisedCommand::start(&mut command, &t.root, &lock_ref, heirs) {
         Ok(running) => running,
         Err(e) => {
             // Ignore errors, because the lock is released anyway when this process exits.
-            let _: Result<serde_json::Value, _> = t.ask(api::UNLOCK, &gives, SHORT_REQUEST_TIMEOUT);
+            let _ = tool::request::<api::Unlock>(&t.root, &lock_ref, SHORT_REQUEST_TIMEOUT);
             let code = if e.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
             return Err(ExitError::new(code, format!("{}: {e}", a.command[0])));
         }
@@ -271,7 +266,7 @@ fn locked(a: &LockArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
             format!("the lock {} was lost before {} had ended: {e}", a.name, a.command[0]),
         )
     };
-    t.ask::<serde_json::Value>(api::UNLOCK, &HeldLockRef { value, ..gives }, SHORT_REQUEST_TIMEOUT)
+    tool::request::<api::Unlock>(&t.root, &HeldLockRef { value, ..lock_ref }, SHORT_REQUEST_TIMEOUT)
         .map_err(lost)?;
     Ok(code)
 }

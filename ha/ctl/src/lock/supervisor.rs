@@ -6,7 +6,6 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use ha_locks::api::{self, HeldLockRef};
@@ -16,6 +15,7 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Signals;
+use task::Task;
 use tool::SHORT_REQUEST_TIMEOUT;
 
 /// The result of a command that held its lock until it exited.
@@ -44,7 +44,7 @@ pub(super) struct SupervisedCommand {
     child: Child,
     heirs: PipeReader,
     is_lost: Arc<AtomicBool>,
-    watch: JoinHandle<()>,
+    watch: Task,
 }
 
 /// Catches the signals that would terminate this process but are meant for the command. Ignored signals stay ignored in both, as
@@ -76,22 +76,22 @@ impl SupervisedCommand {
     pub fn start(
         command: &mut Command,
         root: &base::Root,
-        gives: &HeldLockRef,
+        lock_ref: &HeldLockRef,
         InheritedPipe { reads: heirs, writes }: InheritedPipe,
     ) -> io::Result<SupervisedCommand> {
-        let (family, signals) = (ProcessTree::of(&writes, Some(std::process::id()))?, signals()?);
+        let (tree, signals) = (ProcessTree::of(&writes, Some(std::process::id()))?, signals()?);
         let mut child = command.spawn()?;
         drop(writes);
         let is_lost = Arc::new(AtomicBool::new(false));
-        let (root, gives, told) = (root.clone(), gives.clone(), Arc::clone(&is_lost));
+        let (root, lock_ref, told) = (root.clone(), lock_ref.clone(), Arc::clone(&is_lost));
         let watched = || {
             let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
             let process = pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?;
-            Builder::new().name("lock-signals".into()).spawn(move || pass_on(signals, &process))?;
-            Builder::new().name("lock-watch".into()).spawn(move || {
-                watch(&root, &gives);
+            task::detach("lock-signals", move || pass_on(signals, &process))?;
+            task::spawn("lock-watch", move || {
+                watch(&root, &lock_ref);
                 told.store(true, Ordering::Release);
-                let left = family.end();
+                let left = tree.end();
                 if !left.is_empty() {
                     eprintln!("plinth lock: some of what the command had started does not end: {left:?}");
                 }
@@ -109,26 +109,28 @@ impl SupervisedCommand {
     }
 
     /// Waits for the command. Returns `None` if the lock was lost and all of the command's processes were terminated.
-    pub fn wait(mut self) -> Result<Option<CommandExit>, String> {
-        let status = self.child.wait().map_err(|e| e.to_string())?;
+    pub fn wait(mut self) -> io::Result<Option<CommandExit>> {
+        let status = self.child.wait()?;
         if self.is_lost.load(Ordering::Acquire) {
-            self.watch.join().map_err(|_| "what the command had started may still run")?;
+            self.watch
+                .join()
+                .ok_or_else(|| io::Error::other("what the command had started may still run"))?;
             return Ok(None);
         }
         let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
         // The pipe reports a hangup once no process holds its write end.
         let mut fds = [PollFd::new(&self.heirs, PollFlags::empty())];
-        let is_over = poll(&mut fds, Some(&Timespec::default())).map_err(|e| e.to_string())? > 0;
+        let is_over = poll(&mut fds, Some(&Timespec::default()))? > 0;
         Ok(Some(CommandExit { code, is_used: !is_over }))
     }
 }
 
 /// Blocks until the lock is lost or its state can no longer be confirmed.
-fn watch(root: &base::Root, gives: &HeldLockRef) {
+fn watch(root: &base::Root, lock_ref: &HeldLockRef) {
     let limit = Duration::from_millis(api::LONG_POLL_MS) + SHORT_REQUEST_TIMEOUT;
     loop {
         let asked = std::time::Instant::now();
-        if !matches!(tool::ask::<bool>(root, api::WATCH, gives, limit), Ok(false)) {
+        if !matches!(tool::request::<api::WatchLock>(root, lock_ref, limit), Ok(false)) {
             return;
         }
         std::thread::sleep(Duration::from_millis(api::POLL_INTERVAL_MS).saturating_sub(asked.elapsed()));

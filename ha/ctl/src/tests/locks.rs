@@ -1,5 +1,6 @@
 //! Tests of what `plinth lock` and `dlm_tool` report for a degraded cluster.
 
+use control::Operation;
 use ha_locks::api;
 use serde_json::{Value, json};
 
@@ -7,10 +8,12 @@ use super::{TestHost, bad, domain, four};
 
 #[test]
 fn lock_refusal_reports_pending_fencing() {
-    let machine = TestHost::refusing(&[api::REQUEST_LOCK], "busy", "vg is in use");
+    let machine = TestHost::refusing(&[api::RequestLock::NAME], "busy", "vg is in use");
     for waits_for in [json!(["the fencing of node 3"]), json!([])] {
-        machine
-            .answer(api::WHY, json!({ "master": 1, "holders": [], "waiters": [], "waits_for": waits_for }));
+        machine.answer(
+            api::ExplainContention::NAME,
+            json!({ "master": 1, "holders": [], "waiters": [], "waits_for": waits_for }),
+        );
     }
     let lock = || machine.run(crate::lock::run, "lock -n vg -- true");
     assert_eq!(lock(), bad(75, "plinth lock: vg is not granted before the fencing of node 3\n"));
@@ -22,7 +25,7 @@ fn lockspace_join_reports_missing_quorum() {
     let mut cluster = four();
     (cluster.quorum.quorate, cluster.quorum.why) = (false, "1 of 4 votes".into());
     let machine = TestHost::of(&cluster, &domain());
-    machine.answer(api::JOIN, json!({}));
+    machine.answer(api::JoinLockspace::NAME, json!({}));
     let (code, _, err) = machine.run(crate::dlm_tool::run, "dlm_tool join a");
     assert_eq!((code, &*err), (0, "dlm_tool: no quorum: 1 of 4 votes; it is waited for, a minute at most\n"));
 }
@@ -36,7 +39,7 @@ fn lockspaces_are_listed_as_json() {
             "changes": [1, 1], "fencing": [], "locks": 0, "own_locks": 0, "resources": 0,
         })
     };
-    machine.answer(api::LIST, json!([space("a"), space("b")]));
+    machine.answer(api::ListLockspaces::NAME, json!([space("a"), space("b")]));
     let shown = |line| serde_json::from_str::<Value>(&machine.run(crate::dlm_tool::run, line).1).unwrap();
     assert_eq!(shown("dlm_tool ls --json"), json!([space("a"), space("b")]));
     assert_eq!(shown("dlm_tool ls b --json"), json!([space("b")]));

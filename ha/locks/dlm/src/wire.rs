@@ -272,7 +272,9 @@ impl LockspaceBroadcast {
     /// Encodes the message for the group.
     pub fn encode(&self) -> Vec<u8> {
         // Serializing into a vector cannot fail.
-        postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
+        let encoded = postcard::to_extend(self, vec![VERSION]);
+        debug_assert!(encoded.is_ok(), "{encoded:?}");
+        encoded.unwrap_or_default()
     }
 
     /// Returns `None` if the message has another version or is malformed.
@@ -310,7 +312,9 @@ pub fn head(lockspace: u32, epoch: u64) -> Vec<u8> {
 
 /// Appends a message to a frame.
 pub fn append(frame: &mut Vec<u8>, message: &Message<'_>) {
-    *frame = postcard::to_extend(message, std::mem::take(frame)).unwrap_or_default();
+    let encoded = postcard::to_extend(message, std::mem::take(frame));
+    debug_assert!(encoded.is_ok(), "{encoded:?}");
+    *frame = encoded.unwrap_or_default();
 }
 
 /// The lockspace ID and the epoch of a frame.

@@ -2,34 +2,53 @@
 
 use std::fmt;
 
+use control::{Done, FailureKind, Operation};
 use ha_dlm::Mode;
 use serde::{Deserialize, Serialize};
 
-/// Takes a lock for the calling process. The request is [`TakeLockRequest`], and the reply is [`GrantedLock`].
-pub const LOCK: &str = "lock.take";
-/// Requests a lock for a command that polls for the result, so that it needs no connection while it waits. The request is
-/// [`PolledLockRequest`], and the reply is [`PolledLockState`].
-pub const REQUEST_LOCK: &str = "lock.ask";
-/// Polls for the result of such a request. The request is [`LockPoll`], and the reply is [`PolledLockState`].
-pub const POLL_LOCK: &str = "lock.hear";
-/// Releases a lock. The request is [`HeldLockRef`].
-pub const UNLOCK: &str = "lock.give";
-/// Waits until a lock is lost. The request is [`HeldLockRef`], and the reply says whether the lock is lost.
-pub const WATCH: &str = "lock.watch";
-/// Lists this node's lockspaces, each as a [`LockspaceStatus`].
-pub const LIST: &str = "lock.spaces";
-/// Lists the holders and waiters of a resource. The request is [`LockQuery`], and the reply is [`ResourceContention`].
-pub const WHY: &str = "lock.why";
-/// Lists all locks that this node knows of in a lockspace, each as a [`DumpedLock`]. The request is [`LockQuery`] without a name.
-pub const DUMP: &str = "lock.dump";
-/// Explains the waits in the lockspaces of all nodes, with one [`LockspaceWaits`] per lockspace.
-pub const EXPLAIN: &str = "lock.explain";
-/// Returns the lock manager's recent events as [`EventLogEntry`]s.
-pub const EVENT_LOG: &str = "lock.diary";
-/// Joins a lockspace. The request is [`LockQuery`] without a name.
-pub const JOIN: &str = "lock.join";
-/// Leaves a lockspace. The request is [`LockQuery`] without a name.
-pub const LEAVE: &str = "lock.leave";
+control::operations! {
+    /// Takes a lock for the calling process.
+    TakeLock = "lock.take": TakeLockRequest => GrantedLock;
+    /// Requests a lock for a command that polls for the result, so that it needs no connection while it waits.
+    RequestLock = "lock.ask": PolledLockRequest => PolledLockState;
+    /// Polls for the result of a [`RequestLock`].
+    PollLock = "lock.hear": LockPoll => PolledLockState;
+    /// Releases a lock.
+    Unlock = "lock.give": HeldLockRef => Done;
+    /// Waits until a lock is lost. The reply says whether it is.
+    WatchLock = "lock.watch": HeldLockRef => bool;
+    /// Lists this node's lockspaces.
+    ListLockspaces = "lock.spaces": () => Vec<LockspaceStatus>;
+    /// Lists the holders and waiters of a resource.
+    ExplainContention = "lock.why": LockQuery => ResourceContention;
+    /// Lists all locks that this node knows of in a lockspace. The query has no name.
+    DumpLocks = "lock.dump": LockQuery => Vec<DumpedLock>;
+    /// Explains the waits in the lockspaces of all nodes.
+    ExplainWaits = "lock.explain": () => Vec<LockspaceWaits>;
+    /// Returns the lock manager's recent events.
+    ReadEventLog = "lock.diary": () => Vec<EventLogEntry>;
+    /// Joins a lockspace. The query has no name.
+    JoinLockspace = "lock.join": LockQuery => Done;
+    /// Leaves a lockspace. The query has no name.
+    LeaveLockspace = "lock.leave": LockQuery => Done;
+}
+
+/// TRANSITIONAL: use [`Unlock`].
+pub const UNLOCK: &str = Unlock::NAME;
+/// TRANSITIONAL: use [`ListLockspaces`].
+pub const LIST: &str = ListLockspaces::NAME;
+/// TRANSITIONAL: use [`ExplainContention`].
+pub const WHY: &str = ExplainContention::NAME;
+/// TRANSITIONAL: use [`DumpLocks`].
+pub const DUMP: &str = DumpLocks::NAME;
+/// TRANSITIONAL: use [`ExplainWaits`].
+pub const EXPLAIN: &str = ExplainWaits::NAME;
+/// TRANSITIONAL: use [`ReadEventLog`].
+pub const EVENT_LOG: &str = ReadEventLog::NAME;
+/// TRANSITIONAL: use [`JoinLockspace`].
+pub const JOIN: &str = JoinLockspace::NAME;
+/// TRANSITIONAL: use [`LeaveLockspace`].
+pub const LEAVE: &str = LeaveLockspace::NAME;
 
 /// The longest time for which one request blocks. If many are blocked, a request returns immediately, and the client repeats it
 /// after [`POLL_INTERVAL_MS`].
@@ -38,9 +57,11 @@ pub const LONG_POLL_MS: u64 = 5_000;
 pub const POLL_INTERVAL_MS: u64 = 250;
 
 /// The failure kind of a request that was chosen as a deadlock victim.
-pub const DEADLOCK: &str = "deadlock";
+pub const DEADLOCK: FailureKind = FailureKind::new("deadlock");
 /// The failure kind of a temporary condition: this node has no quorum, or has just lost the lockspace.
-pub const SUSPENDED: &str = "suspended";
+pub const SUSPENDED: FailureKind = FailureKind::new("suspended");
+/// The kind of any other failure of the lock manager.
+pub const LOCK_FAILED: FailureKind = FailureKind::new("lock");
 
 /// A process's lock request.
 #[derive(Clone, Debug, Serialize, Deserialize)]

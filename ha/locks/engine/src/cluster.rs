@@ -5,17 +5,37 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Mono, NodeId};
-use ha_node::group::GroupEvent;
+use ha_node::group::{GroupEvent, GroupSendError};
 use ha_stream::HandshakeParams;
+
+/// The reason why the cluster cannot serve the lock manager.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClusterError {
+    /// The node has not joined a cluster.
+    #[error("this node is in no cluster; `cman_tool join` brings it in")]
+    NotJoined,
+    /// The node was evicted, and has not rejoined.
+    #[error("this node was evicted from its cluster, and is not back yet")]
+    Evicted,
+    /// The daemon is exiting.
+    #[error("the daemon ends")]
+    Exiting,
+    /// The peer is not configured.
+    #[error("cluster.conf has no node {0}")]
+    UnknownNode(NodeId),
+    /// A message of the cluster engine, whose error types are in a higher layer.
+    #[error("{0}")]
+    Engine(String),
+}
 
 /// The cluster, as the lock manager sees it.
 pub trait Cluster: Send + Sync + 'static {
     /// This node's ID.
-    fn me(&self) -> Result<NodeId, String>;
+    fn me(&self) -> Result<NodeId, ClusterError>;
     /// Joins a group.
-    fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, String>;
+    fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, ClusterError>;
     /// The parameters for a handshake with another node. May read files.
-    fn terms(&self, peer: NodeId) -> Result<HandshakeParams, String>;
+    fn terms(&self, peer: NodeId) -> Result<HandshakeParams, ClusterError>;
     /// The addresses of a node, which may be this one. May query a name service.
     fn addresses(&self, node: NodeId) -> Vec<IpAddr>;
 }
@@ -25,7 +45,7 @@ pub trait GroupMember: Send + Sync {
     /// The group's next event, or `None` if none arrives within `patience`.
     fn next(&self, patience: Duration) -> Option<GroupEvent>;
     /// Broadcasts a message to the group.
-    fn send(&self, bytes: &[u8]) -> Result<(), String>;
+    fn send(&self, bytes: &[u8]) -> Result<(), GroupSendError>;
     /// Confirms that everything held before an eviction has been released.
     fn released(&self);
     /// The time at which the node's lease expires.

@@ -13,7 +13,8 @@ use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockReply, LockRequest, Loc
 
 use crate::api::{LONG_POLL_MS, LockPoll, PolledLockRequest, PolledLockState};
 use crate::driver::{Driver, DriverInput};
-use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, LockManagerError, held};
+use crate::error::{LockFailure, LockManagerError, spawn_errno};
+use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, held};
 use crate::processes;
 
 /// A command's lock request.
@@ -73,7 +74,7 @@ impl Driver {
             processes::watch_pipes(pipes, watched, move || drop(inbox.send(DriverInput::Left(ticket))))
         {
             self.let_go(now, ticket);
-            return Err(LockManagerError::Failed(format!("process {} cannot be watched: {e}", wanted.pid)));
+            return Err(LockFailure::WatchThread(wanted.pid, spawn_errno(&e)).into());
         }
         Ok(ticket)
     }
@@ -148,15 +149,15 @@ impl LockManager {
             let why = format!("lockspace {}: its members have not said yet what they have", wanted.lockspace);
             return Ok(PolledLockState::Later(why));
         }
-        let open = |number| processes::pipe(wanted.pid, number).map_err(LockManagerError::Failed);
+        let open = |number| processes::pipe(wanted.pid, number);
         let pipes = [open(asks.pipes[0])?, open(asks.pipes[1])?];
         let (patience_ms, asks) = (wanted.patience_ms, asks.clone());
         let ticket = self.ask(move |driver, now| driver.claim(now, &asks, pipes))??;
-        self.hear(LockPoll { ticket, patience_ms })
+        self.poll(LockPoll { ticket, patience_ms })
     }
 
     /// Polls for a request's result. Blocks for it unless too many callers already do.
-    pub fn hear(
+    pub fn poll(
         &self,
         LockPoll { ticket, patience_ms }: LockPoll,
     ) -> Result<PolledLockState, LockManagerError> {
@@ -168,7 +169,7 @@ impl LockManager {
             // A cancelled or NOQUEUE request completes as soon as its master receives it.
             done = self.poll_claim_timeout(ticket, DRIVER_REPLY_TIMEOUT)?;
             if done.is_none() {
-                return Err(LockManagerError::Failed("the master of this lock does not answer".into()));
+                return Err(LockFailure::PolledMasterTimeout.into());
             }
         }
         let Some((name, done)) = done else { return Ok(PolledLockState::Waits(ticket)) };

@@ -298,10 +298,11 @@ impl Driver {
         let (cluster, inbox) = (Arc::clone(&self.cluster), self.inbox.clone());
         let body = move || {
             std::thread::sleep(pause);
-            let made = links::call(&*cluster, peer);
-            let _ = inbox.send(made.map_or_else(|why| DriverInput::NotMade(peer, why), DriverInput::Made));
+            let made = links::connect(&*cluster, peer);
+            let _ = inbox
+                .send(made.map_or_else(|why| DriverInput::NotMade(peer, why.to_string()), DriverInput::Made));
         };
-        if std::thread::Builder::new().name("lock-call".into()).spawn(body).is_ok() {
+        if task::detach("lock-call", body).is_ok() {
             self.calling.insert(peer, why);
         }
     }

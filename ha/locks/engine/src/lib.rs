@@ -20,6 +20,7 @@ pub mod api;
 mod cluster;
 mod command_locks;
 mod driver;
+mod error;
 mod event_log;
 mod links;
 mod lockspaces;
@@ -32,7 +33,8 @@ mod reports;
 pub mod session;
 pub mod waiter;
 
-pub use cluster::{Cluster, GroupMember};
+pub use cluster::{Cluster, ClusterError, GroupMember};
+pub use error::{LockFailure, LockManagerError, LockManagerStartError};
 pub use ha_dlm::LockRefusal;
 pub use links::PORT;
-pub use manager::{HandoverGuard, LockManager, LockManagerError};
+pub use manager::{HandoverGuard, LockManager};

@@ -3,7 +3,7 @@
 //! The connecting node sends its ID, and both sides prove that they have the cluster key. After that, each message is prefixed
 //! with its length, and is a frame of the state machine, a query or a reply.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,13 +13,14 @@ use std::time::Duration;
 use base::NodeId;
 use block::TxBatch;
 use ha_stream::{
-    EstablishedStream, HandshakeParams, HandshakeStep, Sealer, SendableOpener, SendableSealer,
-    StreamHandshake,
+    EstablishedStream, HandshakeParams, HandshakeStep, Sealer, SecureStreamError, SendableOpener,
+    SendableSealer, StreamHandshake,
 };
 use reactor::SystemEntropy;
 use rustix::net::sockopt;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ClusterError};
+use crate::error::LockManagerStartError;
 
 /// The port on which lock managers listen. The kernel's DLM uses the same one.
 pub const PORT: u16 = 21064;
@@ -39,6 +40,31 @@ const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// show a firewall, which would otherwise stall locks unnoticed.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The reason why a connection was not established, or has ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LinkError {
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Stream(#[from] SecureStreamError),
+    #[error("node {0} is this one")]
+    OwnId(NodeId),
+    #[error("no address of {0} is known")]
+    NoAddress(String),
+    #[error("{0}: {1}")]
+    Connect(SocketAddr, Box<LinkError>),
+    #[error("there is no randomness")]
+    NoEntropy,
+    #[error("it is no lock manager of this version")]
+    Preface,
+    #[error("the connection ended")]
+    Closed,
+    #[error("a message of {0} bytes; 1 to {MESSAGE_MAX} would be right")]
+    MessageSize(usize),
+}
 
 /// The type of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,86 +105,86 @@ fn message(kind: MessageKind, body: &[u8]) -> Vec<u8> {
     [&len[..], &[kind as u8], body].concat()
 }
 
-fn terms(cluster: &dyn Cluster, peer: NodeId) -> Result<HandshakeParams, String> {
-    let terms = cluster.terms(peer)?;
-    if terms.own.life.node == peer { Err(format!("node {peer} is this one")) } else { Ok(terms) }
+fn handshake_params(cluster: &dyn Cluster, peer: NodeId) -> Result<HandshakeParams, LinkError> {
+    let params = cluster.terms(peer)?;
+    if params.own.life.node == peer { Err(LinkError::OwnId(peer)) } else { Ok(params) }
 }
 
 /// Connects to a member.
-pub(crate) fn call(cluster: &dyn Cluster, peer: NodeId) -> Result<EstablishedLink, String> {
-    let terms = terms(cluster, peer)?;
-    let mut why = format!("no address of {} is known", terms.peer.1);
+pub(crate) fn connect(cluster: &dyn Cluster, peer: NodeId) -> Result<EstablishedLink, LinkError> {
+    let params = handshake_params(cluster, peer)?;
+    let mut why = LinkError::NoAddress(params.peer.1.clone());
     for ip in cluster.addresses(peer) {
         let at = SocketAddr::new(ip, PORT);
-        match TcpStream::connect_timeout(&at, IO_TIMEOUT).map_err(|e| e.to_string()).and_then(|socket| {
-            let preface = [&MAGIC[..], &[VERSION], &terms.own.life.node.0.to_be_bytes()].concat();
-            let (meeting, first) =
-                StreamHandshake::call(&terms, &mut SystemEntropy).ok_or("there is no randomness")?;
-            meet(socket, &[preface, first].concat(), meeting, &terms)
+        match TcpStream::connect_timeout(&at, IO_TIMEOUT).map_err(LinkError::Io).and_then(|socket| {
+            let preface = [&MAGIC[..], &[VERSION], &params.own.life.node.0.to_be_bytes()].concat();
+            let (handshake, first) =
+                StreamHandshake::call(&params, &mut SystemEntropy).ok_or(LinkError::NoEntropy)?;
+            complete_handshake(socket, &[preface, first].concat(), handshake, &params)
         }) {
             Ok(made) => return Ok(made),
-            Err(e) => why = format!("{at}: {e}"),
+            Err(e) => why = LinkError::Connect(at, Box::new(e)),
         }
     }
     Err(why)
 }
 
 /// Performs the handshake on an incoming connection.
-pub(crate) fn welcome(cluster: &dyn Cluster, mut socket: TcpStream) -> Result<EstablishedLink, String> {
+pub(crate) fn admit(cluster: &dyn Cluster, mut socket: TcpStream) -> Result<EstablishedLink, LinkError> {
     let mut preface = [0; 9];
-    socket.set_read_timeout(Some(IO_TIMEOUT)).map_err(|e| e.to_string())?;
-    socket.read_exact(&mut preface).map_err(|e| e.to_string())?;
-    let (magic, rest) = preface.split_at(5);
-    if magic != [&MAGIC[..], &[VERSION]].concat() {
-        return Err("it is no lock manager of this version".into());
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    socket.read_exact(&mut preface)?;
+    let [magic @ .., version, a, b, c, d] = preface;
+    if (magic, version) != (MAGIC, VERSION) {
+        return Err(LinkError::Preface);
     }
-    let peer = NodeId(u32::from_be_bytes(rest.try_into().unwrap_or_default()));
-    meet(socket, &[], StreamHandshake::listen(), &terms(cluster, peer)?)
+    let peer = NodeId(u32::from_be_bytes([a, b, c, d]));
+    complete_handshake(socket, &[], StreamHandshake::listen(), &handshake_params(cluster, peer)?)
 }
 
-fn meet(
+fn complete_handshake(
     mut socket: TcpStream,
     first: &[u8],
-    mut meeting: StreamHandshake,
-    terms: &HandshakeParams,
-) -> Result<EstablishedLink, String> {
-    let failed = |e: std::io::Error| e.to_string();
-    socket.set_nodelay(true).map_err(failed)?;
-    socket.set_read_timeout(Some(IO_TIMEOUT)).map_err(failed)?;
-    socket.set_write_timeout(Some(IO_TIMEOUT)).map_err(failed)?;
-    socket.write_all(first).map_err(failed)?;
+    mut handshake: StreamHandshake,
+    params: &HandshakeParams,
+) -> Result<EstablishedLink, LinkError> {
+    socket.set_nodelay(true)?;
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))?;
+    socket.write_all(first)?;
     let mut bytes = [0; 4096];
     loop {
-        let room = meeting.room().min(bytes.len());
-        let count = socket.read(&mut bytes[..room]).map_err(failed)?;
+        let room = handshake.room().min(bytes.len());
+        let count = socket.read(&mut bytes[..room])?;
         if count == 0 {
-            return Err("the connection ended".into());
+            return Err(LinkError::Closed);
         }
-        match meeting.received(terms, &mut SystemEntropy, &bytes[..count]) {
+        match handshake.received(params, &mut SystemEntropy, &bytes[..count]) {
             HandshakeStep::More => {}
-            HandshakeStep::Send(answer) => socket.write_all(&answer).map_err(failed)?,
+            HandshakeStep::Send(answer) => socket.write_all(&answer)?,
             HandshakeStep::Met(met) => {
                 let EstablishedStream { mut sealer, opener, .. } = *met;
                 if !first.is_empty() {
                     write(&mut socket, &mut sealer, &[message(MessageKind::Hello, &[])])?;
                 }
                 let (sealer, opener) = (sealer.loosen(), opener.loosen());
-                return Ok(EstablishedLink { peer: terms.peer.0, socket, sealer, opener });
+                return Ok(EstablishedLink { peer: params.peer.0, socket, sealer, opener });
             }
             HandshakeStep::Failed(fault, last) => {
+                // The peer may have closed the connection already.
                 let _ = socket.write_all(&last);
-                return Err(fault.to_string());
+                return Err(fault.into());
             }
         }
     }
 }
 
-fn write(socket: &mut TcpStream, sealer: &mut Sealer, messages: &[Vec<u8>]) -> Result<(), String> {
+fn write(socket: &mut TcpStream, sealer: &mut Sealer, messages: &[Vec<u8>]) -> Result<(), LinkError> {
     let mut batch = TxBatch::default();
     messages.iter().for_each(|message| batch.put(message));
-    sealer.seal(&mut batch).map_err(|e| e.to_string())?;
+    sealer.seal(&mut batch)?;
     let parts: Vec<&[u8]> = batch.segments.iter().map(|&segment| batch.bytes(segment)).collect();
-    socket.write_all(&parts.concat()).map_err(|e| e.to_string())
+    Ok(socket.write_all(&parts.concat())?)
 }
 
 impl EstablishedLink {
@@ -169,7 +195,7 @@ impl EstablishedLink {
         number: u64,
         heard: impl Fn(MessageKind, Vec<u8>) -> bool + Send + 'static,
         ended: impl FnOnce(String) + Send + 'static,
-    ) -> std::io::Result<Link> {
+    ) -> io::Result<Link> {
         let EstablishedLink { socket, sealer, opener, .. } = self;
         socket.set_read_timeout(None)?;
         sockopt::set_socket_keepalive(&socket, true)?;
@@ -179,11 +205,10 @@ impl EstablishedLink {
         let ((out, waiting), waiting_bytes) = (channel(), Arc::default());
         let bytes = Arc::clone(&waiting_bytes);
         let (reads, writes) = (socket.try_clone()?, socket.try_clone()?);
-        let start = |name: &str| std::thread::Builder::new().name(name.into());
-        start("lock-writer").spawn(move || send(writes, sealer, &waiting, &bytes))?;
-        start("lock-reader").spawn(move || {
+        task::detach("lock-writer", move || send(writes, sealer, &waiting, &bytes))?;
+        task::detach("lock-reader", move || {
             let why = receive(reads, opener, heard).err();
-            ended(why.unwrap_or_else(|| "this node ended it".into()));
+            ended(why.map_or_else(|| "this node ended it".into(), |why| why.to_string()));
         })?;
         Ok(Link { number, socket, out, waiting_bytes })
     }
@@ -216,16 +241,16 @@ fn receive(
     mut socket: TcpStream,
     opener: SendableOpener,
     heard: impl Fn(MessageKind, Vec<u8>) -> bool,
-) -> Result<(), String> {
+) -> Result<(), LinkError> {
     let (mut there, mut bytes, mut opener) = (Vec::new(), vec![0; 64 * 1024], opener.settle());
     loop {
-        match opener.read(&mut bytes).map_err(|e| e.to_string())? {
+        match opener.read(&mut bytes)? {
             0 => {
                 let Some(mut room) = opener.room() else { continue };
-                let count = socket.read(&mut room.staging).map_err(|e| e.to_string())?;
+                let count = socket.read(&mut room.staging)?;
                 opener.filled(room, count);
                 if count == 0 {
-                    return Err("the connection ended".into());
+                    return Err(LinkError::Closed);
                 }
             }
             count => there.extend_from_slice(&bytes[..count]),
@@ -234,7 +259,7 @@ fn receive(
         while let Some((len, more)) = rest.split_first_chunk::<4>() {
             let len = u32::from_be_bytes(*len) as usize;
             if len == 0 || len > MESSAGE_MAX {
-                return Err(format!("a message of {len} bytes; 1 to {MESSAGE_MAX} would be right"));
+                return Err(LinkError::MessageSize(len));
             }
             let Some((message, more)) = more.split_at_checked(len) else { break };
             let kind = match message[0] {
@@ -258,10 +283,10 @@ fn receive(
 pub(crate) fn listen(
     cluster: &Arc<dyn Cluster>,
     made: impl Fn(EstablishedLink) -> bool + Clone + Send + 'static,
-) -> Result<Vec<SocketAddr>, String> {
+) -> Result<Vec<SocketAddr>, LockManagerStartError> {
     let me = cluster.me()?;
     let mut bound = Vec::new();
-    let mut why = format!("no address of this node ({me}) is known");
+    let mut why = LockManagerStartError::NoAddress(me);
     for ip in cluster.addresses(me) {
         let at = SocketAddr::new(ip, PORT);
         match std::net::TcpListener::bind(at) {
@@ -269,12 +294,9 @@ pub(crate) fn listen(
                 bound.push(at);
                 let (cluster, made) = (Arc::clone(cluster), made.clone());
                 let body = move || accept(&listener, &cluster, &made);
-                std::thread::Builder::new()
-                    .name("lock-listener".into())
-                    .spawn(body)
-                    .map_err(|e| e.to_string())?;
+                task::detach("lock-listener", body)?;
             }
-            Err(e) => why = format!("{at}: {e}"),
+            Err(e) => why = LockManagerStartError::Bind(at, e),
         }
     }
     if bound.is_empty() { Err(why) } else { Ok(bound) }
@@ -297,13 +319,13 @@ fn accept(
         }
         let (cluster, made, place) = (Arc::clone(cluster), made.clone(), Arc::clone(&callers));
         let body = move || {
-            match welcome(&*cluster, socket) {
+            match admit(&*cluster, socket) {
                 Ok(new) => drop(made(new)),
                 Err(why) => tracing::debug!("locks: a connection is refused: {why}"),
             }
             drop(place);
         };
         // If no thread can be started, the peer connects again.
-        let _ = std::thread::Builder::new().name("lock-caller".into()).spawn(body);
+        let _ = task::detach("lock-caller", body);
     }
 }

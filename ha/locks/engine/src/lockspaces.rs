@@ -9,6 +9,7 @@ use ha_node::group::GroupEvent;
 
 use crate::cluster::GroupMember;
 use crate::driver::{Driver, DriverInput};
+use crate::error::{LockFailure, spawn_errno};
 
 /// The maximum number of queued messages to a group.
 const QUEUED_BROADCASTS_MAX: usize = 4096;
@@ -160,7 +161,7 @@ impl Driver {
             }
             member.released();
         };
-        if let Err(e) = std::thread::Builder::new().name("lock-release".into()).spawn(body) {
+        if let Err(e) = task::detach("lock-release", body) {
             tracing::error!("a lockspace is lost: {e}: this node is no member before it restarts");
         }
     }
@@ -195,18 +196,23 @@ impl Driver {
     }
 
     /// Adds a lockspace. This node is a member as soon as the group confirms it.
-    pub fn come(&mut self, name: &str, tail: u8, member: &Arc<dyn GroupMember>) -> Result<(), String> {
-        self.dlm.join(name, tail).map_err(|e| e.to_string())?;
+    pub fn add_lockspace(
+        &mut self,
+        name: &str,
+        tail: u8,
+        member: &Arc<dyn GroupMember>,
+    ) -> Result<(), LockFailure> {
+        self.dlm.join(name, tail).map_err(LockFailure::JoinRefused)?;
         let (words, said) = sync_channel::<Vec<u8>>(QUEUED_BROADCASTS_MAX);
         let thread = |body: Box<dyn FnOnce() + Send>| {
-            std::thread::Builder::new().name("lock-group".into()).spawn(body).map_err(|e| e.to_string())
+            task::detach("lock-group", body).map_err(|e| LockFailure::GroupThread(spawn_errno(&e)))
         };
         let (of, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
         thread(Box::new(move || {
             for word in said {
                 let Some(member) = of.upgrade() else { return };
                 if let Err(why) = member.send(&word) {
-                    let _ = inbox.send(DriverInput::Parted(group, why));
+                    let _ = inbox.send(DriverInput::Parted(group, why.to_string()));
                     return;
                 }
             }

@@ -11,6 +11,7 @@ use ha_dlm::{Completion, Flags, LockId, LockRefusal, LockReply, LockRequest, Loc
 use crate::api::{GrantedLock, HeldLockRef, TakeLockRequest};
 use crate::cluster::Cluster;
 use crate::driver::{Driver, DriverInput};
+use crate::error::{LockFailure, LockManagerError, LockManagerStartError, spawn_errno};
 use crate::links;
 use crate::lockspaces::LossWatcher;
 
@@ -24,32 +25,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const BLOCKED_POLLS_MAX: usize = 32;
 const BLOCKED_WATCHES_MAX: usize = 8;
 
-/// The reason why a lock request or a query failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LockManagerError {
-    /// Others hold the lock, and did not release it in time.
-    #[error("{0} is in use")]
-    Busy(String),
-    /// The request was chosen as a deadlock victim.
-    #[error("{0} and others wait for each other: this request gives way; `plinth dlm explain` names them")]
-    Deadlock(String),
-    /// The state machine refused the request.
-    #[error("{0}")]
-    Refused(#[from] LockRefusal),
-    /// This node has lost the lockspace in the meantime, with all of its locks there.
-    #[error("{0}: this node has lost the lockspace")]
-    Lost(String),
-    /// Any other failure, such as a missing lockspace or cluster.
-    #[error("{0}")]
-    Failed(String),
-}
-
-impl LockManagerError {
-    pub(crate) fn silent() -> LockManagerError {
-        LockManagerError::Failed("the lock manager does not answer".into())
-    }
-}
-
 /// Runs `call` on the lock manager's thread, and waits for its result.
 pub(crate) fn call<T: Send + 'static>(
     inbox: &SyncSender<DriverInput>,
@@ -57,8 +32,8 @@ pub(crate) fn call<T: Send + 'static>(
 ) -> Result<T, LockManagerError> {
     let (tell, told) = sync_channel(1);
     let call = DriverInput::Call(Box::new(move |driver, now| drop(tell.try_send(call(driver, now)))));
-    inbox.send(call).map_err(|_| LockManagerError::silent())?;
-    told.recv_timeout(DRIVER_REPLY_TIMEOUT).map_err(|_| LockManagerError::silent())
+    inbox.send(call).map_err(|_| LockFailure::NoReply)?;
+    told.recv_timeout(DRIVER_REPLY_TIMEOUT).map_err(|_| LockFailure::NoReply.into())
 }
 
 /// The lock manager of this node. Its threads end with the process.
@@ -67,7 +42,7 @@ pub struct LockManager {
     pub(crate) cluster: Arc<dyn Cluster>,
     me: NodeId,
     /// Serializes joining and leaving lockspaces.
-    doors: Mutex<()>,
+    membership_changes: Mutex<()>,
     pub(crate) hears: BlockingPermits,
     watches: BlockingPermits,
 }
@@ -105,17 +80,16 @@ impl Drop for BlockingPermit<'_> {
 
 impl LockManager {
     /// Starts the lock manager, and listens on this node's addresses.
-    pub fn start(cluster: Arc<dyn Cluster>) -> Result<LockManager, String> {
+    pub fn start(cluster: Arc<dyn Cluster>) -> Result<LockManager, LockManagerStartError> {
         let me = cluster.me()?;
         let (inbox, inputs) = sync_channel(INPUTS_MAX);
         let callers = inbox.clone();
         links::listen(&cluster, move |made| callers.send(DriverInput::Made(made)).is_ok())?;
         let driver = Driver::new(me, Arc::clone(&cluster), inbox.clone());
-        let thread = std::thread::Builder::new().name("locks".into());
-        thread.spawn(move || driver.run(&inputs)).map_err(|e| e.to_string())?;
+        task::detach("locks", move || driver.run(&inputs))?;
         let (hears, watches) =
             (BlockingPermits::new(BLOCKED_POLLS_MAX), BlockingPermits::new(BLOCKED_WATCHES_MAX));
-        Ok(LockManager { inbox, cluster, me, doors: Mutex::default(), hears, watches })
+        Ok(LockManager { inbox, cluster, me, membership_changes: Mutex::default(), hears, watches })
     }
 
     pub(crate) fn ask<T: Send + 'static>(
@@ -136,14 +110,14 @@ impl LockManager {
 
     /// Starts joining a lockspace if necessary. Returns whether it is already usable.
     pub(crate) fn enter(&self, lockspace: &str, tail: u8) -> Result<bool, LockManagerError> {
-        let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
+        let _serialized = self.membership_changes.lock().unwrap_or_else(PoisonError::into_inner);
         let name = lockspace.to_owned();
         if let Some(is_ready) = self.ask(move |driver, _| Some(driver.spaces.get(&name)?.is_ready()))? {
             return Ok(is_ready);
         }
-        let member = self.cluster.join(&group_name(lockspace)).map_err(LockManagerError::Failed)?;
+        let member = self.cluster.join(&group_name(lockspace)).map_err(LockFailure::Cluster)?;
         let name = lockspace.to_owned();
-        self.ask(move |driver, _| driver.come(&name, tail, &member))?.map_err(LockManagerError::Failed)?;
+        self.ask(move |driver, _| driver.add_lockspace(&name, tail, &member))??;
         Ok(false)
     }
 
@@ -154,29 +128,25 @@ impl LockManager {
             Some(_) => drop(tell.try_send(())),
             None => {}
         })?;
-        told.recv_timeout(JOIN_TIMEOUT).map_err(|e| {
-            let why = match e {
-                RecvTimeoutError::Timeout => "timed out joining it: the cluster has no quorum, or its members have not reported their locks",
-                RecvTimeoutError::Disconnected => "this node is not in it any more",
-            };
-            LockManagerError::Failed(format!("lockspace {lockspace}: {why}"))
+        told.recv_timeout(JOIN_TIMEOUT).map_err(|e| match e {
+            RecvTimeoutError::Timeout => LockFailure::JoinTimeout(lockspace.to_owned()).into(),
+            RecvTimeoutError::Disconnected => LockFailure::JoinAborted(lockspace.to_owned()).into(),
         })
     }
 
     /// Leaves a lockspace in which no process of this node has locks.
     pub fn leave(&self, lockspace: &str) -> Result<(), LockManagerError> {
-        let _door = self.doors.lock().unwrap_or_else(PoisonError::into_inner);
+        let _serialized = self.membership_changes.lock().unwrap_or_else(PoisonError::into_inner);
         let (name, (tell, told)) = (lockspace.to_owned(), sync_channel(1));
-        let missing = format!("this node is not in lockspace {lockspace}");
+        let missing = LockFailure::NotJoined(lockspace.to_owned());
         let member = self.ask(move |driver, now| {
             let locks = driver.dlm.lockspace(&name).ok_or_else(|| missing.clone())?;
             check_unused(&name, locks)?;
             locks.retire(now);
             let space = driver.spaces.get_mut(&name).ok_or(missing)?;
             space.leaves.push(tell);
-            Ok(Arc::downgrade(&space.member))
-        })?;
-        let member = member.map_err(LockManagerError::Failed)?;
+            Ok::<_, LockFailure>(Arc::downgrade(&space.member))
+        })??;
         // Leave even if the others do not reply, which loses only value blocks.
         if told.recv_timeout(DRIVER_REPLY_TIMEOUT).is_err() {
             let name = lockspace.to_owned();
@@ -188,7 +158,7 @@ impl LockManager {
                     .map_or(Ok(()), |locks| check_unused(&name, locks))
                     .map(|()| driver.retire(&name))
             });
-            left?.map_err(LockManagerError::Failed)?;
+            left??;
         }
         // Wait until the last reference to the membership is dropped. Only then has the node left the group, and can it rejoin.
         let until = Instant::now() + DRIVER_REPLY_TIMEOUT;
@@ -224,7 +194,7 @@ impl LockManager {
         let token = self.ask(|driver, _| driver.number())?;
         let done = self.end_of((lockspace, name), Duration::from_millis(*patience_ms), move |driver, now| {
             if let Err(e) = driver.watch(pid) {
-                return Err(LockManagerError::Failed(format!("process {pid} cannot be watched: {e}")));
+                return Err(LockFailure::WatchThread(pid, spawn_errno(&e)).into());
             }
             let flags = Flags::VALBLK.with(tries);
             let request = LockRequest { name: mine.name.as_bytes(), mode: mine.mode, flags, pid, token };
@@ -289,7 +259,7 @@ impl LockManager {
         // The lock may have been granted just now, so wait for the actual result.
         self.ask(move |driver, now| driver.dlm.lockspace(&space).map(|space| space.cancel(now, lock)))?;
         told.recv_timeout(DRIVER_REPLY_TIMEOUT)
-            .map_err(|_| LockManagerError::Failed(format!("{name}: its master does not answer")))
+            .map_err(|_| LockFailure::MasterTimeout(name.to_owned()).into())
     }
 
     /// Releases a lock.
@@ -356,10 +326,10 @@ impl LockManager {
     }
 }
 
-fn check_unused(name: &str, locks: &ha_dlm::Lockspace) -> Result<(), String> {
+fn check_unused(name: &str, locks: &ha_dlm::Lockspace) -> Result<(), LockFailure> {
     match locks.counts() {
         (_, 0, _) => Ok(()),
-        (_, own, _) => Err(format!("lockspace {name}: processes of this node have {own} locks there")),
+        (_, own, _) => Err(LockFailure::LockspaceInUse(name.to_owned(), own)),
     }
 }
 
@@ -372,9 +342,7 @@ pub(crate) fn held(name: &str, done: &Completion) -> Result<GrantedLock, LockMan
         }),
         LockStatus::Again | LockStatus::Cancelled => Err(LockManagerError::Busy(name.to_owned())),
         LockStatus::Deadlock => Err(LockManagerError::Deadlock(name.to_owned())),
-        LockStatus::Full => {
-            Err(LockManagerError::Failed(format!("{name}: its master has no room for another lock")))
-        }
+        LockStatus::Full => Err(LockFailure::MasterFull(name.to_owned()).into()),
         LockStatus::Unlocked | LockStatus::Lost => Err(LockManagerError::Lost(name.to_owned())),
     }
 }

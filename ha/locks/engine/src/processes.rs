@@ -8,6 +8,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, Mode, OFlags, fstat, open};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
+use crate::error::LockFailure;
 use crate::process_tree::ProcessTree;
 
 const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
@@ -29,13 +30,13 @@ pub(crate) fn command(pid: u32) -> String {
 }
 
 /// Opens the read end of a pipe that a process has open.
-pub(crate) fn pipe(pid: u32, number: i32) -> Result<OwnedFd, String> {
+pub(crate) fn pipe(pid: u32, number: i32) -> Result<OwnedFd, LockFailure> {
     let at = format!("/proc/{pid}/fd/{number}");
     let pipe = open(&at, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())
-        .map_err(|e| format!("{at}: {e}"))?;
-    let mode = fstat(&pipe).map_err(|e| format!("{at}: {e}"))?.st_mode;
+        .map_err(|e| LockFailure::OpenPipe(at.clone(), e))?;
+    let mode = fstat(&pipe).map_err(|e| LockFailure::OpenPipe(at.clone(), e))?.st_mode;
     let is_pipe = FileType::from_raw_mode(mode) == FileType::Fifo;
-    if is_pipe { Ok(pipe) } else { Err(format!("{at} is no pipe")) }
+    if is_pipe { Ok(pipe) } else { Err(LockFailure::NotAPipe(at)) }
 }
 
 fn wait(fd: impl AsFd, what: PollFlags) {
@@ -62,7 +63,7 @@ pub(crate) fn watch_pipes(
         drop(is_lost);
         ended();
     };
-    std::thread::Builder::new().name("lock-holder".into()).spawn(body).map(drop)
+    task::detach("lock-holder", body)
 }
 
 /// Whether a pipe has no writer left. Waits briefly for that.
@@ -80,7 +81,7 @@ pub(crate) fn watch(pid: u32, ended: impl FnOnce() + Send + 'static) -> std::io:
         }
         ended();
     };
-    std::thread::Builder::new().name("lock-holder".into()).spawn(body).map(drop)
+    task::detach("lock-holder", body)
 }
 
 #[cfg(test)]
@@ -130,6 +131,6 @@ mod tests {
         assert!(!heir.wait().unwrap().success());
         told.recv().unwrap();
         let null = std::fs::File::open("/dev/null").unwrap();
-        assert!(pipe(std::process::id(), null.as_raw_fd()).unwrap_err().ends_with("is no pipe"));
+        assert!(pipe(std::process::id(), null.as_raw_fd()).unwrap_err().to_string().ends_with("is no pipe"));
     }
 }

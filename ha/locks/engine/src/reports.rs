@@ -9,8 +9,9 @@ use base::NodeId;
 
 use crate::api::{DumpedLock, EventLogEntry, LockParty, LockspaceStatus, LockspaceWaits, ResourceContention};
 use crate::driver::DriverInput;
+use crate::error::{LockFailure, LockManagerError, spawn_errno};
 use crate::links::{self, MessageKind};
-use crate::manager::{LockManager, LockManagerError};
+use crate::manager::LockManager;
 use crate::peer_queries::{PeerQuery, PeerReply, party};
 
 /// The timeout for replies from other nodes.
@@ -37,25 +38,22 @@ impl LockManager {
 
     /// Connects to the nodes that share no lockspace with this one. A node that has never had a lockspace does not listen.
     fn reach(&self, nodes: &[NodeId]) -> Result<(), LockManagerError> {
-        let mut strangers = nodes.to_vec();
-        let strangers = self.ask(move |driver, _| {
-            strangers.retain(|node| driver.is_unknown_peer(*node));
-            strangers
+        let mut unconnected = nodes.to_vec();
+        let unconnected = self.ask(move |driver, _| {
+            unconnected.retain(|node| driver.is_unknown_peer(*node));
+            unconnected
         })?;
-        let (tell, told) = sync_channel(strangers.len());
-        for peer in strangers {
+        let (tell, told) = sync_channel(unconnected.len());
+        for peer in unconnected {
             let (cluster, tell) = (Arc::clone(&self.cluster), tell.clone());
-            let body = move || drop(tell.try_send(links::call(&*cluster, peer)));
-            let thread = std::thread::Builder::new().name("lock-call".into());
-            thread
-                .spawn(body)
-                .map_err(|e| LockManagerError::Failed(format!("node {peer} cannot be asked: {e}")))?;
+            let body = move || drop(tell.try_send(links::connect(&*cluster, peer)));
+            task::detach("lock-call", body).map_err(|e| LockFailure::ConnectThread(peer, spawn_errno(&e)))?;
         }
         drop(tell);
         let until = Instant::now() + PEER_REPLY_TIMEOUT;
         while let Ok(made) = told.recv_timeout(until.saturating_duration_since(Instant::now())) {
             let Ok(made) = made else { continue };
-            self.inbox.send(DriverInput::Made(made)).map_err(|_| LockManagerError::silent())?;
+            self.inbox.send(DriverInput::Made(made)).map_err(|_| LockFailure::NoReply)?;
         }
         Ok(())
     }
@@ -63,7 +61,7 @@ impl LockManager {
     /// All locks of a lockspace that this node knows of.
     pub fn dump(&self, lockspace: &str) -> Result<Vec<DumpedLock>, LockManagerError> {
         let name = lockspace.to_owned();
-        let missing = format!("this node is not in lockspace {lockspace}");
+
         self.ask(move |driver, now| {
             let space = driver.dlm.lockspace(&name)?;
             let one = |(name, holder): (ha_dlm::ResourceName, ha_dlm::Holder)| DumpedLock {
@@ -73,13 +71,13 @@ impl LockManager {
             };
             Some(space.dump(now).map(one).collect())
         })?
-        .ok_or(LockManagerError::Failed(missing))
+        .ok_or_else(|| LockFailure::NotJoined(lockspace.to_owned()).into())
     }
 
     /// The holders and waiters of a resource according to its master, with the names of all processes.
     pub fn why(&self, lockspace: &str, name: &str) -> Result<ResourceContention, LockManagerError> {
         let (space, resource) = (lockspace.to_owned(), name.to_owned());
-        let missing = || LockManagerError::Failed(format!("this node is not in lockspace {lockspace}"));
+        let missing = || LockFailure::NotJoined(lockspace.to_owned());
         let found = self.ask(move |driver, now| driver.why(now, &space, &resource))?.ok_or_else(missing)?;
         self.complete((self.me().0, found), lockspace, name)
     }
@@ -104,7 +102,7 @@ impl LockManager {
                 return self.complete((member, found), lockspace, name);
             }
         }
-        Err(LockManagerError::Failed(format!("no node that answers is in lockspace {lockspace}")))
+        Err(LockFailure::NoReachableMember(lockspace.to_owned()).into())
     }
 
     /// Completes one node's report on a resource with what only the master knows, and with the process names from each node.
@@ -166,7 +164,7 @@ impl LockManager {
     }
 
     /// The lock manager's recent events, oldest first.
-    pub fn diary(&self) -> Result<Vec<EventLogEntry>, LockManagerError> {
+    pub fn event_log(&self) -> Result<Vec<EventLogEntry>, LockManagerError> {
         self.ask(|driver, _| driver.diary.lines())
     }
 

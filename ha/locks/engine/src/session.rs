@@ -17,7 +17,8 @@ use ha_node::group::GroupEvent;
 
 use crate::cluster::GroupMember;
 use crate::driver::{Driver, DriverInput};
-use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, LockManagerError, call};
+use crate::error::{LockFailure, LockManagerError};
+use crate::manager::{DRIVER_REPLY_TIMEOUT, LockManager, call};
 
 /// The number of token bits that belong to the caller. The higher bits identify the session, and are 0 in the driver's own
 /// tokens.
@@ -164,9 +165,7 @@ impl Sessions {
 
     fn add(&mut self, open: OpenSession) -> Result<u16, LockManagerError> {
         if self.all.len() >= SESSIONS_MAX {
-            return Err(LockManagerError::Failed(format!(
-                "this node has {SESSIONS_MAX} sessions of locks already"
-            )));
+            return Err(LockFailure::TooManySessions(SESSIONS_MAX).into());
         }
         // Avoid reusing the number of a session that has just ended, because replies to it may still be in flight.
         loop {
@@ -363,7 +362,7 @@ impl Session {
         let begin = DriverInput::Call(Box::new(move |driver, now| {
             driver.submit_session_requests(now, number, &asks);
         }));
-        self.inbox.send(begin).map_err(|_| LockManagerError::silent())
+        self.inbox.send(begin).map_err(|_| LockFailure::NoReply.into())
     }
 
     /// Broadcasts a message to the sessions of all members, including this one, in one total order. A caller with more to send
@@ -371,7 +370,7 @@ impl Session {
     pub fn say(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
         let number = self.number;
         let say = DriverInput::Call(Box::new(move |driver, _| driver.broadcast_for_session(number, &bytes)));
-        self.inbox.send(say).map_err(|_| LockManagerError::silent())
+        self.inbox.send(say).map_err(|_| LockFailure::NoReply.into())
     }
 
     /// Takes a lock if it is available immediately, and returns `None` if others block it. Waits for the master's reply, but not
@@ -391,13 +390,12 @@ impl Session {
             driver.sessions.all.get_mut(&number).and_then(|open| open.tries.insert(token, tell));
             driver.submit_session_requests(now, number, &[ask]);
         };
-        self.inbox.send(DriverInput::Call(Box::new(begin))).map_err(|_| LockManagerError::silent())?;
+        self.inbox.send(DriverInput::Call(Box::new(begin))).map_err(|_| LockFailure::NoReply)?;
         let end = told.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {
             call(&self.inbox, move |driver, _| {
                 driver.sessions.all.get_mut(&number).and_then(|open| open.tries.remove(&token)).is_some()
             })?;
-            told.try_recv()
-                .map_err(|_| LockManagerError::Failed(format!("{name}: its master does not answer")))
+            told.try_recv().map_err(|_| LockManagerError::from(LockFailure::MasterTimeout(name.to_string())))
         })??;
         match end.status {
             LockStatus::Again => Ok(None),

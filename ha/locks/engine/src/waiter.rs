@@ -9,8 +9,8 @@ use base::Root;
 use control::{CallError, ControlClient};
 
 use crate::api::{
-    GrantedLock, LONG_POLL_MS, LockPoll, POLL_INTERVAL_MS, POLL_LOCK, PolledLockRequest, PolledLockState,
-    REQUEST_LOCK, SUSPENDED,
+    GrantedLock, LONG_POLL_MS, LockPoll, POLL_INTERVAL_MS, PollLock, PolledLockRequest, PolledLockState,
+    RequestLock, SUSPENDED,
 };
 
 /// The timeout for a reply from the daemon.
@@ -47,12 +47,11 @@ impl Waiter {
         let asked = Instant::now();
         let mut client = ControlClient::connect(root)?;
         let answer = match self.ticket {
-            Some(ticket) => client.call(
-                POLL_LOCK,
+            Some(ticket) => client.request::<PollLock>(
                 &LockPoll { ticket, patience_ms: asks.wanted.patience_ms },
                 DAEMON_REPLY_TIMEOUT,
             ),
-            None => client.call(REQUEST_LOCK, asks, DAEMON_REPLY_TIMEOUT),
+            None => client.request::<RequestLock>(asks, DAEMON_REPLY_TIMEOUT),
         };
         drop(client);
         let round = match answer {

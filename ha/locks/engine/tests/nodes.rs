@@ -202,7 +202,7 @@ fn all_nodes_report_locks_blocked_by_failed_node() {
     wait_for_value("the end of contention", || {
         Some(explained()).filter(|all| all.waits_for.is_empty() && all.contended.is_empty())
     });
-    let diary: Vec<String> = nodes.node(1).diary().unwrap().into_iter().map(|line| line.text).collect();
+    let diary: Vec<String> = nodes.node(1).event_log().unwrap().into_iter().map(|line| line.text).collect();
     for part in
         ["members 1 2; joined; left 3; to be fenced 3", "node 3 is harmless", "change 2 is over after"]
     {

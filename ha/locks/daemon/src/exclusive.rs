@@ -1,0 +1,182 @@
+//! Exclusive rights to volumes whose groups have no locking of their own. While the node is in a cluster, each right is a cluster
+//! lock.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use base::lock;
+use control::Failure;
+use ha_dlm::{LockRefusal, Mode};
+use ha_locks::api::{HeldLockRef, TakeLockRequest};
+use ha_locks::{ClusterError, LockManager, LockManagerError};
+
+use crate::host::{LockHost, QuorumState};
+use crate::service::LockService;
+
+/// The lockspace of these locks.
+const LOCKSPACE: &str = "plinth_volumes";
+/// How long to tolerate a suspension. Every membership change suspends a node briefly.
+const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the members of a quorate cluster may take to report their locks.
+const LOCKSPACE_JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The reason why this node did not get the exclusive right to a volume.
+#[derive(Debug, thiserror::Error)]
+pub enum ExclusiveLockError {
+    /// Another node holds the lock.
+    #[error("in use on node {node}, for {seconds:.0} s")]
+    Held {
+        /// The holder's node ID.
+        node: u32,
+        /// How long it has held the lock.
+        seconds: f64,
+    },
+    /// Another node holds the lock, and it is unknown which.
+    #[error("in use on another node")]
+    HeldByUnknown,
+    /// The node left its cluster while it was joining the lockspace.
+    #[error("not to be had: this node has left its cluster")]
+    LeftCluster,
+    /// The node has no quorum, with this explanation.
+    #[error("not to be had: this node has {0}")]
+    Inquorate(String),
+    /// The cluster has not admitted the node yet.
+    #[error("not to be had: this node is not let in yet; `fence_tool ls` says which fencing that waits for")]
+    NotAdmitted,
+    /// The other members did not report their locks in time.
+    #[error("not to be had: the other nodes have not said yet what they use")]
+    JoinTimeout,
+    /// The thread that joins the lockspace could not be started.
+    #[error("not to be had: cannot start a thread: {0}")]
+    Thread(std::io::Error),
+    /// The lock manager is not available.
+    #[error("not to be had: {0}")]
+    NoLockManager(Failure),
+    /// The lock request failed.
+    #[error("not to be had: {0}")]
+    Request(LockManagerError),
+}
+
+#[derive(Default)]
+pub(crate) struct ExclusiveLocks {
+    /// The lock ID of each right, by name.
+    locks: Mutex<BTreeMap<String, u64>>,
+    /// When a background thread started to join the lockspace. That can take as long as the cluster lacks quorum.
+    joining: Mutex<Option<Instant>>,
+}
+
+fn lock_ref(lock: u64) -> HeldLockRef {
+    HeldLockRef { lockspace: LOCKSPACE.to_owned(), lock, value: None }
+}
+
+/// Starts to join the lockspace in the background, unless a join is already in flight. Returns when that join began.
+fn start_join(manager: &Arc<LockManager>, rights: &Arc<ExclusiveLocks>) -> std::io::Result<Instant> {
+    let mut joining = lock(&rights.joining);
+    if let Some(since) = *joining {
+        return Ok(since);
+    }
+    let (manager, shared) = (Arc::clone(manager), Arc::clone(rights));
+    task::detach("lock-join", move || {
+        if let Err(e) = manager.join(LOCKSPACE) {
+            tracing::info!("{e}");
+        }
+        *lock(&shared.joining) = None;
+    })?;
+    Ok(*joining.insert(Instant::now()))
+}
+
+/// Joins the lockspace. This delays the volumes of other groups, so it waits only while the join can be expected to succeed.
+fn join(
+    host: &dyn LockHost,
+    manager: &Arc<LockManager>,
+    rights: &Arc<ExclusiveLocks>,
+) -> Result<(), ExclusiveLockError> {
+    let space = || manager.lockspaces().unwrap_or_default().into_iter().find(|space| space.name == LOCKSPACE);
+    if space().is_some_and(|space| space.is_joined && space.is_quorate) {
+        return Ok(());
+    }
+    let since = start_join(manager, rights).map_err(ExclusiveLockError::Thread)?;
+    let began = Instant::now();
+    loop {
+        let space = space();
+        if space.as_ref().is_some_and(|space| space.is_joined && space.is_quorate) {
+            return Ok(());
+        }
+        let is_late = since.elapsed() >= SUSPENSION_TIMEOUT;
+        match host.quorum() {
+            QuorumState::Outside => return Err(ExclusiveLockError::LeftCluster),
+            QuorumState::Inquorate(why) if is_late || space.is_some_and(|space| !space.is_quorate) => {
+                return Err(ExclusiveLockError::Inquorate(why));
+            }
+            QuorumState::AwaitingAdmission if is_late => {
+                return Err(ExclusiveLockError::NotAdmitted);
+            }
+            _ if began.elapsed() >= LOCKSPACE_JOIN_TIMEOUT => {
+                return Err(ExclusiveLockError::JoinTimeout);
+            }
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}
+
+impl LockService {
+    /// Acquires a right unless this node already holds it, waiting up to `timeout` for the current holder. Outside a cluster, it
+    /// always succeeds.
+    pub fn acquire_exclusive(
+        &self,
+        host: &Arc<dyn LockHost>,
+        name: &str,
+        timeout: Duration,
+    ) -> Result<(), ExclusiveLockError> {
+        if matches!(host.incarnation(), Err(ClusterError::NotJoined)) {
+            return Ok(());
+        }
+        let manager = self.manager(host).map_err(ExclusiveLockError::NoLockManager)?;
+        let rights = &self.exclusive;
+        join(&**host, &manager, rights)?;
+        let known = lock(&rights.locks).get(name).copied();
+        if let Some(known) = known {
+            // Keep the lock unless it is certainly gone, because its volume may be active.
+            if manager.has(&lock_ref(known)).map_err(ExclusiveLockError::Request)? {
+                return Ok(());
+            }
+            lock(&rights.locks).remove(name);
+        }
+        let (lockspace, name, pid) = (LOCKSPACE.to_owned(), name.to_owned(), std::process::id());
+        let wanted =
+            TakeLockRequest { lockspace, name, mode: Mode::Ex, patience_ms: timeout.as_millis() as u64, pid };
+        let began = Instant::now();
+        let held = loop {
+            match manager.lock(&wanted) {
+                Err(LockManagerError::Refused(LockRefusal::NoQuorum))
+                    if began.elapsed() < SUSPENSION_TIMEOUT =>
+                {
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+                taken => break taken,
+            }
+        };
+        let held = held.map_err(|error| match error {
+            LockManagerError::Busy(_) => {
+                let why = manager.why(LOCKSPACE, &wanted.name).map(|why| why.holders).unwrap_or_default();
+                why.first().map_or(ExclusiveLockError::HeldByUnknown, |party| ExclusiveLockError::Held {
+                    node: party.node,
+                    seconds: party.seconds,
+                })
+            }
+            error => ExclusiveLockError::Request(error),
+        })?;
+        lock(&rights.locks).insert(wanted.name, held.lock);
+        Ok(())
+    }
+
+    /// Releases a right.
+    pub fn release_exclusive(&self, host: &Arc<dyn LockHost>, name: &str) {
+        let Some(known) = lock(&self.exclusive.locks).remove(name) else { return };
+        if let Err(e) = self.manager(host).and_then(|manager| Ok(manager.unlock(&lock_ref(known))?)) {
+            tracing::debug!("{name}: {}", e.message);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Starts the lock manager on demand, and stops it with the daemon.
+
+use std::sync::{Arc, Mutex};
+
+use base::lock;
+use control::{Failure, FailureKind};
+use ha_locks::{ClusterError, LockManager, api};
+
+use crate::cluster_link::ClusterLink;
+use crate::exclusive::ExclusiveLocks;
+use crate::host::LockHost;
+
+const NOT_JOINED: FailureKind = FailureKind::new(ha_node::api::NOT_JOINED);
+
+#[derive(Default)]
+enum ManagerState {
+    #[default]
+    NotStarted,
+    Running(Arc<LockManager>),
+    /// The daemon is stopping. A second manager would reuse the lock IDs that the first one's users still hold.
+    Stopped,
+}
+
+/// The owner of this node's lock manager.
+#[derive(Default)]
+pub struct LockService {
+    state: Mutex<ManagerState>,
+    pub(crate) exclusive: Arc<ExclusiveLocks>,
+}
+
+impl LockService {
+    /// Returns the lock manager if it is running.
+    pub fn running(&self) -> Option<Arc<LockManager>> {
+        if let ManagerState::Running(locks) = &*lock(&self.state) { Some(Arc::clone(locks)) } else { None }
+    }
+
+    /// Returns the lock manager, starting it if necessary.
+    pub fn manager(&self, host: &Arc<dyn LockHost>) -> Result<Arc<LockManager>, Failure> {
+        host.incarnation().map_err(|error| {
+            Failure::new(if error == ClusterError::NotJoined { NOT_JOINED } else { api::SUSPENDED }, error)
+        })?;
+        let mut state = lock(&self.state);
+        match &*state {
+            ManagerState::NotStarted => {}
+            ManagerState::Running(locks) => return Ok(Arc::clone(locks)),
+            ManagerState::Stopped => return Err(Failure::new(NOT_JOINED, "the daemon is stopping")),
+        }
+        let link = Arc::new(ClusterLink::new(Arc::clone(host)));
+        let locks = Arc::new(LockManager::start(link).map_err(|why| Failure::new(api::LOCK_FAILED, why))?);
+        *state = ManagerState::Running(Arc::clone(&locks));
+        Ok(locks)
+    }
+
+    /// Describes the members whose lock managers cannot be reached.
+    pub fn problems(&self) -> Vec<String> {
+        let unreached = self.running().into_iter().flat_map(|locks| locks.unreached());
+        let describe = |(node, why)| {
+            format!(
+                "the lock manager of node {node} cannot be reached: {why}; check the firewall, and run `plinth status` there"
+            )
+        };
+        unreached.map(describe).collect()
+    }
+
+    /// Leaves all lockspaces. The lock manager cannot be started again.
+    pub fn stop(&self) {
+        let state = std::mem::replace(&mut *lock(&self.state), ManagerState::Stopped);
+        let ManagerState::Running(locks) = state else { return };
+        let spaces =
+            locks.lockspaces().inspect_err(|why| tracing::warn!("cannot leave the lockspaces: {why}"));
+        for space in spaces.into_iter().flatten() {
+            if let Err(why) = locks.leave(&space.name) {
+                tracing::warn!("{why}: these processes lose them");
+            }
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The errors of the lock manager's interface.
+
+use std::io;
+use std::net::SocketAddr;
+
+use base::NodeId;
+use control::Failure;
+use ha_dlm::{LockRefusal, LockspaceJoinError};
+use rustix::io::Errno;
+
+use crate::api;
+use crate::cluster::ClusterError;
+
+/// The reason why the lock manager did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum LockManagerStartError {
+    /// The node is not a member of a cluster.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
+    /// None of this node's names resolves to an address.
+    #[error("no address of this node ({0}) is known")]
+    NoAddress(NodeId),
+    /// No listening socket could be bound. This is the last address that was tried.
+    #[error("{0}: {1}")]
+    Bind(SocketAddr, io::Error),
+    /// A thread could not be started.
+    #[error(transparent)]
+    Thread(#[from] io::Error),
+}
+
+/// The reason why a lock request or a query failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LockManagerError {
+    /// Others hold the lock, and did not release it in time.
+    #[error("{0} is in use")]
+    Busy(String),
+    /// The request was chosen as a deadlock victim.
+    #[error("{0} and others wait for each other: this request gives way; `plinth dlm explain` names them")]
+    Deadlock(String),
+    /// The state machine refused the request.
+    #[error(transparent)]
+    Refused(#[from] LockRefusal),
+    /// This node has lost the lockspace in the meantime, with all of its locks there.
+    #[error("{0}: this node has lost the lockspace")]
+    Lost(String),
+    /// Any other failure. The request may still take effect.
+    #[error(transparent)]
+    Failed(#[from] LockFailure),
+}
+
+/// A failure that says nothing about the state of the lock.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LockFailure {
+    /// The lock manager's thread did not reply in time, or has ended.
+    #[error("the lock manager does not answer")]
+    NoReply,
+    /// The master of this resource did not reply in time.
+    #[error("{0}: its master does not answer")]
+    MasterTimeout(String),
+    /// The master did not reply in time to a polled request.
+    #[error("the master of this lock does not answer")]
+    PolledMasterTimeout,
+    /// The master of this resource has reached its lock limit.
+    #[error("{0}: its master has no room for another lock")]
+    MasterFull(String),
+    /// This node has reached its session limit.
+    #[error("this node has {0} sessions of locks already")]
+    TooManySessions(usize),
+    /// The lockspace's group could not be joined.
+    #[error(transparent)]
+    Cluster(ClusterError),
+    /// The state machine refused to add the lockspace.
+    #[error(transparent)]
+    JoinRefused(LockspaceJoinError),
+    /// This lockspace did not become usable in time.
+    #[error(
+        "lockspace {0}: timed out joining it: the cluster has no quorum, or its members have not reported their locks"
+    )]
+    JoinTimeout(String),
+    /// The node left this lockspace while it was joining.
+    #[error("lockspace {0}: this node is not in it any more")]
+    JoinAborted(String),
+    /// The node has not joined this lockspace.
+    #[error("this node is not in lockspace {0}")]
+    NotJoined(String),
+    /// No reachable node has joined this lockspace.
+    #[error("no node that answers is in lockspace {0}")]
+    NoReachableMember(String),
+    /// The node cannot leave this lockspace, because it has this many locks there.
+    #[error("lockspace {0}: processes of this node have {1} locks there")]
+    LockspaceInUse(String, usize),
+    /// A lockspace's thread could not be started.
+    #[error("{0}")]
+    GroupThread(Errno),
+    /// The thread that connects to this node could not be started.
+    #[error("node {0} cannot be asked: {1}")]
+    ConnectThread(NodeId, Errno),
+    /// The thread that waits for the exit of this process could not be started.
+    #[error("process {0} cannot be watched: {1}")]
+    WatchThread(u32, Errno),
+    /// A command's descriptor at this path could not be opened.
+    #[error("{0}: {1}")]
+    OpenPipe(String, Errno),
+    /// A command's descriptor at this path is not a pipe.
+    #[error("{0} is no pipe")]
+    NotAPipe(String),
+}
+
+/// The error number of a failure to start a thread. Unlike `io::Error`, it can be cloned and compared.
+pub(crate) fn spawn_errno(error: &io::Error) -> Errno {
+    Errno::from_io_error(error).unwrap_or(Errno::AGAIN)
+}
+
+impl From<LockManagerError> for Failure {
+    fn from(error: LockManagerError) -> Failure {
+        let kind = match error {
+            LockManagerError::Busy(_) => Failure::BUSY,
+            LockManagerError::Deadlock(_) => api::DEADLOCK,
+            LockManagerError::Lost(_)
+            | LockManagerError::Refused(LockRefusal::NoQuorum | LockRefusal::NoMember) => api::SUSPENDED,
+            _ => api::LOCK_FAILED,
+        };
+        Failure::new(kind, error)
+    }
+}
