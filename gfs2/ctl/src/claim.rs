@@ -1,5 +1,6 @@
 //! Asks the node daemon to keep all other nodes off a device while a tool writes to it.
 
+use anyhow::{Context, bail};
 use base::Root;
 use control::{CallError, ControlClient, Failure};
 use gfs2_fs::api::{self, ClaimRequest, MountProgress, ToolClaim};
@@ -8,7 +9,7 @@ use gfs2_ondisk::{Superblock, text};
 const CLUSTER_CONF: &str = "/etc/cluster/cluster.conf";
 
 /// Claims `device`, whose superblock is `superblock`. Returns `None` if this node is not in a cluster that could be asked.
-pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> Result<Option<ToolClaim>, String> {
+pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> anyhow::Result<Option<ToolClaim>> {
     let (request, mut claim) = (ClaimRequest { device }, None);
     let progress = |step| {
         if let Ok(MountProgress::Claimed(socket)) = serde_json::from_value(step) {
@@ -16,12 +17,12 @@ pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> Result<O
         }
     };
     let was_checked = match ControlClient::connect(root)
-        .and_then(|mut c| c.call_with(api::CLAIM, &request, tool::LONG_REQUEST_TIMEOUT, progress))
+        .and_then(|mut c| c.request_with::<api::ClaimDevice>(&request, tool::LONG_REQUEST_TIMEOUT, progress))
     {
         Ok(was_checked) => was_checked,
         Err(CallError::NoDaemon { .. }) => false,
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => false,
-        Err(e) => return Err(e.to_string()),
+        Err(e) => bail!("{e}"),
     };
     if !was_checked && text(&superblock.lock_protocol).ends_with("_dlm") && root.join(CLUSTER_CONF).exists() {
         tool::output::complain(format_args!(
@@ -29,5 +30,5 @@ pub fn acquire(root: &Root, device: String, superblock: &Superblock) -> Result<O
             base::text::shown(&request.device)
         ));
     }
-    claim.transpose().map_err(|e| format!("cannot take over the claim from the node daemon: {e}"))
+    claim.transpose().context("cannot take over the claim from the node daemon")
 }

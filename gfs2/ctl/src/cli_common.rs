@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use anyhow::{Context, bail};
 use gfs2_ondisk::LOCK_PROTOCOLS;
 use tool::getopt::OptionSpec;
 
@@ -22,11 +23,11 @@ pub fn uuid_text(uuid: &[u8; 16]) -> String {
     text
 }
 
-pub fn uuid(text: &str) -> Result<[u8; 16], String> {
+pub fn uuid(text: &str) -> anyhow::Result<[u8; 16]> {
     let digits = text.replace('-', "");
     let is_shaped = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
     let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_shaped && !digits.starts_with('+'));
-    number.map(u128::to_be_bytes).ok_or_else(|| {
+    number.map(u128::to_be_bytes).with_context(|| {
         format!("{text:?} is no UUID; one has 8-4-4-4-12 hexadecimal digits, with these dashes between them")
     })
 }
@@ -38,16 +39,16 @@ pub fn field(text: &str) -> [u8; 64] {
     field
 }
 
-pub fn check_protocol(protocol: &str) -> Result<(), String> {
+pub fn check_protocol(protocol: &str) -> anyhow::Result<()> {
     if LOCK_PROTOCOLS.contains(&protocol) {
         return Ok(());
     }
-    Err(format!(
+    bail!(
         "Invalid lock protocol: {protocol}\nThere are lock_dlm, for a cluster, and lock_nolock, for one node."
-    ))
+    )
 }
 
-pub fn check_table(table: &str) -> Result<(), String> {
+pub fn check_table(table: &str) -> anyhow::Result<()> {
     let odd = table.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_:".contains(*c));
     let why = match (odd, table.split_once(':')) {
         (Some(odd), _) => format!("invalid character '{odd}'"),
@@ -60,10 +61,10 @@ pub fn check_table(table: &str) -> Result<(), String> {
         (_, Some((_, name))) if name.len() > NAME_BYTES_MAX => "file system name is too long".into(),
         _ => return Ok(()),
     };
-    Err(format!(
+    bail!(
         "Invalid lock table: {why}\nIt is CLUSTER:NAME, of letters, digits, - and _: up to {CLUSTER_BYTES_MAX} for the cluster, up to \
          {NAME_BYTES_MAX} for the name."
-    ))
+    )
 }
 
 /// The grammar of a command that has no JSON output, and so rejects `--json`.
@@ -90,6 +91,11 @@ pub fn with_short_options(args: &[String]) -> Vec<String> {
         _ => arg.clone(),
     };
     args.iter().map(letter).collect()
+}
+
+/// Returns a conversion of an error to the exit code `code`.
+pub fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> tool::ExitError {
+    move |error| tool::ExitError::new(code, format!("{error:#}"))
 }
 
 /// Ends a command like gfs2-utils does: prints the error message without the command's name in front.

@@ -9,6 +9,7 @@ use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use base::Root;
 use block::{IoError, IoErrorKind};
 use clvm_engine::api::{self, DeviceRange, PIECE_BYTES_MAX};
@@ -127,7 +128,7 @@ impl ToolDevice {
             let claim = crate::claim::acquire(root, name, &Superblock::read(&bytes));
             device.claim = claim.map_err(|why| DeviceOpenError {
                 is_busy: true,
-                why: format!("Device or resource busy: {why}"),
+                why: format!("Device or resource busy: {why:#}"),
             })?;
         }
         Ok(device)
@@ -262,10 +263,10 @@ impl ToolDevice {
     }
 
     /// The signatures found at the start of the device, such as `ext4`, `gpt` or `gfs2`.
-    pub fn signatures(&mut self) -> Result<Vec<&'static str>, String> {
+    pub fn signatures(&mut self) -> anyhow::Result<Vec<&'static str>> {
         let mut start = vec![0; self.size_bytes.min(128 << 10) as usize];
-        self.read(0, &mut start).map_err(|error| self.explain(&error))?;
-        let found = clvm_store::signatures::find(&DeviceHead(start)).map_err(|error| error.to_string())?;
+        self.read(0, &mut start).map_err(|error| anyhow!(self.explain(&error)))?;
+        let found = clvm_store::signatures::find(&DeviceHead(start)).map_err(|error| anyhow!("{error}"))?;
         Ok(found.into_iter().map(|signature| signature.name).collect())
     }
 

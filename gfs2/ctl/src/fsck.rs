@@ -216,7 +216,7 @@ fn open(root: &base::Root, name: &str, access: DeviceAccess) -> Result<ToolDevic
             format!("Unable to open device: {name}\n{}", unopened.why),
         )
     })?;
-    let signatures = device.signatures().map_err(|why| ExitError::new(ERROR, format!("{name}: {why}")))?;
+    let signatures = device.signatures().map_err(|why| ExitError::new(ERROR, format!("{name}: {why:#}")))?;
     if let Some(other) = signatures.first().filter(|_| !signatures.contains(&"gfs2")) {
         let words =
             format!("{name} has no superblock of GFS2, and looks like {other}: a repair would destroy that");

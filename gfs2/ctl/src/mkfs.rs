@@ -115,7 +115,6 @@ fn extended(given: &ParsedArgs, wishes: &mut MkfsArgs) -> Result<(), ExitError> 
 }
 
 fn wishes(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
-    let failed = |message| ExitError::new(FAILED, message);
     let mut wishes = MkfsArgs { options: MkfsOptions::default(), stripe_bytes: None, is_aligned: true };
     extended(given, &mut wishes)?;
     let options = &mut wishes.options;
@@ -128,7 +127,7 @@ fn wishes(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
     }
     options.blocks = blocks.and_then(Result::ok);
     options.lock_protocol = given.option('p').unwrap_or("lock_dlm").into();
-    cli_common::check_protocol(&options.lock_protocol).map_err(failed)?;
+    cli_common::check_protocol(&options.lock_protocol).map_err(cli_common::exit_with(FAILED))?;
     options.lock_table = given.option('t').unwrap_or_default().into();
     match (options.lock_table.as_str(), options.lock_protocol.as_str()) {
         ("", "lock_dlm") => {
@@ -137,7 +136,7 @@ fn wishes(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
             );
         }
         ("", _) => {}
-        (table, _) => cli_common::check_table(table).map_err(failed)?,
+        (table, _) => cli_common::check_table(table).map_err(cli_common::exit_with(FAILED))?,
     }
     options.group_mib = number(given, 'r', (32, 2048), "Bad resource group size")?;
     let journals = number(given, 'j', (1, gfs2_make::JOURNALS_MAX.into()), "No journals specified")?;
@@ -165,7 +164,7 @@ fn plan(given: &ParsedArgs, wishes: MkfsArgs, device: &ToolDevice) -> Result<Mkf
     options.block_bytes = block as u32;
     options.uuid = match given.option('U') {
         Some(text) => {
-            cli_common::uuid(text).or_else(|why| refuse(format!("Failed to parse UUID option.\n{why}")))?
+            cli_common::uuid(text).or_else(|why| refuse(format!("Failed to parse UUID option.\n{why:#}")))?
         }
         None => {
             let mut uuid = [0; 16];
@@ -228,7 +227,7 @@ fn size(blocks: u64, block_bytes: u64) -> String {
 }
 
 /// A line that describes what the device appears to contain. Empty if no signature is recognized.
-fn content(device: &mut ToolDevice) -> Result<String, String> {
+fn content(device: &mut ToolDevice) -> anyhow::Result<String> {
     Ok(match device.signatures()?.last().copied() {
         Some(name @ ("dos" | "gpt")) => format!("It appears to contain a partition table ({name}).\n"),
         Some(name) => format!("It appears to contain an existing filesystem ({name})\n"),
@@ -250,7 +249,7 @@ fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     // With `--json`, standard output carries only the summary.
     let warn =
         |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.complain(text) } else { t.print(text) };
-    warn(t, &content(&mut device).or_else(|why| refuse(format!("{name}: {why}")))?);
+    warn(t, &content(&mut device).or_else(|why| refuse(format!("{name}: {why:#}")))?);
     let plan = plan(given, wishes, &device)?;
     if given.has('D') {
         warn(t, &planned(&plan));

@@ -1,5 +1,6 @@
 //! Reads and changes the superblock of an unmounted file system, for `gfs2_tool sb` and `tunegfs2`.
 
+use anyhow::{anyhow, bail};
 use gfs2_ondisk::{
     Disk, FORMAT_OLD, FORMAT_XATTR, MAGIC, MULTIHOST_FORMAT, MetaType, SUPERBLOCK_AT, Superblock, text,
 };
@@ -18,28 +19,28 @@ pub(crate) struct OpenSuperblock {
 }
 
 impl OpenSuperblock {
-    pub fn open(t: &Terminal<'_>, name: &str, access: DeviceAccess) -> Result<OpenSuperblock, String> {
+    pub fn open(t: &Terminal<'_>, name: &str, access: DeviceAccess) -> anyhow::Result<OpenSuperblock> {
         let opened = ToolDevice::open(&t.root, name, access);
         let mut device =
-            opened.map_err(|unopened| format!("Unable to open device {name}: {}", unopened.why))?;
+            opened.map_err(|unopened| anyhow!("Unable to open device {name}: {}", unopened.why))?;
         let mut bytes = [0; 512];
         if device.size_bytes() >= SUPERBLOCK_AT + 512 {
             device
                 .read(SUPERBLOCK_AT, &mut bytes)
-                .map_err(|error| format!("{name}: {}", device.explain(&error)))?;
+                .map_err(|error| anyhow!("{name}: {}", device.explain(&error)))?;
         }
         if !MetaType::Superblock.is(&bytes) {
-            return Err(format!(
+            bail!(
                 "Device does not contain a GFS or GFS2 file system\n{name} has no superblock at byte {SUPERBLOCK_AT}; fsck.gfs2 makes a lost one anew."
-            ));
+            );
         }
         Ok(OpenSuperblock { device, bytes, superblock: Superblock::read(&bytes) })
     }
 
-    pub fn write(&mut self) -> Result<(), String> {
+    pub fn write(&mut self) -> anyhow::Result<()> {
         self.superblock.write(&mut self.bytes);
         let written = self.device.write(SUPERBLOCK_AT, &self.bytes).and_then(|()| self.device.flush());
-        written.map_err(|error| format!("The superblock was not written: {}", self.device.explain(&error)))
+        written.map_err(|error| anyhow!("The superblock was not written: {}", self.device.explain(&error)))
     }
 }
 
@@ -63,7 +64,8 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
         t,
         name,
         if value.is_some() { DeviceAccess::Change } else { DeviceAccess::Look },
-    )?;
+    )
+    .map_err(cli_common::exit_with(1))?;
     let Some(before) = shown(&opened.superblock, field) else {
         t.print(&all(&opened.superblock));
         return Ok(());
@@ -72,7 +74,7 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
         t.print(&format!("current {before}\n"));
         return Ok(());
     };
-    change(&mut opened.superblock, field, value)?;
+    change(&mut opened.superblock, field, value).map_err(cli_common::exit_with(1))?;
     let question =
         "You shouldn't change any of these values if the filesystem is mounted.\n\nAre you sure? [y/n] ";
     if !is_sure {
@@ -81,7 +83,7 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
         }
         t.print("\n");
     }
-    opened.write()?;
+    opened.write().map_err(cli_common::exit_with(1))?;
     let after = shown(&opened.superblock, field).unwrap_or_default();
     t.print(&format!("current {before}\nnew {after}\nDone\n"));
     Ok(())
@@ -98,7 +100,7 @@ fn shown(superblock: &Superblock, field: &str) -> Option<String> {
     })
 }
 
-fn change(superblock: &mut Superblock, field: &str, value: &str) -> Result<(), String> {
+fn change(superblock: &mut Superblock, field: &str, value: &str) -> anyhow::Result<()> {
     match (field, value.parse().ok()) {
         ("proto", _) => {
             cli_common::check_protocol(value)?;
@@ -111,17 +113,15 @@ fn change(superblock: &mut Superblock, field: &str, value: &str) -> Result<(), S
             superblock.lock_table = cli_common::field(value);
         }
         ("ondisk", Some(FORMAT_OLD)) if superblock.format == FORMAT_XATTR => {
-            return Err(
-                "a file system of format 1802 may have attributes that 1801 has not; it stays 1802".into()
-            );
+            bail!("a file system of format 1802 may have attributes that 1801 has not; it stays 1802");
         }
         ("ondisk", Some(format @ (FORMAT_OLD | FORMAT_XATTR))) => superblock.format = format,
         ("ondisk", _) => {
-            return Err(format!("no ondisk format {value}; there are {FORMAT_OLD} and {FORMAT_XATTR}"));
+            bail!("no ondisk format {value}; there are {FORMAT_OLD} and {FORMAT_XATTR}");
         }
         ("multihost", Some(MULTIHOST_FORMAT)) => superblock.multihost_format = MULTIHOST_FORMAT,
         ("multihost", _) => {
-            return Err(format!("no multihost format {value}; there is {MULTIHOST_FORMAT} alone"));
+            bail!("no multihost format {value}; there is {MULTIHOST_FORMAT} alone");
         }
         _ => superblock.uuid = cli_common::uuid(value)?,
     }

@@ -71,18 +71,18 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     }
     let is_change = protocol.is_some() || table.is_some() || given.has('U') || given.has('r');
     let access = if is_change { DeviceAccess::Change } else { DeviceAccess::Look };
-    let mut opened = OpenSuperblock::open(t, name, access).map_err(|why| ExitError::new(IO, why))?;
+    let mut opened = OpenSuperblock::open(t, name, access).map_err(cli_common::exit_with(IO))?;
     let superblock = &mut opened.superblock;
     if let Some(uuid) = given.option('U') {
-        superblock.uuid = cli_common::uuid(uuid).map_err(|why| ExitError::new(255, why))?;
+        superblock.uuid = cli_common::uuid(uuid).map_err(cli_common::exit_with(255))?;
     }
     if let Some(protocol) = protocol {
-        cli_common::check_protocol(protocol).map_err(|why| ExitError::new(DATA, why))?;
+        cli_common::check_protocol(protocol).map_err(cli_common::exit_with(DATA))?;
         superblock.lock_protocol = cli_common::field(protocol);
     }
     if let Some(table) = table {
         if !table.is_empty() || text(&superblock.lock_protocol) != "lock_nolock" {
-            cli_common::check_table(table).map_err(|why| ExitError::new(DATA, why))?;
+            cli_common::check_table(table).map_err(cli_common::exit_with(DATA))?;
         }
         superblock.lock_table = cli_common::field(table);
     }
@@ -101,7 +101,7 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         };
     }
     if is_change {
-        opened.write().map_err(|why| ExitError::new(IO, why))?;
+        opened.write().map_err(cli_common::exit_with(IO))?;
     }
     if given.has('l') || given.has(JSON) {
         list(t, &opened.superblock, given.has(JSON))?;

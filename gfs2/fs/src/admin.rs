@@ -9,7 +9,7 @@ use gfs2_ondisk::dirents;
 use serde_json::{Value, json};
 
 use crate::api::{self, AdminCommand};
-use crate::lifecycle::{MountHandle, MountPhase, atime, quotas};
+use crate::lifecycle::{MountHandle, MountPhase, NodeCallError, atime, quotas};
 
 /// The maximum number of glocks in a listing.
 const GLOCKS_MAX: usize = 50_000;
@@ -20,6 +20,27 @@ const FUSE_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a freeze lasts if its command does not confirm it.
 const FREEZE_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The reason why an administrative request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    #[error(
+        "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again"
+    )]
+    UnknownMount,
+    #[error(transparent)]
+    Node(#[from] NodeCallError),
+    #[error("{}: {}", base::text::shown(.0), .1)]
+    PathLookup(String, NodeError),
+    #[error(transparent)]
+    Locks(#[from] ha_locks::LockManagerError),
+    #[error(transparent)]
+    Device(#[from] block::IoError),
+    #[error(transparent)]
+    Thread(#[from] std::io::Error),
+    #[error("it was thawed meanwhile")]
+    Thawed,
+}
+
 fn owner(owner: api::QuotaOwner) -> gfs2_ondisk::Owner {
     match owner {
         api::QuotaOwner::User(id) => gfs2_ondisk::Owner::User(id),
@@ -27,7 +48,7 @@ fn owner(owner: api::QuotaOwner) -> gfs2_ondisk::Owner {
     }
 }
 
-fn told(owner: gfs2_ondisk::Owner) -> api::QuotaOwner {
+fn api_owner(owner: gfs2_ondisk::Owner) -> api::QuotaOwner {
     match owner {
         gfs2_ondisk::Owner::User(id) => api::QuotaOwner::User(id),
         gfs2_ondisk::Owner::Group(id) => api::QuotaOwner::Group(id),
@@ -35,7 +56,7 @@ fn told(owner: gfs2_ondisk::Owner) -> api::QuotaOwner {
 }
 
 fn quota((owner, quota): (gfs2_ondisk::Owner, gfs2_ondisk::Quota)) -> api::QuotaInfo {
-    api::QuotaInfo { owner: told(owner), limit: quota.limit, warn: quota.warn, value: quota.value }
+    api::QuotaInfo { owner: api_owner(owner), limit: quota.limit, warn: quota.warn, value: quota.value }
 }
 
 fn glock(view: &GlockView) -> api::GlockInfo {
@@ -64,13 +85,13 @@ async fn walk(node: &Node, names: Vec<String>, at: Arc<Mutex<(usize, FileId)>>) 
     Ok(())
 }
 
-fn why(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, String> {
+fn why(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, AdminError> {
     let at = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
     let (theirs, way) = (Arc::clone(&at), names.to_vec());
     if let Ok(Err(e)) =
         mounted.begin(async move |node| walk(node, way, theirs).await).recv_timeout(PATH_WALK_TIMEOUT)
     {
-        return Err(format!("{}: {e}", base::text::shown(&names.join("/"))));
+        return Err(AdminError::PathLookup(names.join("/"), e));
     }
     let (count, file) = *at.lock().unwrap_or_else(PoisonError::into_inner);
     let (own, waits_for) =
@@ -81,24 +102,24 @@ fn why(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, Str
     Ok(api::PathLockInfo {
         path: format!("/{}", names[..count].join("/")),
         glock: own.first().map_or_else(unknown, glock),
-        cluster: cluster.transpose().map_err(|e| e.to_string())?,
+        cluster: cluster.transpose()?,
         waits_for,
     })
 }
 
-fn grow(mounted: &MountHandle, tell: &mut dyn FnMut(u64)) -> Result<(u64, u64), String> {
-    let device = mounted.device().ok_or("it is not mounted any more")?;
-    let size = device.refresh().map_err(|e| e.to_string())?.size_bytes;
+fn grow(mounted: &MountHandle, report: &mut dyn FnMut(u64)) -> Result<(u64, u64), AdminError> {
+    let device = mounted.device().ok_or(NodeCallError::Unmounted)?;
+    let size = device.refresh()?.size_bytes;
     let bytes = mounted.look(|node| node.system(|system| system.geometry.bytes()))?;
     let done = Arc::new(AtomicU64::new(0));
     let theirs = Arc::clone(&done);
-    let mut beat = || tell(done.load(Ordering::Relaxed) * bytes);
-    mounted.run(&mut beat, async move |node| {
+    let mut beat = || report(done.load(Ordering::Relaxed) * bytes);
+    Ok(mounted.run(&mut beat, async move |node| {
         node.grow(size / bytes, |end| theirs.store(end, Ordering::Relaxed)).await
-    })
+    })?)
 }
 
-fn wait_until_closed(mounted: &MountHandle, beat: &mut dyn FnMut()) -> Result<(), String> {
+fn wait_until_closed(mounted: &MountHandle, beat: &mut dyn FnMut()) -> Result<(), NodeCallError> {
     loop {
         match mounted.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
             Some(ended) => return ended,
@@ -115,7 +136,7 @@ async fn write_back_unless_frozen(node: &Node) -> Result<(), NodeError> {
     if node.status().is_frozen { Ok(()) } else { node.write_back_mappings().await }
 }
 
-fn freeze(mounted: &Arc<MountHandle>, beat: &mut dyn FnMut()) -> Result<(), String> {
+fn freeze(mounted: &Arc<MountHandle>, beat: &mut dyn FnMut()) -> Result<(), AdminError> {
     mounted.run(beat, async |node| {
         write_back_unless_frozen(node).await?;
         node.freeze().await
@@ -124,33 +145,34 @@ fn freeze(mounted: &Arc<MountHandle>, beat: &mut dyn FnMut()) -> Result<(), Stri
     let (count, mounted) = (mounted.state().freezes, Arc::clone(mounted));
     let body = move || {
         std::thread::sleep(FREEZE_CONFIRM_TIMEOUT);
-        let is_unheard = mounted.state().freezes == count;
-        if is_unheard && mounted.look(Node::thaw) == Ok(true) {
-            tracing::warn!("GFS2: {} is thawed: who froze it has gone", mounted.wish.path);
+        let is_unconfirmed = mounted.state().freezes == count;
+        if is_unconfirmed && mounted.look(Node::thaw) == Ok(true) {
+            tracing::warn!("GFS2: {} is thawed: who froze it has gone", mounted.options.path);
         }
     };
-    std::thread::Builder::new().name("gfs2-freeze".into()).spawn(body).map(drop).map_err(|e| e.to_string())
+    Ok(task::detach("gfs2-freeze", body)?)
 }
 
-pub fn carry_out(
+pub fn run(
     mounted: &Arc<MountHandle>,
-    order: AdminCommand,
-    tell: &mut dyn FnMut(u64),
-) -> Result<Value, String> {
-    if order == AdminCommand::Grow {
-        return grow(mounted, tell).map(|ends| json!(ends));
+    command: AdminCommand,
+    report: &mut dyn FnMut(u64),
+) -> Result<Value, AdminError> {
+    if command == AdminCommand::Grow {
+        return grow(mounted, report).map(|ends| json!(ends));
     }
-    let beat = &mut || tell(0);
-    match order {
+    let beat = &mut || report(0);
+    match command {
         AdminCommand::Freeze => freeze(mounted, beat).map(|()| Value::Null),
         AdminCommand::StayFrozen => {
             mounted.state().freezes += 1;
             let is_frozen = mounted.look(|node| node.status().is_frozen)?;
-            if is_frozen { Ok(Value::Null) } else { Err("it was thawed meanwhile".into()) }
+            if is_frozen { Ok(Value::Null) } else { Err(AdminError::Thawed) }
         }
         AdminCommand::Measure => {
-            let device = mounted.device().ok_or("it is not mounted any more")?;
-            device.refresh().map(|_| Value::Null).map_err(|e| e.to_string())
+            let device = mounted.device().ok_or(NodeCallError::Unmounted)?;
+            device.refresh()?;
+            Ok(Value::Null)
         }
         AdminCommand::SetAccessTimes { times, is_read_only } => {
             let atime = if is_read_only { Atime::Never } else { atime(times.noatime, times.strictatime) };
@@ -158,18 +180,20 @@ pub fn carry_out(
             mounted.state().access_times = Some(times);
             Ok(Value::Null)
         }
-        AdminCommand::Await => wait_until_closed(mounted, beat).map(|()| Value::Null),
+        AdminCommand::Await => Ok(wait_until_closed(mounted, beat).map(|()| Value::Null)?),
         AdminCommand::Why(names) => why(mounted, &names).map(|why| json!(why)),
-        order => mounted.run(beat, async move |node| on_node(node, order).await),
+        command => Ok(mounted.run(beat, async move |node| on_node(node, command).await)?),
     }
 }
 
-async fn on_node(node: &Node, order: AdminCommand) -> Result<Value, NodeError> {
-    match order {
+async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError> {
+    match command {
         AdminCommand::Thaw => return Ok(json!(node.thaw())),
         AdminCommand::Withdraw => {
             // If the commit fails, the changes are lost either way.
-            let _ = node.commit().await;
+            if let Err(e) = node.commit().await {
+                tracing::warn!("GFS2: cannot commit before the requested withdraw: {e}");
+            }
             node.withdraw("withdrawing from cluster at user's request");
             node.left().await;
         }
@@ -193,7 +217,7 @@ async fn on_node(node: &Node, order: AdminCommand) -> Result<Value, NodeError> {
         AdminCommand::SetQuota(of, numbers) => node.set_quota(owner(of), numbers).await?,
         AdminCommand::Usage => {
             return Ok(json!(
-                node.usage().await?.into_iter().map(|(of, has)| (told(of), has)).collect::<Vec<_>>()
+                node.usage().await?.into_iter().map(|(of, has)| (api_owner(of), has)).collect::<Vec<_>>()
             ));
         }
         AdminCommand::SetQuotas(given) => node.set_quotas(quotas(given)),

@@ -3,20 +3,31 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use control::{Done, FailureKind, Operation};
 use serde::{Deserialize, Serialize};
 
 pub use crate::mounts::ClusterState;
 pub use crate::mounts::claim::tools::ToolClaim;
 pub use crate::mounts::probes::{DeviceCheck, MOUNT_TYPE, UTAB, utab_escaped};
 
-/// Mounts a file system. Takes a [`MountRequest`], and reports [`MountProgress`]s as progress.
-pub const MOUNT: &str = "gfs2.mount";
-/// Returns all [`MountStatus`]s.
-pub const LIST: &str = "gfs2.list";
-/// Runs an [`AdminRequest`] request. Long operations report their progress in bytes.
-pub const ADMINISTER: &str = "gfs2.order";
-/// A [`ClaimRequest`]; [`MountProgress`]s are reported meanwhile. Returns false if the node is in no cluster that could be asked.
-pub const CLAIM: &str = "gfs2.claim";
+control::operations! {
+    /// Mounts a file system, and reports [`MountProgress`] meanwhile.
+    Mount = "gfs2.mount": MountRequest => Done;
+    /// Lists this node's mounts.
+    ListMounts = "gfs2.list": () => Vec<MountStatus>;
+    /// Runs an [`AdminCommand`], which determines the type of the reply. Long commands report their progress in bytes.
+    Administer = "gfs2.order": AdminRequest => serde_json::Value;
+    /// Claims a device for a tool, and reports [`MountProgress`] meanwhile. Returns false if the node is not in a cluster.
+    ClaimDevice = "gfs2.claim": ClaimRequest => bool;
+}
+
+/// TRANSITIONAL: use [`ListMounts`].
+pub const LIST: &str = ListMounts::NAME;
+/// TRANSITIONAL: use [`Administer`].
+pub const ADMINISTER: &str = Administer::NAME;
+
+/// The failure kind of all GFS2 operations.
+pub const GFS2_FAILED: FailureKind = FailureKind::new("gfs2");
 
 /// A tool is about to write to a device, which no other node may use meanwhile.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +116,9 @@ pub enum MountProgress {
     AlreadyMounted(DeviceNumber),
     /// The device is claimed for as long as the caller stays connected to this socket.
     Claimed(PathBuf),
+    /// This path cannot be opened. The request fails with a message that begins with the path. The previous release does not
+    /// send this report, and ignores it.
+    CannotOpen(String),
 }
 
 /// The status of a mount.

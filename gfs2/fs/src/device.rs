@@ -1,6 +1,7 @@
 //! The device of a mount, from the node's registry or from a path, and a blocking disk interface for jobs.
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,13 +9,39 @@ use std::time::Duration;
 
 use block::{BlockDevice, IoError, IoErrorKind};
 use gfs2_ondisk::Disk;
-use reactor::{BlockingDevice, FileDevice, FileOptions};
+use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
 use rustix::fs::FlockOperation;
 
 /// How often a suspended job checks whether it may write again.
 const SUSPEND_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum size of one read request of a job.
 const PIECE_BYTES: usize = 1 << 20;
+
+/// A device path cannot be opened. The message begins with the path.
+#[derive(Debug, thiserror::Error)]
+pub enum DeviceError {
+    #[error("{0}: {1}; `plinth devices` lists the node's own")]
+    Missing(String, io::Error),
+    #[error("{0}: it is neither a block device nor a file")]
+    WrongType(String),
+    #[error("{0}: it is mounted already, or another program uses it")]
+    Locked(String),
+    #[error("{0}: {1}")]
+    Io(String, io::Error),
+    #[error("{1}")]
+    File(String, FileError),
+}
+
+impl DeviceError {
+    pub fn path(&self) -> &str {
+        let (DeviceError::Missing(path, _)
+        | DeviceError::WrongType(path)
+        | DeviceError::Locked(path)
+        | DeviceError::Io(path, _)
+        | DeviceError::File(path, _)) = self;
+        path
+    }
+}
 
 /// Who else may use a device path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,29 +91,29 @@ pub fn open(
     path: &str,
     others: DeviceSharing,
     is_read_only: bool,
-) -> Result<(Arc<dyn BlockDevice>, Option<File>), String> {
-    let failed = |e: &dyn std::fmt::Display| format!("{path}: {e}");
-    let known = std::fs::metadata(path)
-        .map_err(|e| format!("{}; `plinth devices` lists the node's own", failed(&e)))?;
+) -> Result<(Arc<dyn BlockDevice>, Option<File>), DeviceError> {
+    let failed = |e| DeviceError::Io(path.to_owned(), e);
+    let known = std::fs::metadata(path).map_err(|e| DeviceError::Missing(path.to_owned(), e))?;
     let is_block = known.file_type().is_block_device();
     if !is_block && !known.is_file() {
-        return Err(failed(&"it is neither a block device nor a file"));
+        return Err(DeviceError::WrongType(path.to_owned()));
     }
-    let file = File::open(path).map_err(|e| failed(&e))?;
-    let sector = if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(&e))? } else { 512 };
+    let file = File::open(path).map_err(failed)?;
+    let sector =
+        if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(e.into()))? } else { 512 };
     // Other users of a loop device's backing file lock that file.
     let below = loop_backing_file(Path::new(path))
         .filter(|_| others != DeviceSharing::Unknown)
         .map(File::open)
         .transpose()
-        .map_err(|e| failed(&e))?;
+        .map_err(failed)?;
     let locked = below.or(Some(file).filter(|_| others == DeviceSharing::Nodes));
     let how = match others {
         DeviceSharing::None if !is_read_only => FlockOperation::NonBlockingLockExclusive,
         _ => FlockOperation::NonBlockingLockShared,
     };
     if locked.as_ref().is_some_and(|file| rustix::fs::flock(file, how).is_err()) {
-        return Err(failed(&"it is mounted already, or another program uses it"));
+        return Err(DeviceError::Locked(path.to_owned()));
     }
     let options = FileOptions {
         // Writes by other nodes do not update this host's page cache.
@@ -96,7 +123,8 @@ pub fn open(
         exclusive: others == DeviceSharing::None,
         ..FileOptions::default()
     };
-    let device = FileDevice::open(Path::new(path), options).map_err(|e| e.to_string())?;
+    let device =
+        FileDevice::open(Path::new(path), options).map_err(|e| DeviceError::File(path.to_owned(), e))?;
     Ok((Arc::new(device), locked))
 }
 
@@ -108,7 +136,7 @@ pub struct BlockingDisk<F> {
 }
 
 impl<F: Fn() -> Option<bool>> BlockingDisk<F> {
-    pub fn open(device: Arc<dyn BlockDevice>, may_write: F) -> std::io::Result<Self> {
+    pub fn open(device: Arc<dyn BlockDevice>, may_write: F) -> io::Result<Self> {
         Ok(BlockingDisk { device: BlockingDevice::open(device)?, may_write })
     }
 

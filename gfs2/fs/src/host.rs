@@ -239,7 +239,7 @@ impl gfs2_node::NodeHost for ReactorHost {
             drop(session);
             inbox.put([NodeMessage::Told(NodeEvent::Done(number))]);
         };
-        if let Err(e) = std::thread::Builder::new().name("gfs2-job".into()).spawn(body) {
+        if let Err(e) = task::detach("gfs2-job", body) {
             tracing::error!("{}: {e}", self.name);
             self.told.borrow_mut().push_back(NodeEvent::Done(number));
         }

@@ -70,7 +70,7 @@ impl Invalidator {
         let mut child = command.stdin(theirs).stdout(fuse.try_clone()?).spawn()?;
         let ours = Arc::new(ours);
         let (socket, registration) = (Arc::clone(&ours), Registration::new(number));
-        std::thread::Builder::new().name("gfs2-pages".into()).spawn(move || {
+        task::detach("gfs2-pages", move || {
             while let Some(words) = receive(&socket, &mut [0; 8]) {
                 hear(words.first().copied());
             }
@@ -205,7 +205,10 @@ pub fn main(arguments: &[OsString]) -> i32 {
         return 2;
     };
     let daemon = std::os::unix::process::parent_id();
-    std::thread::spawn(move || watch(daemon, (major, minor)));
+    if let Err(e) = task::detach("gfs2-watch", move || watch(daemon, (major, minor))) {
+        eprintln!("{COMMAND}: cannot start a thread: {e}");
+        return 1;
+    }
     let shared = Arc::new((Mutex::<InvalidationQueue>::default(), Condvar::new()));
     let mut bytes = vec![0; WORDS_MAX * 8];
     while let Some(words) = receive(stdin(), &mut bytes) {

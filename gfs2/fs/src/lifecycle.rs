@@ -12,7 +12,7 @@ use block::BlockDevice;
 use gfs2_core::FileSystem;
 use gfs2_node::{Atime, FileId, Node, NodeError, NodeEvent, NodeOptions};
 use gfs2_ondisk::text;
-use reactor::{HandlerRef, ReactorThread};
+use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 
 use crate::api::{self, DeviceNumber, MountRequest};
 use crate::convert::AttrConverter;
@@ -22,6 +22,7 @@ use crate::dlm_locks::MASTER_IGNORED_DIGITS;
 use crate::host::{Inbox, KernelHandles, NodeMessage, NodeRunner, ReactorHost};
 use crate::invalidator::Invalidator;
 use crate::mounts::claim::{Claim, LossHandler};
+use crate::mounts::error::MountSetupError;
 use crate::mounts::lockspace::{Lockspace, LockspaceUser};
 use crate::mounts::probes::{self, DeviceCheck, MountProbes};
 
@@ -34,6 +35,17 @@ const STATFS_TIMEOUT: Duration = Duration::from_millis(50);
 /// Only one in this many health checks examines all glocks.
 const GLOCK_SCAN_PERIOD: u64 = 5;
 
+/// The reason why work on the mount's thread failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeCallError {
+    #[error(transparent)]
+    Node(#[from] NodeError),
+    #[error(transparent)]
+    Reactor(#[from] ReactorCallError),
+    #[error("it is not mounted any more")]
+    Unmounted,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum MountPhase {
     #[default]
@@ -41,7 +53,7 @@ pub enum MountPhase {
     Mounted,
     Unmounting,
     /// Closed, with the error from closing, if any.
-    Over(Option<String>),
+    Over(Option<NodeCallError>),
 }
 
 #[derive(Default)]
@@ -70,7 +82,7 @@ impl LifecycleState {
 
 pub struct MountHandle {
     /// The mount options, with the effective lock protocol and lock table.
-    pub wish: MountRequest,
+    pub options: MountRequest,
     /// The lock manager and the mount's lockspace.
     pub lockspace: Option<Lockspace>,
     runner: HandlerRef<NodeRunner>,
@@ -94,7 +106,7 @@ pub fn atime(noatime: bool, strictatime: bool) -> Atime {
     }
 }
 
-fn settings(wish: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
+fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
     // No `..`: a new option does not compile until it is read. The first five have selected the device and the kind of locks.
     let MountRequest {
         device: _,
@@ -122,7 +134,7 @@ fn settings(wish: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         commit,
         statfs_quantum,
         quota_quantum,
-    } = *wish;
+    } = *options;
     let usual = NodeOptions::default();
     let seconds = |given: Option<u32>, usual| given.map_or(usual, |given| Duration::from_secs(given.into()));
     NodeOptions {
@@ -148,38 +160,36 @@ fn settings(wish: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
 impl MountHandle {
     /// Starts the mount's thread and joins its lockspace.
     pub fn start(
-        wish: MountRequest,
+        options: MountRequest,
         (device, lock): (Arc<dyn BlockDevice>, Option<File>),
         (lockspace, lockspace_user): (Option<Lockspace>, Option<LockspaceUser>),
         (claim, is_same_device): (Claim, DeviceCheck),
-    ) -> Result<Arc<MountHandle>, String> {
-        let mut disk = BlockingDisk::open(Arc::clone(&device), || None).map_err(|e| e.to_string())?;
-        let system = FileSystem::find(&mut disk).map_err(|e| e.to_string())?;
+    ) -> Result<Arc<MountHandle>, MountSetupError> {
+        let mut disk = BlockingDisk::open(Arc::clone(&device), || None)?;
+        let system = FileSystem::find(&mut disk)?;
         let (sector, block_bytes) = (device.geometry().logical_block_bytes, system.superblock.block_bytes);
         if sector > block_bytes {
-            return Err(format!(
-                "its blocks have {block_bytes} bytes, and the device cannot write less than {sector}"
-            ));
+            return Err(MountSetupError::SectorSize { block_bytes, sector_bytes: sector });
         }
-        let home = ReactorThread::start("gfs2").map_err(|e| format!("its thread cannot be started: {e}"))?;
+        let home = ReactorThread::start("gfs2").map_err(MountSetupError::Thread)?;
         let (inbox, own) = (Inbox::new(home.clone()), Arc::clone(&device));
         let open = |Lockspace { locks, name }: &Lockspace| {
             let inbox = inbox.clone();
             locks
                 .open(name, MASTER_IGNORED_DIGITS, move |heard, _| inbox.hear(heard))
-                .map_err(|e| format!("lockspace {name}: {e}"))
+                .map_err(|e| MountSetupError::Lockspace(name.clone(), e))
         };
         let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| home.stop())?;
-        let mut settings = settings(&wish, lockspace.as_ref().map(|lockspace| lockspace.locks.me()));
+        let mut settings = settings(&options, lockspace.as_ref().map(|lockspace| lockspace.locks.me()));
         let can_discard = device.features().discard;
-        let table = wish.locktable.as_deref().filter(|table| !table.is_empty());
-        let name = format!("GFS2: fsid={}", table.unwrap_or(&wish.device));
+        let table = options.locktable.as_deref().filter(|table| !table.is_empty());
+        let name = format!("GFS2: fsid={}", table.unwrap_or(&options.device));
         if settings.discards && !can_discard {
             tracing::warn!("{name}: discard has no effect: the device does not take that");
             settings.discards = false;
         }
-        let has_locks = session.is_some() && !wish.localflocks;
-        let probes = MountProbes::new(&wish);
+        let has_locks = session.is_some() && !options.localflocks;
+        let probes = MountProbes::new(&options);
         let disk_probe = probes.disk.clone();
         let runner = home.install(REACTOR_CALL_TIMEOUT, move |context, _| {
             let numbers = AttrConverter { root: FileId::of(system.superblock.root), block_bytes };
@@ -202,17 +212,17 @@ impl MountHandle {
             });
             Ok(NodeRunner { node, host, calls })
         });
-        let runner = runner.map_err(|e| e.to_string()).inspect_err(|_| home.stop())?;
+        let runner = runner.inspect_err(|_| home.stop())?;
         let state = Mutex::new(LifecycleState {
             device: Some((device, lock)),
             lockspace_user,
             ..LifecycleState::default()
         });
-        let mounted = Arc::new(MountHandle { wish, lockspace, runner, state, ended: Condvar::new() });
+        let mounted = Arc::new(MountHandle { options, lockspace, runner, state, ended: Condvar::new() });
         if let Err(e) = mounted.supervise(claim, probes, is_same_device) {
             mounted.close();
             mounted.wait_until_closed(REACTOR_CALL_TIMEOUT);
-            return Err(e.to_string());
+            return Err(e.into());
         }
         Ok(mounted)
     }
@@ -240,7 +250,7 @@ impl MountHandle {
         self.state().claim = Some(claim);
         // A withdrawn mount may be unable to answer challenges, which would keep all other nodes from mounting.
         let (me, left) = (Arc::clone(self), self.begin(async |node| node.left().await));
-        std::thread::Builder::new().name("gfs2-release".into()).spawn(move || {
+        task::detach("gfs2-release", move || {
             let has_left = left.recv().is_ok();
             let mut state = me.state();
             let claim = (has_left && state.phase == MountPhase::Mounted).then(|| state.claim.take());
@@ -253,7 +263,7 @@ impl MountHandle {
                 me.check_health(&probes, &is_same_device, round % GLOCK_SCAN_PERIOD == 0);
             }
         };
-        std::thread::Builder::new().name("gfs2-health".into()).spawn(body).map(drop)
+        task::detach("gfs2-health", body)
     }
 
     fn check_health(&self, probes: &MountProbes, is_same_device: &DeviceCheck, scans_glocks: bool) {
@@ -266,17 +276,17 @@ impl MountHandle {
         let unanswered = probes.mount.begin();
         let Ok((withdrawn, longest_wait)) = self.begin(check).recv() else {
             let is_mounted = self.state().phase == MountPhase::Mounted;
-            let failure = is_mounted.then(|| probes::withdrawn(&self.wish, "its thread has ended"));
+            let failure = is_mounted.then(|| probes::withdrawn(&self.options, "its thread has ended"));
             return probes.mount.set_failure(failure);
         };
         drop(unanswered);
         if let Some(wait) = longest_wait {
             probes.glocks.set_oldest(wait.and_then(|wait| Instant::now().checked_sub(wait)));
         }
-        let withdrawn = withdrawn.map(|why| probes::withdrawn(&self.wish, &why));
+        let withdrawn = withdrawn.map(|why| probes::withdrawn(&self.options, &why));
         probes
             .mount
-            .set_failure(withdrawn.or_else(|| (!is_same_device()).then(|| probes::replaced(&self.wish))));
+            .set_failure(withdrawn.or_else(|| (!is_same_device()).then(|| probes::replaced(&self.options))));
     }
 
     /// Makes the kernel write back the dirty pages of shared mappings. Returns false if that does not finish within `limit`.
@@ -336,13 +346,13 @@ impl MountHandle {
         &self,
         beat: &mut dyn FnMut(),
         work: impl AsyncFnOnce(&Node) -> Result<T, NodeError> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, NodeCallError> {
         let told = self.begin(work);
         loop {
             match told.recv_timeout(PROGRESS_INTERVAL) {
-                Ok(done) => return done.map_err(|e| e.to_string()),
+                Ok(done) => return Ok(done?),
                 Err(RecvTimeoutError::Timeout) => beat(),
-                Err(RecvTimeoutError::Disconnected) => return Err("it is not mounted any more".into()),
+                Err(RecvTimeoutError::Disconnected) => return Err(NodeCallError::Unmounted),
             }
         }
     }
@@ -351,8 +361,10 @@ impl MountHandle {
     pub fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
-    ) -> Result<T, String> {
-        self.runner.ask(REACTOR_CALL_TIMEOUT, move |runner| look(&runner.node)).map_err(|e| e.to_string())
+    ) -> Result<T, NodeCallError> {
+        self.runner
+            .ask(REACTOR_CALL_TIMEOUT, move |runner| look(&runner.node))
+            .map_err(NodeCallError::Reactor)
     }
 
     /// Serves FUSE requests until the kernel ends the connection.
@@ -378,11 +390,12 @@ impl MountHandle {
         drop(state);
         let add = move |runner: &mut NodeRunner| {
             runner.host.kernel.replace(Some(KernelHandles { fuse: Arc::clone(&fuse), forgetter }));
-            DOOR.set(Some(FuseAdapter(Rc::clone(&runner.calls), Some(Box::new(move || me.close())))));
+            PENDING_ADAPTER
+                .set(Some(FuseAdapter(Rc::clone(&runner.calls), Some(Box::new(move || me.close())))));
             server.tell(move |server| {
-                if let Some(door) = DOOR.take() {
+                if let Some(adapter) = PENDING_ADAPTER.take() {
                     let Ok(()) =
-                        server.add::<std::convert::Infallible>(fuse, false, |_, _| Ok(Rc::new(door)));
+                        server.add::<std::convert::Infallible>(fuse, false, |_, _| Ok(Rc::new(adapter)));
                 }
             })
         };
@@ -399,8 +412,8 @@ impl MountHandle {
         state.phase = MountPhase::Unmounting;
         let (fuse, me) = (state.fuse.take(), Arc::clone(self));
         drop(state);
-        if let Err(e) = std::thread::Builder::new().name("gfs2-unmount".into()).spawn(move || me.end(fuse)) {
-            tracing::error!("{}: it is not closed: {e}", self.wish.device);
+        if let Err(e) = task::detach("gfs2-unmount", move || me.end(fuse)) {
+            tracing::error!("{}: it is not closed: {e}", self.options.device);
         }
     }
 
@@ -419,13 +432,13 @@ impl MountHandle {
         drop(memberships);
         let (device, failed) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
         drop(device);
-        tracing::info!("GFS2: {} is not mounted any more", self.wish.device);
+        tracing::info!("GFS2: {} is not mounted any more", self.options.device);
         self.state().phase = MountPhase::Over(failed);
         self.ended.notify_all();
     }
 
     /// Waits until the file system is closed, and returns the result of closing it. Returns `None` if `limit` expires first.
-    pub fn wait_until_closed(&self, limit: Duration) -> Option<Result<(), String>> {
+    pub fn wait_until_closed(&self, limit: Duration) -> Option<Result<(), NodeCallError>> {
         let is_there = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Over(_));
         let (state, _) = self
             .ended
@@ -443,7 +456,7 @@ impl MountHandle {
         let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
         view.device_blocks = size / u64::from(view.superblock.block_bytes.max(1));
         (view.options, view.number) =
-            (MountRequest { quota: view.options.quota, ..self.wish.clone() }, state.number);
+            (MountRequest { quota: view.options.quota, ..self.options.clone() }, state.number);
         if let Some(api::AccessTimes { noatime, strictatime, nodiratime }) = state.access_times {
             view.options = MountRequest { noatime, strictatime, nodiratime, ..view.options };
         }
@@ -458,7 +471,7 @@ impl MountHandle {
 
 thread_local! {
     /// Passes the file system from the node's handler to the FUSE server's handler on the same reactor thread.
-    static DOOR: std::cell::RefCell<Option<FuseAdapter>> = const { std::cell::RefCell::new(None) };
+    static PENDING_ADAPTER: std::cell::RefCell<Option<FuseAdapter>> = const { std::cell::RefCell::new(None) };
 }
 
 fn view(node: &Node, calls: &Dispatcher) -> api::MountStatus {

@@ -45,7 +45,7 @@ pub fn start<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Re
     // The receiver is gone after a timeout.
     let body = move || drop((sender.send(work()), slot));
     if in_flight < THREADS_MAX
-        && let Err(e) = std::thread::Builder::new().name("gfs2-inspect".into()).spawn(body)
+        && let Err(e) = task::detach("gfs2-inspect", body)
     {
         tracing::warn!("cannot start a thread to inspect a system call: {e}");
     }
@@ -83,8 +83,13 @@ pub async fn finish<T>(node: &Node, result: &Receiver<T>, deadline: Mono) -> Opt
     }
 }
 
+/// The daemon cannot inspect its callers. The field is the remedy.
+#[derive(Debug, thiserror::Error)]
+#[error("plinthd cannot inspect system calls through /proc, which GFS2 needs for correct appends: {0}")]
+pub struct InspectionDenied(&'static str);
+
 /// Checks that this process may inspect the callers of all users. Otherwise it would misplace their appends.
-pub fn check_access() -> Result<(), String> {
+pub fn check_access() -> Result<(), InspectionDenied> {
     use rustix::thread::{CapabilitySet, capabilities};
     let own =
         std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == &*std::process::id().to_string());
@@ -98,9 +103,7 @@ pub fn check_access() -> Result<(), String> {
     } else {
         return Ok(());
     };
-    Err(format!(
-        "plinthd cannot inspect system calls through /proc, which GFS2 needs for correct appends: {missing}"
-    ))
+    Err(InspectionDenied(missing))
 }
 
 pub fn read(thread: u32, name: &str) -> Option<String> {
@@ -226,7 +229,9 @@ mod tests {
             set_capabilities(None, sets).unwrap();
             check_access()
         };
-        assert!(std::thread::spawn(check).join().unwrap().unwrap_err().contains("CAP_SYS_PTRACE"));
+        assert!(
+            std::thread::spawn(check).join().unwrap().unwrap_err().to_string().contains("CAP_SYS_PTRACE")
+        );
     }
 
     #[test]

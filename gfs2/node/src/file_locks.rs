@@ -231,7 +231,9 @@ fn decode(bytes: &[u8]) -> Option<(FileLockMessage, Option<Continuation>)> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, vec![VERSION]).unwrap_or_default()
+    let encoded = postcard::to_extend(value, vec![VERSION]);
+    debug_assert!(encoded.is_ok(), "{encoded:?}");
+    encoded.unwrap_or_default()
 }
 
 /// A fuzz target that decodes another node's message.

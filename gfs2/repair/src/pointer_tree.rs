@@ -8,6 +8,17 @@ use gfs2_ondisk::{Dinode, FieldFault, HEADER_BYTES, MetaType};
 use crate::run::{RepairResult, RepairRun, fault, resembles};
 use crate::{DUPLICATE_CLAIMS_MAX, RepairError};
 
+/// The reason why a pointer to a metadata block is invalid. The message says what was expected.
+#[derive(Debug, thiserror::Error)]
+pub enum BadPointer {
+    #[error("has to name a block of a resource group")]
+    OutsideGroups,
+    #[error("has to name a block whose mh_type is {0}")]
+    WrongType(u32),
+    #[error("has to name a block that its inode does not have already")]
+    Duplicate,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalkMode {
     Count,
@@ -86,22 +97,22 @@ impl RepairRun<'_> {
     }
 
     /// Reads the block that a pointer refers to, and returns it with whether its header had to be corrected. If it is not a valid
-    /// block of this kind, returns a description of what was expected.
+    /// block of this kind, returns the reason.
     pub fn metadata(
         &mut self,
         walk: &mut TreeWalk,
         to: u64,
         kind: MetaType,
-    ) -> RepairResult<Result<(Vec<u8>, bool), String>> {
+    ) -> RepairResult<Result<(Vec<u8>, bool), BadPointer>> {
         if !self.is_in_data_area(to) {
-            return Ok(Err("has to name a block of a resource group".into()));
+            return Ok(Err(BadPointer::OutsideGroups));
         }
         let mut block = self.store.block(to)?;
         if !resembles(kind, &block) {
-            return Ok(Err(format!("has to name a block whose mh_type is {}", kind as u32)));
+            return Ok(Err(BadPointer::WrongType(kind as u32)));
         }
         if !walk.visited.insert(to) {
-            return Ok(Err("has to name a block that its inode does not have already".into()));
+            return Ok(Err(BadPointer::Duplicate));
         }
         let faults = kind.check(to, &block).list();
         let is_changed = !faults.is_empty();
@@ -203,7 +214,9 @@ impl RepairRun<'_> {
             Ok(found) => found,
             Err(right) => {
                 let remedy = "Clear it; what was below it reads as zeroes";
-                return self.leave_out(walk, fault(from, "a pointer", to, right), remedy).map(|()| 0);
+                return self
+                    .leave_out(walk, fault(from, "a pointer", to, right.to_string()), remedy)
+                    .map(|()| 0);
             }
         };
         is_changed |= self.branches(walk, to, &mut block[HEADER_BYTES..], below, place)?;

@@ -42,7 +42,7 @@ impl RepairRun<'_> {
             Ok(found) => found,
             Err(right) => {
                 return self
-                    .leave_out(walk, fault(from, "di_eattr", at, right), "Give its attributes up")
+                    .leave_out(walk, fault(from, "di_eattr", at, right.to_string()), "Give its attributes up")
                     .map(|()| 0);
             }
         };
@@ -77,7 +77,7 @@ impl RepairRun<'_> {
             Ok(found) => found,
             Err(right) => {
                 return self
-                    .leave_out(walk, fault(from, field, at, right), "Give these attributes up")
+                    .leave_out(walk, fault(from, field, at, right.to_string()), "Give these attributes up")
                     .map(|()| 0);
             }
         };
@@ -157,7 +157,7 @@ impl RepairRun<'_> {
         for to in entry.blocks() {
             match self.metadata(walk, to, MetaType::AttributeData)? {
                 Ok((block, is_changed)) => found.push((to, is_changed.then_some(block))),
-                Err(right) => return Ok(Err(fault(at, "a pointer", to, right))),
+                Err(right) => return Ok(Err(fault(at, "a pointer", to, right.to_string()))),
             }
         }
         found

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use control::Failure;
+use control::{ControlRequest, Failure, FailureKind};
 use gfs2_fs::api::{self, ClusterState, DeviceCheck};
 use gfs2_fs::{MountHost, MountManager};
 use prometheus_client::encoding::DescriptorEncoder;
@@ -14,7 +14,6 @@ use serde_json::Value;
 
 use super::cluster::{self, MembershipStatus};
 use super::context::{NodeContext, names_of};
-use super::control_request::{ControlRequest, answer, done};
 use super::membership::Membership;
 use super::metrics::{counter, gauge};
 use super::status::{DaemonStatus, Problems};
@@ -36,10 +35,13 @@ impl MountHost for MountEnvironment<'_> {
         Some((names_of(registry, &name).into_iter().next()?, registry.get(&name)?))
     }
 
-    fn locks(&self) -> Result<(Arc<ha_locks::LockManager>, String), String> {
-        let locks = locks::manager(self.0).map_err(|e| e.message)?;
-        let life = self.0.state::<Membership>().for_session().ok().flatten();
-        Ok((locks, life.ok_or("this node has just left its cluster")?.cluster))
+    fn locks(&self) -> Result<(Arc<ha_locks::LockManager>, String), Failure> {
+        let locks = locks::manager(self.0)?;
+        let incarnation = self.0.state::<Membership>().for_session().ok().flatten();
+        let left = || {
+            Failure::new(FailureKind::new(ha_node::api::NOT_JOINED), "this node has just left its cluster")
+        };
+        Ok((locks, incarnation.ok_or_else(left)?.cluster))
     }
 
     fn cluster(&self) -> ClusterState {
@@ -49,7 +51,7 @@ impl MountHost for MountEnvironment<'_> {
             MembershipStatus::Waits => "this node has not been admitted to its cluster yet".into(),
             MembershipStatus::In => match self.locks() {
                 Ok((locks, cluster)) => return ClusterState::Member { locks, cluster },
-                Err(why) => why,
+                Err(failure) => failure.message,
             },
         };
         let cluster = ha_engine::configured(&self.0.root).map(|conf| conf.name).unwrap_or_default();
@@ -93,41 +95,15 @@ impl Subsystem for FileSystems {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[api::MOUNT, api::LIST, api::ADMINISTER, api::CLAIM]
+        MountManager::OPERATIONS
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[api::LIST]
+        MountManager::READ_ONLY_OPERATIONS
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        let (mounts, refused) = (context.state::<MountManager>(), |why: String| Failure::new("gfs2", why));
-        match question.op {
-            api::MOUNT => {
-                let wish = question.body()?;
-                mounts
-                    .mount(&MountEnvironment(context), wish, &mut |step| question.tell(step))
-                    .map_err(refused)?;
-                Ok(done())
-            }
-            api::CLAIM => {
-                let api::ClaimRequest { device } = question.body()?;
-                answer(
-                    mounts
-                        .claim(&MountEnvironment(context), &device, &mut |step| question.tell(step))
-                        .map_err(refused)?,
-                )
-            }
-            api::LIST => answer(mounts.list()),
-            api::ADMINISTER => {
-                mounts.order(question.body()?, &mut |bytes| question.tell(bytes)).map_err(refused)
-            }
-            _ => Err(question.unknown()),
-        }
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        context.state::<MountManager>().handle_request(&MountEnvironment(context), request)
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {

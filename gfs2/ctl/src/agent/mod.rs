@@ -66,7 +66,7 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
     if is_new {
         return Ok(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).is_ok());
     }
-    Ok(match tool::view::<Vec<api::MountStatus>>(&t.root, api::LIST) {
+    Ok(match tool::query::<api::ListMounts>(&t.root) {
         Ok(all) => all.iter().any(|mount| p.directory == Path::new(&mount.options.path)),
         // If the daemon does not reply, assume GFS2, whose stop action waits for the daemon.
         Err(e) => matches!(e, control::CallError::TimedOut { .. }),
@@ -82,9 +82,11 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
         return working(&place, t).map(|_| OcfCode::Success);
     }
     check_no_hidden_mounts(&p.directory)?;
-    tool::view::<Vec<api::MountStatus>>(&t.root, api::LIST).map_err(|e| generic(e.to_string()))?;
+    tool::query::<api::ListMounts>(&t.root).map_err(|e| generic(e.to_string()))?;
     let opened = OpenSuperblock::open(t, &p.device, DeviceAccess::Look);
-    let superblock = opened.map_err(|why| OcfError(OcfCode::Installed, why.replace('\n', ": ")))?.superblock;
+    let superblock = opened
+        .map_err(|why| OcfError(OcfCode::Installed, format!("{why:#}").replace('\n', ": ")))?
+        .superblock;
     p.suits(&gfs2_ondisk::text(&superblock.lock_protocol))?;
     if p.run_fsck == "force" {
         t.complain(&command(&["fsck.gfs2", "-p"], &p.device, FSCK_UNCORRECTED)?);
@@ -115,7 +117,10 @@ fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<OcfCode, OcfError> {
     let Some(place) = gfs2_mount_at(&p.directory)? else { return Ok(OcfCode::NotRunning) };
     let mount = working(&place, t)?;
     match p.depth()? {
-        10 => drop(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).map_err(generic)?),
+        10 => drop(
+            OpenSuperblock::open(t, &p.device, DeviceAccess::Look)
+                .map_err(|why| generic(format!("{why:#}")))?,
+        ),
         // A write would block until the thaw, and a freeze for a backup is not a failure.
         20 if mount.mount_state() != Some(MountState::Frozen) => check_write_and_read(&p.status_file)?,
         _ => {}

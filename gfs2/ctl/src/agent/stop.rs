@@ -27,7 +27,7 @@ enum StopProgress {
 }
 
 fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
-    let listed = match tool::view::<Vec<api::MountStatus>>(&t.root, api::LIST) {
+    let listed = match tool::query::<api::ListMounts>(&t.root) {
         Err(CallError::NoDaemon { .. }) => Ok(Vec::new()),
         listed => listed,
     };

@@ -3,8 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, anyhow};
 use base::text::shown;
-use control::{CallError, ControlClient};
+use control::ControlClient;
 use gfs2_fs::api::{self, DeviceNumber, MountProgress, MountRequest};
 use rustix::fs::CWD;
 use rustix::mount::MoveMountFlags;
@@ -101,7 +102,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     });
     let text = text.collect::<Vec<_>>().join(",");
     let mut options = ParsedMountOptions::read(&text, MountRequest::default(), given.has('s'))
-        .map_err(|e| ExitError::new(USAGE, e))?;
+        .map_err(cli_common::exit_with(USAGE))?;
     if !has_selinux() {
         options.warnings.extend(
             options.wish.selinux.keys().map(|name| format!("{name} has no effect: SELinux is disabled")),
@@ -126,7 +127,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     let source = gfs2_fs::autoclear_backing_file(&source).unwrap_or(source);
     let (flags, attributes) = (options.kernel_options(has_selinux()), options.attributes());
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    let wish = MountRequest {
+    let request = MountRequest {
         device: source.display().to_string(),
         path: path.display().to_string(),
         pid_namespace: gfs2_fs::api::pid_namespace(),
@@ -141,10 +142,10 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         gfs2_fs::handover::send(socket, &mounted.fuse, number)?;
         Ok((mounted, number, PathBuf::from(name)))
     };
-    let mut existing = None;
-    let asked = ask(&wish, t, hand_over, &mut existing);
+    let mut details = FailureDetails::default();
+    let asked = request_mount(&request, t, hand_over, &mut details);
     if let Some(first) =
-        existing.and_then(|number| other_mount_point(number, &path)).filter(|_| asked.is_err())
+        details.existing_mount.and_then(|number| other_mount_point(number, &path)).filter(|_| asked.is_err())
     {
         remount::bind(&text, &first, &path, t)
             .map_err(|stop| failed(format!("{}: {}", shown(device), stop.message)))?;
@@ -152,8 +153,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         return Ok(());
     }
     let (mounted, number, source) = asked.map_err(|e| {
-        // The daemon's message already names the device if opening it failed.
-        failed(if e.starts_with(&wish.device) { e } else { format!("{}: {e}", shown(device)) })
+        failed(if details.names_device { format!("{e:#}") } else { format!("{}: {e:#}", shown(device)) })
     })?;
     // Close this descriptor, so that the FUSE connection ends if the daemon dies.
     let fuse::DetachedMount { fuse, root } = mounted;
@@ -168,19 +168,28 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     Ok(())
 }
 
-/// Asks the daemon to mount the device, and reports what it waits for. If the device is already mounted, sets `existing` to that
-/// mount's number.
-fn ask<T>(
-    wish: &MountRequest,
+/// What the daemon reports before a mount fails.
+#[derive(Default)]
+struct FailureDetails {
+    /// The device is already mounted, with this number.
+    existing_mount: Option<DeviceNumber>,
+    /// Opening the device failed, so the daemon's message already names it.
+    names_device: bool,
+}
+
+/// Asks the daemon to mount the device, and reports what it waits for.
+fn request_mount<T>(
+    request: &MountRequest,
     t: &mut Terminal<'_>,
     hand_over: impl Fn(&Path, &str) -> io::Result<T>,
-    existing: &mut Option<DeviceNumber>,
-) -> Result<T, String> {
-    let mut client = ControlClient::connect(&t.root).map_err(|e| e.to_string())?;
+    details: &mut FailureDetails,
+) -> anyhow::Result<T> {
+    let mut client = ControlClient::connect(&t.root).map_err(|e| anyhow!("{e}"))?;
     let (mut waits, mut handed) = (0, None);
     let progress = |step| match serde_json::from_value(step) {
         Ok(MountProgress::Ready { socket, device }) => handed = Some(hand_over(&socket, &device)),
-        Ok(MountProgress::AlreadyMounted(number)) => *existing = Some(number),
+        Ok(MountProgress::AlreadyMounted(number)) => details.existing_mount = Some(number),
+        Ok(MountProgress::CannotOpen(path)) => details.names_device = path == request.device,
         Ok(MountProgress::Waits(Some(what))) => {
             waits += 1;
             if waits == WAIT_REPORT_SECONDS {
@@ -189,9 +198,8 @@ fn ask<T>(
         }
         _ => {}
     };
-    let mounted: Result<serde_json::Value, CallError> =
-        client.call_with(api::MOUNT, wish, LONG_REQUEST_TIMEOUT, progress);
-    let handed = handed.transpose().map_err(|e| e.to_string())?;
-    mounted.map_err(|e| e.to_string())?;
-    handed.ok_or_else(|| "the node daemon did not ask for the kernel's connection".into())
+    let mounted = client.request_with::<api::Mount>(request, LONG_REQUEST_TIMEOUT, progress);
+    let handed = handed.transpose().map_err(|e| anyhow!("{e}"))?;
+    mounted.map_err(|e| anyhow!("{e}"))?;
+    handed.context("the node daemon did not ask for the kernel's connection")
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path};
 
-use control::ControlClient;
+use control::{CallError, ControlClient, Operation};
 use gfs2_fs::api::{self, AdminCommand, AdminRequest};
 use serde::de::DeserializeOwned;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, Terminal};
@@ -52,12 +52,16 @@ impl Gfs2MountPoint {
         order: AdminCommand,
         tell: impl Fn(u64),
     ) -> Result<T, ExitError> {
-        let ordered = AdminRequest { number: self.number, order };
+        let request = AdminRequest { number: self.number, order };
         let progress = |done: serde_json::Value| done.as_u64().into_iter().for_each(&tell);
         let done = ControlClient::connect(&t.root).and_then(|mut client| {
-            client.call_with(api::ADMINISTER, &ordered, LONG_REQUEST_TIMEOUT, progress)
+            client.request_with::<api::Administer>(&request, LONG_REQUEST_TIMEOUT, progress)
         });
-        done.map_err(|e| format!("{}: {e}", self.at.display()).into())
+        let parse = |reply| {
+            serde_json::from_value(reply)
+                .map_err(|e| CallError::Broken { op: api::Administer::NAME.to_owned(), source: e.into() })
+        };
+        done.and_then(parse).map_err(|e| format!("{}: {e}", self.at.display()).into())
     }
 
     pub fn order<T: DeserializeOwned>(&self, t: &Terminal<'_>, order: AdminCommand) -> Result<T, ExitError> {
@@ -66,7 +70,7 @@ impl Gfs2MountPoint {
 
     /// The daemon's status of this mount.
     pub fn mount(&self, t: &Terminal<'_>) -> Result<api::MountStatus, ExitError> {
-        let all: Vec<api::MountStatus> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
+        let all = tool::query::<api::ListMounts>(&t.root).map_err(|e| e.to_string())?;
         let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";
         let found = all.into_iter().rfind(|mount| mount.number == Some(self.number));
         found.ok_or_else(|| format!("{}: {gone}", self.at.display()).into())

@@ -1,5 +1,6 @@
 //! Mount options. One table says whether each is implemented, ignored or rejected.
 
+use anyhow::{Context, anyhow, bail, ensure};
 use gfs2_fs::api::{MountRequest, QuotaOption};
 use rustix::mount::MountAttrFlags as Attributes;
 
@@ -9,7 +10,7 @@ use super::device_number::MINOR_MAX;
 /// What an option does. A name that ends with `=` takes a value.
 enum OptionEffect {
     Flag(fn(&mut ParsedMountOptions)),
-    Value(fn(&mut ParsedMountOptions, &str) -> Result<(), String>),
+    Value(fn(&mut ParsedMountOptions, &str) -> anyhow::Result<()>),
     /// The option is accepted silently, because programs cannot tell the difference.
     Ignored,
     /// The option has no effect, and the actual behaviour is at least as safe.
@@ -102,20 +103,21 @@ pub struct ParsedMountOptions {
     pub warnings: Vec<String>,
 }
 
-fn store<T: std::str::FromStr>(field: &mut Option<T>, value: &str) -> Result<(), String> {
-    *field = Some(value.parse().map_err(|_| format!("{value:?} is no whole number"))?);
+fn store<T: std::str::FromStr>(field: &mut Option<T>, value: &str) -> anyhow::Result<()> {
+    *field = Some(value.parse().map_err(|_| anyhow!("{value:?} is no whole number"))?);
     Ok(())
 }
 
 /// Splits at commas outside double quotes.
-fn split(text: &str) -> Result<Vec<&str>, String> {
+fn split(text: &str) -> anyhow::Result<Vec<&str>> {
     let mut is_quoted = false;
     let is_separator = |c: char| {
         is_quoted ^= c == '"';
         c == ',' && !is_quoted
     };
     let options = text.split(is_separator).filter(|option| !option.is_empty()).collect();
-    if is_quoted { Err(format!("a closing quote is missing in the options {text:?}")) } else { Ok(options) }
+    ensure!(!is_quoted, "a closing quote is missing in the options {text:?}");
+    Ok(options)
 }
 
 fn effect(option: &str) -> Option<&'static OptionEffect> {
@@ -126,7 +128,7 @@ fn effect(option: &str) -> Option<&'static OptionEffect> {
 
 impl ParsedMountOptions {
     /// Applies `text` to `current`, the options of an existing mount or the defaults. With `is_sloppy`, unknown options are warnings.
-    pub fn read(text: &str, current: MountRequest, is_sloppy: bool) -> Result<ParsedMountOptions, String> {
+    pub fn read(text: &str, current: MountRequest, is_sloppy: bool) -> anyhow::Result<ParsedMountOptions> {
         let wish = MountRequest { ro: false, ..current };
         let mut options = ParsedMountOptions {
             wish,
@@ -140,13 +142,13 @@ impl ParsedMountOptions {
                 Some(Flag(set)) => set(&mut options),
                 Some(Value(set)) => {
                     let value = option.split_once('=').map_or("", |(_, value)| value);
-                    set(&mut options, value.trim_matches('"')).map_err(|why| format!("{option}: {why}"))?;
+                    set(&mut options, value.trim_matches('"')).with_context(|| option.to_owned())?;
                 }
                 Some(Ignored) => {}
                 Some(Warning(instead)) => options.warnings.push(format!("{option} has no effect: {instead}")),
-                Some(Rejected(why)) => return Err(format!("{option}: {why}")),
+                Some(Rejected(why)) => bail!("{option}: {why}"),
                 None if is_sloppy => options.warnings.push(format!("ignoring the unknown option {option:?}")),
-                None => return Err(format!("there is no option {option:?}; `mount.gfs2 -h` lists them")),
+                None => bail!("there is no option {option:?}; `mount.gfs2 -h` lists them"),
             }
         }
         if options.wish.localflocks {
@@ -157,25 +159,24 @@ impl ParsedMountOptions {
         Ok(options)
     }
 
-    fn set_host_data(&mut self, value: &str) -> Result<(), String> {
+    fn set_host_data(&mut self, value: &str) -> anyhow::Result<()> {
         value.split(':').filter(|part| !part.is_empty()).try_for_each(|part| match part.split_once('=') {
             Some(("jid", jid)) => store(&mut self.wish.jid, jid),
             // The kernel accepts these from old mount helpers, and ignores them.
             Some(("id" | "first" | "nodir", _)) => Ok(()),
-            _ => Err(format!("unknown field {part:?}; expected jid=N")),
+            _ => bail!("unknown field {part:?}; expected jid=N"),
         })
     }
 
-    fn set_minor(&mut self, value: &str) -> Result<(), String> {
+    fn set_minor(&mut self, value: &str) -> anyhow::Result<()> {
         store(&mut self.minor, value)?;
         let is_valid = self.minor.is_some_and(|minor| (1..=MINOR_MAX).contains(&minor));
-        if is_valid { Ok(()) } else { Err(format!("it can be 1 to {MINOR_MAX}")) }
+        ensure!(is_valid, "it can be 1 to {MINOR_MAX}");
+        Ok(())
     }
 
-    fn set_label(&mut self, name: &str, value: &str) -> Result<(), String> {
-        if value.is_empty() {
-            return Err("expected an SELinux context".into());
-        }
+    fn set_label(&mut self, name: &str, value: &str) -> anyhow::Result<()> {
+        ensure!(!value.is_empty(), "expected an SELinux context");
         self.wish.selinux.insert(name.to_owned(), value.to_owned());
         Ok(())
     }
@@ -258,7 +259,7 @@ impl ParsedMountOptions {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<ParsedMountOptions, String> {
+    fn read(text: &str) -> anyhow::Result<ParsedMountOptions> {
         ParsedMountOptions::read(text, MountRequest::default(), false)
     }
 
@@ -298,12 +299,15 @@ mod tests {
 
     #[test]
     fn invalid_options_are_reported() {
-        assert!(read("acls").unwrap_err().contains("\"acls\""));
+        assert!(read("acls").unwrap_err().to_string().contains("\"acls\""));
         assert_eq!(
             ParsedMountOptions::read("acls", MountRequest::default(), true).unwrap().warnings.len(),
             1
         );
-        assert_eq!(read("commit=soon").unwrap_err(), "commit=soon: \"soon\" is no whole number");
+        assert_eq!(
+            format!("{:#}", read("commit=soon").unwrap_err()),
+            "commit=soon: \"soon\" is no whole number"
+        );
         for text in
             ["hostdata=jd=1", "quota=yes", "context=\"a,ro", "data=journal", "acl=0", "minor=0", "meta"]
         {

@@ -21,7 +21,7 @@ fn apply(
     }
     let old = MountRequest { jid: mount.jid, ..mount.options };
     // The caller has reported unknown options.
-    let new = ParsedMountOptions::read(text, old.clone(), true)?;
+    let new = ParsedMountOptions::read(text, old.clone(), true).map_err(crate::cli_common::exit_with(1))?;
     match new.changed_immutable_option(&old, place.number.1) {
         Some(name) => Err(format!("{at}: {name} cannot change while it is mounted; unmount it first").into()),
         None => Ok((old, new)),

@@ -79,7 +79,7 @@ fn text(mount: &MountStatus) -> String {
 
 fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     loop {
-        let all: Vec<MountStatus> = tool::view(&t.root, api::LIST)?;
+        let all: Vec<MountStatus> = tool::query::<api::ListMounts>(&t.root)?;
         match &all[..] {
             _ if given.has(JSON) => t.json(&all)?,
             [] => t.print("No GFS2 is mounted on this node.\n"),

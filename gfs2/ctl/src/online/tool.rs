@@ -62,7 +62,7 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         ["version"] => t.print(&superblock::version()),
         ["sb", ..] => superblock::run(&given.operands[1..], given.has('O'), t)?,
         ["list"] => {
-            let all: Vec<MountStatus> = tool::view(&t.root, api::LIST).map_err(|e| e.to_string())?;
+            let all: Vec<MountStatus> = tool::query::<api::ListMounts>(&t.root).map_err(|e| e.to_string())?;
             let line = |m: &MountStatus| {
                 format!(
                     "{} {}\n",

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use control::ControlClient;
 use gfs2_fs::api::{self, AdminCommand, AdminRequest};
 use rustix::mount::UnmountFlags;
 use tool::{ExitError, ParsedArgs, Terminal};
@@ -39,16 +38,14 @@ pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 /// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
 fn sync_with_timeout(place: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
-    let (root, ordered) = (t.root.clone(), AdminRequest { number: place.number, order: AdminCommand::Sync });
+    let (root, request) = (t.root.clone(), AdminRequest { number: place.number, order: AdminCommand::Sync });
     let (sender, finished) = sync_channel(1);
     let sync = move || {
-        let result: Result<serde_json::Value, _> = ControlClient::connect(&root).and_then(|mut client| {
-            client.call_with(api::ADMINISTER, &ordered, SYNC_TIMEOUT, |_: serde_json::Value| ())
-        });
+        let result = tool::request::<api::Administer>(&root, &request, SYNC_TIMEOUT);
         // The receiver is gone after a timeout.
         let _ = sender.send(result.is_ok());
     };
-    std::thread::Builder::new().spawn(sync).is_ok() && finished.recv_timeout(SYNC_TIMEOUT).is_ok()
+    task::detach("gfs2-sync", sync).is_ok() && finished.recv_timeout(SYNC_TIMEOUT).is_ok()
 }
 
 fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {

@@ -1,8 +1,10 @@
 //! All mounts of a node.
 
 pub(crate) mod claim;
+pub(crate) mod error;
 pub(crate) mod lockspace;
 pub(crate) mod probes;
+mod requests;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,14 +13,17 @@ use std::time::{Duration, Instant};
 
 use base::{Root, lock};
 use block::BlockDevice;
+use control::Failure;
 use gfs2_core::{FileSystem, MountError};
 use gfs2_ondisk::{Disk, MetaType, SUPERBLOCK_AT, Superblock, text};
 use ha_locks::LockManager;
 use serde_json::Value;
 
 use self::claim::{Claim, ClaimUsage, StampDevice};
+use self::error::MountSetupError;
 use self::lockspace::Lockspace;
 use self::probes::DeviceCheck;
+use crate::admin::{self, AdminError};
 use crate::api::{self, AdminRequest, MountProgress, MountRequest};
 use crate::device::{self, BlockingDisk, DeviceSharing};
 use crate::handover::HandoverReceiver;
@@ -56,7 +61,7 @@ pub trait MountHost {
     /// Looks up a name or a path in the registry. Returns the device with its registry name.
     fn device(&self, name: &str) -> Option<(String, Arc<dyn BlockDevice>)>;
     /// The lock manager and the cluster's name, or the reason why no lock manager is available.
-    fn locks(&self) -> Result<(Arc<LockManager>, String), String>;
+    fn locks(&self) -> Result<(Arc<LockManager>, String), Failure>;
     /// This node's state in its cluster.
     fn cluster(&self) -> ClusterState;
     /// Checks that `device`, which was opened as `name`, is still in the registry under any name.
@@ -70,43 +75,39 @@ pub trait MountHost {
 pub struct MountManager {
     all: Mutex<Vec<Arc<MountHandle>>>,
     /// The devices and lock tables of mounts that are starting and are not yet in `all`.
-    coming: Mutex<Vec<String>>,
+    starting: Mutex<Vec<String>>,
     count: AtomicU64,
 }
 
 /// The lockspace of a lock table.
-fn lockspace(around: &dyn MountHost, table: &str) -> Result<Lockspace, String> {
-    let (cluster, name) = table.split_once(':').filter(|(_, name)| !name.is_empty()).ok_or_else(|| {
-        format!(
-            "its lock table is {table:?}, and has to be CLUSTER:NAME; `tunegfs2 -o locktable=` changes it"
-        )
-    })?;
-    let alone = "on one node alone, `-o lockproto=lock_nolock` mounts it without a cluster";
-    let (locks, own) = around.locks().map_err(|why| format!("it is a cluster's, and {why}; {alone}"))?;
+fn lockspace(host: &dyn MountHost, table: &str) -> Result<Lockspace, MountSetupError> {
+    let (cluster, name) = table
+        .split_once(':')
+        .filter(|(_, name)| !name.is_empty())
+        .ok_or_else(|| MountSetupError::InvalidLockTable(table.to_owned()))?;
+    let (locks, own) = host.locks().map_err(MountSetupError::NoLockManager)?;
     if own != cluster {
-        return Err(format!(
-            "it is of the cluster {cluster:?}, and this node is in {own:?}; `tunegfs2 -o locktable={own}:{name}` changes that"
-        ));
+        return Err(MountSetupError::ForeignCluster {
+            cluster: cluster.to_owned(),
+            own,
+            name: name.to_owned(),
+        });
     }
     Ok(Lockspace { locks, name: name.to_owned() })
 }
 
-fn superblock(disk: &mut dyn Disk) -> Result<Superblock, String> {
+fn superblock(disk: &mut dyn Disk) -> Result<Superblock, MountSetupError> {
     let mut bytes = [0; 512];
     if disk.read(SUPERBLOCK_AT, &mut bytes).is_ok() && !MetaType::Superblock.is(&bytes) {
-        return Err(format!(
-            "there is no GFS2 on it: no superblock at byte {SUPERBLOCK_AT}; if there was one, fsck.gfs2 can rebuild it"
-        ));
+        return Err(MountSetupError::NoSuperblock);
     }
     FileSystem::find(disk).map(|system| system.superblock).map_err(|e| match e {
-        MountError::Trouble(e) => format!(
-            "it cannot be read, is damaged, or is larger than its device, which `fsck.gfs2 -n` tells: {e}"
-        ),
-        e => e.to_string(),
+        MountError::Trouble(_) => MountSetupError::Unreadable(e),
+        e => e.into(),
     })
 }
 
-fn medium(
+fn stamp_device(
     known: Option<&Arc<dyn BlockDevice>>,
     path: &str,
     is_read_only: bool,
@@ -119,30 +120,32 @@ fn medium(
 
 /// Opens the device unless it is `known` to the registry, claims it in the cluster, and starts the mount's thread.
 fn open_and_start(
-    around: &dyn MountHost,
-    (wish, superblock): (MountRequest, &Superblock),
+    host: &dyn MountHost,
+    (options, superblock): (MountRequest, &Superblock),
     known: Option<&Arc<dyn BlockDevice>>,
     lockspace: Option<Lockspace>,
-    tell: &mut dyn FnMut(MountProgress),
-) -> Result<Arc<MountHandle>, String> {
+    report: &mut dyn FnMut(MountProgress),
+) -> Result<Arc<MountHandle>, MountSetupError> {
     let others = if lockspace.is_some() { DeviceSharing::Nodes } else { DeviceSharing::None };
     let (device, is_same_device) = match known {
-        Some(device) => ((Arc::clone(device), None), around.check_registered(&wish.device, device)),
-        None => (device::open(&wish.device, others, wish.spectator)?, probes::check_path(&wish.device)),
+        Some(device) => ((Arc::clone(device), None), host.check_registered(&options.device, device)),
+        None => {
+            (device::open(&options.device, others, options.spectator)?, probes::check_path(&options.device))
+        }
     };
     let user = lockspace.as_ref().map(Lockspace::add_user);
-    let usage = match (lockspace.clone(), wish.spectator) {
+    let usage = match (lockspace.clone(), options.spectator) {
         (Some(lockspace), false) => Some(ClaimUsage::Shared(lockspace)),
         (Some(lockspace), true) => Some(ClaimUsage::Spectator(lockspace)),
         (None, false) => Some(ClaimUsage::Exclusive),
         // A spectator without a lockspace neither writes nor takes locks.
         (None, true) => None,
     };
-    let open = || medium(known, &wish.device, wish.spectator);
-    let progress = &mut |what| tell(MountProgress::Waits(Some(what)));
-    let claim = usage.map(|usage| Claim::acquire(around, superblock, &usage, &open, progress));
-    let claim = claim.transpose().map_err(|e| e.to_string())?.unwrap_or_default();
-    MountHandle::start(wish, device, (lockspace, user), (claim, is_same_device))
+    let open = || stamp_device(known, &options.device, options.spectator);
+    let progress = &mut |what| report(MountProgress::Waits(Some(what)));
+    let claim = usage.map(|usage| Claim::acquire(host, superblock, &usage, &open, progress));
+    let claim = claim.transpose()?.unwrap_or_default();
+    MountHandle::start(options, device, (lockspace, user), (claim, is_same_device))
 }
 
 impl MountManager {
@@ -162,30 +165,30 @@ impl MountManager {
 
     /// Describes the mounts whose device has one of these names.
     pub fn users(&self, names: &[String]) -> Vec<String> {
-        let on_it = self.all().into_iter().filter(|one| names.contains(&one.wish.device));
-        on_it.map(|one| format!("the GFS2 at {}", one.wish.path)).collect()
+        let on_it = self.all().into_iter().filter(|one| names.contains(&one.options.device));
+        on_it.map(|one| format!("the GFS2 at {}", one.options.path)).collect()
     }
 
     /// The mount points of the cluster's file systems.
     pub fn shared(&self) -> Vec<String> {
         let is_shared =
             |one: &&Arc<MountHandle>| one.lockspace.is_some() || one.state().has_mandatory_claim();
-        self.all().iter().filter(is_shared).map(|one| one.wish.path.clone()).collect()
+        self.all().iter().filter(is_shared).map(|one| one.options.path.clone()).collect()
     }
 
     /// Mounts a file system. The client that receives the progress steps hands over the FUSE connection.
-    pub fn mount(
+    fn mount(
         &self,
-        around: &dyn MountHost,
-        mut wish: MountRequest,
-        tell: &mut dyn FnMut(MountProgress),
-    ) -> Result<(), String> {
-        if wish.pid_namespace.take().zip(api::pid_namespace()).is_some_and(|(theirs, ours)| theirs != ours) {
-            let text = "mount.gfs2 runs in another PID namespace than plinthd; mount it on the host, and bind-mount it into the container";
-            return Err(text.into());
+        host: &dyn MountHost,
+        mut options: MountRequest,
+        report: &mut dyn FnMut(MountProgress),
+    ) -> Result<(), MountSetupError> {
+        if options.pid_namespace.take().zip(api::pid_namespace()).is_some_and(|(theirs, ours)| theirs != ours)
+        {
+            return Err(MountSetupError::PidNamespace);
         }
-        let mounted = self.start(around, wish, tell)?;
-        let served = self.serve(around, &mounted, tell);
+        let mounted = self.start(host, options, report)?;
+        let served = self.serve(host, &mounted, report);
         if served.is_err() {
             mounted.close();
             mounted.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
@@ -195,86 +198,79 @@ impl MountManager {
 
     fn start(
         &self,
-        around: &dyn MountHost,
-        mut wish: MountRequest,
-        tell: &mut dyn FnMut(MountProgress),
-    ) -> Result<Arc<MountHandle>, String> {
-        let known = around.device(&wish.device);
+        host: &dyn MountHost,
+        mut options: MountRequest,
+        report: &mut dyn FnMut(MountProgress),
+    ) -> Result<Arc<MountHandle>, MountSetupError> {
+        let known = host.device(&options.device);
         let seen = match &known {
             Some((_, device)) => Arc::clone(device),
-            None => device::open(&wish.device, DeviceSharing::Unknown, true)?.0,
+            None => device::open(&options.device, DeviceSharing::Unknown, true)?.0,
         };
-        let real = || Some(std::fs::canonicalize(&wish.device).ok()?.to_str()?.to_owned());
-        wish.device = known.as_ref().map(|(name, _)| name.clone()).or_else(real).unwrap_or(wish.device);
+        let real = || Some(std::fs::canonicalize(&options.device).ok()?.to_str()?.to_owned());
+        options.device = known.as_ref().map(|(name, _)| name.clone()).or_else(real).unwrap_or(options.device);
         let known = known.map(|(_, device)| device);
-        let mut disk = BlockingDisk::open(seen, || None).map_err(|e| e.to_string())?;
+        let mut disk = BlockingDisk::open(seen, || None)?;
         let superblock = superblock(&mut disk)?;
         drop(disk);
         if known
             .as_ref()
-            .map_or_else(|| device::is_protected(&wish.device), |device| device.features().read_only)
+            .map_or_else(|| device::is_protected(&options.device), |device| device.features().read_only)
         {
-            if !wish.ro && !wish.spectator {
-                return Err("the device is read-only on this node, as a replica in the secondary role is; mount it with `-o ro`".into());
+            if !options.ro && !options.spectator {
+                return Err(MountSetupError::ReadOnly);
             }
-            wish.spectator = true;
+            options.spectator = true;
         }
-        let protocol = wish.lockproto.get_or_insert_with(|| text(&superblock.lock_protocol)).clone();
-        let table = wish.locktable.get_or_insert_with(|| text(&superblock.lock_table)).clone();
+        let protocol = options.lockproto.get_or_insert_with(|| text(&superblock.lock_protocol)).clone();
+        let table = options.locktable.get_or_insert_with(|| text(&superblock.lock_table)).clone();
         let lockspace = match &*protocol {
             "lock_nolock" => None,
             "lock_dlm" => {
-                remote::check_shared(&wish.device).map_err(|why| {
-                    format!("{why}; `-o lockproto=lock_nolock` mounts it on this node alone")
-                })?;
+                remote::check_shared(&options.device)
+                    .map_err(|why| MountSetupError::NotShareable(why.into()))?;
                 crate::syscall_inspect::check_access()?;
-                Some(lockspace(around, &table)?)
+                Some(lockspace(host, &table)?)
             }
-            other => {
-                return Err(format!(
-                    "there is no lock protocol {other:?}; there are lock_dlm and lock_nolock"
-                ));
-            }
+            other => return Err(MountSetupError::UnknownProtocol(other.to_owned())),
         };
         let names: Vec<String> =
-            [wish.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
-        self.reserve(&names, tell)?;
-        let mounted = open_and_start(around, (wish, &superblock), known.as_ref(), lockspace, tell);
+            [options.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
+        self.reserve(&names, report)?;
+        let mounted = open_and_start(host, (options, &superblock), known.as_ref(), lockspace, report);
         let mut all = lock(&self.all);
         all.retain(|one| !matches!(one.state().phase, MountPhase::Over(_)));
         all.extend(mounted.iter().cloned());
         drop(all);
-        lock(&self.coming).retain(|name| !names.contains(name));
+        lock(&self.starting).retain(|name| !names.contains(name));
         mounted
     }
 
-    /// Claims a device for a tool; see [`api::CLAIM`].
-    pub fn claim(
+    /// Claims a device for a tool; see [`api::ClaimDevice`].
+    fn claim(
         &self,
-        around: &dyn MountHost,
+        host: &dyn MountHost,
         device: &str,
-        tell: &mut dyn FnMut(MountProgress),
-    ) -> Result<bool, String> {
-        if matches!(around.cluster(), ClusterState::Outside) {
+        report: &mut dyn FnMut(MountProgress),
+    ) -> Result<bool, MountSetupError> {
+        if matches!(host.cluster(), ClusterState::Outside) {
             return Ok(false);
         }
-        let known = around.device(device).map(|(_, device)| device);
+        let known = host.device(device).map(|(_, device)| device);
         let seen = known
             .clone()
             .map_or_else(|| device::open(device, DeviceSharing::Unknown, true).map(|opened| opened.0), Ok)?;
         let mut bytes = [0; 512];
-        let mut disk = BlockingDisk::open(seen, || None).map_err(|e| e.to_string())?;
-        disk.read(SUPERBLOCK_AT, &mut bytes).map_err(|e| e.to_string())?;
+        let mut disk = BlockingDisk::open(seen, || None)?;
+        disk.read(SUPERBLOCK_AT, &mut bytes)?;
         drop(disk);
-        let open = || medium(known.as_ref(), device, false);
-        let progress = &mut |what| tell(MountProgress::Waits(Some(what)));
-        let claim =
-            Claim::acquire(around, &Superblock::read(&bytes), &ClaimUsage::Exclusive, &open, progress);
-        let claim = claim.map_err(|e| e.to_string())?;
+        let open = || stamp_device(known.as_ref(), device, false);
+        let progress = &mut |what| report(MountProgress::Waits(Some(what)));
+        let claim = Claim::acquire(host, &Superblock::read(&bytes), &ClaimUsage::Exclusive, &open, progress)?;
         if !claim.is_empty() {
-            let socket = around.folder().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
-            let held = claim::tools::hold(claim, &socket, || tell(MountProgress::Claimed(socket.clone())));
-            held.map_err(|e| format!("cannot hand over the claim at {}: {e}", socket.display()))?;
+            let socket = host.folder().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
+            let held = claim::tools::hold(claim, &socket, || report(MountProgress::Claimed(socket.clone())));
+            held.map_err(|e| MountSetupError::ClaimHandover(socket, e))?;
         }
         Ok(true)
     }
@@ -294,12 +290,16 @@ impl MountManager {
     }
 
     /// Reserves a device and a lock table, each of which can be mounted only once per node.
-    fn reserve(&self, names: &[String], tell: &mut dyn FnMut(MountProgress)) -> Result<(), String> {
-        let is_in_the_way = |one: &Arc<MountHandle>| {
-            let table = one.wish.locktable.as_ref().filter(|_| one.lockspace.is_some());
-            names.contains(&one.wish.device) || table.is_some_and(|table| names.contains(table))
+    fn reserve(
+        &self,
+        names: &[String],
+        report: &mut dyn FnMut(MountProgress),
+    ) -> Result<(), MountSetupError> {
+        let conflicts = |one: &Arc<MountHandle>| {
+            let table = one.options.locktable.as_ref().filter(|_| one.lockspace.is_some());
+            names.contains(&one.options.device) || table.is_some_and(|table| names.contains(table))
         };
-        for one in self.all().iter().filter(|one| is_in_the_way(one)) {
+        for one in self.all().iter().filter(|one| conflicts(one)) {
             // The kernel has ended the connection before umount returns; the mount's thread may not have seen that yet.
             if one.wait_until_closed(Duration::from_millis(200)).is_none()
                 && one.state().phase == MountPhase::Unmounting
@@ -307,27 +307,23 @@ impl MountManager {
                 one.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
             }
         }
-        let same_device = self.all().into_iter().find(|one| names.contains(&one.wish.device));
+        let same_device = self.all().into_iter().find(|one| names.contains(&one.options.device));
         if let Some(number) = same_device.and_then(|one| one.state().number) {
-            tell(MountProgress::AlreadyMounted(number));
+            report(MountProgress::AlreadyMounted(number));
         }
-        let (mut coming, all) = (lock(&self.coming), self.all());
-        match all.iter().find(|one| is_in_the_way(one)).map(|one| &one.wish) {
-            Some(other) if names.contains(&other.device) => Err(format!(
-                "it is mounted at {} already, possibly in another mount namespace, or is still in use after `umount -l`",
-                other.path
-            )),
-            Some(other) => {
-                Err(format!("{} has the same lock table, and is mounted at {}", other.device, other.path))
+        let (mut starting, all) = (lock(&self.starting), self.all());
+        match all.iter().find(|one| conflicts(one)).map(|one| &one.options) {
+            Some(other) if names.contains(&other.device) => {
+                Err(MountSetupError::AlreadyMounted(other.path.clone()))
             }
-            None if names.iter().any(|name| coming.contains(name)) => {
-                Err("it is being mounted already".into())
-            }
-            None if all.len() >= MOUNTS_MAX => {
-                Err(format!("this node has {MOUNTS_MAX} file systems mounted already"))
-            }
+            Some(other) => Err(MountSetupError::LockTableInUse {
+                device: other.device.clone(),
+                path: other.path.clone(),
+            }),
+            None if names.iter().any(|name| starting.contains(name)) => Err(MountSetupError::MountInProgress),
+            None if all.len() >= MOUNTS_MAX => Err(MountSetupError::TooManyMounts),
             None => {
-                coming.extend_from_slice(names);
+                starting.extend_from_slice(names);
                 Ok(())
             }
         }
@@ -335,32 +331,32 @@ impl MountManager {
 
     fn serve(
         &self,
-        around: &dyn MountHost,
+        host: &dyn MountHost,
         mounted: &Arc<MountHandle>,
-        tell: &mut dyn FnMut(MountProgress),
-    ) -> Result<(), String> {
-        let mut beat = || tell(MountProgress::Waits(mounted.look(gfs2_node::Node::waits_for).ok().flatten()));
+        report: &mut dyn FnMut(MountProgress),
+    ) -> Result<(), MountSetupError> {
+        let mut beat =
+            || report(MountProgress::Waits(mounted.look(gfs2_node::Node::waits_for).ok().flatten()));
         mounted.run(&mut beat, async |node| node.mount().await)?;
-        let handed = HandoverReceiver::bind(&around.folder(), self.count.fetch_add(1, Ordering::Relaxed))
+        let handed = HandoverReceiver::bind(&host.folder(), self.count.fetch_add(1, Ordering::Relaxed))
             .and_then(|receiver| {
-                tell(MountProgress::Ready {
+                report(MountProgress::Ready {
                     socket: receiver.path.clone(),
-                    device: mounted.wish.device.clone(),
+                    device: mounted.options.device.clone(),
                 });
                 let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
                 mounted.serve(fuse, number)
             });
-        handed.map_err(|e| format!("the kernel's connection did not come: {e}"))?;
-        tracing::info!("GFS2: {} is mounted at {}", mounted.wish.device, mounted.wish.path);
+        handed.map_err(MountSetupError::FuseHandover)?;
+        tracing::info!("GFS2: {} is mounted at {}", mounted.options.device, mounted.options.path);
         Ok(())
     }
 
-    /// Runs an administrative request on a mount. `tell` receives progress reports.
-    pub fn order(&self, ordered: AdminRequest, tell: &mut dyn FnMut(u64)) -> Result<Value, String> {
+    /// Runs an administrative request on a mount. `report` receives progress reports.
+    fn administer(&self, request: AdminRequest, report: &mut dyn FnMut(u64)) -> Result<Value, AdminError> {
         // Take the newest match, because the kernel reuses the device number of a mount that has ended.
-        let mounted = lock(&self.all).iter().rfind(|one| one.state().number == Some(ordered.number)).cloned();
-        let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";
-        crate::admin::carry_out(mounted.as_ref().ok_or(gone)?, ordered.order, tell)
+        let mounted = lock(&self.all).iter().rfind(|one| one.state().number == Some(request.number)).cloned();
+        admin::run(mounted.as_ref().ok_or(AdminError::UnknownMount)?, request.order, report)
     }
 
     /// Closes all mounts, within about `limit`.
@@ -371,16 +367,21 @@ impl MountManager {
             if !one.write_back_mappings(limit.saturating_sub(began.elapsed()) * 2 / 3) {
                 tracing::error!(
                     "GFS2: {}: timed out writing back mapped files; changes since their last msync may be lost",
-                    one.wish.device
+                    one.options.device
                 );
             }
             one.close();
             one.wait_until_closed(limit.saturating_sub(began.elapsed())).is_some()
         };
         for one in all.iter().rev().filter(|one| !is_closed(one)) {
-            tracing::error!("GFS2: {} is not closed in time; its journal will be replayed", one.wish.device);
+            tracing::error!(
+                "GFS2: {} is not closed in time; its journal will be replayed",
+                one.options.device
+            );
             // Withdraw, because the glocks must not be released before the last write has finished.
-            let _ = one.look(|node| node.withdraw("the node daemon ends"));
+            if let Err(e) = one.look(|node| node.withdraw("the node daemon ends")) {
+                tracing::warn!("GFS2: cannot withdraw {}: {e}", one.options.device);
+            }
         }
     }
 }

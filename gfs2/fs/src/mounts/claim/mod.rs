@@ -168,9 +168,7 @@ impl Admission {
             matches!(self.usage, ClaimUsage::Exclusive).then(|| Instant::now() + ADMISSION_TIMEOUT);
         let (sender, result) = sync_channel(1);
         // A result that comes too late is dropped, which releases the claim.
-        std::thread::Builder::new()
-            .name("gfs2-admission".into())
-            .spawn(move || drop(sender.send(self.run())))?;
+        task::detach("gfs2-admission", move || drop(sender.send(self.run())))?;
         loop {
             match result.recv_timeout(PROGRESS_INTERVAL) {
                 Ok(result) => return result,

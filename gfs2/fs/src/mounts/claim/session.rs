@@ -154,7 +154,7 @@ impl SharedClaimState {
                 }
                 shared.is_stamping.store(false, Ordering::Release);
             };
-            if let Err(e) = std::thread::Builder::new().name("gfs2-stamp".into()).spawn(body) {
+            if let Err(e) = task::detach("gfs2-stamp", body) {
                 tracing::error!("GFS2: cannot start a thread: {e}");
                 self.is_stamping.store(false, Ordering::Release);
             }
@@ -173,7 +173,7 @@ impl ClaimSession {
         })?;
         *lock(&own.shared.session) = Some(session);
         let shared = Arc::clone(&own.shared);
-        std::thread::Builder::new().name("gfs2-claim".into()).spawn(move || shared.respond())?;
+        task::detach("gfs2-claim", move || shared.respond())?;
         Ok(own)
     }
 

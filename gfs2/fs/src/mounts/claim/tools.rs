@@ -38,7 +38,7 @@ pub(crate) fn hold(claim: Claim, path: &Path, announce: impl FnOnce()) -> io::Re
         let _ = (&*socket).read_exact(&mut [0]);
         drop(claim);
     };
-    std::thread::Builder::new().name("gfs2-tool".into()).spawn(body).map(drop)
+    task::detach("gfs2-tool", body)
 }
 
 /// The tool's end. Dropping it waits until the daemon has released the claim, so that a mount can follow immediately.
