@@ -1,17 +1,17 @@
 //! Lists the agents installed on a node and reads their metadata.
 
 use std::collections::BTreeSet;
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use base::Root;
 
 use crate::environment::AgentEnvironment;
-use crate::kind::{AgentKind, CallingConvention, INIT_SCRIPT_DIR, OCF_ROOT, is_name};
-use crate::metadata::{OcfAction, OcfMetadata};
+use crate::kind::{AgentKind, CallingConvention, INIT_SCRIPT_DIR, InvalidAgentName, OCF_ROOT, is_name};
+use crate::metadata::{MetadataError, OcfAction, OcfMetadata};
 use crate::process::{self, ProcessEffect};
 use crate::{filesystem, scripts, systemd};
 
@@ -27,6 +27,38 @@ const BUILT_IN: &[(&str, &str)] = &[
 const METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much of an init script is searched for its header.
 const HEADER_BYTES: u64 = 16 << 10;
+
+/// The reason why an agent's metadata is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub enum DescribeError {
+    /// The agent's name has no known form.
+    #[error(transparent)]
+    Name(#[from] InvalidAgentName),
+    /// The agent is not installed at this path.
+    #[error("{}", scripts::not_there(.0, .1))]
+    NotInstalled(String, PathBuf),
+    /// The agent is built into rgmanager's model, and has no metadata.
+    #[error("{0} is an element of rgmanager's; `rg_test test` checks its attributes")]
+    RgmanagerElement(String),
+    /// The agent is a unit, but systemd is not running.
+    #[error(transparent)]
+    Systemd(#[from] systemd::SystemdUnavailable),
+    /// The unit has this load state.
+    #[error("{0} is {1}")]
+    UnitNotLoaded(String, String),
+    /// This program could not be run or read.
+    #[error("{}: {}", .0.display(), .1)]
+    Io(PathBuf, io::Error),
+    /// The agent failed, with this last line on standard error.
+    #[error("{0} does not describe itself ({1}): {2}")]
+    Failed(String, ExitStatus, String),
+    /// The agent did not exit in time.
+    #[error("{0} does not describe itself within {seconds} s", seconds = METADATA_TIMEOUT.as_secs())]
+    Timeout(String),
+    /// The agent output_of invalid metadata.
+    #[error("the meta-data of {0}: {1}")]
+    Metadata(String, MetadataError),
+}
 
 /// The supported agent standards.
 pub fn standards() -> &'static [&'static str] {
@@ -80,61 +112,64 @@ pub fn list(root: &Root, standard: &str, provider: Option<&str>) -> Vec<String> 
 }
 
 /// Returns the metadata of `agent`, which is named as in a `primitive`.
-pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, String> {
-    let parse = |xml: &str| OcfMetadata::parse(xml).map_err(|why| format!("the meta-data of {agent}: {why}"));
+pub fn describe(root: &Root, agent: &str) -> Result<OcfMetadata, DescribeError> {
+    let parse =
+        |xml: &str| OcfMetadata::parse(xml).map_err(|why| DescribeError::Metadata(agent.to_owned(), why));
     if let Some((_, xml)) = BUILT_IN.iter().find(|(name, _)| agent == format!("ocf:{PROVIDER}:{name}")) {
         return parse(xml);
     }
-    let around = AgentEnvironment::new(root);
+    let environment = AgentEnvironment::new(root);
     match agent {
         "ocf:pacemaker:controld" => return parse(include_str!("../metadata/controld.xml")),
         "ocf:linbit:drbd" | "ocf:plinth:drbd" => {
-            return parse(&printed(around.own("ocf-drbd").arg("meta-data"), agent)?);
+            return parse(&output_of(environment.own("ocf-drbd").arg("meta-data"), agent)?);
         }
         _ => {}
     }
-    match AgentKind::of(&around.root, agent)? {
-        AgentKind::Program(_, path) if !path.exists() => Err(scripts::not_there(agent, &path)),
+    match AgentKind::of(&environment.root, agent)? {
+        AgentKind::Program(_, path) if !path.exists() => {
+            Err(DescribeError::NotInstalled(agent.to_owned(), path))
+        }
         AgentKind::Program(CallingConvention::Lsb, path) => from_lsb_header(agent, &path),
         AgentKind::Program(_, path) => {
-            let mut command = around.command(path);
-            around.set_ocf_variables(&mut command, agent);
-            parse(&printed(command.arg("meta-data"), agent)?)
+            let mut command = environment.command(path);
+            environment.set_ocf_variables(&mut command, agent);
+            parse(&output_of(command.arg("meta-data"), agent)?)
         }
         AgentKind::Filesystem if agent.contains(':') => {
-            parse(&printed(around.own(filesystem::COMMAND).arg("meta-data"), agent)?)
+            parse(&output_of(environment.own(filesystem::COMMAND).arg("meta-data"), agent)?)
         }
         AgentKind::Unit(unit) => {
-            let mut command = around.command(systemd::systemctl(&around.root)?);
+            let mut command = environment.command(systemd::systemctl(&environment.root)?);
             let state =
-                systemd::UnitState(printed(command.args(systemd::SHOW_ARGS).args(["--", &unit]), agent)?);
+                systemd::UnitState(output_of(command.args(systemd::SHOW_ARGS).args(["--", &unit]), agent)?);
             match state.get("LoadState") {
                 "loaded" => {
                     Ok(plain(agent, &format!("systemd unit {unit}"), state.get("Description"), "100s"))
                 }
-                load => Err(format!("{unit} is {load}")),
+                load => Err(DescribeError::UnitNotLoaded(unit, load.to_owned())),
             }
         }
-        _ => Err(format!("{agent} is an element of rgmanager's; `rg_test test` checks its attributes")),
+        _ => Err(DescribeError::RgmanagerElement(agent.to_owned())),
     }
 }
 
-fn printed(command: &mut Command, agent: &str) -> Result<String, String> {
+fn output_of(command: &mut Command, agent: &str) -> Result<String, DescribeError> {
     let ended = process::run(command, Instant::now() + METADATA_TIMEOUT, ProcessEffect::Look);
-    let ended = ended.map_err(|e| format!("{}: {e}", command.get_program().display()))?;
-    let said = base::text::shown(ended.err.trim_end().lines().last().unwrap_or_default());
+    let ended = ended.map_err(|e| DescribeError::Io(command.get_program().into(), e))?;
+    let last_line = base::text::shown(ended.err.trim_end().lines().last().unwrap_or_default());
     match ended.status {
         Some(status) if status.success() => Ok(ended.out),
-        Some(status) => Err(format!("{agent} does not describe itself ({status}): {said}")),
-        None => Err(format!("{agent} does not describe itself within {} s", METADATA_TIMEOUT.as_secs())),
+        Some(status) => Err(DescribeError::Failed(agent.to_owned(), status, last_line.to_string())),
+        None => Err(DescribeError::Timeout(agent.to_owned())),
     }
 }
 
 /// Builds metadata from an init script's header comment (LSB Core 5.0, 22.3).
-fn from_lsb_header(agent: &str, path: &Path) -> Result<OcfMetadata, String> {
+fn from_lsb_header(agent: &str, path: &Path) -> Result<OcfMetadata, DescribeError> {
     let mut header = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(HEADER_BYTES).read_to_end(&mut header));
-    read.map_err(|e| format!("{}: {e}", path.display()))?;
+    read.map_err(|e| DescribeError::Io(path.to_owned(), e))?;
     let header = String::from_utf8_lossy(&header);
     let field = |name: &str| {
         let mut lines = header.lines();

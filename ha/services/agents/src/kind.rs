@@ -35,8 +35,13 @@ pub fn is_name(word: &str) -> bool {
     !word.is_empty() && !word.starts_with(['.', '-']) && !word.contains(['/', '\0'])
 }
 
+/// An agent's name has no known form.
+#[derive(Debug, thiserror::Error)]
+#[error("'{0}' is no agent; ocf:PROVIDER:NAME, lsb:NAME, systemd:UNIT or service:NAME is right")]
+pub struct InvalidAgentName(String);
+
 impl AgentKind {
-    pub fn of(root: &Root, agent: &str) -> Result<AgentKind, String> {
+    pub fn of(root: &Root, agent: &str) -> Result<AgentKind, InvalidAgentName> {
         let lsb = |name| AgentKind::Program(CallingConvention::Lsb, root.join(INIT_SCRIPT_DIR).join(name));
         let ocf = |name: &str| {
             let (provider, name) = name.split_once(':').filter(|(a, b)| is_name(a) && is_name(b))?;
@@ -62,11 +67,7 @@ impl AgentKind {
             ("systemd" | "service", name) => Some(AgentKind::Unit(unit(name))),
             _ => None,
         };
-        found.ok_or_else(|| {
-            format!(
-                "'{agent}' is no agent; ocf:PROVIDER:NAME, lsb:NAME, systemd:UNIT or service:NAME is right"
-            )
-        })
+        found.ok_or_else(|| InvalidAgentName(agent.to_owned()))
     }
 }
 

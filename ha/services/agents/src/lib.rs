@@ -34,10 +34,10 @@ use std::time::{Duration, Instant};
 
 pub use address::locality::AddressLocality;
 use base::Root;
-pub use catalog::{describe, list, providers, standards};
+pub use catalog::{DescribeError, describe, list, providers, standards};
 use ha_conf::rm::Operation;
 pub use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
-pub use metadata::{OcfAction, OcfMetadata, OcfParameter};
+pub use metadata::{MetadataError, OcfAction, OcfMetadata, OcfParameter};
 pub use start_marker::StartMarker;
 
 use crate::address::AddressAgent;
@@ -133,7 +133,7 @@ impl Agents {
             // The receiver is gone if the call has timed out.
             let _ = tell.send(outcome);
         };
-        if let Err(e) = std::thread::Builder::new().name("agent".into()).spawn(work) {
+        if let Err(e) = task::detach("agent", work) {
             return AgentOutcome::because(OcfCode::Error, &format!("no thread for its agent: {e}"));
         }
         match told.recv_timeout((timeout + TIMEOUT_GRACE).saturating_sub(began.elapsed())) {
@@ -166,7 +166,7 @@ impl AgentBackends {
         }
         let around = &self.agent_environment;
         let done = match AgentKind::of(&around.root, &call.agent) {
-            Err(why) => scripts::missing(around, call, &why),
+            Err(why) => scripts::missing(around, call, &why.to_string()),
             Ok(AgentKind::Address) => self.addresses.run(call),
             Ok(AgentKind::Filesystem) => filesystem::run(around, call, until),
             Ok(AgentKind::Volumes) => volumes::run(around, call, until),

@@ -54,17 +54,34 @@ pub struct OcfAction {
     pub depth: Option<String>,
 }
 
+/// The reason why an agent's metadata is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum MetadataError {
+    /// The document could exhaust the parser's memory or stack.
+    #[error("it has entities, or more than {DEPTH_MAX} elements in each other")]
+    TooComplex,
+    /// The document is not well-formed.
+    #[error(transparent)]
+    Xml(#[from] roxmltree::Error),
+    /// The root element has this tag.
+    #[error("it is a <{0}>; <resource-agent> is right")]
+    WrongRoot(String),
+    /// An element with this tag has no `name` attribute.
+    #[error("a <{0}> has no name")]
+    Unnamed(String),
+}
+
 impl OcfMetadata {
     /// Parses the output of the `meta-data` action.
-    pub fn parse(xml: &str) -> Result<OcfMetadata, String> {
+    pub fn parse(xml: &str) -> Result<OcfMetadata, MetadataError> {
         if xml.contains("<!ENTITY") || depth(xml) > DEPTH_MAX {
-            return Err(format!("it has entities, or more than {DEPTH_MAX} elements in each other"));
+            return Err(MetadataError::TooComplex);
         }
         let options = ParsingOptions { allow_dtd: true, nodes_limit: NODES_MAX, ..ParsingOptions::default() };
-        let document = Document::parse_with_options(xml.trim_start(), options).map_err(|e| e.to_string())?;
+        let document = Document::parse_with_options(xml.trim_start(), options)?;
         let agent = document.root_element();
         if !agent.has_tag_name("resource-agent") {
-            return Err(format!("it is a <{}>; <resource-agent> is right", agent.tag_name().name()));
+            return Err(MetadataError::WrongRoot(agent.tag_name().name().to_owned()));
         }
         let listed = |list, item| children(agent, list).flat_map(move |list| children(list, item));
         Ok(OcfMetadata {
@@ -114,8 +131,8 @@ fn attribute(of: Node<'_, '_>, name: &str) -> Option<String> {
     of.attribute(name).map(str::to_owned)
 }
 
-fn name(of: Node<'_, '_>) -> Result<String, String> {
-    attribute(of, "name").ok_or_else(|| format!("a <{}> has no name", of.tag_name().name()))
+fn name(of: Node<'_, '_>) -> Result<String, MetadataError> {
+    attribute(of, "name").ok_or_else(|| MetadataError::Unnamed(of.tag_name().name().to_owned()))
 }
 
 /// Returns the English description, or else the first one.
@@ -126,7 +143,7 @@ fn description(of: Node<'_, '_>, element: &'static str) -> String {
     pieces.collect::<String>().trim().to_owned()
 }
 
-fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, String> {
+fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, MetadataError> {
     let is = |name| of.attribute(name).and_then(base::switch) == Some(true);
     let content = |name| children(of, "content").find_map(|content| attribute(content, name));
     Ok(OcfParameter {
@@ -141,7 +158,7 @@ fn parameter(of: Node<'_, '_>) -> Result<OcfParameter, String> {
     })
 }
 
-fn action(of: Node<'_, '_>) -> Result<OcfAction, String> {
+fn action(of: Node<'_, '_>) -> Result<OcfAction, MetadataError> {
     let [timeout, interval, role, depth] =
         ["timeout", "interval", "role", "depth"].map(|name| attribute(of, name));
     Ok(OcfAction { name: name(of)?, timeout, interval, role, depth })

@@ -19,10 +19,15 @@ pub const UNIT_DIRS: &[&str] =
 pub const SHOW_ARGS: [&str; 2] =
     ["show", "--property=LoadState,ActiveState,SubState,UnitFileState,Result,Description"];
 
-pub fn systemctl(root: &Root) -> Result<PathBuf, String> {
+/// The node was not booted with systemd, or has no `systemctl`.
+#[derive(Debug, thiserror::Error)]
+#[error("systemd does not run on this node")]
+pub struct SystemdUnavailable;
+
+pub fn systemctl(root: &Root) -> Result<PathBuf, SystemdUnavailable> {
     let program = ["/usr/bin/systemctl", "/bin/systemctl"].map(|path| root.join(path));
     let found = program.into_iter().find(|path| path.exists() && root.join(SYSTEMD_BOOTED_PATH).is_dir());
-    found.ok_or_else(|| "systemd does not run on this node".to_owned())
+    found.ok_or(SystemdUnavailable)
 }
 
 /// The output of `systemctl show`.
@@ -58,7 +63,7 @@ struct SystemdUnit<'a> {
 pub fn run(around: &AgentEnvironment, name: &str, call: &AgentCall, until: Instant) -> StepResult {
     let systemctl = match systemctl(&around.root) {
         Ok(program) => program,
-        Err(why) => return missing(around, call, &why),
+        Err(why) => return missing(around, call, &why.to_string()),
     };
     let unit = SystemdUnit { around, systemctl: &systemctl, name, call, until };
     run_and_record_state(around, call, || match call.operation {

@@ -1,16 +1,4 @@
-//! The service requests that plinthd accepts on the control socket (common/control), and its replies.
-//!
-//! | operation | request | reply |
-//! |---|---|---|
-//! | `services.status` | `{}` | [`ManagerStatus`] |
-//! | `services.configuration` | `{}` | `String`: the text of the cluster.conf that the node uses |
-//! | `services.outline` | `{}` | `String`: the same text without possible secrets ([`ha_conf::draft::Draft::outline`]) |
-//! | `services.wish` | [`AdminRequest`] | [`ManagerStatus`], once all resulting actions have finished or failed; until then, [`ManagerStatus`] as progress |
-//! | `services.wait` | [`WaitRequest`] | [`ManagerStatus`], once the cluster has settled or the timeout expires; the same progress |
-//! | `services.explain` | [`ExplainRequest`] | [`ExplainReply`] |
-//! | `services.preview` | [`PreviewRequest`] | `[[String]]`: the steps that would follow; those in one inner list run concurrently |
-//! | `services.score` | [`PromotionScore`] | [`PromotionScore`]: the current value |
-//! | `services.detach` | [`DetachRequest`] | `{}` |
+//! The requests and replies of the `services.*` operations, which `ha_runner::operations` declares.
 //!
 //! Configuration changes use `cluster.configure`. A node whose cluster.conf has no services replies with a [`ManagerStatus`] that lists
 //! none. Refusals have the kinds of [`AdminRefusal`], or `not_joined`.
@@ -21,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::OcfCode;
 
+/// TRANSITIONAL: use `ha_runner::operations`.
 #[allow(missing_docs)]
 pub mod op {
     pub const STATUS: &str = "services.status";
@@ -109,8 +98,8 @@ pub enum AdminRefusal {
 }
 
 impl AdminRefusal {
-    /// Returns the error kind for the control socket.
-    pub fn kind(self) -> &'static str {
+    /// Returns the name of the failure kind on the control socket.
+    pub const fn kind(self) -> &'static str {
         match self {
             AdminRefusal::NoQuorum => "no_quorum",
             AdminRefusal::UnknownService => "unknown_service",

@@ -84,13 +84,15 @@ impl AgentSpec {
     }
 }
 
+/// The problems in a cluster.conf. The message is that of the first one.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.first().map(ToString::to_string).unwrap_or_default())]
+pub struct CatalogError(pub Vec<ha_conf::Diagnostic>);
+
 impl Catalog {
     /// Builds the catalog from the text of the cluster's current cluster.conf.
-    pub fn read(text: &str) -> Result<Catalog, String> {
-        let first = |problems: Vec<ha_conf::Diagnostic>| {
-            problems.first().map(ToString::to_string).unwrap_or_default()
-        };
-        let conf = ha_conf::parse(text).map_err(first)?;
+    pub fn read(text: &str) -> Result<Catalog, CatalogError> {
+        let conf = ha_conf::parse(text).map_err(CatalogError)?;
         let (rm, mistake) = match ha_conf::rm::read(text) {
             Ok(reading) => (reading.rm, None),
             Err(problems) => {
@@ -102,7 +104,7 @@ impl Catalog {
                 };
                 let mut rm = Rm { hosts: conf.nodes.iter().map(host).collect(), ..Rm::default() };
                 rm.policy.maintenance = true;
-                (rm, Some(first(problems)))
+                (rm, Some(CatalogError(problems).to_string()))
             }
         };
         Ok(Catalog {

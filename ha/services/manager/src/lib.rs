@@ -40,7 +40,7 @@ mod wire;
 mod worker;
 
 pub use actions::{ManagerAction, RefusedRequest, Ticket};
-pub use catalog::Catalog;
+pub use catalog::{Catalog, CatalogError};
 pub use event::{Level, ManagerEvent};
 pub use persisted::{AdminSettings, Ledger};
 pub use planner_input::{GROUP_JOIN_TIMEOUT, NodeCondition};

@@ -14,6 +14,17 @@ const STATE_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of events that are buffered until the state arrives.
 const BACKLOG_MAX: usize = 64 * 1024;
 
+/// The reason why a joining node did not get the replicated state.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StateTransferError {
+    #[error("it has more than {STATE_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("too much has happened while it was on its way")]
+    BacklogFull,
+    #[error(transparent)]
+    Malformed(#[from] postcard::Error),
+}
+
 enum BufferedEvent {
     Said(NodeId, u64, ManagerMessage),
     Harmless(NodeId),
@@ -30,7 +41,9 @@ pub(crate) struct StateTransfer {
 /// Encodes the state as a series of messages.
 pub(crate) fn pieces(agreed: &ReplicatedState) -> Vec<ManagerMessage> {
     // postcard can serialize every field.
-    let bytes = postcard::to_stdvec(agreed).unwrap_or_default();
+    let encoded = postcard::to_stdvec(agreed);
+    debug_assert!(encoded.is_ok(), "{encoded:?}");
+    let bytes = encoded.unwrap_or_default();
     let count = bytes.len().div_ceil(BATCH_BYTES_MAX);
     let piece = |(at, bytes): (usize, &[u8])| ManagerMessage::Piece {
         place: agreed.place,
@@ -67,7 +80,7 @@ impl StateTransfer {
         from: NodeId,
         at_ms: u64,
         message: ManagerMessage,
-    ) -> Result<Option<ReplicatedState>, String> {
+    ) -> Result<Option<ReplicatedState>, StateTransferError> {
         let mut agreed = match message {
             ManagerMessage::Nothing { place } if place == self.members.place => {
                 let (who, latest_ms) = &mut self.members_without_state;
@@ -81,16 +94,16 @@ impl StateTransfer {
             ManagerMessage::Piece { place, bytes, is_last } if place == self.members.place => {
                 self.pieces.extend(bytes);
                 if self.pieces.len() > STATE_BYTES_MAX {
-                    return Err(format!("it has more than {STATE_BYTES_MAX} bytes"));
+                    return Err(StateTransferError::TooLarge);
                 }
                 if !is_last {
                     return Ok(None);
                 }
-                postcard::from_bytes(&self.pieces).map_err(|e| e.to_string())?
+                postcard::from_bytes(&self.pieces)?
             }
             ManagerMessage::Nothing { .. } | ManagerMessage::Piece { .. } => return Ok(None),
             _ if self.missed.len() >= BACKLOG_MAX => {
-                return Err("too much has happened while it was on its way".into());
+                return Err(StateTransferError::BacklogFull);
             }
             other => {
                 self.missed.push(BufferedEvent::Said(from, at_ms, other));

@@ -150,13 +150,26 @@ pub(crate) enum ManagerMessage {
 
 pub(crate) fn encode(at_ms: u64, message: &ManagerMessage) -> Vec<u8> {
     // postcard can serialize every field.
-    postcard::to_extend(&(at_ms, message), vec![VERSION]).unwrap_or_default()
+    let encoded = postcard::to_extend(&(at_ms, message), vec![VERSION]);
+    debug_assert!(encoded.is_ok(), "{encoded:?}");
+    encoded.unwrap_or_default()
 }
 
-pub(crate) fn decode(bytes: &[u8]) -> Result<(u64, ManagerMessage), String> {
+/// The reason why a peer's message cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("it is empty")]
+    Empty,
+    #[error("it is of version {0}, and this node knows {VERSION}")]
+    Version(u8),
+    #[error(transparent)]
+    Malformed(#[from] postcard::Error),
+}
+
+pub(crate) fn decode(bytes: &[u8]) -> Result<(u64, ManagerMessage), DecodeError> {
     match bytes.split_first() {
-        Some((&VERSION, rest)) => postcard::from_bytes(rest).map_err(|e| e.to_string()),
-        Some((other, _)) => Err(format!("it is of version {other}, and this node knows {VERSION}")),
-        None => Err("it is empty".into()),
+        Some((&VERSION, rest)) => Ok(postcard::from_bytes(rest)?),
+        Some((&other, _)) => Err(DecodeError::Version(other)),
+        None => Err(DecodeError::Empty),
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Alerts {
 }
 
 impl Alerts {
-    pub fn start(root: &Root) -> Result<Alerts, String> {
+    pub fn start(root: &Root) -> Result<Alerts, crate::SpawnError> {
         let ((queue, waiting), folder) =
             (sync_channel::<Variables>(QUEUED_EVENTS_MAX), root.join(ALERTS_DIR));
         crate::spawn("services-alert", move || {

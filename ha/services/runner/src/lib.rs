@@ -14,6 +14,8 @@
 
 mod alerts;
 mod cluster_snapshot;
+mod device_health;
+pub mod operations;
 mod power_switches;
 mod requests;
 mod session;
@@ -27,6 +29,8 @@ use ha_engine::Engine;
 use ha_manager::{Catalog, Ledger};
 
 use crate::cluster_snapshot::ClusterSnapshot;
+pub use crate::device_health::review_outcome;
+pub use crate::requests::ConfRejection;
 use crate::session::{LEDGER_PATH, RunnerSessionShared, Session, SessionStartError};
 
 /// The poll interval while the cluster is unavailable or has no services.
@@ -40,7 +44,7 @@ const FAILED_STOP_GRACE: Duration = Duration::from_secs(30);
 pub type EngineSource = Box<dyn Fn() -> Option<Arc<Engine>> + Send + Sync>;
 
 /// The built-in agents' validation of a change from one cluster.conf to another.
-pub type ConfChangeCheck = fn(&str, &str) -> Result<(), String>;
+pub type ConfChangeCheck = fn(&str, &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// The cell in which a daemon keeps its runner.
 pub type RunnerCell = std::sync::OnceLock<Arc<Runner>>;
@@ -74,11 +78,18 @@ fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64)
 }
 
-fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<std::thread::JoinHandle<()>, String> {
-    std::thread::Builder::new()
-        .name(name.into())
-        .spawn(body)
-        .map_err(|e| format!("no thread for {name}: {e}"))
+/// The thread with this name could not be started.
+#[derive(Debug, thiserror::Error)]
+#[error("no thread for {0}: {1}")]
+pub struct SpawnError(String, std::io::Error);
+
+/// The node cannot release these services, because a stop has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("these services could not be stopped: {}", .0.join(", "))]
+pub struct StopFailed(Vec<String>);
+
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<task::Task, SpawnError> {
+    task::spawn(name, body).map_err(|e| SpawnError(name.to_owned(), e))
 }
 
 impl Runner {
@@ -88,7 +99,7 @@ impl Runner {
         cluster: EngineSource,
         agents: Agents,
         check: ConfChangeCheck,
-    ) -> Result<Arc<Runner>, String> {
+    ) -> Result<Arc<Runner>, SpawnError> {
         let (standing, changed) = Default::default();
         let runner = Arc::new(Runner {
             root: root.clone(),
@@ -113,16 +124,15 @@ impl Runner {
             if let Some((engine, sight)) = engine.zip(sight).filter(|(_, sight)| sight.text.is_some()) {
                 let version = sight.version;
                 let result = self.serve(engine, &sight);
-                seen = if result == Ok(false) { version } else { 0 };
+                seen = if matches!(result, Ok(false)) { version } else { 0 };
                 let mut standing = lock(&self.standing);
                 let problem = result.as_ref().err().map(ToString::to_string);
                 if let Some(why) = problem.as_ref().filter(|_| standing.problem != problem) {
                     tracing::error!("services are not run: {why}");
                 }
-                pause = if matches!(result, Err(SessionStartError::Other(_))) {
-                    START_RETRY_DELAY
-                } else {
-                    IDLE_POLL_INTERVAL
+                pause = match result {
+                    Ok(_) | Err(SessionStartError::RejoinBlocked) => IDLE_POLL_INTERVAL,
+                    Err(_) => START_RETRY_DELAY,
                 };
                 (standing.session, standing.problem) = (None, problem);
                 drop(standing);
@@ -174,14 +184,14 @@ impl Runner {
     }
 
     /// Releases the services, and accepts none while `leave` runs. `leave` either takes the node out of its cluster or fails.
-    pub fn without_services<T>(&self, leave: impl FnOnce() -> T) -> Result<T, String> {
+    pub fn without_services<T>(&self, leave: impl FnOnce() -> T) -> Result<T, StopFailed> {
         lock(&self.standing).pending_leaves += 1;
         let result = self.step_down(|_| ()).map(|()| leave());
         lock(&self.standing).pending_leaves -= 1;
         result
     }
 
-    fn step_down(&self, waits: impl Fn(&[String])) -> Result<(), String> {
+    fn step_down(&self, waits: impl Fn(&[String])) -> Result<(), StopFailed> {
         let mut standing = lock(&self.standing);
         self.changed.notify_all();
         let Some(shared) = standing.session.clone() else { return Ok(()) };
@@ -196,7 +206,7 @@ impl Runner {
             }
             let (services, is_stuck) = shared.remaining_services();
             if is_stuck && hopeless.get_or_insert_with(Instant::now).elapsed() > FAILED_STOP_GRACE {
-                return Err(format!("these services could not be stopped: {}", services.join(", ")));
+                return Err(StopFailed(services));
             }
             waits(&services);
             standing = lock(&self.standing);

@@ -1,5 +1,6 @@
-//! Implements the operations of [`ha_manager::api`].
+//! Implements the operations of [`crate::operations`].
 
+use std::fmt::Display;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -26,8 +27,23 @@ const NEW_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The cap on any wait, because the client may have disconnected long ago.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-fn pending(words: impl Into<String>) -> RefusedRequest {
-    RefusedRequest { refusal: AdminRefusal::Pending, words: words.into() }
+/// The reason why a proposed cluster.conf is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum ConfRejection {
+    /// A built-in agent rejects the change.
+    #[error("{0}")]
+    Agent(Box<dyn std::error::Error + Send + Sync>),
+    /// The `rm` section has this mistake.
+    #[error("its services have a mistake (`rg_test test` names all): {0}")]
+    Services(String),
+}
+
+fn impossible(words: impl Display) -> RefusedRequest {
+    RefusedRequest { refusal: AdminRefusal::Impossible, words: words.to_string() }
+}
+
+fn pending(words: impl Display) -> RefusedRequest {
+    RefusedRequest { refusal: AdminRefusal::Pending, words: words.to_string() }
 }
 
 impl Runner {
@@ -99,13 +115,13 @@ impl Runner {
 
     /// Validates a proposed cluster.conf. A mistake in `rm` would stop the management of all services, so such a file cannot
     /// replace one that has services. If there are none, the mistake is only returned as a warning.
-    pub fn check(&self, text: &str) -> Result<Option<String>, String> {
-        (self.check)(&self.configuration().unwrap_or_default(), text)?;
+    pub fn check(&self, text: &str) -> Result<Option<String>, ConfRejection> {
+        (self.check)(&self.configuration().unwrap_or_default(), text).map_err(ConfRejection::Agent)?;
         let catalog = Catalog::read(text).ok();
         let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) else { return Ok(None) };
-        let words = format!("its services have a mistake (`rg_test test` names all): {mistake}");
+        let rejection = ConfRejection::Services(mistake.to_owned());
         let has_services = self.quick_status().is_some_and(|status| !status.services.is_empty());
-        if has_services { Err(words) } else { Ok(Some(format!("no service is run, as {words}"))) }
+        if has_services { Err(rejection) } else { Ok(Some(format!("no service is run, as {rejection}"))) }
     }
 
     /// Implements `services.status`.
@@ -122,10 +138,7 @@ impl Runner {
 
     /// Implements `services.outline`.
     pub fn outline(&self) -> Result<String, RefusedRequest> {
-        let draft = Draft::open(&self.configuration()?).map_err(|problem| problem.to_string());
-        draft
-            .and_then(|draft| draft.outline())
-            .map_err(|words| RefusedRequest { refusal: AdminRefusal::Impossible, words })
+        Draft::open(&self.configuration()?).map_err(impossible)?.outline().map_err(impossible)
     }
 
     /// Implements `services.explain`.
@@ -157,10 +170,9 @@ impl Runner {
 
     /// Implements `services.preview`.
     pub fn preview(&self, preview: &PreviewRequest) -> Result<Vec<Vec<String>>, RefusedRequest> {
-        let impossible = |words| RefusedRequest { refusal: AdminRefusal::Impossible, words };
         let catalog = preview.text.as_deref().map(Catalog::read).transpose().map_err(impossible)?;
         if let Some(mistake) = catalog.as_ref().and_then(Catalog::mistake) {
-            return Err(impossible(mistake.to_owned()));
+            return Err(impossible(mistake));
         }
         self.wait_for_member_reports()?;
         self.ask(|manager, now| manager.preview(now, catalog.as_ref(), preview.wish.as_ref()))?
@@ -174,7 +186,7 @@ impl Runner {
     }
 
     /// Implements `services.wish`.
-    pub fn wish(
+    pub fn administer(
         &self,
         wish: &AdminRequest,
         progress: &mut dyn FnMut(ManagerStatus),

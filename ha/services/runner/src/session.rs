@@ -3,24 +3,25 @@
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use base::NodeId;
 use ha_conf::rm::Operation;
-use ha_engine::{Engine, Group};
+use ha_engine::{Engine, Group, NodeUnavailable};
 use ha_manager::agent::{AgentCall, AgentOutcome, OcfCode};
 use ha_manager::{
-    AdminSettings, Catalog, GROUP, Ledger, Level, Manager, ManagerAction, ManagerEvent, ManagerSetup, Ticket,
-    TimeAndLease,
+    AdminSettings, Catalog, CatalogError, GROUP, Ledger, Level, Manager, ManagerAction, ManagerEvent,
+    ManagerSetup, Ticket, TimeAndLease,
 };
 use ha_node::group::{GroupEvent, GroupJoinError, GroupSendError};
 use reactor::clock;
+use state::StateError;
+use task::Task;
 
 use crate::alerts::Alerts;
 use crate::cluster_snapshot::{CLUSTER_QUERY_TIMEOUT, ClusterSnapshot, is_strained};
 use crate::power_switches::PowerSwitchCache;
-use crate::{Runner, lock, spawn, unix_ms};
+use crate::{Runner, SpawnError, lock, spawn, unix_ms};
 
 pub(crate) const LEDGER_PATH: &str = "/run/plinth/services/running";
 const SETTINGS_PATH: &str = "/var/lib/plinth/services/wishes";
@@ -38,19 +39,32 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const NOTICE_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
 /// Why a session did not start.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionStartError {
     /// The node cannot rejoin the group yet after a refused leave.
     #[error("it has given them up, and takes them again once a quorum has heard that")]
     RejoinBlocked,
-    #[error("{0}")]
-    Other(String),
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+    #[error(transparent)]
+    Ledger(StateError),
+    #[error("{0}; take it away, and this node learns it from the others")]
+    Settings(StateError),
+    #[error(transparent)]
+    Engine(#[from] NodeUnavailable),
+    #[error(transparent)]
+    Join(GroupJoinError),
+    #[error(transparent)]
+    Thread(#[from] SpawnError),
 }
 
-impl From<String> for SessionStartError {
-    fn from(message: String) -> SessionStartError {
-        SessionStartError::Other(message)
-    }
+/// Why a state file was not written.
+#[derive(Debug, thiserror::Error)]
+enum PersistError {
+    #[error("{}: {}", .0.display(), .1)]
+    Directory(PathBuf, std::io::Error),
+    #[error(transparent)]
+    File(#[from] StateError),
 }
 
 pub(crate) struct RunnerSessionState {
@@ -165,7 +179,7 @@ impl RunnerSessionShared {
             };
             inner.pending_persist.1 = true;
             drop(inner);
-            let error = write(path, &kept).err();
+            let error = write(path, &kept).err().map(|e| e.to_string());
             error.iter().for_each(|why| {
                 tracing::error!("what admins have asked of services is lost when all nodes restart: {why}");
             });
@@ -176,11 +190,11 @@ impl RunnerSessionShared {
     }
 }
 
-fn write(path: &std::path::Path, value: &impl state::Stored) -> Result<(), String> {
-    let folder = path.parent().unwrap_or(path);
-    state::make_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+fn write(path: &std::path::Path, value: &impl state::Stored) -> Result<(), PersistError> {
+    let directory = path.parent().unwrap_or(path);
+    state::make_dir(directory).map_err(|e| PersistError::Directory(directory.to_owned(), e))?;
     // Agent parameters may be passwords.
-    state::write(path, value, 0o600).map_err(|e| e.to_string())
+    Ok(state::write(path, value, 0o600)?)
 }
 
 /// The notices that have been logged, when all of them were last repeated, and the time and iteration of the last check for new
@@ -200,7 +214,7 @@ pub(crate) struct Session<'a> {
     unsaid: SyncSender<Option<Vec<u8>>>,
     alerts: Alerts,
     /// The threads that must finish before the group is left.
-    threads: Vec<JoinHandle<()>>,
+    threads: Vec<Task>,
     notices: Notices,
     switches: PowerSwitchCache,
 }
@@ -214,20 +228,19 @@ impl<'a> Session<'a> {
         catalog: Catalog,
     ) -> Result<Option<Session<'a>>, SessionStartError> {
         let (ledger_path, kept_path) = (runner.root.join(LEDGER_PATH), runner.root.join(SETTINGS_PATH));
-        let ledger: Ledger = state::read(&ledger_path).map_err(|e| e.to_string())?.unwrap_or_default();
+        let ledger: Ledger =
+            state::read(&ledger_path).map_err(SessionStartError::Ledger)?.unwrap_or_default();
         if !catalog.has_services() && ledger.is_empty() {
             catalog.mistake().into_iter().for_each(|mistake| {
                 tracing::warn!("no service is run, as cluster.conf has a mistake: {mistake}");
             });
             return Ok(None);
         }
-        let kept = state::read(&kept_path)
-            .map_err(|e| format!("{e}; take it away, and this node learns it from the others"))?;
-        let group =
-            engine.join(GROUP, CLUSTER_QUERY_TIMEOUT).map_err(|e| e.to_string())?.map_err(|e| match e {
-                GroupJoinError::Joined(_) => SessionStartError::RejoinBlocked,
-                e => SessionStartError::Other(e.to_string()),
-            })?;
+        let kept = state::read(&kept_path).map_err(SessionStartError::Settings)?;
+        let group = engine.join(GROUP, CLUSTER_QUERY_TIMEOUT)?.map_err(|e| match e {
+            GroupJoinError::Joined(_) => SessionStartError::RejoinBlocked,
+            e => SessionStartError::Join(e),
+        })?;
         let now = TimeAndLease { mono: clock::now(), unix_ms: unix_ms(), may_act: false };
         let manager = Manager::new(now, ManagerSetup { me, catalog, kept: kept.unwrap_or_default(), ledger });
         let inner = RunnerSessionState {
@@ -256,10 +269,10 @@ impl<'a> Session<'a> {
             switches: PowerSwitchCache::default(),
         };
         let agents = Arc::clone(&runner.agents);
-        session.beside("services-news", RunnerSessionShared::listen)?;
-        session.beside("services-say", move |shared| shared.say(queue))?;
-        session.beside("services-keep", move |shared| shared.keep(&kept_path))?;
-        session.beside("services-lease", move |shared| {
+        session.spawn_task("services-news", RunnerSessionShared::listen)?;
+        session.spawn_task("services-say", move |shared| shared.say(queue))?;
+        session.spawn_task("services-keep", move |shared| shared.keep(&kept_path))?;
+        session.spawn_task("services-lease", move |shared| {
             while !shared.wait(shared.inner(), POLL_INTERVAL, |inner| !inner.is_over).is_over {
                 if shared.group.may_act() {
                     agents.renew();
@@ -269,11 +282,11 @@ impl<'a> Session<'a> {
         Ok(Some(session))
     }
 
-    fn beside(
+    fn spawn_task(
         &mut self,
         name: &str,
         body: impl FnOnce(&RunnerSessionShared) + Send + 'static,
-    ) -> Result<(), String> {
+    ) -> Result<(), SpawnError> {
         let shared = Arc::clone(&self.shared);
         self.threads.push(spawn(name, move || body(&shared))?);
         Ok(())
@@ -415,7 +428,10 @@ impl<'a> Session<'a> {
         let (other, is_look) = (answer.clone(), call.operation == Operation::Monitor);
         if let Err(why) = spawn("agent", move || answer(&agents.run(&call))) {
             // This failure says nothing about the resource.
-            other(&AgentOutcome::because(if is_look { OcfCode::Late } else { OcfCode::Error }, &why));
+            other(&AgentOutcome::because(
+                if is_look { OcfCode::Late } else { OcfCode::Error },
+                &why.to_string(),
+            ));
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -443,7 +459,7 @@ impl Drop for Session<'_> {
         self.shared.feed(|inner, _| inner.is_over = true);
         self.unsaid = sync_channel(0).0;
         let until = Instant::now() + SHUTDOWN_TIMEOUT;
-        while !self.threads.iter().all(JoinHandle::is_finished) && Instant::now() < until {
+        while !self.threads.iter().all(Task::is_finished) && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(1));
         }
     }

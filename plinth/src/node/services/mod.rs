@@ -1,25 +1,24 @@
 //! The cluster's services (ha_runner). They are handed over before any other subsystem stops, because their agents need those
 //! subsystems.
 
-mod device_health;
 mod disk_wait;
 mod metrics;
+mod resource_devices;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::Failure;
+use control::{ControlRequest, Failure, FailureKind};
 use ha_agents::{Agents, BuiltInAgent};
-use ha_manager::RefusedRequest;
-use ha_manager::api::{self, DetachRequest, op};
-use ha_runner::{Runner, RunnerCell};
+use ha_locks::ClusterError;
+use ha_manager::api;
+use ha_runner::{ConfChangeCheck, Runner, RunnerCell, operations};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 use service::notify;
 
 use super::context::NodeContext;
-use super::control_request::{ControlRequest, answer, done};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 
@@ -52,10 +51,6 @@ fn deferred_logins(context: &Arc<NodeContext>) -> Vec<String> {
         .collect()
 }
 
-fn refused(RefusedRequest { refusal, words }: RefusedRequest) -> Failure {
-    Failure::new(refusal.kind(), words)
-}
-
 impl Subsystem for Services {
     fn name(&self) -> &'static str {
         "services"
@@ -68,9 +63,9 @@ impl Subsystem for Services {
             let cluster = Box::new(move || super::cluster::engine(&*weak.upgrade()?).ok());
             let agents = Agents::new(&context.root, built_in(context))
                 .with_start_delay(disk_wait::pending_disk_check(context))
-                .with_outcome_review(device_health::review(context));
-            let runner = Runner::start(&context.root, cluster, agents, super::ha_target::check)
-                .map_err(anyhow::Error::msg)?;
+                .with_outcome_review(resource_devices::review(context));
+            let check: ConfChangeCheck = |old, new| Ok(super::ha_target::check(old, new)?);
+            let runner = Runner::start(&context.root, cluster, agents, check)?;
             state.get_or_init(|| runner);
         }
         Ok(())
@@ -81,50 +76,19 @@ impl Subsystem for Services {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &["services."]
+        &[operations::PREFIX]
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[op::STATUS, op::OUTLINE, op::EXPLAIN]
+        operations::READ_ONLY
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        let out = || {
-            Failure::new(
-                ha_node::api::NOT_JOINED,
-                "this node is in no cluster; `cman_tool join` brings it in",
-            )
-        };
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        let out = || Failure::new(FailureKind::new(ha_node::api::NOT_JOINED), ClusterError::NotJoined);
         let runner = runner(context)
             .filter(|_| super::cluster::seat(context) != super::cluster::MembershipStatus::Out)
             .ok_or_else(out)?;
-        match question.op {
-            op::STATUS => {
-                let mut status = runner.status().map_err(refused)?;
-                status.notices.extend(deferred_logins(context));
-                answer(status)
-            }
-            op::CONFIGURATION => answer(runner.configuration().map_err(refused)?),
-            op::OUTLINE => answer(runner.outline().map_err(refused)?),
-            op::WISH => {
-                answer(runner.wish(&question.body()?, &mut |now| question.tell(now)).map_err(refused)?)
-            }
-            op::WAIT => {
-                answer(runner.wait(question.body()?, &mut |now| question.tell(now)).map_err(refused)?)
-            }
-            op::EXPLAIN => answer(runner.explain(&question.body()?).map_err(refused)?),
-            op::PREVIEW => answer(runner.preview(&question.body()?).map_err(refused)?),
-            op::SCORE => answer(runner.score(question.body()?).map_err(refused)?),
-            op::DETACH => {
-                runner.detach(question.body::<DetachRequest>()?.wanted);
-                Ok(done())
-            }
-            _ => Err(question.unknown()),
-        }
+        runner.handle_request(request, || deferred_logins(context))
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {

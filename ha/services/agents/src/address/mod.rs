@@ -89,7 +89,7 @@ impl AddressAgent {
                     }
                 }
             };
-            let spawned = std::thread::Builder::new().name("addresses".into()).spawn(work);
+            let spawned = task::detach("addresses", work);
             spawned.map_err(|e| error(format!("no thread for addresses: {e}")))?;
             self.renewal_sender.get_or_init(|| tell);
         }

@@ -53,11 +53,14 @@ fn agents_are_listed_with_metadata() {
 #[test]
 fn invalid_agent_metadata_is_rejected() {
     let node = Node::new();
-    assert!(describe(&node.root, AGENT).unwrap_err().contains("not installed"));
+    assert!(describe(&node.root, AGENT).unwrap_err().to_string().contains("not installed"));
     node.write(OCF, "echo broken >&2; exit 3");
-    assert!(describe(&node.root, AGENT).unwrap_err().ends_with("broken"));
+    assert!(describe(&node.root, AGENT).unwrap_err().to_string().ends_with("broken"));
     for level in ["<a>", "<a b='/>'>", "<a><!-- </a> -->", "<a><![CDATA[</a>]]>", "<a><?p </a> ?>"] {
-        assert!(OcfMetadata::parse(&level.repeat(50_000)).unwrap_err().contains("in each other"), "{level}");
+        assert!(
+            OcfMetadata::parse(&level.repeat(50_000)).unwrap_err().to_string().contains("in each other"),
+            "{level}"
+        );
     }
     for wrong in [
         "",

@@ -1,0 +1,81 @@
+//! The `services.*` operations of the control socket, and their handler. [`ha_manager::api`] has the requests and replies.
+
+use control::{ControlRequest, Done, Failure, FailureKind, Operation};
+use ha_manager::RefusedRequest;
+use ha_manager::api::{
+    AdminRefusal, AdminRequest, DetachRequest, ExplainReply, ExplainRequest, ManagerStatus, PreviewRequest,
+    PromotionScore, WaitRequest,
+};
+use serde_json::Value;
+
+use crate::Runner;
+
+control::operations! {
+    /// Returns the status of all services.
+    GetStatus = "services.status": () => ManagerStatus;
+    /// Returns the text of the cluster.conf that the node uses.
+    GetConfiguration = "services.configuration": () => String;
+    /// Returns the same text without possible secrets ([`ha_conf::draft::Draft::outline`]).
+    GetOutline = "services.outline": () => String;
+    /// Replies once all resulting actions have finished or failed. Until then, it reports [`ManagerStatus`] as progress.
+    Administer = "services.wish": AdminRequest => ManagerStatus;
+    /// Replies once the cluster has settled or the timeout expires. Until then, it reports [`ManagerStatus`] as progress.
+    WaitUntilSettled = "services.wait": WaitRequest => ManagerStatus;
+    /// Explains the placement of a service.
+    Explain = "services.explain": ExplainRequest => ExplainReply;
+    /// Returns the steps that would follow. Those in one inner list run concurrently.
+    Preview = "services.preview": PreviewRequest => Vec<Vec<String>>;
+    /// Reads or sets a promotion score. Returns the current value.
+    Score = "services.score": PromotionScore => PromotionScore;
+    /// Sets whether this node's services keep running when the daemon stops.
+    Detach = "services.detach": DetachRequest => Done;
+}
+
+/// The common prefix of the operations' names.
+pub const PREFIX: &str = "services.";
+/// The operations that read-only clients may send.
+pub const READ_ONLY: &[&str] = &[GetStatus::NAME, GetOutline::NAME, Explain::NAME];
+
+/// The failure kind of a refusal.
+pub const fn failure_kind(refusal: AdminRefusal) -> FailureKind {
+    FailureKind::new(refusal.kind())
+}
+
+fn refused(RefusedRequest { refusal, words }: RefusedRequest) -> Failure {
+    Failure::new(failure_kind(refusal), words)
+}
+
+impl Runner {
+    /// Serves one request. `notices` returns what other subsystems add to the status.
+    pub fn handle_request(
+        &self,
+        request: &mut ControlRequest<'_>,
+        notices: impl FnOnce() -> Vec<String>,
+    ) -> Result<Value, Failure> {
+        match request.op {
+            GetStatus::NAME => request.serve::<GetStatus>(|(), _| {
+                let mut status = self.status().map_err(refused)?;
+                status.notices.extend(notices());
+                Ok(status)
+            }),
+            GetConfiguration::NAME => {
+                request.serve::<GetConfiguration>(|(), _| self.configuration().map_err(refused))
+            }
+            GetOutline::NAME => request.serve::<GetOutline>(|(), _| self.outline().map_err(refused)),
+            Administer::NAME => request.serve::<Administer>(|admin, request| {
+                self.administer(&admin, &mut |status| request.tell(status)).map_err(refused)
+            }),
+            WaitUntilSettled::NAME => request.serve::<WaitUntilSettled>(|wait, request| {
+                self.wait(wait, &mut |status| request.tell(status)).map_err(refused)
+            }),
+            Explain::NAME => request.serve::<Explain>(|about, _| self.explain(&about).map_err(refused)),
+            Preview::NAME => request.serve::<Preview>(|preview, _| self.preview(&preview).map_err(refused)),
+            Score::NAME => request.serve::<Score>(|score, _| self.score(score).map_err(refused)),
+            Detach::NAME => request.serve::<Detach>(|detach, _| {
+                self.detach(detach.wanted);
+                Ok(Done {})
+            }),
+            _ => Err(request.unknown()),
+        }
+    }
+}

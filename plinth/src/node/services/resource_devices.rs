@@ -1,0 +1,81 @@
+//! Connects the review of agent outcomes ([`ha_runner::review_outcome`]) to the subsystems that provide a resource's devices.
+
+use std::sync::Arc;
+
+use ha_agents::{AgentCall, AgentOutcome};
+use replicator_wire::{DiskState, Role};
+
+use crate::node::context::{NodeContext, names_of};
+use crate::node::{attachments, replicas};
+
+/// Returns the review function for [`ha_agents::Agents::with_outcome_review`].
+pub fn review(
+    context: &Arc<NodeContext>,
+) -> impl Fn(&AgentCall, AgentOutcome) -> AgentOutcome + Send + Sync + use<> {
+    let context = Arc::downgrade(context);
+    move |call, outcome| {
+        let Some(context) = context.upgrade() else { return outcome };
+        let names = || device_names(&context, call);
+        ha_runner::review_outcome(call, outcome, &health::verdict(), names, || can_fail_over(&context, call))
+    }
+}
+
+fn parameter<'a>(call: &'a AgentCall, names: &[&str]) -> Option<&'a str> {
+    let given = call.parameters.iter().filter(|(name, _)| names.contains(&name.as_str()));
+    given.map(|(_, value)| value.trim()).rfind(|value| !value.is_empty())
+}
+
+fn replicas(context: &NodeContext) -> Option<Vec<replicator_engine::api::ResourceStatus>> {
+    replicas::replicator(context).map_or(Some(Vec::new()), |replicator| replicator.view())
+}
+
+/// The names under which probes report the devices that `call` uses. Empty for agents that are not built in.
+fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
+    match call.agent.as_str() {
+        "ocf:plinth:Filesystem" | "fs" | "clusterfs" => {
+            let directory =
+                parameter(call, &["directory", "mountpoint"]).map(|path| path.trim_end_matches('/'));
+            let devices = parameter(call, &["device"]).map(|device| aliases(context, device));
+            devices.into_iter().flatten().chain(directory.map(str::to_owned)).collect()
+        }
+        "ocf:plinth:iSCSILogicalUnit" => {
+            let resolved = crate::node::ha_target::with_device(context, call).ok();
+            parameter(resolved.as_ref().unwrap_or(call), &["path"])
+                .map(|path| aliases(context, path))
+                .unwrap_or_default()
+        }
+        "ocf:plinth:LVM-activate" | "lvm" => {
+            let volume = parameter(call, &["lvname", "lv_name"]).unwrap_or_default();
+            Vec::from_iter(
+                parameter(call, &["vgname", "vg_name"]).map(|group| format!("/dev/{group}/{volume}")),
+            )
+        }
+        "ocf:plinth:drbd" | "ocf:linbit:drbd" | "drbd" => {
+            let name = parameter(call, &["drbd_resource", "resource"]);
+            let own =
+                replicas(context).into_iter().flatten().filter(|replica| Some(replica.name.as_str()) == name);
+            own.flat_map(|replica| replica.volumes).map(|volume| volume.device).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// `device` and its registry names, even if it is given as an attached block device or a link to one.
+fn aliases(context: &NodeContext, device: &str) -> Vec<String> {
+    // Resolving any other path could block on the file system that has stalled.
+    let path = device.starts_with("/dev/").then(|| std::fs::canonicalize(device).ok()).flatten();
+    let attached = attachments::attached(context).map(|attached| attached.list()).unwrap_or_default();
+    let name = attached.into_iter().find(|one| Some(&one.path) == path.as_ref()).map(|one| one.name);
+    let name = name.unwrap_or_else(|| attachments::registered(context, device.to_owned()));
+    names_of(&context.registry, &name).into_iter().chain([name, device.to_owned()]).collect()
+}
+
+/// Whether another node with current data would take over this node's part of the resource's service.
+fn can_fail_over(context: &NodeContext, call: &AgentCall) -> bool {
+    let has_current_peer = |volume: &replicator_engine::api::VolumeStatus| {
+        volume.state.role != Role::Primary || volume.state.peer_disk == DiskState::UpToDate
+    };
+    let is_replicated =
+        replicas(context).is_some_and(|all| all.iter().flat_map(|one| &one.volumes).all(has_current_peer));
+    is_replicated && super::runner(context).is_some_and(|runner| runner.has_failover_target(call))
+}
