@@ -48,7 +48,10 @@ impl LocalHost {
 impl HostInfo for LocalHost {
     fn agent(&self, name: &str) -> Result<OcfMetadata, String> {
         let mut known = self.agents.borrow_mut();
-        known.entry(name.into()).or_insert_with(|| ha_agents::describe(&self.root, name)).clone()
+        known
+            .entry(name.into())
+            .or_insert_with(|| ha_agents::describe(&self.root, name).map_err(|e| e.to_string()))
+            .clone()
     }
 
     fn agents(&self) -> Vec<String> {

@@ -773,7 +773,7 @@ mod tests {
 
     #[test]
     fn unanswered_conversion_never_leaves_a_lock_recorded_as_exclusive() {
-        let timeout = || Err(LockManagerError::Failed("no answer".into()));
+        let timeout = || Err(LockManagerError::Failed(ha_locks::LockFailure::NoReply));
         assert_eq!(is_held_after(timeout(), Mode::Cr), Ok(true));
         assert!(is_held_after(timeout(), Mode::Ex).is_err());
     }

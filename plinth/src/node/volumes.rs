@@ -57,7 +57,10 @@ impl VolumeHost for VolumeEnvironment {
     }
 
     fn reserve(&self, name: &str, patience: Duration) -> Result<(), String> {
-        self.0.upgrade().map_or(Ok(()), |context| exclusive_locks::take(&context, name, patience))
+        self.0
+            .upgrade()
+            .map_or(Ok(()), |context| exclusive_locks::take(&context, name, patience))
+            .map_err(|e| e.to_string())
     }
 
     fn give_back(&self, name: &str) {

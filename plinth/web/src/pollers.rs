@@ -138,7 +138,8 @@ impl Poller {
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
 fn heard<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
-    let absent = [NOT_JOINED, "unknown_op", AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
+    let suspended = ha_locks::api::SUSPENDED;
+    let absent = [NOT_JOINED, "unknown_op", AdminRefusal::Pending.kind(), suspended.name()];
     match answer {
         Ok(answer) => Ok(Some(answer)),
         Err(CallError::Refused(failure)) if absent.contains(&failure.kind.name()) => Ok(None),

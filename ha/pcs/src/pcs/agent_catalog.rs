@@ -92,7 +92,8 @@ pub fn describe(session: &mut Session, line: &PcsCommandLine, words: &[String]) 
 /// Prints an agent's metadata. With `full`, includes its deprecated parameters.
 pub fn print_details_of(session: &mut Session, name: &str, full: bool) -> Result {
     let report = &mut session.report;
-    let told = ha_agents::describe(&session.t.root, name).map_err(|why| not_installed(name, &why))?;
+    let told =
+        ha_agents::describe(&session.t.root, name).map_err(|why| not_installed(name, &why.to_string()))?;
     report.line(format!("{}\n\n{}", title(name, &told.short), told.long.trim()));
     if !told.parameters.is_empty() {
         report.line("\nResource options:");

@@ -12,6 +12,6 @@ fn run(input: &[u8]) {
     let text = String::from_utf8_lossy(input);
     match OcfMetadata::parse(&text) {
         Ok(agent) => assert!(agent.parameters.len() + agent.actions.len() <= text.matches("name").count()),
-        Err(why) => assert!(!why.is_empty()),
+        Err(why) => assert!(!why.to_string().is_empty()),
     }
 }
