@@ -145,7 +145,8 @@ impl Poller {
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
 fn optional_reply<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
-    let absent = [NOT_JOINED, AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
+    let suspended = ha_locks::api::SUSPENDED;
+    let absent = [NOT_JOINED, AdminRefusal::Pending.kind(), suspended.name()];
     match answer {
         Ok(answer) => Ok(Some(answer)),
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(None),
