@@ -7,31 +7,10 @@ use clvm_store::devices_file::DevicesFile;
 use clvm_store::volume_lists::{self, VolumeList};
 use clvm_volume::snapshot;
 
-use crate::daemon::DaemonState;
+use crate::activation_options::{ActivateArg, is_activated_per_node};
+use crate::daemon::{DaemonState, deactivation_error};
 use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult, CommandSession};
-
-/// The value of `-a`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ActivateArg {
-    /// `y`, `ey`, `sy`, `ly`
-    Active,
-    /// `ay`: only the LVs that are configured for activation at boot.
-    Automatic,
-    /// `n` and its variants.
-    Inactive,
-}
-
-impl ActivateArg {
-    /// Reads `-a` from the command's options.
-    pub fn of(session: &CommandSession<'_, '_>) -> Option<ActivateArg> {
-        Some(match session.given.value("activate")? {
-            "n" | "en" | "sn" | "ln" | "0" => ActivateArg::Inactive,
-            "ay" => ActivateArg::Automatic,
-            _ => ActivateArg::Active,
-        })
-    }
-}
 
 /// Whether lvm.conf disables the activation that udev rules request when a PV appears.
 pub fn ignores_events(session: &CommandSession<'_, '_>) -> bool {
@@ -140,13 +119,6 @@ fn warn_of_unused_devices_file(session: &mut CommandSession<'_, '_>) {
     }
 }
 
-/// The error for a deactivation while the daemon is unresponsive.
-pub fn deactivation_error(why: &str) -> CommandError {
-    CommandError::failed(format!(
-        "Cannot deactivate volumes: {why}. They may still be active; check `plinth status`, and try again."
-    ))
-}
-
 /// Whether `-a` applies to this LV.
 fn is_meant(
     session: &CommandSession<'_, '_>,
@@ -204,11 +176,6 @@ pub fn activate(
         _ => ClusterActivation::Usual,
     };
     activate_as(session, world, group, lvs, share)
-}
-
-/// Whether activation works as with lvmlockd: each node activates and deactivates for itself, exclusively unless `-asy` is given.
-pub fn is_activated_per_node(group: &VolumeGroup) -> bool {
-    group.is_shared() && !group.flags.has(&Flags::CLUSTERED)
 }
 
 /// Implements `--refresh`: reloads the active LVs among `lvs` from the on-disk metadata. They stay active on the same nodes.

@@ -1,27 +1,8 @@
 //! The table of all commands.
 
+use crate::options::LvmCommand;
 use crate::session::{CommandResult, CommandSession};
-use crate::{lv, misc, pv, report, vg};
-
-/// An lvm2 command.
-pub struct LvmCommand {
-    /// The command's name, such as `pvs`.
-    pub name: &'static str,
-    /// A one-line description.
-    pub about: &'static str,
-    /// The usage synopsis. `|` separates forms of the command, and `/` separates alternative words.
-    pub operands: &'static str,
-    /// The minimum number of operands.
-    pub least: usize,
-    /// The keys of the command's options, in addition to [`COMMON_OPTIONS`].
-    pub options: &'static str,
-    /// Checks the options against the command's modes, then runs it.
-    pub run: fn(&mut CommandSession<'_, '_>) -> CommandResult,
-}
-
-/// Options that all commands have.
-pub const COMMON_OPTIONS: &str = "commandprofile config debug devices devicesfile driverloaded help journal lockopt longhelp nohints nolocking \
-                          profile quiet select test units verbose version yes";
+use crate::{lv, misc, pv, report, validate, vg};
 
 macro_rules! reported {
     ($($more:literal)?) => {
@@ -64,8 +45,16 @@ macro_rules! commands {
             operands: $operands,
             least: $least,
             options: $options,
-            run: |session| crate::options::admit(session).and_then(|()| $run(session)),
         }),*];
+
+        /// Checks the options against the modes of the session's command, then runs it.
+        pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
+            validate::admit(session)?;
+            match session.command.name {
+                $($name => $run(session),)*
+                _ => Err(session.syntax()),
+            }
+        }
     };
 }
 
@@ -151,13 +140,6 @@ commands! {
     "vgrename", "gives a group another name", "VG VG_new|VG_UUID VG_new" 2, "autobackup force reportformat", vg::rename;
     "vgs", "reports groups", "[VG/Tag ...]" 0, reported!(), report::vgs;
     "vgscan", "lists groups", "" 0, "cache- ignorelockingfailure mknodes notifydbus partial reportformat", vg::scan;
-}
-
-impl LvmCommand {
-    /// Whether the command has a single form, which is then shown after a syntax error.
-    pub fn has_single_form(&self) -> bool {
-        !self.operands.contains('|') && !self.operands.starts_with('[') && self.least > 0
-    }
 }
 
 /// Looks up a command by name.

@@ -117,6 +117,13 @@ impl DaemonState {
     }
 }
 
+/// The error for a deactivation while the daemon is unresponsive.
+pub fn deactivation_error(why: &str) -> CommandError {
+    CommandError::failed(format!(
+        "Cannot deactivate volumes: {why}. They may still be active; check `plinth status`, and try again."
+    ))
+}
+
 /// Returns the devices that underlie other devices, according to the running daemon or else to the last daemon's saved state. The
 /// next daemon restores the replicated devices, and a write that bypassed them would make them differ from their peers.
 ///

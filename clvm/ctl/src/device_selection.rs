@@ -105,7 +105,7 @@ impl CommandSession<'_, '_> {
         };
         if let DaemonState::Silent(why) = &daemon {
             if crate::inaccessible_vgs::is_leaving(self) {
-                return Err(crate::activate::deactivation_error(why));
+                return Err(daemon::deactivation_error(why));
             }
             self.warn(&format!("WARNING: Nobody knows which volumes are active: {why}."));
         }
@@ -203,23 +203,6 @@ impl CommandSession<'_, '_> {
             }
         }
         Ok(selection)
-    }
-
-    /// Closes the attachments that were read. A hung attachment stays open, because closing it could block.
-    pub fn close_attached(&self, looked: &ScanResult) {
-        let hangs = |name: &str| {
-            looked
-                .remarks
-                .iter()
-                .any(|remark| matches!(remark, ScanWarning::Silent(silent, _) if silent == name))
-        };
-        for device in &looked.devices {
-            if device.identity().is_some_and(|id| self.attached.presents(id).is_some())
-                && !hangs(device.name())
-            {
-                device.close();
-            }
-        }
     }
 
     /// Refuses a VG with a PV that appears on two disks, unless lvm.conf allows it. `action` names the operation in the message.

@@ -3,15 +3,16 @@
 use clvm_engine::api::{self, DeactivateRequest};
 use control::{CallError, Failure};
 
-use crate::activate::ActivateArg;
+use crate::activation_options::ActivateArg;
 use crate::daemon::CHANGE_TIMEOUT;
+use crate::options::{changes_lv_metadata, changes_vg_metadata};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Whether the command only deactivates volumes.
 pub fn is_leaving(session: &CommandSession<'_, '_>) -> bool {
     let changes = match session.command.name {
-        "vgchange" => crate::vg::change::has_changes(&session.given),
-        "lvchange" => crate::lv::change::has_changes(&session.given),
+        "vgchange" => changes_vg_metadata(&session.given),
+        "lvchange" => changes_lv_metadata(&session.given),
         _ => true,
     };
     !changes && ActivateArg::of(session) == Some(ActivateArg::Inactive) && !session.is_test()

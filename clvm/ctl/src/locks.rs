@@ -17,9 +17,10 @@ use ha_locks::api::{
 use ha_locks::waiter::{LivenessPipes, PollResult, Waiter};
 use serde::Deserialize;
 
-use crate::activate::is_activated_per_node;
+use crate::activation_options::is_activated_per_node;
 use crate::inaccessible_vgs;
 use crate::inventory::Inventory;
+use crate::operands::confirm_selection;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// A node that is suspended for longer than this has lost quorum.
@@ -268,7 +269,7 @@ impl CommandSession<'_, '_> {
             world = self.look()?;
         }
         if let Some(selected) = self.selected.take() {
-            selected.confirm(self, &world)?;
+            confirm_selection(&selected, self, &world)?;
         }
         Ok((locks, world))
     }

@@ -2,13 +2,14 @@
 //! processed.
 
 use clvm_metadata::vg::{Flags, PhysicalVolume};
-use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::inaccessible_vgs;
 use crate::inventory::{Inventory, VgView};
+use crate::report::filter::chosen;
+use crate::report::kind::ReportKind;
 use crate::report::row::ReportRow;
-use crate::report::{self, ReportKind};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
 /// The objects that the operands resolved to.
 pub struct ResolvedOperands<T> {
@@ -18,77 +19,67 @@ pub struct ResolvedOperands<T> {
     pub done: CommandResult,
 }
 
-/// A VG, or some of its LVs or PVs, that a command selected before it locked the VG.
-pub enum SelectedObjects {
-    /// A VG, by name.
-    Group(String),
-    /// The names of a VG and of its selected LVs.
-    Lvs(String, Vec<String>),
-    /// The name of a VG, and the UUID of one of its PVs.
-    Pv(String, Uuid),
-}
-
-impl SelectedObjects {
-    /// Checks that the tags and `--select` still match, now that the VG is locked.
-    ///
-    /// # Errors
-    /// Another command has changed an object so that it no longer matches.
-    pub fn confirm(&self, session: &CommandSession<'_, '_>, world: &Inventory) -> CommandResult {
-        let operands = &session.given.operands;
-        let tags: Vec<&str> = operands.iter().filter_map(|operand| operand.strip_prefix('@')).collect();
-        if tags.is_empty() && !session.given.has("select") {
-            return Ok(());
-        }
-        let (SelectedObjects::Group(name) | SelectedObjects::Lvs(name, _) | SelectedObjects::Pv(name, _)) =
-            self;
-        let is_meant = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
-        // The caller reports objects that no longer exist.
-        let Some(found) = world.looked.named(name).find(|found| is_meant(&found.group)) else {
-            return Ok(());
-        };
-        let (group, view) = (&found.group, VgView::of(&found.group));
-        let whole = ReportRow::of(world, Some(&view));
-        let (kind, rows) = match self {
-            SelectedObjects::Group(_) => (ReportKind::Vgs, vec![whole]),
-            SelectedObjects::Lvs(_, lvs) => {
-                let chosen = (0..group.lvs.len()).filter(|at| lvs.contains(&group.lvs[*at].name));
-                (ReportKind::Lvs, chosen.map(|at| ReportRow { lv: Some(at), ..whole }).collect())
-            }
-            SelectedObjects::Pv(_, uuid) => {
-                let chosen = group.pvs.iter().enumerate().filter(|(_, pv)| pv.uuid == *uuid);
-                let row = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
-                    pv: Some(at),
-                    device: world.looked.place(pv.uuid),
-                    ..whole
-                };
-                (ReportKind::Pvs, chosen.map(row).collect())
-            }
-        };
-        let is_named = |row: &ReportRow<'_>| {
-            if let Some(pv) = row.pv() {
-                return tags.is_empty()
-                    || pv.tags.iter().any(|tag| tags.contains(&tag.as_str()))
-                    || operands
-                        .iter()
-                        .any(|operand| *operand == pv.device || *operand == pv.uuid.to_string());
-            }
-            let own_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
-            let names_it = |(vg, lv): (String, Option<String>)| {
-                (vg == *name || vg == group.uuid.to_string())
-                    && lv.is_none_or(|lv| row.lv().is_some_and(|own| own.name == lv))
-            };
-            tags.is_empty()
-                || own_tags.into_iter().any(|tag| tags.contains(&tag.as_str()))
-                || operands.iter().filter_map(|operand| split(operand).ok()).any(names_it)
-        };
-        let count = rows.len();
-        if report::chosen(session, kind, rows.into_iter().filter(is_named).collect())?.len() == count {
-            return Ok(());
-        }
-        Err(CommandError::failed(format!(
-            "VG {name} changed while this command waited for its lock, and no longer matches the selection. Run the command again."
-        )))
+/// Checks that the tags and `--select` still match, now that the VG is locked.
+///
+/// # Errors
+/// Another command has changed an object so that it no longer matches.
+pub fn confirm_selection(
+    selected: &SelectedObjects,
+    session: &CommandSession<'_, '_>,
+    world: &Inventory,
+) -> CommandResult {
+    let operands = &session.given.operands;
+    let tags: Vec<&str> = operands.iter().filter_map(|operand| operand.strip_prefix('@')).collect();
+    if tags.is_empty() && !session.given.has("select") {
+        return Ok(());
     }
+    let (SelectedObjects::Group(name) | SelectedObjects::Lvs(name, _) | SelectedObjects::Pv(name, _)) =
+        selected;
+    let is_meant = |group: &VolumeGroup| session.meant.is_none_or(|uuid| uuid == group.uuid);
+    // The caller reports objects that no longer exist.
+    let Some(found) = world.looked.named(name).find(|found| is_meant(&found.group)) else {
+        return Ok(());
+    };
+    let (group, view) = (&found.group, VgView::of(&found.group));
+    let whole = ReportRow::of(world, Some(&view));
+    let (kind, rows) = match selected {
+        SelectedObjects::Group(_) => (ReportKind::Vgs, vec![whole]),
+        SelectedObjects::Lvs(_, lvs) => {
+            let named = (0..group.lvs.len()).filter(|at| lvs.contains(&group.lvs[*at].name));
+            (ReportKind::Lvs, named.map(|at| ReportRow { lv: Some(at), ..whole }).collect())
+        }
+        SelectedObjects::Pv(_, uuid) => {
+            let named = group.pvs.iter().enumerate().filter(|(_, pv)| pv.uuid == *uuid);
+            let row = |(at, pv): (usize, &PhysicalVolume)| ReportRow {
+                pv: Some(at),
+                device: world.looked.place(pv.uuid),
+                ..whole
+            };
+            (ReportKind::Pvs, named.map(row).collect())
+        }
+    };
+    let is_named = |row: &ReportRow<'_>| {
+        if let Some(pv) = row.pv() {
+            return tags.is_empty()
+                || pv.tags.iter().any(|tag| tags.contains(&tag.as_str()))
+                || operands.iter().any(|operand| *operand == pv.device || *operand == pv.uuid.to_string());
+        }
+        let own_tags = group.tags.iter().chain(row.lv().into_iter().flat_map(|lv| &lv.tags));
+        let names_it = |(vg, lv): (String, Option<String>)| {
+            (vg == *name || vg == group.uuid.to_string())
+                && lv.is_none_or(|lv| row.lv().is_some_and(|own| own.name == lv))
+        };
+        tags.is_empty()
+            || own_tags.into_iter().any(|tag| tags.contains(&tag.as_str()))
+            || operands.iter().filter_map(|operand| split(operand).ok()).any(names_it)
+    };
+    let count = rows.len();
+    if chosen(session, kind, rows.into_iter().filter(is_named).collect())?.len() == count {
+        return Ok(());
+    }
+    Err(CommandError::failed(format!(
+        "VG {name} changed while this command waited for its lock, and no longer matches the selection. Run the command again."
+    )))
 }
 
 /// Strips the `/dev/` or `/dev/mapper/` prefix from a name, leaving `VG` or `VG/LV`.

@@ -1,7 +1,7 @@
 //! The context of a running command: its options, settings and streams.
 
 use std::collections::HashMap;
-use std::io::{BufRead, Read};
+use std::io::{self, BufRead, Read};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,15 +9,13 @@ use clvm_metadata::text::LocalTime;
 use clvm_metadata::vg::{Allocation, CreationInfo, Flags, PhysicalVolume};
 use clvm_metadata::{SECTOR_BYTES, Uuid, VolumeGroup};
 use clvm_store::identity::AttachedDevices;
-use clvm_store::scanner::ScanRules;
+use clvm_store::scanner::{ScanRules, ScanWarning};
 use clvm_store::{Device, LvmConf, ScanResult, scanner};
 use clvm_volume::pv_selection::PvSelection;
 use clvm_volume::{ChangeContext, VgChangeError};
 use tool::Terminal;
 
-use crate::OpenDeviceFn;
-use crate::commands::LvmCommand;
-use crate::options::ParsedArgs;
+use crate::options::{LvmCommand, ParsedArgs};
 use crate::units::Units;
 
 /// The lvm2 version that is emulated. Programs check it to detect features.
@@ -81,6 +79,19 @@ impl From<control::CallError> for CommandError {
     }
 }
 
+/// A function that opens a host's files and kernel block devices.
+pub type OpenDeviceFn = dyn Fn(&Path) -> io::Result<Arc<dyn Device>>;
+
+/// A VG, or some of its LVs or PVs, that a command selected before it locked the VG.
+pub enum SelectedObjects {
+    /// A VG, by name.
+    Group(String),
+    /// The names of a VG and of its selected LVs.
+    Lvs(String, Vec<String>),
+    /// The name of a VG, and the UUID of one of its PVs.
+    Pv(String, Uuid),
+}
+
 /// The context of a running command.
 pub struct CommandSession<'s, 't> {
     /// Streams and environment.
@@ -104,7 +115,7 @@ pub struct CommandSession<'s, 't> {
     /// The UUID of the VG to change, in case several VGs have the same name.
     pub meant: Option<Uuid>,
     /// What `--select` or a tag selected before the lock was taken. It is checked again under the next lock.
-    pub selected: Option<crate::operands::SelectedObjects>,
+    pub selected: Option<SelectedObjects>,
     /// The names of foreign VGs, each with the error to report if the user names it.
     pub foreign: Vec<(String, CommandError)>,
     /// Warnings to print after the current VG has been processed.
@@ -326,6 +337,23 @@ impl<'s, 't> CommandSession<'s, 't> {
             self.last_seen.insert(pv.uuid, std::mem::replace(&mut pv.device, UNKNOWN_DEVICE.to_owned()));
         }
         looked
+    }
+
+    /// Closes the attachments that were read. A hung attachment stays open, because closing it could block.
+    fn close_attached(&self, looked: &ScanResult) {
+        let hangs = |name: &str| {
+            looked
+                .remarks
+                .iter()
+                .any(|remark| matches!(remark, ScanWarning::Silent(silent, _) if silent == name))
+        };
+        for device in &looked.devices {
+            if device.identity().is_some_and(|id| self.attached.presents(id).is_some())
+                && !hangs(device.name())
+            {
+                device.close();
+            }
+        }
     }
 
     /// Restores the last known device names of missing PVs before a VG is written, unless another of its PVs has that name now.

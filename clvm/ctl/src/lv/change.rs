@@ -3,44 +3,19 @@
 use clvm_metadata::vg::{Discards, Flags, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
-use crate::activate::{self, ActivateArg};
+use crate::activate;
+use crate::activation_options::ActivateArg;
 use crate::inventory::Inventory;
-use crate::options::ParsedArgs;
+use crate::options::{ParsedArgs, changes_lv_metadata};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
-/// Options that change the metadata.
-const METADATA_OPTIONS: [&str; 18] = [
-    "contiguous",
-    "permission",
-    "readahead",
-    "setactivationskip",
-    "zero",
-    "persistent",
-    "addtag",
-    "deltag",
-    "alloc",
-    "detachprofile",
-    "setautoactivation",
-    "errorwhenfull",
-    "discards",
-    "minor",
-    "resync",
-    "major",
-    "minrecoveryrate",
-    "maxrecoveryrate",
-];
 /// Options that act without changing the metadata.
 const ACTION_OPTIONS: [&str; 4] = ["activate", "refresh", "poll", "monitor"];
-
-/// Whether the options change the VG's metadata.
-pub fn has_changes(given: &ParsedArgs) -> bool {
-    given.has_any(&METADATA_OPTIONS)
-}
 
 /// `lvchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let given = &session.given;
-    if !given.has_any(&METADATA_OPTIONS) && !given.has_any(&ACTION_OPTIONS)
+    if !changes_lv_metadata(given) && !given.has_any(&ACTION_OPTIONS)
         || (given.operands.is_empty() && !given.has("select"))
     {
         return Err(session.syntax());
@@ -56,7 +31,7 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         let (_locks, world) = session.begin(&[name])?;
         let group = session.group(&world, name)?;
-        if session.given.has_any(&METADATA_OPTIONS) {
+        if changes_lv_metadata(&session.given) {
             change(session, &world, group, lvs)?;
         }
         if session.given.has("refresh") {

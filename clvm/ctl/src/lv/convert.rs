@@ -75,7 +75,7 @@ fn images(session: &mut CommandSession<'_, '_>, asked: Option<(ValueSign, u32)>)
         return Err(CommandError::failed(format!("Conversion of {path} from type {kind} is not supported.")));
     }
     if new > old {
-        crate::options::check_settings(session, "lvcreate of a raid1")?;
+        crate::validate::check_settings(session, "lvcreate of a raid1")?;
     }
     if new == old {
         session.say(&format!("Logical volume {path} already has {} images.", old + 1));

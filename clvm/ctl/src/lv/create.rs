@@ -8,13 +8,13 @@ use clvm_volume::snapshot::{self, CreateSnapshot, create_snapshot};
 use clvm_volume::thin::{CreatePool, CreateThin, PoolLayout, ThinSource, create_pool_with, create_thin};
 use clvm_volume::{SizeSpec, VgChangeError, display_size};
 
-use super::create_kind::VolumeKind;
 use super::wipe::{WipeOptions, wipe};
-use crate::activate::{self, ActivateArg};
+use crate::activate;
+use crate::activation_options::ActivateArg;
 use crate::daemon::DaemonState;
 use crate::inventory::Inventory;
 use crate::operands::split;
-use crate::options;
+use crate::options::{self, VolumeKind};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// The segment types that lvm2 knows. The types that Plinth can create come first.

@@ -4,7 +4,6 @@ pub mod change;
 mod check_size;
 pub mod convert;
 pub mod create;
-pub mod create_kind;
 pub mod display;
 mod recovery_rate;
 pub mod remove;
@@ -17,9 +16,9 @@ mod wipe;
 use clvm_metadata::vg::{Allocation, Flags};
 
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, SelectedObjects, lvs, plain, split};
+use crate::operands::{ResolvedOperands, lvs, plain, split};
 use crate::report::{self, ReportKind};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
 /// VG names, each with the names of some of its LVs.
 type LvNamesByVg = Vec<(String, Vec<String>)>;

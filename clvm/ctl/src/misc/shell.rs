@@ -3,6 +3,7 @@
 use tool::Terminal;
 
 use crate::commands::COMMANDS;
+use crate::dispatch;
 use crate::lv::create::{CREATABLE_TYPE_COUNT, SEGMENT_TYPES};
 
 /// The maximum length of an input line.
@@ -63,7 +64,7 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
         ),
         "formats" => t.print("  lvm2\n"),
         "tags" => {
-            return crate::from_host_settings(words, t, |session| {
+            return dispatch::from_host_settings(words, t, |session| {
                 clvm_store::volume_lists::host_tags(&session.conf).join(",")
             });
         }
@@ -75,17 +76,20 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
                 .for_each(|command| text.push_str(&format!("  {:<15} {}\n", command.name, command.about)));
             t.print(&text);
         }
-        "help" => return crate::run(&[words[1].clone(), "--help".to_owned()], t),
+        "help" => return dispatch::run(&[words[1].clone(), "--help".to_owned()], t),
         "systemid" => {
-            return crate::from_host_settings(words, t, |session| {
+            return dispatch::from_host_settings(words, t, |session| {
                 format!("system ID: {}", session.system_id().unwrap_or_default())
             });
         }
         "config" | "dumpconfig" => {
             let rest = words.iter().skip(1).cloned();
-            return crate::run(&std::iter::once("lvmconfig".to_owned()).chain(rest).collect::<Vec<_>>(), t);
+            return dispatch::run(
+                &std::iter::once("lvmconfig".to_owned()).chain(rest).collect::<Vec<_>>(),
+                t,
+            );
         }
-        _ if crate::commands::find(name).is_some() => return crate::run(words, t),
+        _ if crate::commands::find(name).is_some() => return dispatch::run(words, t),
         _ => {
             t.complain("  No such command.  Try 'lvm help'.\n");
             return 2;

@@ -1,7 +1,8 @@
 //! `--help`
 
-use crate::commands::{COMMON_OPTIONS, LvmCommand};
-use crate::options::{Opt, OptionSupport, modes};
+use super::command::{COMMON_OPTIONS, LvmCommand};
+use super::modes;
+use super::table::{Opt, OptionSupport};
 
 /// Formats a command's description, usage and options.
 pub fn help(command: &LvmCommand) -> String {

@@ -1,74 +1,22 @@
 //! Command-line handling. One option table for all commands drives parsing, validation and help.
 
+mod argument_type;
+mod command;
+mod create_kind;
 mod help;
+mod metadata_changes;
 pub mod modes;
 mod parse;
 mod table;
-mod validate;
 mod values;
 
+pub use argument_type::ArgumentType;
+pub use command::LvmCommand;
+pub use create_kind::VolumeKind;
 pub use help::help;
+pub use metadata_changes::{VG_METADATA_OPTIONS, changes_lv_metadata, changes_vg_metadata};
 #[cfg(test)]
 pub use parse::READS;
 pub use parse::{ParsedArgs, read};
 pub use table::{OPTIONS, Opt, OptionSupport};
-pub use validate::{admit, check_settings};
-pub use values::{ValueSign, check, extents, number, size};
-
-/// The type of an option's argument.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ArgumentType {
-    /// No argument.
-    Nothing,
-    /// `y` or `n`
-    YesNo,
-    /// An unsigned integer.
-    Number,
-    /// An integer with an optional sign.
-    SignedNumber,
-    /// A size, with its default unit.
-    Size(char),
-    /// A size with an optional sign. The default unit is MiB.
-    SignedSize,
-    /// A number of extents, or a percentage.
-    Extents,
-    /// A tag.
-    Tag,
-    /// An allocation policy.
-    Policy,
-    /// `rw` or `r`
-    Permission,
-    /// `y`, `n`, `ay` and others.
-    Activation,
-    /// The units for reports.
-    Units,
-    /// One of these words.
-    OneOf(&'static [&'static str]),
-    /// A number of metadata copies, `all` or `unmanaged`.
-    Copies,
-    /// Any string.
-    Text,
-}
-
-impl ArgumentType {
-    /// Returns the argument's placeholder in the help text.
-    pub fn shown(self) -> &'static str {
-        match self {
-            ArgumentType::Nothing => "",
-            ArgumentType::YesNo => " y|n",
-            ArgumentType::Number => " Number",
-            ArgumentType::SignedNumber => " [+|-]Number",
-            ArgumentType::Size('k') => " Size[k|UNIT]",
-            ArgumentType::Size(_) => " Size[m|UNIT]",
-            ArgumentType::SignedSize => " [+|-]Size[m|UNIT]",
-            ArgumentType::Extents => " [+|-]Number[PERCENT]",
-            ArgumentType::Tag => " Tag",
-            ArgumentType::Policy => " Policy",
-            ArgumentType::Permission => " rw|r",
-            ArgumentType::Activation => " y|n|ay",
-            ArgumentType::Units => " Units",
-            ArgumentType::Copies => " all|unmanaged|Number",
-            ArgumentType::OneOf(_) | ArgumentType::Text => " String",
-        }
-    }
-}
+pub use values::{ValueSign, extents, number, size};

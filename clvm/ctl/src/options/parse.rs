@@ -1,13 +1,15 @@
 //! Parses arguments into options and operands.
 
-use std::collections::HashMap;
-use std::sync::OnceLock;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 
 use tool::Terminal;
 use tool::getopt::{self, LongOption, OptionSpec, ParsedOption};
 
-use super::{ArgumentType, OPTIONS, Opt, check};
-use crate::commands::{COMMON_OPTIONS, LvmCommand};
+use super::argument_type::ArgumentType;
+use super::command::LvmCommand;
+use super::table::{OPTIONS, Opt};
+use super::values::{check, size};
 
 /// A parsed command line.
 #[derive(Clone, Debug, Default)]
@@ -32,12 +34,12 @@ fn record_read(name: &str, has_read_value: bool) {
 
 impl ParsedArgs {
     /// Every option with its argument, in order.
-    pub(super) fn all(&self) -> &[(&'static str, String)] {
+    pub fn all(&self) -> &[(&'static str, String)] {
         &self.options
     }
 
     /// Gives an option a value unless the command line has one.
-    pub(super) fn set_default(&mut self, name: &'static str, value: String) {
+    pub fn set_default(&mut self, name: &'static str, value: String) {
         self.options.insert(0, (name, value));
     }
 
@@ -75,7 +77,7 @@ impl ParsedArgs {
 
     /// Returns the option's argument as a size in sectors. `usual` is the default unit.
     pub fn sectors(&self, name: &str, usual: char) -> Option<u64> {
-        self.value(name).and_then(|text| super::size(text, usual).ok()).map(|(_, sectors)| sectors)
+        self.value(name).and_then(|text| size(text, usual).ok()).map(|(_, sectors)| sectors)
     }
 
     /// Returns the option's argument as a number.
@@ -121,17 +123,15 @@ impl GetoptSpec {
     }
 }
 
-/// Returns a command's grammar. All grammars are built on the first call and kept, because the parser needs static references.
-fn built(command: &LvmCommand) -> Option<&'static GetoptSpec> {
-    static ALL: OnceLock<HashMap<&'static str, GetoptSpec>> = OnceLock::new();
-    let all =
-        ALL.get_or_init(|| crate::commands::COMMANDS.iter().map(|c| (c.name, GetoptSpec::of(c))).collect());
-    all.get(command.name)
+/// Returns a command's grammar. It is built once and never freed, because the parser needs static references.
+fn built(command: &LvmCommand) -> &'static GetoptSpec {
+    static GRAMMARS: Mutex<BTreeMap<&str, &GetoptSpec>> = Mutex::new(BTreeMap::new());
+    base::lock(&GRAMMARS).entry(command.name).or_insert_with(|| Box::leak(Box::new(GetoptSpec::of(command))))
 }
 
 /// Parses `args`, which start with the command's name. Prints the error and returns `None` if they are invalid.
 pub fn read(command: &LvmCommand, args: &[String], t: &mut Terminal<'_>) -> Option<ParsedArgs> {
-    let built = built(command)?;
+    let built = built(command);
     let grammar = OptionSpec { short: &built.short, long: &built.long, whole: &[] };
     let parsed = getopt::parse(&without_hyphens(args), &grammar);
     let mut given = ParsedArgs { operands: parsed.operands, ..ParsedArgs::default() };
@@ -172,20 +172,13 @@ fn without_hyphens(args: &[String]) -> Vec<String> {
     args.iter().map(one).collect()
 }
 
-impl LvmCommand {
-    /// Returns the command's own options and the common options.
-    pub fn all_options(&self) -> impl Iterator<Item = &'static Opt> {
-        let names = self.options.split_whitespace().chain(COMMON_OPTIONS.split_whitespace());
-        names.filter_map(|name| OPTIONS.iter().find(|opt| opt.key == name))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use base::Root;
 
     use super::*;
     use crate::commands::{COMMANDS, find};
+    use crate::options::command::COMMON_OPTIONS;
 
     fn said(line: &str) -> (Option<ParsedArgs>, String) {
         let args: Vec<String> = line.split(' ').map(str::to_owned).collect();

@@ -1,6 +1,6 @@
 //! The table of all options of all commands.
 
-use super::ArgumentType::{self, *};
+use super::argument_type::ArgumentType::{self, *};
 use OptionSupport::*;
 
 /// How an option is handled. There is no default: every option needs a decision.

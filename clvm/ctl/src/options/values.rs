@@ -2,7 +2,7 @@
 
 use clvm_metadata::vg::Allocation;
 
-use super::ArgumentType;
+use super::argument_type::ArgumentType;
 
 const SIZE_SECTORS_MAX: f64 = (1_u64 << 55) as f64;
 

@@ -4,7 +4,7 @@ use clvm_metadata::vg::Flags;
 use clvm_volume::group::{allow, tag_pv};
 
 use crate::inventory::{Inventory, VgView};
-use crate::operands::SelectedObjects;
+use crate::session::SelectedObjects;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// `pvchange`
@@ -62,7 +62,7 @@ fn alone(session: &mut CommandSession<'_, '_>, pv: &str) -> CommandResult<bool> 
     else {
         return Err(CommandError::failed("A PV without a group has none of this: add it to one first."));
     };
-    let _lock = super::lock_all(session)?;
+    let _lock = session.lock_global()?;
     let world = session.look()?;
     check_ignored(session, &world, pv, is_ignored)?;
     ignore(session, &world, pv, is_ignored)?;

@@ -82,7 +82,7 @@ impl PvCreateOptions {
 /// `pvcreate`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
     let wish = PvCreateOptions::of(session)?;
-    let _lock = super::lock_all(session)?;
+    let _lock = session.lock_global()?;
     let world = session.look()?;
     let (mut done, mut names) = (Ok(()), Vec::new());
     for name in session.given.operands.clone() {
@@ -313,7 +313,7 @@ pub fn write(
 
 /// `pvremove`
 pub fn remove(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let _lock = super::lock_all(session)?;
+    let _lock = session.lock_global()?;
     let world = session.look()?;
     let mut done = Ok(());
     for name in session.given.operands.clone() {

@@ -4,7 +4,7 @@ use clvm_metadata::vg::Flags;
 
 use crate::inventory::VgView;
 use crate::operands::{ResolvedOperands, pvs};
-use crate::report::build_rows::segments;
+use crate::report::expand::segments;
 use crate::report::row::ReportRow;
 use crate::report::{self, ReportKind};
 use crate::session::{CommandResult, CommandSession};

@@ -13,17 +13,9 @@ use clvm_volume::group::resize_pv;
 use crate::locks::CommandLocks;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
-/// Takes the global lock, which protects all orphan PVs.
-///
-/// # Errors
-/// Another command holds the lock.
-pub fn lock_all(session: &mut CommandSession<'_, '_>) -> CommandResult<CommandLocks> {
-    session.lock_global()
-}
-
 /// `pvresize`
 pub fn resize(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    let _lock = lock_all(session)?;
+    let _lock = session.lock_global()?;
     let (mut done, mut resized, mut left) = (Ok(()), 0, 0);
     for name in session.given.operands.clone() {
         match resize_one_pv(session, &name) {

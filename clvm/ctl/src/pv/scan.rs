@@ -2,7 +2,8 @@
 
 use clvm_metadata::vg::Flags;
 
-use crate::activate::{self, ActivateArg};
+use crate::activate;
+use crate::activation_options::ActivateArg;
 use crate::session::{CommandResult, CommandSession};
 
 /// `pvscan`

@@ -1,9 +1,9 @@
 //! Determines the contents of a report from `-o`, `-O`, `-S` and the default columns in lvm.conf.
 
 use super::fields::{ObjectType, ReportField, all, find};
+use super::kind::ReportKind;
 use super::select::SelectExpr;
 use super::value::FieldValue;
-use super::{ReportKind, ReportSpec};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// The special field that shows whether a row matches the selection. A report with this field shows all rows.
@@ -16,6 +16,18 @@ const SELECTED_FIELD: ReportField = ReportField {
     words: "whether the line is one that --select wants; all others are shown, too",
     value: |_| FieldValue::Blank,
 };
+
+/// The columns, order and selection of a report.
+pub struct ReportSpec {
+    /// The columns.
+    pub fields: Vec<&'static ReportField>,
+    /// The sort fields, each with whether its order is descending.
+    pub order: Vec<(&'static ReportField, bool)>,
+    /// The row filter.
+    pub select: Option<SelectExpr>,
+    /// Whether all rows are shown, with a field that marks the selected ones.
+    pub shows_all: bool,
+}
 
 /// Reads the options of a report. Returns `None` if they asked for help, which has been printed.
 ///

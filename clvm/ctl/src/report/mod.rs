@@ -1,6 +1,8 @@
 //! `pvs`, `vgs`, `lvs` and other tabular reports.
 
 pub mod fields;
+pub mod filter;
+pub mod kind;
 pub mod print;
 pub mod row;
 pub mod select;
@@ -8,75 +10,20 @@ pub mod value;
 
 pub mod build_rows;
 mod columns;
+pub mod expand;
 
-use fields::{ObjectType, ReportField};
+use columns::{ReportSpec, wanted};
+use fields::ReportField;
+pub use filter::chosen;
+pub use kind::ReportKind;
+use kind::about;
 use print::{ReportFormat, ReportPrinter};
 use row::ReportRow;
 use select::SelectExpr;
 use value::{FieldValue, ValueStyle};
 
 use crate::inventory::VgView;
-use crate::session::{CommandError, CommandResult, CommandSession};
-
-use columns::wanted;
-
-/// A kind of report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReportKind {
-    /// `vgs`
-    Vgs,
-    /// `lvs`
-    Lvs,
-    /// `lvs --segments`
-    Segs,
-    /// `pvs`
-    Pvs,
-    /// `pvs --segments`
-    Pvsegs,
-}
-
-impl ReportKind {
-    /// Returns the report's name in lvm.conf settings.
-    fn name(self) -> &'static str {
-        match self {
-            ReportKind::Vgs => "vgs",
-            ReportKind::Lvs => "lvs",
-            ReportKind::Segs => "segs",
-            ReportKind::Pvs => "pvs",
-            ReportKind::Pvsegs => "pvsegs",
-        }
-    }
-
-    /// Returns the report's key in JSON output.
-    fn key(self) -> &'static str {
-        match self {
-            ReportKind::Vgs => "vg",
-            ReportKind::Lvs => "lv",
-            ReportKind::Segs => "seg",
-            ReportKind::Pvs => "pv",
-            ReportKind::Pvsegs => "pvseg",
-        }
-    }
-
-    /// Returns the prefix that may be omitted from field names.
-    pub fn usual(self) -> &'static str {
-        match self {
-            ReportKind::Vgs => "vg_",
-            ReportKind::Lvs | ReportKind::Segs => "lv_",
-            ReportKind::Pvs | ReportKind::Pvsegs => "pv_",
-        }
-    }
-
-    fn about(self) -> ObjectType {
-        match self {
-            ReportKind::Vgs => ObjectType::Vg,
-            ReportKind::Lvs => ObjectType::Lv,
-            ReportKind::Segs => ObjectType::Segment,
-            ReportKind::Pvs => ObjectType::Pv,
-            ReportKind::Pvsegs => ObjectType::PvSegment,
-        }
-    }
-}
+use crate::session::{CommandResult, CommandSession};
 
 /// `vgs`
 pub fn vgs(session: &mut CommandSession<'_, '_>) -> CommandResult {
@@ -107,41 +54,6 @@ pub fn run(session: &mut CommandSession<'_, '_>, kind: ReportKind) -> CommandRes
     let text = table(session, &wish, kind, rows.lines);
     session.t.print(&text);
     rows.done
-}
-
-/// The columns, order and selection of a report.
-pub struct ReportSpec {
-    /// The columns.
-    pub fields: Vec<&'static ReportField>,
-    /// The sort fields, each with whether its order is descending.
-    pub order: Vec<(&'static ReportField, bool)>,
-    /// The row filter.
-    pub select: Option<SelectExpr>,
-    /// Whether all rows are shown, with a field that marks the selected ones.
-    pub shows_all: bool,
-}
-
-/// Returns the object type of each row: the most specific type that any field needs.
-fn about(kind: ReportKind, fields: impl Iterator<Item = &'static ReportField>) -> CommandResult<ObjectType> {
-    let (name, mut abouts) = (kind.key(), fields.map(|field| field.about).collect::<Vec<ObjectType>>());
-    abouts.push(kind.about());
-    let has = |about: ObjectType| abouts.contains(&about);
-    let (is_pv, is_lv) =
-        (has(ObjectType::Pv) || has(ObjectType::PvSegment), has(ObjectType::Lv) || has(ObjectType::Segment));
-    match kind {
-        _ if !is_pv && has(ObjectType::Segment) => Ok(ObjectType::Segment),
-        _ if !is_pv && is_lv => Ok(ObjectType::Lv),
-        ReportKind::Pvs | ReportKind::Pvsegs if is_lv || has(ObjectType::PvSegment) => {
-            Ok(ObjectType::PvSegment)
-        }
-        _ if is_pv && is_lv => {
-            let words = format!("Can't report LV and PV fields at the same time in report type \"{name}\".");
-            Err(CommandError::failed(words))
-        }
-        _ if has(ObjectType::PvSegment) => Ok(ObjectType::PvSegment),
-        _ if is_pv => Ok(ObjectType::Pv),
-        _ => Ok(ObjectType::Vg),
-    }
 }
 
 /// Filters, sorts and formats the rows according to the options.
@@ -219,29 +131,6 @@ fn compact(fields: &mut Vec<&'static ReportField>, lines: &mut [Vec<FieldValue>]
         let mut at = 0..;
         line.retain(|_| !at.next().is_some_and(|at| empty[at]));
     }
-}
-
-/// Applies `--select` to rows of one kind, for commands other than reports.
-pub fn chosen<'v>(
-    session: &CommandSession<'_, '_>,
-    kind: ReportKind,
-    rows: Vec<ReportRow<'v>>,
-) -> CommandResult<Vec<ReportRow<'v>>> {
-    let Some(text) = session.given.value("select") else { return Ok(rows) };
-    if text.trim().is_empty() {
-        return Err(session.usage("The selection is empty, and would match everything."));
-    }
-    let select = SelectExpr::parse(text, kind.usual(), session.local)
-        .map_err(|lines| CommandError { code: 5, lines })?;
-    let about = about(kind, select.fields().into_iter())?;
-    let mut matching = Vec::new();
-    for row in rows {
-        // As in a report, an object matches if one of its volumes, PVs or segments does.
-        let parts = build_rows::expand(row, kind, about);
-        select.check(&parts)?;
-        matching.extend(parts.iter().any(|part| select.holds(part)).then_some(row));
-    }
-    Ok(matching)
 }
 
 impl CommandSession<'_, '_> {

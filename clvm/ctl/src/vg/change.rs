@@ -6,43 +6,18 @@ use clvm_volume::group::{
     check_no_missing_pvs, set_allocation, set_clustered, set_lock, set_system_id, tag_group,
 };
 
-use crate::activate::{self, ActivateArg};
+use crate::activate;
+use crate::activation_options::ActivateArg;
 use crate::inventory::Inventory;
-use crate::options::ParsedArgs;
+use crate::options::{ParsedArgs, VG_METADATA_OPTIONS, changes_vg_metadata};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
-/// Options that change the metadata.
-const METADATA_OPTIONS: [&str; 18] = [
-    "logicalvolume",
-    "maxphysicalvolumes",
-    "uuid-",
-    "physicalextentsize",
-    "resizeable",
-    "addtag",
-    "deltag",
-    "alloc",
-    "pvmetadatacopies",
-    "vgmetadatacopies",
-    "detachprofile",
-    "metadataprofile",
-    "profile",
-    "setautoactivation",
-    "systemid",
-    "locktype",
-    "clustered",
-    "majoritypvs",
-];
 /// Options that act without changing the metadata.
 const ACTION_OPTIONS: [&str; 6] = ["activate", "refresh", "poll", "monitor", "lockstart", "lockstop"];
 
-/// Whether the options change the VG's metadata.
-pub fn has_changes(given: &ParsedArgs) -> bool {
-    given.has_any(&METADATA_OPTIONS)
-}
-
 /// `vgchange`
 pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
-    if !session.given.has_any(&METADATA_OPTIONS) && !session.given.has_any(&ACTION_OPTIONS) {
+    if !changes_vg_metadata(&session.given) && !session.given.has_any(&ACTION_OPTIONS) {
         return Err(session.syntax());
     }
     if session.given.has("autoactivation") && activate::ignores_events(session) {
@@ -55,7 +30,7 @@ fn one(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult {
     if session.given.has_any(&["lockstart", "lockstop"]) {
         return lockspace(session, name);
     }
-    if !session.given.has_any(&METADATA_OPTIONS) {
+    if !changes_vg_metadata(&session.given) {
         return activate_all(session, name);
     }
     let (_locks, world) = session.begin(&[name])?;
@@ -144,7 +119,7 @@ fn check_allowed(given: &ParsedArgs, group: &VolumeGroup) -> CommandResult {
         "systemid" => !given.has("majoritypvs"),
         _ => true,
     };
-    if METADATA_OPTIONS.iter().filter(needs_all).any(|option| given.has(option)) {
+    if VG_METADATA_OPTIONS.iter().filter(needs_all).any(|option| given.has(option)) {
         check_no_missing_pvs(group)?;
     }
     let limits = [

@@ -13,8 +13,8 @@ use clvm_volume::rename::rename_group;
 
 use crate::inaccessible_vgs;
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, SelectedObjects, groups, plain, vg_not_found};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::operands::{ResolvedOperands, groups, plain, vg_not_found};
+use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
 /// Resolves the operands and `--select` to VG names and UUIDs, in order. The second value is an error if an operand was not
 /// found.

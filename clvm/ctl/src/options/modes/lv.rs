@@ -1,14 +1,14 @@
 //! The modes of the commands that create and change logical volumes.
 
-use super::{
+use super::mode::{
     ACTIVATION, CommandMode, IgnoredOptions, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode,
     only,
 };
-use crate::lv::change::has_changes;
-use crate::lv::create_kind::VolumeKind::{
+use crate::options::create_kind::VolumeKind::{
     self, Linear, Pool, PoolAndThin, Raid1, Snapshot, Thin, ThinSnapshot, Virtual,
 };
-use crate::options::ParsedArgs;
+use crate::options::metadata_changes::changes_lv_metadata;
+use crate::options::parse::ParsedArgs;
 
 const NEW_LV: &str = "activate addtag autobackup ignoreactivationskip major minor name persistent readahead setactivationskip setautoactivation";
 const ALLOCATION_OPTIONS: &str = "alloc contiguous extents size";
@@ -42,9 +42,9 @@ fn is(given: &ParsedArgs, kind: VolumeKind) -> bool {
 pub(super) const MODES: &[CommandMode] = &[
     mode("lvchange --resync", &["autobackup select resync"]).when(|given| given.has("resync"))
         .ignoring(&[ignore("activationmode ignoreactivationskip partial", "the raid must be complete and active")]),
-    mode("lvchange of properties with activation", &[PROPERTIES, ACTIVATION]).when(|given| has_changes(given) && activates(given))
+    mode("lvchange of properties with activation", &[PROPERTIES, ACTIVATION]).when(|given| changes_lv_metadata(given) && activates(given))
         .ignoring(&[DYNAMIC_MAJOR]),
-    mode("lvchange of properties", &[PROPERTIES, "activate refresh"]).when(has_changes).ignoring(&[DYNAMIC_MAJOR, NOT_ACTIVATED]),
+    mode("lvchange of properties", &[PROPERTIES, "activate refresh"]).when(changes_lv_metadata).ignoring(&[DYNAMIC_MAJOR, NOT_ACTIVATED]),
     mode("lvchange -ay", &[ACTIVATION]).when(activates).ignoring(&[NO_BACKUP, NO_WRITE]),
     mode("lvchange -an or --refresh", &["activate refresh select"]).ignoring(&[NO_BACKUP, NO_WRITE, NOT_ACTIVATED]),
 

@@ -1,10 +1,11 @@
 //! The modes of the reports, and of the commands for VGs, PVs and settings.
 
-use super::{
+use super::mode::{
     ACTIVATION, CommandMode, IgnoredOptions, NO_BACKUP, NO_WRITE, NOT_ACTIVATED, activates, ignore, mode,
     only,
 };
-use crate::options::ParsedArgs;
+use crate::options::metadata_changes::changes_vg_metadata;
+use crate::options::parse::ParsedArgs;
 
 const TABLE: &str = "aligned binary foreign noheadings nosuffix options select separator sort unbuffered";
 const REPORT: &str = "nameprefixes rows unquoted";
@@ -67,7 +68,7 @@ pub(super) const MODES: &[CommandMode] = &[
     mode("vgchange of properties", &[
         "addtag alloc autobackup clustered deltag detachprofile locktype logicalvolume majoritypvs maxphysicalvolumes physicalextentsize \
          resizeable select setautoactivation systemid uuid- vgmetadatacopies",
-    ]).when(crate::vg::change::has_changes).ignoring(&[NOT_ACTIVATED]),
+    ]).when(changes_vg_metadata).ignoring(&[NOT_ACTIVATED]),
     mode("vgchange --autoactivation", &[ACTIVATION]).when(|given| activates(given) && given.has("autoactivation")).ignoring(&[NO_BACKUP, NO_WRITE]),
     mode("vgchange -ay", &[ACTIVATION]).when(activates).ignoring(&[NO_BACKUP, NO_WRITE]),
     mode("vgchange -an or --refresh", &["activate refresh select"]).ignoring(&[NO_BACKUP, NO_WRITE, NOT_ACTIVATED]),

@@ -4,7 +4,7 @@ use clvm_engine::api::{ActiveVolume, ProblemKind};
 use clvm_metadata::LogicalVolume;
 use clvm_metadata::vg::{Allocation, Flags, SegmentArea, SegmentKind};
 
-use super::ObjectType::Lv;
+use super::field::ObjectType::Lv;
 use super::relations::{
     self, ancestors, descendants, layout, modules, origin, part_of, pool, pool_of, roles,
 };
@@ -155,7 +155,7 @@ fn read_ahead(row: &ReportRow<'_>) -> FieldValue {
     }
 }
 
-super::fields! { Lv;
+super::field::fields! { Lv;
     "lv_uuid" "LV UUID" 38 '<' "its name for life" |r| uuid(r.lv());
     "lv_name" "LV" 4 '<' "its name; in brackets where it is a part of another one" |r| named(r, r.lv());
     "lv_full_name" "LV" 0 '<' "VG/LV" |r| path(r, "", false);

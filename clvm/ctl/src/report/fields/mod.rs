@@ -1,86 +1,13 @@
 //! The tables of all report fields.
 
+mod field;
 mod lv;
 mod pv;
 mod relations;
 mod segment;
 mod vg;
 
-use super::row::ReportRow;
-use super::value::FieldValue;
-
-/// The type of object that a field describes. A report has one row for each object of the most specific type among its fields.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ObjectType {
-    /// A VG.
-    Vg,
-    /// An LV.
-    Lv,
-    /// A segment of an LV.
-    Segment,
-    /// A PV.
-    Pv,
-    /// A contiguous range of a PV's extents.
-    PvSegment,
-}
-
-impl ObjectType {
-    /// Returns the heading in the help text.
-    pub fn title(self) -> &'static str {
-        match self {
-            ObjectType::Vg => "Volume Group Fields",
-            ObjectType::Lv => "Logical Volume Fields",
-            ObjectType::Segment => "Logical Volume Segment Fields",
-            ObjectType::Pv => "Physical Volume Fields",
-            ObjectType::PvSegment => "Physical Volume Segment Fields",
-        }
-    }
-
-    /// Returns the name that selects all fields of this type, such as `vg_all`.
-    pub fn all(self) -> &'static str {
-        match self {
-            ObjectType::Vg => "vg_all",
-            ObjectType::Lv => "lv_all",
-            ObjectType::Segment => "seg_all",
-            ObjectType::Pv => "pv_all",
-            ObjectType::PvSegment => "pvseg_all",
-        }
-    }
-}
-
-/// A report field.
-#[derive(Clone, Copy)]
-pub struct ReportField {
-    /// The field's name, such as `lv_name`.
-    pub name: &'static str,
-    /// The column heading.
-    pub heading: &'static str,
-    /// The minimum column width.
-    pub width: usize,
-    /// Whether the column is right-aligned, as numbers are.
-    pub is_right: bool,
-    /// The type of object that the field describes.
-    pub about: ObjectType,
-    /// The help text.
-    pub words: &'static str,
-    /// Computes the field's value for a row.
-    pub value: fn(&ReportRow<'_>) -> FieldValue,
-}
-
-macro_rules! fields {
-    ($about:expr; $($name:literal $heading:literal $width:literal $right:literal $words:literal $value:expr;)*) => {
-        pub const FIELDS: &[crate::report::fields::ReportField] = &[$(crate::report::fields::ReportField {
-            name: $name,
-            heading: $heading,
-            width: $width,
-            is_right: $right == '>',
-            about: $about,
-            words: $words,
-            value: $value,
-        }),*];
-    };
-}
-use fields;
+pub use field::{ObjectType, ReportField};
 
 /// Returns all fields.
 pub fn all() -> impl Iterator<Item = &'static ReportField> {

@@ -8,7 +8,7 @@ use clvm_metadata::scan::FoundArea;
 use clvm_metadata::vg::Flags;
 use clvm_volume::attributes;
 
-use super::ObjectType::Pv;
+use super::field::ObjectType::Pv;
 use super::vg::{free, is_used};
 use crate::report::row::ReportRow;
 use crate::report::value::FieldValue::{self, Blank, Is, Number, Size, Text};
@@ -54,7 +54,7 @@ fn number(row: &ReportRow<'_>, number: impl Fn(u64) -> u32) -> FieldValue {
     FieldValue::text(Some(device.map_or(0, number)))
 }
 
-super::fields! { Pv;
+super::field::fields! { Pv;
     "pv_fmt" "Fmt" 0 '<' "format of the metadata" |r| FieldValue::text((r.pv.is_some() || label(r).is_some()).then_some("lvm2"));
     "pv_uuid" "PV UUID" 38 '<' "its name for life" |r| FieldValue::text(r.pv().map(|pv| pv.uuid).or(label(r).map(|label| label.uuid)));
     "dev_size" "DevSize" 0 '>' "of the device" |r| Size(device_sectors(r));

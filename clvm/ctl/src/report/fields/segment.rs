@@ -2,7 +2,7 @@
 
 use clvm_metadata::vg::{Segment, SegmentArea, SegmentKind};
 
-use super::ObjectType::Segment as About;
+use super::field::ObjectType::Segment as About;
 use super::relations;
 use crate::inventory::type_name;
 use crate::report::row::ReportRow;
@@ -92,7 +92,7 @@ fn count(row: &ReportRow<'_>) -> u32 {
     free.or(row.segment().map(|segment| segment.extent_count)).unwrap_or(0)
 }
 
-super::fields! { About;
+super::field::fields! { About;
     "segtype" "Type" 0 '<' "how it is made" |r| Text(r.segment().map_or("free", type_name).to_owned());
     "stripes" "#Str" 0 '>' "stripes or images" |r| Number(r.segment().map_or(0, legs) as i64);
     "data_stripes" "#DStr" 0 '>' "those with data" |r| Number(r.segment().map_or(0, legs) as i64);
@@ -170,10 +170,10 @@ super::fields! { About;
 }
 
 mod of_pvs {
-    use crate::report::fields::ObjectType::PvSegment;
+    use crate::report::fields::field::ObjectType::PvSegment;
     use crate::report::value::FieldValue::Number;
 
-    crate::report::fields::fields! { PvSegment;
+    crate::report::fields::field::fields! { PvSegment;
         "pvseg_start" "Start" 0 '>' "the first extent" |r| Number(r.extents.map_or(0, |(start, _)| start).into());
         "pvseg_size" "SSize" 0 '>' "extents" |r| Number(r.extents.map_or(0, |(_, count)| count).into());
     }

@@ -5,7 +5,7 @@ use clvm_metadata::scan::FoundArea;
 use clvm_metadata::vg::{Allocation, Flags};
 use clvm_volume::attributes;
 
-use super::ObjectType::Vg;
+use super::field::ObjectType::Vg;
 use crate::report::row::ReportRow;
 use crate::report::value::FieldValue::{self, Is, Number, Size, Text};
 
@@ -37,7 +37,7 @@ fn number(row: &ReportRow<'_>, number: impl Fn(&crate::inventory::VgView<'_>) ->
     Number(row.view.map_or(0, number).cast_signed())
 }
 
-super::fields! { Vg;
+super::field::fields! { Vg;
     "vg_fmt" "Fmt" 0 '<' "format of the metadata" |_| Text("lvm2".to_owned());
     "vg_uuid" "VG UUID" 38 '<' "its name for life" |r| FieldValue::text(r.group().map(|g| g.uuid));
     "vg_name" "VG" 0 '<' "its name" |r| FieldValue::text(r.group().map(|g| &g.name));

@@ -1,6 +1,6 @@
 //! Which kind of volume an `lvcreate` command line asks for.
 
-use crate::options::ParsedArgs;
+use super::parse::ParsedArgs;
 
 /// What `lvcreate` can create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 
 use clvm_store::conf;
 
-use super::modes::{self, CommandMode};
-use super::{OPTIONS, Opt, OptionSupport, ParsedArgs};
+use crate::options::modes::{self, CommandMode};
+use crate::options::{ArgumentType, OPTIONS, Opt, OptionSupport, ParsedArgs};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Options whose arguments accumulate. For any other option, a second argument would override the first.
@@ -38,11 +38,11 @@ const DEFAULTS: [(&str, &str, &str); 9] = [
 /// The command would ignore something that it was asked for.
 pub fn admit(session: &mut CommandSession<'_, '_>) -> CommandResult {
     #[cfg(test)]
-    let reads = super::READS.take();
+    let reads = crate::options::READS.take();
     let mode = modes::select(session.command.name, &session.given);
     // Choosing the mode does not count as reading an option.
     #[cfg(test)]
-    super::READS.set(reads);
+    crate::options::READS.set(reads);
     let mode = mode.ok_or_else(|| session.syntax())?;
     for (key, value) in session.given.all() {
         let Some(opt) = OPTIONS.iter().find(|opt| opt.key == *key) else { continue };
@@ -124,7 +124,7 @@ fn apply_defaults(session: &mut CommandSession<'_, '_>, mode: &CommandMode) -> C
             continue;
         }
         let value = match opt.takes {
-            super::ArgumentType::YesNo => (if session.conf.is_on(setting) { "y" } else { "n" }).to_owned(),
+            ArgumentType::YesNo => (if session.conf.is_on(setting) { "y" } else { "n" }).to_owned(),
             _ => format!("{}{unit}", session.conf.number(setting)?.max(0)),
         };
         session.given.set_default(opt.key, value);

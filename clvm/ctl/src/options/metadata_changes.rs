@@ -1,0 +1,57 @@
+//! The options of `lvchange` and `vgchange` that change a VG's metadata.
+
+use super::parse::ParsedArgs;
+
+/// The options of `lvchange` that change the metadata.
+const LV_METADATA_OPTIONS: [&str; 18] = [
+    "contiguous",
+    "permission",
+    "readahead",
+    "setactivationskip",
+    "zero",
+    "persistent",
+    "addtag",
+    "deltag",
+    "alloc",
+    "detachprofile",
+    "setautoactivation",
+    "errorwhenfull",
+    "discards",
+    "minor",
+    "resync",
+    "major",
+    "minrecoveryrate",
+    "maxrecoveryrate",
+];
+
+/// Whether the options of `lvchange` change the VG's metadata.
+pub fn changes_lv_metadata(given: &ParsedArgs) -> bool {
+    given.has_any(&LV_METADATA_OPTIONS)
+}
+
+/// The options of `vgchange` that change the metadata.
+pub const VG_METADATA_OPTIONS: [&str; 18] = [
+    "logicalvolume",
+    "maxphysicalvolumes",
+    "uuid-",
+    "physicalextentsize",
+    "resizeable",
+    "addtag",
+    "deltag",
+    "alloc",
+    "pvmetadatacopies",
+    "vgmetadatacopies",
+    "detachprofile",
+    "metadataprofile",
+    "profile",
+    "setautoactivation",
+    "systemid",
+    "locktype",
+    "clustered",
+    "majoritypvs",
+];
+
+/// Whether the options of `vgchange` change the VG's metadata.
+pub fn changes_vg_metadata(given: &ParsedArgs) -> bool {
+    given.has_any(&VG_METADATA_OPTIONS)
+}

@@ -1,0 +1,106 @@
+//! The definition of a mode, and the parts that the mode tables share.
+
+use crate::options::parse::ParsedArgs;
+
+/// Options that every mode accepts. The session reads them: they select settings, devices, units and the test mode.
+pub const SESSION_OPTIONS: &str = "config devices devicesfile driverloaded help longhelp test units version";
+
+/// Options that a mode accepts without reading them.
+#[derive(Clone, Copy, Debug)]
+pub struct IgnoredOptions {
+    /// Their keys, separated by spaces.
+    pub options: &'static str,
+    /// The accepted arguments. Empty: any.
+    pub values: &'static [&'static str],
+    /// Why the result is still what the user asked for.
+    pub reason: &'static str,
+}
+
+pub(super) const fn ignore(options: &'static str, reason: &'static str) -> IgnoredOptions {
+    IgnoredOptions { options, values: &[], reason }
+}
+
+pub(super) const fn only(
+    options: &'static str,
+    values: &'static [&'static str],
+    reason: &'static str,
+) -> IgnoredOptions {
+    IgnoredOptions { options, values, reason }
+}
+
+/// One form of a command.
+#[derive(Clone, Copy, Debug)]
+pub struct CommandMode {
+    /// The name of the command, followed by a description if the command has several modes.
+    pub name: &'static str,
+    /// Whether a command line has this form. The first matching mode is selected.
+    pub(super) matches: fn(&ParsedArgs) -> bool,
+    /// Options whose whole meaning is to select this mode.
+    selectors: &'static str,
+    /// Options that the command reads in this mode, as space-separated lists.
+    pub read: &'static [&'static str],
+    ignores: &'static [IgnoredOptions],
+    /// The maximum number of operands. The command would ignore any more.
+    pub max_operands: usize,
+}
+
+/// A mode that matches every command line.
+pub(super) const fn mode(name: &'static str, read: &'static [&'static str]) -> CommandMode {
+    CommandMode { name, matches: |_| true, selectors: "", read, ignores: &[], max_operands: usize::MAX }
+}
+
+fn contains(list: &str, key: &str) -> bool {
+    list.split_whitespace().any(|listed| listed == key)
+}
+
+impl CommandMode {
+    pub(super) const fn when(self, matches: fn(&ParsedArgs) -> bool) -> CommandMode {
+        CommandMode { matches, ..self }
+    }
+
+    pub(super) const fn selected_by(self, selectors: &'static str) -> CommandMode {
+        CommandMode { selectors, ..self }
+    }
+
+    pub(super) const fn ignoring(self, ignores: &'static [IgnoredOptions]) -> CommandMode {
+        CommandMode { ignores, ..self }
+    }
+
+    pub(super) const fn operands(self, max_operands: usize) -> CommandMode {
+        CommandMode { max_operands, ..self }
+    }
+
+    /// Whether the command reads the option in this mode.
+    pub fn reads(&self, key: &str) -> bool {
+        contains(SESSION_OPTIONS, key) || self.read.iter().any(|list| contains(list, key))
+    }
+
+    /// The entry that allows this mode to ignore the option.
+    pub fn ignored(&self, key: &str) -> Option<&IgnoredOptions> {
+        self.ignores.iter().find(|ignored| contains(ignored.options, key))
+    }
+
+    /// Whether the mode accepts the option with at least one argument.
+    pub fn lists(&self, key: &str) -> bool {
+        self.reads(key) || contains(self.selectors, key) || self.ignored(key).is_some()
+    }
+
+    /// Whether the mode accepts the option with this argument.
+    pub fn accepts(&self, key: &str, value: &str) -> bool {
+        match self.ignored(key) {
+            Some(ignored) => ignored.values.is_empty() || ignored.values.contains(&value),
+            None => self.lists(key),
+        }
+    }
+}
+
+pub(super) const NO_BACKUP: IgnoredOptions = ignore("autobackup", "the metadata is not changed");
+pub(super) const NO_WRITE: IgnoredOptions = ignore("readonly", "the metadata is not changed");
+pub(super) const NOT_ACTIVATED: IgnoredOptions =
+    ignore("activationmode ignoreactivationskip partial", "no inactive volume is activated");
+pub(super) const ACTIVATION: &str = "activate activationmode ignoreactivationskip partial refresh select";
+
+/// Whether `-a` activates volumes.
+pub(super) fn activates(given: &ParsedArgs) -> bool {
+    given.value("activate").is_some_and(|value| !value.ends_with(['n', '0']))
+}

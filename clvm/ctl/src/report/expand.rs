@@ -1,0 +1,70 @@
+//! Expands a VG, LV or PV into one row for each of its parts.
+
+use super::fields::ObjectType;
+use super::kind::ReportKind;
+use super::row::ReportRow;
+use crate::inventory::{Inventory, VgView};
+
+/// Expands one VG, LV or PV (according to `kind`) into one row for each object of type `about`.
+pub fn expand(row: ReportRow<'_>, kind: ReportKind, about: ObjectType) -> Vec<ReportRow<'_>> {
+    match (kind, row.view) {
+        (ReportKind::Vgs, Some(view)) => {
+            let lvs = (0..view.group.lvs.len()).filter(|at| view.visible[*at]).collect();
+            of_group(row.world, view, about, view.sort_in_lvm2_order(lvs))
+        }
+        (ReportKind::Lvs | ReportKind::Segs, Some(view)) => {
+            of_group(row.world, view, about, row.lv.into_iter().collect())
+        }
+        _ if about == ObjectType::PvSegment => segments(row),
+        _ => vec![row],
+    }
+}
+
+/// Returns the rows of a VG.
+pub fn of_group<'v>(
+    world: &'v Inventory,
+    view: &'v VgView<'v>,
+    about: ObjectType,
+    lvs: Vec<usize>,
+) -> Vec<ReportRow<'v>> {
+    let row = ReportRow::of(world, Some(view));
+    let of_lv = lvs.into_iter().map(|lv| ReportRow { lv: Some(lv), ..row });
+    match about {
+        ObjectType::Vg => vec![row],
+        ObjectType::Lv => of_lv.collect(),
+        ObjectType::Segment => {
+            let segments = |row: ReportRow<'v>| {
+                let count = row.lv().map_or(0, |lv| lv.segments.len());
+                (0..count).map(move |segment| ReportRow { segment: Some(segment), ..row })
+            };
+            of_lv.flat_map(segments).collect()
+        }
+        ObjectType::Pv | ObjectType::PvSegment => {
+            let of_pv = |(at, pv): (usize, &clvm_metadata::vg::PhysicalVolume)| ReportRow {
+                pv: Some(at),
+                device: world.looked.place(pv.uuid),
+                ..row
+            };
+            let pvs = view.group.pvs.iter().enumerate().map(of_pv);
+            if about == ObjectType::Pv { pvs.collect() } else { pvs.flat_map(segments).collect() }
+        }
+    }
+}
+
+/// Returns a row for each extent range of a PV: the ranges of each LV, and the free ranges between them.
+pub fn segments(row: ReportRow<'_>) -> Vec<ReportRow<'_>> {
+    let Some((view, pv)) = row.view.zip(row.pv) else {
+        return vec![ReportRow { extents: Some((0, 0)), ..row }];
+    };
+    let used = view.space.used(pv).iter().map(|used| ReportRow {
+        extents: Some((used.start, used.count)),
+        lv: Some(used.lv),
+        segment: Some(used.segment),
+        ..row
+    });
+    let free = view.space.free(pv, 0..u32::MAX).into_iter();
+    let free = free.map(|free| ReportRow { extents: Some((free.start, free.end - free.start)), ..row });
+    let mut all: Vec<ReportRow<'_>> = used.chain(free).collect();
+    all.sort_by_key(|row| row.extents);
+    all
+}

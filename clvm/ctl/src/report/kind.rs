@@ -1,0 +1,88 @@
+//! The kinds of reports, and the type of object that each row describes.
+
+use super::fields::{ObjectType, ReportField};
+use crate::session::{CommandError, CommandResult};
+
+/// A kind of report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReportKind {
+    /// `vgs`
+    Vgs,
+    /// `lvs`
+    Lvs,
+    /// `lvs --segments`
+    Segs,
+    /// `pvs`
+    Pvs,
+    /// `pvs --segments`
+    Pvsegs,
+}
+
+impl ReportKind {
+    /// Returns the report's name in lvm.conf settings.
+    pub fn name(self) -> &'static str {
+        match self {
+            ReportKind::Vgs => "vgs",
+            ReportKind::Lvs => "lvs",
+            ReportKind::Segs => "segs",
+            ReportKind::Pvs => "pvs",
+            ReportKind::Pvsegs => "pvsegs",
+        }
+    }
+
+    /// Returns the report's key in JSON output.
+    pub fn key(self) -> &'static str {
+        match self {
+            ReportKind::Vgs => "vg",
+            ReportKind::Lvs => "lv",
+            ReportKind::Segs => "seg",
+            ReportKind::Pvs => "pv",
+            ReportKind::Pvsegs => "pvseg",
+        }
+    }
+
+    /// Returns the prefix that may be omitted from field names.
+    pub fn usual(self) -> &'static str {
+        match self {
+            ReportKind::Vgs => "vg_",
+            ReportKind::Lvs | ReportKind::Segs => "lv_",
+            ReportKind::Pvs | ReportKind::Pvsegs => "pv_",
+        }
+    }
+
+    pub fn about(self) -> ObjectType {
+        match self {
+            ReportKind::Vgs => ObjectType::Vg,
+            ReportKind::Lvs => ObjectType::Lv,
+            ReportKind::Segs => ObjectType::Segment,
+            ReportKind::Pvs => ObjectType::Pv,
+            ReportKind::Pvsegs => ObjectType::PvSegment,
+        }
+    }
+}
+
+/// Returns the object type of each row: the most specific type that any field needs.
+pub fn about(
+    kind: ReportKind,
+    fields: impl Iterator<Item = &'static ReportField>,
+) -> CommandResult<ObjectType> {
+    let (name, mut abouts) = (kind.key(), fields.map(|field| field.about).collect::<Vec<ObjectType>>());
+    abouts.push(kind.about());
+    let has = |about: ObjectType| abouts.contains(&about);
+    let (is_pv, is_lv) =
+        (has(ObjectType::Pv) || has(ObjectType::PvSegment), has(ObjectType::Lv) || has(ObjectType::Segment));
+    match kind {
+        _ if !is_pv && has(ObjectType::Segment) => Ok(ObjectType::Segment),
+        _ if !is_pv && is_lv => Ok(ObjectType::Lv),
+        ReportKind::Pvs | ReportKind::Pvsegs if is_lv || has(ObjectType::PvSegment) => {
+            Ok(ObjectType::PvSegment)
+        }
+        _ if is_pv && is_lv => {
+            let words = format!("Can't report LV and PV fields at the same time in report type \"{name}\".");
+            Err(CommandError::failed(words))
+        }
+        _ if has(ObjectType::PvSegment) => Ok(ObjectType::PvSegment),
+        _ if is_pv => Ok(ObjectType::Pv),
+        _ => Ok(ObjectType::Vg),
+    }
+}
