@@ -157,7 +157,7 @@ pub fn lvs<'v>(
     let operands = session.given.operands.clone();
     // The internal LV that links a snapshot to its origin is not a real volume.
     let is_real = |view: &VgView<'_>, at: usize| {
-        view.group.lvs[at].segments.first().is_none_or(|segment| segment.type_name() != "snapshot")
+        view.group.lvs[at].segments.first().is_none_or(|segment| !segment.descriptor().is_link)
     };
     let is_shown = |view: &VgView<'_>, at: usize| view.visible[at] || (has_hidden && is_real(view, at));
     let all =

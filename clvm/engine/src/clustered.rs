@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base::lock;
 use clvm_cluster::BackupStep;
-use clvm_metadata::vg::{Flags, PhysicalVolume as Pv, SegmentKind};
+use clvm_metadata::vg::{Flags, PhysicalVolume as Pv};
 use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
 use clvm_store::discovery::{PvCandidate, UnderlyingDevices};
 use clvm_store::identity::{AttachedAs, AttachedDevices};
@@ -121,7 +121,7 @@ pub fn can_be_shared(group: &VolumeGroup, name: &str) -> bool {
     let is_plain = |lv: &LogicalVolume| {
         let mut lies_on_lvs = false;
         lv.segments.iter().for_each(|segment| segment.for_each_underlying_lv(|_| lies_on_lvs = true));
-        !lies_on_lvs && lv.segments.iter().all(|segment| matches!(segment.kind, SegmentKind::Striped(_)))
+        !lies_on_lvs && lv.segments.iter().all(|segment| segment.descriptor().is_shareable)
     };
     group.lv(name).is_some_and(is_plain)
         && mapping::volume(group, name).is_ok_and(|volume| volume.role == LvSnapshotRole::Plain)

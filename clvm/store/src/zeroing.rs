@@ -26,14 +26,7 @@ pub struct ZeroError {
 pub fn new_metadata_volumes(old: &VolumeGroup, next: &VolumeGroup) -> Vec<String> {
     let mut names: HashSet<&str> = HashSet::new();
     for segment in next.lvs.iter().flat_map(|lv| &lv.segments) {
-        match &segment.kind {
-            SegmentKind::ThinPool(pool) => names.extend([pool.metadata.as_str()]),
-            SegmentKind::Snapshot(snapshot) => names.extend([snapshot.store.as_str()]),
-            SegmentKind::Raid(raid) => {
-                names.extend(raid.legs.iter().filter_map(|leg| leg.metadata.as_deref()));
-            }
-            _ => {}
-        }
+        segment.for_each_reference(|name, role| names.extend(role.needs_zeroing().then_some(name)));
     }
     let known = old.by_uuid();
     let new = next.lvs.iter().filter(|lv| names.contains(lv.name.as_str()) && !known.contains_key(&lv.uuid));

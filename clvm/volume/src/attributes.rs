@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use clvm_metadata::text::{Entry, Item, Value};
-use clvm_metadata::vg::{Allocation, Flags, PhysicalVolume, SegmentArea, SegmentKind};
+use clvm_metadata::vg::{Allocation, Flags, LvRole, PhysicalVolume, Segment, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 /// The runtime state of an LV, which is not in the VG metadata.
@@ -33,77 +33,28 @@ impl LvRuntimeState {
     }
 }
 
-/// A role that an LV has for other LVs. Earlier variants take precedence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum LvUse {
-    Origin { is_merging: bool },
-    ExternalOrigin,
-    Metadata { is_raid: bool },
-    CacheData,
-    CachePool,
-    PoolData,
-    MirrorImage,
-    RaidImage,
-    MirrorLog,
-    Store { is_merging: bool },
-    CacheOrigin,
-    ThinOrigin,
-}
-
 /// Computes the attribute strings of a VG's LVs.
 #[derive(Clone, Debug)]
 pub struct LvAttributes<'g> {
     group: &'g VolumeGroup,
-    uses: HashMap<&'g str, Vec<LvUse>>,
+    uses: HashMap<&'g str, Vec<LvRole>>,
     partial: Vec<&'g str>,
 }
 
 impl<'g> LvAttributes<'g> {
     /// Indexes the roles of all LVs in a VG.
     pub fn of(group: &'g VolumeGroup) -> LvAttributes<'g> {
-        let mut uses: HashMap<&str, Vec<LvUse>> = HashMap::new();
-        let mut note = |name: &'g str, what: LvUse| uses.entry(name).or_default().push(what);
+        let mut uses: HashMap<&str, Vec<LvRole>> = HashMap::new();
+        let mut note = |name: &'g str, role: LvRole| {
+            if role.affects_attributes() {
+                uses.entry(name).or_default().push(role);
+            }
+        };
         for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
-            match &segment.kind {
-                SegmentKind::Snapshot(snapshot) => {
-                    note(&snapshot.origin, LvUse::Origin { is_merging: snapshot.is_merging });
-                    note(&snapshot.store, LvUse::Store { is_merging: snapshot.is_merging });
-                }
-                SegmentKind::Mirror(mirror) => {
-                    mirror.log.iter().for_each(|log| note(log, LvUse::MirrorLog));
-                    for image in &mirror.images {
-                        if let SegmentArea::Lv { name, .. } = image {
-                            note(name, LvUse::MirrorImage);
-                        }
-                    }
-                }
-                SegmentKind::Raid(raid) => {
-                    for leg in &raid.legs {
-                        note(&leg.image, LvUse::RaidImage);
-                        leg.metadata.iter().for_each(|name| note(name, LvUse::Metadata { is_raid: true }));
-                    }
-                }
-                SegmentKind::ThinPool(pool) => {
-                    note(&pool.metadata, LvUse::Metadata { is_raid: false });
-                    note(&pool.data, LvUse::PoolData);
-                }
-                SegmentKind::Thin(thin) => {
-                    thin.external_origin.iter().for_each(|name| note(name, LvUse::ExternalOrigin));
-                    thin.merge.iter().for_each(|name| note(name, LvUse::ThinOrigin));
-                }
-                SegmentKind::Striped(_) => {}
-                SegmentKind::Other(kind) => {
-                    for (key, name) in segment.unknown.iter().flat_map(|unknown| texts(&unknown.entry)) {
-                        match (kind.as_str(), key) {
-                            ("cache", "origin") => note(name, LvUse::CacheOrigin),
-                            ("cache", "cache_pool") => note(name, LvUse::CachePool),
-                            ("cache-pool", "data") => note(name, LvUse::CacheData),
-                            ("cache-pool", "metadata") => note(name, LvUse::Metadata { is_raid: false }),
-                            ("raid0", "raid0_lvs") => note(name, LvUse::RaidImage),
-                            _ => {}
-                        }
-                    }
-                }
+            segment.for_each_reference(&mut note);
+            for (key, name) in segment.unknown.iter().flat_map(|unknown| texts(&unknown.entry)) {
+                let roles = segment.descriptor().unparsed_roles.iter().filter(|(known, _)| *known == key);
+                roles.for_each(|(_, role)| note(name, *role));
             }
         }
         uses.values_mut().for_each(|uses| uses.sort_unstable());
@@ -111,14 +62,14 @@ impl<'g> LvAttributes<'g> {
         LvAttributes { group, uses, partial }
     }
 
-    fn uses(&self, lv: &LogicalVolume) -> &[LvUse] {
+    fn uses(&self, lv: &LogicalVolume) -> &[LvRole] {
         self.uses.get(lv.name.as_str()).map_or(&[], Vec::as_slice)
     }
 
     /// `lv_attr`: ten letters.
     pub fn lv(&self, lv: &LogicalVolume, state: LvRuntimeState) -> String {
-        let kind = lv.segments.first().map(|segment| (segment.type_name(), &segment.kind));
-        let name = kind.map_or("", |(name, _)| name);
+        let descriptor = lv.segments.first().map(Segment::descriptor);
+        let own_target = descriptor.map_or('-', |descriptor| descriptor.target_letter);
         let uses = self.uses(lv);
         let is_pvmove = lv.flags.has(&Flags::PVMOVE);
         let policy = letter(lv.allocation.unwrap_or(Allocation::Inherit));
@@ -129,7 +80,7 @@ impl<'g> LvAttributes<'g> {
             () if lv.flags.has(&Flags::READ) => 'r',
             () => '-',
         };
-        let pool = match kind.map(|(_, kind)| kind) {
+        let pool = match lv.segments.first().map(|segment| &segment.kind) {
             Some(SegmentKind::ThinPool(pool)) => Some(pool),
             Some(SegmentKind::Thin(thin)) => {
                 let pool = self.group.lv(&thin.pool).and_then(|lv| lv.segments.first());
@@ -137,20 +88,18 @@ impl<'g> LvAttributes<'g> {
             }
             _ => None,
         };
-        let is_raid = name.starts_with("raid")
-            || uses.iter().any(|u| matches!(u, LvUse::RaidImage | LvUse::Metadata { is_raid: true }));
+        let is_raid = own_target == 'r'
+            || uses.iter().any(|u| matches!(u, LvRole::RaidImage | LvRole::Metadata { is_raid: true }));
         let is_mirror =
-            name == "mirror" || uses.iter().any(|u| matches!(u, LvUse::MirrorImage | LvUse::MirrorLog));
-        let is_cache = name.starts_with("cache") || uses.contains(&LvUse::CacheOrigin);
-        let target = match name {
-            "thin" | "thin-pool" => 't',
+            own_target == 'm' || uses.iter().any(|u| matches!(u, LvRole::MirrorImage | LvRole::MirrorLog));
+        let is_cache = own_target == 'C' || uses.contains(&LvRole::CacheOrigin);
+        let target = match own_target {
+            't' => 't',
             _ if is_cache => 'C',
             _ if is_raid => 'r',
             _ if is_mirror || is_pvmove => 'm',
-            _ if uses.iter().any(|u| matches!(u, LvUse::Origin { .. } | LvUse::Store { .. })) => 's',
-            "error" | "zero" => 'v',
-            "striped" | "snapshot" | "" => '-',
-            _ => 'u',
+            _ if uses.iter().any(|u| matches!(u, LvRole::Origin { .. } | LvRole::Store { .. })) => 's',
+            letter => letter,
         };
         let health = match state.health {
             _ if self.partial.contains(&lv.name.as_str()) => 'p',
@@ -159,7 +108,7 @@ impl<'g> LvAttributes<'g> {
             health => health,
         };
         let letters = [
-            self.kind(lv, name, state),
+            self.kind(lv, descriptor.and_then(|descriptor| descriptor.volume_letter), state),
             access,
             policy,
             if lv.flags.has(&Flags::FIXED_MINOR) { 'm' } else { '-' },
@@ -174,62 +123,47 @@ impl<'g> LvAttributes<'g> {
     }
 
     /// Returns the first letter, the volume type.
-    fn kind(&self, lv: &LogicalVolume, name: &str, state: LvRuntimeState) -> char {
+    fn kind(&self, lv: &LogicalVolume, volume_letter: Option<char>, state: LvRuntimeState) -> char {
         let uses = self.uses(lv);
         let is_synced = !lv.flags.has(&Flags::NOTSYNCED);
         if lv.flags.has(&Flags::PVMOVE) {
             return 'p';
         }
         match uses.first() {
-            Some(LvUse::Origin { .. }) if uses.contains(&LvUse::Origin { is_merging: true }) => return 'O',
-            Some(LvUse::Origin { .. } | LvUse::ExternalOrigin) => return 'o',
-            Some(LvUse::Metadata { .. }) => return 'e',
+            Some(LvRole::Origin { .. }) if uses.contains(&LvRole::Origin { is_merging: true }) => return 'O',
+            Some(LvRole::Origin { .. } | LvRole::ExternalOrigin) => return 'o',
+            Some(LvRole::Metadata { .. }) => return 'e',
             _ if lv.name == crate::remove::SPARE_LV_NAME => return 'e',
-            Some(LvUse::CacheData | LvUse::CachePool) => return 'C',
+            Some(LvRole::CacheData | LvRole::CachePool) => return 'C',
             _ => {}
         }
         let merges = |lv: &LogicalVolume| {
             lv.segments.iter().any(|s| matches!(&s.kind, SegmentKind::Thin(thin) if thin.merge.is_some()))
         };
-        match name {
-            "cache" | "cache-pool" => 'C',
-            "mirror" => {
-                if is_synced {
-                    'm'
-                } else {
-                    'M'
-                }
-            }
-            "thin" if uses.contains(&LvUse::ThinOrigin) => 'O',
-            "thin" if merges(lv) => 'S',
-            "thin" => 'V',
-            "thin-pool" => 't',
-            "error" | "zero" if uses.is_empty() => 'v',
-            _ if name.starts_with("raid") => {
-                if is_synced {
-                    'r'
-                } else {
-                    'R'
-                }
-            }
+        match volume_letter {
+            Some(letter @ ('m' | 'r')) if !is_synced => letter.to_ascii_uppercase(),
+            Some('V') if uses.contains(&LvRole::MergeTarget) => 'O',
+            Some('V') if merges(lv) => 'S',
+            // A volume without storage shows its role, if it has one.
+            Some(letter) if letter != 'v' || uses.is_empty() => letter,
             _ => match uses.first() {
-                Some(LvUse::PoolData) => 'T',
-                Some(LvUse::MirrorImage | LvUse::RaidImage) => {
+                Some(LvRole::PoolData) => 'T',
+                Some(LvRole::MirrorImage | LvRole::RaidImage) => {
                     if state.is_in_sync {
                         'i'
                     } else {
                         'I'
                     }
                 }
-                Some(LvUse::MirrorLog) => 'l',
-                Some(LvUse::Store { is_merging }) => {
+                Some(LvRole::MirrorLog) => 'l',
+                Some(LvRole::Store { is_merging }) => {
                     if *is_merging {
                         'S'
                     } else {
                         's'
                     }
                 }
-                Some(LvUse::CacheOrigin) => 'o',
+                Some(LvRole::CacheOrigin) => 'o',
                 _ => '-',
             },
         }

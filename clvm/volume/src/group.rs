@@ -310,7 +310,8 @@ fn unreadable<'g>(group: &VolumeGroup, partial: &[&'g LogicalVolume]) -> Vec<&'g
 fn is_part(group: &VolumeGroup, name: &str) -> bool {
     let mut found = false;
     for segment in group.lvs.iter().flat_map(|lv| &lv.segments) {
-        if !matches!(segment.kind, SegmentKind::Thin(_) | SegmentKind::Snapshot(_)) {
+        let descriptor = segment.descriptor();
+        if descriptor.owns_underlying_lvs && !descriptor.is_link {
             segment.for_each_underlying_lv(|below| found |= below == name);
         }
     }

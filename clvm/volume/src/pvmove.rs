@@ -199,7 +199,7 @@ fn lv_with_sub_lvs(group: &VolumeGroup, name: &str) -> Vec<String> {
     let mut at = 0;
     while let Some(lv) = all.get(at).and_then(|name| group.lv(name)) {
         at += 1;
-        for segment in lv.segments.iter().filter(|segment| !matches!(segment.kind, SegmentKind::Thin(_))) {
+        for segment in lv.segments.iter().filter(|segment| segment.descriptor().owns_underlying_lvs) {
             segment.for_each_underlying_lv(|below| {
                 if !all.iter().any(|known| known == below) {
                     all.push(below.to_owned());

@@ -1,6 +1,6 @@
 //! Removes LVs.
 
-use clvm_metadata::vg::{Flags, SegmentKind, ThinMessage};
+use clvm_metadata::vg::{Flags, SegmentKind, SegmentSupport, ThinMessage};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{done, next_of_partial};
@@ -38,9 +38,7 @@ pub fn remove(group: &VolumeGroup, name: &str) -> ChangeResult {
 
 /// Whether an LV is a pool, and so needs the spare LV.
 fn is_pool(lv: &LogicalVolume) -> bool {
-    lv.segments
-        .iter()
-        .any(|segment| segment.type_name() == "cache-pool" || segment.type_name() == "thin-pool")
+    lv.segments.iter().any(|segment| segment.descriptor().is_pool)
 }
 
 /// Returns the LVs that depend on this one, in the order in which they must be removed.
@@ -69,9 +67,9 @@ pub fn dependents(group: &VolumeGroup, name: &str) -> Vec<String> {
 
 /// Whether all of an LV's segment types are understood, so that removing it neither leaves nor loses anything.
 pub(crate) fn is_known(lv: &LogicalVolume) -> bool {
-    let is_known =
-        |kind: &SegmentKind| !matches!(kind, SegmentKind::Other(name) if name != "error" && name != "zero");
-    lv.segments.iter().all(|segment| is_known(&segment.kind))
+    lv.segments.iter().all(|segment| {
+        !matches!(segment.kind, SegmentKind::Other(_)) || segment.descriptor().support == SegmentSupport::Full
+    })
 }
 
 /// Removes an LV and its sub-LVs.

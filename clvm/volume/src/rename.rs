@@ -2,7 +2,7 @@
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::{Entry, Item, Value};
-use clvm_metadata::vg::{Flags, SegmentKind, check_name};
+use clvm_metadata::vg::{Flags, check_name};
 
 use crate::change_context::{done, next_of_exported, next_of_partial};
 use crate::names::check_lv_name;
@@ -76,7 +76,7 @@ fn parts(group: &VolumeGroup, name: &str) -> Vec<String> {
     while let Some(upper) = rest.pop() {
         let Some(lv) = group.lv(&upper) else { continue };
         // A thin volume's pool and external origin are not its sub-LVs.
-        for segment in lv.segments.iter().filter(|segment| !matches!(segment.kind, SegmentKind::Thin(_))) {
+        for segment in lv.segments.iter().filter(|segment| segment.descriptor().owns_underlying_lvs) {
             segment.for_each_underlying_lv(|below| {
                 let is_part = below.strip_prefix(name).is_some_and(|rest| rest.starts_with('_'));
                 if is_part && !found.iter().any(|known| known == below) {

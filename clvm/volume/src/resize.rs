@@ -4,7 +4,7 @@ use clvm_metadata::vg::{Allocation, SegmentKind};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 
 use crate::change_context::{done, next};
-use crate::create::{ERROR_SEGMENT_TYPE, GrowRequest, ZERO_SEGMENT_TYPE, append, metadata_extents, round};
+use crate::create::{GrowRequest, append, metadata_extents, round};
 use crate::pv_selection::PvSelection;
 use crate::pvmove::is_moving;
 use crate::{ChangeContext, ChangeResult, SizeSpec, VgChangeError, display_size};
@@ -39,15 +39,6 @@ fn extent_holding_lv<'g>(group: &'g VolumeGroup, name: &str) -> Result<&'g Logic
         Some(SegmentKind::ThinPool(pool)) => group.lv(&pool.data).ok_or_else(no_lv),
         _ if !group.visible()[at] && !name.ends_with("_tmeta") => Err(VgChangeError::Hidden(name.to_owned())),
         _ => Ok(lv),
-    }
-}
-
-/// Whether a segment's size is virtual, so that it takes no extents on any PV.
-fn is_virtual(kind: &SegmentKind) -> bool {
-    match kind {
-        SegmentKind::Thin(_) => true,
-        SegmentKind::Other(name) => [ZERO_SEGMENT_TYPE, ERROR_SEGMENT_TYPE].contains(&name.as_str()),
-        _ => false,
     }
 }
 
@@ -104,8 +95,9 @@ pub fn extend(group: &VolumeGroup, wish: &ExtendLv<'_>, occasion: &mut ChangeCon
         let kind = lv.segments.last().map_or("", |segment| segment.type_name());
         return Err(VgChangeError::Kind(name, format!("{kind} with --stripes")));
     }
+    let is_virtual = lv.segments.last().is_some_and(|segment| segment.descriptor().is_virtual);
     match lv.segments.last().map(|segment| segment.kind.clone()) {
-        Some(kind) if is_virtual(&kind) => {
+        Some(_) if is_virtual => {
             if let Some(last) = lv.segments.last_mut() {
                 last.extent_count += more;
             }
@@ -220,7 +212,7 @@ pub fn reduce(group: &VolumeGroup, name: &str, extents: u32, store_used: Option<
             raid.legs.iter().map(|leg| leg.image.clone()).collect()
         }
         Some(SegmentKind::Striped(_)) => Vec::new(),
-        Some(kind) if is_virtual(kind) => Vec::new(),
+        Some(_) if lv.segments.first().is_some_and(|segment| segment.descriptor().is_virtual) => Vec::new(),
         other => {
             return Err(VgChangeError::Kind(
                 name.to_owned(),

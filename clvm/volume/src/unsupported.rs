@@ -7,21 +7,16 @@ use std::collections::BTreeMap;
 
 use clvm_metadata::VolumeGroup;
 use clvm_metadata::text::{Item, Value};
-use clvm_metadata::vg::{Flags, LogicalVolume, Segment, SegmentKind};
+use clvm_metadata::vg::{Flags, LogicalVolume, Segment, SegmentKind, SegmentSupport};
 
 use crate::VgChangeError;
-use crate::create::{ERROR_SEGMENT_TYPE, ZERO_SEGMENT_TYPE};
 
 /// The first segment type of `lv` that is not supported.
 fn unsupported_type(lv: &LogicalVolume) -> Option<&str> {
-    let is_unsupported = |segment: &&Segment| match &segment.kind {
-        SegmentKind::Other(name) => ![ZERO_SEGMENT_TYPE, ERROR_SEGMENT_TYPE].contains(&name.as_str()),
-        SegmentKind::Raid(raid) => raid.level != "raid1",
-        SegmentKind::Mirror(_) => !lv.flags.has(&Flags::PVMOVE),
-        SegmentKind::Striped(_)
-        | SegmentKind::Snapshot(_)
-        | SegmentKind::ThinPool(_)
-        | SegmentKind::Thin(_) => false,
+    let is_unsupported = |segment: &&Segment| match segment.descriptor().support {
+        SegmentSupport::Full => false,
+        SegmentSupport::PvmoveOnly => !lv.flags.has(&Flags::PVMOVE),
+        SegmentSupport::ReportOnly => true,
     };
     lv.segments.iter().find(is_unsupported).map(Segment::type_name)
 }
@@ -58,7 +53,7 @@ pub fn affected(group: &VolumeGroup) -> BTreeMap<&str, &str> {
             segment.for_each_underlying_lv(|name| lower.push(name));
             upward.extend(lower.iter().map(|name| (*name, lv.name.as_str())));
             // A pool is not a component of its thin volumes.
-            if !matches!(segment.kind, SegmentKind::Thin(_)) {
+            if segment.descriptor().owns_underlying_lvs {
                 downward.extend(lower.iter().map(|name| (lv.name.as_str(), *name)));
             }
         }

@@ -1,6 +1,6 @@
 //! `lvcreate`
 
-use clvm_metadata::vg::{Discards, Flags, SegmentKind};
+use clvm_metadata::vg::{Discards, Flags, SegmentKind, SegmentType};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::volume_lists::{AUTO_ACTIVATION_LIST, VolumeList};
 use clvm_volume::create::{CreateLv, ERROR_SEGMENT_TYPE, LvLayout, ZERO_SEGMENT_TYPE, create};
@@ -17,8 +17,8 @@ use crate::operands::split;
 use crate::options::{self, VolumeKind};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
-/// The segment types that lvm2 knows. The types that Plinth can create come first.
-pub const SEGMENT_TYPES: [&str; 37] = [
+/// The segment types that lvm2 knows. Any other `--type` is a usage error.
+const LVM2_SEGMENT_TYPES: [&str; 37] = [
     "linear",
     "striped",
     "zero",
@@ -57,8 +57,6 @@ pub const SEGMENT_TYPES: [&str; 37] = [
     "raid",
     "free",
 ];
-/// The number of leading entries in `SEGMENT_TYPES` that Plinth can create.
-pub const CREATABLE_TYPE_COUNT: usize = 8;
 
 /// The volume that the command line asks for.
 struct LvCreateArgs {
@@ -205,10 +203,10 @@ fn wish(session: &mut CommandSession<'_, '_>) -> CommandResult<LvCreateArgs> {
     let has_agreed_size = given.has_any(&["size", "extents"]);
     let Some(kind) = VolumeKind::of(given) else {
         let kind = given.value("type").unwrap_or_default().to_owned();
-        if SEGMENT_TYPES.contains(&kind.as_str()) {
+        if LVM2_SEGMENT_TYPES.contains(&kind.as_str()) {
             return Err(CommandError::failed(format!(
                 "Volumes of type {kind} are not made here: {} are.",
-                SEGMENT_TYPES[..CREATABLE_TYPE_COUNT].join(", ")
+                SegmentType::creatable_names().collect::<Vec<_>>().join(", ")
             )));
         }
         let why = format!("WARNING: Unrecognised segment type {kind}");

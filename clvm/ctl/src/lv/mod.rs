@@ -120,7 +120,7 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         for at in view.sort_in_lvm2_order((0..group.lvs.len()).collect()) {
             let (lv, is_visible) = (&group.lvs[at], view.visible[at]);
-            let is_naming = lv.segments.first().is_some_and(|segment| segment.type_name() == "snapshot");
+            let is_naming = lv.segments.first().is_some_and(|segment| segment.descriptor().is_link);
             if !is_visible && (is_naming || !session.given.has("all")) {
                 continue;
             }

@@ -1,6 +1,6 @@
 //! `lvextend`, `lvreduce` and `lvresize`
 
-use clvm_metadata::vg::{Segment, SegmentKind};
+use clvm_metadata::vg::{Segment, SegmentKind, SegmentType};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, VolumeGroup};
 use clvm_volume::autoextend::AutoextendPolicy;
 use clvm_volume::pv_selection::PvSelection;
@@ -124,7 +124,7 @@ impl FsPolicy {
         };
         let is_store = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some();
         let kind = if is_store { "snapshot" } else { lv.segments.first().map_or("", Segment::type_name) };
-        if !["snapshot", "thin-pool", "zero", "error"].contains(&kind) {
+        if SegmentType::named(kind).resizes_file_system {
             return policy;
         }
         if policy == FsPolicy::Resize {

@@ -1,10 +1,10 @@
 //! `lvm`: runs one command, or an interactive shell.
 
+use clvm_metadata::vg::SegmentType;
 use tool::Terminal;
 
 use crate::commands::COMMANDS;
 use crate::dispatch;
-use crate::lv::create::{CREATABLE_TYPE_COUNT, SEGMENT_TYPES};
 
 /// The maximum length of an input line.
 const LINE_BYTES_MAX: u64 = 64 << 10;
@@ -56,12 +56,9 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
     let name = words[0].as_str();
     match name {
         "version" | "--version" => t.print(&super::version(true)),
-        "segtypes" => t.print(
-            &SEGMENT_TYPES[..CREATABLE_TYPE_COUNT]
-                .iter()
-                .map(|kind| format!("  {kind}\n"))
-                .collect::<String>(),
-        ),
+        "segtypes" => {
+            t.print(&SegmentType::creatable_names().map(|kind| format!("  {kind}\n")).collect::<String>())
+        }
         "formats" => t.print("  lvm2\n"),
         "tags" => {
             return dispatch::from_host_settings(words, t, |session| {

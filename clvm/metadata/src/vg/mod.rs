@@ -13,6 +13,7 @@ mod flags;
 mod read;
 mod read_segment;
 mod segment;
+mod segment_types;
 mod write;
 
 use std::collections::HashMap;
@@ -22,9 +23,10 @@ use std::str::FromStr;
 pub use check::{LAYERS_MAX, NAME_BYTES_MAX, VgInconsistency, check_name};
 pub use creation_info::CreationInfo;
 pub use flags::Flags;
-pub use segment::{
-    Discards, Mirror, Raid, RaidLeg, Segment, SegmentArea, SegmentKind, Snapshot, Striped, Thin, ThinMessage,
-    ThinPool,
+pub use segment::Segment;
+pub use segment_types::{
+    Discards, LvRole, Mirror, Raid, RaidLeg, SegmentArea, SegmentKind, SegmentSupport, SegmentType, Snapshot,
+    Striped, Thin, ThinMessage, ThinPool,
 };
 
 use crate::Uuid;
@@ -221,7 +223,7 @@ impl VolumeGroup {
         let stores: HashMap<&str, &Snapshot> = snapshots.collect();
         let is_flagged = |lv: &LogicalVolume| lv.flags.has(&Flags::VISIBLE);
         let is_visible = |lv: &LogicalVolume| {
-            if matches!(lv.segments.first().map(|s| &s.kind), Some(SegmentKind::Snapshot(_))) {
+            if lv.segments.first().is_some_and(|segment| segment.descriptor().is_link) {
                 return false;
             }
             match stores.get(lv.name.as_str()) {

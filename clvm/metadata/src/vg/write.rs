@@ -1,7 +1,7 @@
 //! Formats a VG as metadata text.
 
 use super::flags::FlagField;
-use super::segment::{Raid, Segment, SegmentArea, SegmentKind, ThinMessage, ThinPool};
+use super::segment::Segment;
 use super::{CreationInfo, Flags, LogicalVolume, PhysicalVolume, VolumeGroup};
 use crate::text::{TextFormat, TextPrinter};
 
@@ -83,11 +83,11 @@ fn tags(out: &mut TextPrinter<'_>, tags: &[String]) {
     }
 }
 
-fn optional(out: &mut TextPrinter<'_>, key: &str, text: &Option<String>) {
+pub(super) fn optional(out: &mut TextPrinter<'_>, key: &str, text: &Option<String>) {
     text.iter().for_each(|text| out.text(key, text));
 }
 
-fn optional_number(out: &mut TextPrinter<'_>, key: &str, number: Option<impl Into<i128>>) {
+pub(super) fn optional_number(out: &mut TextPrinter<'_>, key: &str, number: Option<impl Into<i128>>) {
     number.into_iter().for_each(|number| out.number(key, number));
 }
 
@@ -168,111 +168,7 @@ impl Segment {
             None => out.text("type", self.type_name()),
         }
         tags(out, &self.tags);
-        match &self.kind {
-            SegmentKind::Striped(striped) => {
-                out.number("stripe_count", striped.stripes.len() as u64);
-                if striped.stripes.len() == 1 {
-                    out.remark(|_| "linear".to_owned());
-                } else {
-                    out.number("stripe_size", striped.stripe_size);
-                    out.push_size_comment(striped.stripe_size.into());
-                }
-                out.lines("stripes", &striped.stripes, part);
-            }
-            SegmentKind::Mirror(mirror) => {
-                out.number("mirror_count", mirror.images.len() as u64);
-                if let Some(count) = mirror.extents_moved {
-                    out.number("extents_moved", count);
-                    out.push_size_comment(sectors(count));
-                }
-                optional(out, "mirror_log", &mirror.log);
-                optional_number(out, "region_size", mirror.region_size);
-                out.lines("mirrors", &mirror.images, part);
-            }
-            SegmentKind::Raid(raid) => raid.write(out),
-            SegmentKind::Snapshot(snapshot) => {
-                out.number("chunk_size", snapshot.chunk_size);
-                out.text("origin", &snapshot.origin);
-                out.text(if snapshot.is_merging { "merging_store" } else { "cow_store" }, &snapshot.store);
-            }
-            SegmentKind::ThinPool(pool) => pool.write(out),
-            SegmentKind::Thin(thin) => {
-                out.text("thin_pool", &thin.pool);
-                out.number("transaction_id", thin.transaction_id);
-                out.number("device_id", thin.device_id);
-                optional(out, "external_origin", &thin.external_origin);
-                optional(out, "origin", &thin.origin);
-                optional(out, "merge", &thin.merge);
-            }
-            SegmentKind::Other(_) => {}
-        }
+        self.kind.fields().write(out, extent_size);
         out.end();
-    }
-}
-
-fn part(out: &mut TextPrinter<'_>, part: &SegmentArea) {
-    let extent = match part {
-        SegmentArea::Pv { pv, extent } => {
-            out.push("\"pv");
-            out.push_number(*pv as i128);
-            out.push("\"");
-            extent
-        }
-        SegmentArea::Lv { name, extent } => {
-            out.push_text(name);
-            extent
-        }
-    };
-    out.push(", ");
-    out.push_number((*extent).into());
-}
-
-impl Raid {
-    fn write(&self, out: &mut TextPrinter<'_>) {
-        out.number("device_count", self.legs.len() as u64);
-        for (key, number) in [
-            ("data_copies", self.data_copies),
-            ("region_size", self.region_size),
-            ("stripe_size", self.stripe_size),
-            ("writebehind", self.writebehind),
-            ("min_recovery_rate", self.min_recovery_rate),
-            ("max_recovery_rate", self.max_recovery_rate),
-            ("data_offset", self.data_offset),
-        ] {
-            optional_number(out, key, number);
-        }
-        out.lines("raids", &self.legs, |out, leg| {
-            if let Some(metadata) = &leg.metadata {
-                out.push_text(metadata);
-                out.push(", ");
-            }
-            out.push_text(&leg.image);
-        });
-    }
-}
-
-impl ThinPool {
-    fn write(&self, out: &mut TextPrinter<'_>) {
-        out.text("metadata", &self.metadata);
-        out.text("pool", &self.data);
-        out.number("transaction_id", self.transaction_id);
-        out.number("chunk_size", self.chunk_size);
-        out.push_size_comment(self.chunk_size.into());
-        out.text("discards", self.discards.name());
-        if self.zero_new_blocks {
-            out.number("zero_new_blocks", 1);
-        }
-        optional_number(out, "crop_metadata", self.crop_metadata.map(i32::from));
-        for (number, message) in self.messages.iter().enumerate() {
-            if number == 0 {
-                out.space();
-            }
-            out.begin(&format!("message{}", number + 1), &[]);
-            match message {
-                ThinMessage::Create(name) => out.text("create", name),
-                ThinMessage::Delete(device) => out.number("delete", *device),
-            }
-            out.end();
-        }
     }
 }

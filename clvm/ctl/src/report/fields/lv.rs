@@ -129,8 +129,7 @@ fn is_visible(row: &ReportRow<'_>) -> bool {
 }
 
 fn is_raid_or_mirror(row: &ReportRow<'_>) -> bool {
-    let kind = row.lv().and_then(|lv| lv.segments.first()).map(|segment| &segment.kind);
-    matches!(kind, Some(SegmentKind::Raid(_) | SegmentKind::Mirror(_)))
+    row.lv().and_then(|lv| lv.segments.first()).is_some_and(|segment| segment.descriptor().is_mirrored)
 }
 
 fn health(row: &ReportRow<'_>) -> FieldValue {

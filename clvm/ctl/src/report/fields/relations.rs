@@ -78,22 +78,14 @@ pub fn part_of<'g>(
     lv: &LogicalVolume,
 ) -> Option<(&'g LogicalVolume, [&'static str; 2])> {
     group.lvs.iter().find_map(|upper| {
-        let part = upper.segments.iter().find_map(|segment| match &segment.kind {
-            SegmentKind::Raid(raid) => raid.legs.iter().find_map(|leg| {
-                let is_metadata = leg.metadata.as_ref() == Some(&lv.name);
-                (is_metadata || leg.image == lv.name)
-                    .then_some(["raid", if is_metadata { "metadata" } else { "image" }])
-            }),
-            SegmentKind::ThinPool(pool) if pool.data == lv.name => Some(["thin,pool", "data"]),
-            SegmentKind::ThinPool(pool) if pool.metadata == lv.name => Some(["thin,pool", "metadata"]),
-            SegmentKind::Mirror(mirror) if mirror.log.as_ref() == Some(&lv.name) => Some(["mirror", "log"]),
-            SegmentKind::Mirror(mirror) => {
-                let is_it =
-                    |part: &SegmentArea| matches!(part, SegmentArea::Lv { name, .. } if *name == lv.name);
-                mirror.images.iter().any(is_it).then_some(["mirror", "image"])
-            }
-            _ => None,
-        });
+        let mut part = None;
+        for segment in &upper.segments {
+            segment.for_each_reference(|name, role| {
+                if part.is_none() && name == lv.name {
+                    part = role.sub_lv_labels();
+                }
+            });
+        }
         part.map(|part| (upper, part))
     })
 }
@@ -129,13 +121,10 @@ pub fn roles(group: &VolumeGroup, lv: &LogicalVolume, is_visible: bool) -> Vec<S
 /// `lv_layout`
 pub fn layout(lv: &LogicalVolume) -> Vec<String> {
     let Some(segment) = lv.segments.first() else { return vec!["unknown".to_owned()] };
-    let words: &[&str] = match (&segment.kind, crate::inventory::type_name(segment)) {
-        (SegmentKind::Raid(raid), _) => &["raid", raid.level.as_str()],
-        (SegmentKind::ThinPool(_), _) => &["thin", "pool"],
-        (SegmentKind::Thin(_), _) => &["thin", "sparse"],
-        (_, name) => &[name],
-    };
-    words.iter().map(|&word| word.to_owned()).collect()
+    (segment.descriptor().layout)(crate::inventory::type_name(segment))
+        .into_iter()
+        .map(str::to_owned)
+        .collect()
 }
 
 /// `lv_modules`: the device-mapper targets that the kernel would need.
@@ -145,13 +134,9 @@ pub fn modules(group: &VolumeGroup, lv: &LogicalVolume) -> Vec<String> {
         let lies_on_move = segment.parts().iter().any(|part| {
             matches!(part, SegmentArea::Lv { name, .. } if group.lv(name).is_some_and(|lv| lv.flags.has(&Flags::PVMOVE)))
         });
-        match &segment.kind {
-            SegmentKind::Raid(_) => words.push("raid"),
-            SegmentKind::Mirror(_) => words.push("mirror"),
-            SegmentKind::ThinPool(_) => words.push("thin-pool"),
-            SegmentKind::Thin(_) => words.extend(["thin", "thin-pool"]),
-            _ if lies_on_move => words.push("mirror"),
-            _ => {}
+        match segment.descriptor().modules {
+            [] if lies_on_move => words.push("mirror"),
+            modules => words.extend(modules),
         }
     }
     if snapshot::has_snapshots(group, &lv.name) || snapshot::snapshot_of_cow_store(group, &lv.name).is_some()

@@ -1,0 +1,81 @@
+//! The areas of striped and mirrored segments.
+
+use super::fields::ReadResult;
+use crate::text::{Item, TextPrinter, Value};
+use crate::vg::read::SectionFields;
+
+/// The start of a stripe or image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SegmentArea {
+    /// On a PV, identified by its index in [`crate::VolumeGroup::pvs`].
+    Pv {
+        /// The PV's index.
+        pv: usize,
+        /// The first extent on the PV.
+        extent: u32,
+    },
+    /// On an LV.
+    Lv {
+        /// The LV's name.
+        name: String,
+        /// The first extent on that LV.
+        extent: u32,
+    },
+}
+
+/// Returns the names of the areas that are on LVs.
+pub(super) fn lv_names(areas: &[SegmentArea]) -> impl Iterator<Item = &str> {
+    areas.iter().filter_map(|area| match area {
+        SegmentArea::Lv { name, .. } => Some(name.as_str()),
+        SegmentArea::Pv { .. } => None,
+    })
+}
+
+/// Parses a list such as `["pv0", 0, "other", 5]`. Each name refers to a PV, or else to an LV.
+pub(super) fn read_areas(
+    fields: &SectionFields<'_, '_>,
+    key: &str,
+    item: Item<'_>,
+    pvs: &[String],
+) -> ReadResult<Vec<SegmentArea>> {
+    let Item::List { values, .. } = item else {
+        return Err(fields.error(format_args!("{key} is no list")));
+    };
+    let mut parts = Vec::with_capacity(values.len() / 2);
+    let (pairs, rest) = values.as_chunks::<2>();
+    for pair in pairs {
+        let [Value::Text(name), Value::Int(extent)] = pair else {
+            return Err(fields.error(format_args!("{key} has something else than names and extents in turn")));
+        };
+        let extent = u32::try_from(*extent)
+            .map_err(|_| fields.error(format_args!("{key} has extent {extent} of {name}")))?;
+        // PV names contain their index, so the first guess is usually right.
+        let guess = name.strip_prefix("pv").and_then(|number| number.parse().ok());
+        let guess = guess.filter(|&at| pvs.get(at).is_some_and(|pv| pv == name));
+        parts.push(match guess.or_else(|| pvs.iter().position(|pv| pv == name)) {
+            Some(pv) => SegmentArea::Pv { pv, extent },
+            None => SegmentArea::Lv { name: name.clone().into_owned(), extent },
+        });
+    }
+    if !rest.is_empty() {
+        return Err(fields.error(format_args!("{key} has a name without an extent at its end")));
+    }
+    Ok(parts)
+}
+
+pub(super) fn write_area(out: &mut TextPrinter<'_>, part: &SegmentArea) {
+    let extent = match part {
+        SegmentArea::Pv { pv, extent } => {
+            out.push("\"pv");
+            out.push_number(*pv as i128);
+            out.push("\"");
+            extent
+        }
+        SegmentArea::Lv { name, extent } => {
+            out.push_text(name);
+            extent
+        }
+    };
+    out.push(", ");
+    out.push_number((*extent).into());
+}
