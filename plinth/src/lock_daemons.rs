@@ -2,20 +2,13 @@
 //! locking. They exist because Pacemaker's LVM-activate checks for them before it activates a volume of a shared group.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::{Result, bail};
-use base::Root;
 use clap::Parser;
-use clvm_engine::api;
-use control::CallError;
-use service::{PidFile, ShutdownReason, ShutdownReceiver, StartOptions};
+use clvm_daemon::run_placeholder;
+use service::StartOptions;
 
-/// The poll interval.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout for one poll. The daemon delays its reply if the node is about to be admitted.
-const POLL_TIMEOUT: Duration = Duration::from_secs(25);
 /// The maximum wait for quorum. Together with the last poll, it stays below a daemon's start timeout.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -76,7 +69,11 @@ pub fn clvmd(arguments: &[OsString]) -> i32 {
         foreground: given.foreground,
         debug: given.debug > 0,
     };
-    run(how, &tool::root().join("/run/clvmd.pid"), Duration::from_secs(given.timeout).min(QUORUM_TIMEOUT))
+    run_placeholder(
+        how,
+        &tool::root().join("/run/clvmd.pid"),
+        Duration::from_secs(given.timeout).min(QUORUM_TIMEOUT),
+    )
 }
 
 /// Runs `lvmlockd` and returns its exit code.
@@ -87,55 +84,9 @@ pub fn lvmlockd(arguments: &[OsString]) -> i32 {
     };
     let (foreground, debug) = (given.foreground || given.daemon_debug, given.daemon_debug);
     let how = StartOptions { name: "lvmlockd", arguments: &arguments[1..], foreground, debug };
-    run(how, &given.pid_file.unwrap_or_else(|| tool::root().join("/run/lvmlockd.pid")), QUORUM_TIMEOUT)
-}
-
-fn run(how: StartOptions<'_>, pid_file: &Path, patience: Duration) -> i32 {
-    let ended = service::run(how, |service| {
-        let (root, ending) = (tool::root(), ShutdownReceiver::default());
-        wait(&root, patience)?;
-        let _pid_file = PidFile::take(pid_file)?;
-        ending.serve_signals(|| {})?;
-        let teller = ending.teller();
-        std::thread::Builder::new()
-            .name("watch".into())
-            .spawn(move || teller.end(ShutdownReason::Failed(watch(&root))))?;
-        service.ready();
-        ending.wait()
-    });
-    let Err(e) = ended else { return 0 };
-    service::logging::complain(&format!("{}: {e:#}", how.name));
-    1
-}
-
-const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
-
-fn is_together(root: &Root) -> Result<bool, CallError> {
-    tool::ask(root, api::AWAIT_CLUSTER, &(), POLL_TIMEOUT)
-}
-
-/// Waits until the volumes are part of the cluster.
-fn wait(root: &Root, patience: Duration) -> Result<()> {
-    let began = Instant::now();
-    loop {
-        match is_together(root) {
-            Ok(true) => return Ok(()),
-            Ok(false) => bail!(NO_CLUSTER),
-            Err(CallError::Refused(_)) if began.elapsed() < patience => std::thread::sleep(POLL_INTERVAL),
-            Err(e) => bail!("{e}"),
-        }
-    }
-}
-
-/// Blocks until the volumes are no longer part of the cluster, and returns the reason. Losing quorum alone does not count.
-fn watch(root: &Root) -> String {
-    loop {
-        std::thread::sleep(POLL_INTERVAL);
-        match is_together(root) {
-            // A slow daemon still holds its locks.
-            Ok(true) | Err(CallError::TimedOut { .. }) => {}
-            Ok(false) => return NO_CLUSTER.to_owned(),
-            Err(e) => return e.to_string(),
-        }
-    }
+    run_placeholder(
+        how,
+        &given.pid_file.unwrap_or_else(|| tool::root().join("/run/lvmlockd.pid")),
+        QUORUM_TIMEOUT,
+    )
 }

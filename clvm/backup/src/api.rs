@@ -16,10 +16,12 @@ use std::str::FromStr;
 use clvm_engine::backup_restore::MountScope;
 use serde::{Deserialize, Serialize};
 
-/// Backs up a volume. The request body is an [`BackupRequest`].
-pub const BACKUP: &str = "volumes.backup";
-/// Restores a volume. The request body is an [`RestoreRequest`].
-pub const RESTORE: &str = "volumes.restore";
+control::operations! {
+    /// Backs up a volume. Returns the warnings.
+    Backup = "volumes.backup": BackupRequest => Vec<String>;
+    /// Restores a volume. Returns the warnings.
+    Restore = "volumes.restore": RestoreRequest => Vec<String>;
+}
 
 pub(crate) const PROCEED_BYTE: u8 = b'.';
 /// The size of each read and write.
@@ -38,11 +40,16 @@ impl VolumeName {
     }
 }
 
+/// The text does not name a logical volume.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} is no logical volume; VG/LV would be right", base::text::shown(.0))]
+pub struct InvalidVolumeName(String);
+
 impl FromStr for VolumeName {
-    type Err = String;
+    type Err = InvalidVolumeName;
 
     /// Parses `VG/LV`, `/dev/VG/LV` or `/dev/mapper/VG-LV`.
-    fn from_str(text: &str) -> Result<VolumeName, String> {
+    fn from_str(text: &str) -> Result<VolumeName, InvalidVolumeName> {
         let plain = match text.strip_prefix("/dev/mapper/") {
             Some(mapped) => {
                 mapped.split("--").map(|part| part.replace('-', "/")).collect::<Vec<_>>().join("-")
@@ -54,9 +61,7 @@ impl FromStr for VolumeName {
             !["", ".", ".."].contains(&name) && !name.starts_with('-') && name.chars().all(is_allowed)
         };
         let parts = plain.split_once('/').filter(|(group, volume)| is_name(group) && is_name(volume));
-        let (group, volume) = parts.ok_or_else(|| {
-            format!("{} is no logical volume; VG/LV would be right", base::text::shown(text))
-        })?;
+        let (group, volume) = parts.ok_or_else(|| InvalidVolumeName(text.to_owned()))?;
         Ok(VolumeName { group: group.to_owned(), volume: volume.to_owned() })
     }
 }

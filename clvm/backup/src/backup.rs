@@ -16,9 +16,9 @@ use sha2::{Digest, Sha256};
 use tool::Progress;
 use tool::size::Size;
 
-use crate::api::{BACKUP, BackupPrepared, BackupRequest, PIECE_BYTES, VolumeName};
+use crate::api::{Backup, BackupPrepared, BackupRequest, PIECE_BYTES, VolumeName};
 use crate::data_socket::{DataConnection, run_exchange};
-use crate::description::{ImageDescription, VERSION, beside, checksum_line, hex};
+use crate::description::{ImageDescription, VERSION, beside, checksum_line};
 use crate::freeze::FreezeGuard;
 use crate::image::{self, SparseImage, folder};
 use crate::output_paths::OutputPaths;
@@ -110,7 +110,7 @@ impl BackupArgs {
         };
         let wish = BackupRequest { name: name.clone(), room_bytes: self.room.map(|room| room.0), mounted };
         let work = |line| self.receive(line, (root, &name, system.as_ref()), quiet, &mut write);
-        let (made, remarks) = run_exchange(root, BACKUP, &wish, work)?;
+        let (made, remarks) = run_exchange::<Backup, _>(root, &wish, work)?;
         if let Some(image) = image {
             self.keep(image, &made.description, quiet).with_context(writing)?;
         } else {
@@ -176,7 +176,8 @@ impl BackupArgs {
             progress.at(at);
         }
         progress.done();
-        let (sha256, file_system) = (hex(&hash.finalize()), system.map(|system| system.kind.clone()));
+        let (sha256, file_system) =
+            (base::hex::encode(&hash.finalize()), system.map(|system| system.kind.clone()));
         Ok(BackupSummary {
             description: ImageDescription {
                 version: VERSION,

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use base::Root;
-use control::ControlClient;
-use serde::Serialize;
+use control::{ControlClient, Operation};
 
 use crate::api::PROCEED_BYTE;
 
@@ -54,15 +53,14 @@ impl DataConnection {
     }
 }
 
-/// Sends the request `op` and runs `work` on its data socket. Returns the result of `work` and the daemon's warnings.
-pub fn run_exchange<T>(
+/// Sends the request `O` and runs `work` on its data socket. Returns the result of `work` and the daemon's warnings.
+pub fn run_exchange<O: Operation<Reply = Vec<String>>, T>(
     root: &Root,
-    op: &str,
-    body: &impl Serialize,
+    body: &O::Request,
     work: impl FnOnce(DataConnection) -> Result<T>,
 ) -> Result<(T, Vec<String>)> {
     let (mut work, mut done) = (Some(work), None);
-    let answer = ControlClient::connect(root)?.call_with(op, body, REPLY_TIMEOUT, |socket| {
+    let answer = ControlClient::connect(root)?.request_with::<O>(body, REPLY_TIMEOUT, |socket| {
         let Some(work) = work.take() else { return };
         done = Some(serde_json::from_value::<PathBuf>(socket).map_err(Into::into).and_then(|socket| {
             work(DataConnection(BufReader::new(UnixStream::connect(socket).map_err(DataSocketClosed)?)))
@@ -72,6 +70,6 @@ pub fn run_exchange<T>(
         (Some(Err(e)), answer) if answer.is_ok() || !e.is::<DataSocketClosed>() => Err(e),
         (_, Err(e)) => Err(e.into()),
         (Some(done), Ok(remarks)) => Ok((done?, remarks)),
-        (None, Ok(_)) => Err(anyhow!("the node daemon has answered `{op}` without a socket")),
+        (None, Ok(_)) => Err(anyhow!("the node daemon has answered `{}` without a socket", O::NAME)),
     }
 }

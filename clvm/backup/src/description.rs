@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
 /// The description's format version. Fields may be added within a version. A different version means a different kind of image.
@@ -39,7 +39,7 @@ impl ImageDescription {
             "it has version {version}, and this release reads version {VERSION}"
         );
         let description: ImageDescription = serde_json::from_value(value)?;
-        Ok(ImageDescription { sha256: checksum(&description.sha256).map_err(|e| anyhow!(e))?, ..description })
+        Ok(ImageDescription { sha256: checksum(&description.sha256)?, ..description })
     }
 
     pub(crate) fn text(&self) -> Result<String> {
@@ -59,15 +59,13 @@ fn small(path: &Path) -> Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Formats a checksum as hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
-
-/// Validates a SHA-256 checksum and normalizes it to the format of [`hex`].
-pub fn checksum(text: &str) -> Result<String, String> {
-    let is_one = text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    is_one.then(|| text.to_ascii_lowercase()).ok_or_else(|| "a SHA-256 is 64 hexadecimal digits".to_owned())
+/// Validates a SHA-256 checksum and converts it to lowercase.
+pub fn checksum(text: &str) -> Result<String> {
+    ensure!(
+        text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()),
+        "a SHA-256 is 64 hexadecimal digits"
+    );
+    Ok(text.to_ascii_lowercase())
 }
 
 /// Returns the path of `image` with the suffix `end` appended.
@@ -94,7 +92,6 @@ fn parse_checksum(text: &[u8]) -> Result<String> {
     let text = String::from_utf8_lossy(text);
     ensure!(text.lines().count() == 1, "one line of sha256sum would be right");
     checksum(text.trim_start_matches('\\').split_whitespace().next().unwrap_or_default())
-        .map_err(|e| anyhow!(e))
 }
 
 /// Reads the checksum from a file in `sha256sum` format.

@@ -106,7 +106,7 @@ fn hold(arguments: &[OsString]) -> Result<()> {
         signal_hook::flag::register(signal, Arc::default())?;
     }
     let (ends, ended) = channel();
-    std::thread::Builder::new().spawn(move || ends.send(std::io::stdin().read_exact(&mut [0])))?;
+    task::spawn("freeze-stdin", move || ends.send(std::io::stdin().read_exact(&mut [0])))?;
     let refused = || format!("{} cannot be frozen (--no-freeze copies it as it is)", at.display());
     let switch = switch(&kind.to_string_lossy(), own, at).with_context(refused)?;
     switch(true).with_context(refused)?;

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tool::Progress;
 
 use crate::api::PIECE_BYTES;
-use crate::description::{beside, hex};
+use crate::description::beside;
 
 /// The smallest hole.
 const HOLE_BYTES: usize = 4096;
@@ -126,7 +126,7 @@ pub fn read(
         progress.at(at);
     }
     progress.done();
-    Ok(hex(&hash.finalize()))
+    Ok(base::hex::encode(&hash.finalize()))
 }
 
 #[test]

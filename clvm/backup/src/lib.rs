@@ -25,6 +25,8 @@ mod sys;
 pub use backup::{BackupArgs, BackupSummary};
 #[cfg(feature = "fuzzing")]
 pub use description::fuzz;
-pub use description::{ImageDescription, hex};
+// TRANSITIONAL
+pub use base::hex::encode as hex;
+pub use description::ImageDescription;
 pub use output_paths::OutputPaths;
 pub use restore::{RestoreArgs, RestoreSummary};

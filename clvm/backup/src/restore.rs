@@ -10,7 +10,7 @@ use base::Root;
 use serde::Serialize;
 use tool::Progress;
 
-use crate::api::{PIECE_BYTES, RESTORE, RestoreRequest, VolumeName};
+use crate::api::{PIECE_BYTES, Restore, RestoreRequest, VolumeName};
 use crate::data_socket::run_exchange;
 use crate::description::{ImageDescription, beside, checksum, read_checksum};
 use crate::image::{self, SparseImage};
@@ -93,7 +93,7 @@ impl RestoreArgs {
             is_trial: true,
         };
         wish.bytes = said.or(file.as_ref().map(length).transpose()?).unwrap_or(wish.bytes);
-        tool::ask::<Vec<String>>(root, RESTORE, &wish, TRIAL_TIMEOUT)?;
+        tool::request::<Restore>(root, &wish, TRIAL_TIMEOUT)?;
         self.confirm(about.as_ref())?;
         let spooled = file.is_none().then(|| self.spool(said, quiet)).transpose();
         let spooled =
@@ -112,7 +112,7 @@ impl RestoreArgs {
         );
         let wish =
             RestoreRequest { bytes, verify: self.verify.then(|| sha256.clone()), is_trial: false, ..wish };
-        let ((), remarks) = run_exchange(root, RESTORE, &wish, |mut line| {
+        let ((), remarks) = run_exchange::<Restore, _>(root, &wish, |mut line| {
             line.await_start_signal()?;
             let partly =
                 || format!("{} is written in part, and of no use until it is restored again", self.to);

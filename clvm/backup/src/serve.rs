@@ -17,7 +17,6 @@ use service::program::Program;
 use sha2::{Digest, Sha256};
 
 use crate::api::{BackupPrepared, BackupRequest, PIECE_BYTES, PROCEED_BYTE, RestoreRequest};
-use crate::hex;
 
 /// How long the daemon waits for the command to connect to its data socket.
 const CONNECT_TIMEOUT: Timespec = Timespec { tv_sec: 30, tv_nsec: 0 };
@@ -91,7 +90,7 @@ fn outcome(
     Err(VolumeError { words, ..e })
 }
 
-/// Handles [`crate::api::BACKUP`].
+/// Handles [`crate::api::Backup`].
 ///
 /// # Errors
 /// The command did not receive a complete image.
@@ -146,7 +145,7 @@ fn send(
     Ok(())
 }
 
-/// Handles [`crate::api::RESTORE`].
+/// Handles [`crate::api::Restore`].
 ///
 /// # Errors
 /// The volume was not restored from the image.
@@ -231,7 +230,7 @@ fn receive(
     pieces()
         .try_for_each(|(at, len)| volume.read(at, len).map(|piece| hash.update(&*piece)))
         .map_err(failed)?;
-    let found = hex(&hash.finalize());
+    let found = base::hex::encode(&hash.finalize());
     if found == *right {
         Ok(())
     } else {

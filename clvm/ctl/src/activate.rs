@@ -214,12 +214,7 @@ pub fn activate_as(
     session.check_duplicates(&world.looked, group, "activate LVs in", true)?;
     let body = request(session, world, group, lvs, share);
     let ask = |body: &ActivateRequest| {
-        world
-            .states
-            .daemon
-            .ask::<serde_json::Value>(api::ACTIVATE, body)
-            .map(drop)
-            .map_err(CommandError::from)
+        world.states.daemon.request::<api::Activate>(body).map(drop).map_err(CommandError::from)
     };
     let Err(refused) = ask(&body) else { return Ok(()) };
     if lvs.len() == 1 {
@@ -291,6 +286,6 @@ pub fn deactivate(
     let is_local = session.given.value("activate") == Some("ln") || !group.flags.has(&Flags::CLUSTERED);
     let body =
         DeactivateRequest { group: group.name.clone(), volumes: lvs.to_vec(), is_local, is_lost: false };
-    let _: serde_json::Value = world.states.daemon.ask(api::DEACTIVATE, &body)?;
+    world.states.daemon.request::<api::Deactivate>(&body)?;
     Ok(())
 }

@@ -8,10 +8,8 @@ use clvm_engine::api::{self, ActiveVolume, DeviceRange, PIECE_BYTES_MAX};
 use clvm_engine::hex_encoding;
 use clvm_store::Device;
 use clvm_store::discovery::UnderlyingDevices;
-use control::{CallError, ControlClient, Failure};
+use control::{CallError, ControlClient, Failure, Operation};
 use replicator_engine::PersistedConfig;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use state::StateError;
 
 use crate::session::{CommandError, CommandResult};
@@ -74,8 +72,8 @@ impl DaemonState {
     ) -> Result<(DaemonState, Vec<ActiveVolume>, Vec<api::CandidateDevice>), CallError> {
         let ask = || -> Result<_, CallError> {
             let mut client = ControlClient::connect_read_only(root)?;
-            let active = client.call(api::LIST, &(), STATUS_TIMEOUT)?;
-            Ok((active, client.call(api::DEVICES, &(), STATUS_TIMEOUT)?))
+            let active = client.request::<api::ListVolumes>(&(), STATUS_TIMEOUT)?;
+            Ok((active, client.request::<api::ListDevices>(&(), STATUS_TIMEOUT)?))
         };
         match ask() {
             Ok((active, devices)) => Ok((DaemonState::Runs(root.clone()), active, devices)),
@@ -108,12 +106,12 @@ impl DaemonState {
     ///
     /// # Errors
     /// The daemon refuses or does not respond.
-    pub fn ask<T: DeserializeOwned>(&self, op: &str, body: &impl Serialize) -> Result<T, CallError> {
+    pub fn request<O: Operation>(&self, request: &O::Request) -> Result<O::Reply, CallError> {
         let root = match self {
             DaemonState::Runs(root) => root.clone(),
             _ => Root::default(),
         };
-        tool::ask(&root, op, body, CHANGE_TIMEOUT)
+        tool::request::<O>(&root, request, CHANGE_TIMEOUT)
     }
 }
 
@@ -194,7 +192,7 @@ impl Device for DaemonDevice {
         let mut at = offset;
         for part in bytes.chunks_mut(PIECE_BYTES_MAX as usize) {
             let wanted = self.piece(at, part.len() as u64, String::new());
-            let piece: DeviceRange = client.call(api::READ, &wanted, DEVICE_IO_TIMEOUT).map_err(io_error)?;
+            let piece = client.request::<api::ReadDevice>(&wanted, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             if hex_encoding::decode(&piece.data, part).is_none() {
                 let words = format!("the node daemon gave {} bytes of {}", piece.data.len() / 2, part.len());
                 return Err(io::Error::new(io::ErrorKind::InvalidData, words));
@@ -209,7 +207,7 @@ impl Device for DaemonDevice {
         let mut at = offset;
         for part in bytes.chunks(PIECE_BYTES_MAX as usize) {
             let piece = self.piece(at, part.len() as u64, hex_encoding::encode(part));
-            client.call::<serde_json::Value>(api::WRITE, &piece, DEVICE_IO_TIMEOUT).map_err(io_error)?;
+            client.request::<api::WriteDevice>(&piece, DEVICE_IO_TIMEOUT).map_err(io_error)?;
             at += part.len() as u64;
         }
         Ok(())

@@ -63,7 +63,7 @@ impl CommandSession<'_, '_> {
             };
             // The scan that follows reports an unresponsive daemon.
             let registered =
-                registered.get_or_insert_with(|| tool::view(&root, api::DEVICES).unwrap_or_default());
+                registered.get_or_insert_with(|| tool::query::<api::ListDevices>(&root).unwrap_or_default());
             match registered.iter().any(|device| device.name == name) {
                 true if filters.iter().all(|filter| filter.accepts(&[name])) => Some(name.to_owned()),
                 // The path of a logical volume stays as it is: the operand may mean the volume.
@@ -120,7 +120,8 @@ impl CommandSession<'_, '_> {
         let mut looked = self.read(devices.clone());
         if !looked.duplicates.is_empty() && !active.is_empty() {
             // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
-            let open: BTreeMap<String, String> = tool::view(&self.t.root, api::OPEN_PVS).unwrap_or_default();
+            let open: BTreeMap<String, String> =
+                tool::query::<api::ListOpenPvs>(&self.t.root).unwrap_or_default();
             self.rules.in_use =
                 open.into_iter().filter_map(|(pv, name)| Some((pv.parse().ok()?, name))).collect();
             looked = self.read(devices);

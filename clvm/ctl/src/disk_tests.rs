@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use base::lock;
 use clvm_engine::api;
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use control::{ControlHandler, ControlServer, Failure, Operation, PeerCredentials};
 use serde_json::{Value, json};
 use tool::Terminal;
 use world::TestDir;
@@ -185,10 +185,10 @@ fn origin_and_snapshots_are_activated_and_deactivated_together() {
     let _server = ControlServer::bind(&machine.0.root().join(control::SOCKET), daemon.clone()).unwrap();
     machine.refuses("lvchange -an vg/before", "will also change its origin vg/home");
     for (line, op) in [
-        ("lvchange -ay vg/home", api::ACTIVATE),
-        ("lvchange -ay vg/before", api::ACTIVATE),
-        ("lvchange -an vg/home", api::DEACTIVATE),
-        ("lvchange -y -an vg/before", api::DEACTIVATE),
+        ("lvchange -ay vg/home", api::Activate::NAME),
+        ("lvchange -ay vg/before", api::Activate::NAME),
+        ("lvchange -an vg/home", api::Deactivate::NAME),
+        ("lvchange -y -an vg/before", api::Deactivate::NAME),
     ] {
         machine.ok(line);
         let (_, body) =

@@ -25,8 +25,8 @@ pub fn leave(session: &mut CommandSession<'_, '_>, group: &str, lv: Option<&str>
     }
     let volumes = lv.map(str::to_owned).into_iter().collect();
     let wish = DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_lost: true };
-    match session.t.ask::<serde_json::Value>(api::DEACTIVATE, &wish, CHANGE_TIMEOUT) {
-        Ok(left) if left.as_array().is_some_and(|left| !left.is_empty()) => {
+    match tool::request::<api::Deactivate>(&session.t.root, &wish, CHANGE_TIMEOUT) {
+        Ok(left) if !left.0.is_empty() => {
             if lv.is_none() {
                 session.say(&format!("0 logical volume(s) in volume group \"{group}\" now active"));
             }

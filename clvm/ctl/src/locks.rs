@@ -164,7 +164,7 @@ impl CommandSession<'_, '_> {
     fn needs_cluster(&self) -> bool {
         let given = &self.given;
         let has_imported_disk = || {
-            let devices: Result<Vec<api::CandidateDevice>, _> = tool::view(&self.t.root, api::DEVICES);
+            let devices = tool::query::<api::ListDevices>(&self.t.root);
             let is_imported = |name: &String| {
                 name.starts_with("/dev/disk/by-id/")
                     && devices
@@ -327,7 +327,8 @@ impl CommandSession<'_, '_> {
     /// Returns why there is no quorum, if the node has been suspended for longer than a membership change takes. Commands do not
     /// wait in that case.
     pub fn lost_quorum(&self) -> Option<String> {
-        let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
+        let suspended =
+            tool::request::<api::SuspendedMillis>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
         suspended
             .filter(|ms| Duration::from_millis(*ms) >= SUSPENSION_TIMEOUT)
             .and_then(|_| self.lacks_quorum())

@@ -11,7 +11,7 @@ use clvm_metadata::commit::{CommitPhase, MetadataCommit, text_for};
 use clvm_metadata::vg::CreationInfo;
 use clvm_store::commit::{MetadataChange, commit};
 use clvm_store::{look, open, scanner};
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use control::{ControlHandler, ControlServer, Failure, Operation, PeerCredentials};
 use replicator_conf::MetaDisk;
 use replicator_conf::options::DiskOptions;
 use replicator_conf::request::ReplicatorRequest;
@@ -535,9 +535,9 @@ impl MockDaemon {
         }
         let mut active = self.active.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(match op {
-            api::LIST => json!(*active),
-            api::DEVICES => json!([]),
-            api::READ => {
+            api::ListVolumes::NAME => json!(*active),
+            api::ListDevices::NAME => json!([]),
+            api::ReadDevice::NAME => {
                 let piece: DeviceRange = read(body)?;
                 let mut bytes = vec![0; piece.bytes as usize];
                 open(&self.path(&piece.device))
@@ -545,7 +545,7 @@ impl MockDaemon {
                     .map_err(|e| e.to_string())?;
                 json!(DeviceRange { data: bytes.iter().map(|byte| format!("{byte:02x}")).collect(), ..piece })
             }
-            api::WRITE => {
+            api::WriteDevice::NAME => {
                 let piece: DeviceRange = read(body)?;
                 let digits = |at: usize| u8::from_str_radix(&piece.data[2 * at..2 * at + 2], 16).unwrap();
                 let bytes: Vec<u8> = (0..piece.bytes as usize).map(digits).collect();
@@ -554,9 +554,12 @@ impl MockDaemon {
                     .map_err(|e| e.to_string())?;
                 Value::Null
             }
-            api::COMMIT | api::COMMIT_ZEROING => {
-                let wish =
-                    if op == api::COMMIT { read(body)? } else { read::<api::ZeroingCommit>(body)?.commit };
+            api::Commit::NAME | api::CommitZeroing::NAME => {
+                let wish = if op == api::Commit::NAME {
+                    read(body)?
+                } else {
+                    read::<api::ZeroingCommit>(body)?.commit
+                };
                 let devices = wish.devices.values().map(|name| open(&self.path(name)).unwrap()).collect();
                 let change =
                     MetadataChange { uuid: wish.group.parse().unwrap(), from: wish.from, text: &wish.text };
@@ -565,7 +568,7 @@ impl MockDaemon {
                         .map_err(|e| e.to_string())?
                 )
             }
-            api::ACTIVATE => {
+            api::Activate::NAME => {
                 let wish: ActivateRequest = read(body)?;
                 let devices = wish.devices.values().map(|name| open(&self.path(name)).unwrap()).collect();
                 let looked = look(devices, scanner::DEVICE_SCAN_TIMEOUT);
@@ -581,7 +584,7 @@ impl MockDaemon {
                 }
                 Value::Null
             }
-            api::DEACTIVATE => {
+            api::Deactivate::NAME => {
                 let wish: DeactivateRequest = read(body)?;
                 let is_meant = |one: &ActiveVolume| {
                     one.group == wish.group && (wish.volumes.is_empty() || wish.volumes.contains(&one.name))
@@ -605,7 +608,7 @@ impl ControlHandler for MockDaemon {
         _: &mut dyn FnMut(Value),
     ) -> Result<Value, Failure> {
         self.asked.lock().unwrap_or_else(PoisonError::into_inner).push(op.to_owned());
-        self.answer(op, body).map_err(|words| Failure::new("volumes", words))
+        self.answer(op, body).map_err(|words| Failure::new(api::REFUSED, words))
     }
 }
 
@@ -626,8 +629,8 @@ fn new_volumes_are_activated_and_wiped_by_the_daemon() {
     assert_eq!(machine.does("lvs --noheadings -o lv_attr,lv_active"), "  -wi-a----- active\n");
     let asked = node.asked.lock().unwrap().clone();
     let changes: Vec<&String> =
-        asked.iter().filter(|op| *op == api::COMMIT || *op == api::ACTIVATE).collect();
-    assert_eq!(changes, [api::COMMIT, api::COMMIT, api::ACTIVATE]);
+        asked.iter().filter(|op| *op == api::Commit::NAME || *op == api::Activate::NAME).collect();
+    assert_eq!(changes, [api::Commit::NAME, api::Commit::NAME, api::Activate::NAME]);
     // Declining to wipe a signature aborts the command, and leaves no volume behind.
     let mut old = vec![0; 8 << 20];
     old[..4].copy_from_slice(b"XFSB");

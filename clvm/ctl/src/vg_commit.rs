@@ -215,10 +215,10 @@ fn commit_in_daemon(
     commit: api::CommitRequest,
     zero: Vec<String>,
 ) -> CommandResult<Vec<String>> {
-    let answer: Result<serde_json::Value, CallError> = if zero.is_empty() {
-        daemon.ask(api::COMMIT, &commit)
+    let answer = if zero.is_empty() {
+        daemon.request::<api::Commit>(&commit)
     } else {
-        daemon.ask(api::COMMIT_ZEROING, &api::ZeroingCommit { commit, zero })
+        daemon.request::<api::CommitZeroing>(&api::ZeroingCommit { commit, zero })
     };
     let remarks = answer.map_err(|error| match error {
         CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => CommandError::failed(
@@ -226,12 +226,7 @@ fn commit_in_daemon(
         ),
         other => other.into(),
     })?;
-    Ok(remarks
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|remark| Some(remark.as_str()?.to_owned()))
-        .collect())
+    Ok(remarks.0)
 }
 
 /// Writes a change without a node daemon. Returns its warnings.

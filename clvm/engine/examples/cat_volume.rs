@@ -11,7 +11,7 @@ use std::sync::Arc;
 use block::Registry;
 use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, look};
 use plinth_clvm_engine::api::ActivateRequest;
-use plinth_clvm_engine::{ReplicatedDevice, VolumeEngine, VolumeHost};
+use plinth_clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeHost};
 use reactor::BlockingDevice;
 
 struct NoDaemon;
@@ -20,15 +20,15 @@ impl VolumeHost for NoDaemon {
     fn stacked(&self) -> Vec<ReplicatedDevice> {
         Vec::new()
     }
-    fn promised(&self) -> Result<Vec<String>, String> {
+    fn promised(&self) -> Result<Vec<String>, HostError> {
         Ok(Vec::new())
     }
 
-    fn meet(&self, _: std::time::Duration) -> Result<bool, String> {
+    fn meet(&self, _: std::time::Duration) -> Result<bool, JoinError> {
         Ok(false)
     }
 
-    fn reserve(&self, _: &str, _: std::time::Duration) -> Result<(), String> {
+    fn reserve(&self, _: &str, _: std::time::Duration) -> Result<(), HostError> {
         Ok(())
     }
     fn give_back(&self, _: &str) {}

@@ -1,45 +1,76 @@
 //! The node daemon's control socket operations for volume groups.
 //!
 //! To change a VG, a command takes the VG lock, reads the metadata, and sends the complete new metadata to the daemon
-//! ([`COMMIT`]). The daemon writes it and swaps the tables of the active volumes in one step. A command that dies midway
+//! ([`Commit`]). The daemon writes it and swaps the tables of the active volumes in one step. A command that dies midway
 //! therefore cannot leave a volume mapped to another volume's extents.
 
 use std::collections::BTreeMap;
 
+use control::{Done, FailureKind, Operation};
 use serde::{Deserialize, Serialize};
 
-/// Lists the devices in the registry. The reply is a list of [`CandidateDevice`].
-pub const DEVICES: &str = "volumes.devices";
-/// Reads from a device. The request is a [`DeviceRange`] without data, and the reply contains the data.
-pub const READ: &str = "volumes.read";
-/// Writes a [`DeviceRange`] to a device durably.
-pub const WRITE: &str = "volumes.write";
-/// Writes a changed VG to its devices and applies it to its active volumes. The request is a [`CommitRequest`], and the reply is a list
-/// of warnings.
-pub const COMMIT: &str = "volumes.commit";
-/// Like [`COMMIT`], and zeroes the start of new metadata volumes once the change is certain: [`ZeroingCommit`]. It is a separate
-/// operation so that an older daemon rejects it instead of ignoring the volumes.
-pub const COMMIT_ZEROING: &str = "volumes.commit-zeroing";
-/// Returns the names of the devices that active volumes use, by PV UUID.
-pub const OPEN_PVS: &str = "volumes.open-pvs";
-/// Activates volumes. The request is an [`ActivateRequest`].
-pub const ACTIVATE: &str = "volumes.activate";
-/// Deactivates volumes. The request is a [`DeactivateRequest`]. The reply lists the devices that are no longer active or awaiting
-/// activation.
-pub const DEACTIVATE: &str = "volumes.deactivate";
-/// Lists the active volumes and their underlying LVs. The reply is a list of [`ActiveVolume`].
-pub const LIST: &str = "volumes.list";
-/// Returns for how many milliseconds this node has been suspended in its cluster, or null if it is not suspended or not in a
-/// cluster.
-pub const SUSPENDED: &str = "volumes.suspended";
-/// Returns whether the volume engine has joined a cluster, or false if the node is not in one. Waits if the node is about to
-/// join, and fails if the cluster has no quorum.
-pub const AWAIT_CLUSTER: &str = "volumes.meet";
-/// Returns the names of the devices that underlie a volume, or null if the volume is not active. The request holds the VG and LV
-/// names.
-pub const UNDERLYING_DEVICES: &str = "volumes.below";
+control::operations! {
+    /// Lists the devices in the registry.
+    ListDevices = "volumes.devices": () => Vec<CandidateDevice>;
+    /// Reads from a device. The request has no data, and the reply contains it.
+    ReadDevice = "volumes.read": DeviceRange => DeviceRange;
+    /// Writes to a device durably.
+    WriteDevice = "volumes.write": DeviceRange => Done;
+    /// Writes a changed VG to its devices and applies it to its active volumes. Returns the warnings.
+    Commit = "volumes.commit": CommitRequest => StringList;
+    /// Like [`Commit`], and zeroes the start of new metadata volumes once the change is certain. It is a separate operation so that an
+    /// older daemon rejects it instead of ignoring the volumes.
+    CommitZeroing = "volumes.commit-zeroing": ZeroingCommit => StringList;
+    /// Returns the names of the devices that active volumes use, by PV UUID.
+    ListOpenPvs = "volumes.open-pvs": () => BTreeMap<String, String>;
+    /// Activates volumes.
+    Activate = "volumes.activate": ActivateRequest => Done;
+    /// Deactivates volumes. Returns the devices that are no longer active or awaiting activation.
+    Deactivate = "volumes.deactivate": DeactivateRequest => StringList;
+    /// Lists the active volumes and their underlying LVs.
+    ListVolumes = "volumes.list": () => Vec<ActiveVolume>;
+    /// Returns for how many milliseconds this node has been suspended in its cluster, or null if it is not suspended or not in a
+    /// cluster.
+    SuspendedMillis = "volumes.suspended": () => Option<u64>;
+    /// Returns whether the volume engine has joined a cluster, or false if the node is not in one. Waits if the node is about to
+    /// join, and fails if the cluster has no quorum.
+    AwaitCluster = "volumes.meet": () => bool;
+    /// Returns the names of the devices that underlie a volume, or null if the volume is not active. The request holds the VG and LV
+    /// names.
+    ListUnderlyingDevices = "volumes.below": (String, String) => Option<Vec<String>>;
+}
 
-/// The maximum size of one [`READ`] or [`WRITE`].
+/// TRANSITIONAL: use [`ReadDevice`].
+pub const READ: &str = ReadDevice::NAME;
+/// TRANSITIONAL: use [`WriteDevice`].
+pub const WRITE: &str = WriteDevice::NAME;
+/// TRANSITIONAL: use [`ListVolumes`].
+pub const LIST: &str = ListVolumes::NAME;
+
+/// The volume engine refused the request.
+pub const REFUSED: FailureKind = FailureKind::new("volumes");
+
+/// A reply that is a list of strings. Any other reply counts as an empty list, because an older daemon may send `{}`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
+pub struct StringList(pub Vec<String>);
+
+impl<'de> Deserialize<'de> for StringList {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<StringList, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Reply {
+            List(Vec<String>),
+            Other(serde::de::IgnoredAny),
+        }
+        Ok(match Reply::deserialize(deserializer)? {
+            Reply::List(strings) => StringList(strings),
+            Reply::Other(_) => StringList::default(),
+        })
+    }
+}
+
+/// The maximum size of one [`ReadDevice`] or [`WriteDevice`].
 pub const PIECE_BYTES_MAX: u64 = 1 << 20;
 
 /// A device that may be a PV.

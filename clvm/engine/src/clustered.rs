@@ -21,7 +21,7 @@ use clvm_store::{LvmConf, ScanResult};
 use clvm_volume::mapping::{self, LvSnapshotRole};
 
 use crate::api::{ActivateRequest, ClusterActivation, DeactivateRequest};
-use crate::error::VolumeError;
+use crate::error::{JoinError, VolumeError};
 use crate::group::ActiveGroup;
 use crate::persisted::PersistedGroup;
 use crate::table_swap::{DesiredGroup, SuspendedVolumes};
@@ -32,7 +32,6 @@ pub(crate) const DRAIN_ERROR_DELAY: Duration = Duration::from_secs(10);
 
 /// How long a request waits for this node to join the other nodes of a quorate cluster.
 const CLUSTER_JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-const NO_CLUSTER: &str = "this node is in no cluster; `cman_tool join` brings it in";
 
 /// The engine's interface to the other nodes.
 pub trait PeerNodes: Send + Sync {
@@ -215,23 +214,23 @@ impl VolumeEngine {
     }
 
     /// Waits until the other nodes can be reached, and returns them. Returns `None` if this node is not in a cluster.
-    fn meet(&self, patience: Duration) -> Result<Option<Arc<dyn PeerNodes>>, String> {
+    fn meet(&self, patience: Duration) -> Result<Option<Arc<dyn PeerNodes>>, JoinError> {
         let known = || lock(&self.others).clone();
         if let Some(others) = known() {
             return Ok(Some(others));
         }
         let is_in = self.around.meet(patience)?;
-        is_in
-            .then(|| known().ok_or_else(|| "this node was put out of its cluster just now".to_owned()))
-            .transpose()
+        is_in.then(|| known().ok_or(JoinError::Evicted)).transpose()
     }
 
-    /// Handles [`crate::api::AWAIT_CLUSTER`].
+    /// Handles [`crate::api::AwaitCluster`].
     ///
     /// # Errors
     /// The node is in a cluster, but its volume engine has not joined. The message says why.
     pub fn is_together(&self) -> Result<bool, VolumeError> {
-        self.meet(CLUSTER_JOIN_TIMEOUT).map(|others| others.is_some()).map_err(VolumeError::new)
+        self.meet(CLUSTER_JOIN_TIMEOUT)
+            .map(|others| others.is_some())
+            .map_err(|e| VolumeError::new(e.to_string()))
     }
 
     /// Runs a request. If it needs the other nodes just before this node has joined them, waits and retries once. No other change
@@ -261,7 +260,7 @@ impl VolumeEngine {
         if !is_clustered(group) {
             return Ok(None);
         }
-        let others = self.meet(Duration::ZERO).and_then(|others| others.ok_or_else(|| NO_CLUSTER.to_owned()));
+        let others = self.meet(Duration::ZERO).and_then(|others| others.ok_or(JoinError::NoCluster));
         others.map(Some).map_err(|why| VolumeError {
             is_early: true,
             ..VolumeError::new(format!("VG {}: it is clustered, and {why}", group.name))
@@ -467,7 +466,7 @@ impl VolumeEngine {
         self.turn(Some(known), DesiredGroup { text, pvs, wanted }, || Ok(lacks))
     }
 
-    /// Handles [`crate::api::ACTIVATE`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
+    /// Handles [`crate::api::Activate`]. Volumes of a clustered VG are activated on all nodes, unless the request is for this
     /// node only or they cannot be shared.
     ///
     /// # Errors
@@ -494,7 +493,7 @@ impl VolumeEngine {
         others.activate(&text.name, &shared).first().map_or(Ok(()), |why| Err(VolumeError::new(why.clone())))
     }
 
-    /// Handles [`crate::api::DEACTIVATE`]. Volumes of a clustered VG are deactivated on all nodes, unless the request is for this
+    /// Handles [`crate::api::Deactivate`]. Volumes of a clustered VG are deactivated on all nodes, unless the request is for this
     /// node only.
     ///
     /// # Errors

@@ -101,7 +101,7 @@ impl VolumeEngine {
         Ok(pvs)
     }
 
-    /// Handles a [`crate::api::COMMIT`]: writes the change and returns the warnings.
+    /// Handles a [`crate::api::Commit`]: writes the change and returns the warnings.
     ///
     /// # Errors
     /// Nothing was changed.
@@ -109,7 +109,7 @@ impl VolumeEngine {
         self.commit_zeroing(wish, &[])
     }
 
-    /// Handles [`crate::api::COMMIT_ZEROING`].
+    /// Handles [`crate::api::CommitZeroing`].
     ///
     /// # Errors
     /// The VG was not changed.

@@ -57,3 +57,28 @@ impl From<VgChangeError> for VolumeError {
         VolumeError::new(refusal.to_string())
     }
 }
+
+/// An error of another subsystem, which the engine only includes in its own messages.
+pub type HostError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why the engine cannot reach the other nodes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum JoinError {
+    /// The node is not in a cluster.
+    #[error("this node is in no cluster; `cman_tool join` brings it in")]
+    NoCluster,
+    /// The node has no quorum. The text is the cluster engine's explanation.
+    #[error("this node has {0}")]
+    NoQuorum(String),
+    /// The node has quorum, but has not been admitted.
+    #[error(
+        "this node is not let in among the others yet; `fence_tool ls` says which fencing that waits for"
+    )]
+    NotAdmitted,
+    /// The node was evicted immediately after it joined.
+    #[error("this node was put out of its cluster just now")]
+    Evicted,
+    /// The daemon is shutting down.
+    #[error("the node daemon ends")]
+    ShuttingDown,
+}

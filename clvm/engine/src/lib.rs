@@ -1,7 +1,7 @@
 //! The node daemon's volume engine. It creates devices for active logical volumes, and changes their VGs while they are in use.
 //!
 //! ```text
-//!   ACTIVATE, COMMIT ─▶ VolumeEngine ─▶ ActiveGroup: current metadata, open PVs, LVs in use
+//!   Activate, Commit ─▶ VolumeEngine ─▶ ActiveGroup: current metadata, open PVs, LVs in use
 //!                          │              │ specs: what each LV consists of
 //!                          │              ▼
 //!                          │            GroupBuilder: tables, images, stores ─▶ suspend, write the metadata, swap, resume
@@ -35,7 +35,7 @@ mod volumes;
 
 pub use boot_activation::BootActivation;
 pub use clustered::{PeerNodes, alters_locks_or_export, can_be_shared, is_clustered, moved};
-pub use error::VolumeError;
+pub use error::{HostError, JoinError, VolumeError};
 pub use maintenance::MaintenanceWorker;
 pub use persisted::{STATE_FILE, deactivate_persisted};
 pub use volumes::{ReplicatedDevice, VolumeEngine, VolumeHost};

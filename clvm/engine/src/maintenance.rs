@@ -2,9 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base::lock;
@@ -45,20 +43,14 @@ const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the worker waits for a command to release the lock of a VG that it needs to change.
 const VG_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The worker thread. Dropping this stops it.
+/// The worker thread. Dropping this stops it and waits for it.
 #[derive(Debug)]
-pub struct MaintenanceWorker {
-    end: Option<SyncSender<()>>,
-    thread: Option<JoinHandle<()>>,
-}
+pub struct MaintenanceWorker(Option<task::Worker>);
 
 impl Drop for MaintenanceWorker {
     fn drop(&mut self) {
-        drop(self.end.take());
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the clerk of the volumes panicked");
+        if let Some(worker) = self.0.take() {
+            worker.stop();
         }
     }
 }
@@ -84,12 +76,11 @@ impl VolumeEngine {
     /// # Errors
     /// The thread cannot be created.
     pub fn start_background_worker(self: &Arc<Self>) -> std::io::Result<MaintenanceWorker> {
-        let (end, ended) = sync_channel(0);
         let volumes = Arc::clone(self);
-        let body = move || {
+        let body = move |stop: &task::StopSignal| {
             let mut desk = MaintenanceState::default();
             let probe = probes::background();
-            while ended.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            while !stop.wait(POLL_INTERVAL) {
                 probe.set_oldest(Some(Instant::now()));
                 desk.pvs.update(&lock(&volumes.groups), Instant::now());
                 volumes.work(&mut desk);
@@ -99,8 +90,7 @@ impl VolumeEngine {
                 }
             }
         };
-        let thread = std::thread::Builder::new().name("volumes-clerk".into()).spawn(body)?;
-        Ok(MaintenanceWorker { end: Some(end), thread: Some(thread) })
+        Ok(MaintenanceWorker(Some(task::Worker::start("volumes-clerk", body)?)))
     }
 
     fn work(&self, desk: &mut MaintenanceState) {

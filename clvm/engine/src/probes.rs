@@ -120,7 +120,7 @@ impl WatchedPv {
             drop(in_flight);
             is_checking.store(false, Ordering::Release);
         };
-        if let Err(e) = std::thread::Builder::new().name("volumes-probe".into()).spawn(body) {
+        if let Err(e) = task::detach("volumes-probe", body) {
             tracing::error!("cannot start a thread to check PV {uuid}: {e}");
             self.is_checking.store(false, Ordering::Release);
         }

@@ -173,8 +173,8 @@ impl VolumeEngine {
         if rights.is_empty() || is_renewing_reservations.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (volumes, is_renewing_reservations) = (Arc::clone(self), Arc::clone(is_renewing_reservations));
-        std::thread::spawn(move || {
+        let (volumes, is_renewing) = (Arc::clone(self), Arc::clone(is_renewing_reservations));
+        let started = task::detach("volumes-renew", move || {
             for (name, volume) in &rights {
                 let taken = volumes.around.reserve(name, Duration::ZERO);
                 let mut contested = lock(&volumes.contested);
@@ -189,7 +189,11 @@ impl VolumeEngine {
                 }
             }
             volumes.settle(&rights);
-            is_renewing_reservations.store(false, Ordering::Release);
+            is_renewing.store(false, Ordering::Release);
         });
+        if let Err(e) = started {
+            tracing::error!("cannot start a thread to renew volume reservations: {e}");
+            is_renewing_reservations.store(false, Ordering::Release);
+        }
     }
 }

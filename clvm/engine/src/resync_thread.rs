@@ -155,12 +155,14 @@ impl ResyncHandle {
     /// Resumes the worker after [`ResyncHandle::halt`].
     pub fn go_on(&self) {
         let number = self.number;
-        // If the thread has exited, there is nothing to resume.
-        let _ = self.home.run(move |_| {
+        let is_queued = self.home.run(move |_| {
             if let Some(keeper) = of(number) {
                 keeper.go_on();
             }
         });
+        if !is_queued {
+            tracing::warn!("cannot resume a resync: its thread has exited, or its queue is full");
+        }
     }
 
     /// Clears the dirty marks of images that are no longer in use, so that the next activation needs no resync.

@@ -83,7 +83,7 @@ fn flush(volume: &MappedVolume) -> Result<(), VolumeError> {
         // The receiver may have timed out.
         let _ = tell.send(flushed);
     };
-    let thread = std::thread::Builder::new().name("volume-flush".into()).spawn(body);
+    let thread = task::detach("volume-flush", body);
     thread.map_err(|e| VolumeError::new(format!("no thread for a flush: {e}")))?;
     match told.recv_timeout(DRAIN_TIMEOUT) {
         Ok(Ok(Ok(()))) => Ok(()),

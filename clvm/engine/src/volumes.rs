@@ -20,7 +20,7 @@ use crate::backup_restore::BackupTable;
 use crate::boot_activation::BootActivatedGroups;
 use crate::clustered::{PeerNodes, RemoteSuspension};
 use crate::devices::{OpenPv, PvDevices};
-use crate::error::VolumeError;
+use crate::error::{HostError, JoinError, VolumeError};
 use crate::group::{ActivationMode, ActiveGroup, ActiveLv};
 use crate::persisted::{self, PersistedGroup};
 use crate::probes::{self, ChangeLock};
@@ -41,18 +41,18 @@ pub trait VolumeHost: Send + Sync {
     ///
     /// # Errors
     /// The disks cannot be determined. The message says why.
-    fn promised(&self) -> Result<Vec<String>, String>;
+    fn promised(&self) -> Result<Vec<String>, HostError>;
     /// Waits until the engine has joined the other nodes ([`VolumeEngine::set_peer_nodes`]), if that can be expected within `patience`.
     /// Returns false if this node is not in a cluster.
     ///
     /// # Errors
-    /// The node is in a cluster, but the engine has not joined. The message says why, for example `this node has no quorum`.
-    fn meet(&self, patience: Duration) -> Result<bool, String>;
+    /// The node is in a cluster, but the engine has not joined.
+    fn meet(&self, patience: Duration) -> Result<bool, JoinError>;
     /// Takes an exclusive cluster-wide reservation, waiting up to `patience`. Does nothing if this node already holds it.
     ///
     /// # Errors
     /// Another node holds it. The message names the holder, for example `in use on node 2`.
-    fn reserve(&self, name: &str, patience: Duration) -> Result<(), String>;
+    fn reserve(&self, name: &str, patience: Duration) -> Result<(), HostError>;
     /// Releases a reservation.
     fn give_back(&self, name: &str);
     /// Describes the users of the device called `name`.
@@ -144,14 +144,14 @@ impl VolumeEngine {
         }
     }
 
-    /// Handles [`api::DEVICES`].
+    /// Handles [`api::ListDevices`].
     pub fn devices(&self) -> Vec<api::CandidateDevice> {
         let groups = lock(&self.groups).clone();
         let ours = groups.iter().flat_map(|group| &group.parts.nodes).map(|node| Arc::clone(&node.outer));
         self.devices.list(ours.map(|volume| volume as Arc<dyn BlockDevice>))
     }
 
-    /// Handles [`api::OPEN_PVS`].
+    /// Handles [`api::ListOpenPvs`].
     pub fn open_pvs(&self) -> BTreeMap<Uuid, String> {
         lock(&self.groups)
             .iter()
@@ -166,7 +166,7 @@ impl VolumeEngine {
         !has_groups && lock(&self.awaited).iter().all(|kept| kept.volumes.is_empty())
     }
 
-    /// Handles [`api::READ`].
+    /// Handles [`api::ReadDevice`].
     ///
     /// # Errors
     /// The device does not exist, or the read fails.
@@ -174,7 +174,7 @@ impl VolumeEngine {
         self.devices.read(piece)
     }
 
-    /// Handles [`api::READ`] for read-only clients, which may read only PV labels and VG metadata.
+    /// Handles [`api::ReadDevice`] for read-only clients, which may read only PV labels and VG metadata.
     ///
     /// # Errors
     /// The device does not exist, the read fails, or the range holds user data.
@@ -182,7 +182,7 @@ impl VolumeEngine {
         self.devices.read_metadata(piece)
     }
 
-    /// Handles [`api::WRITE`].
+    /// Handles [`api::WriteDevice`].
     ///
     /// # Errors
     /// The device does not exist, or the write fails.
@@ -190,7 +190,7 @@ impl VolumeEngine {
         self.devices.write(piece)
     }
 
-    /// Handles [`api::ACTIVATE`] on this node.
+    /// Handles [`api::Activate`] on this node.
     ///
     /// # Errors
     /// An LV cannot be activated. In that case no additional LV is activated.
@@ -349,7 +349,7 @@ impl VolumeEngine {
         Ok(found.group.clone())
     }
 
-    /// Handles [`api::DEACTIVATE`] on this node.
+    /// Handles [`api::Deactivate`] on this node.
     ///
     /// # Errors
     /// One of the volumes is in use. All of them stay active.
@@ -510,7 +510,7 @@ impl VolumeEngine {
         found
     }
 
-    /// Handles [`api::LIST`].
+    /// Handles [`api::ListVolumes`].
     pub fn list(&self) -> Vec<ActiveVolume> {
         let groups = lock(&self.groups).clone();
         let policy = lock(&self.policies).pools;
@@ -537,7 +537,7 @@ impl VolumeEngine {
         all
     }
 
-    /// Handles [`api::UNDERLYING_DEVICES`].
+    /// Handles [`api::ListUnderlyingDevices`].
     pub fn below(&self, group: &str, volume: &str) -> Option<Vec<String>> {
         let groups = lock(&self.groups);
         let group = groups.iter().find(|known| known.text.name == group)?;

@@ -12,8 +12,7 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 
 /// Reads `N` bytes, or zeroes if they are not all in range.
 pub(crate) fn array_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
-    let found = at.checked_add(N).and_then(|end| bytes.get(at..end));
-    found.and_then(|found| found.try_into().ok()).unwrap_or([0; N])
+    base::bytes::array_at(bytes, at).unwrap_or([0; N])
 }
 
 /// Writes `value` at `at`, and returns the offset after it.

@@ -4,8 +4,5 @@ const INITIAL_CRC: u32 = 0xf597_a6cf;
 
 /// The checksum of `bytes`.
 pub fn checksum(bytes: &[u8]) -> u32 {
-    // The library inverts both the initial value and the result.
-    let mut sum = crc32fast::Hasher::new_with_initial(!INITIAL_CRC);
-    sum.update(bytes);
-    !sum.finalize()
+    base::crc32::extend(INITIAL_CRC, bytes)
 }

@@ -176,7 +176,7 @@ fn lock(file: File, wanted: FlockOperation, until: Instant) -> Result<File, Resu
     }
     let again = file.try_clone().map_err(Err)?;
     let (tell, hear) = channel();
-    std::thread::spawn(move || {
+    task::detach("lvm-lock", move || {
         let taken = loop {
             match flock(&file, wanted) {
                 Err(rustix::io::Errno::INTR) => {}
@@ -185,7 +185,8 @@ fn lock(file: File, wanted: FlockOperation, until: Instant) -> Result<File, Resu
         };
         // If the waiter has timed out, it has closed its clone of the file, and dropping this one releases the lock.
         drop(tell.send(taken.map(|()| file).map_err(io::Error::from)));
-    });
+    })
+    .map_err(Err)?;
     match hear.recv_timeout(until.saturating_duration_since(Instant::now())) {
         Ok(taken) => taken.map_err(Err),
         Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => Err(Ok(again)),

@@ -168,7 +168,7 @@ fn read_all(
     let mut answers: Vec<Option<DeviceScanResult>> = devices.iter().map(|_| None).collect();
     let queue: Arc<ScanQueue> = Arc::new(Mutex::new(devices.iter().cloned().enumerate().collect()));
     let (tell, hear) = channel();
-    (0..devices.len().min(CONCURRENT_SCANS_MAX)).for_each(|_| reader(&queue, &tell, arrays));
+    (0..devices.len().min(CONCURRENT_SCANS_MAX)).for_each(|_| start_reader(&queue, &tell, arrays));
     let mut open: HashMap<usize, Instant> = HashMap::new();
     let mut left = devices.len();
     while left > 0 {
@@ -189,7 +189,7 @@ fn read_all(
                     open.remove(&at);
                     left -= 1;
                     // Replace the thread, which is stuck on the device.
-                    reader(&queue, &tell, arrays);
+                    start_reader(&queue, &tell, arrays);
                 }
             }
             Err(RecvTimeoutError::Disconnected) => break,
@@ -198,20 +198,26 @@ fn read_all(
     answers
 }
 
-fn reader(queue: &Arc<ScanQueue>, tell: &Sender<ScanEvent>, arrays: ArrayChecks) {
-    let (queue, tell) = (queue.clone(), tell.clone());
-    std::thread::spawn(move || {
-        loop {
-            let next = queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
-            let Some((at, device)) = next else { return };
-            let was_heard = tell.send(ScanEvent::Begun(at)).and_then(|()| {
-                tell.send(ScanEvent::Read(at, Box::new(scan_unless_raid_member(&*device, arrays))))
-            });
-            if was_heard.is_err() {
-                return;
-            }
+/// Starts a thread that scans queued devices. If that fails, the caller scans them, without a timeout.
+fn start_reader(queue: &Arc<ScanQueue>, events: &Sender<ScanEvent>, arrays: ArrayChecks) {
+    let (own_queue, own_events) = (queue.clone(), events.clone());
+    if let Err(e) = task::detach("lvm-scan", move || scan_queued(&own_queue, &own_events, arrays)) {
+        tracing::error!("cannot start a thread to scan devices: {e}");
+        scan_queued(queue, events, arrays);
+    }
+}
+
+fn scan_queued(queue: &ScanQueue, events: &Sender<ScanEvent>, arrays: ArrayChecks) {
+    loop {
+        let next = queue.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+        let Some((at, device)) = next else { return };
+        let sent = events.send(ScanEvent::Begun(at)).and_then(|()| {
+            events.send(ScanEvent::Read(at, Box::new(scan_unless_raid_member(&*device, arrays))))
+        });
+        if sent.is_err() {
+            return;
         }
-    });
+    }
 }
 
 /// Writing to one member of an array would make the members differ, so its label does not count.

@@ -77,11 +77,11 @@ impl BlockKind {
 }
 
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    bytes.get(at..at + 4).and_then(|word| word.try_into().ok()).map_or(0, u32::from_le_bytes)
+    base::bytes::le32(bytes, at).unwrap_or(0)
 }
 
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..at + 8).and_then(|word| word.try_into().ok()).map_or(0, u64::from_le_bytes)
+    base::bytes::le64(bytes, at).unwrap_or(0)
 }
 
 /// The root of a space map, which holds the reference counts of blocks.

@@ -1,42 +1,30 @@
-//! Logical volumes (clvm_engine). Active volumes stay active until they are deactivated, so the next daemon restores them.
+//! Logical volumes (clvm/daemon). Active volumes stay active until they are deactivated, so the next daemon restores them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use attach::usage::DeviceUsage;
-use base::lock;
-use clvm_backup::serve;
-use clvm_engine::api::{self, ActiveVolume};
-use clvm_engine::{MaintenanceWorker, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
-use control::Failure;
+use base::NodeIncarnation;
+use clvm_daemon::{ClusterHost, ClusterMembership, VolumeService, VolumeStatus};
+use clvm_engine::api::ActiveVolume;
+use clvm_engine::{HostError, JoinError, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
+use control::{ControlRequest, Failure};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
+use super::cluster::MembershipStatus;
 use super::context::{NodeContext, names_of};
-use super::control_request::{ControlRequest, answer, done};
 use super::membership::Membership;
 use super::metrics::{Labels, gauge};
-use super::shared_volumes::{self, SharedVolumes};
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use super::{attachments, cluster, exclusive_locks, replicas, target};
+use super::{attachments, cluster, exclusive_locks, locks, replicas, target};
 
 /// The subsystem that runs logical volumes.
 pub struct LogicalVolumes;
-
-#[derive(Default)]
-struct RunningVolumes {
-    volumes: Option<Arc<VolumeEngine>>,
-    /// The background worker, which runs while any volume is active or awaited.
-    maintenance_worker: Option<MaintenanceWorker>,
-    /// Set if this node is configured for a cluster.
-    together: Option<SharedVolumes>,
-}
-
-type VolumesState = Mutex<RunningVolumes>;
 
 /// The volume engine's interface to the node.
 struct VolumeEnvironment(Weak<NodeContext>);
@@ -46,18 +34,16 @@ impl VolumeHost for VolumeEnvironment {
         self.0.upgrade().map(|context| replicas::stacked(&context)).unwrap_or_default()
     }
 
-    fn promised(&self) -> Result<Vec<String>, String> {
-        replicator_ctl::local_backing_disks(&self.0.upgrade().ok_or("the node daemon ends")?.root)
+    fn promised(&self) -> Result<Vec<String>, HostError> {
+        Ok(replicator_ctl::local_backing_disks(&self.0.upgrade().ok_or(JoinError::ShuttingDown)?.root)?)
     }
 
-    fn meet(&self, patience: Duration) -> Result<bool, String> {
-        let context = self.0.upgrade().ok_or("the node daemon ends")?;
-        let meeting = lock(&context.state::<VolumesState>()).together.as_ref().map(SharedVolumes::meeting);
-        meeting.map_or(Ok(false), |meeting| meeting(&context, patience))
+    fn meet(&self, timeout: Duration) -> Result<bool, JoinError> {
+        self.0.upgrade().ok_or(JoinError::ShuttingDown)?.state::<VolumeService>().wait_for_cluster(timeout)
     }
 
-    fn reserve(&self, name: &str, patience: Duration) -> Result<(), String> {
-        self.0.upgrade().map_or(Ok(()), |context| exclusive_locks::take(&context, name, patience))
+    fn reserve(&self, name: &str, timeout: Duration) -> Result<(), HostError> {
+        self.0.upgrade().map_or(Ok(()), |context| Ok(exclusive_locks::take(&context, name, timeout)?))
     }
 
     fn give_back(&self, name: &str) {
@@ -161,12 +147,29 @@ impl VolumeHost for VolumeEnvironment {
     }
 }
 
-fn refused(refused: &VolumeError) -> Failure {
-    Failure::new(if refused.is_busy { "busy" } else { "volumes" }, refused.words.clone())
+impl ClusterHost for VolumeEnvironment {
+    fn membership(&self) -> ClusterMembership {
+        match self.0.upgrade().map(|context| cluster::seat(&context)) {
+            None | Some(MembershipStatus::Out) => ClusterMembership::NoCluster,
+            Some(MembershipStatus::NoQuorum(why)) => ClusterMembership::NoQuorum(why),
+            Some(MembershipStatus::Waits | MembershipStatus::In) => ClusterMembership::Quorate,
+        }
+    }
+
+    fn join_group(&self, name: &str) -> Option<(NodeIncarnation, ha_engine::Group)> {
+        let context = self.0.upgrade()?;
+        let incarnation = context.state::<Membership>().for_session().ok()??;
+        Some((incarnation, cluster::join(&context, name).ok()?))
+    }
+
+    fn lock_manager(&self) -> Result<Arc<ha_locks::LockManager>, VolumeError> {
+        let context = self.0.upgrade().ok_or_else(|| VolumeError::new("the daemon ends"))?;
+        locks::manager(&context).map_err(|e| VolumeError::new(e.to_string()))
+    }
 }
 
 fn running(context: &NodeContext) -> Option<Arc<VolumeEngine>> {
-    lock(&context.state::<VolumesState>()).volumes.clone()
+    context.state::<VolumeService>().engine()
 }
 
 /// The active volumes on the device `name`.
@@ -174,52 +177,8 @@ pub fn on(context: &NodeContext, name: &str) -> Vec<String> {
     running(context).map(|volumes| volumes.on(name)).unwrap_or_default()
 }
 
-/// Runs the background worker while there are volumes, and stops it otherwise.
-pub fn update_background_worker(context: &NodeContext, volumes: &Arc<VolumeEngine>) {
-    let state = context.state::<VolumesState>();
-    let is_needed = !volumes.is_idle();
-    let mut running = lock(&state);
-    if !is_needed {
-        let maintenance_worker = running.maintenance_worker.take();
-        drop(running);
-        // Drop it outside the lock, because it may be in the middle of a task.
-        return drop(maintenance_worker);
-    }
-    if running.maintenance_worker.is_none() {
-        match volumes.start_background_worker() {
-            Ok(maintenance_worker) => running.maintenance_worker = Some(maintenance_worker),
-            Err(e) => tracing::error!("nobody looks after the volumes, and moves do not end: {e}"),
-        }
-    }
-}
-
-/// Connects the volumes to the node's cluster, immediately if the node is a member.
 fn join(context: &Arc<NodeContext>) -> std::io::Result<()> {
-    let state = context.state::<VolumesState>();
-    let mut running = lock(&state);
-    match (&running.together, &running.volumes) {
-        (Some(together), _) => together.came(),
-        (None, Some(volumes)) => running.together = Some(shared_volumes::start(context, volumes)?),
-        (None, None) => {}
-    }
-    Ok(())
-}
-
-/// A one-line summary of a volume.
-fn line(active: &ActiveVolume) -> String {
-    let percent = |share: u32| format!("{}.{:02}%", share / 100, share % 100);
-    let mut line = format!("/dev/{}/{}", active.group, active.name);
-    let mut say = |what: String| line.push_str(&format!(", {what}"));
-    active
-        .sync
-        .filter(|sync| *sync < 10_000)
-        .into_iter()
-        .for_each(|sync| say(format!("{} copied", percent(sync))));
-    active.data.into_iter().for_each(|data| say(format!("{} full", percent(data))));
-    active.metadata.into_iter().for_each(|full| say(format!("metadata {} full", percent(full))));
-    active.outlook.iter().for_each(|outlook| say(outlook.clone()));
-    active.users.iter().for_each(|user| say(format!("used by {user}")));
-    line
+    context.state::<VolumeService>().join_cluster(Arc::new(VolumeEnvironment(Arc::downgrade(context))))
 }
 
 impl Subsystem for LogicalVolumes {
@@ -228,11 +187,9 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn prepare(&self, context: &Arc<NodeContext>) {
-        let around = Arc::new(VolumeEnvironment(Arc::downgrade(context)));
-        let volumes =
-            Arc::new(VolumeEngine::new(context.root.clone(), Arc::clone(&context.registry), around));
-        volumes.restore();
-        lock(&context.state::<VolumesState>()).volumes = Some(volumes);
+        let host = Arc::new(VolumeEnvironment(Arc::downgrade(context)));
+        let engine = VolumeEngine::new(context.root.clone(), Arc::clone(&context.registry), host);
+        context.state::<VolumeService>().prepare(engine);
         // This also covers a cluster whose cluster.conf is created after the daemon has started.
         let node = Arc::downgrade(context);
         context.state::<Membership>().follow(move || {
@@ -243,15 +200,9 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
-        if let Some(volumes) = running(context) {
-            volumes.reannounce_devices();
-            if cluster::is_configured(&context.root) {
-                join(context)?;
-            }
-            // Volumes on other subsystems' devices are restored when those devices appear.
-            update_background_worker(context, &volumes);
-        }
-        Ok(())
+        let join_if_configured =
+            || if cluster::is_configured(&context.root) { join(context) } else { Ok(()) };
+        Ok(context.state::<VolumeService>().start(join_if_configured)?)
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
@@ -259,110 +210,28 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[
-            api::DEVICES,
-            api::READ,
-            api::WRITE,
-            api::COMMIT,
-            api::COMMIT_ZEROING,
-            api::OPEN_PVS,
-            api::ACTIVATE,
-            api::DEACTIVATE,
-            api::LIST,
-            api::SUSPENDED,
-            api::AWAIT_CLUSTER,
-            api::UNDERLYING_DEVICES,
-            clvm_backup::api::BACKUP,
-            clvm_backup::api::RESTORE,
-        ]
+        clvm_daemon::OPERATIONS
     }
 
-    /// Reporting commands must find the PVs and their groups. Read-only clients can read that metadata, but no data.
     fn views(&self) -> &'static [&'static str] {
-        &[api::DEVICES, api::LIST, api::READ, api::UNDERLYING_DEVICES, api::OPEN_PVS]
+        clvm_daemon::READ_ONLY_OPERATIONS
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        let volumes = running(context).ok_or_else(|| Failure::new("volumes", "the node daemon ends"))?;
-        let answered = match question.op {
-            api::DEVICES => return answer(volumes.devices()),
-            api::LIST => return answer(volumes.list()),
-            api::OPEN_PVS => {
-                let open = volumes.open_pvs().into_iter().map(|(pv, name)| (pv.to_string(), name));
-                return answer(open.collect::<BTreeMap<String, String>>());
-            }
-            api::SUSPENDED => {
-                let suspended = lock(&context.state::<VolumesState>())
-                    .together
-                    .as_ref()
-                    .and_then(SharedVolumes::suspended);
-                return answer(suspended.map(|time| time.as_millis() as u64));
-            }
-            api::AWAIT_CLUSTER => return answer(volumes.is_together().map_err(|e| refused(&e))?),
-            api::UNDERLYING_DEVICES => {
-                let (group, volume): (String, String) = question.body()?;
-                return answer(volumes.below(&group, &volume));
-            }
-            api::READ => {
-                let piece = question.body()?;
-                let read = if question.is_read_only_client {
-                    volumes.read_metadata(&piece)
-                } else {
-                    volumes.read(&piece)
-                };
-                return answer(read.map_err(|e| refused(&e))?);
-            }
-            api::WRITE => return volumes.write(&question.body()?).map(|()| done()).map_err(|e| refused(&e)),
-            api::COMMIT => volumes.commit(&question.body()?).map(answer),
-            api::COMMIT_ZEROING => {
-                let api::ZeroingCommit { commit, zero } = question.body()?;
-                volumes.commit_zeroing(&commit, &zero).map(answer)
-            }
-            api::ACTIVATE => volumes.activate_cluster_wide(&question.body()?).map(|()| Ok(done())),
-            api::DEACTIVATE => volumes.deactivate_cluster_wide(&question.body()?).map(answer),
-            clvm_backup::api::BACKUP => {
-                let wish = question.body()?;
-                serve::backup(&volumes, &context.root, &wish, &mut |socket| question.tell(socket)).map(answer)
-            }
-            clvm_backup::api::RESTORE => {
-                let wish = question.body()?;
-                serve::restore(&volumes, &context.root, &wish, &mut |socket| question.tell(socket))
-                    .map(answer)
-            }
-            _ => return Err(question.unknown()),
-        };
-        update_background_worker(context, &volumes);
-        answered.map_err(|e| refused(&e))?
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        context.state::<VolumeService>().handle(&context.root, request)
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
-        let Some(volumes) = running(context) else { return };
-        let all = volumes.list();
-        let seen = |active: &&ActiveVolume| {
-            // Include pools, which have no device, because a pool's problems show before those of its volumes.
-            active.metadata.is_some()
-                || context.registry.get(&format!("/dev/{}/{}", active.group, active.name)).is_some()
-        };
-        let lines: Vec<String> = all.iter().filter(seen).map(line).collect();
-        let copies = volumes.copies();
-        if !copies.is_empty() {
-            status.more.insert("Backups".to_owned(), copies);
+        let Some(engine) = running(context) else { return };
+        let VolumeStatus { volumes, backups, degraded, awaited } =
+            VolumeStatus::of(&engine, &context.registry);
+        for (title, lines) in [("Backups", backups), ("Volumes", volumes)] {
+            if !lines.is_empty() {
+                status.more.insert(title.to_owned(), lines);
+            }
         }
-        if !lines.is_empty() {
-            status.more.insert("Volumes".to_owned(), lines);
-        }
-        let trouble = |active: &ActiveVolume| {
-            Some(format!("/dev/{}/{}: {}", active.group, active.name, active.trouble.as_ref()?))
-        };
-        problems.lost.extend(all.iter().filter(seen).filter_map(trouble));
-        let awaited = volumes.awaited().into_iter();
-        problems
-            .missing
-            .extend(awaited.map(|(name, why)| format!("{name} was in use before, and is waited for: {why}")));
+        problems.lost.extend(degraded);
+        problems.missing.extend(awaited);
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
@@ -394,16 +263,10 @@ impl Subsystem for LogicalVolumes {
     }
 
     fn quiesce(&self, context: &NodeContext) {
-        let maintenance_worker = lock(&context.state::<VolumesState>()).maintenance_worker.take();
-        drop(maintenance_worker);
+        context.state::<VolumeService>().quiesce();
     }
 
     fn stop(&self, context: &NodeContext, _: Duration) {
-        let RunningVolumes { volumes, maintenance_worker, together } =
-            std::mem::take(&mut *lock(&context.state::<VolumesState>()));
-        drop((maintenance_worker, together));
-        if let Some(volumes) = volumes {
-            volumes.stop();
-        }
+        context.state::<VolumeService>().stop();
     }
 }

@@ -66,7 +66,7 @@ fn run(session: &mut CommandSession<'_, '_>, way: ResizeDirection) -> CommandRes
         targets.push((name, wish));
     }
     if let Some(size) = session.given.value("poolmetadatasize") {
-        let (sign, sectors) = options::size(size, 'm').map_err(CommandError::failed)?;
+        let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
         targets.push((
             pool_metadata(group, lv)?.name.clone(),
             RequestedSize { sign, amount: SizeSpec::Sectors(sectors) },
@@ -303,7 +303,7 @@ fn wish(
 ) -> CommandResult<Option<RequestedSize>> {
     let given = &session.given;
     if let Some(size) = given.value("size") {
-        let (sign, sectors) = options::size(size, 'm').map_err(CommandError::failed)?;
+        let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
         return Ok(Some(RequestedSize { sign, amount: SizeSpec::Sectors(sectors) }));
     }
     if let Some(text) = given.value("extents") {

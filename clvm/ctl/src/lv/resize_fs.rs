@@ -61,7 +61,7 @@ impl ExclusiveActivation {
     ) -> CommandResult<Self> {
         let request =
             |share| crate::activate::request(session, world, group, std::slice::from_ref(&lv.name), share);
-        world.states.daemon.ask::<Value>(api::ACTIVATE, &request(ClusterActivation::Exclusive)).map_err(
+        world.states.daemon.request::<api::Activate>(&request(ClusterActivation::Exclusive)).map_err(
             |e| {
                 let advice = "Resize it where it is mounted, or deactivate the volume on the other nodes.";
                 CommandError {
@@ -82,8 +82,7 @@ impl Drop for ExclusiveActivation {
     fn drop(&mut self) {
         if let Some(request) = &self.restore {
             // If this fails, the volume stays exclusive, and a node that tries to activate it is told which node has it.
-            let _: Result<Value, _> =
-                tool::ask(&self.root, api::ACTIVATE, request, tool::LONG_REQUEST_TIMEOUT);
+            let _ = tool::request::<api::Activate>(&self.root, request, tool::LONG_REQUEST_TIMEOUT);
         }
     }
 }

@@ -75,11 +75,9 @@ fn dependencies(volume: &(String, String), t: &Terminal<'_>) -> Result<Option<St
     if matches!(DaemonState::find(&t.root)?.0, DaemonState::Absent) {
         return Ok(None);
     }
-    let below: Option<Vec<String>> = control::ControlClient::connect_read_only(&t.root)?.call(
-        api::UNDERLYING_DEVICES,
-        volume,
-        tool::SHORT_REQUEST_TIMEOUT,
-    )?;
+    let below: Option<Vec<String>> =
+        control::ControlClient::connect_read_only(&t.root)?
+            .request::<api::ListUnderlyingDevices>(volume, tool::SHORT_REQUEST_TIMEOUT)?;
     let one = |name: &String| format!(" ({})", name.rsplit('/').next().unwrap_or(name));
     Ok(below.map(|all| format!("{} dependencies\t:{}\n", all.len(), all.iter().map(one).collect::<String>())))
 }

@@ -54,16 +54,16 @@ pub fn run(session: &mut CommandSession<'_, '_>) -> CommandResult {
 }
 
 /// Refuses a change to lvm.conf that would have no effect because lvmlocal.conf overrides it.
-fn check_local_override(path: &Path, kind: u8) -> Result<(), String> {
+fn check_local_override(path: &Path, kind: u8) -> anyhow::Result<()> {
     let text = match std::fs::read(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(|e| format!("{}: {e}", path.display()))?,
+        read => read.map_err(|e| anyhow::anyhow!("{}: {e}", path.display()))?,
     };
     let (mut conf, name) = (LvmConf::default(), path.display());
-    conf.add(&name.to_string(), &String::from_utf8_lossy(&text)).map_err(|e| e.to_string())?;
+    conf.add(&name.to_string(), &String::from_utf8_lossy(&text))?;
     let said = conf.text(LOCKING_TYPE_SETTING);
     if conf.set().iter().any(|(set, _)| set == LOCKING_TYPE_SETTING) && said != kind.to_string() {
-        return Err(format!(
+        return Err(anyhow::anyhow!(
             "{name} says locking_type = {said}, and counts before it. --file {name} changes that one."
         ));
     }

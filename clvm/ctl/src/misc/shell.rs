@@ -57,7 +57,7 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
     match name {
         "version" | "--version" => t.print(&super::version(true)),
         "segtypes" => {
-            t.print(&SegmentType::creatable_names().map(|kind| format!("  {kind}\n")).collect::<String>())
+            t.print(&SegmentType::creatable_names().map(|kind| format!("  {kind}\n")).collect::<String>());
         }
         "formats" => t.print("  lvm2\n"),
         "tags" => {

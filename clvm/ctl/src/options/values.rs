@@ -43,9 +43,9 @@ pub fn check(takes: ArgumentType, text: &str) -> Result<(), Vec<String>> {
         ArgumentType::Size(unit) => match size(text, unit) {
             Ok((ValueSign::Less, _)) => Err(vec!["Size may not be negative.".to_owned()]),
             Ok(_) => Ok(()),
-            Err(why) => Err(vec![why]),
+            Err(why) => Err(vec![why.to_string()]),
         },
-        ArgumentType::SignedSize => size(text, 'm').map(|_| ()).map_err(|why| vec![why]),
+        ArgumentType::SignedSize => size(text, 'm').map(|_| ()).map_err(|why| vec![why.to_string()]),
         ArgumentType::Extents => extents(text).map(|_| ()).map_err(|why| why.into_iter().collect()),
         ArgumentType::Tag => {
             let is_uuid_char = |byte: u8| byte.is_ascii_alphanumeric() || b"_+.-/=!:&#".contains(&byte);
@@ -77,15 +77,28 @@ pub fn number(text: &str) -> Option<(ValueSign, u32)> {
     Some((sign, digits.parse().ok()?))
 }
 
+/// Why a size is invalid. The messages are lvm2's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SizeError {
+    #[error("Size requires number argument.")]
+    NoNumber,
+    #[error("Can't parse size argument.")]
+    InvalidUnit,
+    #[error("Size is not a multiple of 512.")]
+    PartialSector,
+    #[error("Size is too big (>=16EiB).")]
+    TooBig,
+}
+
 /// Parses a size such as `1.5g`, `8192s` or `4` into sectors. `usual` is the default unit.
 ///
 /// # Errors
-/// The size is invalid. The message is lvm2's.
-pub fn size(text: &str, usual: char) -> Result<(ValueSign, u64), String> {
+/// The size is invalid.
+pub fn size(text: &str, usual: char) -> Result<(ValueSign, u64), SizeError> {
     let (sign, rest) = signed(text);
     let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
     let Ok(number) = rest[..end].parse::<f64>() else {
-        return Err("Size requires number argument.".to_owned());
+        return Err(SizeError::NoNumber);
     };
     let unit = match rest[end..].to_ascii_lowercase().as_str() {
         "" => usual,
@@ -95,12 +108,12 @@ pub fn size(text: &str, usual: char) -> Result<(ValueSign, u64), String> {
             let letter = letters.next().unwrap_or_default();
             match letters.as_str() {
                 "" | "b" | "ib" if "skmgtpe".contains(letter) => letter,
-                _ => return Err("Can't parse size argument.".to_owned()),
+                _ => return Err(SizeError::InvalidUnit),
             }
         }
     };
     let sectors = match unit {
-        'b' if number % 512.0 != 0.0 => return Err("Size is not a multiple of 512.".to_owned()),
+        'b' if number % 512.0 != 0.0 => return Err(SizeError::PartialSector),
         'b' => number / 512.0,
         's' => number,
         other => {
@@ -111,7 +124,7 @@ pub fn size(text: &str, usual: char) -> Result<(ValueSign, u64), String> {
         }
     };
     if sectors >= SIZE_SECTORS_MAX {
-        return Err("Size is too big (>=16EiB).".to_owned());
+        return Err(SizeError::TooBig);
     }
     Ok((sign, sectors.ceil() as u64))
 }
@@ -169,7 +182,7 @@ mod tests {
             ("99999999999g", "Size is too big"),
             ("5b", "Size is not"),
         ] {
-            assert!(size(text, 'm').unwrap_err().starts_with(why), "{text}");
+            assert!(size(text, 'm').unwrap_err().to_string().starts_with(why), "{text}");
         }
     }
 

@@ -112,13 +112,11 @@ impl BackupSnapshot {
         state.needed = 0..share.layout.size_bytes.div_ceil(CHUNK_BYTES);
         state.share = Some(share.clone());
         let me = Arc::clone(self);
-        let body = move || me.copy(&share).unwrap_or_else(|why| me.spoil(&why));
+        let body = move || me.copy(&share).unwrap_or_else(|e| me.spoil(&e.words));
         let me = Arc::clone(self);
-        let thread = |name: &str| std::thread::Builder::new().name(name.into());
-        let both = thread("volume-snapshot")
-            .spawn(body)
-            .and_then(|_| thread("volume-stall").spawn(move || me.watch()));
-        both.map(drop).map_err(|e| VolumeError::new(format!("no thread for the snapshot: {e}")))
+        let both = task::detach("volume-snapshot", body)
+            .and_then(|()| task::detach("volume-stall", move || me.watch()));
+        both.map_err(|e| VolumeError::new(format!("no thread for the snapshot: {e}")))
     }
 
     /// Invalidates the snapshot if a copy stalls. This needs its own thread, because the copy thread and the reader may both hang
@@ -168,15 +166,15 @@ impl BackupSnapshot {
         before.callers.iter().for_each(ChannelNotifier::call);
     }
 
-    fn copy(&self, share: &NodeArea) -> Result<(), String> {
+    fn copy(&self, share: &NodeArea) -> Result<(), VolumeError> {
         let room = share.room.as_ref().map(|(_, room)| Arc::clone(room));
         let ways = SnapshotHandles::open(share.volume.ungated(), room)
-            .map_err(|e| format!("the volume cannot be opened: {e}"))?;
+            .map_err(|e| VolumeError::new(format!("the volume cannot be opened: {e}")))?;
         let mut known = SavedChunkIndex::new(share.layout);
         while let Some(chunks) = self.next() {
             let kept =
                 known.keep(share.area, &chunks, &mut |ask| ways.volume(ask), &mut |ask| ways.room(ask));
-            kept.map_err(|e| e.to_string())?;
+            kept.map_err(|e| VolumeError::new(e.to_string()))?;
             let mut state = lock(&self.state);
             (state.busy_since, state.fill) = (None, known.fill(share.area));
             chunks.iter().for_each(|chunk| _ = state.wanted.remove(chunk));

@@ -291,7 +291,8 @@ fn commands_wait_for_node_to_join_cluster() {
     let on_its_way = |pair: &NodePair| {
         let (_, volumes, line) = pair.nodes[0].clone();
         volumes.set_peer_nodes(None);
-        *pair.around[0].absence.lock().unwrap() = Some("this node has no quorum".into());
+        *pair.around[0].absence.lock().unwrap() =
+            Some(plinth_clvm_engine::JoinError::NoQuorum("no quorum".into()));
         *pair.around[0].meanwhile.lock().unwrap() =
             Some(Box::new(move || volumes.set_peer_nodes(Some(line))));
     };

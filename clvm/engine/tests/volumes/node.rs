@@ -16,7 +16,9 @@ use clvm_store::scanner::{DEVICE_SCAN_TIMEOUT, ScanResult, look};
 use clvm_volume::group::{CreateGroup, NewPv, create_group};
 use clvm_volume::{ChangeContext, ChangeResult};
 use plinth_clvm_engine::api::{ActivateRequest, ActiveVolume, CommitRequest, DeactivateRequest};
-use plinth_clvm_engine::{MaintenanceWorker, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost};
+use plinth_clvm_engine::{
+    HostError, JoinError, MaintenanceWorker, ReplicatedDevice, VolumeEngine, VolumeError, VolumeHost,
+};
 use reactor::BlockingDevice;
 use testkit::wait::wait_for_state;
 use world::TestDir;
@@ -36,7 +38,7 @@ pub struct MockVolumeHost {
     /// Runs the next time that the node waits for the other nodes or for a lock.
     pub meanwhile: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     /// If the node is in a cluster, the reason why the other nodes cannot be reached.
-    pub absence: Mutex<Option<String>>,
+    pub absence: Mutex<Option<JoinError>>,
 }
 
 impl MockVolumeHost {
@@ -52,18 +54,18 @@ impl VolumeHost for MockVolumeHost {
         self.stacked.lock().unwrap().clone()
     }
 
-    fn promised(&self) -> Result<Vec<String>, String> {
-        self.promised.lock().unwrap().clone().unwrap_or(Ok(Vec::new()))
+    fn promised(&self) -> Result<Vec<String>, HostError> {
+        self.promised.lock().unwrap().clone().unwrap_or(Ok(Vec::new())).map_err(HostError::from)
     }
 
-    fn meet(&self, patience: Duration) -> Result<bool, String> {
+    fn meet(&self, patience: Duration) -> Result<bool, JoinError> {
         if self.wait(patience) {
             return Ok(true);
         }
         self.absence.lock().unwrap().clone().map_or(Ok(false), Err)
     }
 
-    fn reserve(&self, name: &str, patience: Duration) -> Result<(), String> {
+    fn reserve(&self, name: &str, patience: Duration) -> Result<(), HostError> {
         self.wait(patience);
         let taken = self.taken.lock().unwrap().clone();
         if taken.as_ref().is_some_and(|part| name.contains(part)) {

@@ -59,11 +59,11 @@ pub enum RaidError {
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
+    base::bytes::le32(bytes, at).unwrap_or(0)
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..at + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
+    base::bytes::le64(bytes, at).unwrap_or(0)
 }
 
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {

@@ -1,0 +1,388 @@
+//! The threads that exchange tasks with the other nodes, and run those that they request.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::{Duration, Instant};
+
+use base::{NODES_MAX, NodeId, lock};
+use clvm_cluster::{
+    BroadcastAction, BroadcastId, Broadcaster, PENDING_REQUESTS_MAX, PROCESS_GROUP, VolumeTask,
+};
+use clvm_engine::{BootActivation, JoinError, VolumeEngine, VolumeError};
+use clvm_metadata::Uuid;
+use ha_engine::Group;
+use ha_locks::api::HeldLockRef;
+use ha_node::group::GroupEvent;
+
+use super::host::ClusterHost;
+use super::link::{DriverInput, NodeErrors, PEER_REPLY_TIMEOUT, RequestError, VolumeClusterLink};
+use super::peers::ClusterPeers;
+use crate::maintenance::Maintenance;
+
+/// The retry delay after a failure to join the group.
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The timeout for passing a message to the cluster thread.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+/// The capacity of the thread's input queue. Senders block while it is full.
+const INPUTS_MAX: usize = 1024;
+/// The capacity of a worker's queue: the number of tasks that all nodes together may have outstanding.
+const JOBS_MAX: usize = NODES_MAX * PENDING_REQUESTS_MAX;
+
+/// The handle of the cluster thread, which stops on drop.
+pub struct SharedVolumes {
+    link: Arc<VolumeClusterLink>,
+    thread: Option<task::Task<()>>,
+}
+
+impl SharedVolumes {
+    /// How long this node has been suspended, if it is.
+    pub fn suspended(&self) -> Option<Duration> {
+        lock(&self.link.suspended).map(|since| since.elapsed())
+    }
+
+    /// Reports that the node has joined its cluster. The volumes join the group as soon as the node is admitted.
+    pub fn notify_joined(&self) {
+        self.link.wake();
+    }
+
+    /// The link to the cluster. It can be used after the borrow of `self` has ended.
+    pub fn link(&self) -> Arc<VolumeClusterLink> {
+        Arc::clone(&self.link)
+    }
+}
+
+impl Drop for SharedVolumes {
+    fn drop(&mut self) {
+        self.link.send(DriverInput::Stop);
+        if let Some(thread) = self.thread.take()
+            && thread.join().is_none()
+        {
+            tracing::error!("the cluster's part of the volumes panicked");
+        }
+    }
+}
+
+/// Starts the threads that connect the node's volumes to its cluster as soon as it is in one.
+pub fn start(
+    host: Arc<dyn ClusterHost>,
+    volumes: &Arc<VolumeEngine>,
+    maintenance: &Arc<Maintenance>,
+) -> std::io::Result<SharedVolumes> {
+    let (inbox, inputs) = sync_channel(INPUTS_MAX);
+    let link = Arc::new(VolumeClusterLink {
+        host,
+        inbox,
+        group: RwLock::default(),
+        is_connected: AtomicBool::default(),
+        epoch: AtomicU64::default(),
+        claims: Mutex::default(),
+        handover_guard: Mutex::default(),
+        suspended: Mutex::new(Some(Instant::now())),
+        nodes: Mutex::default(),
+    });
+    let worker = |name: &str| -> std::io::Result<SyncSender<WorkerJob>> {
+        let (jobs, work) = sync_channel::<WorkerJob>(JOBS_MAX);
+        let (volumes, link) = (Arc::clone(volumes), Arc::clone(&link));
+        let maintenance = Arc::downgrade(maintenance);
+        let body = move || {
+            while let Ok(WorkerJob { epoch, position, task }) = work.recv() {
+                let Some((requester, task)) = task else {
+                    volumes.mark_holds_returned(position);
+                    continue;
+                };
+                if epoch != link.epoch.load(Ordering::Acquire) {
+                    continue;
+                }
+                let done = run_task(&volumes, position, task);
+                if let Some(maintenance) = maintenance.upgrade() {
+                    maintenance.update(&volumes);
+                }
+                match requester {
+                    Some(requester) => link.send(DriverInput::Done(requester, done)),
+                    None => done.unwrap_or_else(|e| tracing::error!("{e}")),
+                }
+            }
+        };
+        task::detach(name, body)?;
+        Ok(jobs)
+    };
+    let (boot_wakeups, wakeups) = sync_channel(1);
+    let (engine, maintenance) = (Arc::clone(volumes), Arc::downgrade(maintenance));
+    let body = move || {
+        let mut start = BootActivation::default();
+        while wakeups.recv().is_ok() {
+            if engine.run_boot_activation(&mut start)
+                && let Some(maintenance) = maintenance.upgrade()
+            {
+                maintenance.update(&engine);
+            }
+        }
+    };
+    task::detach("volumes-start", body)?;
+    let driver = SharedVolumesDriver {
+        boot_wakeups,
+        link: Arc::clone(&link),
+        volumes: Arc::clone(volumes),
+        machine: None,
+        position: 0,
+        outstanding: BTreeMap::new(),
+        pending_reloads: BTreeSet::new(),
+        suspend_jobs: worker("volumes-hold")?,
+        change_jobs: worker("volumes-change")?,
+    };
+    let thread = task::spawn("volumes-cluster", move || driver.run(&inputs))?;
+    Ok(SharedVolumes { link, thread: Some(thread) })
+}
+
+/// A job for one of the two worker threads.
+struct WorkerJob {
+    /// The group membership (`VolumeClusterLink::epoch`) during which the job was requested.
+    epoch: u64,
+    /// The job's position in the group's total order.
+    position: u64,
+    /// `None` is a marker, which means that all suspend tasks before `position` have been processed.
+    task: Option<(Option<BroadcastId>, VolumeTask)>,
+}
+
+/// Performs a task that another node requested.
+fn run_task(volumes: &VolumeEngine, position: u64, task: VolumeTask) -> Result<(), VolumeError> {
+    let uuid = |text: &str| text.parse::<Uuid>().map_err(|e| VolumeError::new(format!("{text}: {e}")));
+    match task {
+        VolumeTask::Suspend { group, volumes: names } => {
+            let names = names.iter().map(|name| uuid(name)).collect::<Result<Vec<Uuid>, VolumeError>>()?;
+            volumes.hold(uuid(&group)?, &names, position)
+        }
+        VolumeTask::Reload { group } => volumes.reload(uuid(&group)?, position),
+        VolumeTask::Activate { group, volumes: names } => volumes.activate_for_peer(&group, &names),
+        VolumeTask::Deactivate { group, volumes: names } => volumes.deactivate_for_peer(&group, &names),
+        VolumeTask::Copy { volume, step } => volumes.step(uuid(&volume)?, &step),
+    }
+}
+
+struct SharedVolumesDriver {
+    link: Arc<VolumeClusterLink>,
+    volumes: Arc<VolumeEngine>,
+    /// Set while this node is in the group.
+    machine: Option<(Broadcaster, Arc<Group>, NodeId)>,
+    /// The position of the last task in the group's total order.
+    position: u64,
+    /// This node's outstanding requests, with their deadlines.
+    outstanding: BTreeMap<u64, (SyncSender<Result<NodeErrors, RequestError>>, Instant)>,
+    /// Groups whose volumes stay suspended on other nodes until this node can send a reload.
+    pending_reloads: BTreeSet<String>,
+    suspend_jobs: SyncSender<WorkerJob>,
+    change_jobs: SyncSender<WorkerJob>,
+    /// Wakes the thread that looks for groups which have not been activated since the host booted.
+    boot_wakeups: SyncSender<()>,
+}
+
+impl SharedVolumesDriver {
+    fn run(mut self, inputs: &Receiver<DriverInput>) {
+        loop {
+            if self.machine.is_none() {
+                self.join();
+            }
+            let actions = match inputs.recv_timeout(JOIN_RETRY_DELAY) {
+                Ok(DriverInput::Event(event)) => self.handle_event(&event),
+                Ok(DriverInput::Request(task, reply_sender)) => self.request(&task, reply_sender),
+                Ok(DriverInput::Done(requester, result)) => self
+                    .machine
+                    .as_ref()
+                    .and_then(|(machine, ..)| machine.done(requester, result.map_err(|e| e.words)))
+                    .into_iter()
+                    .collect(),
+                Ok(DriverInput::Joined) | Err(RecvTimeoutError::Timeout) => Vec::new(),
+                Ok(DriverInput::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+            };
+            self.perform(actions);
+            self.fail_expired_requests();
+            if self.link.may_act() {
+                // One pending wakeup is enough.
+                let _ = self.boot_wakeups.try_send(());
+            }
+        }
+        self.disconnect();
+    }
+
+    /// Disconnects the volume engine from the other nodes.
+    fn disconnect(&self) {
+        self.link.is_connected.store(false, Ordering::Release);
+        self.volumes.set_peer_nodes(None);
+        self.link.set_group(None);
+    }
+
+    /// Joins the group if this node is in its cluster.
+    fn join(&mut self) {
+        let Some((member, group)) = self.link.host.join_group(PROCESS_GROUP) else { return };
+        let group = Arc::new(group);
+        let (reader, link) = (Arc::clone(&group), Arc::clone(&self.link));
+        let body = move || {
+            while let Some(event) = reader.next(Duration::MAX) {
+                link.send(DriverInput::Event(event));
+            }
+        };
+        if let Err(e) = task::detach("volumes-group", body) {
+            return tracing::error!("volumes of the cluster cannot be used: {e}");
+        }
+        let start = member.incarnation.0;
+        self.machine = Some((Broadcaster::new(member.node, start), Arc::clone(&group), member.node));
+        self.link.set_group(Some(group));
+    }
+
+    fn handle_event(&mut self, event: &GroupEvent) -> Vec<BroadcastAction> {
+        let Some((machine, group, me)) = &mut self.machine else { return Vec::new() };
+        let actions = machine.hear(event);
+        match event {
+            GroupEvent::Members(members) => {
+                *lock(&self.link.nodes) = (me.0, members.all.iter().map(|node| node.0).collect());
+                self.volumes.members_changed(&match (members.left.first(), members.joined.first()) {
+                    (Some(node), _) => format!("node {node} was lost"),
+                    (None, Some(incarnation)) => format!("node {} has joined the cluster", incarnation.node),
+                    (None, None) => "a node has left the cluster".to_owned(),
+                });
+            }
+            GroupEvent::Active { .. } => *lock(&self.link.suspended) = None,
+            GroupEvent::Suspended | GroupEvent::Evicted { .. } | GroupEvent::Ended { .. } => {
+                _ = lock(&self.link.suspended).get_or_insert_with(Instant::now);
+            }
+            _ => {}
+        }
+        match event {
+            GroupEvent::Active { .. } => {
+                self.link.set_group(Some(Arc::clone(group)));
+                self.volumes.set_peer_nodes(Some(Arc::new(ClusterPeers(Arc::clone(&self.link)))));
+                self.link.is_connected.store(true, Ordering::Release);
+                return actions.into_iter().chain(self.send_pending_updates()).collect();
+            }
+            GroupEvent::Ended { .. } => {
+                // Release everything that this node holds before dropping the group.
+                self.perform(actions);
+                self.link.set_group(None);
+                self.machine = None;
+                return Vec::new();
+            }
+            _ => {}
+        }
+        actions
+    }
+
+    /// Sends the pending reloads, so that other nodes resume the volumes that were left suspended.
+    fn send_pending_updates(&mut self) -> Vec<BroadcastAction> {
+        let Some((machine, ..)) = &mut self.machine else { return Vec::new() };
+        let mut actions = Vec::new();
+        self.pending_reloads.retain(|group| {
+            let request = machine.ask(&VolumeTask::Reload { group: group.clone() });
+            request.map(|(_, action)| actions.push(action)).is_err()
+        });
+        actions
+    }
+
+    fn request(
+        &mut self,
+        task: &VolumeTask,
+        reply_sender: SyncSender<Result<NodeErrors, RequestError>>,
+    ) -> Vec<BroadcastAction> {
+        let request = match &mut self.machine {
+            Some((machine, ..)) => machine.ask(task).map_err(RequestError::Rejected),
+            None => Err(RequestError::NotJoined(JoinError::NoCluster)),
+        };
+        match request {
+            Ok((number, action)) => {
+                self.outstanding.insert(number, (reply_sender, Instant::now() + PEER_REPLY_TIMEOUT));
+                vec![action]
+            }
+            Err(why) => {
+                if let (VolumeTask::Reload { group }, true) = (task, self.machine.is_some()) {
+                    self.pending_reloads.insert(group.clone());
+                }
+                // The requester is waiting for this reply.
+                let _ = reply_sender.try_send(Err(why));
+                Vec::new()
+            }
+        }
+    }
+
+    fn perform(&mut self, actions: Vec<BroadcastAction>) {
+        let mut actions = VecDeque::from(actions);
+        while let Some(action) = actions.pop_front() {
+            let Some((machine, group, me)) = &self.machine else { return };
+            match action {
+                BroadcastAction::Send(message) => {
+                    if let Err(e) = group.send(&message, SEND_TIMEOUT) {
+                        tracing::error!("volumes of the cluster: {e}");
+                    }
+                }
+                // The requesting node has already done its own part.
+                BroadcastAction::Do(Some(requester), _) if requester.node == *me => {
+                    actions.extend(machine.done(requester, Ok(())));
+                }
+                BroadcastAction::Do(requester, task) => actions.extend(self.dispatch(requester, task)),
+                BroadcastAction::Answered(number, errors) => {
+                    if let Some((reply_sender, _)) = self.outstanding.remove(&number) {
+                        // The requester may have stopped waiting.
+                        let _ = reply_sender.try_send(Ok(errors));
+                    }
+                }
+                BroadcastAction::GiveUp(why) => self.give_up(&why),
+            }
+        }
+    }
+
+    /// Queues a task for its worker thread. If that fails, returns the action that reports the failure.
+    fn dispatch(&mut self, requester: Option<BroadcastId>, task: VolumeTask) -> Option<BroadcastAction> {
+        self.position += 1;
+        let (epoch, position) = (self.link.epoch.load(Ordering::Acquire), self.position);
+        let is_reload = matches!(task, VolumeTask::Reload { .. });
+        let worker = if task.bypasses_change_lock() { &self.suspend_jobs } else { &self.change_jobs };
+        let refused = worker.try_send(WorkerJob { epoch, position, task: Some((requester, task)) }).err();
+        if is_reload {
+            // If the queue is full, the next marker covers this one.
+            let _ = self.suspend_jobs.try_send(WorkerJob { epoch, position, task: None });
+        }
+        let why = match refused? {
+            TrySendError::Full(_) => format!("{JOBS_MAX} tasks of other nodes wait here already"),
+            TrySendError::Disconnected(_) => "a thread of the volumes has ended".to_owned(),
+        };
+        tracing::error!("volumes of the cluster: {why}");
+        let (machine, ..) = self.machine.as_ref()?;
+        machine.done(requester?, Err(why))
+    }
+
+    /// Stops using the volumes and releases their locks, so that other nodes can use them without this node.
+    fn give_up(&mut self, why: &str) {
+        let Some((_, group, _)) = &self.machine else { return };
+        self.disconnect();
+        self.link.epoch.fetch_add(1, Ordering::AcqRel);
+        // The other nodes resume their volumes on their own once this node is fenced.
+        self.pending_reloads.clear();
+        self.volumes.give_up(why);
+        for claim in std::mem::take(&mut *lock(&self.link.claims)).into_values() {
+            // If the lockspace is lost, its locks are already gone.
+            if let Ok(manager) = self.link.manager() {
+                let (lockspace, lock) = claim.lock;
+                if let Err(e) = manager.unlock(&HeldLockRef { lockspace, lock, value: None }) {
+                    tracing::debug!("cannot release a volume lock after eviction: {e}");
+                }
+            }
+        }
+        *lock(&self.link.handover_guard) = None;
+        group.released();
+    }
+
+    /// Fails the requests whose deadline has passed, naming the nodes that have not replied.
+    fn fail_expired_requests(&mut self) {
+        let Some((machine, ..)) = &self.machine else { return };
+        let now = Instant::now();
+        let expired: Vec<u64> =
+            self.outstanding.iter().filter(|(_, (_, end))| *end <= now).map(|(number, _)| *number).collect();
+        for number in expired {
+            let missing = machine.missing(number);
+            if let Some((reply_sender, _)) = self.outstanding.remove(&number) {
+                // The requester may have stopped waiting.
+                let _ = reply_sender.try_send(Err(RequestError::TimedOut { missing }));
+            }
+        }
+    }
+}

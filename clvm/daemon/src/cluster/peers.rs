@@ -1,0 +1,138 @@
+//! The other nodes as the volume engine sees them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::lock;
+use clvm_cluster::{BackupStep, VolumeTask};
+use clvm_engine::{PeerNodes, VolumeError};
+use clvm_metadata::vg::Flags;
+use clvm_metadata::{LogicalVolume, Uuid, VolumeGroup};
+use ha_dlm::Mode;
+use ha_node::group::MESSAGE_BYTES_MAX;
+
+use super::link::{PEER_REPLY_TIMEOUT, VolumeClusterLink, VolumeLock};
+use super::locks::LockName;
+
+/// The maximum number of volumes that a suspend task can name, limited by the message size.
+const SUSPEND_VOLUMES_MAX: usize = MESSAGE_BYTES_MAX / 64;
+/// How long the daemon itself waits for a group's lock.
+const GROUP_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A lock that is released on drop.
+struct ClusterLockGuard(Arc<VolumeClusterLink>, (String, u64));
+
+impl Drop for ClusterLockGuard {
+    fn drop(&mut self) {
+        self.0.unlock(std::mem::take(&mut self.1));
+    }
+}
+
+/// The lockspace and name of a group's lock, or of the lock of one of its LVs. They match those of clvmd or lvmlockd.
+fn lock_names(group: &VolumeGroup, volume: Option<&LogicalVolume>) -> LockName {
+    let plain = |uuid: Uuid| uuid.to_string().replace('-', "");
+    let is_clvmd = group.flags.has(&Flags::CLUSTERED);
+    match (is_clvmd, volume) {
+        (true, None) => ("clvmd".into(), format!("V_{}", group.name)),
+        (true, Some(volume)) => ("clvmd".into(), plain(group.uuid) + &plain(volume.uuid)),
+        (false, None) => (format!("lvm_{}", group.name), "VGLK".into()),
+        (false, Some(volume)) => (format!("lvm_{}", group.name), volume.uuid.to_string()),
+    }
+}
+
+/// The `PeerNodes` implementation that the volume engine receives.
+pub struct ClusterPeers(pub Arc<VolumeClusterLink>);
+
+impl PeerNodes for ClusterPeers {
+    fn suspend(&self, group: Uuid, volumes: Vec<Uuid>) -> Result<(), VolumeError> {
+        // An empty list means all volumes.
+        let named = if volumes.len() > SUSPEND_VOLUMES_MAX { &[][..] } else { &volumes };
+        let volumes = named.iter().map(Uuid::to_string).collect();
+        match self.0.request(VolumeTask::Suspend { group: group.to_string(), volumes }) {
+            Ok(errors) if errors.is_empty() && self.0.wait_for_valid_lease() => Ok(()),
+            Ok(errors) => Err(VolumeError::new(errors.first().map_or_else(
+                || "this node may not act: its side of the cluster has no quorum".to_owned(),
+                |(node, why)| format!("node {node} cannot follow the change: {why}"),
+            ))),
+            Err(error) => Err(VolumeError::new(error.to_string())),
+        }
+    }
+
+    fn reload(&self, group: Uuid) -> Vec<String> {
+        self.0.broadcast_and_report(VolumeTask::Reload { group: group.to_string() })
+    }
+
+    fn activate(&self, group: &str, volumes: &[String]) -> Vec<String> {
+        self.0
+            .broadcast_and_report(VolumeTask::Activate { group: group.to_owned(), volumes: volumes.to_vec() })
+    }
+
+    fn deactivate(&self, group: &str, volumes: &[String]) -> Vec<String> {
+        self.0.broadcast_and_report(VolumeTask::Deactivate {
+            group: group.to_owned(),
+            volumes: volumes.to_vec(),
+        })
+    }
+
+    fn step(&self, volume: Uuid, step: BackupStep) -> Vec<String> {
+        self.0.broadcast_and_report(VolumeTask::Copy { volume: volume.to_string(), step })
+    }
+
+    fn nodes(&self) -> (u32, Vec<u32>) {
+        lock(&self.0.nodes).clone()
+    }
+
+    fn claim(
+        &self,
+        group: &VolumeGroup,
+        volume: &LogicalVolume,
+        is_exclusive: bool,
+    ) -> Result<Option<bool>, VolumeError> {
+        let (key, name) = ((group.uuid, volume.uuid), lock_names(group, Some(volume)));
+        let mode = |is_exclusive: bool| if is_exclusive { Mode::Ex } else { Mode::Cr };
+        let known = lock(&self.0.claims).get(&key).cloned();
+        let before = known.as_ref().map(|known| known.is_exclusive);
+        if before == Some(is_exclusive) {
+            return Ok(before);
+        }
+        let converted = known.map_or(Ok(None), |known| {
+            let modes = (mode(known.is_exclusive), mode(is_exclusive));
+            let is_held = self.0.convert(&name, known.lock.1, modes)?;
+            if !is_held {
+                lock(&self.0.claims).remove(&key);
+            }
+            Ok(is_held.then_some(known.lock))
+        });
+        let taken = converted.and_then(|lock| match lock {
+            Some(lock) => Ok(lock),
+            None => self.0.lock(&name, mode(is_exclusive), Duration::ZERO),
+        });
+        let taken = taken.map_err(|e: VolumeError| {
+            let message = format!("Logical volume {}/{} is {}", group.name, volume.name, e.words);
+            VolumeError { words: message, ..e }
+        })?;
+        lock(&self.0.claims).insert(key, VolumeLock { lock: taken, is_exclusive });
+        Ok(before)
+    }
+
+    fn release(&self, group: Uuid, volume: Uuid) {
+        if let Some(claim) = lock(&self.0.claims).remove(&(group, volume)) {
+            self.0.unlock(claim.lock);
+        }
+    }
+
+    fn alone(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+        let (lockspace, _) = lock_names(group, None);
+        let taken = self.0.lock(&(lockspace, format!("C_{}", group.uuid)), Mode::Ex, PEER_REPLY_TIMEOUT);
+        let taken =
+            taken.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
+        Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), taken)))
+    }
+
+    fn lock(&self, group: &VolumeGroup) -> Result<Box<dyn Send>, VolumeError> {
+        let taken = self.0.lock(&lock_names(group, None), Mode::Ex, GROUP_LOCK_TIMEOUT);
+        let taken =
+            taken.map_err(|e| VolumeError { words: format!("VG {} is {}", group.name, e.words), ..e })?;
+        Ok(Box::new(ClusterLockGuard(Arc::clone(&self.0), taken)))
+    }
+}

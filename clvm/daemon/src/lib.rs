@@ -1,0 +1,16 @@
+//! The volume subsystem of the node daemon. It runs the volume engine, serves its control socket operations, and does the work of
+//! clvmd: it connects the engine to the other nodes and to the lock manager.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod cluster;
+mod maintenance;
+mod placeholder;
+mod requests;
+mod status;
+mod volume_service;
+
+pub use cluster::{ClusterHost, ClusterMembership};
+pub use placeholder::run_placeholder;
+pub use requests::{OPERATIONS, READ_ONLY_OPERATIONS};
+pub use status::VolumeStatus;
+pub use volume_service::VolumeService;

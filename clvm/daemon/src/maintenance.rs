@@ -1,0 +1,33 @@
+//! Starts and stops the engine's background worker, which runs while any volume is active or awaited.
+
+use std::sync::{Arc, Mutex};
+
+use base::lock;
+use clvm_engine::{MaintenanceWorker, VolumeEngine};
+
+/// The background worker, if it is running.
+#[derive(Default)]
+pub struct Maintenance(Mutex<Option<MaintenanceWorker>>);
+
+impl Maintenance {
+    /// Runs the worker if there are volumes, and stops it otherwise.
+    pub fn update(&self, volumes: &Arc<VolumeEngine>) {
+        if volumes.is_idle() {
+            return self.stop();
+        }
+        let mut running = lock(&self.0);
+        if running.is_none() {
+            match volumes.start_background_worker() {
+                Ok(worker) => *running = Some(worker),
+                Err(e) => tracing::error!("nobody looks after the volumes, and moves do not end: {e}"),
+            }
+        }
+    }
+
+    /// Stops the worker and waits for it.
+    pub fn stop(&self) {
+        let worker = lock(&self.0).take();
+        // Drop it outside the lock, because it may be in the middle of a task.
+        drop(worker);
+    }
+}

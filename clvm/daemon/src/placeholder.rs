@@ -1,0 +1,64 @@
+//! The body of `clvmd` and `lvmlockd`: a process that locks nothing, and runs while the volumes are part of a cluster.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use base::Root;
+use clvm_engine::{JoinError, api};
+use control::CallError;
+use service::{PidFile, ShutdownReason, ShutdownReceiver, StartOptions};
+
+/// The poll interval.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for one poll. The daemon delays its reply if the node is about to be admitted.
+const POLL_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Runs the placeholder process, and returns its exit code. It waits at most `quorum_timeout` for quorum.
+pub fn run_placeholder(how: StartOptions<'_>, pid_file: &Path, quorum_timeout: Duration) -> i32 {
+    let ended = service::run(how, |service| {
+        let (root, ending) = (tool::root(), ShutdownReceiver::default());
+        wait(&root, quorum_timeout)?;
+        let _pid_file = PidFile::take(pid_file)?;
+        ending.serve_signals(|| {})?;
+        let teller = ending.teller();
+        task::detach("watch", move || teller.end(ShutdownReason::Failed(watch(&root))))?;
+        service.ready();
+        ending.wait()
+    });
+    let Err(e) = ended else { return 0 };
+    service::logging::complain(&format!("{}: {e:#}", how.name));
+    1
+}
+
+fn is_clustered(root: &Root) -> Result<bool, CallError> {
+    tool::request::<api::AwaitCluster>(root, &(), POLL_TIMEOUT)
+}
+
+/// Waits until the volumes are part of the cluster.
+fn wait(root: &Root, quorum_timeout: Duration) -> Result<()> {
+    let started = Instant::now();
+    loop {
+        match is_clustered(root) {
+            Ok(true) => return Ok(()),
+            Ok(false) => bail!(JoinError::NoCluster),
+            Err(CallError::Refused(_)) if started.elapsed() < quorum_timeout => {
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            Err(e) => bail!("{e}"),
+        }
+    }
+}
+
+/// Blocks until the volumes are no longer part of the cluster, and returns the reason. Losing quorum alone does not count.
+fn watch(root: &Root) -> String {
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        match is_clustered(root) {
+            // A slow daemon still holds its locks.
+            Ok(true) | Err(CallError::TimedOut { .. }) => {}
+            Ok(false) => return JoinError::NoCluster.to_string(),
+            Err(e) => return e.to_string(),
+        }
+    }
+}

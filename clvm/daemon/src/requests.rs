@@ -1,0 +1,105 @@
+//! The handlers of the control socket's volume operations.
+
+use base::Root;
+use clvm_backup::api::{Backup, Restore};
+use clvm_backup::serve;
+use clvm_engine::VolumeError;
+use clvm_engine::api::{self, StringList};
+use control::{ControlRequest, Done, Failure, Operation};
+use serde_json::Value;
+
+use crate::volume_service::VolumeService;
+
+/// All operations of the volume service.
+pub const OPERATIONS: &[&str] = &[
+    api::ListDevices::NAME,
+    api::ReadDevice::NAME,
+    api::WriteDevice::NAME,
+    api::Commit::NAME,
+    api::CommitZeroing::NAME,
+    api::ListOpenPvs::NAME,
+    api::Activate::NAME,
+    api::Deactivate::NAME,
+    api::ListVolumes::NAME,
+    api::SuspendedMillis::NAME,
+    api::AwaitCluster::NAME,
+    api::ListUnderlyingDevices::NAME,
+    Backup::NAME,
+    Restore::NAME,
+];
+
+/// The operations that read-only clients may use. Reporting commands must find the PVs and their groups, so these clients can read
+/// that metadata, but no data.
+pub const READ_ONLY_OPERATIONS: &[&str] = &[
+    api::ListDevices::NAME,
+    api::ListVolumes::NAME,
+    api::ReadDevice::NAME,
+    api::ListUnderlyingDevices::NAME,
+    api::ListOpenPvs::NAME,
+];
+
+fn failure(VolumeError { is_busy, words, .. }: VolumeError) -> Failure {
+    Failure::new(if is_busy { Failure::BUSY } else { api::REFUSED }, words)
+}
+
+impl VolumeService {
+    /// Handles one of [`OPERATIONS`].
+    ///
+    /// # Errors
+    /// The request is invalid or was refused, or the service has stopped.
+    pub fn handle(&self, root: &Root, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        let engine = self.engine().ok_or_else(|| Failure::new(api::REFUSED, "the node daemon ends"))?;
+        // Even a failed change may have activated or deactivated volumes.
+        let after_change = |result: Result<Vec<String>, VolumeError>| {
+            self.maintenance.update(&engine);
+            result.map_err(failure)
+        };
+        match request.op {
+            api::ListDevices::NAME => request.serve::<api::ListDevices>(|(), _| Ok(engine.devices())),
+            api::ListVolumes::NAME => request.serve::<api::ListVolumes>(|(), _| Ok(engine.list())),
+            api::ListOpenPvs::NAME => request.serve::<api::ListOpenPvs>(|(), _| {
+                Ok(engine.open_pvs().into_iter().map(|(pv, name)| (pv.to_string(), name)).collect())
+            }),
+            api::SuspendedMillis::NAME => request.serve::<api::SuspendedMillis>(|(), _| {
+                Ok(self.suspended().map(|time| time.as_millis() as u64))
+            }),
+            api::AwaitCluster::NAME => {
+                request.serve::<api::AwaitCluster>(|(), _| engine.is_together().map_err(failure))
+            }
+            api::ListUnderlyingDevices::NAME => request
+                .serve::<api::ListUnderlyingDevices>(|(group, volume), _| Ok(engine.below(&group, &volume))),
+            api::ReadDevice::NAME => request.serve::<api::ReadDevice>(|range, request| {
+                let read = if request.is_read_only_client {
+                    engine.read_metadata(&range)
+                } else {
+                    engine.read(&range)
+                };
+                read.map_err(failure)
+            }),
+            api::WriteDevice::NAME => request.serve::<api::WriteDevice>(|range, _| {
+                engine.write(&range).map(|()| Done {}).map_err(failure)
+            }),
+            api::Commit::NAME => {
+                request.serve::<api::Commit>(|commit, _| after_change(engine.commit(&commit)).map(StringList))
+            }
+            api::CommitZeroing::NAME => request.serve::<api::CommitZeroing>(|change, _| {
+                after_change(engine.commit_zeroing(&change.commit, &change.zero)).map(StringList)
+            }),
+            api::Activate::NAME => request.serve::<api::Activate>(|volumes, _| {
+                let result = engine.activate_cluster_wide(&volumes);
+                self.maintenance.update(&engine);
+                result.map(|()| Done {}).map_err(failure)
+            }),
+            api::Deactivate::NAME => request.serve::<api::Deactivate>(|volumes, _| {
+                after_change(engine.deactivate_cluster_wide(&volumes)).map(StringList)
+            }),
+            Backup::NAME => request.serve::<Backup>(|job, request| {
+                after_change(serve::backup(&engine, root, &job, &mut |socket| request.tell(socket)))
+            }),
+            Restore::NAME => request.serve::<Restore>(|job, request| {
+                after_change(serve::restore(&engine, root, &job, &mut |socket| request.tell(socket)))
+            }),
+            _ => Err(request.unknown()),
+        }
+    }
+}
