@@ -38,7 +38,6 @@ mod read_only;
 pub(crate) mod remotes;
 mod replicas;
 mod services;
-mod shared_volumes;
 mod shutdown;
 pub(crate) mod status;
 mod subsystem;
