@@ -63,7 +63,7 @@ impl CommandSession<'_, '_> {
             };
             // The scan that follows reports an unresponsive daemon.
             let registered =
-                registered.get_or_insert_with(|| tool::view(&root, api::DEVICES).unwrap_or_default());
+                registered.get_or_insert_with(|| tool::query::<api::ListDevices>(&root).unwrap_or_default());
             match registered.iter().any(|device| device.name == name) {
                 true if filters.iter().all(|filter| filter.accepts(&[name])) => Some(name.to_owned()),
                 // The path of a logical volume stays as it is: the operand may mean the volume.
@@ -105,7 +105,7 @@ impl CommandSession<'_, '_> {
         };
         if let DaemonState::Silent(why) = &daemon {
             if crate::inaccessible_vgs::is_leaving(self) {
-                return Err(crate::activate::deactivation_error(why));
+                return Err(daemon::deactivation_error(why));
             }
             self.warn(&format!("WARNING: Nobody knows which volumes are active: {why}."));
         }
@@ -120,7 +120,8 @@ impl CommandSession<'_, '_> {
         let mut looked = self.read(devices.clone());
         if !looked.duplicates.is_empty() && !active.is_empty() {
             // An older daemon does not support this query. The duplicates then stay unresolved, so more operations are refused.
-            let open: BTreeMap<String, String> = tool::view(&self.t.root, api::OPEN_PVS).unwrap_or_default();
+            let open: BTreeMap<String, String> =
+                tool::query::<api::ListOpenPvs>(&self.t.root).unwrap_or_default();
             self.rules.in_use =
                 open.into_iter().filter_map(|(pv, name)| Some((pv.parse().ok()?, name))).collect();
             looked = self.read(devices);
@@ -203,23 +204,6 @@ impl CommandSession<'_, '_> {
             }
         }
         Ok(selection)
-    }
-
-    /// Closes the attachments that were read. A hung attachment stays open, because closing it could block.
-    pub fn close_attached(&self, looked: &ScanResult) {
-        let hangs = |name: &str| {
-            looked
-                .remarks
-                .iter()
-                .any(|remark| matches!(remark, ScanWarning::Silent(silent, _) if silent == name))
-        };
-        for device in &looked.devices {
-            if device.identity().is_some_and(|id| self.attached.presents(id).is_some())
-                && !hangs(device.name())
-            {
-                device.close();
-            }
-        }
     }
 
     /// Refuses a VG with a PV that appears on two disks, unless lvm.conf allows it. `action` names the operation in the message.

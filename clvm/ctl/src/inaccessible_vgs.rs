@@ -3,15 +3,16 @@
 use clvm_engine::api::{self, DeactivateRequest};
 use control::{CallError, Failure};
 
-use crate::activate::ActivateArg;
+use crate::activation_options::ActivateArg;
 use crate::daemon::CHANGE_TIMEOUT;
+use crate::options::{changes_lv_metadata, changes_vg_metadata};
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// Whether the command only deactivates volumes.
 pub fn is_leaving(session: &CommandSession<'_, '_>) -> bool {
     let changes = match session.command.name {
-        "vgchange" => crate::vg::change::has_changes(&session.given),
-        "lvchange" => crate::lv::change::has_changes(&session.given),
+        "vgchange" => changes_vg_metadata(&session.given),
+        "lvchange" => changes_lv_metadata(&session.given),
         _ => true,
     };
     !changes && ActivateArg::of(session) == Some(ActivateArg::Inactive) && !session.is_test()
@@ -24,8 +25,8 @@ pub fn leave(session: &mut CommandSession<'_, '_>, group: &str, lv: Option<&str>
     }
     let volumes = lv.map(str::to_owned).into_iter().collect();
     let wish = DeactivateRequest { group: group.to_owned(), volumes, is_local: true, is_lost: true };
-    match session.t.ask::<serde_json::Value>(api::DEACTIVATE, &wish, CHANGE_TIMEOUT) {
-        Ok(left) if left.as_array().is_some_and(|left| !left.is_empty()) => {
+    match tool::request::<api::Deactivate>(&session.t.root, &wish, CHANGE_TIMEOUT) {
+        Ok(left) if !left.0.is_empty() => {
             if lv.is_none() {
                 session.say(&format!("0 logical volume(s) in volume group \"{group}\" now active"));
             }

@@ -17,9 +17,10 @@ use ha_locks::api::{
 use ha_locks::waiter::{LivenessPipes, PollResult, Waiter};
 use serde::Deserialize;
 
-use crate::activate::is_activated_per_node;
+use crate::activation_options::is_activated_per_node;
 use crate::inaccessible_vgs;
 use crate::inventory::Inventory;
+use crate::operands::confirm_selection;
 use crate::session::{CommandError, CommandResult, CommandSession};
 
 /// A node that is suspended for longer than this has lost quorum.
@@ -163,7 +164,7 @@ impl CommandSession<'_, '_> {
     fn needs_cluster(&self) -> bool {
         let given = &self.given;
         let has_imported_disk = || {
-            let devices: Result<Vec<api::CandidateDevice>, _> = tool::view(&self.t.root, api::DEVICES);
+            let devices = tool::query::<api::ListDevices>(&self.t.root);
             let is_imported = |name: &String| {
                 name.starts_with("/dev/disk/by-id/")
                     && devices
@@ -268,7 +269,7 @@ impl CommandSession<'_, '_> {
             world = self.look()?;
         }
         if let Some(selected) = self.selected.take() {
-            selected.confirm(self, &world)?;
+            confirm_selection(&selected, self, &world)?;
         }
         Ok((locks, world))
     }
@@ -326,7 +327,8 @@ impl CommandSession<'_, '_> {
     /// Returns why there is no quorum, if the node has been suspended for longer than a membership change takes. Commands do not
     /// wait in that case.
     pub fn lost_quorum(&self) -> Option<String> {
-        let suspended: Option<u64> = self.t.ask(api::SUSPENDED, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
+        let suspended =
+            tool::request::<api::SuspendedMillis>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
         suspended
             .filter(|ms| Duration::from_millis(*ms) >= SUSPENSION_TIMEOUT)
             .and_then(|_| self.lacks_quorum())

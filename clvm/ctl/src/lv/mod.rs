@@ -4,7 +4,6 @@ pub mod change;
 mod check_size;
 pub mod convert;
 pub mod create;
-pub mod create_kind;
 pub mod display;
 mod recovery_rate;
 pub mod remove;
@@ -17,9 +16,9 @@ mod wipe;
 use clvm_metadata::vg::{Allocation, Flags};
 
 use crate::inventory::{Inventory, VgView};
-use crate::operands::{ResolvedOperands, SelectedObjects, lvs, plain, split};
+use crate::operands::{ResolvedOperands, lvs, plain, split};
 use crate::report::{self, ReportKind};
-use crate::session::{CommandError, CommandResult, CommandSession};
+use crate::session::{CommandError, CommandResult, CommandSession, SelectedObjects};
 
 /// VG names, each with the names of some of its LVs.
 type LvNamesByVg = Vec<(String, Vec<String>)>;
@@ -121,7 +120,7 @@ pub fn scan(session: &mut CommandSession<'_, '_>) -> CommandResult {
         }
         for at in view.sort_in_lvm2_order((0..group.lvs.len()).collect()) {
             let (lv, is_visible) = (&group.lvs[at], view.visible[at]);
-            let is_naming = lv.segments.first().is_some_and(|segment| segment.type_name() == "snapshot");
+            let is_naming = lv.segments.first().is_some_and(|segment| segment.descriptor().is_link);
             if !is_visible && (is_naming || !session.given.has("all")) {
                 continue;
             }

@@ -1,6 +1,6 @@
 //! `lvextend`, `lvreduce` and `lvresize`
 
-use clvm_metadata::vg::{Segment, SegmentKind};
+use clvm_metadata::vg::{Segment, SegmentKind, SegmentType};
 use clvm_metadata::{LogicalVolume, SECTOR_BYTES, VolumeGroup};
 use clvm_volume::autoextend::AutoextendPolicy;
 use clvm_volume::pv_selection::PvSelection;
@@ -66,7 +66,7 @@ fn run(session: &mut CommandSession<'_, '_>, way: ResizeDirection) -> CommandRes
         targets.push((name, wish));
     }
     if let Some(size) = session.given.value("poolmetadatasize") {
-        let (sign, sectors) = options::size(size, 'm').map_err(CommandError::failed)?;
+        let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
         targets.push((
             pool_metadata(group, lv)?.name.clone(),
             RequestedSize { sign, amount: SizeSpec::Sectors(sectors) },
@@ -124,7 +124,7 @@ impl FsPolicy {
         };
         let is_store = clvm_volume::snapshot::snapshot_of_cow_store(group, &lv.name).is_some();
         let kind = if is_store { "snapshot" } else { lv.segments.first().map_or("", Segment::type_name) };
-        if !["snapshot", "thin-pool", "zero", "error"].contains(&kind) {
+        if SegmentType::named(kind).resizes_file_system {
             return policy;
         }
         if policy == FsPolicy::Resize {
@@ -303,7 +303,7 @@ fn wish(
 ) -> CommandResult<Option<RequestedSize>> {
     let given = &session.given;
     if let Some(size) = given.value("size") {
-        let (sign, sectors) = options::size(size, 'm').map_err(CommandError::failed)?;
+        let (sign, sectors) = options::size(size, 'm').map_err(|e| CommandError::failed(e.to_string()))?;
         return Ok(Some(RequestedSize { sign, amount: SizeSpec::Sectors(sectors) }));
     }
     if let Some(text) = given.value("extents") {

@@ -1,9 +1,10 @@
 //! `lvm`: runs one command, or an interactive shell.
 
+use clvm_metadata::vg::SegmentType;
 use tool::Terminal;
 
 use crate::commands::COMMANDS;
-use crate::lv::create::{CREATABLE_TYPE_COUNT, SEGMENT_TYPES};
+use crate::dispatch;
 
 /// The maximum length of an input line.
 const LINE_BYTES_MAX: u64 = 64 << 10;
@@ -55,15 +56,12 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
     let name = words[0].as_str();
     match name {
         "version" | "--version" => t.print(&super::version(true)),
-        "segtypes" => t.print(
-            &SEGMENT_TYPES[..CREATABLE_TYPE_COUNT]
-                .iter()
-                .map(|kind| format!("  {kind}\n"))
-                .collect::<String>(),
-        ),
+        "segtypes" => {
+            t.print(&SegmentType::creatable_names().map(|kind| format!("  {kind}\n")).collect::<String>());
+        }
         "formats" => t.print("  lvm2\n"),
         "tags" => {
-            return crate::from_host_settings(words, t, |session| {
+            return dispatch::from_host_settings(words, t, |session| {
                 clvm_store::volume_lists::host_tags(&session.conf).join(",")
             });
         }
@@ -75,17 +73,20 @@ fn one(words: &[String], t: &mut Terminal<'_>) -> i32 {
                 .for_each(|command| text.push_str(&format!("  {:<15} {}\n", command.name, command.about)));
             t.print(&text);
         }
-        "help" => return crate::run(&[words[1].clone(), "--help".to_owned()], t),
+        "help" => return dispatch::run(&[words[1].clone(), "--help".to_owned()], t),
         "systemid" => {
-            return crate::from_host_settings(words, t, |session| {
+            return dispatch::from_host_settings(words, t, |session| {
                 format!("system ID: {}", session.system_id().unwrap_or_default())
             });
         }
         "config" | "dumpconfig" => {
             let rest = words.iter().skip(1).cloned();
-            return crate::run(&std::iter::once("lvmconfig".to_owned()).chain(rest).collect::<Vec<_>>(), t);
+            return dispatch::run(
+                &std::iter::once("lvmconfig".to_owned()).chain(rest).collect::<Vec<_>>(),
+                t,
+            );
         }
-        _ if crate::commands::find(name).is_some() => return crate::run(words, t),
+        _ if crate::commands::find(name).is_some() => return dispatch::run(words, t),
         _ => {
             t.complain("  No such command.  Try 'lvm help'.\n");
             return 2;
