@@ -53,7 +53,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 pub(crate) fn new_name(prefix: &str) -> std::io::Result<String> {
     let mut random = [0u8; 6];
     rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
-    Ok(random.iter().fold(format!("{prefix}:"), |name, byte| format!("{name}{byte:02x}")))
+    Ok(format!("{prefix}:{}", base::hex::encode(&random)))
 }
 
 fn wrong(t: &mut Terminal<'_>, text: &str) -> i32 {

@@ -10,6 +10,7 @@ pub mod db;
 pub mod exit_code;
 mod iname;
 mod iscsiadm;
+pub mod operations;
 pub mod session_params;
 pub mod startup;
 

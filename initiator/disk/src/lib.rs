@@ -11,7 +11,7 @@ mod scan;
 
 pub use api::*;
 pub use disk::Disk;
-pub use scan::{LunScan, ScanResult};
+pub use scan::{LunScan, ScanError, ScanResult};
 
 #[cfg(test)]
 mod tests;

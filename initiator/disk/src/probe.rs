@@ -67,6 +67,15 @@ pub(crate) enum ProbeFailure {
     Refused(String),
 }
 
+/// Why a LUN's reported capacity is unusable.
+#[derive(Debug, thiserror::Error)]
+enum GeometryError {
+    #[error("blocks of {0} bytes; a power of two from 512 to 65536 would do")]
+    BlockSize(u32),
+    #[error("{0} blocks are too many")]
+    TooManyBlocks(u64),
+}
+
 /// The unit attentions that a probe received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProbeAttentions {
@@ -358,7 +367,7 @@ impl LunProbe {
         } else {
             self.identification.designator.clone()
         };
-        let geometry = self.geometry().map_err(ProbeFailure::Refused)?;
+        let geometry = self.geometry().map_err(|e| ProbeFailure::Refused(e.to_string()))?;
         let block = u64::from(geometry.logical_block_bytes);
         let bytes = |blocks: u64| blocks.saturating_mul(block);
         let provisioned = self.capacity.is_some_and(|c| c.provisioned);
@@ -394,7 +403,7 @@ impl LunProbe {
         })
     }
 
-    fn geometry(&self) -> Result<Geometry, String> {
+    fn geometry(&self) -> Result<Geometry, GeometryError> {
         // The default if there is no medium, or if the path does not report a size yet.
         let nothing = Capacity {
             blocks: 0,
@@ -406,12 +415,10 @@ impl LunProbe {
         let c = self.capacity.unwrap_or(nothing);
         let block = c.block_bytes;
         if !block.is_power_of_two() || !(512..=65536).contains(&block) {
-            return Err(format!("blocks of {block} bytes; a power of two from 512 to 65536 would do"));
+            return Err(GeometryError::BlockSize(block));
         }
-        let size_bytes = c
-            .blocks
-            .checked_mul(u64::from(block))
-            .ok_or_else(|| format!("{} blocks are too many", c.blocks))?;
+        let size_bytes =
+            c.blocks.checked_mul(u64::from(block)).ok_or(GeometryError::TooManyBlocks(c.blocks))?;
         Ok(Geometry {
             size_bytes,
             logical_block_bytes: block,

@@ -24,6 +24,29 @@ pub struct ScanResult {
     pub reset: Vec<u64>,
 }
 
+/// Why a session's LUNs cannot be listed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScanError {
+    /// The session was lost during the scan.
+    #[error("the session was lost")]
+    SessionLost,
+    /// REPORT LUNS timed out.
+    #[error("REPORT LUNS was not answered in time")]
+    TimedOut,
+    /// The reply to REPORT LUNS has no LUN list.
+    #[error("REPORT LUNS: an answer without content")]
+    EmptyReply,
+    /// The last retry of REPORT LUNS was aborted.
+    #[error("REPORT LUNS: it was aborted")]
+    Aborted,
+    /// The last retry ended with CHECK CONDITION.
+    #[error("REPORT LUNS: {0}")]
+    Sense(Sense),
+    /// The last retry ended with another status.
+    #[error("REPORT LUNS: {0:?}")]
+    Status(Status),
+}
+
 /// The allocation length of the first REPORT LUNS, enough for 511 LUNs.
 const LIST_BYTES: usize = 4096;
 const LIST_BYTES_MAX: usize = 8 + 8 * LUNS_PER_TARGET_MAX;
@@ -43,7 +66,7 @@ pub struct LunScan {
     luns: VecDeque<u64>,
     probe: Option<LunProbe>,
     listed: bool,
-    end: Option<Result<ScanResult, String>>,
+    end: Option<Result<ScanResult, ScanError>>,
     found: ScanResult,
 }
 
@@ -113,9 +136,9 @@ impl LunScan {
 
     fn list(&mut self, cx: &DiskContext<'_>, completed: &CompletedCommand) {
         let (status, sense) = match &completed.outcome {
-            CommandOutcome::Lost { .. } => return self.fail("the session was lost"),
-            CommandOutcome::Aborted => return self.again(cx, REPORT_LUNS_RETRY_DELAY, "it was aborted"),
-            CommandOutcome::TimedOut => return self.fail("REPORT LUNS was not answered in time"),
+            CommandOutcome::Lost { .. } => return self.fail(ScanError::SessionLost),
+            CommandOutcome::Aborted => return self.again(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Aborted),
+            CommandOutcome::TimedOut => return self.fail(ScanError::TimedOut),
             CommandOutcome::Answered { status, sense, .. } => (*status, Sense::parse(sense)),
         };
         match (status, sense.key) {
@@ -124,28 +147,28 @@ impl LunScan {
                     self.list_bytes = all.min(LIST_BYTES_MAX);
                 }
                 Some((luns, _)) => self.begin(luns),
-                None => self.fail("REPORT LUNS: an answer without content"),
+                None => self.fail(ScanError::EmptyReply),
             },
             // Devices older than SPC-3 need not support the command. They have one LUN.
             (Status::CheckCondition, SenseKey::IllegalRequest) => self.begin(vec![0]),
             (Status::CheckCondition, SenseKey::UnitAttention) => {
-                self.again(cx, Duration::ZERO, &sense.to_string());
+                self.again(cx, Duration::ZERO, ScanError::Sense(sense));
             }
-            (Status::CheckCondition, _) => self.again(cx, REPORT_LUNS_RETRY_DELAY, &sense.to_string()),
-            _ => self.again(cx, REPORT_LUNS_RETRY_DELAY, &format!("{status:?}")),
+            (Status::CheckCondition, _) => self.again(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Sense(sense)),
+            _ => self.again(cx, REPORT_LUNS_RETRY_DELAY, ScanError::Status(status)),
         }
     }
 
-    fn again(&mut self, cx: &DiskContext<'_>, pause: Duration, why: &str) {
+    fn again(&mut self, cx: &DiskContext<'_>, pause: Duration, error: ScanError) {
         self.retries += 1;
         self.not_before = cx.now + pause;
         if self.retries > RETRIES_MAX {
-            self.fail(&format!("REPORT LUNS: {why}"));
+            self.fail(error);
         }
     }
 
-    fn fail(&mut self, why: &str) {
-        self.end = Some(Err(why.to_owned()));
+    fn fail(&mut self, error: ScanError) {
+        self.end = Some(Err(error));
     }
 
     fn begin(&mut self, mut luns: Vec<u64>) {
@@ -175,14 +198,14 @@ impl LunScan {
         match probe.result() {
             Ok(info) => self.found.units.push(info),
             Err(ProbeFailure::Absent) => {}
-            Err(ProbeFailure::Lost) => return self.fail("the session was lost"),
+            Err(ProbeFailure::Lost) => return self.fail(ScanError::SessionLost),
             Err(ProbeFailure::Refused(why)) => self.found.failed.push((lun, why)),
         }
         self.next_unit();
     }
 
     /// Takes the result once the scan has finished: the LUNs found, or the reason why the target could not list them.
-    pub fn finish(&mut self) -> Option<Result<ScanResult, String>> {
+    pub fn finish(&mut self) -> Option<Result<ScanResult, ScanError>> {
         self.end.take()
     }
 }

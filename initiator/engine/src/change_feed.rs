@@ -27,7 +27,7 @@ impl ChangeFeed {
     pub fn start(watch: impl Fn(DiskChange) + Send + Sync + 'static) -> io::Result<Arc<ChangeFeed>> {
         let feed = Arc::new(ChangeFeed::default());
         let mine = Arc::clone(&feed);
-        std::thread::Builder::new().name("disk-watcher".into()).spawn(move || {
+        task::detach("disk-watcher", move || {
             while let Some(change) = mine.next() {
                 watch(change);
             }

@@ -69,8 +69,9 @@ fn credentials(connect: &ConnectParams) -> Result<ChapCredentials, InitiatorErro
         ));
     }
     let algorithm = |name: &String| {
-        let right = |names: String| invalid(format!("CHAP algorithm {name}: {names} would be right"));
-        Algorithm::from_name(name).map_err(right)
+        Algorithm::from_name(name).ok_or_else(|| {
+            invalid(format!("CHAP algorithm {name}: {} would be right", Algorithm::valid_names()))
+        })
     };
     Ok(ChapCredentials {
         initiator: connect.account.as_ref().map(account),

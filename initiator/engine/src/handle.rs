@@ -309,7 +309,11 @@ impl Initiator {
             }
             waiting
         });
-        for (sid, target, answered) in asked.unwrap_or_default() {
+        let waiting = asked.unwrap_or_else(|error| {
+            tracing::warn!("cannot log out of the iSCSI sessions: {error}");
+            Vec::new()
+        });
+        for (sid, target, answered) in waiting {
             match wait(&answered, end.saturating_duration_since(Instant::now())) {
                 // A leftover marker would cause a needless reset of the target's LUNs.
                 Some(_) => drop(self.forget(target)),

@@ -5,7 +5,6 @@
 //! the marker.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -94,10 +93,7 @@ impl MarkersGuard<'_> {
 
 /// Hashes a target name, because it can be too long for a file name or contain invalid characters.
 fn file_name(target: &str) -> String {
-    Sha256::digest(target.as_bytes()).iter().take(16).fold(String::new(), |mut name, byte| {
-        let _ = write!(name, "{byte:02x}");
-        name
-    })
+    base::hex::encode(&Sha256::digest(target.as_bytes())[..16])
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ pub(crate) fn look_up(host: String, port: u16, then: impl FnOnce(LookupResult) +
         });
     };
     // If the thread cannot start, `then` is dropped, which a waiting caller sees as a disconnected channel.
-    if let Err(e) = std::thread::Builder::new().name("host-lookup".into()).spawn(body) {
+    if let Err(e) = task::detach("host-lookup", body) {
         tracing::error!("no thread for looking up a host name: {e}");
     }
 }

@@ -33,9 +33,6 @@ const IGNORED_KEYS: &[&str] = &[
     "node.conn[0].tcp.congestion_control",
 ];
 
-/// The maximum edit distance at which a key counts as a misspelling.
-const EDIT_DISTANCE_MAX: usize = 3;
-
 impl IscsidConf {
     /// Parses the file's text. Unknown keys are skipped and reported, because they may belong to another version. Invalid values
     /// are errors, because a misspelled `CHAP` must not result in a login without authentication.
@@ -76,23 +73,8 @@ impl IscsidConf {
 fn unknown(key: &str) -> String {
     let (node, discovery) = (NodeRecord::default(), DiscoveryRecord::default());
     let own = node.entries().into_iter().chain(discovery.entries()).map(|e| e.key);
-    let close = own.chain(IGNORED_KEYS.iter().copied()).map(|k| (edit_distance(key, k), k)).min();
-    match close.filter(|(edit_distance, _)| *edit_distance <= EDIT_DISTANCE_MAX) {
-        Some((_, meant)) => format!("there is no setting {key}; is {meant} meant?"),
+    match base::nearest(key, own.chain(IGNORED_KEYS.iter().copied())) {
+        Some(meant) => format!("there is no setting {key}; is {meant} meant?"),
         None => format!("there is no setting {key}: the line has no effect"),
     }
-}
-
-/// Returns the edit distance between two words.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.bytes().enumerate() {
-        let mut before = std::mem::replace(&mut row[0], i + 1);
-        for (j, y) in b.bytes().enumerate() {
-            let changed = before + usize::from(x != y);
-            before = row[j + 1];
-            row[j + 1] = changed.min(before + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
 }

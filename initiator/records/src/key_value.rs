@@ -65,17 +65,30 @@ pub fn lines<'a>(text: &'a str, own: &'a str) -> impl Iterator<Item = Result<Key
     })
 }
 
-fn split(line: &str) -> Result<(&str, &str), &'static str> {
+/// Why a line is not `key = value`. The message follows the quoted line.
+#[derive(Debug, thiserror::Error)]
+enum MalformedLine {
+    #[error("is too long")]
+    TooLong,
+    #[error("has no `=`")]
+    NoEqualsSign,
+    #[error("has no key of one word")]
+    InvalidKey,
+    #[error("has a key of more than 127 or a value of more than 255 bytes")]
+    FieldTooLong,
+}
+
+fn split(line: &str) -> Result<(&str, &str), MalformedLine> {
     if line.len() > LINE_BYTES_MAX {
-        return Err("is too long");
+        return Err(MalformedLine::TooLong);
     }
-    let (key, value) = line.split_once('=').ok_or("has no `=`")?;
+    let (key, value) = line.split_once('=').ok_or(MalformedLine::NoEqualsSign)?;
     let (key, value) = (key.trim_end(), value.trim_start());
     if key.is_empty() || key.contains(char::is_whitespace) {
-        return Err("has no key of one word");
+        return Err(MalformedLine::InvalidKey);
     }
     if key.len() > KEY_BYTES_MAX || value.len() > VALUE_BYTES_MAX {
-        return Err("has a key of more than 127 or a value of more than 255 bytes");
+        return Err(MalformedLine::FieldTooLong);
     }
     Ok((key, value))
 }

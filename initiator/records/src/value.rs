@@ -261,7 +261,8 @@ impl RecordValue for ChapAlgorithms {
     fn set(&mut self, text: &str) -> Result<(), ValueError> {
         let mut list = Vec::new();
         for word in text.split([',', ' ']).filter(|w| !w.is_empty()) {
-            let one = Algorithm::from_name(word).map_err(|names| {
+            let one = Algorithm::from_name(word).ok_or_else(|| {
+                let names = Algorithm::valid_names();
                 ValueError(format!("a list by commas of {names}; {word:?} is none of them"))
             })?;
             if list.contains(&one) {

@@ -1,23 +1,9 @@
 //! Reads big-endian fields from a device's data. A field beyond the end of the data is `None`.
 
+pub(crate) use base::bytes::{be16, be32, be64};
+
 pub(crate) fn u8_at(b: &[u8], at: usize) -> Option<u8> {
     b.get(at).copied()
-}
-
-fn array<const N: usize>(b: &[u8], at: usize) -> Option<[u8; N]> {
-    b.get(at..at.checked_add(N)?)?.try_into().ok()
-}
-
-pub(crate) fn be16(b: &[u8], at: usize) -> Option<u16> {
-    array(b, at).map(u16::from_be_bytes)
-}
-
-pub(crate) fn be32(b: &[u8], at: usize) -> Option<u32> {
-    array(b, at).map(u32::from_be_bytes)
-}
-
-pub(crate) fn be64(b: &[u8], at: usize) -> Option<u64> {
-    array(b, at).map(u64::from_be_bytes)
 }
 
 /// Returns a page up to the end given by its length field, which has `width` bytes at `at` and counts the bytes that follow it.

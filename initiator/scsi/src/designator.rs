@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn naa_derived_from_scsi_id_matches_plinth_target() {
-        let hex = |naa: [u8; 16]| naa.iter().map(|b| format!("{b:02x}")).collect::<String>();
+        let hex = |naa: [u8; 16]| base::hex::encode(&naa);
         assert_eq!(hex(naa_of(b"SAMEID1")), "60000000a9b9730f897e093482c6815d");
         let named = |id: &str| is_named(&naa_of(id.as_bytes()), format!("IET     {id}").as_bytes());
         assert!(named("SAMEID1") && named("IET     0123456789abcdef"));

@@ -46,7 +46,7 @@ fn name(code_set: u8, kind: u8, value: &[u8], vendor: &str, product: &str) -> Op
     };
     let body = match code_set {
         2 | 3 => text(value),
-        _ => value.iter().map(|b| format!("{b:02x}")).collect(),
+        _ => base::hex::encode(value),
     };
     if body.is_empty() {
         return None;

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use clap::Parser;
+use initiator_adm::operations::ListDisks;
 use initiator_engine::api::DiskView;
 use tool::size;
 
@@ -21,7 +22,7 @@ struct Arguments {
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("multipath", arguments, |a: Arguments| {
-        let mut disks: Vec<DiskView> = a.common.view("iscsi.disks")?;
+        let mut disks = tool::query::<ListDisks>(&a.common.root())?;
         if let Some(name) = &a.disk {
             disks.retain(|d| d.matches_name(name));
             anyhow::ensure!(!disks.is_empty(), "no disk is called {name}; without a name all are shown");

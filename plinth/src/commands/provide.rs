@@ -40,14 +40,14 @@ struct Arguments {
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("provide", arguments, |a: Arguments| {
-        let (began, mut told) = (Instant::now(), String::new());
-        while let Some(why) = a.lack()? {
+        let (began, mut reported) = (Instant::now(), String::new());
+        while let Some(why) = a.unready_reason()? {
             if began.elapsed().as_secs() >= a.timeout.into() {
                 bail!("{} is not ready after {} s: {why}", a.name, a.timeout);
             }
-            if why != told {
+            if why != reported {
                 eprintln!("plinth provide: waiting for {}: {why}", a.name);
-                told = why;
+                reported = why;
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -67,7 +67,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
 
 impl Arguments {
     /// The reason why the device cannot be mounted yet, or `None` if it is ready.
-    fn lack(&self) -> Result<Option<String>> {
+    fn unready_reason(&self) -> Result<Option<String>> {
         let mut found = self.device()?;
         if !self.attach && crate::node::cluster::is_configured(&self.common.root()) {
             match self.common.cluster()? {
@@ -79,11 +79,13 @@ impl Arguments {
         if found.is_none() && Path::new(&self.name).exists() {
             return Ok(None);
         }
-        if found.is_none() && volume_of(&self.name).is_some() {
-            let said = self.activate()?;
+        if found.is_none()
+            && let Some(volume) = volume_of(&self.name)
+        {
+            let output = self.activate(&volume)?;
             found = self.device()?;
-            if found.is_none() && !said.is_empty() {
-                return Ok(Some(said));
+            if found.is_none() && !output.is_empty() {
+                return Ok(Some(output));
             }
         }
         Ok(match found {
@@ -104,11 +106,11 @@ impl Arguments {
     }
 
     /// Runs lvchange to activate the volume, and returns its output as one line.
-    fn activate(&self) -> Result<String> {
-        let (volume, root) = (volume_of(&self.name).unwrap_or_default(), self.common.root());
+    fn activate(&self, volume: &str) -> Result<String> {
+        let root = self.common.root();
         let lvchange = Program {
             path: Path::new("/proc/self/exe"),
-            arguments: &["lvchange", if self.attach { "-aey" } else { "-asy" }, "--", &volume],
+            arguments: &["lvchange", if self.attach { "-aey" } else { "-asy" }, "--", volume],
             variables: &[(base::root::ROOT_VARIABLE, root.dir().as_os_str())],
             input: "",
             limit: LONG_REQUEST_TIMEOUT,

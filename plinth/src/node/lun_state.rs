@@ -1,25 +1,25 @@
-//! The persistent state of the cluster's LUNs (target_daemon::keeper). Every cluster node stores it.
+//! The persistent state of the cluster's LUNs (target_daemon::ledger_driver). Every cluster node stores it.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use base::{Mono, NodeId, Root};
-use control::Failure;
+use control::{ControlRequest, Done, Failure, Operation};
 use ha_engine::Group;
 use ha_node::api::NOT_JOINED;
 use ha_node::group::{GroupEvent, GroupSendError};
 use serde_json::Value;
 use target_daemon::ledger_driver::{LedgerCluster, LedgerGroupMember, LedgerStore};
+use target_daemon::ledger_error::{ClusterUnavailable, LedgerStoreError};
+use target_daemon::operations::{AcceptUnitState, ForgetUnit, ListUnits};
 
 use super::cluster;
 use super::context::NodeContext;
-use super::control_request::{ControlRequest, answer, done};
 use super::ha_target::TARGET_AGENT;
 use super::membership::Membership;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
-use crate::unit::{ACCEPT, FORGET, LIST};
 
 /// The subsystem that stores the state of clustered LUNs.
 pub struct LunStateStore;
@@ -27,7 +27,7 @@ pub struct LunStateStore;
 struct LunClusterLink(Weak<NodeContext>, Root);
 
 impl LunClusterLink {
-    fn context(&self) -> Result<Arc<NodeContext>, String> {
+    fn context(&self) -> Result<Arc<NodeContext>, ClusterUnavailable> {
         self.0.upgrade().ok_or_else(|| "the daemon ends".into())
     }
 }
@@ -48,14 +48,14 @@ impl LedgerCluster for LunClusterLink {
             .is_some_and(|reading| reading.rm.resources.iter().any(|resource| resource.agent == TARGET_AGENT))
     }
 
-    fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String> {
-        let life = self.context()?.state::<Membership>().for_session().map_err(|e| e.message)?;
-        let me = life.ok_or("this node is not in its cluster")?.node;
-        let conf = ha_engine::configured(&self.1).map_err(|e| e.to_string())?;
+    fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable> {
+        let incarnation = self.context()?.state::<Membership>().for_session()?;
+        let me = incarnation.ok_or("this node is not in its cluster")?.node;
+        let conf = ha_engine::configured(&self.1)?;
         Ok((me, conf.nodes.iter().map(|node| node.id).collect()))
     }
 
-    fn join(&self, group: &str) -> Result<Arc<dyn LedgerGroupMember>, String> {
+    fn join(&self, group: &str) -> Result<Arc<dyn LedgerGroupMember>, ClusterUnavailable> {
         Ok(Arc::new(GroupMembership(cluster::join(&*self.context()?, group)?)))
     }
 }
@@ -63,8 +63,8 @@ impl LedgerCluster for LunClusterLink {
 struct GroupMembership(Group);
 
 impl LedgerGroupMember for GroupMembership {
-    fn next(&self, patience: Duration) -> Option<GroupEvent> {
-        self.0.next(patience)
+    fn next(&self, timeout: Duration) -> Option<GroupEvent> {
+        self.0.next(timeout)
     }
 
     fn send(&self, message: &[u8], limit: Duration) -> Result<(), GroupSendError> {
@@ -94,10 +94,10 @@ impl Subsystem for LunStateStore {
     }
 
     fn prepare(&self, context: &Arc<NodeContext>) {
-        let keeper = keeper(context);
+        let store = keeper(context);
         context
             .state::<Membership>()
-            .follow(move || keeper.came().unwrap_or_else(|why| tracing::error!("{why}")));
+            .follow(move || store.came().unwrap_or_else(|why| tracing::error!("{why}")));
     }
 
     fn start(&self, _: &Arc<NodeContext>) -> anyhow::Result<()> {
@@ -109,34 +109,31 @@ impl Subsystem for LunStateStore {
     }
 
     fn operations(&self) -> &'static [&'static str] {
-        &[LIST, ACCEPT, FORGET]
+        &[ListUnits::NAME, AcceptUnitState::NAME, ForgetUnit::NAME]
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[LIST]
+        &[ListUnits::NAME]
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        let keeper = keeper(context);
-        let result = match question.op {
-            LIST => {
-                return answer(
-                    keeper.report().ok_or(Failure::new(NOT_JOINED, "this node is in no cluster"))?,
-                );
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        let store = keeper(context);
+        match request.op {
+            ListUnits::NAME => request.serve::<ListUnits>(|(), _| {
+                store.report().ok_or_else(|| Failure::new(NOT_JOINED, LedgerStoreError::NoCluster))
+            }),
+            AcceptUnitState::NAME => {
+                request.serve::<AcceptUnitState>(|(), _| Ok(store.accept().map(|()| Done {})?))
             }
-            ACCEPT => keeper.accept(),
-            FORGET => keeper.forget(&question.body::<String>()?),
-            _ => return Err(question.unknown()),
-        };
-        result.map(|()| done()).map_err(|why| Failure::new("unit", why))
+            ForgetUnit::NAME => {
+                request.serve::<ForgetUnit>(|name, _| Ok(store.forget(&name).map(|()| Done {})?))
+            }
+            _ => Err(request.unknown()),
+        }
     }
 
     fn status(&self, context: &NodeContext, _: &mut DaemonStatus, problems: &mut Problems) {
-        let Some(report) = context.state::<LunStoreState>().get().and_then(|keeper| keeper.report()) else {
+        let Some(report) = context.state::<LunStoreState>().get().and_then(|store| store.report()) else {
             return;
         };
         let waits = |unit: &target_cluster::UnitReport| {

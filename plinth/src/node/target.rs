@@ -182,7 +182,7 @@ impl Target {
             };
             ended(name, &context, why);
         };
-        std::thread::Builder::new().name("target-end".into()).spawn(body)?;
+        task::detach("target-end", body)?;
         Ok(daemon)
     }
 }

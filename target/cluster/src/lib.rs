@@ -40,7 +40,7 @@ pub use ledger::{LedgerError, UNITS_MAX};
 pub use local_luns::{LocalLunId, OpenLunRequest};
 pub use report::{LedgerReport, NodeReport, UnitReport};
 pub use state_machine::{EventSender, LedgerAction, LedgerEvent, LedgerMachine, ResultCallback};
-pub use wire::{LedgerFile, NAME_BYTES_MAX, PersistedLedger, is_name};
+pub use wire::{InvalidLedger, InvalidUnit, LedgerFile, NAME_BYTES_MAX, PersistedLedger, is_name};
 
 /// The name of the cluster group that carries this crate's messages.
 pub const GROUP: &str = "units";

@@ -16,7 +16,7 @@ use crate::local_luns::{LocalLunId, LocalLuns, OpenLunRequest};
 use crate::resume::StateFileComparison;
 use crate::wire::{
     JoiningMembers, LedgerFile, LedgerFileStatus, LedgerMessage, LedgerVersion, PersistedLedger,
-    UnitOperation,
+    UnitOperation, serialize,
 };
 
 /// Maximum bytes of the ledger in one message.
@@ -321,9 +321,7 @@ impl LedgerMachine {
     }
 
     fn hand_on(&mut self, to: JoiningMembers) {
-        // Cannot fail: postcard accepts numbers, strings and lists of known length.
-        let all =
-            self.stay.ledger.as_ref().and_then(|ledger| postcard::to_stdvec(ledger).ok()).unwrap_or_default();
+        let all = self.stay.ledger.as_ref().map(|ledger| serialize(ledger, Vec::new())).unwrap_or_default();
         let mut parts: Vec<&[u8]> = all.chunks(PART_BYTES).collect();
         let last = parts.pop().unwrap_or_default();
         parts

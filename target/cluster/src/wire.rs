@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base::{NODES_MAX, NodeId};
 use scsi::cluster::{ChangeCause, LunSettings, NodePath, ReservationRegistry};
+use scsi::reservation::InvalidReservations;
 use serde::{Deserialize, Serialize};
 
 /// The first byte of a message. All nodes ignore messages of another version, so a later release may use a new version only once
@@ -29,6 +30,31 @@ pub struct LedgerVersion {
     pub count: u64,
 }
 
+/// Why a LUN's persisted state is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidUnit {
+    /// The LUN's name is invalid.
+    #[error("no unit is called so")]
+    Name,
+    /// It lists too many nodes or portal groups.
+    #[error("more ports than a unit has")]
+    TooManyPorts,
+    /// Its reservations are inconsistent.
+    #[error(transparent)]
+    Reservations(#[from] InvalidReservations),
+}
+
+/// Why a state file is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidLedger {
+    /// The number of nodes or LUNs is out of range.
+    #[error("it names no node, too many nodes or too many units")]
+    Size,
+    /// The state of the named LUN is invalid.
+    #[error("unit {0:?}: {1}")]
+    Unit(String, InvalidUnit),
+}
+
 /// The persisted state of a LUN.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,11 +66,11 @@ pub struct PersistedUnit {
 }
 
 impl PersistedUnit {
-    pub fn check(&self) -> Result<(), &'static str> {
+    pub fn check(&self) -> Result<(), InvalidUnit> {
         if self.places.len() > NODES_MAX || self.places.iter().any(|(_, groups)| groups.len() > GROUPS_MAX) {
-            return Err("more ports than a unit has");
+            return Err(InvalidUnit::TooManyPorts);
         }
-        self.registry.check()
+        Ok(self.registry.check()?)
     }
 }
 
@@ -63,14 +89,14 @@ impl base::stored::Stored for PersistedLedger {
 }
 
 impl PersistedLedger {
-    /// Validates the file's contents. The error says what is wrong.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the file's contents.
+    pub fn check(&self) -> Result<(), InvalidLedger> {
         if self.keepers.is_empty() || self.keepers.len() > NODES_MAX || self.units.len() > crate::UNITS_MAX {
-            return Err("it names no node, too many nodes or too many units".into());
+            return Err(InvalidLedger::Size);
         }
         self.units.iter().try_for_each(|(name, record)| {
-            let checked = if is_name(name) { record.check() } else { Err("no unit is called so") };
-            checked.map_err(|why| format!("unit {name:?}: {why}"))
+            let checked = if is_name(name) { record.check() } else { Err(InvalidUnit::Name) };
+            checked.map_err(|cause| InvalidLedger::Unit(name.clone(), cause))
         })
     }
 }
@@ -165,10 +191,18 @@ impl UnitOperation {
     }
 }
 
+/// Appends the encoding of `value` to `prefix`.
+pub(crate) fn serialize(value: &impl Serialize, prefix: Vec<u8>) -> Vec<u8> {
+    postcard::to_extend(value, prefix).unwrap_or_else(|error| {
+        debug_assert!(false, "postcard accepts numbers, strings and lists of known length: {error}");
+        tracing::error!("cannot serialize the state of the cluster's LUNs: {error}");
+        Vec::new()
+    })
+}
+
 impl LedgerMessage {
     pub fn encode(&self) -> Vec<u8> {
-        // Cannot fail: postcard accepts numbers, strings and lists of known length.
-        postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
+        serialize(self, vec![VERSION])
     }
 
     /// Returns `None` for anything that no node of this release would send.

@@ -8,11 +8,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base::limits::{FENCED_INCARNATIONS_MAX, FENCED_INITIATORS_MAX, FENCED_NODES_MAX};
-use base::stored::{self, Stored};
+use base::stored::{self, DecodeError, Stored};
 use base::text::same_name;
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
-use iscsi::name::IscsiName;
+use iscsi::name::{IscsiName, NameError};
 use serde::{Deserialize, Serialize};
+
+/// Why a fence cannot be added to the table, or the table cannot be loaded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FenceTableError {
+    /// An initiator name is invalid.
+    #[error("{0:?}: {1}")]
+    InitiatorName(String, NameError),
+    /// The request names too many initiators.
+    #[error("a node has at most {FENCED_INITIATORS_MAX} initiators")]
+    TooManyInitiators,
+    /// The table cannot hold another node.
+    #[error("{FENCED_NODES_MAX} nodes are fenced already, which is as many as there may be")]
+    NodeLimit,
+    /// The node's entry cannot hold the additional initiators.
+    #[error("{FENCED_INITIATORS_MAX} initiators of the node are shut out already")]
+    InitiatorLimit,
+    /// The file is corrupt, or has an unknown version.
+    #[error("{0}")]
+    Decode(DecodeError),
+}
 
 /// A fenced node, as reported in the status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +89,10 @@ impl FencedNode {
 
     /// The fence requests that together match all sessions that this entry refuses.
     pub fn fence_requests(&self) -> Vec<FenceParams> {
-        let initiators = names(&self.initiators).unwrap_or_default();
+        let initiators = names(&self.initiators).unwrap_or_else(|error| {
+            tracing::error!("cannot match the initiators of fenced node {}: {error}", self.node);
+            Vec::new()
+        });
         let known = self.last.iter().map(|&last| (last, false));
         let closing = |(last, any_start)| FenceParams {
             last: self.life(last),
@@ -122,16 +145,19 @@ pub struct FenceParams {
     pub initiators: Vec<IscsiName>,
 }
 
-fn names(texts: &[String]) -> Result<Vec<IscsiName>, String> {
-    texts.iter().map(|text| IscsiName::parse(text).map_err(|e| format!("{text:?}: {e}"))).collect()
+fn names(texts: &[String]) -> Result<Vec<IscsiName>, FenceTableError> {
+    texts
+        .iter()
+        .map(|text| IscsiName::parse(text).map_err(|e| FenceTableError::InitiatorName(text.clone(), e)))
+        .collect()
 }
 
 impl FenceParams {
     /// Creates a fence for a node's incarnations up to `last`, and for its third-party initiators.
-    pub fn new(last: &NodeIncarnation, initiators: &[String]) -> Result<Self, String> {
+    pub fn new(last: &NodeIncarnation, initiators: &[String]) -> Result<Self, FenceTableError> {
         let initiators = names(initiators)?;
         if initiators.len() > FENCED_INITIATORS_MAX {
-            return Err(format!("a node has at most {FENCED_INITIATORS_MAX} initiators"));
+            return Err(FenceTableError::TooManyInitiators);
         }
         Ok(FenceParams { last: last.clone(), any_start: false, initiators })
     }
@@ -206,7 +232,7 @@ impl NodeFence {
 
 impl AdmissionTable {
     /// Adds a fence. If `closing` does not know the incarnation, it is updated with the latest one that this target has seen.
-    pub fn close(&mut self, closing: &mut FenceParams) -> Result<(), String> {
+    pub fn close(&mut self, closing: &mut FenceParams) -> Result<(), FenceTableError> {
         let last = &mut closing.last;
         let key = (last.cluster.clone(), last.node);
         if last.incarnation == UNKNOWN_INCARNATION
@@ -216,15 +242,13 @@ impl AdmissionTable {
             closing.any_start = true;
         }
         if !self.nodes.contains_key(&key) && self.nodes.len() >= FENCED_NODES_MAX {
-            return Err(format!(
-                "{FENCED_NODES_MAX} nodes are fenced already, which is as many as there may be"
-            ));
+            return Err(FenceTableError::NodeLimit);
         }
         let node = self.nodes.entry(key).or_default();
         if node.initiators.union(&closing.initiators.iter().cloned().collect()).count()
             > FENCED_INITIATORS_MAX
         {
-            return Err(format!("{FENCED_INITIATORS_MAX} initiators of the node are shut out already"));
+            return Err(FenceTableError::InitiatorLimit);
         }
         node.refuse(last.incarnation, last.epoch);
         if closing.any_start {
@@ -289,18 +313,21 @@ impl AdmissionTable {
     /// Serializes the table with a checksum, because one corrupted digit could admit a fenced node.
     pub fn to_bytes(&self) -> Vec<u8> {
         let seen = self.seen.iter().map(|((cluster, node), i)| (cluster.clone(), node.0, i.0)).collect();
-        // Cannot fail: there are only strings and numbers.
-        stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), seen }).unwrap_or_default()
+        stored::to_bytes(&SavedAdmissionTable { fenced: self.closed(), seen }).unwrap_or_else(|error| {
+            debug_assert!(false, "the table has only strings and numbers: {error}");
+            tracing::error!("cannot serialize the table of fenced nodes: {error}");
+            Vec::new()
+        })
     }
 
     /// Parses the output of [`AdmissionTable::to_bytes`] from this release or an earlier one.
-    pub fn from_bytes(bytes: &[u8]) -> Result<AdmissionTable, String> {
-        let saved: SavedAdmissionTable = stored::from_bytes(bytes).map_err(|e| e.to_string())?;
+    pub fn from_bytes(bytes: &[u8]) -> Result<AdmissionTable, FenceTableError> {
+        let saved: SavedAdmissionTable = stored::from_bytes(bytes).map_err(FenceTableError::Decode)?;
         let node = |closed: FencedNode| {
             let last = closed.last.into_iter().map(|(i, e)| (Incarnation(i), Epoch(e))).collect();
             let (initiators, any_start) = (names(&closed.initiators)?, closed.any_start.map(Epoch));
             let node = NodeFence { last, any_start, initiators: initiators.into_iter().collect() };
-            Ok::<_, String>(((closed.cluster, NodeId(closed.node)), node))
+            Ok::<_, FenceTableError>(((closed.cluster, NodeId(closed.node)), node))
         };
         let nodes = saved.fenced.into_iter().map(node).collect::<Result<_, _>>()?;
         let seen = saved.seen.into_iter().map(|(cluster, node, i)| ((cluster, NodeId(node)), Incarnation(i)));

@@ -23,7 +23,7 @@ fn digest(parts: &[&[u8]]) -> [u8; 32] {
 }
 
 fn hex16(parts: &[&[u8]]) -> String {
-    digest(parts).iter().take(8).map(|b| format!("{b:02x}")).collect()
+    base::hex::encode(&digest(parts)[..8])
 }
 
 /// The serial number of a disk that several nodes serve, so that multipath sees one disk without any configuration.

@@ -80,24 +80,33 @@ pub struct MappedLun {
     pub read_only: bool,
 }
 
+/// Why a LUN mapping is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LunMappingError {
+    /// This entry is malformed, or its LUN is out of range.
+    #[error("{0}: NAME, NAME/LUN, NAME/ro, NAME/LUN/ro or NAME/none is right")]
+    Syntax(String),
+    /// This initiator has more than one entry.
+    #[error("{0} is among the initiators twice")]
+    Duplicate(String),
+}
+
 /// A LUN mapping: the initiators that see a LUN, and how they see it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LunMapping(Vec<(String, Option<MappedLun>)>);
 
 impl LunMapping {
     /// Parses a list of `INITIATOR[/LUN][/ro]` or `INITIATOR/none` entries for the LUN `number`.
-    pub fn parse(text: &str, number: u64) -> Result<LunMapping, String> {
+    pub fn parse(text: &str, number: u64) -> Result<LunMapping, LunMappingError> {
         let mut all: Vec<(String, Option<MappedLun>)> = Vec::new();
         for word in text.split_whitespace().filter(|_| text.trim() != NO_INITIATORS) {
             let without = |end| word.strip_suffix(end).map(|rest| (rest, end));
             let (rest, end) = without("/ro").or(without("/none")).unwrap_or((word, ""));
             let (name, lun) = rest.split_once('/').map_or((rest, Some(number)), |(n, l)| (n, l.parse().ok()));
             let lun = lun.filter(|lun| *lun < LUNS_PER_TARGET_MAX as u64 && !name.is_empty());
-            let lun = lun.ok_or_else(|| {
-                format!("{word}: NAME, NAME/LUN, NAME/ro, NAME/LUN/ro or NAME/none is right")
-            })?;
+            let lun = lun.ok_or_else(|| LunMappingError::Syntax(word.to_owned()))?;
             if all.iter().any(|(other, _)| same_name(other, name)) {
-                return Err(format!("{name} is among the initiators twice"));
+                return Err(LunMappingError::Duplicate(name.to_owned()));
             }
             all.push((
                 name.to_owned(),

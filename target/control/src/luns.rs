@@ -277,9 +277,9 @@ pub(super) fn check_change(change: &LunChange, spec: &LunSpec) -> Result<(), Mgm
         LunChange::Naa(text) if initiator_access::naa(text).is_none() => Err(MgmtError::invalid(format!(
             "naa={text}: 32 hexadecimal digits that begin with 6, or 16 that begin with 2, 3 or 5, are right"
         ))),
-        LunChange::Initiators(text) => {
-            initiator_access::LunMapping::parse(text, spec.lun).map(drop).map_err(MgmtError::invalid)
-        }
+        LunChange::Initiators(text) => initiator_access::LunMapping::parse(text, spec.lun)
+            .map(drop)
+            .map_err(|e| MgmtError::invalid(e.to_string())),
         LunChange::ModePage(_) if spec.mode_pages.len() >= MODE_PAGES_MAX => {
             Err(MgmtError::invalid(format!("{MODE_PAGES_MAX} mode pages are set already")))
         }

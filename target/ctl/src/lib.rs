@@ -1,4 +1,4 @@
-//! The target's commands: tgtadm, tgt-admin and tgtimg, compatible with tgt's.
+//! The target's commands: tgtadm, tgt-admin and tgtimg, compatible with tgt's, and `plinth unit`.
 //!
 //! Each command is a function from its arguments (the first is the name it was invoked as) to its exit code, and the single
 //! binary dispatches to it. Options, output and exit codes are tgt's. docs/reference/compatibility.md lists the differences.
@@ -7,6 +7,7 @@
 mod tgt_admin;
 mod tgtadm;
 mod tgtimg;
+pub mod unit;
 
 use std::ffi::OsString;
 

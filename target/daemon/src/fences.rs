@@ -9,7 +9,7 @@ use base::{Root, lock};
 use target_cluster::FenceTable;
 use target_control::admission::FencedNode;
 
-use crate::Admission;
+use crate::{Admission, FenceError};
 
 /// The table's file, relative to the root.
 const FILE: &str = "/var/lib/plinth/cluster/fences.json";
@@ -55,8 +55,8 @@ impl FenceStore {
 
     /// Persists the table, and makes the target refuse the listed nodes and drain their commands. A target that starts later
     /// requests the table again.
-    pub fn enforce(&self, table: &FenceTable) -> Result<(), String> {
-        state::write_reserved(&self.path, table, 0o600).map_err(|error| error.to_string())?;
+    pub fn enforce(&self, table: &FenceTable) -> Result<(), FenceError> {
+        state::write_reserved(&self.path, table, 0o600)?;
         let target = lock(&self.target).clone();
         target.map_or(Ok(()), |target| target.enforce(&table.entries))
     }

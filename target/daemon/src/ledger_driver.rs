@@ -29,6 +29,7 @@ use target_cluster::{
 
 use crate::Admission;
 use crate::fences::FenceStore;
+use crate::ledger_error::{ClusterUnavailable, LedgerStoreError, UnconfirmedReason};
 
 /// The state file, relative to the root.
 const LEDGER_FILE: &str = "/var/lib/plinth/cluster/units.json";
@@ -57,9 +58,9 @@ pub trait LedgerCluster: Send + Sync {
     /// Whether cluster.conf has a target that moves between nodes.
     fn has_failover_target(&self) -> bool;
     /// This node's ID, and the IDs of all nodes in cluster.conf.
-    fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), String>;
+    fn nodes(&self) -> Result<(NodeId, BTreeSet<NodeId>), ClusterUnavailable>;
     /// Joins a group. The membership ends when the result is dropped.
-    fn join(&self, group: &str) -> Result<Arc<dyn LedgerGroupMember>, String>;
+    fn join(&self, group: &str) -> Result<Arc<dyn LedgerGroupMember>, ClusterUnavailable>;
 }
 
 /// A membership in a group. See [`ha_node::group`].
@@ -120,9 +121,8 @@ fn put(inbox: &Sender<DriverInput>, input: DriverInput) {
     let _ = inbox.send(input);
 }
 
-fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), String> {
-    let thread = std::thread::Builder::new().name(name.into()).spawn(body);
-    thread.map(drop).map_err(|e| format!("no thread for the cluster's units: {e}"))
+fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), LedgerStoreError> {
+    task::detach(name, body).map_err(LedgerStoreError::Spawn)
 }
 
 /// A node's store for the state of the cluster's LUNs and fences.
@@ -181,7 +181,7 @@ impl LedgerStore {
     pub(crate) fn broadcast_fence(
         self: &Arc<Self>,
         change: FenceChange,
-    ) -> Result<Option<FenceConfirmation>, String> {
+    ) -> Result<Option<FenceConfirmation>, LedgerStoreError> {
         if !self.cluster.is_configured() {
             return Ok(None);
         }
@@ -200,25 +200,27 @@ impl LedgerStore {
     }
 
     /// Waits until every member has enforced a change of the fences.
-    pub(crate) fn await_fence(&self, confirmation: &FenceConfirmation, until: Instant) -> Result<(), String> {
-        let why = match confirmation.recv_timeout(until.saturating_duration_since(Instant::now())) {
+    pub(crate) fn await_fence(
+        &self,
+        confirmation: &FenceConfirmation,
+        until: Instant,
+    ) -> Result<(), LedgerStoreError> {
+        let reason = match confirmation.recv_timeout(until.saturating_duration_since(Instant::now())) {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(refusal)) => refusal.to_string(),
+            Ok(Err(refusal)) => UnconfirmedReason::Refused(refusal),
             Err(_) => match self.report() {
-                Some(LedgerReport { unknown: Some(why), .. }) => why,
-                Some(report) if !report.fence_unconfirmed.is_empty() => format!(
-                    "nodes {:?} have not confirmed it; run `plinth status` there, and upgrade them if they run an older release",
-                    report.fence_unconfirmed
-                ),
-                _ => "they have no quorum, or one of them is lost and not fenced yet; run `plinth status`"
-                    .into(),
+                Some(LedgerReport { unknown: Some(why), .. }) => UnconfirmedReason::StateUnknown(why),
+                Some(report) if !report.fence_unconfirmed.is_empty() => {
+                    UnconfirmedReason::Members(report.fence_unconfirmed)
+                }
+                _ => UnconfirmedReason::NoQuorum,
             },
         };
-        Err(format!("the other nodes of this target's cluster do not refuse the node yet: {why}"))
+        Err(LedgerStoreError::FenceUnconfirmed(reason))
     }
 
     /// Reports that the node has joined its cluster or is joining it, and starts the thread if necessary.
-    pub fn came(self: &Arc<Self>) -> Result<(), String> {
+    pub fn came(self: &Arc<Self>) -> Result<(), LedgerStoreError> {
         if let Some(inputs) = lock(&self.inputs).take() {
             let keeper = Arc::clone(self);
             spawn("units", move || LedgerDriver::new(keeper).run(&inputs))?;
@@ -238,18 +240,17 @@ impl LedgerStore {
     }
 
     /// Makes the cluster use the latest state file among the present nodes, and waits until that takes effect.
-    pub fn accept(&self) -> Result<(), String> {
-        let report = || self.report().ok_or("this node is in no cluster");
+    pub fn accept(&self) -> Result<(), LedgerStoreError> {
+        let report = || self.report().ok_or(LedgerStoreError::NoCluster);
         let first = report()?;
         if !first.can_accept {
-            let why = first.unknown.unwrap_or_else(|| "this node knows what the cluster remembers".into());
-            return Err(format!("there is nothing to accept: {why}"));
+            return Err(LedgerStoreError::NothingToAccept(first.unknown));
         }
         put(&self.inbox, DriverInput::Event(LedgerEvent::Accept));
         let began = Instant::now();
         while let Some(why) = report()?.unknown {
             if began.elapsed() > CLUSTER_REPLY_TIMEOUT {
-                return Err(format!("it has not taken effect yet: {why}"));
+                return Err(LedgerStoreError::AcceptPending(why));
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -257,13 +258,15 @@ impl LedgerStore {
     }
 
     /// Deletes the cluster's state for a LUN that no node serves.
-    pub fn forget(&self, name: &str) -> Result<(), String> {
-        if let Some(why) = self.report().map_or(Some("this node is in no cluster".into()), |r| r.unknown) {
-            return Err(why);
+    pub fn forget(&self, name: &str) -> Result<(), LedgerStoreError> {
+        if let Some(why) = self.report().ok_or(LedgerStoreError::NoCluster)?.unknown {
+            return Err(LedgerStoreError::StateUnknown(why));
         }
         match self.ask(|told| DriverInput::Event(LedgerEvent::Forget(name.to_owned(), told))) {
-            Some(result) => result.map_err(|refusal| format!("{name}: {refusal}")),
-            None => Err(format!("{name}: the other nodes have not agreed yet; they may still")),
+            Some(result) => {
+                result.map_err(|refusal| LedgerStoreError::ForgetRefused(name.to_owned(), refusal))
+            }
+            None => Err(LedgerStoreError::ForgetPending(name.to_owned())),
         }
     }
 
@@ -302,14 +305,14 @@ impl LedgerStore {
         (name, is_shared): (&str, bool),
         (unit, own): (&Arc<LogicalUnit>, String),
         engine: OperationSink,
-    ) -> Result<LunRegistration, String> {
+    ) -> Result<LunRegistration, LedgerStoreError> {
         if !self.cluster.is_configured() {
-            return Err("this node is in no cluster".into());
+            return Err(LedgerStoreError::NoCluster);
         }
         self.came()?;
         match lock(&self.names).entry(name.to_owned()) {
             std::collections::btree_map::Entry::Occupied(other) => {
-                return Err(format!("that is {}", other.get()));
+                return Err(LedgerStoreError::NameInUse(other.get().clone()));
             }
             std::collections::btree_map::Entry::Vacant(place) => place.insert(own),
         };
@@ -322,7 +325,7 @@ impl LedgerStore {
         match self.ask(|told| {
             DriverInput::Open(OpenLunRequest { seat, name, is_shared, unit, is_served, told }, engine)
         }) {
-            Some(Err(refusal)) => Err(refusal.to_string()),
+            Some(Err(refusal)) => Err(LedgerStoreError::OpenRefused(refusal)),
             Some(Ok(())) | None => Ok(tied),
         }
     }
@@ -509,9 +512,9 @@ impl LedgerDriver {
         });
     }
 
-    fn enter(&mut self) -> Result<(), String> {
-        let (me, all) = self.keeper.cluster.nodes()?;
-        let member = self.keeper.cluster.join(target_cluster::GROUP)?;
+    fn enter(&mut self) -> Result<(), LedgerStoreError> {
+        let (me, all) = self.keeper.cluster.nodes().map_err(LedgerStoreError::Cluster)?;
+        let member = self.keeper.cluster.join(target_cluster::GROUP).map_err(LedgerStoreError::Cluster)?;
         self.machine.configure(me, all);
         self.stays += 1;
         let (number, is_over) = (self.stays, Arc::<AtomicBool>::default());

@@ -6,10 +6,12 @@ mod activity;
 pub mod engine;
 mod fences;
 pub mod ledger_driver;
+pub mod ledger_error;
 mod metrics;
 pub mod mgmt_socket;
+pub mod operations;
 pub mod persist;
 pub mod tgtd;
 
 pub use activity::{ActivityMonitor, TargetActivity};
-pub use engine::{Admission, ServiceCluster, ServiceTargets};
+pub use engine::{Admission, FenceError, ServiceCluster, ServiceTargets};

@@ -161,7 +161,7 @@ impl TargetDaemon {
         tracing::info!("tgtd {} with {} reactors is ready", env!("CARGO_PKG_VERSION"), engine.threads());
         let daemon = TargetDaemon { engine, plane, pid_file: options.pid_file, socket_path };
         let handle = daemon.handle();
-        std::thread::Builder::new().name("media".into()).spawn(move || handle.wait_for_media())?;
+        task::detach("media", move || handle.wait_for_media())?;
         Ok(daemon)
     }
 
@@ -380,5 +380,5 @@ fn serve_management(socket: MgmtSocket, plane: SharedControl, end: ShutdownSende
             }
         }
     };
-    std::thread::Builder::new().name("control".into()).spawn(body).map(drop)
+    task::detach("control", body)
 }

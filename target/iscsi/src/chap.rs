@@ -98,14 +98,16 @@ impl Algorithm {
         Algorithm::ALL.into_iter().find(|a| u64::from(a.code()) == code)
     }
 
-    /// Looks up an algorithm by name, ignoring case. The error lists the valid names.
-    pub fn from_name(name: &str) -> Result<Algorithm, String> {
-        let found = Algorithm::ALL.into_iter().find(|a| a.name().eq_ignore_ascii_case(name));
-        found.ok_or_else(|| {
-            let [last, others @ ..] = Algorithm::ALL.map(Algorithm::name);
-            let others: Vec<_> = others.into_iter().rev().collect();
-            format!("{} or {last}", others.join(", "))
-        })
+    /// Looks up an algorithm by name, ignoring case.
+    pub fn from_name(name: &str) -> Option<Algorithm> {
+        Algorithm::ALL.into_iter().find(|a| a.name().eq_ignore_ascii_case(name))
+    }
+
+    /// Lists the valid names, for an error message.
+    pub fn valid_names() -> String {
+        let [last, others @ ..] = Algorithm::ALL.map(Algorithm::name);
+        let others: Vec<_> = others.into_iter().rev().collect();
+        format!("{} or {last}", others.join(", "))
     }
 }
 

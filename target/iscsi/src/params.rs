@@ -415,6 +415,12 @@ impl NegotiationSettings {
         let key = Key::parse(key).ok_or_else(unknown)?;
         let bad =
             |expected: String| SettingError::Value { key: key.name(), value: text.to_owned(), expected };
+        let in_range = |low: u32, high: u32| {
+            let number = value::number(text).and_then(|n| u32::try_from(n).ok());
+            number
+                .filter(|n| (low..=high).contains(n))
+                .ok_or_else(|| bad(format!("a number from {low} to {high} is right")))
+        };
         match (key, key.rule()) {
             (Key::HeaderDigest, _) => self.header_digest = elements(text).ok_or_else(|| bad(digests()))?,
             (Key::DataDigest, _) => self.data_digest = elements(text).ok_or_else(|| bad(digests()))?,
@@ -423,14 +429,14 @@ impl NegotiationSettings {
                 self.task_reporting = elements(text).ok_or_else(expected)?;
             }
             (Key::MaxRecvDataSegmentLength, _) => {
-                self.max_recv_len = parse_in_range(text, LEN_MIN, LEN_MAX).map_err(bad)?;
+                self.max_recv_len = in_range(LEN_MIN, LEN_MAX)?;
             }
             (_, NegotiationRule::And | NegotiationRule::Or) => {
                 let on = value::boolean(text).ok_or_else(|| bad("Yes or No is right".into()))?;
                 self.session.set(key, on.into());
             }
             (_, NegotiationRule::Min(low, high) | NegotiationRule::Max(low, high)) => {
-                self.session.set(key, parse_in_range(text, low, high).map_err(bad)?);
+                self.session.set(key, in_range(low, high)?);
             }
             _ => return Err(unknown()),
         }
@@ -454,13 +460,6 @@ impl NegotiationSettings {
 
 fn digests() -> String {
     "None, CRC32C, or a list of both is right".into()
-}
-
-fn parse_in_range(text: &str, low: u32, high: u32) -> Result<u32, String> {
-    match value::number(text).and_then(|n| u32::try_from(n).ok()) {
-        Some(n) if (low..=high).contains(&n) => Ok(n),
-        _ => Err(format!("a number from {low} to {high} is right")),
-    }
 }
 
 /// Parses a list whose elements must all be known and distinct.

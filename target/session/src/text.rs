@@ -6,7 +6,7 @@
 use base::text::same_name;
 use iscsi::address::{Host, TargetAddress};
 use iscsi::discovery::write_record;
-use iscsi::negotiate::{Negotiator, Role};
+use iscsi::negotiate::{NegotiationError, Negotiator, Role};
 use iscsi::params::NegotiationSettings;
 use iscsi::pdu::{LoginStage, RejectReason, ResponsePdu, Tag, TextRequest, TextResponse};
 use iscsi::text::{DuplicateKeyPolicy, OutgoingText, Text, TextAccumulator, TextLimits, TextWriter};
@@ -63,7 +63,7 @@ impl SessionMachine {
                 self.text_response(id, pdu);
                 return;
             }
-            Ok(Some(text)) => self.build_text_response(cx, id, &text),
+            Ok(Some(text)) => self.build_text_response(cx, id, &text).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
         match answer {
@@ -118,14 +118,13 @@ impl SessionMachine {
         cx: &mut MachineContext<'_>,
         id: ConnId,
         text: &Text,
-    ) -> Result<TextWriter, String> {
+    ) -> Result<TextWriter, NegotiationError> {
         let mut out = TextWriter::new();
         let Some(session) = self.conns.get(id).and_then(|c| c.session) else { return Ok(out) };
         let Some(s) = self.sessions.get(session) else { return Ok(out) };
         let mut negotiator =
             Negotiator::joining(Role::Target, NegotiationSettings::default(), s.info.params.clone());
-        let received =
-            negotiator.receive(text, LoginStage::FullFeature, &mut out).map_err(|error| error.to_string())?;
+        let received = negotiator.receive(text, LoginStage::FullFeature, &mut out)?;
         if let Some(what) = received.send_targets {
             self.send_targets(cx, id, what, &mut out);
         }

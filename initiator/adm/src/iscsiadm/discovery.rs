@@ -10,9 +10,10 @@ use initiator_records::{DiscoveryRecord, IfaceRecord, IscsidConf, NodeRecord, Re
 use super::node::{RecordsInUse, brief, flat, whole};
 use super::options::{DiscoveryType, OperationSet};
 use super::{AdmResult, EarlyExit, Iscsiadm, tree};
-use crate::daemon_client::{ask, patience};
+use crate::daemon_client::{login_reply_timeout, request};
 use crate::db::{DbError, RecordLink};
 use crate::exit_code::{AdmError, AdmExitCode};
+use crate::operations::Discover;
 use crate::session_params;
 
 const ISNS_PORT: i32 = 3205;
@@ -227,7 +228,7 @@ impl Iscsiadm<'_, '_> {
         let mut found: Vec<NodeRecord> = Vec::new();
         for iface in &ifaces {
             let connect = session_params::discovery(record, iface, &names)?;
-            match ask::<Vec<DiscoveredTarget>>(&self.t.root, "iscsi.discover", &connect, patience(&connect)) {
+            match request::<Discover>(&self.t.root, &connect, login_reply_timeout(&connect)) {
                 Ok(all) => found
                     .extend(all.iter().filter_map(|f| self.discovered_node_record(&begin, record, iface, f))),
                 Err(fault) => {

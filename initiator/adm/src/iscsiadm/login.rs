@@ -5,27 +5,19 @@ use std::time::Duration;
 use initiator_engine::api::SessionView;
 use initiator_records::value::Startup;
 use initiator_records::{InitiatorName, NodeRecord};
-use serde::Deserialize;
 
 use super::node::RecordFilter;
 use super::options::usage;
 use super::{AdmResult, EarlyExit, Iscsiadm};
-use crate::daemon_client::{ask, at_once, patience};
+use crate::daemon_client::{login_reply_timeout, request, run_concurrently};
 use crate::db::drop_untagged_duplicates;
 use crate::exit_code::{AdmError, AdmExitCode};
+use crate::operations::{Login, LoginReply};
 use crate::session_params;
 use crate::startup::LoginParams;
 
 /// The wait for a no-wait login, which is just long enough for the request to reach the daemon.
 const NO_WAIT: Duration = Duration::from_millis(10);
-
-/// The daemon's reply to a login.
-#[derive(Debug, Default, Deserialize)]
-struct LoginReply {
-    /// Problems that did not prevent the session, such as a disk that could not be attached.
-    #[serde(default)]
-    problems: Vec<String>,
-}
 
 /// A session to create.
 struct LoginJob {
@@ -120,8 +112,8 @@ impl Iscsiadm<'_, '_> {
                         jobs.push(job);
                     }
                 }
-                Err(text) => {
-                    self.error(&text);
+                Err(error) => {
+                    self.error(&format!("{error:#}"));
                     first = first.and(Err(AdmExitCode::SessionExists));
                 }
             }
@@ -138,7 +130,7 @@ impl Iscsiadm<'_, '_> {
     fn run(&mut self, jobs: &[LoginJob]) -> Result<(), AdmExitCode> {
         let (root, wait) = (self.t.root.clone(), self.options.wait);
         let mut first = Ok(());
-        at_once(jobs, &|job: &LoginJob| job.run(&root, wait), |job, end| match end {
+        run_concurrently(jobs, &|job: &LoginJob| job.run(&root, wait), |job, end| match end {
             Ok(None) => {}
             Ok(Some(done)) => {
                 self.info(&format!("Login to {} successful.", job.words));
@@ -171,8 +163,8 @@ impl LoginJob {
     /// Sends the login request. Returns `None` if the caller does not wait for the result.
     fn run(&self, root: &base::Root, wait: bool) -> Result<Option<LoginReply>, AdmError> {
         let login = self.login.as_ref().map_err(AdmError::clone)?;
-        let limit = if wait { patience(&login.connect) } else { NO_WAIT };
-        match ask(root, "iscsi.login", login, limit) {
+        let limit = if wait { login_reply_timeout(&login.connect) } else { NO_WAIT };
+        match request::<Login>(root, login, limit) {
             Err(fault) if !wait && fault.code == AdmExitCode::NoDaemon => Err(fault),
             _ if !wait => Ok(None),
             answer => answer.map(Some),
@@ -181,18 +173,18 @@ impl LoginJob {
 }
 
 /// Returns the qualifiers of a record's missing sessions, or an error if none is missing.
-fn missing(node: &NodeRecord, sessions: &[SessionView], more: bool) -> Result<Vec<u16>, String> {
+fn missing(node: &NodeRecord, sessions: &[SessionView], more: bool) -> anyhow::Result<Vec<u16>> {
     let own = RecordFilter::of(node);
     let there: Vec<u16> =
         sessions.iter().filter(|s| own.matches_session(s)).map(|s| s.connect.qualifier).collect();
     let wanted = usize::try_from(node.session.nr_sessions).unwrap_or(0);
     if !more && there.len() >= wanted {
         let s = if wanted == 1 { "" } else { "s" };
-        return Err(format!(
+        anyhow::bail!(
             "{}: {wanted} session{s} requested, but {} already present.",
             node.iface.name,
             there.len()
-        ));
+        );
     }
     let count = if more { 1 } else { wanted - there.len() };
     Ok((0..u16::MAX).filter(|q| !there.contains(q)).take(count).collect())

@@ -29,6 +29,7 @@ use crate::Terminal;
 use crate::daemon_client;
 use crate::db::Database;
 use crate::exit_code::{AdmError, AdmExitCode};
+use crate::operations::ListSessions;
 use options::{IscsiadmMode, IscsiadmOptions};
 
 /// Runs `iscsiadm` and returns its exit code.
@@ -111,12 +112,7 @@ impl Iscsiadm<'_, '_> {
 
     /// Returns all sessions, sorted by ID. If no daemon is running, there are none.
     fn sessions(&mut self) -> Result<Vec<SessionView>, AdmError> {
-        match daemon_client::ask::<Vec<SessionView>>(
-            &self.t.root,
-            "iscsi.sessions",
-            &(),
-            SHORT_REQUEST_TIMEOUT,
-        ) {
+        match daemon_client::request::<ListSessions>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT) {
             Ok(mut sessions) => {
                 sessions.sort_by_key(|s| s.sid);
                 Ok(sessions)

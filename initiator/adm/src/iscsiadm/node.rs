@@ -122,14 +122,14 @@ fn resolve(name: &str) -> Option<IpAddr> {
     if let Some(address) = known.get(name) {
         return *address;
     }
-    let (tell, hear) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let owned = name.to_owned();
-    std::thread::spawn(move || {
+    let lookup = task::detach("host-lookup", move || {
         let found = (owned.as_str(), 0).to_socket_addrs().ok().and_then(|mut all| all.next());
         // The receiver is gone after the timeout.
-        let _ = tell.send(found.map(|a| a.ip()));
+        let _ = sender.send(found.map(|a| a.ip()));
     });
-    let address = hear.recv_timeout(RESOLVE_TIMEOUT).ok().flatten();
+    let address = lookup.ok().and_then(|()| receiver.recv_timeout(RESOLVE_TIMEOUT).ok()).flatten();
     known.insert(name.to_owned(), address);
     address
 }

@@ -252,7 +252,10 @@ impl IscsiadmOptions {
                 return Err(invalid(t, "--targetname is empty; without it every target is meant"));
             }
             'T' => self.target = Some(argument),
-            'p' => self.portal = Some(PortalArgument::parse(&argument).map_err(|e| invalid(t, &e))?),
+            'p' => {
+                self.portal =
+                    Some(PortalArgument::parse(&argument).map_err(|e| invalid(t, &format!("{e:#}")))?);
+            }
             'I' if argument.is_empty() || argument.len() > IFACE_NAME_MAX => {
                 t.print(&format!(
                     "Invalid iface name {argument}. Must be from 1 to {IFACE_NAME_MAX} characters.\n"

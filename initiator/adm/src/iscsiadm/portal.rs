@@ -15,9 +15,9 @@ pub struct PortalArgument {
 
 impl PortalArgument {
     /// Parses `text`.
-    pub fn parse(text: &str) -> Result<PortalArgument, String> {
+    pub fn parse(text: &str) -> anyhow::Result<PortalArgument> {
         let bad = |what: &str| {
-            Err(format!("Invalid portal '{text}': {what}; <ipaddr>[:<ipport>][,<tpgt>] is right"))
+            Err(anyhow::anyhow!("Invalid portal '{text}': {what}; <ipaddr>[:<ipport>][,<tpgt>] is right"))
         };
         let (portal, group) = match text.split_once(',') {
             None => (text, GROUP_UNKNOWN),
@@ -74,7 +74,7 @@ mod tests {
             ("a.host", "a.host", None, -1),
         ] {
             let portal = PortalArgument { host: host.into(), port, group };
-            assert_eq!(PortalArgument::parse(text), Ok(portal), "{text}");
+            assert_eq!(PortalArgument::parse(text).ok(), Some(portal), "{text}");
         }
         for bad in ["", ":1", "a:x", "a:0", "a:65536", "a,x", "[fe80::1", "[fe80::1]x", "../x", "a b"] {
             assert!(PortalArgument::parse(bad).is_err(), "{bad}");

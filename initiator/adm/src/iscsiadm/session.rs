@@ -13,7 +13,7 @@ use super::node::RecordFilter;
 use super::options::OperationSet;
 use super::portal::shown;
 use super::{AdmResult, Iscsiadm};
-use crate::daemon_client::ask;
+use crate::daemon_client::adm_error;
 use crate::exit_code::{AdmError, AdmExitCode};
 
 const EMPTY: &str = "<empty>";
@@ -98,7 +98,8 @@ impl Iscsiadm<'_, '_> {
 
     /// Returns the attachment of each attached device, by device name.
     fn disks(&self) -> Result<HashMap<String, Attachment>, AdmError> {
-        let all: Vec<Attachment> = ask(&self.t.root, "attachments", &(), SHORT_REQUEST_TIMEOUT)?;
+        let all: Vec<Attachment> =
+            tool::ask(&self.t.root, "attachments", &(), SHORT_REQUEST_TIMEOUT).map_err(|e| adm_error(&e))?;
         Ok(all.into_iter().map(|a| (a.name.clone(), a)).collect())
     }
 

@@ -9,8 +9,9 @@ use super::login::startup;
 use super::node::RecordFilter;
 use super::options::usage;
 use super::{AdmResult, EarlyExit, Iscsiadm};
-use crate::daemon_client::{ask, at_once, logout_reply_timeout, patience};
+use crate::daemon_client::{login_reply_timeout, logout_reply_timeout, request, run_concurrently};
 use crate::exit_code::AdmExitCode;
+use crate::operations::{Logout, LogoutRequest, Rescan, RescanRequest};
 
 type SessionFilter<'a> = &'a dyn Fn(&SessionView) -> bool;
 
@@ -52,9 +53,9 @@ impl Iscsiadm<'_, '_> {
         }
         let mut first = Ok(());
         for session in &sessions {
-            let body = json!({ "sid": session.sid, "force": force });
+            let body = LogoutRequest { sid: session.sid, force };
             let limit = logout_reply_timeout(&session.connect);
-            match ask::<Value>(&self.t.root, "iscsi.logout", &body, limit) {
+            match request::<Logout>(&self.t.root, &body, limit) {
                 Ok(_) => self.info(&format!("Logout of {} successful.", words(session))),
                 Err(fault) => {
                     self.error(&format!("Could not logout of {}.", words(session)));
@@ -79,11 +80,11 @@ impl Iscsiadm<'_, '_> {
         // Put logged-in sessions first, in case there are more sessions than concurrent requests.
         sessions.sort_by_key(|s| !s.is_logged_in());
         let root = &self.t.root.clone();
-        let ask_one = |s: &SessionView| {
-            ask::<Value>(root, "iscsi.rescan", &json!({ "sid": s.sid }), patience(&s.connect))
+        let rescan_one = |s: &SessionView| {
+            request::<Rescan>(root, &RescanRequest { sid: s.sid }, login_reply_timeout(&s.connect))
         };
         let mut first = None;
-        at_once(&sessions, &ask_one, |session, done| {
+        run_concurrently(&sessions, &rescan_one, |session, done| {
             if let Err(fault) = done {
                 self.error(&format!("Could not rescan session sid {}.", session.sid));
                 self.error(&fault.message);

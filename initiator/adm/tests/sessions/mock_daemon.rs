@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use base::Root;
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials, SOCKET};
+use control::{ControlHandler, ControlServer, Failure, FailureKind, PeerCredentials, SOCKET};
 use initiator_engine::api::{ConnectParams, SessionView, UnitView};
 use plinth_initiator_adm::startup::LoginParams;
 use plinth_initiator_adm::{Terminal, run_iscsiadm};
@@ -30,8 +30,8 @@ pub struct MockDaemonState {
     pub logins: Vec<LoginParams>,
 }
 
-fn refused(kind: &str) -> Result<Value, Failure> {
-    Err(Failure::new(kind, ""))
+fn refused(kind: &'static str) -> Result<Value, Failure> {
+    Err(Failure::new(FailureKind::new(kind), ""))
 }
 
 impl MockDaemonState {

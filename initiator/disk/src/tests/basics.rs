@@ -56,7 +56,7 @@ pub(crate) fn config() -> LuConfig {
     LuConfig { naa, serial: "serial-1".into(), thin: true, ..LuConfig::default() }
 }
 
-pub(crate) fn scan(target: &mut MockTarget, session: u64) -> Result<ScanResult, String> {
+pub(crate) fn scan(target: &mut MockTarget, session: u64) -> Result<ScanResult, crate::ScanError> {
     let pool = Pool::default();
     let mut scan = LunScan::new();
     let mut now = target.now;

@@ -3,6 +3,15 @@
 /// Replaces bytes that are not valid UTF-8.
 const INVALID_UTF8_MARKER: char = char::REPLACEMENT_CHARACTER;
 
+/// Why a file is not text. The message says how to save it.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EncodingError {
+    #[error("it begins as UTF-16 and goes on otherwise; save it as UTF-8")]
+    InvalidUtf16,
+    #[error("it has zero bytes in it; it is no text, or UTF-16 without a mark: save it as UTF-8")]
+    NulByte,
+}
+
 /// A file's text.
 pub(super) struct DecodedText {
     text: String,
@@ -11,13 +20,13 @@ pub(super) struct DecodedText {
 }
 
 impl DecodedText {
-    /// Decodes UTF-8, or UTF-16 with a byte order mark. An error says how to save the file.
-    pub fn decode(bytes: &[u8]) -> Result<DecodedText, String> {
+    /// Decodes UTF-8, or UTF-16 with a byte order mark.
+    pub fn decode(bytes: &[u8]) -> Result<DecodedText, EncodingError> {
         let utf16 = |order: fn([u8; 2]) -> u16| {
             let units = bytes.chunks_exact(2).skip(1).map(|b| order([b[0], b[1]]));
             let text: Result<String, _> = char::decode_utf16(units).collect();
             let text = text.ok().filter(|_| bytes.len().is_multiple_of(2));
-            text.ok_or_else(|| "it begins as UTF-16 and goes on otherwise; save it as UTF-8".to_owned())
+            text.ok_or(EncodingError::InvalidUtf16)
         };
         let text = match bytes {
             [0xff, 0xfe, ..] => utf16(u16::from_le_bytes)?,
@@ -25,9 +34,7 @@ impl DecodedText {
             [0xef, 0xbb, 0xbf, bytes @ ..] | bytes => String::from_utf8_lossy(bytes).into_owned(),
         };
         if text.contains('\0') {
-            return Err(
-                "it has zero bytes in it; it is no text, or UTF-16 without a mark: save it as UTF-8".into()
-            );
+            return Err(EncodingError::NulByte);
         }
         Ok(DecodedText {
             has_invalid_utf8: std::str::from_utf8(bytes).is_err() && text.contains(INVALID_UTF8_MARKER),

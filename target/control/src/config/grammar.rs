@@ -22,13 +22,27 @@ use nom::multi::{fold_many0, many0_count};
 use nom::sequence::{delimited, pair, preceded, terminated};
 use nom::{Err, IResult, Parser};
 
-/// An error message that says what is wrong and what was expected. Empty if another rule may match.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct SyntaxError(String);
+/// A syntax error. The message says what is wrong and what was expected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SyntaxError {
+    /// This rule does not match, but another one may.
+    #[error("")]
+    Mismatch,
+    #[error("{0} has no > at its end; the end of a block is like </target>")]
+    UnterminatedEnd(String),
+    #[error("{0} has no > at its end; a block begins as in <target iqn.2001-04.com.example:a>")]
+    UnterminatedBegin(String),
+    #[error("a block has a kind: <target iqn.2001-04.com.example:a>")]
+    MissingKind,
+    #[error("{0}: values of several lines (<<) are not read here")]
+    HereDocument(String),
+    #[error("the line is not whole")]
+    Incomplete,
+}
 
 impl<I> ParseError<I> for SyntaxError {
     fn from_error_kind(_: I, _: ErrorKind) -> Self {
-        SyntaxError::default()
+        SyntaxError::Mismatch
     }
 
     fn append(_: I, _: ErrorKind, other: Self) -> Self {
@@ -38,14 +52,14 @@ impl<I> ParseError<I> for SyntaxError {
 
 type ParseResult<'t, T> = IResult<&'t str, T, SyntaxError>;
 
-/// Runs `rule`, and turns a mismatch into a fatal error with the message `what`.
+/// Runs `rule`, and turns a mismatch into the fatal error `what`.
 fn or_fatal<'t, T>(
     mut rule: impl Parser<&'t str, Output = T, Error = SyntaxError>,
-    what: impl Fn() -> String,
+    what: impl Fn() -> SyntaxError,
 ) -> impl FnMut(&'t str) -> ParseResult<'t, T> {
     move |text| {
         rule.parse(text).map_err(|e| match e {
-            Err::Error(_) => Err::Failure(SyntaxError(what())),
+            Err::Error(_) => Err::Failure(what()),
             certain => certain,
         })
     }
@@ -62,32 +76,30 @@ pub(super) enum Statement<'t> {
     Option { name: &'t str, value: &'t str },
 }
 
-/// Parses a trimmed line. An error says what was expected.
-pub(super) fn statement(line: &str) -> Result<Statement<'_>, String> {
+/// Parses a trimmed line.
+pub(super) fn statement(line: &str) -> Result<Statement<'_>, SyntaxError> {
     match alt((end, begin, option)).parse(line) {
         Ok((_, statement)) => Ok(statement),
-        Err(Err::Error(wrong) | Err::Failure(wrong)) => Err(wrong.0),
-        Err(Err::Incomplete(_)) => Err("the line is not whole".to_owned()),
+        Err(Err::Error(wrong) | Err::Failure(wrong)) => Err(wrong),
+        Err(Err::Incomplete(_)) => Err(SyntaxError::Incomplete),
     }
 }
 
 fn end(line: &str) -> ParseResult<'_, Statement<'_>> {
-    let what = || format!("{line} has no > at its end; the end of a block is like </target>");
+    let what = || SyntaxError::UnterminatedEnd(line.to_owned());
     let (after, kind) = preceded(tag("</"), or_fatal(up_to_bracket, what)).parse(line)?;
     Ok((after, Statement::End(kind.trim())))
 }
 
 fn begin(line: &str) -> ParseResult<'_, Statement<'_>> {
-    let what =
-        || format!("{line} has no > at its end; a block begins as in <target iqn.2001-04.com.example:a>");
+    let what = || SyntaxError::UnterminatedBegin(line.to_owned());
     let (after, inside) = preceded(char('<'), or_fatal(up_to_bracket, what)).parse(line)?;
     let (inside, whole) = inside.strip_suffix('/').map_or((inside, false), |inside| (inside, true));
     let kind = preceded(blanks, take_till(char::is_whitespace));
     let (_, (kind, name)) = pair(kind, preceded(blanks, rest)).parse(inside)?;
     let (kind, name) = (unquote(kind), unquote(name.trim_end()));
     if kind.is_empty() {
-        let text = "a block has a kind: <target iqn.2001-04.com.example:a>";
-        return Err(Err::Failure(SyntaxError(text.to_owned())));
+        return Err(Err::Failure(SyntaxError::MissingKind));
     }
     Ok((after, Statement::Begin { kind, name, whole }))
 }
@@ -97,7 +109,7 @@ fn option(line: &str) -> ParseResult<'_, Statement<'_>> {
     let equals = (blanks, opt(char('=')), blanks);
     let (value, name) = terminated(name, equals).parse(line)?;
     let one_line = preceded(not(tag("<<")), rest);
-    let what = || format!("{name}: values of several lines (<<) are not read here");
+    let what = || SyntaxError::HereDocument(name.to_owned());
     let (after, value) = or_fatal(one_line, what).parse(value)?;
     Ok((after, Statement::Option { name, value }))
 }
@@ -188,7 +200,7 @@ mod tests {
             ("< >", "a block has a kind"),
             ("x = <<EOF", "x: values of several lines"),
         ] {
-            assert!(statement(line).unwrap_err().starts_with(why), "{line}");
+            assert!(statement(line).unwrap_err().to_string().starts_with(why), "{line}");
         }
     }
 

@@ -105,9 +105,17 @@ pub(super) fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| c == ',' || c.is_whitespace()).filter(|w| !w.is_empty())
 }
 
-/// Parses one address rule. An error says what was expected.
-pub(super) fn address(text: &str) -> Result<String, String> {
-    const RIGHT: &str = "an address, a network as in 10.0.0.0/8, or ALL is right";
+/// Why an address rule is invalid. The message says what was expected.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AddressRuleError {
+    #[error("an address, a network as in 10.0.0.0/8, or ALL is right")]
+    Syntax,
+    #[error("the network is {network}/{bits}, and the one address {address}")]
+    HostBitsSet { address: IpAddr, network: IpAddr, bits: u32 },
+}
+
+/// Parses one address rule.
+pub(super) fn address(text: &str) -> Result<String, AddressRuleError> {
     if text.eq_ignore_ascii_case("ALL") {
         return Ok("ALL".to_owned());
     }
@@ -116,16 +124,16 @@ pub(super) fn address(text: &str) -> Result<String, String> {
         None => (text, None),
     };
     let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')).unwrap_or(host);
-    let address: IpAddr = bare.parse().map_err(|_| RIGHT.to_owned())?;
+    let address: IpAddr = bare.parse().map_err(|_| AddressRuleError::Syntax)?;
     let Some(bits) = bits else { return Ok(text.to_owned()) };
     let width = if address.is_ipv4() { 32 } else { 128 };
-    let bits = prefix(bits).filter(|b| *b <= width).ok_or(RIGHT)?;
+    let bits = prefix(bits).filter(|b| *b <= width).ok_or(AddressRuleError::Syntax)?;
     let network = match address {
         IpAddr::V4(a) => IpAddr::V4((a.to_bits() & u32::MAX.checked_shl(32 - bits).unwrap_or(0)).into()),
         IpAddr::V6(a) => IpAddr::V6((a.to_bits() & u128::MAX.checked_shl(128 - bits).unwrap_or(0)).into()),
     };
     if network != address {
-        return Err(format!("the network is {network}/{bits}, and the one address {address}"));
+        return Err(AddressRuleError::HostBitsSet { address, network, bits });
     }
     Ok(format!("{host}/{bits}"))
 }
@@ -173,7 +181,7 @@ mod tests {
         {
             assert!(address(text).is_err(), "{text}");
         }
-        assert!(address("10.1.2.3/8").unwrap_err().contains("10.0.0.0/8"));
+        assert!(address("10.1.2.3/8").unwrap_err().to_string().contains("10.0.0.0/8"));
     }
 
     #[test]

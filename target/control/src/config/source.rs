@@ -79,7 +79,7 @@ impl SourceReader<'_> {
         if self.seen.len() > FILES_MAX || self.bytes > BYTES_MAX {
             return Err(failed(format!("more than {FILES_MAX} files or {BYTES_MAX} bytes in all")));
         }
-        let text = DecodedText::decode(&bytes).map_err(failed)?;
+        let text = DecodedText::decode(&bytes).map_err(|e| failed(e.to_string()))?;
         self.text(&Arc::from(path), &text, depth)
     }
 

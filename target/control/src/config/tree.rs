@@ -37,7 +37,7 @@ pub(super) fn parse(lines: &[SourceLine]) -> Result<Vec<ConfigEntry>, ConfigErro
     let mut open: Vec<ConfigBlock> = Vec::new();
     let mut top = Vec::new();
     for SourceLine { at, text } in lines {
-        let entry = match statement(text).map_err(|why| ConfigError::new(at, why))? {
+        let entry = match statement(text).map_err(|e| ConfigError::new(at, e.to_string()))? {
             Statement::End(kind) => ConfigEntry::Block(end(&mut open, kind, at)?),
             Statement::Begin { kind, name, whole } => {
                 let (kind, name) = (kind.to_owned(), unescape(name));

@@ -22,8 +22,8 @@ pub(super) fn obstacle(path: &str) -> Option<String> {
 }
 
 /// Creates a sparse file, unless the path already exists. Returns true if it was created.
-pub(super) fn create(path: &str, bytes: u64) -> Result<bool, String> {
-    let failed = |e: std::io::Error| format!("{path} cannot be made: {}", plain(&e));
+pub(super) fn create(path: &str, bytes: u64) -> anyhow::Result<bool> {
+    let failed = |e: std::io::Error| anyhow::anyhow!("{path} cannot be made: {}", plain(&e));
     if let Some(dir) = Path::new(path).parent() {
         state::make_dir(dir).map_err(failed)?;
     }

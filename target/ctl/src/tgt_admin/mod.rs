@@ -48,8 +48,8 @@ pub fn run(args: &[String], terminal: &mut Terminal<'_>) -> i32 {
     let conf = terminal.root.join(CONF);
     let options = match TgtAdminOptions::read(args.get(1..).unwrap_or_default()) {
         Ok(options) => options,
-        Err(text) => {
-            terminal.complain(&format!("{text}\n"));
+        Err(error) => {
+            terminal.complain(&format!("{error:#}\n"));
             return 1;
         }
     };

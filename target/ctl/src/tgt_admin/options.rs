@@ -1,6 +1,8 @@
 //! tgt-admin's options, parsed like Perl's Getopt::Long: one or two dashes, unique prefixes, and values after `=` or in the next
 //! word.
 
+use anyhow::{anyhow, bail};
+
 /// The requested action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TgtAdminAction {
@@ -55,7 +57,7 @@ impl TgtAdminOptions {
     }
 
     /// Parses the arguments after the program's name. The error is the message that Perl would print.
-    pub fn read(args: &[String]) -> Result<Self, String> {
+    pub fn read(args: &[String]) -> anyhow::Result<Self> {
         let mut values: Vec<(&'static str, String)> = Vec::new();
         let mut args_left = args.iter();
         while let Some(arg) = args_left.next() {
@@ -65,7 +67,7 @@ impl TgtAdminOptions {
             let Some(text) =
                 arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|t| !t.is_empty())
             else {
-                return Err(format!("Unknown argument: {arg}"));
+                bail!("Unknown argument: {arg}");
             };
             let (name, value) = match text.split_once('=') {
                 Some((name, value)) => (name, Some(value.to_owned())),
@@ -74,12 +76,12 @@ impl TgtAdminOptions {
             let name = find(name)?;
             if FLAGS.contains(&name) {
                 if value.is_some() {
-                    return Err(format!("Option {name} does not take an argument"));
+                    bail!("Option {name} does not take an argument");
                 }
                 values.push((name, String::new()));
             } else {
                 let value = value.or_else(|| args_left.next().cloned());
-                values.push((name, value.ok_or_else(|| format!("Option {name} requires an argument"))?));
+                values.push((name, value.ok_or_else(|| anyhow!("Option {name} requires an argument"))?));
             }
         }
         Ok(Self::from_values(args.is_empty(), &values))
@@ -120,7 +122,7 @@ impl TgtAdminOptions {
     }
 }
 
-fn find(name: &str) -> Result<&'static str, String> {
+fn find(name: &str) -> anyhow::Result<&'static str> {
     if let Some((_, long)) = SHORT.iter().find(|(s, _)| *s == name) {
         return Ok(long);
     }
@@ -131,8 +133,8 @@ fn find(name: &str) -> Result<&'static str, String> {
     }
     match found.as_slice() {
         [one] => Ok(one),
-        [] => Err(format!("Unknown option: {name}")),
-        several => Err(format!("Option {name} is ambiguous ({})", several.join(", "))),
+        [] => Err(anyhow!("Unknown option: {name}")),
+        several => Err(anyhow!("Option {name} is ambiguous ({})", several.join(", "))),
     }
 }
 
@@ -203,6 +205,7 @@ mod tests {
 
     fn read(line: &str) -> Result<TgtAdminOptions, String> {
         TgtAdminOptions::read(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+            .map_err(|e| e.to_string())
     }
 
     #[test]

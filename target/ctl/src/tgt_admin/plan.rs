@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use anyhow::{anyhow, bail};
 use target_control::backend::{Portal, Secret};
 use target_control::config::{AccountConf, LocatedValue, TargetConf, TargetsConf};
 use target_control::dry_run::DryRunBackend;
@@ -170,7 +171,7 @@ impl Planner<'_> {
     ) -> Result<Vec<PlanStep>, Vec<String>> {
         let mut problems = self.password_conflicts(target);
         problems.extend(target.stores.iter().filter_map(|store| media.problem(store)));
-        let tid = tids.next(target).map_err(|problem| problems.push(problem)).unwrap_or_default();
+        let tid = tids.next(target).map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default();
         if !problems.is_empty() {
             return Err(problems);
         }
@@ -240,7 +241,7 @@ impl Planner<'_> {
         if !problems.is_empty() {
             return Err(problems);
         }
-        let new = self.desired(target, old).map_err(|problem| vec![problem])?;
+        let new = self.desired(target, old).map_err(|error| vec![format!("{error:#}")])?;
         let diff = diff::target(self.words, old, &new);
         let opened = |lun: &u64| target.stores.iter().find(|s| s.lun == *lun);
         let opened: Vec<_> = diff.opened.iter().filter_map(opened).collect();
@@ -420,7 +421,7 @@ impl Planner<'_> {
     }
 
     /// The target as a daemon would store it. Settings that the configuration does not or cannot express keep their old values.
-    fn desired(&self, target: &TargetConf, old: &SavedTarget) -> Result<SavedTarget, String> {
+    fn desired(&self, target: &TargetConf, old: &SavedTarget) -> anyhow::Result<SavedTarget> {
         let mut control = ControlState::new([0; 16]);
         let steps = add(self.words, target, old.tid, &mut KnownAccounts::default(), &Default::default());
         let mut backend = DryRunBackend::default();
@@ -428,11 +429,11 @@ impl Planner<'_> {
             let Some(request) = &step.request else { continue };
             if let Err(refusal) = control.apply(request, &mut backend).response {
                 let place = step.at.as_ref().map_or(String::new(), |at| format!("{at}: "));
-                return Err(format!("{place}{refusal}\n\t{}", step.line));
+                bail!("{place}{refusal}\n\t{}", step.line);
             }
         }
         let made = control.saved().targets.into_iter().next();
-        let mut new = made.ok_or_else(|| format!("{}: {} was not made", target.at, target.name))?;
+        let mut new = made.ok_or_else(|| anyhow!("{}: {} was not made", target.at, target.name))?;
         if !target.keys.contains_key("nop_interval") {
             new.nop_interval = old.nop_interval;
         }
@@ -478,14 +479,15 @@ impl TidAllocator {
     }
 
     /// The target's configured ID or, as in tgt-admin, the one after the last.
-    fn next(&mut self, target: &TargetConf) -> Result<i32, String> {
+    fn next(&mut self, target: &TargetConf) -> anyhow::Result<i32> {
         if let Some(tid) = target.tid {
             self.last = tid;
             return match self.taken.get(&tid).filter(|owner| **owner != target.name) {
                 None => Ok(tid),
-                Some(owner) => Err(format!(
+                Some(owner) => Err(anyhow!(
                     "{}: controller_tid {tid} is that of {owner}, which runs; {} needs another one",
-                    target.at, target.name
+                    target.at,
+                    target.name
                 )),
             };
         }

@@ -53,8 +53,9 @@ impl EngineShared {
             self.config.keeper.as_ref().ok_or_else(|| refusal("tgtd is in no cluster; plinthd can be"))?;
         let engine = (Arc::downgrade(self), unit.handle);
         let engine = Box::new(move |order, underway| give(&engine, &order, &underway));
-        let tied =
-            keeper.tie((name, is_shared), (&unit.lu, unit.name()), engine).map_err(|why| refusal(&why))?;
+        let tied = keeper
+            .tie((name, is_shared), (&unit.lu, unit.name()), engine)
+            .map_err(|error| refusal(&error.to_string()))?;
         *unit.tied() = Some(tied);
         Ok(())
     }

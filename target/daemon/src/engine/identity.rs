@@ -133,7 +133,7 @@ impl IdentityMaps {
 
     /// An unused state file name for an identity. Skips the files of other disks with the same identity.
     fn unused_state_file(&self, naa: [u8; 16]) -> String {
-        let hex: String = naa.iter().map(|b| format!("{b:02x}")).collect();
+        let hex = base::hex::encode(&naa);
         let names = std::iter::once(format!("{hex}.json")).chain((2..).map(|n| format!("{hex}.{n}.json")));
         names.into_iter().find(|name| !self.files.contains_key(name)).unwrap_or_default()
     }
@@ -193,9 +193,12 @@ impl BackedUnit {
 }
 
 fn to_bytes(unit: &LogicalUnit, medium: Option<String>) -> Vec<u8> {
-    // Cannot fail: the state was just serialized as JSON.
-    let unit = serde_json::from_slice(&unit.durable_state()).unwrap_or_default();
-    state::to_bytes(&PersistedLunState { medium, unit }).unwrap_or_default()
+    let state = serde_json::from_slice(&unit.durable_state()).map(|unit| PersistedLunState { medium, unit });
+    state.and_then(|state| state::to_bytes(&state)).unwrap_or_else(|error| {
+        debug_assert!(false, "the LUN's state was just serialized as JSON: {error}");
+        tracing::error!("cannot serialize the state of a LUN: {error}");
+        Vec::new()
+    })
 }
 
 impl EngineShared {

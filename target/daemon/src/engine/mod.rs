@@ -50,7 +50,7 @@ use std::time::Duration;
 use base::Root;
 use block::Registry;
 
-pub use admission::Admission;
+pub use admission::{Admission, FenceError};
 pub use backend::EngineBackend;
 use reactor::{HandlerRef, ReactorCallError, ReactorThread};
 pub use service_targets::{ServiceCluster, ServiceTargets};

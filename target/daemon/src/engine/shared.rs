@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use block::{BlockDevice, Geometry, ResizeWatcher};
 use reactor::MailboxSender;
 use scsi::LogicalUnit;
 use target_session::{RegisterOutcome, SessionKey, SessionLocation};
+use task::StopSignal;
 
 use super::EngineConfig;
 use super::admission::AdmissionStore;
@@ -151,7 +152,7 @@ pub(crate) struct EngineShared {
     pub admission: Arc<AdmissionStore>,
     /// For each worker, the LUN to whose device it is submitting a request. A hung backing store can make that take long.
     pub submitting_lun: Vec<SubmittingLun>,
-    watching: AtomicBool,
+    size_watch_stop: StopSignal,
 }
 
 impl EngineShared {
@@ -172,7 +173,7 @@ impl EngineShared {
             writer,
             admission,
             submitting_lun: (0..threads).map(|_| SubmittingLun::default()).collect(),
-            watching: AtomicBool::new(true),
+            size_watch_stop: StopSignal::default(),
         })
     }
 
@@ -247,14 +248,10 @@ impl EngineShared {
 
     /// Starts the thread that polls the sizes of backing stores.
     pub fn watch_sizes(self: &Arc<Self>) {
-        let weak = Arc::downgrade(self);
+        let (weak, stop) = (Arc::downgrade(self), self.size_watch_stop.clone());
         let body = move || {
-            loop {
-                std::thread::sleep(SIZE_POLL_INTERVAL);
+            while !stop.wait(SIZE_POLL_INTERVAL) {
                 let Some(shared) = weak.upgrade() else { return };
-                if !shared.watching.load(Ordering::Acquire) {
-                    return;
-                }
                 for unit in shared.units() {
                     let backing_file = base::lock(&unit.backing_file).clone();
                     backing_file.iter().for_each(BackingFile::check);
@@ -264,13 +261,13 @@ impl EngineShared {
                 }
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("size-watch".into()).spawn(body) {
+        if let Err(e) = task::detach("size-watch", body) {
             tracing::error!("grown backing stores will not be noticed: {e}");
         }
     }
 
     pub fn stop_watching(&self) {
-        self.watching.store(false, Ordering::Release);
+        self.size_watch_stop.stop();
     }
 }
 

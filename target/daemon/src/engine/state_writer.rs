@@ -41,7 +41,7 @@ impl StateWriter {
     fn start_with(dir: PathBuf, replace: fn(&Path, &[u8], u32) -> io::Result<()>) -> io::Result<Self> {
         let (queue, writes) = sync_channel::<StateWrite>(QUEUE_MAX);
         let target = dir.clone();
-        std::thread::Builder::new().name("state-writer".into()).spawn(move || {
+        task::detach("state-writer", move || {
             for write in writes {
                 let result = state::make_dir(&target)
                     .and_then(|()| replace(&target.join(&write.name), &(write.state)(), 0o600));

@@ -29,7 +29,7 @@ pub fn instance_id(root: &Root) -> Result<[u8; ID_BYTES], PersistError> {
     if derived.is_none() {
         getrandom::fill(&mut id).map_err(|e| refused("make it", io::Error::other(e)))?;
     }
-    let text: String = id.iter().map(|b| format!("{b:02x}")).collect();
+    let text = base::hex::encode(&id);
     let dir = path.parent().map_or(Ok(()), state::make_dir);
     match dir.and_then(|()| state::write_durably(&path, format!("{text}\n").as_bytes(), 0o600)) {
         Err(e) if derived.is_none() => Err(refused("write it", e)),

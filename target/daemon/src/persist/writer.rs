@@ -51,7 +51,7 @@ impl ConfigWriter {
     pub fn start(store: ConfigStore, wait: Duration) -> Result<ConfigWriter, PersistError> {
         let path = store.path().to_owned();
         let (jobs, to_do) = channel();
-        let thread = std::thread::Builder::new().name("keeper".into()).spawn(move || serve(&to_do));
+        let thread = task::detach("keeper", move || serve(&to_do));
         thread.map_err(|e| refused(&path, "start the thread that writes it", e))?;
         Ok(ConfigWriter { path, wait, place: StoreSlot::Here(Box::new(store)), jobs, instead: None })
     }

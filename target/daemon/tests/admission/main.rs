@@ -167,7 +167,9 @@ fn fenced_incarnation_cannot_write_after_fence_is_confirmed() {
     assert!(admission.refused() >= 3);
     let after = std::fs::read(&disk).unwrap();
     rig.daemon.stop();
-    assert!(admission.close(&node("6/1/1"), &[], TEST_TIMEOUT).unwrap_err().contains("has ended"));
+    assert!(
+        admission.close(&node("6/1/1"), &[], TEST_TIMEOUT).unwrap_err().to_string().contains("has ended")
+    );
     // A daemon's management thread runs until the process exits, so the next daemon gets another root directory with the same
     // files.
     let again = tempfile::tempdir().unwrap();
@@ -259,7 +261,8 @@ fn fence_reports_hung_backing_store_and_is_not_confirmed() {
     wait_for("a stalled request", || !disk.held().is_empty());
     for _ in 0..2 {
         // Every attempt must fail, but the error names the LUN only if the reactor has replied within the timeout.
-        let close = || admission.close(&node("4/12/17"), &[], Duration::from_millis(50)).unwrap_err();
+        let close =
+            || admission.close(&node("4/12/17"), &[], Duration::from_millis(50)).unwrap_err().to_string();
         let e = wait_for_state("the error names the unit", close, |e| e.contains(&format!("{TARGET} lun 1")));
         assert!(e.contains("node 4 of mycluster"), "{e}");
     }

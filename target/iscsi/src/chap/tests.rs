@@ -52,10 +52,11 @@ fn chap_responses_match_test_vectors() {
         assert_eq!(Hex(&response).to_string(), expected);
         assert_eq!(response.len(), algorithm.digest_len());
         assert_eq!(Algorithm::from_code(algorithm.code().into()), Some(algorithm));
-        assert_eq!(Algorithm::from_name(algorithm.name()), Ok(algorithm));
+        assert_eq!(Algorithm::from_name(algorithm.name()), Some(algorithm));
     }
     assert_eq!(Algorithm::from_code(9), None);
-    assert_eq!(Algorithm::from_name("MD4"), Err("MD5, SHA1, SHA256 or SHA3-256".into()));
+    assert_eq!(Algorithm::from_name("MD4"), None);
+    assert_eq!(Algorithm::valid_names(), "MD5, SHA1, SHA256 or SHA3-256");
 }
 
 #[test]

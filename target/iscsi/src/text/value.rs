@@ -1,6 +1,8 @@
 //! Encodings of values (RFC 7143 6.1).
 
-use std::fmt::{self, Write};
+use std::fmt;
+
+use base64ct::Encoding;
 
 /// The answer to a key that the responder does not know (RFC 7143 6.2).
 pub const NOT_UNDERSTOOD: &str = "NotUnderstood";
@@ -87,32 +89,10 @@ fn base64(digits: &[u8], max: usize) -> Option<Vec<u8>> {
     if digits.is_empty() || !digits.len().is_multiple_of(4) || digits.len() / 4 * 3 > max + 2 {
         return None;
     }
-    let sextet = |b: u8| -> Option<u32> {
-        Some(u32::from(match b {
-            b'A'..=b'Z' => b - b'A',
-            b'a'..=b'z' => b - b'a' + 26,
-            b'0'..=b'9' => b - b'0' + 52,
-            b'+' => 62,
-            b'/' => 63,
-            _ => return None,
-        }))
-    };
-    let pad = digits.iter().rev().take(2).take_while(|&&b| b == b'=').count();
-    let mut out = Vec::with_capacity(digits.len() / 4 * 3);
-    let plain = &digits[..digits.len() - pad];
-    for group in plain.chunks(4) {
-        let mut bits = 0;
-        for &digit in group {
-            bits = bits << 6 | sextet(digit)?;
-        }
-        match group.len() {
-            4 => out.extend_from_slice(&bits.to_be_bytes()[1..]),
-            // The bits that padding leaves over must be zero, or two texts would stand for the same bytes.
-            3 if bits & 3 == 0 => out.extend_from_slice(&(bits >> 2).to_be_bytes()[2..]),
-            2 if bits & 15 == 0 => out.push((bits >> 4) as u8),
-            _ => return None,
-        }
-    }
+    let mut out = vec![0; digits.len() / 4 * 3];
+    // The decoder rejects nonzero bits before the padding, so no two texts stand for the same bytes.
+    let len = base64ct::Base64::decode(digits, &mut out).ok()?.len();
+    out.truncate(len);
     (out.len() <= max).then_some(out)
 }
 
@@ -131,18 +111,7 @@ pub struct Base64<'a>(pub &'a [u8]);
 
 impl fmt::Display for Base64<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-        f.write_str("0b")?;
-        for group in self.0.chunks(3) {
-            let mut bytes = [0; 4];
-            bytes[1..=group.len()].copy_from_slice(group);
-            let bits = u32::from_be_bytes(bytes);
-            for i in 0..4 {
-                let digit = DIGITS[(bits >> (18 - 6 * i)) as usize & 63];
-                f.write_char(if i > group.len() { '=' } else { char::from(digit) })?;
-            }
-        }
-        Ok(())
+        write!(f, "0b{}", base64ct::Base64::encode_string(self.0))
     }
 }
 

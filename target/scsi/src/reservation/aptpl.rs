@@ -55,13 +55,36 @@ pub enum ImageError {
     TooMany(usize, usize),
     /// A registration has an invalid field.
     #[error("persistent reservations: registration {0}: {1}")]
-    Registration(usize, &'static str),
-    /// The reservation is invalid.
-    #[error("persistent reservations: reservation: {0}")]
-    Reservation(&'static str),
+    Registration(usize, InvalidRegistration),
+    /// The reservation has an unknown type.
+    #[error("persistent reservations: reservation: unknown type")]
+    UnknownType,
+    /// The reservation's holder has no registration.
+    #[error("persistent reservations: reservation: its holder is not registered")]
+    UnregisteredHolder,
     /// The LUN already has reservations.
     #[error("persistent reservations: the unit is in use, an image can only be restored before that")]
     InUse,
+}
+
+/// What is wrong with a registration in an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidRegistration {
+    /// The initiator name is invalid.
+    #[error("the initiator's name is not an iSCSI name")]
+    InitiatorName,
+    /// The ISID is malformed.
+    #[error("isid is not 12 hexadecimal digits")]
+    Isid,
+    /// The key is malformed.
+    #[error("key is not 16 hexadecimal digits")]
+    Key,
+    /// The key is 0, which means "unregistered".
+    #[error("the key is 0")]
+    ZeroKey,
+    /// An earlier registration has the same I_T nexus.
+    #[error("the same nexus is registered before")]
+    DuplicateNexus,
 }
 
 impl Reservations {
@@ -75,7 +98,7 @@ impl Reservations {
             .iter()
             .map(|r| RegistrationImage {
                 initiator: r.initiator.name.clone(),
-                isid: r.initiator.isid.iter().map(|b| format!("{b:02x}")).collect(),
+                isid: base::hex::encode(&r.initiator.isid),
                 portal_group: r.via.group,
                 target: self.targets.get(r.via.target).filter(|_| self.targets.len() > 1).cloned(),
                 key: format!("{:016x}", r.key),
@@ -109,18 +132,15 @@ impl Reservations {
             let target = r.target.as_ref().map_or(0, |name| super::learn(&mut targets, name));
             let r = r.check(target).map_err(|what| ImageError::Registration(i, what))?;
             if registrants.iter().any(|other| other.is(&r.initiator, r.via)) {
-                return Err(ImageError::Registration(i, "the same nexus is registered before"));
+                return Err(ImageError::Registration(i, InvalidRegistration::DuplicateNexus));
             }
             registrants.push(r);
         }
         let held = match &image.reservation {
             None => None,
             Some(h) => {
-                let kind =
-                    ReservationType::from_code(h.kind).ok_or(ImageError::Reservation("unknown type"))?;
-                let r = registrants
-                    .get(h.holder)
-                    .ok_or(ImageError::Reservation("its holder is not registered"))?;
+                let kind = ReservationType::from_code(h.kind).ok_or(ImageError::UnknownType)?;
+                let r = registrants.get(h.holder).ok_or(ImageError::UnregisteredHolder)?;
                 Some(PersistentReservation { kind, initiator: Arc::clone(&r.initiator), via: r.via })
             }
         };
@@ -139,20 +159,20 @@ pub(super) fn is_name(name: &str) -> bool {
 }
 
 impl RegistrationImage {
-    fn check(&self, target: usize) -> Result<Registrant, &'static str> {
+    fn check(&self, target: usize) -> Result<Registrant, InvalidRegistration> {
         let name = &self.initiator;
         if !is_name(name) {
-            return Err("the initiator's name is not an iSCSI name");
+            return Err(InvalidRegistration::InitiatorName);
         }
         let hex = |s: &str, digits: usize| {
             (s.len() == digits && s.bytes().all(|b| b.is_ascii_hexdigit()))
                 .then(|| u64::from_str_radix(s, 16).ok())
                 .flatten()
         };
-        let [_, _, isid @ ..] = hex(&self.isid, 12).ok_or("isid is not 12 hexadecimal digits")?.to_be_bytes();
-        let key = hex(&self.key, 16).ok_or("key is not 16 hexadecimal digits")?;
+        let [_, _, isid @ ..] = hex(&self.isid, 12).ok_or(InvalidRegistration::Isid)?.to_be_bytes();
+        let key = hex(&self.key, 16).ok_or(InvalidRegistration::Key)?;
         if key == 0 {
-            return Err("the key is 0");
+            return Err(InvalidRegistration::ZeroKey);
         }
         let initiator = Arc::new(InitiatorPort { name: name.clone(), isid });
         Ok(Registrant { initiator, via: TargetPortId { target, group: self.portal_group }, key })

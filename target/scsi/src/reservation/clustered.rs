@@ -9,8 +9,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    PersistentReservation, Registrant, ReservationAttention, ReservationError as Refused, ReservationType,
-    Reservations, TargetPortId,
+    InvalidReservations, PersistentReservation, Registrant, ReservationAttention,
+    ReservationError as Refused, ReservationType, Reservations, TargetPortId,
 };
 use crate::cluster::{ClusterRequest, ClusterVerdict, PendingVerdict, again};
 use crate::sense::CommandError;
@@ -60,18 +60,18 @@ impl ReservationRegistry {
         self.reservation.map(|(kind, _)| kind)
     }
 
-    /// Checks that commands could have produced this state. The error says what is wrong.
-    pub fn check(&self) -> Result<(), &'static str> {
+    /// Checks that commands could have produced this state.
+    pub fn check(&self) -> Result<(), InvalidReservations> {
         if self.registrations.len() > REGISTRATIONS_MAX {
-            return Err("more registrations than a unit has");
+            return Err(InvalidReservations::OverLimit);
         }
         if !self.registrations.iter().all(|r| super::aptpl::is_name(&r.initiator)) {
-            return Err("an initiator's name is not an iSCSI name");
+            return Err(InvalidReservations::InitiatorName);
         }
         let mut trial = Reservations::default();
         trial.take(self);
         if trial.held.is_some() != self.reservation.is_some() {
-            return Err("a reservation of an unknown type, or whose holder is not registered");
+            return Err(InvalidReservations::InvalidReservation);
         }
         trial.check()
     }

@@ -28,6 +28,7 @@ mod aptpl;
 pub(crate) mod clustered;
 mod commands;
 mod conflicts;
+mod invariants;
 mod pending;
 mod pr_in;
 mod pr_out;
@@ -43,9 +44,10 @@ use base::text::same_name;
 
 use crate::{InitiatorPort, Nexus, NexusId};
 
-pub use aptpl::{AptplImage, ImageError};
+pub use aptpl::{AptplImage, ImageError, InvalidRegistration};
 pub(crate) use commands::COMMANDS;
 pub use conflicts::{CdbSelector, ConflictRule, RULES, conflicts};
+pub use invariants::InvalidReservations;
 pub use transport_id::{TransportId, TransportIdError};
 
 /// Persistent reservation type (SPC-4 6.15.3.4).
@@ -403,27 +405,27 @@ impl Reservations {
     }
 
     /// Verifies the module's invariants. The error names the broken one.
-    pub fn check(&self) -> Result<(), &'static str> {
+    pub fn check(&self) -> Result<(), InvalidReservations> {
         let r = &self.registrants;
         if r.len() > self.capacity {
-            return Err("more registrations than the capacity");
+            return Err(InvalidReservations::OverCapacity);
         }
         if r.iter().any(|x| x.key == 0) {
-            return Err("a registration has the key 0");
+            return Err(InvalidReservations::ZeroKey);
         }
         if r.iter().enumerate().any(|(i, x)| r[..i].iter().any(|y| y.is(&x.initiator, x.via))) {
-            return Err("a nexus is registered twice");
+            return Err(InvalidReservations::DuplicateNexus);
         }
         if let Some(h) = &self.held {
             if r.is_empty() {
-                return Err("a reservation without registrants");
+                return Err(InvalidReservations::NoRegistrants);
             }
             if !h.kind.all_registrants() && self.position(&h.initiator, h.via).is_none() {
-                return Err("the holder is not registered");
+                return Err(InvalidReservations::UnregisteredHolder);
             }
         }
         if self.legacy.is_some() && !r.is_empty() {
-            return Err("a SCSI-2 reservation beside registrations");
+            return Err(InvalidReservations::LegacyReservation);
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use super::{
     PersistentReservation, Registrant, ReservationAttention, ReservationEffect, ReservationError,
     ReservationType, Reservations, TargetPortId, TransportId,
 };
+use crate::cdb::{be16, be32, be64};
 use crate::{InitiatorPort, Nexus};
 
 /// Length of the parameter list without TransportIDs.
@@ -25,18 +26,6 @@ struct PrOutParameters<'a> {
     action_key: u64,
     flags: u8,
     transport_ids: &'a [u8],
-}
-
-fn be64(bytes: &[u8], at: usize) -> u64 {
-    bytes.get(at..).and_then(|b| b.first_chunk()).map_or(0, |b| u64::from_be_bytes(*b))
-}
-
-fn be32(bytes: &[u8], at: usize) -> u32 {
-    bytes.get(at..).and_then(|b| b.first_chunk()).map_or(0, |b| u32::from_be_bytes(*b))
-}
-
-fn be16(bytes: &[u8], at: usize) -> u16 {
-    bytes.get(at..).and_then(|b| b.first_chunk()).map_or(0, |b| u16::from_be_bytes(*b))
 }
 
 impl<'a> PrOutParameters<'a> {

@@ -17,6 +17,7 @@
 //! - If a LUN of this target can move to another node, a fence is confirmed only after all members of the target's cluster
 //!   enforce it too.
 
+mod error;
 mod store;
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
@@ -27,6 +28,7 @@ use base::NodeIncarnation;
 use target_cluster::{FenceChange, FenceEntry};
 use target_control::admission::FencedNode;
 
+pub use error::FenceError;
 pub(crate) use store::AdmissionStore;
 pub(crate) use target_control::admission::FenceParams;
 
@@ -36,14 +38,10 @@ use crate::ledger_driver::LedgerStore;
 
 /// The initial and maximum intervals for polling the commands still in flight.
 const DRAIN_POLL_BACKOFF: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(10));
-/// The error after shutdown, when it is unknown what the target had in flight.
-const SHUTDOWN_MESSAGE: &str = "the target has ended";
 /// How long one attempt to enforce the cluster's fences waits for commands and for the disk.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unfence waits for the other members, which apply it later if they miss it.
 const UNFENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of LUNs named in an error.
-const REPORTED_LUNS_MAX: usize = 8;
 
 /// One thread's progress in enforcing a fence.
 #[derive(Debug, Default)]
@@ -88,7 +86,7 @@ impl Admission {
         last: &NodeIncarnation,
         initiators: &[String],
         limit: Duration,
-    ) -> Result<(), String> {
+    ) -> Result<(), FenceError> {
         let began = Instant::now();
         let mut closing = FenceParams::new(last, initiators)?;
         let kept = self.book.close(&mut closing)?;
@@ -115,7 +113,7 @@ impl Admission {
 
     /// Unfences a node that has rejoined the cluster as `back`: initiators that were refused by name are admitted again. Its
     /// fenced incarnations stay refused.
-    pub fn open(&self, back: &NodeIncarnation) -> Result<(), String> {
+    pub fn open(&self, back: &NodeIncarnation) -> Result<(), FenceError> {
         self.book.unfence_node(back)?;
         if let Some(keeper) = self.keeper()
             && let Some(confirmation) = keeper.broadcast_fence(FenceChange::Open(back.clone()))?
@@ -128,7 +126,7 @@ impl Admission {
 
     /// Refuses the nodes that were fenced at any target of this cluster, and waits until their commands have ended. Does nothing
     /// if the target has shut down.
-    pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), String> {
+    pub(crate) fn enforce(&self, entries: &[FenceEntry]) -> Result<(), FenceError> {
         let until = Instant::now() + ENFORCE_TIMEOUT;
         let Some(stored) = self.book.add(entries) else { return Ok(()) };
         for closing in entries.iter().flat_map(|entry| entry.closed.fence_requests()) {
@@ -164,7 +162,7 @@ impl Admission {
     }
 
     /// Ends the fenced node's sessions and commands on all threads, and returns how many there were.
-    fn drain(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, String> {
+    fn drain(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
         let mut first = None;
         let mut pause = DRAIN_POLL_BACKOFF.0;
         loop {
@@ -173,7 +171,7 @@ impl Admission {
                 return Ok(first.unwrap_or(swept));
             }
             if Instant::now() >= until {
-                return Err(unfinished(closing, swept.units));
+                return Err(FenceError::CommandsInFlight(closing.last.clone(), swept.units));
             }
             first.get_or_insert(swept);
             std::thread::sleep(pause.min(until.saturating_duration_since(Instant::now())));
@@ -182,8 +180,8 @@ impl Admission {
     }
 
     /// Sends the fence to every thread once, and collects their progress.
-    fn sweep(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, String> {
-        let shared = self.shared.upgrade().ok_or(SHUTDOWN_MESSAGE)?;
+    fn sweep(&self, closing: &Arc<FenceParams>, until: Instant) -> Result<FenceProgress, FenceError> {
+        let shared = self.shared.upgrade().ok_or(FenceError::ShutDown)?;
         let posts = shared.posts();
         let (answer, answers): (SyncSender<(usize, FenceProgress)>, Receiver<_>) =
             sync_channel(posts.len().max(1));
@@ -193,10 +191,10 @@ impl Admission {
                 WorkerMessage::Fence { closing: Arc::clone(closing), index, answer: answer.clone() };
             while let Err(full) = post.send(mail) {
                 if !post.is_open() {
-                    return Err(SHUTDOWN_MESSAGE.into());
+                    return Err(FenceError::ShutDown);
                 }
                 if Instant::now() >= until {
-                    return Err(unfinished(closing, shared.held_by(&[index])));
+                    return Err(FenceError::CommandsInFlight(closing.last.clone(), shared.held_by(&[index])));
                 }
                 mail = full.0;
                 std::thread::sleep(Duration::from_millis(1));
@@ -219,25 +217,11 @@ impl Admission {
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     all.units.extend(shared.held_by(&silent));
-                    return Err(unfinished(closing, all.units));
+                    return Err(FenceError::CommandsInFlight(closing.last.clone(), all.units));
                 }
-                Err(RecvTimeoutError::Disconnected) => return Err("a thread of the target has ended".into()),
+                Err(RecvTimeoutError::Disconnected) => return Err(FenceError::WorkerExited),
             }
         }
         Ok(all)
     }
-}
-
-fn unfinished(closing: &FenceParams, mut units: Vec<String>) -> String {
-    units.sort();
-    units.dedup();
-    let more = units.len().saturating_sub(REPORTED_LUNS_MAX);
-    units.truncate(REPORTED_LUNS_MAX);
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    let what = if units.is_empty() { "sessions".to_owned() } else { units.join(", ") + &more };
-    let last = &closing.last;
-    format!(
-        "node {} of {} is not fenced yet: its commands have not ended on {what}; its logins are refused",
-        last.node, last.cluster
-    )
 }

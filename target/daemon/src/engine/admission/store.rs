@@ -14,9 +14,10 @@ use base::{NodeIncarnation, Root};
 use block::IoError;
 use rustix::fs::FlockOperation;
 use target_cluster::FenceEntry;
-use target_control::admission::{AdmissionTable, FenceParams, FencedNode, FencedReason};
+use target_control::admission::{AdmissionTable, FenceParams, FenceTableError, FencedNode, FencedReason};
 use target_session::{FenceScope, LoginInitiator};
 
+use super::FenceError;
 use crate::engine::StateWriter;
 
 const DIR: &str = "/var/lib/plinth";
@@ -51,13 +52,13 @@ pub(crate) struct PendingTableWrite {
 
 impl PendingTableWrite {
     /// Waits until the table is on stable storage.
-    pub fn wait(self, until: Instant) -> Result<(), String> {
+    pub fn wait(self, until: Instant) -> Result<(), FenceError> {
         // Even if the deadline has passed, the write may already have finished.
         let left = until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
         match self.done.recv_timeout(left) {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(e)) => Err(format!("{}: what is fenced could not be kept: {e}", self.path.display())),
-            Err(_) => Err(format!("{}: what is fenced is not on the disk yet", self.path.display())),
+            Ok(Err(e)) => Err(FenceError::WriteFailed(self.path, e)),
+            Err(_) => Err(FenceError::WritePending(self.path)),
         }
     }
 }
@@ -90,12 +91,12 @@ impl AdmissionStore {
     }
 
     /// Adds a fence, which takes effect for logins immediately, and starts persisting it.
-    pub fn close(&self, closing: &mut FenceParams) -> Result<PendingTableWrite, String> {
+    pub fn close(&self, closing: &mut FenceParams) -> Result<PendingTableWrite, FenceError> {
         self.change(|table| table.close(closing))
     }
 
     /// Unfences a node as in [`AdmissionTable::open`]. The change is durable when this returns.
-    pub fn unfence_node(&self, back: &NodeIncarnation) -> Result<(), String> {
+    pub fn unfence_node(&self, back: &NodeIncarnation) -> Result<(), FenceError> {
         let kept = self.change(|table| {
             table.open(back);
             Ok(())
@@ -116,11 +117,11 @@ impl AdmissionStore {
 
     fn change(
         &self,
-        how: impl FnOnce(&mut AdmissionTable) -> Result<(), String>,
-    ) -> Result<PendingTableWrite, String> {
+        how: impl FnOnce(&mut AdmissionTable) -> Result<(), FenceTableError>,
+    ) -> Result<PendingTableWrite, FenceError> {
         let mut table = self.table();
         if self.ended.load(Ordering::Relaxed) {
-            return Err(super::SHUTDOWN_MESSAGE.into());
+            return Err(FenceError::ShutDown);
         }
         how(&mut table)?;
         // Queue the write under the lock, so that no write of this daemon can follow its final one.
@@ -205,13 +206,11 @@ impl AdmissionStore {
     }
 
     /// Waits until the kernel has finished all I/O that a killed previous daemon submitted.
-    pub fn wait_for_predecessor(&self, until: Instant) -> Result<(), String> {
+    pub fn wait_for_predecessor(&self, until: Instant) -> Result<(), FenceError> {
         while !self.is_alone() {
             if Instant::now() >= until {
-                return Err(format!(
-                    "the kernel still works on what the target had under way that was killed before this one started: {} \
-                     is locked",
-                    self.writer.path(&self.name).with_extension("lock").display()
+                return Err(FenceError::PredecessorActive(
+                    self.writer.path(&self.name).with_extension("lock"),
                 ));
             }
             std::thread::sleep(LOCK_RETRY_DELAY);
@@ -244,7 +243,7 @@ fn load(path: &Path) -> io::Result<AdmissionTable> {
     };
     let mut bytes = Vec::new();
     file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| bad(e.to_string()))?;
-    AdmissionTable::from_bytes(&bytes).map_err(bad)
+    AdmissionTable::from_bytes(&bytes).map_err(|e| bad(e.to_string()))
 }
 
 #[cfg(test)]
@@ -304,7 +303,7 @@ mod tests {
         let book = AdmissionStore::open(&Root::new(dir.path()), 0).unwrap();
         // A file cannot replace a directory, so the write fails.
         fs::create_dir_all(dir.path().join("var/lib/plinth/gate.0.json/full")).unwrap();
-        let e = book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err();
+        let e = book.close(&mut closing("c/4/12/17")).unwrap().wait(soon()).unwrap_err().to_string();
         assert!(e.contains("could not be kept"), "{e}");
         assert!(book.refuses(&"c/4/12/17".parse().unwrap()).is_some(), "it is refused all the same");
     }
@@ -317,7 +316,7 @@ mod tests {
         let ring = killed.alive();
         drop(killed);
         let book = AdmissionStore::open(&root, 0).unwrap();
-        let e = book.wait_for_predecessor(Instant::now()).unwrap_err();
+        let e = book.wait_for_predecessor(Instant::now()).unwrap_err().to_string();
         assert!(e.contains("gate.0.lock"), "{e}");
         drop(ring);
         book.wait_for_predecessor(soon()).unwrap();

@@ -32,11 +32,11 @@ impl DesiredSession {
 #[derive(Debug)]
 struct PendingLogin {
     id: u64,
-    wanted: DesiredSession,
+    desired: DesiredSession,
     next: Instant,
-    pause: Duration,
+    retry_delay: Duration,
     attempts: u32,
-    why: Option<String>,
+    last_error: Option<String>,
     /// Whether a worker is currently trying it.
     trying: bool,
 }
@@ -45,9 +45,9 @@ impl PendingLogin {
     /// Whether one session to the target satisfies both.
     fn shares(&self, other: &PendingLogin) -> bool {
         self.id != other.id
-            && self.wanted.leading
-            && other.wanted.leading
-            && self.wanted.target() == other.wanted.target()
+            && self.desired.leading
+            && other.desired.leading
+            && self.desired.target() == other.desired.target()
     }
 }
 
@@ -71,7 +71,7 @@ impl AutoLogin {
         let login = Arc::new(login);
         for _ in 0..WORKERS {
             let (startup, login) = (startup.clone(), Arc::clone(&login));
-            std::thread::Builder::new().name("startup".into()).spawn(move || startup.work(&*login))?;
+            task::detach("startup", move || startup.work(&*login))?;
         }
         Ok(startup)
     }
@@ -80,22 +80,22 @@ impl AutoLogin {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the pending logins with `wanted`, and tries them immediately.
-    pub fn want(&self, wanted: Vec<DesiredSession>) {
+    /// Replaces the pending logins with `desired`, and tries them immediately.
+    pub fn set_desired(&self, desired: Vec<DesiredSession>) {
         let next = Instant::now();
         let mut list = self.list();
         // An attempt that is in progress runs to completion, but is not retried.
         list.waiting.clear();
-        for wanted in wanted {
+        for desired in desired {
             let id = list.next_id;
             list.next_id += 1;
             list.waiting.push(PendingLogin {
                 id,
-                wanted,
+                desired,
                 next,
-                pause: RETRY_DELAY_BOUNDS.0,
+                retry_delay: RETRY_DELAY_BOUNDS.0,
                 attempts: 0,
-                why: None,
+                last_error: None,
                 trying: false,
             });
         }
@@ -103,20 +103,20 @@ impl AutoLogin {
     }
 
     /// Cancels the pending login for this session.
-    pub fn forget(&self, session: &ConnectParams) {
-        let place = RecordSessionKey::of(session);
-        self.list().waiting.retain(|w| RecordSessionKey::of(&w.wanted.login.connect) != place);
+    pub fn cancel(&self, session: &ConnectParams) {
+        let key = RecordSessionKey::of(session);
+        self.list().waiting.retain(|w| RecordSessionKey::of(&w.desired.login.connect) != key);
     }
 
     /// Retries all pending logins immediately.
     pub fn retry_now(&self) {
         let now = Instant::now();
-        self.list().waiting.iter_mut().for_each(|w| (w.next, w.pause) = (now, RETRY_DELAY_BOUNDS.0));
+        self.list().waiting.iter_mut().for_each(|w| (w.next, w.retry_delay) = (now, RETRY_DELAY_BOUNDS.0));
         self.0.1.notify_all();
     }
 
     /// Whether any login has not finished its first attempt.
-    pub fn is_new(&self) -> bool {
+    pub fn is_first_attempt_pending(&self) -> bool {
         self.list().waiting.iter().any(|w| w.attempts == 0)
     }
 
@@ -131,10 +131,10 @@ impl AutoLogin {
         let tried = list.waiting.iter().filter(|w| w.attempts > 0);
         tried
             .map(|w| {
-                let (c, target) = (&w.wanted.login.connect, w.wanted.target());
-                let why = w.why.as_deref().unwrap_or("no reason is known");
+                let (c, target) = (&w.desired.login.connect, w.desired.target());
+                let last_error = w.last_error.as_deref().unwrap_or("no reason is known");
                 format!(
-                    "no session to {target} at {}:{} after {} attempts: {why}",
+                    "no session to {target} at {}:{} after {} attempts: {last_error}",
                     c.host, c.port, w.attempts
                 )
             })
@@ -148,8 +148,8 @@ impl AutoLogin {
     }
 
     fn work(&self, login: &dyn Fn(&DesiredSession) -> Result<(), InitiatorError>) {
-        while let Some((id, wanted)) = self.take() {
-            let result = login(&wanted);
+        while let Some((id, desired)) = self.take() {
+            let result = login(&desired);
             self.finish(id, result);
         }
     }
@@ -166,7 +166,7 @@ impl AutoLogin {
                     let found = list.waiting.iter_mut().find(|w| w.id == id);
                     let found = found.map(|w| {
                         w.trying = true;
-                        (id, w.wanted.clone())
+                        (id, w.desired.clone())
                     });
                     return found;
                 }
@@ -190,14 +190,14 @@ impl AutoLogin {
             }
         };
         let waiting = &mut list.waiting[at];
-        if waiting.why.as_ref() != Some(&error.message) {
-            tracing::warn!("start-up: no session to {} yet, trying on: {error}", waiting.wanted.target());
+        if waiting.last_error.as_ref() != Some(&error.message) {
+            tracing::warn!("start-up: no session to {} yet, trying on: {error}", waiting.desired.target());
         }
-        waiting.why = Some(error.message);
+        waiting.last_error = Some(error.message);
         waiting.attempts += 1;
         waiting.trying = false;
-        waiting.next = Instant::now() + waiting.pause;
-        waiting.pause = (waiting.pause * 2).min(RETRY_DELAY_BOUNDS.1);
+        waiting.next = Instant::now() + waiting.retry_delay;
+        waiting.retry_delay = (waiting.retry_delay * 2).min(RETRY_DELAY_BOUNDS.1);
         self.0.1.notify_all();
     }
 }
@@ -208,7 +208,7 @@ mod tests {
 
     use super::*;
 
-    fn wanted(target: &str, leading: bool) -> DesiredSession {
+    fn desired(target: &str, leading: bool) -> DesiredSession {
         let connect =
             ConnectParams { target: Some(target.into()), ..ConnectParams::new("127.0.0.1", 3260, "iqn.i") };
         DesiredSession { login: LoginParams { connect, attach: true, scan: true }, leading }
@@ -230,18 +230,18 @@ mod tests {
             }
         })
         .unwrap();
-        startup.want(vec![
-            wanted("iqn.never", false),
-            wanted("iqn.slow", false),
-            wanted("iqn.there", false),
-            wanted("iqn.quick", false),
+        startup.set_desired(vec![
+            desired("iqn.never", false),
+            desired("iqn.slow", false),
+            desired("iqn.there", false),
+            desired("iqn.quick", false),
         ]);
         testkit::wait::wait_for("the second login attempt", || {
             attempts.load(Ordering::SeqCst) == 2 && startup.missing().len() == 1
         });
         let missing = startup.missing();
         assert!(missing[0].contains("iqn.never") && missing[0].contains("no route"), "{missing:?}");
-        startup.forget(&wanted("iqn.never", false).login.connect);
+        startup.cancel(&desired("iqn.never", false).login.connect);
         assert!(startup.missing().is_empty());
         startup.stop();
     }
@@ -256,11 +256,11 @@ mod tests {
             Ok(())
         })
         .unwrap();
-        startup.want(vec![
-            wanted("iqn.a", true),
-            wanted("iqn.a", true),
-            wanted("iqn.b", true),
-            wanted("iqn.a", false),
+        startup.set_desired(vec![
+            desired("iqn.a", true),
+            desired("iqn.a", true),
+            desired("iqn.b", true),
+            desired("iqn.a", false),
         ]);
         testkit::wait::wait_for("no login is pending", || startup.list().waiting.is_empty());
         assert_eq!(logins.load(Ordering::SeqCst), 3);

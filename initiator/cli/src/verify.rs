@@ -11,7 +11,7 @@ use super::endpoint::{LunSessions, OpenEndpoint};
 use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader, is_zero};
 use super::sha256::Sha256;
 use super::{IoOptions, copy};
-use crate::commands::print_json;
+use crate::print_json;
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {

@@ -17,7 +17,7 @@ use super::IoOptions;
 use super::endpoint::{LunSessions, OpenEndpoint, claim};
 use super::pipeline::{CHUNK_BYTES, ContentChunk, IoPipeline, PipelinedReader, PipelinedWriter};
 use super::url::Url;
-use crate::commands::print_json;
+use crate::print_json;
 
 #[derive(Debug, Args)]
 pub struct ReadArgs {

@@ -16,7 +16,6 @@ use block::{
     BlockDevice, Buf, Channel, CompletionHandler, Extent, ExtentState, Geometry, IoError, IoErrorKind, Op,
     Request,
 };
-pub use clvm_engine::backup_restore::is_zero;
 use reactor::{Ring, clock};
 
 /// The size of one request, in bytes.
@@ -339,14 +338,21 @@ impl Drop for PipelinedWriter {
     }
 }
 
+/// Whether all bytes are zero.
+pub fn is_zero(bytes: &[u8]) -> bool {
+    // Compare the buffer with a shifted copy of itself, because memcmp is faster than a loop.
+    let (head, rest) = bytes.split_at(bytes.len().min(16));
+    head.iter().all(|b| *b == 0) && bytes.starts_with(rest)
+}
+
 /// Checks that the source fits on the destination, and is a whole number of the destination's blocks.
-pub fn check_destination_fits(from: &Geometry, to: &Geometry) -> Result<(), String> {
+pub fn check_destination_fits(from: &Geometry, to: &Geometry) -> anyhow::Result<()> {
     let block = u64::from(to.logical_block_bytes);
     if from.size_bytes > to.size_bytes {
-        return Err(format!("{} bytes do not fit into {}", from.size_bytes, to.size_bytes));
+        anyhow::bail!("{} bytes do not fit into {}", from.size_bytes, to.size_bytes);
     }
     if !from.size_bytes.is_multiple_of(block) {
-        return Err(format!("{} bytes are no whole number of blocks of {block}", from.size_bytes));
+        anyhow::bail!("{} bytes are no whole number of blocks of {block}", from.size_bytes);
     }
     Ok(())
 }

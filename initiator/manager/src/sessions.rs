@@ -13,18 +13,14 @@ use std::time::Duration;
 
 use attach::Attachment;
 use base::{NodeIncarnation, Root, lock};
-use block::Registry;
+use initiator_adm::operations::LoginReply;
 use initiator_adm::startup::{LoginParams, RecordSessionKey};
 use initiator_engine::api::{ConnectParams, DiskView, InitiatorError, InitiatorErrorKind, SessionView, Sid};
 use initiator_engine::{DiskChange, Initiator};
-use serde::Serialize;
 
 use super::auto_login::DesiredSession;
 use super::session_store::SessionStore;
-use crate::node::attachments::{self, AttachmentManager};
-use crate::node::context::{NodeContext, names_of};
-use crate::node::membership::Membership;
-use crate::node::target;
+use crate::node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
 
 /// The capacity of the disk event queue. If an event is dropped, the next login or rescan finds the disk.
 const DISK_EVENTS_MAX: usize = 4096;
@@ -35,15 +31,10 @@ const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initiator engine, with the state that connects its disks to the rest of the node.
 pub struct SessionManager {
     initiator: Initiator,
-    kept: SessionStore,
+    store: SessionStore,
     root: Root,
-    registry: Arc<Registry>,
-    attached: Arc<AttachmentManager>,
-    /// The target, whose LUNs may be backed by disks of these sessions.
-    target: Arc<target::RunningTarget>,
-    mounts: Arc<gfs2_fs::MountManager>,
-    /// Provides the incarnation with which sessions log in.
-    membership: Arc<Membership>,
+    attachments: Box<dyn DiskAttachments>,
+    services: Arc<dyn NodeServices>,
     /// The disk policy of each session.
     policies: Mutex<BTreeMap<SessionKey, DiskPolicy>>,
     /// Set at shutdown, after which disk events are ignored.
@@ -74,50 +65,49 @@ fn key(c: &ConnectParams) -> SessionKey {
     (c.target.clone(), c.host.clone(), c.port, c.iface.clone(), c.qualifier)
 }
 
-/// The reply to a login request.
-#[derive(Debug, Serialize)]
-pub struct LoginReply {
-    /// The session ID.
-    pub sid: Sid,
-    /// The block devices of the session's disks.
-    pub attached: Vec<Attachment>,
-    /// The errors for disks that could not be attached.
-    pub problems: Vec<String>,
+/// Why something of an ended incarnation remains.
+#[derive(Debug, thiserror::Error)]
+pub enum EndIncarnationError {
+    /// The engine did not handle the request.
+    #[error(transparent)]
+    Engine(#[from] InitiatorError),
+    /// A disk is still attached.
+    #[error("{0}")]
+    Attachment(AttachmentFailure),
+    /// A session has not ended in time.
+    #[error("an iSCSI session of its last life has not ended")]
+    SessionRemains,
 }
 
 impl SessionManager {
     /// Starts the engine on the node's reactor.
-    pub fn start(
-        context: &NodeContext,
-        attached: Arc<AttachmentManager>,
-    ) -> std::io::Result<Arc<SessionManager>> {
-        let (tell, news) = sync_channel(DISK_EVENTS_MAX);
-        let membership = context.state::<Membership>();
-        let hears = Arc::clone(&membership);
-        let registry = Arc::clone(&context.registry);
-        let mut initiator = Initiator::start(&context.home, registry, move |change| match change {
+    pub fn start(node: NodeResources) -> std::io::Result<Arc<SessionManager>> {
+        let NodeResources { root, reactor, registry, services, attachments } = node;
+        let (sender, changes) = sync_channel(DISK_EVENTS_MAX);
+        let membership = Arc::clone(&services);
+        let mut initiator = Initiator::start(&reactor, registry, move |change| match change {
             // Handle this directly, so that it does not queue behind disks that are being attached.
-            DiskChange::Fenced { life } => {
-                hears.refused(&life);
-            }
-            change => report(&tell, change),
+            DiskChange::Fenced { life } => membership.report_fenced(&life),
+            change => enqueue(&sender, change),
         })?;
-        initiator.remember(&context.root).map_err(std::io::Error::other)?;
+        initiator.remember(&root).map_err(std::io::Error::other)?;
         let sessions = Arc::new(SessionManager {
             initiator,
-            kept: SessionStore::open(&context.root),
-            root: context.root.clone(),
-            registry: Arc::clone(&context.registry),
-            attached,
-            target: context.state(),
-            mounts: context.state(),
-            membership,
+            store: SessionStore::open(&root),
+            root,
+            attachments,
+            services,
             policies: Mutex::default(),
             stopping: AtomicBool::new(false),
         });
         let weak = Arc::downgrade(&sessions);
-        std::thread::Builder::new().name("disks".into()).spawn(move || follow(&weak, &news))?;
+        task::detach("disks", move || handle_disk_changes(&weak, &changes))?;
         Ok(sessions)
+    }
+
+    /// Whether the daemon is shutting down.
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
     }
 
     fn policies(&self) -> MutexGuard<'_, BTreeMap<SessionKey, DiskPolicy>> {
@@ -125,13 +115,13 @@ impl SessionManager {
     }
 
     /// The sessions that the next daemon will restore.
-    pub fn kept(&self) -> Vec<RecordSessionKey> {
-        self.kept.places()
+    pub fn persisted_sessions(&self) -> Vec<RecordSessionKey> {
+        self.store.keys()
     }
 
     /// The error, if the list of sessions could not be persisted.
-    pub fn forgotten(&self) -> Option<String> {
-        self.kept.problem()
+    pub fn persist_error(&self) -> Option<String> {
+        self.store.problem()
     }
 
     /// The initiator engine.
@@ -144,13 +134,13 @@ impl SessionManager {
         let LoginParams { connect, attach, scan } = login;
         let policy = DiskPolicy { attach: *attach, scan: *scan, attached: BTreeSet::new() };
         let before = self.policies().insert(key(connect), policy);
-        let sid = self.initiator.login_as(connect, self.membership.for_session()?).inspect_err(|e| {
+        let sid = self.initiator.login_as(connect, self.services.incarnation()?).inspect_err(|e| {
             // The existing session keeps its policy.
             if let Some(before) = before.filter(|_| e.kind == InitiatorErrorKind::SessionExists) {
                 self.policies().insert(key(connect), before);
             }
         })?;
-        self.kept.add(connect);
+        self.store.add(connect);
         let mut done = LoginReply { sid, attached: Vec::new(), problems: Vec::new() };
         for disk in self.disks_of(sid)? {
             match self.offer(&disk.device, sid) {
@@ -163,16 +153,16 @@ impl SessionManager {
     }
 
     /// Performs an automatic login at node startup.
-    pub fn login_at_start(&self, wanted: &DesiredSession) -> Result<(), InitiatorError> {
-        let target = &wanted.login.connect.target;
-        if wanted.leading && self.initiator.sessions()?.iter().any(|s| s.connect.target == *target) {
+    pub fn login_at_start(&self, desired: &DesiredSession) -> Result<(), InitiatorError> {
+        let target = &desired.login.connect.target;
+        if desired.leading && self.initiator.sessions()?.iter().any(|s| s.connect.target == *target) {
             return Ok(());
         }
         // The record may have been changed or deleted since the last attempt.
-        let place = RecordSessionKey::of(&wanted.login.connect);
-        let login = match place.as_ref().map(|place| place.read(&self.root)) {
+        let key = RecordSessionKey::of(&desired.login.connect);
+        let login = match key.as_ref().map(|key| key.read(&self.root)) {
             Some(Ok(None)) => {
-                self.kept.remove(&wanted.login.connect);
+                self.store.remove(&desired.login.connect);
                 tracing::warn!(
                     "start-up: the record of the session to {} is gone",
                     target.as_deref().unwrap_or("?")
@@ -183,7 +173,7 @@ impl SessionManager {
             Some(Err(fault)) => {
                 return Err(InitiatorError { kind: InitiatorErrorKind::Other, message: fault.message });
             }
-            None => wanted.login.clone(),
+            None => desired.login.clone(),
         };
         for problem in self.login(&login)?.problems {
             tracing::error!("start-up: {problem}");
@@ -202,7 +192,7 @@ impl SessionManager {
         self.initiator.rescan(sid)?;
         let policy = self.policy_of(sid);
         for disk in self.disks_of(sid)?.iter().filter(|d| !policy.attached.contains(&d.device)) {
-            if let Some(Err(e)) = self.give(&disk.device, sid, policy.attach) {
+            if let Some(Err(e)) = self.offer_and_attach(&disk.device, sid, policy.attach) {
                 tracing::error!("{} is not attached: {e}", disk.device);
             }
         }
@@ -210,21 +200,21 @@ impl SessionManager {
     }
 
     /// Offers a new disk to the LUNs and attachments that are waiting for it, and attaches it if the policy says so.
-    fn offer(&self, device: &str, sid: Sid) -> Option<Result<Attachment, attachments::AttachmentError>> {
+    fn offer(&self, device: &str, sid: Sid) -> Option<Result<Attachment, AttachmentFailure>> {
         let policy = self.policy_of(sid);
-        self.give(device, sid, policy.attach && policy.scan)
+        self.offer_and_attach(device, sid, policy.attach && policy.scan)
     }
 
-    fn give(
+    fn offer_and_attach(
         &self,
         device: &str,
         sid: Sid,
         attach: bool,
-    ) -> Option<Result<Attachment, attachments::AttachmentError>> {
-        self.target.came(&names_of(&self.registry, device));
-        let attached = match self.attached.came(device) {
+    ) -> Option<Result<Attachment, AttachmentFailure>> {
+        self.services.disk_added(device);
+        let attached = match self.attachments.resume(device) {
             Some(resumed) => Some(Ok(resumed)),
-            None => attach.then(|| self.attached.provide(device)),
+            None => attach.then(|| self.attachments.attach(device)),
         };
         if let Some(Ok(_)) = &attached {
             self.change_policy(sid, |policy| {
@@ -243,21 +233,22 @@ impl SessionManager {
         if !force {
             self.check_disks_unused(&last)?;
         }
-        let mut attached = self.attached.list();
+        let mut attached = self.attachments.list();
         attached.retain(|a| last.iter().any(|d| d.device == a.name));
         let is_up = session.as_ref().is_some_and(SessionView::is_logged_in);
-        let answering = if is_up { self.attached.flush(&attached, FINAL_FLUSH_TIMEOUT) } else { Vec::new() };
+        let responsive =
+            if is_up { self.attachments.flush(&attached, FINAL_FLUSH_TIMEOUT) } else { Vec::new() };
         for a in &attached {
-            if let Err(e) = self.detach_for_logout(a, answering.contains(&a.name), force) {
+            if let Err(e) = self.detach_for_logout(a, responsive.contains(&a.name), force) {
                 // The disk was opened just now. Reattach the disks that were already detached.
-                attached.iter().for_each(|a| self.attached.restore(a));
+                attached.iter().for_each(|a| self.attachments.restore(a));
                 return Err(InitiatorError { kind: InitiatorErrorKind::Busy, message: e.to_string() });
             }
         }
         self.initiator.logout(sid)?;
-        self.attached.update_device_links();
+        self.attachments.update_links();
         if let Some(session) = session {
-            self.kept.remove(&session.connect);
+            self.store.remove(&session.connect);
             self.policies().remove(&key(&session.connect));
         }
         Ok(())
@@ -266,22 +257,17 @@ impl SessionManager {
     /// Detaches a disk before its session ends, and fails if the disk turns out to be in use. An unresponsive disk is
     /// force-detached, because its final flush would delay the logout. That is safe because the disk is unused or the logout is
     /// forced.
-    fn detach_for_logout(
-        &self,
-        a: &Attachment,
-        answers: bool,
-        force: bool,
-    ) -> Result<(), attachments::AttachmentError> {
-        if !answers {
+    fn detach_for_logout(&self, a: &Attachment, is_responsive: bool, force: bool) -> Result<(), DetachError> {
+        if !is_responsive {
             tracing::warn!("detaching by force: {} does not answer", a.name);
         } else {
-            match self.attached.detach(&a.name, false) {
-                Ok(_) => return Ok(()),
-                Err(e) if e.is_busy() && !force => return Err(e),
+            match self.attachments.detach(&a.name, false) {
+                Ok(()) => return Ok(()),
+                Err(e @ DetachError::InUse(_)) if !force => return Err(e),
                 Err(e) => tracing::warn!("detaching by force: {e}"),
             }
         }
-        if let Err(e) = self.attached.detach(&a.name, true) {
+        if let Err(e) = self.attachments.detach(&a.name, true) {
             tracing::error!("{} stays: {e}", a.path.display());
         }
         Ok(())
@@ -289,9 +275,8 @@ impl SessionManager {
 
     fn check_disks_unused(&self, disks: &[DiskView]) -> Result<(), InitiatorError> {
         for device in disks.iter().map(|d| &d.device) {
-            let names = names_of(&self.registry, device);
-            let unit = self.target.users(&names).into_iter().chain(self.mounts.users(&names)).next();
-            let by = self.attached.in_use(device).or_else(|| unit.map(|u| format!("is used by {u}")));
+            let user = self.services.user_of(device);
+            let by = self.attachments.in_use(device).or_else(|| user.map(|u| format!("is used by {u}")));
             if let Some(by) = by {
                 return Err(InitiatorError {
                     kind: InitiatorErrorKind::Busy,
@@ -303,11 +288,11 @@ impl SessionManager {
     }
 
     /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
-    pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), String> {
-        self.kept.clear();
-        let ended = self.initiator.end_incarnations(last).map_err(|e| e.to_string())?;
-        self.attached.detach_removed_devices()?;
-        if ended { Ok(()) } else { Err("an iSCSI session of its last life has not ended".into()) }
+    pub fn end_incarnations(&self, last: &NodeIncarnation) -> Result<(), EndIncarnationError> {
+        self.store.clear();
+        let ended = self.initiator.end_incarnations(last)?;
+        self.attachments.detach_removed().map_err(EndIncarnationError::Attachment)?;
+        if ended { Ok(()) } else { Err(EndIncarnationError::SessionRemains) }
     }
 
     /// The disk policy of session `sid`.
@@ -333,13 +318,13 @@ impl SessionManager {
                 }
             }
             // A failure is logged, and keeps the node from reporting that it has released everything.
-            DiskChange::Went { fenced: true, .. } => drop(self.attached.detach_removed_devices()),
+            DiskChange::Went { fenced: true, .. } => drop(self.attachments.detach_removed()),
             DiskChange::Went { device, fenced: false } => {
                 // A different disk may appear under the same name.
                 for policy in self.policies().values_mut() {
                     policy.attached.remove(&device);
                 }
-                self.went(&device);
+                self.handle_disk_removal(&device);
             }
             // Already handled in the engine's callback.
             DiskChange::Fenced { .. } => {}
@@ -347,15 +332,15 @@ impl SessionManager {
     }
 
     /// Detaches a removed disk unless it is in use. The detach is forced, because a final flush cannot succeed.
-    fn went(&self, device: &str) {
-        if self.attached.in_use(device).is_none()
-            && let Err(e) = self.attached.detach(device, true)
-            && !e.is_not_attached()
+    fn handle_disk_removal(&self, device: &str) {
+        if self.attachments.in_use(device).is_none()
+            && let Err(e) = self.attachments.detach(device, true)
+            && !matches!(e, DetachError::NotAttached(_))
         {
             tracing::error!("{device} is gone: {e}");
         }
         // This reports the user of a disk that is still attached, and clears any recorded attach failure.
-        self.attached.went(device);
+        self.attachments.disk_removed(device);
     }
 
     /// Logs out all sessions.
@@ -382,16 +367,16 @@ pub fn degraded(sessions: &[SessionView], disks: &[DiskView]) -> Vec<String> {
     lost.chain(paths).collect()
 }
 
-fn report(tell: &SyncSender<DiskChange>, change: DiskChange) {
-    if let Err(e) = tell.try_send(change) {
+fn enqueue(sender: &SyncSender<DiskChange>, change: DiskChange) {
+    if let Err(e) = sender.try_send(change) {
         tracing::error!("news of a disk are lost: {e}");
     }
 }
 
-fn follow(sessions: &Weak<SessionManager>, news: &Receiver<DiskChange>) {
-    while let Ok(change) = news.recv() {
+fn handle_disk_changes(sessions: &Weak<SessionManager>, changes: &Receiver<DiskChange>) {
+    while let Ok(change) = changes.recv() {
         let Some(sessions) = sessions.upgrade() else { return };
-        if !sessions.stopping.load(Ordering::Acquire) {
+        if !sessions.is_stopping() {
             sessions.handle_disk_change(change);
         }
     }

@@ -12,7 +12,7 @@ use super::checkpoint::Checkpoint;
 use super::endpoint::{LunSessions, OpenEndpoint};
 use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader, PipelinedWriter, is_zero};
 use super::sha256::Sha256;
-use crate::commands::print_json;
+use crate::print_json;
 
 /// The number of bytes between checkpoints.
 const CHECKPOINT_BYTES: u64 = 256 << 20;
@@ -171,6 +171,10 @@ pub fn checksum(of: &OpenEndpoint, size: u64, flow: IoOptions, progress: &Progre
 mod tests {
     use super::*;
 
+    fn sessions() -> LunSessions {
+        LunSessions::new(Default::default(), anyhow::Error::from)
+    }
+
     #[test]
     fn interrupted_copy_resumes_at_its_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
@@ -187,7 +191,7 @@ mod tests {
         let mut hash = Sha256::default();
         hash.update(&data[..mib]);
         let interrupted = |position, hash: &Sha256| {
-            let mut units = LunSessions::new(Default::default());
+            let mut units = sessions();
             let (from, to) = (units.source(&from).unwrap(), units.destination(&to).unwrap().0);
             Checkpoint::new(&state, &from, &to).save(position, hash).unwrap();
         };
@@ -199,16 +203,16 @@ mod tests {
             verify,
             flow: IoOptions { depth: 4 },
         };
-        job(false).run(&mut LunSessions::new(Default::default()), true).unwrap();
+        job(false).run(&mut sessions(), true).unwrap();
         let copied = std::fs::read(&to).unwrap();
         assert!(copied[..mib] == begun[..mib] && copied[mib..] == data[mib..]);
         assert!(!state.exists());
         // A complete copy passes verification. The copy with the marker pattern does not match its checksum.
-        job(true).run(&mut LunSessions::new(Default::default()), true).unwrap();
+        job(true).run(&mut sessions(), true).unwrap();
         assert!(std::fs::read(&to).unwrap() == data);
         interrupted(mib as u64, &hash);
         std::fs::write(&to, &begun).unwrap();
-        let wrong = job(true).run(&mut LunSessions::new(Default::default()), true).unwrap_err().to_string();
+        let wrong = job(true).run(&mut sessions(), true).unwrap_err().to_string();
         assert!(wrong.contains("after the copy") && state.exists(), "{wrong}");
     }
 
@@ -237,7 +241,7 @@ mod tests {
                 verify: false,
                 flow: IoOptions { depth: 1 },
             };
-            let refused = copy.run(&mut LunSessions::new(Default::default()), true).unwrap_err();
+            let refused = copy.run(&mut sessions(), true).unwrap_err();
             assert!(format!("{refused:#}").contains(why), "{refused:#}");
             assert!(std::fs::read(place(to)).unwrap() == data, "{to}");
         }
@@ -258,7 +262,7 @@ mod tests {
         let interrupted = || {
             std::fs::write(&from, [1; 8192]).unwrap();
             std::fs::write(&to, [1; 8192]).unwrap();
-            let mut units = LunSessions::new(Default::default());
+            let mut units = sessions();
             let (from, to) = (units.source(&from).unwrap(), units.destination(&to).unwrap().0);
             let mut hash = Sha256::default();
             hash.update(&[1; 4096]);
@@ -268,14 +272,14 @@ mod tests {
             interrupted();
             std::fs::write(place("other"), [2; 8192]).unwrap();
             std::fs::rename(place("other"), replaced).unwrap();
-            let refused = job().run(&mut LunSessions::new(Default::default()), true).unwrap_err().to_string();
+            let refused = job().run(&mut sessions(), true).unwrap_err().to_string();
             assert!(refused.contains(&format!("{replaced} is not what it was")), "{refused}");
             assert_eq!(std::fs::read(replaced).unwrap(), [2; 8192]);
         }
         // A destination that was deleted is copied again from the start.
         interrupted();
         std::fs::remove_file(&to).unwrap();
-        job().run(&mut LunSessions::new(Default::default()), true).unwrap();
+        job().run(&mut sessions(), true).unwrap();
         assert_eq!(std::fs::read(&to).unwrap(), [1; 8192]);
     }
 }

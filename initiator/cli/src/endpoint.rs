@@ -17,6 +17,7 @@ use reactor::{FileDevice, FileOptions, ReactorThread};
 use super::identity::Identity;
 use super::pipeline::check_destination_fits;
 use super::url::{Url, is_url};
+use crate::ReactorDiagnosis;
 
 /// The initiator name to use if this host has none.
 const DEFAULT_INITIATOR_NAME: &str = "iqn.2026-11.org.plinth:tool";
@@ -112,6 +113,7 @@ impl LoginOptions {
 /// This process's iSCSI sessions, which are logged out on drop.
 pub struct LunSessions {
     access: LoginOptions,
+    diagnose: ReactorDiagnosis,
     registry: Arc<Registry>,
     engine: Option<(ReactorThread, Initiator)>,
     /// Session IDs by portal and target. LUNs of the same target share a session.
@@ -142,7 +144,7 @@ impl OpenEndpoint {
             own.size_bytes = from.device.geometry().size_bytes;
         }
         let fits = check_destination_fits(&from.device.geometry(), &own);
-        fits.map_err(|why| anyhow::anyhow!("{} does not fit into {}: {why}", from.name, self.name))
+        fits.map_err(|error| anyhow::anyhow!("{} does not fit into {}: {error}", from.name, self.name))
     }
 
     /// Resets a regular file to `size_bytes` of zeroes.
@@ -170,8 +172,8 @@ pub fn claim(path: &Path) -> Result<(File, FileDevice, bool)> {
 
 impl LunSessions {
     /// Creates an empty set of sessions.
-    pub fn new(access: LoginOptions) -> LunSessions {
-        LunSessions { access, registry: Arc::default(), engine: None, sessions: BTreeMap::new() }
+    pub fn new(access: LoginOptions, diagnose: ReactorDiagnosis) -> LunSessions {
+        LunSessions { access, diagnose, registry: Arc::default(), engine: None, sessions: BTreeMap::new() }
     }
 
     /// The reactor thread that handles the sessions' requests.
@@ -183,9 +185,8 @@ impl LunSessions {
         if let Some((_, initiator)) = &self.engine {
             return Ok(initiator.clone());
         }
-        let home = ReactorThread::start("iscsi")
-            .map_err(crate::uring_diagnosis::explain)
-            .context("no thread for the session")?;
+        let home =
+            ReactorThread::start("iscsi").map_err(self.diagnose).context("no thread for the session")?;
         let initiator = Initiator::start(&home, Arc::clone(&self.registry), |_| ())?;
         self.engine = Some((home, initiator.clone()));
         Ok(initiator)

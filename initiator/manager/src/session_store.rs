@@ -8,7 +8,7 @@ use base::{Root, lock};
 use initiator_adm::startup::RecordSessionKey;
 use initiator_engine::api::ConnectParams;
 use serde::{Deserialize, Serialize};
-use state::Stored;
+use state::{StateError, Stored};
 
 const SESSIONS_FILE: &str = "/run/plinth/sessions.json";
 
@@ -21,9 +21,14 @@ impl Stored for PersistedSessions {
     const VERSION: u32 = 1;
 }
 
+/// The list could not be persisted.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}: after a restart of plinthd, sessions are made as their records say")]
+struct WriteError(StateError);
+
 /// The list, and whether the file is up to date.
 struct CachedSessions {
-    now: PersistedSessions,
+    current: PersistedSessions,
     is_written: bool,
 }
 
@@ -43,25 +48,25 @@ impl SessionStore {
             );
             None
         });
-        let now = list.unwrap_or_default();
-        SessionStore { file, list: Mutex::new(CachedSessions { now, is_written: true }) }
+        let current = list.unwrap_or_default();
+        SessionStore { file, list: Mutex::new(CachedSessions { current, is_written: true }) }
     }
 
-    pub fn places(&self) -> Vec<RecordSessionKey> {
-        lock(&self.list).now.sessions.clone()
+    pub fn keys(&self) -> Vec<RecordSessionKey> {
+        lock(&self.list).current.sessions.clone()
     }
 
     pub fn add(&self, session: &ConnectParams) {
         self.change(|sessions| {
-            if let Some(place) = RecordSessionKey::of(session).filter(|place| !sessions.contains(place)) {
-                sessions.push(place);
+            if let Some(key) = RecordSessionKey::of(session).filter(|key| !sessions.contains(key)) {
+                sessions.push(key);
             }
         });
     }
 
     pub fn remove(&self, session: &ConnectParams) {
-        let place = RecordSessionKey::of(session);
-        self.change(|sessions| sessions.retain(|s| Some(s) != place.as_ref()));
+        let key = RecordSessionKey::of(session);
+        self.change(|sessions| sessions.retain(|s| Some(s) != key.as_ref()));
     }
 
     /// Empties the list, so that no session is restored.
@@ -72,14 +77,14 @@ impl SessionStore {
     /// Retries a failed write of the list, and returns the error if it still fails.
     pub fn problem(&self) -> Option<String> {
         let mut list = lock(&self.list);
-        list.write(&self.file).err()
+        list.write(&self.file).err().map(|error| error.to_string())
     }
 
     fn change(&self, change: impl FnOnce(&mut Vec<RecordSessionKey>)) {
         let mut list = lock(&self.list);
-        let before = list.now.sessions.clone();
-        change(&mut list.now.sessions);
-        list.is_written &= list.now.sessions == before;
+        let before = list.current.sessions.clone();
+        change(&mut list.current.sessions);
+        list.is_written &= list.current.sessions == before;
         if let Err(e) = list.write(&self.file) {
             tracing::error!("{e}");
         }
@@ -87,11 +92,9 @@ impl SessionStore {
 }
 
 impl CachedSessions {
-    fn write(&mut self, file: &Path) -> Result<(), String> {
+    fn write(&mut self, file: &Path) -> Result<(), WriteError> {
         if !self.is_written {
-            state::write(file, &self.now, 0o600).map_err(|e| {
-                format!("{e}: after a restart of plinthd, sessions are made as their records say")
-            })?;
+            state::write(file, &self.current, 0o600).map_err(WriteError)?;
             self.is_written = true;
         }
         Ok(())
@@ -104,30 +107,30 @@ mod tests {
 
     #[test]
     fn sessions_persist_across_daemon_restart() {
-        let folder = world::TestDir::new();
+        let dir = world::TestDir::new();
         let session = |target: &str| ConnectParams {
             target: Some(target.into()),
             ..ConnectParams::new("10.0.0.1", 3260, "iqn.2026-01.org.example:me")
         };
-        let kept = SessionStore::open(folder.root());
-        ["iqn.a", "iqn.b", "iqn.a"].iter().for_each(|t| kept.add(&session(t)));
+        let store = SessionStore::open(dir.root());
+        ["iqn.a", "iqn.b", "iqn.a"].iter().for_each(|t| store.add(&session(t)));
         let names = || -> Vec<String> {
-            SessionStore::open(folder.root()).places().into_iter().map(|place| place.target).collect()
+            SessionStore::open(dir.root()).keys().into_iter().map(|key| key.target).collect()
         };
         assert_eq!(names(), ["iqn.a", "iqn.b"]);
-        kept.remove(&session("iqn.a"));
+        store.remove(&session("iqn.a"));
         assert_eq!(names(), ["iqn.b"]);
-        kept.clear();
+        store.clear();
         assert!(names().is_empty());
-        folder.put("run/plinth/sessions.json", "{broken");
+        dir.put("run/plinth/sessions.json", "{broken");
         assert!(names().is_empty());
         // A failed write is reported, and is retried until it succeeds.
-        let file = folder.path("run/plinth/sessions.json");
+        let file = dir.path("run/plinth/sessions.json");
         std::fs::remove_file(&file).unwrap();
         std::fs::create_dir_all(file.join("in the way")).unwrap();
-        kept.add(&session("iqn.c"));
-        assert!(kept.problem().unwrap().contains("sessions.json"));
+        store.add(&session("iqn.c"));
+        assert!(store.problem().unwrap().contains("sessions.json"));
         std::fs::remove_dir_all(&file).unwrap();
-        assert_eq!((kept.problem(), names()), (None, vec!["iqn.c".to_owned()]));
+        assert_eq!((store.problem(), names()), (None, vec!["iqn.c".to_owned()]));
     }
 }

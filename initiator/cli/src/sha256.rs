@@ -1,9 +1,8 @@
 //! SHA-256 whose state can be saved and restored. The saved state is the intermediate hash value of FIPS 180-4 (6.2.2), which is
 //! independent of the implementation.
 
+use base::hex;
 use sha2::block_api::compress256;
-
-use super::hex;
 
 const BLOCK: usize = 64;
 /// The initial hash value (FIPS 180-4, 5.3.3).
@@ -56,19 +55,19 @@ impl Sha256 {
         self.update(&[0x80]);
         self.update(&[0; BLOCK][..zeroes]);
         self.update(&bits.to_be_bytes());
-        hex(&self.words.map(u32::to_be_bytes).concat())
+        hex::encode(&self.words.map(u32::to_be_bytes).concat())
     }
 
     /// Serializes the intermediate hash value and the bytes after the last complete block. The caller must save the length
     /// separately.
     pub fn serialize_hash_state(&self) -> String {
         let words = self.words.map(u32::to_be_bytes).concat();
-        hex(&[&words, &self.rest[..self.partial_block_len()]].concat())
+        hex::encode(&[&words, &self.rest[..self.partial_block_len()]].concat())
     }
 
     /// Restores the state after `len` bytes. Returns `None` if `kept` is not a valid state for that length.
     pub fn restore_hash_state(kept: &str, len: u64) -> Option<Sha256> {
-        let bytes = from_hex(kept)?;
+        let bytes = hex::decode(kept)?;
         let (words, after) = bytes.split_at_checked(32)?;
         Sha256::from_state_parts(words, len, after, u32::from_be_bytes)
     }
@@ -76,7 +75,7 @@ impl Sha256 {
     /// Restores the internal state of the library that the first release used. It consists of the words and the block count
     /// (little-endian), the number of bytes after the last block, and those bytes padded with zeroes.
     pub fn restore_legacy_hash_state(kept: &str, len: u64) -> Option<Sha256> {
-        let bytes = from_hex(kept).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;
+        let bytes = hex::decode(kept).filter(|bytes| bytes.len() == 32 + 8 + BLOCK)?;
         let (words, bytes) = bytes.split_at(32);
         let (blocks, rest) = bytes.split_first_chunk()?;
         let after = rest.get(1..1 + usize::from(rest[0]))?;
@@ -93,11 +92,6 @@ impl Sha256 {
     }
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digits = |at: usize| text.get(at..at + 2).filter(|t| t.bytes().all(|b| b.is_ascii_hexdigit()));
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(digits(at)?, 16).ok()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use sha2::Digest;
@@ -109,12 +103,12 @@ mod tests {
     fn digest_is_unchanged_by_chunking_and_state_restore() {
         let data: Vec<u8> = (0..300u32).map(|i| (i * i / 7) as u8).collect();
         for len in 0..data.len() {
-            let wanted = hex(&sha2::Sha256::digest(&data[..len]));
+            let wanted = hex::encode(&sha2::Sha256::digest(&data[..len]));
             for cut in [0, len / 3, len / 2, len] {
                 let mut hash = Sha256::default();
                 hash.update(&data[..cut]);
                 let theirs = sha2::Sha256::new().chain_update(&data[..cut]).serialize();
-                let earlier = Sha256::restore_legacy_hash_state(&hex(&theirs), cut as u64).unwrap();
+                let earlier = Sha256::restore_legacy_hash_state(&hex::encode(&theirs), cut as u64).unwrap();
                 assert_eq!(earlier.serialize_hash_state(), hash.serialize_hash_state());
                 let mut hash = Sha256::restore_hash_state(&hash.serialize_hash_state(), cut as u64).unwrap();
                 hash.update(&data[cut..len]);

@@ -11,7 +11,7 @@ use tool::size::Size;
 
 use super::endpoint::LunSessions;
 use super::url::Url;
-use crate::commands::print_json;
+use crate::print_json;
 
 #[derive(Debug, Args)]
 pub struct BenchArgs {

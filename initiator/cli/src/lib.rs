@@ -1,5 +1,15 @@
 //! `plinth iscsi`: reads, writes, copies, verifies and benchmarks LUNs from scripts, without a daemon.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+// These shadow the `std` macros, which panic on a closed pipe or a full disk. See [`tool::output`].
+macro_rules! println {
+    ($($text:tt)*) => { ::tool::output::print(format_args!("{}\n", format_args!($($text)*))) };
+}
+macro_rules! eprintln {
+    ($($text:tt)*) => { ::tool::output::complain(format_args!("{}\n", format_args!($($text)*))) };
+}
+
 mod bench;
 mod checkpoint;
 mod copy;
@@ -11,10 +21,7 @@ mod stream;
 mod url;
 mod verify;
 
-use std::ffi::OsString;
-
 use clap::{Parser, Subcommand};
-use clvm_backup::hex;
 
 use endpoint::{LoginOptions, LunSessions};
 
@@ -22,7 +29,7 @@ use endpoint::{LoginOptions, LunSessions};
 #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help text")]
 #[derive(Debug, Parser)]
 #[command(name = "plinth iscsi", version)]
-struct Arguments {
+pub struct Arguments {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
@@ -63,20 +70,26 @@ impl IoOptions {
 /// The exit code that shells report for a program killed by SIGPIPE.
 const EXIT_SIGPIPE: i32 = 128 + 13;
 
+/// Explains why the reactor could not be started.
+pub type ReactorDiagnosis = fn(std::io::Error) -> anyhow::Error;
+
+/// Prints `value` as indented JSON to standard output.
+fn print_json(value: &serde_json::Value) -> anyhow::Result<()> {
+    println!("{}", serde_json::to_string_pretty(value)?);
+    Ok(())
+}
+
 /// Runs the command and returns its exit code.
-pub fn main(arguments: &[OsString]) -> i32 {
-    let Arguments { command, access, json } = match crate::arguments::parse(arguments) {
-        Ok(parsed) => parsed,
-        Err(code) => return code,
-    };
+pub fn run(arguments: Arguments, diagnose: ReactorDiagnosis) -> i32 {
+    let Arguments { command, access, json } = arguments;
     service::logging::init_command_logging();
-    let mut units = LunSessions::new(access);
+    let mut sessions = LunSessions::new(access, diagnose);
     let (name, result) = match command {
-        Command::Read(read) => ("read", read.run(&mut units, json)),
-        Command::Write(write) => ("write", write.run(&mut units, json)),
-        Command::Copy(copy) => ("copy", copy.run(&mut units, json)),
-        Command::Verify(verify) => ("verify", verify.run(&mut units, json)),
-        Command::Bench(bench) => ("bench", bench.run(&mut units, json)),
+        Command::Read(read) => ("read", read.run(&mut sessions, json)),
+        Command::Write(write) => ("write", write.run(&mut sessions, json)),
+        Command::Copy(copy) => ("copy", copy.run(&mut sessions, json)),
+        Command::Verify(verify) => ("verify", verify.run(&mut sessions, json)),
+        Command::Bench(bench) => ("bench", bench.run(&mut sessions, json)),
     };
     match result {
         Ok(()) => 0,

@@ -1,0 +1,15 @@
+//! The node daemon's iSCSI sessions: automatic logins, restoring sessions after a restart, and attaching their disks.
+//!
+//! [`RunningInitiator`] is the entry point. It reaches the rest of the daemon through [`NodeServices`] and [`DiskAttachments`].
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+mod auto_login;
+mod node;
+mod running;
+mod session_store;
+mod sessions;
+
+pub use node::{AttachmentFailure, DetachError, DiskAttachments, NodeResources, NodeServices};
+pub use running::{INITIATOR_NAME_FILE, NotRunning, RunningInitiator, configuration_advice};
+pub use sessions::{EndIncarnationError, degraded};

@@ -1,0 +1,186 @@
+//! The initiator's life cycle in the node daemon, and its control socket handler.
+
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use base::{NodeIncarnation, Root, lock};
+use control::{ControlRequest, Done, Failure, Operation};
+use initiator_adm::operations::{
+    Discover, ListDisks, ListSessions, Login, Logout, NO_ENGINE, Rescan, failure_of,
+};
+use initiator_adm::startup::RecordSessionKey;
+use initiator_engine::Initiator as Engine;
+use initiator_engine::api::{DiskView, InitiatorError, SessionView};
+use serde_json::Value;
+
+use crate::auto_login::{AutoLogin, DesiredSession};
+use crate::node::NodeResources;
+use crate::sessions::{EndIncarnationError, SessionManager};
+
+/// The file with the initiator name. The initiator needs it in order to run.
+pub const INITIATOR_NAME_FILE: &str = "/etc/iscsi/initiatorname.iscsi";
+
+/// How to enable the initiator.
+pub fn configuration_advice() -> String {
+    format!("name it in {INITIATOR_NAME_FILE} (InitiatorName=..., `iscsi-iname` makes one)")
+}
+
+/// The initiator has not been started.
+#[derive(Debug, thiserror::Error)]
+#[error("the initiator does not run here: {}, and send plinthd SIGHUP", configuration_advice())]
+pub struct NotRunning;
+
+/// The running initiator, if there is one.
+#[derive(Default)]
+pub struct RunningInitiator {
+    parts: OnceLock<(Arc<SessionManager>, AutoLogin)>,
+    /// Errors from the records of automatic sessions.
+    problems: Mutex<Vec<String>>,
+}
+
+impl RunningInitiator {
+    /// Starts the engine and the workers for automatic logins. Call it only while the initiator is not running.
+    pub fn start(&self, node: NodeResources) -> anyhow::Result<()> {
+        let sessions = SessionManager::start(node).context("the initiator cannot be started")?;
+        let manager = Arc::clone(&sessions);
+        let auto_login = AutoLogin::start(move |desired| manager.login_at_start(desired))?;
+        let is_first = self.parts.set((sessions, auto_login)).is_ok();
+        anyhow::ensure!(is_first, "the initiator is already running");
+        Ok(())
+    }
+
+    /// Stops retrying automatic logins.
+    pub fn stop_automatic_logins(&self) {
+        self.auto_login().inspect(|auto_login| auto_login.stop());
+    }
+
+    /// Logs out all sessions, waiting at most `timeout`.
+    pub fn stop(&self, timeout: Duration) {
+        self.sessions().inspect(|sessions| sessions.stop(timeout));
+    }
+
+    /// Handles a request for one of [`initiator_adm::operations`].
+    pub fn serve(&self, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        let (sessions, auto_login) = self.parts.get().ok_or_else(|| Failure::new(NO_ENGINE, NotRunning))?;
+        let engine = sessions.engine();
+        match request.op {
+            Discover::NAME => {
+                request.serve::<Discover>(|connect, _| engine.discover(&connect).map_err(failure_of))
+            }
+            Login::NAME => request.serve::<Login>(|login, _| {
+                // Cancel any pending automatic login. Otherwise, it could log in again after a manual login and logout.
+                auto_login.cancel(&login.connect);
+                sessions.login(&login).map_err(failure_of)
+            }),
+            Logout::NAME => request.serve::<Logout>(|logout, _| {
+                sessions.logout(logout.sid, logout.force).map(|()| Done {}).map_err(failure_of)
+            }),
+            Rescan::NAME => request.serve::<Rescan>(|rescan, _| {
+                sessions.rescan(rescan.sid).map(|()| Done {}).map_err(failure_of)
+            }),
+            ListSessions::NAME => {
+                request.serve::<ListSessions>(|(), _| engine.sessions().map_err(failure_of))
+            }
+            ListDisks::NAME => request.serve::<ListDisks>(|(), _| engine.disks().map_err(failure_of)),
+            _ => Err(request.unknown()),
+        }
+    }
+
+    /// Describes invalid records, missing automatic sessions, and a failure to persist the list of sessions.
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = lock(&self.problems).clone();
+        problems.extend(self.auto_login().into_iter().flat_map(AutoLogin::missing));
+        problems.extend(self.sessions().and_then(SessionManager::persist_error));
+        problems
+    }
+
+    fn sessions(&self) -> Option<&SessionManager> {
+        self.parts.get().map(|(sessions, _)| &**sessions)
+    }
+
+    fn auto_login(&self) -> Option<&AutoLogin> {
+        self.parts.get().map(|(_, auto_login)| auto_login)
+    }
+
+    /// Returns the engine.
+    pub fn engine(&self) -> Result<&Engine, NotRunning> {
+        self.sessions().map(SessionManager::engine).ok_or(NotRunning)
+    }
+
+    /// Whether any automatic session is still on its first login attempt.
+    pub fn is_first_login_pending(&self) -> bool {
+        self.auto_login().is_some_and(AutoLogin::is_first_attempt_pending)
+    }
+
+    /// Whether an automatic session has not logged in yet, or a target with a node record has no session. If in doubt, returns true.
+    pub fn may_lack_disks(&self, root: &Root) -> bool {
+        let (Ok(targets), (sessions, _)) = (initiator_adm::startup::recorded_targets(root), self.views())
+        else {
+            return true;
+        };
+        let scanned = || sessions.iter().filter(|s| s.is_logged_in() && s.is_scanned);
+        let has_session = |target: &String| scanned().any(|s| s.connect.target.as_ref() == Some(target));
+        self.auto_login().is_some_and(AutoLogin::is_pending) || !targets.iter().all(has_session)
+    }
+
+    /// Ends all sessions and attachments of the incarnations up to `last`. Fails if any remain.
+    pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), EndIncarnationError> {
+        if let Some(auto_login) = self.auto_login() {
+            auto_login.set_desired(Vec::new());
+        }
+        self.sessions().map_or(Ok(()), |sessions| sessions.end_incarnations(last))
+    }
+
+    /// Logs in as the node's new incarnation: to `all` automatic sessions, or only to those that are being retried.
+    pub fn relogin_sessions(&self, root: &Root, all: bool) {
+        match self.auto_login() {
+            Some(auto_login) if all => auto_login.set_desired(self.automatic_sessions(root)),
+            Some(auto_login) => auto_login.retry_now(),
+            None => {}
+        }
+    }
+
+    /// The sessions that their records mark as automatic, and those that existed when the previous daemon exited.
+    fn automatic_sessions(&self, root: &Root) -> Vec<DesiredSession> {
+        let mut problems = Vec::new();
+        let persisted = self.sessions().map(SessionManager::persisted_sessions).unwrap_or_default();
+        let records = initiator_adm::startup::wanted(root, &persisted).unwrap_or_else(|e| {
+            problems.push(format!("start-up: the records cannot be read: {e}"));
+            Vec::new()
+        });
+        let mut desired = Vec::new();
+        for record in records {
+            let leading = record.leading;
+            match record.logins {
+                Ok(logins) => desired.extend(logins.into_iter().map(|login| {
+                    // Restore a session that existed before, even if the target has another session.
+                    let existed =
+                        RecordSessionKey::of(&login.connect).is_some_and(|key| persisted.contains(&key));
+                    DesiredSession { login, leading: leading && !existed }
+                })),
+                Err(e) => problems.push(format!("start-up: {}: {e}", record.record)),
+            }
+        }
+        let unknown = initiator_adm::startup::unknown_settings(root);
+        unknown.iter().for_each(|line| tracing::warn!("{line}"));
+        problems.iter().for_each(|problem| tracing::error!("{problem}"));
+        *lock(&self.problems) = problems;
+        desired
+    }
+
+    /// The sessions and the disks. A list is empty if the engine does not reply.
+    pub fn views(&self) -> (Vec<SessionView>, Vec<DiskView>) {
+        let Some(sessions) = self.sessions() else { return Default::default() };
+        let log = |error: &InitiatorError| {
+            if !sessions.is_stopping() {
+                tracing::warn!("cannot query the initiator's status: {error}");
+            }
+        };
+        let engine = sessions.engine();
+        (
+            engine.sessions().inspect_err(log).unwrap_or_default(),
+            engine.disks().inspect_err(log).unwrap_or_default(),
+        )
+    }
+}

@@ -1,0 +1,218 @@
+//! Connects the iSCSI initiator (initiator/manager) to the node's other subsystems.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use attach::Attachment;
+use base::{NodeIncarnation, Root};
+use block::Registry;
+use control::{ControlRequest, Failure, Operation};
+use initiator_adm::operations::{ListDisks, ListSessions};
+use initiator_engine::api::{InitiatorError, PathView, SessionView};
+pub use initiator_manager::RunningInitiator;
+use initiator_manager::{
+    AttachmentFailure, DetachError, DiskAttachments, INITIATOR_NAME_FILE, NodeResources, NodeServices,
+    configuration_advice, degraded,
+};
+use prometheus_client::encoding::DescriptorEncoder;
+use serde_json::Value;
+
+use super::attachments::{self, AttachmentManager};
+use super::context::{NodeContext, names_of};
+use super::membership::Membership;
+use super::metrics::{Labels, counter, gauge};
+use super::status::{DaemonStatus, Problems, SessionSummary};
+use super::subsystem::{EnablingConfig, Subsystem};
+use super::target::RunningTarget;
+
+/// The subsystem that runs the initiator.
+pub struct Initiator;
+
+impl Subsystem for Initiator {
+    fn name(&self) -> &'static str {
+        "initiator"
+    }
+
+    fn configuration(&self) -> Option<EnablingConfig> {
+        let is_there = |root: &Root| root.join(INITIATOR_NAME_FILE).exists();
+        Some(EnablingConfig { about: "The iSCSI initiator", is_there, advice: configuration_advice() })
+    }
+
+    fn is_vital(&self) -> bool {
+        true
+    }
+
+    fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
+        if self.is_running(context) {
+            return Ok(());
+        }
+        let attached =
+            attachments::attached(context).context("the initiator starts after attached devices")?;
+        let services = Services {
+            registry: Arc::clone(&context.registry),
+            membership: context.state(),
+            target: context.state(),
+            mounts: context.state(),
+        };
+        context.state::<RunningInitiator>().start(NodeResources {
+            root: context.root.clone(),
+            reactor: context.home.clone(),
+            registry: Arc::clone(&context.registry),
+            services: Arc::new(services),
+            attachments: Box::new(Attachments(attached)),
+        })
+    }
+
+    fn is_running(&self, context: &NodeContext) -> bool {
+        context.state::<RunningInitiator>().engine().is_ok()
+    }
+
+    fn read_files(&self, context: &NodeContext) {
+        context.state::<RunningInitiator>().relogin_sessions(&context.root, true);
+    }
+
+    fn operations(&self) -> &'static [&'static str] {
+        &["iscsi."]
+    }
+
+    fn views(&self) -> &'static [&'static str] {
+        &[ListSessions::NAME, ListDisks::NAME]
+    }
+
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        context.state::<RunningInitiator>().serve(request)
+    }
+
+    fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
+        let running = context.state::<RunningInitiator>();
+        let (sessions, disks) = running.views();
+        problems.lost.extend(degraded(&sessions, &disks));
+        problems.missing.extend(running.problems());
+        status.sessions = sessions.iter().map(summarize_session).collect();
+        status.disks = disks;
+    }
+
+    fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let (sessions, disks) = context.state::<RunningInitiator>().views();
+        let up = sessions.iter().map(|s| {
+            let SessionSummary { target, portal, sid, .. } = summarize_session(s);
+            let labels = vec![("target", target), ("portal", portal), ("session", sid.to_string())];
+            (labels, i64::from(s.is_logged_in()))
+        });
+        gauge(&mut encoder, "initiator_session_up", "Whether a session is logged in", up)?;
+        let paths =
+            || disks.iter().flat_map(|d| d.paths.iter().map(|p| (path_metric_labels(&d.device, p), p)));
+        let up = paths().map(|(labels, p)| (labels, i64::from(p.is_usable())));
+        gauge(&mut encoder, "initiator_path_up", "Whether a path of a disk works", up)?;
+        let ended = paths().map(|(labels, p)| (labels, p.done));
+        counter(&mut encoder, "initiator_path_commands", "Commands that ended on a path", ended)?;
+        let failed = paths().map(|(labels, p)| (labels, p.failed));
+        let help = "Commands that failed on a path and were tried again";
+        counter(&mut encoder, "initiator_path_failures", help, failed)
+    }
+
+    fn quiesce(&self, context: &NodeContext) {
+        context.state::<RunningInitiator>().stop_automatic_logins();
+    }
+
+    fn ending(&self) -> String {
+        "the initiator's sessions".into()
+    }
+
+    fn stop(&self, context: &NodeContext, limit: Duration) {
+        context.state::<RunningInitiator>().stop(limit);
+    }
+}
+
+struct Services {
+    registry: Arc<Registry>,
+    membership: Arc<Membership>,
+    target: Arc<RunningTarget>,
+    mounts: Arc<gfs2_fs::MountManager>,
+}
+
+impl NodeServices for Services {
+    fn incarnation(&self) -> Result<Option<NodeIncarnation>, InitiatorError> {
+        self.membership.for_session()
+    }
+
+    fn report_fenced(&self, incarnation: &NodeIncarnation) {
+        self.membership.refused(incarnation);
+    }
+
+    fn disk_added(&self, device: &str) {
+        self.target.came(&names_of(&self.registry, device));
+    }
+
+    fn user_of(&self, device: &str) -> Option<String> {
+        let names = names_of(&self.registry, device);
+        self.target.users(&names).into_iter().chain(self.mounts.users(&names)).next()
+    }
+}
+
+struct Attachments(Arc<AttachmentManager>);
+
+impl DiskAttachments for Attachments {
+    fn list(&self) -> Vec<Attachment> {
+        self.0.list()
+    }
+
+    fn attach(&self, device: &str) -> Result<Attachment, AttachmentFailure> {
+        Ok(self.0.provide(device)?)
+    }
+
+    fn resume(&self, device: &str) -> Option<Attachment> {
+        self.0.came(device)
+    }
+
+    fn in_use(&self, device: &str) -> Option<String> {
+        self.0.in_use(device)
+    }
+
+    fn flush(&self, attachments: &[Attachment], timeout: Duration) -> Vec<String> {
+        self.0.flush(attachments, timeout)
+    }
+
+    fn detach(&self, device: &str, force: bool) -> Result<(), DetachError> {
+        match self.0.detach(device, force) {
+            Ok(_) => Ok(()),
+            Err(error) if error.is_busy() => Err(DetachError::InUse(error.into())),
+            Err(error) if error.is_not_attached() => Err(DetachError::NotAttached(error.into())),
+            Err(error) => Err(DetachError::Failed(error.into())),
+        }
+    }
+
+    fn restore(&self, detached: &Attachment) {
+        self.0.restore(detached);
+    }
+
+    fn disk_removed(&self, device: &str) {
+        self.0.went(device);
+    }
+
+    fn detach_removed(&self) -> Result<(), AttachmentFailure> {
+        Ok(self.0.detach_removed_devices()?)
+    }
+
+    fn update_links(&self) {
+        self.0.update_device_links();
+    }
+}
+
+fn path_metric_labels(device: &str, path: &PathView) -> Labels {
+    vec![("device", device.to_owned()), ("portal", path.portal.clone()), ("session", path.sid.to_string())]
+}
+
+fn summarize_session(s: &SessionView) -> SessionSummary {
+    SessionSummary {
+        sid: s.sid,
+        target: s.connect.target.clone().unwrap_or_default(),
+        portal: format!("{}:{}", s.current_host, s.current_port),
+        state: s.session_state.clone(),
+        life: s.life.clone(),
+        why: s.why.clone(),
+        disks: s.units.iter().filter(|u| u.device.is_some()).count(),
+    }
+}

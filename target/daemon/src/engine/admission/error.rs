@@ -1,0 +1,55 @@
+//! Why a fence is not confirmed.
+
+use std::path::PathBuf;
+
+use base::NodeIncarnation;
+use block::IoError;
+use state::StateError;
+use target_control::admission::FenceTableError;
+
+use crate::ledger_error::LedgerStoreError;
+
+/// Maximum number of LUNs named in an error.
+const REPORTED_LUNS_MAX: usize = 8;
+
+/// Why fencing or unfencing a node failed, or has not finished yet.
+#[derive(Debug, thiserror::Error)]
+pub enum FenceError {
+    /// The table of fenced nodes does not accept the request.
+    #[error(transparent)]
+    Table(#[from] FenceTableError),
+    /// The other members of the target's cluster do not enforce the fence yet.
+    #[error(transparent)]
+    Cluster(#[from] LedgerStoreError),
+    /// The cluster's replicated fence table cannot be written.
+    #[error(transparent)]
+    ReplicatedTable(#[from] StateError),
+    /// The target has shut down, so it is unknown what it had in flight.
+    #[error("the target has ended")]
+    ShutDown,
+    /// A worker exited without replying.
+    #[error("a thread of the target has ended")]
+    WorkerExited,
+    /// The node still has commands in flight on these LUNs.
+    #[error("node {} of {} is not fenced yet: its commands have not ended on {}; its logins are refused", .0.node, .0.cluster, summarize(.1))]
+    CommandsInFlight(NodeIncarnation, Vec<String>),
+    /// The table's file cannot be written.
+    #[error("{}: what is fenced could not be kept: {}", .0.display(), .1)]
+    WriteFailed(PathBuf, IoError),
+    /// The table's file has not reached stable storage in time.
+    #[error("{}: what is fenced is not on the disk yet", .0.display())]
+    WritePending(PathBuf),
+    /// I/O of a killed previous daemon still holds this lock file.
+    #[error("the kernel still works on what the target had under way that was killed before this one started: {} is locked", .0.display())]
+    PredecessorActive(PathBuf),
+}
+
+fn summarize(luns: &[String]) -> String {
+    let mut luns = luns.to_vec();
+    luns.sort();
+    luns.dedup();
+    let more = luns.len().saturating_sub(REPORTED_LUNS_MAX);
+    luns.truncate(REPORTED_LUNS_MAX);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    if luns.is_empty() { "sessions".to_owned() } else { luns.join(", ") + &more }
+}
