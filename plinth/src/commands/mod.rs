@@ -14,7 +14,6 @@ mod status;
 
 pub use attach::{attach, detach};
 pub use backup::{backup, restore};
-pub use common::print_json;
 pub use devices::main as devices;
 pub use explain::main as explain;
 pub use multipath::main as multipath;

@@ -44,11 +44,11 @@ impl FenceableTarget {
 
 impl Admission for FenceableTarget {
     fn close(&self, last: &NodeIncarnation, initiators: &[String], limit: Duration) -> Result<(), String> {
-        self.admission()?.close(last, initiators, limit)
+        self.admission()?.close(last, initiators, limit).map_err(|e| e.to_string())
     }
 
     fn open(&self, back: &NodeIncarnation) -> Result<(), String> {
-        self.admission()?.open(back)
+        self.admission()?.open(back).map_err(|e| e.to_string())
     }
 
     fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {

@@ -53,7 +53,7 @@ fn reservations(
     let running = context.state::<initiator::RunningInitiator>();
     let initiator = match running.engine() {
         Ok(initiator) => initiator,
-        Err(why) => return Some(Err(why.into())),
+        Err(why) => return Some(Err(why.to_string().into())),
     };
     let (coming, is_incomplete) =
         (&|| running.is_first_login_pending(), &|| running.may_lack_disks(&context.root));

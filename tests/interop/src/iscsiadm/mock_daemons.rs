@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use control::{ControlHandler, ControlServer, Failure, PeerCredentials};
+use control::{ControlHandler, ControlServer, Failure, FailureKind, PeerCredentials};
 use serde_json::{Value, json};
 
 use super::TARGETS;
@@ -100,7 +100,7 @@ impl ControlHandler for MockDaemons {
         match op {
             "iscsi.sessions" => Ok(json!([])),
             "iscsi.discover" if body["port"] != self.port => {
-                Err(Failure::new("transport", format!("{}: connection refused", body["host"])))
+                Err(Failure::new(FailureKind::new("transport"), format!("{}: connection refused", body["host"])))
             }
             "iscsi.discover" => Ok(TARGETS
                 .map(|t| json!({ "target": t, "host": "127.0.0.1", "port": self.port, "group": 1 }))
@@ -117,9 +117,9 @@ impl ControlHandler for MockDaemons {
                     24 => "authentication",
                     _ => "other",
                 };
-                Err(Failure::new(kind, ""))
+                Err(Failure::new(FailureKind::new(kind), ""))
             }
-            other => Err(Failure::new("invalid", format!("{other} is not played"))),
+            other => Err(Failure::new(Failure::INVALID, format!("{other} is not played"))),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base::{Entropy, Mono};
 use block::Request;
 use initiator_disk::{
-    Disk, DiskAction, DiskContext, LunScan, PathId, PathView, ResetOutcome, ScanResult, UnitInfo,
+    Disk, DiskAction, DiskContext, LunScan, PathId, PathView, ResetOutcome, ScanError, ScanResult, UnitInfo,
 };
 use initiator_scsi::{CommandOutcome, CompletedCommand, Status};
 
@@ -90,7 +90,7 @@ impl Host {
     fn scanned(
         &mut self,
         at: usize,
-        result: Result<ScanResult, String>,
+        result: Result<ScanResult, ScanError>,
         trace: &mut Trace,
     ) -> Result<(), Failure> {
         let found = result.as_ref().map_or(0, |r| r.units.len());
