@@ -526,10 +526,10 @@ impl ReplicatedResource {
         call: impl FnOnce(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>) -> T,
     ) -> Option<T> {
         let volume = self.volumes.get_mut(&volume)?;
-        let (number, refuses) = (volume.config.number, volume.gives_up);
+        let (number, refuses) = (volume.config.number, volume.is_force_demoting());
         Some(call(
             volume,
-            &mut VolumeContext { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses },
+            &mut VolumeContext { cx, link: &mut self.line, out: &mut self.out, volume: number, refuses },
         ))
     }
 
@@ -539,10 +539,10 @@ impl ReplicatedResource {
         mut call: impl FnMut(&mut ReplicatedVolume, &mut VolumeContext<'_, '_>),
     ) {
         for volume in self.volumes.values_mut() {
-            let (number, refuses) = (volume.config.number, volume.gives_up);
+            let (number, refuses) = (volume.config.number, volume.is_force_demoting());
             call(
                 volume,
-                &mut VolumeContext { cx, line: &mut self.line, out: &mut self.out, volume: number, refuses },
+                &mut VolumeContext { cx, link: &mut self.line, out: &mut self.out, volume: number, refuses },
             );
         }
     }

@@ -8,8 +8,7 @@ use replicator_wire::{
     ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, StateChange, Uuid, UuidFlags, Uuids,
 };
 
-use super::verify::whole;
-use super::{ReplicatedVolume, VolumeContext};
+use super::{ReplicatedVolume, VolumeContext, blocks};
 
 /// An administrative action on a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,9 +50,12 @@ impl ReplicatedVolume {
         match wish {
             AdminAction::Invalidate => self.invalidate(env),
             AdminAction::InvalidatePeer => self.invalidate_peer(env),
-            AdminAction::Verify(sectors) => self.verify(env, whole(sectors)),
+            AdminAction::Verify(sectors) => self.verify(env, blocks(&sectors)),
             AdminAction::Outdate => {
-                self.want(env, StateChange { disk: Some(DiskState::Outdated), ..StateChange::default() });
+                self.request_change(
+                    env,
+                    StateChange { disk: Some(DiskState::Outdated), ..StateChange::default() },
+                );
             }
             AdminAction::PauseSync(paused) => {
                 self.set(env, ReplicaState { paused_by_user: paused, ..self.state });
@@ -63,9 +65,8 @@ impl ReplicatedVolume {
                     // By resuming, the administrator asserts that the peer is fenced.
                     self.mark_peer_fenced(env);
                 }
-                self.fails_io_without_data |= !suspended && self.state.suspended_no_data;
                 if !suspended {
-                    self.cancel_grace_timer();
+                    self.waiters.wake_if(self.io_policy.resume(&self.state));
                 }
                 self.before_resuming(env, suspended);
                 self.set(env, ReplicaState { suspended, ..self.state });
@@ -82,7 +83,7 @@ impl ReplicatedVolume {
                 self.advance(env);
             }
             AdminAction::GrowthIsClean => {
-                self.assume_growth_clean();
+                self.sizes.assume_growth_clean();
                 self.queue_admin_reply(env, Ok(()));
             }
             AdminAction::PeerHasSpace => self.grow_without_peer(env),
@@ -161,9 +162,9 @@ impl ReplicatedVolume {
             uuids.flags = UuidFlags::SKIP_INITIAL_SYNC;
             self.send(env, DataPacket::Uuids(uuids));
         }
-        self.met.has_declared_in_sync = self.state.connection >= Conn::Connected;
-        let peer_disk =
-            if self.met.has_declared_in_sync { DiskState::UpToDate } else { self.state.peer_disk };
+        let is_connected = self.state.connection >= Conn::Connected;
+        self.handshake.declared_in_sync(is_connected);
+        let peer_disk = if is_connected { DiskState::UpToDate } else { self.state.peer_disk };
         self.set(env, ReplicaState { disk: DiskState::UpToDate, peer_disk, ..self.state });
     }
 }

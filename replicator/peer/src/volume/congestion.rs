@@ -9,95 +9,58 @@
 //!
 //! Without this backoff, a link that stays too slow would start a resync every second and never finish one.
 
-use std::time::Duration;
-
-use base::Mono;
 use replicator_wire::packet::BlockAck;
 use replicator_wire::{ConnectionState as Conn, DiskState, Extent, MetaPacket, Protocol, ReplicaState};
 
-use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
+use super::{ReplicatedVolume, VolumeContext, VolumeOperation, WaitReason};
 use crate::api::{DisconnectReason, EngineAction};
 use crate::link::LinkState;
-
-/// The initial and the maximum delay before a resync.
-const RESYNC_BACKOFF_INITIAL: Duration = Duration::from_secs(1);
-const RESYNC_BACKOFF_MAX: Duration = Duration::from_secs(64);
-
-/// The backoff state of Ahead mode.
-#[derive(Debug, Default)]
-pub(super) struct AheadBackoff {
-    /// When this node last went Ahead. `pause` is the delay that follows.
-    since: Option<Mono>,
-    pause: Duration,
-    /// When the delay ends. `is_over` records that it has.
-    due: Option<Mono>,
-    is_over: bool,
-}
-
-impl AheadBackoff {
-    pub(super) fn due(&self) -> Option<Mono> {
-        self.due.filter(|_| !self.is_over)
-    }
-
-    fn begin(&mut self, now: Mono) {
-        let is_again = self.since.is_some_and(|since| now.since(since) < self.pause * 2 + RESYNC_BACKOFF_MAX);
-        self.pause = if is_again { (self.pause * 2).min(RESYNC_BACKOFF_MAX) } else { RESYNC_BACKOFF_INITIAL };
-        (self.since, self.due, self.is_over) = (Some(now), None, false);
-    }
-
-    /// Whether the delay has expired. It starts with the first call.
-    fn is_over(&mut self, now: Mono) -> bool {
-        let due = *self.due.get_or_insert(now + self.pause);
-        self.is_over |= now >= due;
-        self.is_over
-    }
-}
 
 impl ReplicatedVolume {
     /// Whether a write must wait. It waits for an old peer that has this node's bitmap and cannot be told of further blocks. It
     /// also waits for a full link under protocol A, the only protocol in which writes do not wait for the peer anyway.
     pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
-        let is_told = |line: &LinkState| line.agreed.dialect.has_out_of_sync();
-        if self.state.connection == Conn::WFBitMapS && !env.line.as_ref().is_none_or(is_told) {
+        let is_told = |link: &LinkState| link.agreed.dialect.has_out_of_sync();
+        if self.state.connection == Conn::WFBitMapS && !env.link.as_ref().is_none_or(is_told) {
             return true;
         }
         // With pull-ahead, the node goes Ahead before it reaches this limit.
         let most =
             self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.unacked_write_bytes_max);
-        let is_full = |line: &LinkState| line.agreed.protocol == Protocol::A && line.sent.bytes() >= most;
-        self.mirrors() && env.line.as_ref().is_some_and(is_full)
+        let is_full = |link: &LinkState| link.agreed.protocol == Protocol::A && link.sent.bytes() >= most;
+        self.mirrors() && env.link.as_ref().is_some_and(is_full)
     }
 
     /// Whether writes are waiting for the link, or would be if this node had not gone Ahead.
     pub fn is_congested(&self) -> bool {
-        !self.unsent.is_empty() || self.state.connection == Conn::Ahead
+        self.waiters.count(WaitReason::Link) > 0 || self.state.connection == Conn::Ahead
     }
 
     /// Resumes writes that were waiting for the link. Returns whether there were any.
     pub(super) fn resume_unsent_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = false;
         while !self.must_delay_write(env)
-            && let Some(key) = self.unsent.pop_front()
+            && let Some(key) = self.waiters.pop(WaitReason::Link)
         {
             moved = true;
-            self.go_on(env, key);
+            self.resume_operation(env, key);
         }
         moved
     }
 
     /// Goes Ahead or disconnects if too much is in transit to the peer. Called before each write.
     pub(super) fn check_congestion(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let (Some(rule), Some(line), Some(disk)) =
-            (self.config.congestion, env.line.as_ref(), self.disk.as_ref())
+        let (Some(rule), Some(link), Some(disk)) =
+            (self.config.congestion, env.link.as_ref(), self.disk.as_ref())
         else {
             return;
         };
-        let may = line.agreed.protocol == Protocol::A
-            && line.agreed.dialect.has_out_of_sync()
+        let may = link.agreed.protocol == Protocol::A
+            && link.agreed.dialect.has_out_of_sync()
             && matches!(self.state.connection, Conn::Connected | Conn::SyncSource)
             && self.state.disk == DiskState::UpToDate
             && self.state.peer_disk >= DiskState::Inconsistent;
-        let is_full = rule.bytes > 0 && line.sent.bytes() >= rule.bytes;
+        let is_full = rule.bytes > 0 && link.sent.bytes() >= rule.bytes;
         if !may || !is_full && disk.metadata.log().in_use() < rule.extents {
             return;
         }
@@ -105,7 +68,7 @@ impl ReplicatedVolume {
             return env.out.push_back(EngineAction::HangUp(DisconnectReason::Congested));
         }
         self.ahead.begin(env.cx.now);
-        self.bitmaps.restart();
+        self.exchange.restart();
         self.change(env, ReplicaState { connection: Conn::Ahead, ..self.state });
         self.cancel_served(env);
     }
@@ -113,27 +76,30 @@ impl ReplicatedVolume {
     /// Starts the resync of the marked blocks once the link has drained.
     pub(super) fn advance_ahead(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.state.connection != Conn::Ahead {
-            self.ahead.due = None;
+            self.ahead.cancel();
             return false;
         }
-        let is_drained = env.line.as_ref().is_some_and(|line| line.sent.bytes() == 0);
+        let is_drained = env.link.as_ref().is_some_and(|link| link.sent.bytes() == 0);
         if !is_drained || !self.serving.is_empty() {
             return false;
         }
-        self.ahead.is_over(env.cx.now) && self.try_start_sync_source(env)
+        self.ahead.poll_expired(env.cx.now) && self.try_start_sync_source(env)
     }
 
     /// Handles a resync request that the peer cancelled because it went Ahead.
     pub fn handle_resync_cancel(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck) {
-        let is_it = |key: &usize| matches!(self.works.get(*key), Some(VolumeOperation::Fetch(f)) if f.is_named(ack.id));
-        match self.find_block_request(ack.extent).filter(is_it) {
+        let matches_reply = |key: &usize| matches!(self.operations.get(*key), Some(VolumeOperation::Fetch(f)) if f.has_id(ack.id));
+        match self.find_block_request(ack.extent).filter(matches_reply) {
             Some(key) => self.drop_fetch(key),
             None => {
-                return self.is_late(env, format!("blocks that nobody asked for are called off: {ack:?}"));
+                return self.handle_unexpected_reply(
+                    env,
+                    format!("blocks that nobody asked for are called off: {ack:?}"),
+                );
             }
         }
         if let Some(resync) = &mut self.resync {
-            resync.is_resync_cancelled = true;
+            resync.cancel();
         }
         self.advance(env);
     }
@@ -145,7 +111,7 @@ impl ReplicatedVolume {
         extent: Extent,
         id: replicator_wire::BlockId,
     ) {
-        let seq = self.next_seq();
-        self.answer(env, MetaPacket::RsCancel(BlockAck { extent, id, seq }));
+        let seq = self.ids.next_seq();
+        self.send_meta(env, MetaPacket::RsCancel(BlockAck { extent, id, seq }));
     }
 }

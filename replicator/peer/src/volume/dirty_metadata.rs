@@ -22,7 +22,7 @@ pub(super) enum DirtyMetadata {
     /// The node is primary.
     Primary,
     /// The node has demoted. This many completed writes must become durable.
-    Answers(u64),
+    UnflushedWrites(u64),
     /// These bitmap pages must reach stable storage.
     Pages(Vec<(u32, BitmapVersion)>),
 }
@@ -31,19 +31,6 @@ impl DirtyMetadata {
     pub(super) fn is_none(&self) -> bool {
         matches!(self, DirtyMetadata::None)
     }
-}
-
-/// Whether stable storage records that all blocks are out of sync.
-#[derive(Debug, Default)]
-pub(super) enum FullSyncMark {
-    #[default]
-    Yes,
-    /// The superblock has yet to record it.
-    Not,
-    /// The superblock records it.
-    Said,
-    /// These bitmap pages must reach stable storage.
-    Pages(Vec<(u32, BitmapVersion)>),
 }
 
 impl ReplicatedVolume {
@@ -65,14 +52,15 @@ impl ReplicatedVolume {
         match &mut disk.dirty_metadata_state {
             DirtyMetadata::None => return false,
             DirtyMetadata::Primary => {
-                if self.works.iter().any(|(_, work)| matches!(work, VolumeOperation::Write(_))) {
+                if self.operations.iter().any(|(_, operation)| matches!(operation, VolumeOperation::Write(_)))
+                {
                     return false;
                 }
-                disk.dirty_metadata_state = DirtyMetadata::Answers(self.trail.covers());
-                self.request_unflushed_drain();
+                disk.dirty_metadata_state = DirtyMetadata::UnflushedWrites(self.unflushed.covers());
+                self.unflushed.request_drain();
             }
-            DirtyMetadata::Answers(number) => {
-                if !self.trail.is_over(*number) {
+            DirtyMetadata::UnflushedWrites(number) => {
+                if !self.unflushed.has_retired(*number) {
                     return false;
                 }
                 disk.dirty_metadata_state =
@@ -93,25 +81,12 @@ impl ReplicatedVolume {
 
     /// Persists a bitmap in which all blocks are marked. Returns whether there was progress.
     pub(super) fn persist_full_bitmap(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let is_set = self.bitmaps.are_all_marks_applied();
+        let are_bits_set = self.marks.is_empty();
         let Some(disk) = &mut self.disk else { return false };
-        match &mut disk.marked {
-            FullSyncMark::Yes => return false,
-            FullSyncMark::Not => disk.marked = FullSyncMark::Said,
-            FullSyncMark::Said if is_set => {
-                disk.marked = FullSyncMark::Pages(disk.metadata.bitmap().save_pages_with_set_bits());
-            }
-            FullSyncMark::Said => return false,
-            FullSyncMark::Pages(pages) => {
-                let bitmap = disk.metadata.bitmap();
-                pages.retain(|&(page, version)| !bitmap.is_saved(page, version));
-                if !pages.is_empty() {
-                    return false;
-                }
-                (disk.marked, disk.is_all_out_of_sync) = (FullSyncMark::Yes, false);
-            }
+        let moved = disk.full_sync.advance(disk.metadata.bitmap(), are_bits_set);
+        if moved {
+            self.save(env, |_| ());
         }
-        self.save(env, |_| ());
-        true
+        moved
     }
 }

@@ -7,7 +7,8 @@ use block::{IoError, IoErrorKind, Request};
 use replicator_ondisk::{AttachedMetadata, Superblock, SuperblockFlags};
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
-use super::dirty_metadata::{DirtyMetadata, FullSyncMark};
+use super::dirty_metadata::DirtyMetadata;
+use super::parts::{DetachStage, FullSyncMark, SuperblockWrites};
 use super::{BLOCK_SECTORS, ReplicatedVolume, VolumeContext, VolumeOperation, generations};
 use crate::api::{DiskAttachment, VolumeEvent};
 
@@ -17,14 +18,9 @@ pub(super) struct AttachedDisk {
     pub attachment: DiskAttachment,
     pub metadata: AttachedMetadata,
     pub superblock: Superblock,
-    /// All blocks count as out of sync regardless of the bitmap, because the bitmap is being written or moved.
-    pub is_all_out_of_sync: bool,
     /// The disk state according to its superblock.
     pub found: DiskState,
-    /// The number of superblock changes. `saved` is the last one that is on stable storage.
-    pub saves: u64,
-    pub saved: u64,
-    pub is_being_saved: bool,
+    pub superblock_writes: SuperblockWrites,
     /// The peer was connected when the disk was last used, and its state since then is unknown.
     pub was_connected: bool,
     /// The disk belonged to a primary that crashed, and the peer has not been fully resynced since.
@@ -33,19 +29,7 @@ pub(super) struct AttachedDisk {
     pub crashed_before: bool,
     /// What must be persisted before the superblock's flags may be cleared.
     pub dirty_metadata_state: DirtyMetadata,
-    pub marked: FullSyncMark,
-}
-
-/// The progress of a detach.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum DetachStage {
-    #[default]
-    No,
-    /// No new requests go to the disk.
-    InOrder,
-    Flushing,
-    Flushed,
-    Failed,
+    pub full_sync: FullSyncMark,
 }
 
 impl ReplicatedVolume {
@@ -56,32 +40,29 @@ impl ReplicatedVolume {
         attachment: DiskAttachment,
     ) -> Result<(), IoError> {
         let superblock = attachment.superblock;
-        let sectors = self.met.sizes.attached(&attachment, self.config.size_sectors);
+        let sectors = self.sizes.attached(&attachment, self.config.size_sectors);
         let blocks = sectors.div_ceil(BLOCK_SECTORS);
         let (extents, pages) = (self.config.log_extents, self.config.cached_pages);
         let metadata = AttachedMetadata::new(attachment.layout, blocks, extents, pages);
         let mut metadata = metadata.map_err(|_| IoError::new(IoErrorKind::Unsupported))?;
         metadata.bitmap().start_bit_count();
         let (mut found, peer_disk) = generations::states(&superblock, &self.config.rules);
-        if self.missed_writes_while_diskless {
+        if self.disk_lifecycle.has_missed_writes() {
             found = found.min(DiskState::Outdated);
         }
-        self.lost_only_current_copy = false;
+        self.disk_lifecycle.attached();
         self.sector_size.attached(&attachment, self.state.role);
         self.disk = Some(AttachedDisk {
             attachment,
             metadata,
             superblock,
-            is_all_out_of_sync: superblock.flags.has(SuperblockFlags::FULL_SYNC),
             found,
-            saves: 0,
-            saved: 0,
-            is_being_saved: false,
+            superblock_writes: SuperblockWrites::default(),
             was_connected: superblock.flags.has(SuperblockFlags::CONNECTED),
             crashed_primary: generations::is_crashed_primary(&superblock),
             crashed_before: superblock.flags.has(SuperblockFlags::CRASHED_PRIMARY),
             dirty_metadata_state: DirtyMetadata::None,
-            marked: FullSyncMark::Yes,
+            full_sync: FullSyncMark::None,
         });
         if superblock.flags.has(SuperblockFlags::FULL_SYNC) {
             // A move of its bitmap was interrupted.
@@ -105,7 +86,7 @@ impl ReplicatedVolume {
             return false;
         }
         // The peer replies with its current generations.
-        self.met.uuids = None;
+        self.handshake.set_peer_uuids(None);
         self.change(env, ReplicaState { disk: DiskState::Negotiating, ..self.state });
         self.send_sizes(env);
         self.send_uuids(env);
@@ -123,30 +104,32 @@ impl ReplicatedVolume {
 
     /// Detaches the disk once everything is persisted. The peer has agreed. [`VolumeEvent::Detached`] follows.
     pub(super) fn begin_disk_detach(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if self.disk.is_some() && self.going == DetachStage::No {
+        if self.disk.is_some() && self.disk_lifecycle.stage() == DetachStage::None {
             self.rewrite_superblock(env);
-            self.going = DetachStage::InOrder;
+            self.disk_lifecycle.begin_detach();
             self.change(env, ReplicaState { disk: DiskState::Failed, ..self.state });
         }
     }
 
     /// Releases the disk as soon as none of its state is only in memory. Returns whether there was progress.
     pub(super) fn advance_detach(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if self.going == DetachStage::No || self.disk_ios > 0 {
+        if !self.disk_lifecycle.can_advance_detach() {
             return false;
         }
-        if self.going == DetachStage::Flushed {
+        if self.disk_lifecycle.stage() == DetachStage::Flushed {
             // Writes that are waiting for the activity log continue without the disk.
-            self.release_unflushed_extents();
-            if self.waits_for_log() {
+            if let Some(disk) = &mut self.disk {
+                self.unflushed.release_extents(&mut disk.metadata);
+            }
+            if self.waiters.has_log_waiters() {
                 return false;
             }
         }
         let Some(disk) = &mut self.disk else { return false };
-        match self.going {
-            DetachStage::InOrder => {
-                self.going = DetachStage::Flushing;
-                let key = self.works.insert(VolumeOperation::LastFlush);
+        match self.disk_lifecycle.stage() {
+            DetachStage::Draining => {
+                self.disk_lifecycle.final_flush_started();
+                let key = self.operations.insert(VolumeOperation::LastFlush);
                 self.submit_disk_request(env, key, Request::flush());
                 return true;
             }
@@ -162,13 +145,14 @@ impl ReplicatedVolume {
                     return true;
                 }
             }
-            DetachStage::No | DetachStage::Failed => {}
+            DetachStage::None | DetachStage::Failed => {}
         }
-        (self.disk, self.going) = (None, DetachStage::No);
-        self.discard_unflushed_list();
+        self.disk = None;
+        self.disk_lifecycle.detached();
+        self.unflushed.discard();
         self.detach_writes_from_log();
         self.change(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
-        self.tell(env, VolumeEvent::Detached);
+        self.notify(env, VolumeEvent::Detached);
         if self.drop_marks() {
             self.thaw(env);
         }
@@ -181,11 +165,9 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        self.works.try_remove(key);
+        self.operations.try_remove(key);
         match result {
-            // The disk may have failed in the meantime.
-            Ok(()) if self.going == DetachStage::Flushing => self.going = DetachStage::Flushed,
-            Ok(()) => {}
+            Ok(()) => self.disk_lifecycle.final_flush_completed(),
             Err(_) => self.fail_disk(env),
         }
     }
@@ -198,7 +180,7 @@ impl ReplicatedVolume {
         if peer_has_data || state.role != Role::Primary && state.peer != Role::Primary {
             return self.fail_disk(env);
         }
-        self.tell(env, VolumeEvent::DiskErrs);
+        self.notify(env, VolumeEvent::DiskErrs);
     }
 
     /// Handles a failed read for a resync or verify. No data is lost, so a disk that is newer than the peer's stays attached and
@@ -207,26 +189,25 @@ impl ReplicatedVolume {
         if self.state.peer_disk == DiskState::UpToDate {
             return self.fail_disk(env);
         }
-        self.tell(env, VolumeEvent::DiskErrs);
+        self.notify(env, VolumeEvent::DiskErrs);
     }
 
     /// Detaches a failed disk. I/O continues with the peer's data.
     pub(super) fn fail_disk(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if self.disk.is_none() || self.going == DetachStage::Failed {
+        if self.disk.is_none() || self.disk_lifecycle.has_failed() {
             return;
         }
-        self.going = DetachStage::Failed;
         let alone = self.state.connection < Conn::Connected && self.state.peer_disk == DiskState::Outdated;
         // This also applies to a secondary, which may have demoted a moment ago.
         let has_more = self.disk.as_ref().is_some_and(|disk| disk.superblock.bitmap & !1 != 0);
-        self.lost_only_current_copy = alone && (self.state.role == Role::Primary || has_more);
+        self.disk_lifecycle.fail(alone && (self.state.role == Role::Primary || has_more));
         if let Some(disk) = &mut self.disk {
             disk.metadata.fail();
         }
         if self.state.connection >= Conn::Connected && self.state.peer_disk == DiskState::UpToDate {
             self.mark_outdated(env);
         }
-        self.tell(env, VolumeEvent::DiskFailed);
+        self.notify(env, VolumeEvent::DiskFailed);
         self.change(env, ReplicaState { disk: DiskState::Failed, ..self.state });
         self.change(env, ReplicaState { disk: DiskState::Diskless, ..self.state });
         self.log_failed(env);

@@ -4,7 +4,7 @@ use block::{Bufs, IoError, IoErrorKind, Request};
 use replicator_wire::{DataPacket, Protocol};
 
 use super::submit::finish;
-use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
+use super::{ReplicatedVolume, VolumeContext, VolumeOperation, WaitReason};
 use crate::api::EngineAction;
 use crate::epochs::WriteEpoch;
 use crate::link::LinkState;
@@ -33,17 +33,18 @@ impl ApplicationFlush {
 impl ReplicatedVolume {
     pub(super) fn new_flush(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
         // Protocols A and B do not wait for the peer's disk.
-        let waits = |line: &&LinkState| line.agreed.protocol == Protocol::C;
-        let epoch = env.line.as_ref().filter(waits).and_then(|l| l.sent.newest());
-        if let Some(barrier) = env.line.as_mut().and_then(|l| l.sent.close()) {
+        let waits = |link: &&LinkState| link.agreed.protocol == Protocol::C;
+        let epoch = env.link.as_ref().filter(waits).and_then(|l| l.sent.newest());
+        if let Some(barrier) = env.link.as_mut().and_then(|l| l.sent.close()) {
             env.out.push_back(EngineAction::Data {
                 volume: 0,
                 packet: DataPacket::Barrier(barrier),
                 payload: Bufs::new(),
             });
         }
-        let flush = ApplicationFlush { request: None, covers: self.trail.covers(), epoch, is_lost: false };
-        let key = self.works.insert(VolumeOperation::Flush(flush));
+        let flush =
+            ApplicationFlush { request: None, covers: self.unflushed.covers(), epoch, is_lost: false };
+        let key = self.operations.insert(VolumeOperation::Flush(flush));
         if self.has_disk() {
             return self.submit_disk_request(env, key, request);
         }
@@ -57,11 +58,13 @@ impl ReplicatedVolume {
         request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(VolumeOperation::Flush(flush)) = self.works.get_mut(key) else { return request.abandon() };
+        let Some(VolumeOperation::Flush(flush)) = self.operations.get_mut(key) else {
+            return request.abandon();
+        };
         flush.request = Some(request);
         let covers = flush.covers;
         match result {
-            Ok(()) => self.trail.flushed(covers),
+            Ok(()) => self.unflushed.flushed(covers),
             Err(_) => self.fail_disk(env),
         }
         self.try_complete_flush(env, key);
@@ -69,33 +72,33 @@ impl ReplicatedVolume {
 
     /// Rechecks the waiting flushes after the peer has acknowledged more epochs.
     pub(super) fn recheck_flushes(&mut self, env: &mut VolumeContext<'_, '_>) {
-        for key in std::mem::take(&mut self.flushing) {
+        for key in self.waiters.take(WaitReason::PeerEpoch) {
             self.try_complete_flush(env, key);
         }
     }
 
     pub(super) fn try_complete_flush(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let Some(VolumeOperation::Flush(flush)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::Flush(flush)) = self.operations.get(key) else { return };
         if flush.request.is_none() {
             return;
         }
-        let durable = |epoch| env.line.as_ref().is_some_and(|l| l.sent.is_durable(epoch));
+        let durable = |epoch| env.link.as_ref().is_some_and(|l| l.sent.is_durable(epoch));
         if !flush.is_lost && flush.epoch.is_some_and(|epoch| !durable(epoch)) {
-            return self.flushing.push(key);
+            return self.waiters.push(WaitReason::PeerEpoch, key);
         }
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
         let is_there = self.has_data() || self.mirrors();
         if flush.is_lost || !self.mirrors() {
             // The only disk on which the data is durable must first record that it is the newer one.
             if self.is_frozen() {
-                return self.stalled.push(key);
+                return self.waiters.push(WaitReason::Resume, key);
             }
             if !self.ensure_new_generation(env) {
-                return self.unsaved.push_back(key);
+                return self.waiters.push(WaitReason::Superblock, key);
             }
         }
         if let Some(VolumeOperation::Flush(ApplicationFlush { request: Some(request), .. })) =
-            self.works.try_remove(key)
+            self.operations.try_remove(key)
         {
             finish(env, request, if is_there { Ok(()) } else { Err(IoErrorKind::Medium.into()) });
         }

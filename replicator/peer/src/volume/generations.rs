@@ -3,7 +3,7 @@
 use replicator_ondisk::{Superblock, SuperblockFlags};
 use replicator_wire::{DiskState, ReplicaState, Role, Uuid, UuidFlags, Uuids};
 
-use super::disk::DetachStage;
+use super::parts::DetachStage;
 use super::{AttachedDisk, ReplicatedVolume, VolumeContext};
 use crate::api::{EngineAction, VolumeEvent};
 use crate::generation::RESYNC_STEP;
@@ -56,8 +56,8 @@ impl ReplicatedVolume {
     /// The generations that this node reports to its peer.
     pub(super) fn local_uuids(&mut self, discard: bool) -> Option<Uuids> {
         // While a resized bitmap is being recounted, report the previous count.
-        let bits_set = self.out_of_sync().or(self.met.bits_set)?;
-        self.met.bits_set = Some(bits_set);
+        let bits_set = self.out_of_sync().or(self.handshake.reported_bits())?;
+        self.handshake.record_reported_bits(bits_set);
         let disk = self.disk.as_ref()?;
         let flags = UuidFlags::NONE
             .with(UuidFlags::DISCARD_MY_DATA, discard)
@@ -81,15 +81,15 @@ impl ReplicatedVolume {
         if state.disk >= DiskState::Inconsistent {
             // A disk that is being attached or detached keeps its recorded state.
             disk.superblock.flags = flags(&state, disk, before.flags);
-        } else if self.going == DetachStage::Flushed {
+        } else if self.disk_lifecycle.stage() == DetachStage::Flushed {
             disk.superblock.flags = before.flags.with(SuperblockFlags::PRIMARY, primary);
         }
         let sector = Some(self.sector_size.bytes())
             .filter(|bytes| *bytes != disk.attachment.geometry.logical_block_bytes);
         disk.superblock.flags = disk.superblock.flags.with_sector_bytes(sector);
-        disk.superblock.size_sectors = self.met.size_sectors();
+        disk.superblock.size_sectors = self.sizes.device();
         disk.superblock.is_attached = true;
-        if disk.superblock == before && disk.saves > 0 {
+        if disk.superblock == before && disk.superblock_writes.has_revisions() {
             return;
         }
         self.save_superblock(env);
@@ -112,16 +112,16 @@ impl ReplicatedVolume {
 
     fn save_superblock(&mut self, env: &mut VolumeContext<'_, '_>) {
         let Some(disk) = &mut self.disk else { return };
-        disk.saves += 1;
+        disk.superblock_writes.add_revision();
         self.write_superblock(env);
     }
 
-    /// Writes one superblock at a time, because a disk may reorder two writes and leave the older one.
+    /// Writes the latest superblock, unless a write is in flight.
     pub(super) fn write_superblock(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let Some(disk) = self.disk.as_mut().filter(|disk| !disk.is_being_saved) else { return };
-        disk.is_being_saved = true;
-        self.disk_ios += 1;
-        let (number, superblock) = (disk.saves, Box::new(disk.superblock));
+        let Some(disk) = &mut self.disk else { return };
+        let Some(number) = disk.superblock_writes.begin() else { return };
+        self.disk_lifecycle.io_submitted();
+        let superblock = Box::new(disk.superblock);
         env.out.push_back(EngineAction::Superblock { volume: self.config.number, number, superblock });
     }
 
@@ -140,7 +140,7 @@ impl ReplicatedVolume {
 
     /// Records that the disks were declared identical without a comparison. The flag is written with the next generation.
     pub(super) fn record_sync_skipped(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.tell(env, VolumeEvent::TakenAsEqual);
+        self.notify(env, VolumeEvent::TakenAsEqual);
         if let Some(disk) = &mut self.disk {
             disk.superblock.flags = disk.superblock.flags.with(SuperblockFlags::UNCOMPARED, true);
         }
@@ -182,7 +182,7 @@ impl ReplicatedVolume {
     /// Starts a new generation because the data changes without the peer. The bitmap becomes relative to the old one.
     pub(super) fn new_generation(&mut self, env: &mut VolumeContext<'_, '_>) {
         let new = Uuid(env.cx.entropy.next_u64() | 1 << 63);
-        self.needs_new_generation = false;
+        self.generation.clear();
         self.save(env, |uuids| {
             if uuids.bitmap.is_none() {
                 uuids.bitmap = uuids.current;
@@ -202,7 +202,7 @@ impl ReplicatedVolume {
 
     /// Starts a new generation if one is due and allowed. Returns false while the caller must wait for it.
     pub(super) fn ensure_new_generation(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if self.gives_up || !self.needs_new_generation || self.disk.is_none() {
+        if self.is_force_demoting() || !self.generation.is_due() || self.disk.is_none() {
             return !self.is_superblock_pending();
         }
         if !self.is_frozen() {
@@ -249,7 +249,7 @@ impl ReplicatedVolume {
 
     /// Records the end of a resync on the target, which adopts the peer's generations.
     pub(super) fn record_target_sync_end(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let Some(peer) = self.met.uuids else { return };
+        let Some(peer) = self.handshake.peer_uuids() else { return };
         self.save(env, |uuids| {
             let during = uuids.current;
             *uuids = Uuids { current: peer.current, ..peer };
@@ -275,7 +275,7 @@ fn flags(state: &ReplicaState, disk: &AttachedDisk, before: SuperblockFlags) -> 
     let diskless_primary = state.peer_disk < DiskState::Inconsistent && state.peer == Role::Primary;
     let outdated = (DiskState::Inconsistent..=DiskState::Outdated).contains(&state.peer_disk);
     before
-        .with(SuperblockFlags::FULL_SYNC, disk.is_all_out_of_sync)
+        .with(SuperblockFlags::FULL_SYNC, disk.full_sync.overrides_bitmap())
         .with(SuperblockFlags::CRASHED_PRIMARY, disk.crashed_primary)
         .with(
             SuperblockFlags::PRIMARY,

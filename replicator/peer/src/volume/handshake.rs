@@ -4,8 +4,8 @@ use replicator_wire::{
     ConnectionState as Conn, DataPacket, DiskState, ReplicaState, Role, Uuid, UuidFlags, Uuids,
 };
 
-use super::dirty_metadata::FullSyncMark;
-use super::{ReplicatedVolume, VolumeContext, sizes};
+use super::parts::FullSyncMark;
+use super::{ReplicatedVolume, VolumeContext};
 use crate::api::{DisconnectReason, EngineAction, VolumeEvent};
 use crate::generation::{ComparisonRules, NodeGenerations, compare};
 use crate::state_rules::FencingPolicy;
@@ -14,60 +14,30 @@ use crate::sync_decision::{ResyncDirection, SyncDecision, SyncVerdict, VolumeRep
 /// Blocks per word of DRBD's bitmap.
 const WORD_BLOCKS: u64 = 64;
 
-/// What the peer has reported, and the resulting size.
-#[derive(Debug, Default)]
-pub(crate) struct VolumeHandshake {
-    /// The peer's current generations.
-    pub(super) uuids: Option<Uuids>,
-    pub(super) sizes: sizes::KnownSizes,
-    /// This node has sent its sizes, generations and state.
-    has_sent_initial_state: bool,
-    /// The number of out-of-sync blocks that this node last reported.
-    pub(super) bits_set: Option<u64>,
-    /// The result of a dry-run connection is known.
-    pub(super) has_tried: bool,
-    /// This node has declared both disks identical. An earlier Inconsistent state from the peer may still arrive.
-    pub(super) has_declared_in_sync: bool,
-    /// One of the nodes crashed as primary.
-    pub(super) after_crash: bool,
-}
-
-impl VolumeHandshake {
-    pub(super) fn size_sectors(&self) -> u64 {
-        self.sizes.device()
-    }
-
-    pub(super) fn lost(&mut self) {
-        (self.uuids, self.has_sent_initial_state, self.has_tried) = (None, false, false);
-        self.has_declared_in_sync = false;
-        self.sizes.lost();
-    }
-}
-
 impl ReplicatedVolume {
     /// Whether the result of a dry-run connection is known.
     pub fn has_tried(&self) -> bool {
-        self.met.has_tried
+        self.handshake.is_dry_run_done()
     }
 
     /// Whether the volume is ready for a handshake, which needs all bits counted. A node that lost the only disk with the newest
     /// data waits for that disk, because applications would otherwise continue with the peer's stale data.
     pub fn is_ready_for_handshake(&mut self) -> bool {
-        !self.gives_up
-            && !self.lost_only_current_copy
+        !self.is_force_demoting()
+            && !self.disk_lifecycle.has_lost_only_copy()
             && !self.is_superblock_pending()
-            && self.bitmaps.is_idle()
+            && self.are_bitmaps_idle()
             && (self.disk.is_none() || self.out_of_sync().is_some())
     }
 
     /// Sends this node's sizes, generations and state.
     pub fn greet(&mut self, env: &mut VolumeContext<'_, '_>) {
-        (self.met.has_sent_initial_state, self.resync_may_have_finished) = (true, false);
+        self.generation.handshake_started();
         self.change(
             env,
             ReplicaState { connection: Conn::WFReportParams, disk: self.local_disk_state(), ..self.state },
         );
-        if self.needs_new_generation && self.disk.is_some() {
+        if self.generation.is_due() && self.disk.is_some() {
             // The peer may lack some writes, so the generations must not look equal.
             self.new_generation(env);
         }
@@ -77,7 +47,7 @@ impl ReplicatedVolume {
     }
 
     pub(super) fn send_uuids(&mut self, env: &mut VolumeContext<'_, '_>) {
-        let discard = env.line.as_ref().is_some_and(|l| l.agreed.discard_my_data);
+        let discard = env.link.as_ref().is_some_and(|l| l.agreed.discard_my_data);
         if let Some(uuids) = self.local_uuids(discard) {
             self.send(env, DataPacket::Uuids(uuids));
         }
@@ -98,7 +68,7 @@ impl ReplicatedVolume {
     }
 
     pub fn handle_peer_uuids(&mut self, env: &mut VolumeContext<'_, '_>, uuids: &Uuids) {
-        self.met.uuids = Some(*uuids);
+        self.handshake.set_peer_uuids(Some(*uuids));
         let fresh = self.uuids().is_some_and(|own| own.current.is_same(Uuid::JUST_CREATED));
         if self.state.connection == Conn::Connected && fresh && uuids.flags.has(UuidFlags::SKIP_INITIAL_SYNC)
         {
@@ -128,11 +98,8 @@ impl ReplicatedVolume {
         if self.handle_peer_verify_done(peer) {
             return self.advance(env);
         }
-        self.is_resync_end_confirmed = peer.peer_disk == DiskState::UpToDate;
-        // A diskless source cannot continue alone.
-        self.is_resync_end_unconfirmed &=
-            !self.is_resync_end_confirmed && peer.disk >= DiskState::Inconsistent;
-        let inconsistent = self.met.uuids.is_some_and(|u| u.flags.has(UuidFlags::INCONSISTENT));
+        self.resync_end.peer_state_received(peer);
+        let inconsistent = self.handshake.peer_uuids().is_some_and(|u| u.flags.has(UuidFlags::INCONSISTENT));
         let mut peer_disk = match peer.disk {
             DiskState::Negotiating if inconsistent => DiskState::Inconsistent,
             DiskState::Negotiating => DiskState::Consistent,
@@ -145,13 +112,9 @@ impl ReplicatedVolume {
         if ends_later && peer_disk == DiskState::Inconsistent {
             peer_disk = DiskState::UpToDate;
         }
-        self.met.has_declared_in_sync &=
-            peer_disk == DiskState::Inconsistent && peer.connection <= Conn::Connected;
-        if self.met.has_declared_in_sync {
-            peer_disk = DiskState::UpToDate;
-        }
-        let whole = peer_disk == DiskState::UpToDate && old.disk == DiskState::UpToDate;
-        if whole && old.peer_disk < DiskState::UpToDate && old.connection > Conn::Connected {
+        peer_disk = self.handshake.correct_peer_disk(peer_disk, peer.connection);
+        let both_up_to_date = peer_disk == DiskState::UpToDate && old.disk == DiskState::UpToDate;
+        if both_up_to_date && old.peer_disk < DiskState::UpToDate && old.connection > Conn::Connected {
             if (Conn::StartingSyncS..Conn::SyncSource).contains(&peer.connection) {
                 peer_disk = DiskState::Inconsistent;
             } else if (Conn::SyncSource..Conn::Ahead).contains(&old.connection)
@@ -161,13 +124,13 @@ impl ReplicatedVolume {
             }
         }
         let mut new = ReplicaState { peer: peer.role, peer_disk, ..old };
-        if old.disk == DiskState::Negotiating && self.met.uuids.is_some() {
+        if old.disk == DiskState::Negotiating && self.handshake.peer_uuids().is_some() {
             new.disk = self.local_disk_state();
         }
         if peer.connection == Conn::Ahead && old.connection >= Conn::Connected {
             if old.connection != Conn::Behind {
                 // The next resync is a new one, so its handler must run again.
-                self.bitmaps.restart();
+                self.exchange.restart();
             }
             new.connection = Conn::Behind;
         }
@@ -175,17 +138,17 @@ impl ReplicatedVolume {
         if old.connection == Conn::WFReportParams {
             new.connection = Conn::Connected;
         }
-        if env.line.as_ref().is_some_and(|line| line.agreed.tentative) {
-            self.met.has_tried = true;
+        if env.link.as_ref().is_some_and(|link| link.agreed.tentative) {
+            self.handshake.finish_dry_run();
             if self.should_consider_resync(&old, peer, peer_disk)
-                && let Some(decision) = self.weigh(env, peer, peer_disk)
+                && let Some(decision) = self.decide_sync(env, peer, peer_disk)
             {
-                self.tell(env, VolumeEvent::WouldMeet(Box::new(decision)));
+                self.notify(env, VolumeEvent::WouldMeet(Box::new(decision)));
             }
             return;
         }
         if self.should_consider_resync(&old, peer, peer_disk) {
-            let Some(connection) = self.meet(env, peer, peer_disk) else { return };
+            let Some(connection) = self.apply_sync_decision(env, peer, peer_disk) else { return };
             new.connection = connection;
         }
         let both = new.role == Role::Primary && new.peer == Role::Primary;
@@ -208,7 +171,7 @@ impl ReplicatedVolume {
     }
 
     fn should_consider_resync(&self, old: &ReplicaState, peer: &ReplicaState, peer_disk: DiskState) -> bool {
-        if self.met.uuids.is_none()
+        if self.handshake.peer_uuids().is_none()
             || peer.disk < DiskState::Negotiating
             || old.disk == DiskState::Attaching
             || self.local_disk_state() < DiskState::Inconsistent
@@ -226,18 +189,18 @@ impl ReplicatedVolume {
     }
 
     /// Compares what both nodes know about their data, and returns the decision.
-    fn weigh(
+    fn decide_sync(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         peer: &ReplicaState,
         peer_disk: DiskState,
     ) -> Option<SyncDecision> {
-        let (agreed, uuids) = (env.line.as_ref()?.agreed, self.met.uuids?);
+        let (agreed, uuids) = (env.link.as_ref()?.agreed, self.handshake.peer_uuids()?);
         // Both nodes must decide from the same reported values, even if more blocks were marked since.
-        let said = self.met.bits_set;
+        let said = self.handshake.reported_bits();
         let mut local_uuids = self.local_uuids(agreed.discard_my_data)?;
         local_uuids.bits_set = said.unwrap_or(local_uuids.bits_set);
-        self.met.bits_set = Some(local_uuids.bits_set);
+        self.handshake.record_reported_bits(local_uuids.bits_set);
         let side = |uuids: Uuids, primary, decides| NodeGenerations {
             uuids,
             crashed: uuids.flags.has(UuidFlags::CRASHED_PRIMARY),
@@ -250,7 +213,8 @@ impl ReplicatedVolume {
             discard: side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA),
             joins: said == DiskState::Negotiating,
         };
-        self.met.after_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
+        let follows_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
+        self.handshake.set_follows_crash(follows_crash);
         let own = party(
             side(local_uuids, self.state.role == Role::Primary, agreed.decides),
             self.local_disk_state(),
@@ -260,26 +224,26 @@ impl ReplicatedVolume {
         // The peer corrects its own generations in the same way, without reporting that.
         if let Some(corrected) = compare(&other.side, &own.side, agreed.policies.rules).own {
             let Uuids { bits_set, flags, .. } = uuids;
-            self.met.uuids = Some(Uuids { bits_set, flags, ..corrected });
+            self.handshake.set_peer_uuids(Some(Uuids { bits_set, flags, ..corrected }));
         }
         Some(decide(&own, &other, &agreed.policies))
     }
 
     /// Decides what to do about the data. `None` means that the connection is closed.
-    fn meet(
+    fn apply_sync_decision(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         peer: &ReplicaState,
         peer_disk: DiskState,
     ) -> Option<Conn> {
-        let mut decision = self.weigh(env, peer, peer_disk)?;
-        if let Some(direction) = self.met.sizes.growth_resync_direction(self.state.role, peer.role)
+        let mut decision = self.decide_sync(env, peer, peer_disk)?;
+        if let Some(direction) = self.sizes.growth_resync_direction(self.state.role, peer.role)
             && decision.verdict == Ok(SyncVerdict::Equal)
         {
             decision.verdict = Ok(SyncVerdict::Resync { direction, full: false });
         }
-        let agreed = env.line.as_ref()?.agreed;
-        self.tell(env, VolumeEvent::Met(Box::new(decision)));
+        let agreed = env.link.as_ref()?.agreed;
+        self.notify(env, VolumeEvent::Met(Box::new(decision)));
         if let Some(corrected) = decision.comparison.own {
             self.save(env, |own| *own = Uuids { bits_set: 0, ..corrected });
         }
@@ -298,7 +262,7 @@ impl ReplicatedVolume {
                 if agreed.policies.rules == ComparisonRules::Drbd {
                     self.mark_last_bitmap_word();
                 }
-                self.bitmaps.restart();
+                self.exchange.restart();
                 Some(if direction == ResyncDirection::Source { Conn::WFBitMapS } else { Conn::WFBitMapT })
             }
         }
@@ -309,10 +273,10 @@ impl ReplicatedVolume {
     fn rebase_bitmap_on_target(&mut self, env: &mut VolumeContext<'_, '_>, direction: ResyncDirection) {
         let known = |uuid: &Uuid| !uuid.is_none() && !uuid.is_same(Uuid::JUST_CREATED);
         let is_plinth_peer =
-            env.line.as_ref().is_some_and(|line| line.agreed.policies.rules != ComparisonRules::Drbd);
+            env.link.as_ref().is_some_and(|link| link.agreed.policies.rules != ComparisonRules::Drbd);
         if direction == ResyncDirection::Source
             && is_plinth_peer
-            && let Some(theirs) = self.met.uuids.map(|uuids| uuids.current).filter(known)
+            && let Some(theirs) = self.handshake.peer_uuids().map(|uuids| uuids.current).filter(known)
         {
             self.rebase_bitmap(env, theirs);
         }
@@ -320,9 +284,9 @@ impl ReplicatedVolume {
 
     /// Marks the last bitmap word. On each attach, DRBD's module drops that word if the bitmap ends exactly at a word boundary.
     fn mark_last_bitmap_word(&mut self) {
-        let blocks = self.met.size_sectors().div_ceil(super::BLOCK_SECTORS);
+        let blocks = self.sizes.device().div_ceil(super::BLOCK_SECTORS);
         if blocks.is_multiple_of(WORD_BLOCKS) {
-            self.mark(blocks.saturating_sub(WORD_BLOCKS)..blocks);
+            self.marks.set(blocks.saturating_sub(WORD_BLOCKS)..blocks);
         }
     }
 
@@ -333,7 +297,7 @@ impl ReplicatedVolume {
             return self.advance(env);
         }
         // Either the target does not know of all blocks, or its last acknowledgements are still in flight.
-        self.is_resync_end_reported = true;
+        self.resync_end.target_reported();
         self.advance(env);
     }
 
@@ -345,17 +309,17 @@ impl ReplicatedVolume {
         new: &ReplicaState,
     ) {
         let met = old.connection < Conn::Connected && new.connection >= Conn::Connected;
-        let whole = |state: &ReplicaState| {
+        let both_up_to_date = |state: &ReplicaState| {
             state.disk == DiskState::UpToDate && state.peer_disk == DiskState::UpToDate
         };
-        if whole(new)
+        if both_up_to_date(new)
             && let Some(disk) = &mut self.disk
         {
-            (disk.crashed_primary, disk.is_all_out_of_sync, disk.marked) = (false, false, FullSyncMark::Yes);
-            self.missed_writes_while_diskless = false;
+            (disk.crashed_primary, disk.full_sync) = (false, FullSyncMark::None);
+            self.disk_lifecycle.caught_up();
         }
         if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
-            self.retry_repromotion();
+            self.primary_return.retry();
         }
         let knows = new.connection >= Conn::Connected || new.role == Role::Primary;
         if let Some(disk) = self.disk.as_mut().filter(|_| knows) {
@@ -368,24 +332,26 @@ impl ReplicatedVolume {
             let outdates =
                 self.config.rules.fencing == FencingPolicy::ResourceOnly && new.role == Role::Primary;
             if new.suspended_fencing && !old.suspended_fencing || is_lost && outdates {
-                self.tell(env, VolumeEvent::FencePeer);
+                self.notify(env, VolumeEvent::FencePeer);
             }
             return;
         }
         let copy = |disk: DiskState| disk >= DiskState::Inconsistent && disk != DiskState::DUnknown;
-        self.loss.is_told |= copy(old.disk) && !copy(new.disk);
+        if copy(old.disk) && !copy(new.disk) {
+            self.disk_loss.require_probe();
+        }
         if copy(old.peer_disk)
             && !copy(new.peer_disk)
-            && let Some(line) = env.line.as_ref()
+            && let Some(link) = env.link.as_ref()
         {
-            self.handle_peer_disk_loss(line);
+            self.handle_peer_disk_loss(link);
         }
         let primary = new.role == Role::Primary || new.peer == Role::Primary;
-        let counts = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
+        let has_bitmap_base = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
         if !copy(new.peer_disk)
             && (copy(old.peer_disk) || old.peer != new.peer)
             && primary
-            && !counts
+            && !has_bitmap_base
             && new.disk == DiskState::UpToDate
         {
             // From now on, only this disk has all writes.
@@ -402,7 +368,7 @@ impl ReplicatedVolume {
             .iter()
             .any(|(old, new)| copy(*old) && !copy(*new))
         {
-            self.has_lost_disk = true;
+            self.disk_loss.record();
             self.stop_resync();
             self.stop_serving();
             self.stop_verify(env);

@@ -1,9 +1,12 @@
 //! One volume of a resource: the local disk, what the peer reports about its disk, and all requests in flight between them.
 //!
 //! ```text
-//!  local write ─▶ generation ─▶ activity log ─▶ range ─▶ disk and peer ─▶ completed ─▶ trail (unflushed writes) ─▶ log
+//!  local write ─▶ generation ─▶ activity log ─▶ range ─▶ disk and peer ─▶ completed ─▶ unflushed writes ─▶ log
 //!  peer write ────────────────────────────────▶ range ─▶ epoch ─▶ disk ─▶ acknowledged
 //! ```
+//!
+//! The volume's state is divided among [`parts`], each of which maintains its own invariants and emits no actions. The other
+//! modules in this directory coordinate the parts, one protocol flow each, and decide the order of the actions.
 //!
 //! Invariants, each checked by a simulation and broken by a mutation:
 //!
@@ -23,17 +26,15 @@ mod disk_loss;
 mod displaced_writes;
 mod flushes;
 mod generations;
-mod grace_timer;
 mod handshake;
 mod out_of_sync_list;
+mod parts;
 mod peer_requests;
 mod pending;
 mod reads;
 mod resync;
-mod resync_pacing;
 mod resync_source;
 mod returning_primary;
-mod sector_size;
 mod sizes;
 mod sparse;
 mod state_changes;
@@ -43,14 +44,14 @@ mod unflushed_writes;
 mod verify;
 mod writes;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 use base::Mono;
 use block::{Bufs, Features, Geometry, Request};
 use replicator_wire::state::StateChangeReply;
 use replicator_wire::{
-    ConnectionState as Conn, DataPacket, DiskState, Extent, MetaPacket, ReplicaState, Role, Seq, Uuids,
+    ConnectionState as Conn, DataPacket, DiskState, MetaPacket, ReplicaState, Role, Uuids,
 };
 use slab::Slab;
 
@@ -63,21 +64,17 @@ use crate::state_rules::{StateRules, UNCONFIGURED_STATE, is_suspended, settle};
 pub use admin::AdminAction;
 use disk::AttachedDisk;
 pub(crate) use disk_loss::DISK_LOSS_PROBE_ID;
-use handshake::VolumeHandshake;
 pub use out_of_sync_list::OutOfSyncBatch;
+use parts::units::{BLOCK_BYTES, BLOCK_SECTORS, SECTOR_BYTES, blocks, extent, sectors, whole_blocks};
+use parts::{CompetingIo, WaitReason};
 pub(crate) use peer_requests::PeerWriteOp;
 pub(crate) use resync_source::SourceRequestKind;
-
-/// Sectors per block. Each block has one bit in the bitmap.
-const BLOCK_SECTORS: u64 = 8;
-const SECTOR_BYTES: u64 = 512;
-const BLOCK_BYTES: u64 = BLOCK_SECTORS * SECTOR_BYTES;
 
 /// The context of a call on a volume.
 pub(crate) struct VolumeContext<'a, 'b> {
     pub cx: &'a mut CallContext<'b>,
     /// The connection, if it is established.
-    pub line: &'a mut Option<LinkState>,
+    pub link: &'a mut Option<LinkState>,
     pub out: &'a mut VecDeque<EngineAction>,
     /// The volume's number.
     pub volume: u16,
@@ -89,7 +86,7 @@ pub(crate) struct VolumeContext<'a, 'b> {
 #[derive(Debug)]
 enum VolumeOperation {
     Write(writes::ApplicationWrite),
-    Whole(submit::SplitWrite),
+    Split(submit::SplitWrite),
     Read(reads::ApplicationRead),
     Flush(flushes::ApplicationFlush),
     PeerWrite(peer_requests::PeerWrite),
@@ -99,16 +96,16 @@ enum VolumeOperation {
     /// Blocks that the peer requested.
     Serve(resync_source::SourceRequest),
     /// Blocks that are compared with the peer's.
-    Check(verify::VerifyRequest),
-    ResyncFlush(resync::ResyncFlush),
+    Verify(verify::VerifyRequest),
+    ResyncFlush(parts::ResyncFlush),
     /// An internal flush that frees activity log extents.
-    Settle(unflushed_writes::InternalFlush),
+    InternalFlush(parts::InternalFlush),
     /// A flush for one of the peer's epochs.
     EpochFlush,
     /// A flush before a resync from this node.
     SourceFlush,
     /// A flush of the local writes that supersede peer writes.
-    ReplacedFlush,
+    SupersedingFlush,
     /// The last flush before a detach.
     LastFlush,
 }
@@ -117,89 +114,45 @@ enum VolumeOperation {
 pub(crate) struct ReplicatedVolume {
     pub(crate) config: VolumeConfig,
     state: ReplicaState,
-    disk: Option<AttachedDisk>,
-    met: VolumeHandshake,
-    sector_size: sector_size::SectorSize,
-    works: Slab<VolumeOperation>,
+    operations: Slab<VolumeOperation>,
     ranges: RangeLocks,
-    /// The peer's sequence numbers seen so far. `next_seq` is this node's counter.
-    seen: SeenSequences,
-    next_seq: Seq,
-    trail: unflushed_writes::UnflushedWrites,
-    /// Requests that arrived while I/O was suspended.
-    frozen: VecDeque<Request>,
-    /// Requests that were in flight when I/O was suspended.
-    stalled: Vec<usize>,
-    /// Requests that are waiting for a superblock write.
-    unsaved: VecDeque<usize>,
-    /// Replies to administrators, held until the superblock is on stable storage.
-    replies_awaiting_save: Vec<Result<(), StateChangeReply>>,
-    /// Writes that wait for the activity log.
-    log_waiters: usize,
-    displaced: displaced_writes::DisplacedWrites,
-    /// Writes that yielded to the peer's writes.
-    yielded_writes: Vec<usize>,
-    /// Flushes that wait for the peer.
-    flushing: Vec<usize>,
-    /// Peer writes that are waiting for the peer's earlier acknowledgements. Those in `later` wait for the end of an epoch.
-    early: VecDeque<usize>,
-    later: Vec<usize>,
-    marking: peer_requests::BitmapWaiters,
-    replaced: superseded_writes::SupersededWrites,
-    /// Distinguishes successive requests that reuse the same key.
-    serial: u32,
-    /// The resync target has reported that it has everything.
-    is_resync_end_reported: bool,
-    /// A resync to this node has finished, but the source has not confirmed that.
-    is_resync_end_unconfirmed: bool,
-    /// This node, as the source, has yet to confirm the end of the resync.
-    must_confirm_resync_end: bool,
-    /// The source confirmed the end before this node had finished.
-    is_resync_end_confirmed: bool,
-    /// The connection was lost during a resync from this node. The target may have finished it, and then has this generation.
-    resync_may_have_finished: bool,
-    /// How many more times to repeat the state, because the source may have missed the end of a resync to this node.
-    state_repeats: u8,
-    /// The progress of a detach.
-    going: disk::DetachStage,
-    /// Disk requests in flight, including those for metadata.
-    disk_ios: usize,
-    /// The data has changed without the peer, and no generation records that yet.
-    needs_new_generation: bool,
-    bitmaps: bitmap_exchange::BitmapExchange,
-    resync: Option<resync::Resync>,
-    serving: resync_source::SourceRequests,
-    verify: Option<verify::OnlineVerify>,
-    /// Blocks for which the peer has sent a digest, and which this node has not read yet.
-    answered: Vec<usize>,
-    /// Block requests that the peer has not answered, by first sector.
-    pending_block_requests: BTreeMap<u64, usize>,
-    comes_back: returning_primary::PrimaryReturn,
-    /// The end of the grace period for the only copy of the data to become reachable again.
-    peer_grace_deadline: Option<Mono>,
-    spare: returning_primary::ResyncSkipState,
-    ahead: congestion::AheadBackoff,
-    /// Writes that wait for the link.
-    unsent: VecDeque<usize>,
-    /// The time of the last application request on either node.
-    last_application_io: Option<Mono>,
-    /// Waiting requests may be able to resume.
-    may_resume_requests: bool,
-    /// An administrator chose errors instead of waiting for inaccessible data.
-    fails_io_without_data: bool,
-    /// One of the nodes has lost its disk during this connection, so replies to aborted requests may still arrive.
-    has_lost_disk: bool,
-    loss: disk_loss::DiskLossNotice,
-    /// Data was written while this node was diskless, so the next disk is outdated regardless of its metadata.
-    missed_writes_while_diskless: bool,
-    /// The failed disk held the only copy of the data that applications have seen.
-    lost_only_current_copy: bool,
-    /// The total payload of the peer's writes in flight.
-    peer_write_bytes: u64,
-    /// A state change that was requested from the peer.
-    asked: Option<state_changes::PendingStateChange>,
-    /// Requests from before [`ReplicatedVolume::give_up`] are still in flight.
-    pub(crate) gives_up: bool,
+    ids: parts::RequestIds,
+    admin: parts::AdminRequests,
+
+    // The local disk.
+    disk: Option<AttachedDisk>,
+    disk_lifecycle: parts::DiskLifecycle,
+    disk_loss: parts::DiskLoss,
+    generation: parts::PendingGeneration,
+    marks: parts::BitmapMarks,
+    unflushed: parts::UnflushedWrites,
+
+    // What the nodes have agreed on.
+    handshake: parts::VolumeHandshake,
+    sizes: parts::KnownSizes,
+    sector_size: parts::SectorSize,
+
+    // Application requests.
+    waiters: parts::WaitQueues,
+    displaced: parts::DisplacedWrites,
+    io_policy: parts::IoPolicy,
+    primary_return: parts::PrimaryReturn,
+    load: parts::ApplicationLoad,
+    ahead: parts::AheadBackoff,
+
+    // The peer's requests.
+    peer_sequences: SeenSequences,
+    peer_writes: parts::PeerWriteQueues,
+    superseded: parts::SupersededWrites,
+    serving: parts::SourceRequests,
+
+    // Resync and verify.
+    exchange: parts::BitmapExchange,
+    resync: Option<parts::Resync>,
+    resync_end: parts::ResyncEnd,
+    fallback: parts::ResyncFallback,
+    verify: Option<parts::OnlineVerify>,
+    block_requests: parts::BlockRequests,
 }
 
 impl ReplicatedVolume {
@@ -207,57 +160,35 @@ impl ReplicatedVolume {
         ReplicatedVolume {
             config,
             state: UNCONFIGURED_STATE,
-            disk: None,
-            met: VolumeHandshake::default(),
-            sector_size: sector_size::SectorSize::default(),
-            works: Slab::new(),
+            operations: Slab::new(),
             ranges: RangeLocks::default(),
-            seen: SeenSequences::default(),
-            next_seq: Seq(0),
-            trail: unflushed_writes::UnflushedWrites::default(),
-            frozen: VecDeque::new(),
-            unsaved: VecDeque::new(),
-            replies_awaiting_save: Vec::new(),
-            needs_new_generation: false,
-            bitmaps: bitmap_exchange::BitmapExchange::default(),
+            ids: parts::RequestIds::default(),
+            admin: parts::AdminRequests::default(),
+            disk: None,
+            disk_lifecycle: parts::DiskLifecycle::default(),
+            disk_loss: parts::DiskLoss::default(),
+            generation: parts::PendingGeneration::default(),
+            marks: parts::BitmapMarks::default(),
+            unflushed: parts::UnflushedWrites::default(),
+            handshake: parts::VolumeHandshake::default(),
+            sizes: parts::KnownSizes::default(),
+            sector_size: parts::SectorSize::default(),
+            waiters: parts::WaitQueues::default(),
+            displaced: parts::DisplacedWrites::default(),
+            io_policy: parts::IoPolicy::default(),
+            primary_return: parts::PrimaryReturn::default(),
+            load: parts::ApplicationLoad::default(),
+            ahead: parts::AheadBackoff::default(),
+            peer_sequences: SeenSequences::default(),
+            peer_writes: parts::PeerWriteQueues::default(),
+            superseded: parts::SupersededWrites::default(),
+            serving: parts::SourceRequests::default(),
+            exchange: parts::BitmapExchange::default(),
             resync: None,
-            serving: resync_source::SourceRequests::default(),
+            resync_end: parts::ResyncEnd::default(),
+            fallback: parts::ResyncFallback::default(),
             verify: None,
-            answered: Vec::new(),
-            pending_block_requests: BTreeMap::new(),
-            comes_back: returning_primary::PrimaryReturn::default(),
-            peer_grace_deadline: None,
-            spare: returning_primary::ResyncSkipState::default(),
-            ahead: congestion::AheadBackoff::default(),
-            unsent: VecDeque::new(),
-            last_application_io: None,
-            may_resume_requests: false,
-            fails_io_without_data: false,
-            has_lost_disk: false,
-            loss: disk_loss::DiskLossNotice::default(),
-            missed_writes_while_diskless: false,
-            lost_only_current_copy: false,
-            peer_write_bytes: 0,
-            asked: None,
-            gives_up: false,
-            stalled: Vec::new(),
-            log_waiters: 0,
-            displaced: displaced_writes::DisplacedWrites::default(),
-            yielded_writes: Vec::new(),
-            flushing: Vec::new(),
-            early: VecDeque::new(),
-            later: Vec::new(),
-            marking: peer_requests::BitmapWaiters::default(),
-            replaced: superseded_writes::SupersededWrites::default(),
-            serial: 0,
-            is_resync_end_reported: false,
-            is_resync_end_unconfirmed: false,
-            is_resync_end_confirmed: false,
-            must_confirm_resync_end: false,
-            resync_may_have_finished: false,
-            state_repeats: 0,
-            going: disk::DetachStage::default(),
-            disk_ios: 0,
+            block_requests: parts::BlockRequests::default(),
         }
     }
 
@@ -281,7 +212,7 @@ impl ReplicatedVolume {
     pub fn geometry(&self) -> Geometry {
         let own = self.disk.as_ref().map(|d| d.attachment.geometry);
         let block = self.sector_size.bytes();
-        let bytes = self.met.size_sectors() * SECTOR_BYTES;
+        let bytes = self.sizes.device() * SECTOR_BYTES;
         Geometry {
             size_bytes: bytes - bytes % u64::from(block),
             logical_block_bytes: block,
@@ -303,31 +234,36 @@ impl ReplicatedVolume {
 
     /// Whether nothing is in flight or waiting.
     pub fn is_quiet(&self) -> bool {
-        self.works.is_empty() && self.frozen.is_empty() && self.bitmaps.is_idle()
+        self.operations.is_empty() && self.waiters.held_count() == 0 && self.are_bitmaps_idle()
+    }
+
+    /// Whether requests from before [`ReplicatedVolume::give_up`] are still in flight.
+    pub(crate) fn is_force_demoting(&self) -> bool {
+        self.io_policy.is_force_demoting()
     }
 
     // The disk.
 
     pub fn disk_done(&mut self, env: &mut VolumeContext<'_, '_>, token: DiskToken, request: Request) {
-        self.disk_ios -= 1;
+        self.disk_lifecycle.io_completed();
         let key = token.0 as usize;
         let result = request.result;
-        match self.works.get(key) {
+        match self.operations.get(key) {
             Some(VolumeOperation::Write(_)) => self.write_done(env, key, request, result),
             Some(VolumeOperation::Read(_)) => self.read_done(env, key, request, result),
             Some(VolumeOperation::Flush(_)) => self.flush_done(env, key, request, result),
             Some(VolumeOperation::PeerWrite(_)) => self.peer_write_done(env, key, result),
             Some(VolumeOperation::PeerRead(_)) => self.peer_read_done(env, key, request, result),
             Some(VolumeOperation::Fetch(_)) => self.fetch_done(env, key, &request, result),
-            Some(VolumeOperation::Check(_)) => self.verify_read_done(env, key, &request, result),
+            Some(VolumeOperation::Verify(_)) => self.verify_read_done(env, key, &request, result),
             Some(VolumeOperation::Serve(_)) => self.serve_read(env, key, request, result),
-            Some(VolumeOperation::Settle(_)) => self.settled(env, key, result),
+            Some(VolumeOperation::InternalFlush(_)) => self.handle_internal_flush(env, key, result),
             Some(VolumeOperation::ResyncFlush(_)) => self.resync_flushed(env, key, result),
             Some(VolumeOperation::EpochFlush) => self.epoch_flushed(env, key, result),
             Some(VolumeOperation::SourceFlush) => self.source_flushed(env, key, result),
-            Some(VolumeOperation::ReplacedFlush) => self.handle_superseding_flush(env, key, result),
+            Some(VolumeOperation::SupersedingFlush) => self.handle_superseding_flush(env, key, result),
             Some(VolumeOperation::LastFlush) => self.handle_final_flush(env, key, result),
-            Some(VolumeOperation::Whole(_)) | None => {}
+            Some(VolumeOperation::Split(_)) | None => {}
         }
         self.advance(env);
     }
@@ -338,7 +274,7 @@ impl ReplicatedVolume {
         id: replicator_ondisk::MetadataIoId,
         bytes: Option<&[u8]>,
     ) {
-        self.disk_ios -= 1;
+        self.disk_lifecycle.io_completed();
         if let Some(disk) = &mut self.disk {
             disk.metadata.done(id, bytes);
             if disk.metadata.has_failed() {
@@ -350,13 +286,9 @@ impl ReplicatedVolume {
 
     /// Completes a superblock write.
     pub fn superblock_saved(&mut self, env: &mut VolumeContext<'_, '_>, number: u64, ok: bool) {
-        self.disk_ios -= 1;
-        if let Some(disk) = &mut self.disk {
-            disk.is_being_saved = false;
-            disk.saved = if ok { number } else { disk.saved };
-            if disk.saves > number {
-                self.write_superblock(env);
-            }
+        self.disk_lifecycle.io_completed();
+        if self.disk.as_mut().is_some_and(|disk| disk.superblock_writes.completed(number, ok)) {
+            self.write_superblock(env);
         }
         if !ok {
             self.fail_disk(env);
@@ -367,17 +299,18 @@ impl ReplicatedVolume {
     /// Whether the latest superblock is not yet on stable storage. No data is written until it is, because the data may be valid
     /// only with that superblock.
     pub fn is_superblock_pending(&self) -> bool {
-        self.going != disk::DetachStage::Failed && self.disk.as_ref().is_some_and(|d| d.saved < d.saves)
+        !self.disk_lifecycle.has_failed()
+            && self.disk.as_ref().is_some_and(|d| d.superblock_writes.is_pending())
     }
 
     /// Resumes requests that were waiting for a superblock write. Returns whether there were any.
     fn resume_after_superblock(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        if self.is_superblock_pending() || self.unsaved.is_empty() {
+        if self.is_superblock_pending() || self.waiters.count(WaitReason::Superblock) == 0 {
             return false;
         }
-        for _ in 0..self.unsaved.len() {
-            let Some(key) = self.unsaved.pop_front() else { break };
-            self.go_on(env, key);
+        for _ in 0..self.waiters.count(WaitReason::Superblock) {
+            let Some(key) = self.waiters.pop(WaitReason::Superblock) else { break };
+            self.resume_operation(env, key);
         }
         true
     }
@@ -393,7 +326,7 @@ impl ReplicatedVolume {
                 self.handle_range_granted(env, token);
                 moved = true;
             }
-            if !self.is_frozen() && std::mem::take(&mut self.may_resume_requests) {
+            if !self.is_frozen() && self.waiters.take_wakeup() {
                 self.thaw(env);
                 moved = true;
             }
@@ -416,7 +349,7 @@ impl ReplicatedVolume {
             moved |= self.advance_detach(env);
             let Some(disk) = &mut self.disk else { break };
             while let Some(io) = disk.metadata.next_io() {
-                self.disk_ios += 1;
+                self.disk_lifecycle.io_submitted();
                 env.out.push_back(EngineAction::Metadata { volume: self.config.number, io });
             }
             if !moved {
@@ -428,13 +361,13 @@ impl ReplicatedVolume {
 
     fn handle_range_granted(&mut self, env: &mut VolumeContext<'_, '_>, token: RangeLockToken) {
         let key = token.0 as usize;
-        match self.works.get(key) {
+        match self.operations.get(key) {
             Some(VolumeOperation::Write(_)) => self.send_write(env, key),
             Some(VolumeOperation::Read(_)) => self.start_read(env, key),
             Some(VolumeOperation::PeerWrite(_)) => self.advance_peer_write(env, key),
             Some(VolumeOperation::PeerRead(_)) => self.start_peer_read(env, key),
-            Some(VolumeOperation::Fetch(_)) => self.ask(env, key),
-            Some(VolumeOperation::Check(_)) => self.send_verify_request(env, key),
+            Some(VolumeOperation::Fetch(_)) => self.request_blocks(env, key),
+            Some(VolumeOperation::Verify(_)) => self.send_verify_request(env, key),
             Some(VolumeOperation::Serve(_)) => self.start_serving(env, key),
             _ => {}
         }
@@ -453,12 +386,12 @@ impl ReplicatedVolume {
         self.ranges.take(RangeLockToken(key as u64), sectors, usage)
     }
 
-    fn give_back(&mut self, key: usize, sectors: &Range<u64>) {
+    fn release_range(&mut self, key: usize, sectors: &Range<u64>) {
         self.ranges.release(RangeLockToken(key as u64), sectors.start);
     }
 
     fn submit_disk_request(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, request: Request) {
-        self.disk_ios += 1;
+        self.disk_lifecycle.io_submitted();
         let token = DiskToken(key as u64);
         env.out.push_back(EngineAction::Disk { volume: self.config.number, token, request });
     }
@@ -468,38 +401,38 @@ impl ReplicatedVolume {
     }
 
     fn send_with_payload(&self, env: &mut VolumeContext<'_, '_>, packet: DataPacket, payload: Bufs) {
-        if env.line.is_some() {
+        if env.link.is_some() {
             env.out.push_back(EngineAction::Data { volume: self.config.number, packet, payload });
         }
     }
 
-    fn answer(&self, env: &mut VolumeContext<'_, '_>, packet: MetaPacket) {
-        if env.line.is_some() {
+    fn send_meta(&self, env: &mut VolumeContext<'_, '_>, packet: MetaPacket) {
+        if env.link.is_some() {
             env.out.push_back(EngineAction::Meta { volume: self.config.number, packet });
         }
     }
 
-    fn next_seq(&mut self) -> Seq {
-        self.next_seq = self.next_seq.next();
-        self.next_seq
+    /// The I/O to which a resync or verify must yield.
+    fn competing_io(&self, now: Mono) -> CompetingIo {
+        self.load.competing_io(now, self.config.resync_min_bytes_per_second)
     }
 
     /// Replies to an administrative action once its effect is on stable storage.
     fn queue_admin_reply(&mut self, env: &mut VolumeContext<'_, '_>, answer: Result<(), StateChangeReply>) {
-        self.replies_awaiting_save.push(answer);
+        self.admin.queue_reply(answer);
         self.emit_admin_replies(env);
     }
 
     fn emit_admin_replies(&mut self, env: &mut VolumeContext<'_, '_>) {
-        if self.has_disk() && (self.is_superblock_pending() || self.bitmaps.is_clearing()) {
+        if self.has_disk() && (self.is_superblock_pending() || self.marks.is_clearing()) {
             return;
         }
-        for answer in std::mem::take(&mut self.replies_awaiting_save) {
-            self.tell(env, VolumeEvent::Answered(answer));
+        for answer in self.admin.take_replies() {
+            self.notify(env, VolumeEvent::Answered(answer));
         }
     }
 
-    fn tell(&self, env: &mut VolumeContext<'_, '_>, event: VolumeEvent) {
+    fn notify(&self, env: &mut VolumeContext<'_, '_>, event: VolumeEvent) {
         env.out.push_back(EngineAction::Event { volume: self.config.number, event });
     }
 
@@ -508,8 +441,8 @@ impl ReplicatedVolume {
     }
 
     /// Handles an unexpected reply. It is normal after either node has lost its disk, and a protocol error otherwise.
-    fn is_late(&self, env: &mut VolumeContext<'_, '_>, why: String) {
-        if !self.has_lost_disk {
+    fn handle_unexpected_reply(&self, env: &mut VolumeContext<'_, '_>, why: String) {
+        if !self.disk_loss.has_occurred() {
             self.abort_on_protocol_error(env, why);
         }
     }
@@ -517,19 +450,16 @@ impl ReplicatedVolume {
     /// Changes the state and applies the consequences for the disk, the peer and event listeners.
     fn change(&mut self, env: &mut VolumeContext<'_, '_>, new: ReplicaState) {
         let old = self.state;
-        let suspends = self.config.rules.suspend_without_data && !self.fails_io_without_data;
+        let suspends = self.config.rules.suspend_without_data && !self.io_policy.fails_without_data();
         let new = settle(new, &StateRules { suspend_without_data: suspends, ..self.config.rules });
         if new == old {
             return;
         }
         self.state = new;
         self.sector_size.state_changed(&new);
-        self.may_resume_requests |= is_suspended(&old) && !is_suspended(&new);
-        self.update_grace_timer(env.cx.now, &old, &new);
-        if new.disk == DiskState::UpToDate || new.peer_disk == DiskState::UpToDate {
-            self.fails_io_without_data = false;
-        }
-        self.tell(env, VolumeEvent::State { old, new });
+        let has_grace_ended = self.io_policy.state_changed(env.cx.now, &old, &new);
+        self.waiters.wake_if(has_grace_ended || is_suspended(&old) && !is_suspended(&new));
+        self.notify(env, VolumeEvent::State { old, new });
         self.changed(env, &old, &new);
     }
 
@@ -537,8 +467,8 @@ impl ReplicatedVolume {
     fn is_frozen(&self) -> bool {
         is_suspended(&self.state)
             || self.is_returning()
-            || self.peer_grace_deadline.is_some()
-            || self.bitmaps.is_clearing()
+            || self.io_policy.grace_deadline().is_some()
+            || self.marks.is_clearing()
             || self.state.connection == Conn::WFReportParams
             || self.state.disk == DiskState::Negotiating
     }
@@ -546,7 +476,9 @@ impl ReplicatedVolume {
     /// Whether the disk's data may be read. It may not while the source of a finished resync could still continue without this
     /// node.
     fn has_data(&self) -> bool {
-        self.disk.is_some() && self.state.disk == DiskState::UpToDate && !self.is_resync_end_unconfirmed
+        self.disk.is_some()
+            && self.state.disk == DiskState::UpToDate
+            && !self.resync_end.awaits_confirmation()
     }
 
     fn has_disk(&self) -> bool {
@@ -565,38 +497,13 @@ impl ReplicatedVolume {
 
 impl Drop for ReplicatedVolume {
     fn drop(&mut self) {
-        let works = self.works.drain().filter_map(|work| match work {
+        let requests = self.operations.drain().filter_map(|operation| match operation {
             VolumeOperation::Write(write) => write.into_request(),
             VolumeOperation::Read(read) => read.into_request(),
             VolumeOperation::Flush(flush) => flush.into_request(),
-            VolumeOperation::Whole(whole) => Some(whole.into_request()),
+            VolumeOperation::Split(whole) => Some(whole.into_request()),
             _ => None,
         });
-        works.chain(self.frozen.drain(..)).for_each(Request::abandon);
+        requests.chain(self.waiters.take_held()).for_each(Request::abandon);
     }
-}
-
-/// The sectors of an extent.
-fn sectors(extent: Extent) -> Range<u64> {
-    extent.sector().get()..extent.end().get()
-}
-
-/// The blocks that contain these sectors.
-fn blocks(sectors: &Range<u64>) -> Range<u64> {
-    sectors.start / BLOCK_SECTORS..sectors.end.div_ceil(BLOCK_SECTORS)
-}
-
-/// The blocks that these sectors cover completely. The last block of a device may be shorter.
-fn whole_blocks(sectors: &Range<u64>, device_sectors: u64) -> Range<u64> {
-    let end = if sectors.end == device_sectors {
-        sectors.end.div_ceil(BLOCK_SECTORS)
-    } else {
-        sectors.end / BLOCK_SECTORS
-    };
-    let start = sectors.start.div_ceil(BLOCK_SECTORS);
-    start..end.max(start)
-}
-
-fn extent(sectors: &Range<u64>) -> Option<Extent> {
-    Extent::new(sectors.start, u32::try_from((sectors.end - sectors.start) * SECTOR_BYTES).ok()?)
 }

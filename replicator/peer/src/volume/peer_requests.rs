@@ -7,18 +7,15 @@
 use std::ops::Range;
 
 use block::{Bufs, IoError, Op, Request};
-use replicator_ondisk::bitmap::BitmapVersion;
 use replicator_wire::packet::{BlockAck, BlockRequest, DataHead};
 use replicator_wire::{BlockId, DataPacket, DiskState, DpFlags, Extent, MetaPacket, Role, Seq};
 
 use super::{
-    DISK_LOSS_PROBE_ID, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, blocks, sectors,
+    DISK_LOSS_PROBE_ID, ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, blocks,
+    sectors,
 };
 use crate::epochs::WriteEpoch;
 use crate::range_locks::RangeLockKind;
-
-/// Maximum amount of peer data waiting for the local disk. Beyond it, the peer's packets are not read.
-const PEER_WRITE_BYTES_MAX: u64 = 64 << 20;
 
 /// A write from the peer.
 #[derive(Debug)]
@@ -34,15 +31,6 @@ pub(super) struct PeerWrite {
     data_bytes: u64,
     /// The peer was diskless when it sent the write, and the on-disk bitmap does not mark the blocks yet.
     is_unmarked: bool,
-}
-
-/// Writes that start once their bits are on stable storage.
-#[derive(Debug, Default)]
-pub(super) struct BitmapWaiters {
-    queued: Vec<usize>,
-    saving: Vec<usize>,
-    /// The pages that the writes in `saving` are waiting for.
-    pages: Vec<(u32, BitmapVersion)>,
 }
 
 impl PeerWrite {
@@ -93,14 +81,14 @@ impl ReplicatedVolume {
         data: Bufs,
     ) {
         let DataHead { extent, id, seq, flags } = head;
-        if sectors(extent).end > self.met.size_sectors() {
+        if sectors(extent).end > self.sizes.device() {
             return self
                 .abort_on_protocol_error(env, format!("a write beyond the end of the device: {extent:?}"));
         }
-        self.record_application_io(env.cx.now);
-        let Some(line) = env.line.as_mut() else { return };
-        let epoch = line.received.write();
-        if let Err(error) = self.seen.take(seq) {
+        self.load.record_request(env.cx.now);
+        let Some(link) = env.link.as_mut() else { return };
+        let epoch = link.received.write();
+        if let Err(error) = self.peer_sequences.take(seq) {
             return self.abort_on_protocol_error(env, error.to_string());
         }
         let (offset, len) = (extent.sector().byte(), u64::from(extent.bytes()));
@@ -112,16 +100,15 @@ impl ReplicatedVolume {
             }
         };
         let data_bytes = if change == PeerWriteOp::Write { len } else { 0 };
-        self.peer_write_bytes += data_bytes;
         let (request, epoch) = (Some(request), Some(epoch));
         let is_unmarked = self.state.peer_disk < DiskState::Inconsistent;
         let write = PeerWrite { request, extent, id, seq, flags, epoch, data_bytes, is_unmarked };
         if is_unmarked {
             // Mark the blocks immediately, so that the next bitmap sent includes them.
-            self.mark(blocks(&sectors(extent)));
+            self.marks.set(blocks(&sectors(extent)));
         }
-        let key = self.works.insert(VolumeOperation::PeerWrite(write));
-        self.early.push_back(key);
+        let key = self.operations.insert(VolumeOperation::PeerWrite(write));
+        self.peer_writes.add(key, data_bytes);
         self.start_sequenced_writes(env);
         self.recheck_yielded_writes(env);
         self.advance(env);
@@ -130,20 +117,20 @@ impl ReplicatedVolume {
     /// Starts the writes whose order is known. The deciding node must first have received all acknowledgements that the peer sent
     /// before the write.
     fn start_sequenced_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
-        while let Some(&key) = self.early.front() {
-            let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else {
-                self.early.pop_front();
+        while let Some(key) = self.peer_writes.first_unsequenced() {
+            let Some(VolumeOperation::PeerWrite(write)) = self.operations.get(key) else {
+                self.peer_writes.pop_unsequenced();
                 continue;
             };
             let both = self.state.role == Role::Primary && self.state.peer == Role::Primary;
-            let decides = both && env.line.as_ref().is_some_and(|l| l.agreed.decides);
-            if decides && !self.seen.has_all_before(write.seq) {
+            let decides = both && env.link.as_ref().is_some_and(|l| l.agreed.decides);
+            if decides && !self.peer_sequences.has_all_before(write.seq) {
                 return;
             }
-            self.early.pop_front();
+            self.peer_writes.pop_unsequenced();
             let range = sectors(write.extent);
             match self.overlaps_unacked_write(&range).filter(|_| decides) {
-                Some(WriteOverlap::Covered(own)) => self.replace(key, own),
+                Some(WriteOverlap::Covered(own)) => self.superseded.add(key, own),
                 Some(WriteOverlap::InPart) => self.reject_peer_write(env, key, MetaPacket::RetryWrite),
                 None => self.accept(env, key, range),
             }
@@ -165,14 +152,9 @@ impl ReplicatedVolume {
         met
     }
 
-    /// Whether the peer writes faster than this node's disk.
-    pub(super) fn has_peer_write_backlog(&self) -> bool {
-        self.peer_write_bytes > PEER_WRITE_BYTES_MAX
-    }
-
     fn forget_peer_write(&mut self, key: usize) -> Option<PeerWrite> {
-        let Some(VolumeOperation::PeerWrite(write)) = self.works.try_remove(key) else { return None };
-        self.peer_write_bytes -= write.data_bytes;
+        let Some(VolumeOperation::PeerWrite(write)) = self.operations.try_remove(key) else { return None };
+        self.peer_writes.removed(write.data_bytes);
         Some(write)
     }
 
@@ -184,19 +166,19 @@ impl ReplicatedVolume {
         how: fn(BlockAck) -> MetaPacket,
     ) {
         let Some(write) = self.forget_peer_write(key) else { return };
-        if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut()) {
-            line.received.written(epoch, false);
+        if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut()) {
+            link.received.written(epoch, false);
         }
-        let ack = BlockAck { extent: write.extent, id: write.id, seq: self.next_seq() };
-        self.answer(env, how(ack));
+        let ack = BlockAck { extent: write.extent, id: write.id, seq: self.ids.next_seq() };
+        self.send_meta(env, how(ack));
     }
 
     fn accept(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, range: Range<u64>) {
-        let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::PeerWrite(write)) = self.operations.get(key) else { return };
         if write.flags.has(DpFlags::SEND_RECEIVE_ACK) {
             let (extent, id) = (write.extent, write.id);
-            let seq = self.next_seq();
-            self.answer(env, MetaPacket::RecvAck(BlockAck { extent, id, seq }));
+            let seq = self.ids.next_seq();
+            self.send_meta(env, MetaPacket::RecvAck(BlockAck { extent, id, seq }));
         }
         if self.lock_range_or_queue(key, range, RangeLockKind::PeerWrite) {
             self.advance_peer_write(env, key);
@@ -205,33 +187,33 @@ impl ReplicatedVolume {
 
     /// Whether the epochs before a write have finished.
     fn may_begin(&self, env: &VolumeContext<'_, '_>, write: &PeerWrite) -> bool {
-        let (Some(epoch), Some(line)) = (write.epoch, env.line.as_ref()) else { return true };
-        line.received.may_begin(epoch, self.config.ordering)
+        let (Some(epoch), Some(link)) = (write.epoch, env.link.as_ref()) else { return true };
+        link.received.may_begin(epoch, self.config.ordering)
     }
 
     fn drop_peer_write(&mut self, key: usize) {
         let Some(write) = self.forget_peer_write(key) else { return };
-        self.give_back(key, &sectors(write.extent));
+        self.release_range(key, &sectors(write.extent));
     }
 
     /// Advances a peer write that holds its range as far as possible.
     pub(super) fn advance_peer_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         if self.is_superblock_pending() {
-            return self.unsaved.push_back(key);
+            return self.waiters.push(WaitReason::Superblock, key);
         }
-        let Some(VolumeOperation::PeerWrite(write)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::PeerWrite(write)) = self.operations.get(key) else { return };
         if !self.may_begin(env, write) {
-            return self.later.push(key);
+            return self.peer_writes.wait_for_epoch(key);
         }
         if !self.has_disk() {
-            self.missed_writes_while_diskless = true;
+            self.disk_lifecycle.record_missed_write();
             return self.peer_write_done(env, key, Err(block::IoErrorKind::Gone.into()));
         }
-        let Some(VolumeOperation::PeerWrite(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::PeerWrite(write)) = self.operations.get_mut(key) else { return };
         if write.is_unmarked {
             let range = blocks(&sectors(write.extent));
-            self.mark(range);
-            return self.marking.queued.push(key);
+            self.marks.set(range);
+            return self.peer_writes.wait_for_bitmap(key);
         }
         if let Some(request) = write.request.take() {
             self.submit_disk_request(env, key, request);
@@ -244,21 +226,12 @@ impl ReplicatedVolume {
     /// These writes bypass the activity log. All its slots may be held by writes that wait for the peer, which may in turn be
     /// waiting for these.
     pub(super) fn start_diskless_peer_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let (is_set, has_disk) = (self.bitmaps.are_all_marks_applied(), self.has_disk());
-        let BitmapWaiters { queued, saving, pages } = &mut self.marking;
         if let Some(disk) = &mut self.disk {
-            let bitmap = disk.metadata.bitmap();
-            pages.retain(|&(page, version)| !bitmap.is_saved(page, version));
-            if saving.is_empty() && !queued.is_empty() && is_set {
-                (*saving, *pages) = (std::mem::take(queued), bitmap.save_pages_with_set_bits());
-            }
+            self.peer_writes.save_marks(disk.metadata.bitmap(), self.marks.is_empty());
         }
-        if saving.is_empty() || !pages.is_empty() && has_disk {
-            return false;
-        }
-        pages.clear();
-        for key in std::mem::take(saving) {
-            if let Some(VolumeOperation::PeerWrite(write)) = self.works.get_mut(key) {
+        let Some(marked) = self.peer_writes.take_marked(self.has_disk()) else { return false };
+        for key in marked {
+            if let Some(VolumeOperation::PeerWrite(write)) = self.operations.get_mut(key) {
                 write.is_unmarked = false;
             }
             self.advance_peer_write(env, key);
@@ -268,7 +241,7 @@ impl ReplicatedVolume {
 
     /// Starts the writes that were waiting for the end of an epoch.
     pub(super) fn start_peer_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
-        for key in std::mem::take(&mut self.later) {
+        for key in self.peer_writes.take_epoch_waiters() {
             self.advance_peer_write(env, key);
         }
     }
@@ -280,21 +253,21 @@ impl ReplicatedVolume {
         result: Result<(), IoError>,
     ) {
         let Some(write) = self.forget_peer_write(key) else { return };
-        self.give_back(key, &sectors(write.extent));
+        self.release_range(key, &sectors(write.extent));
         // A write that was never submitted, because the disk is being detached, is not a disk error.
         if result.is_err() && write.request.is_none() {
             self.handle_data_io_error(env);
         }
-        if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut()) {
-            line.received.written(epoch, true);
+        if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut()) {
+            link.received.written(epoch, true);
             let (extent, id) = (write.extent, write.id);
             // A write to a disk that is being detached may be lost with it.
             if result.is_err() || !self.has_disk() {
-                let seq = self.next_seq();
-                self.answer(env, MetaPacket::NegAck(BlockAck { extent, id, seq }));
+                let seq = self.ids.next_seq();
+                self.send_meta(env, MetaPacket::NegAck(BlockAck { extent, id, seq }));
             } else if write.flags.has(DpFlags::SEND_WRITE_ACK) {
-                let seq = self.next_seq();
-                self.answer(env, MetaPacket::WriteAck(BlockAck { extent, id, seq }));
+                let seq = self.ids.next_seq();
+                self.send_meta(env, MetaPacket::WriteAck(BlockAck { extent, id, seq }));
             }
         }
         self.recheck_yielded_writes(env);
@@ -302,7 +275,7 @@ impl ReplicatedVolume {
 
     /// Records the sequence number of an acknowledgement from the meta socket.
     pub fn record_ack_seq(&mut self, env: &mut VolumeContext<'_, '_>, seq: Seq) {
-        if let Err(error) = self.seen.take(seq) {
+        if let Err(error) = self.peer_sequences.take(seq) {
             return self.abort_on_protocol_error(env, error.to_string());
         }
         self.start_sequenced_writes(env);
@@ -311,16 +284,16 @@ impl ReplicatedVolume {
     /// Flushes this disk for an epoch that the peer has closed.
     pub fn flush_for_peer(&mut self, env: &mut VolumeContext<'_, '_>) {
         let holds = self.defer_epoch_ack(env);
-        if let Some(line) = env.line.as_mut().filter(|_| holds) {
-            line.flushes += 1;
+        if let Some(link) = env.link.as_mut().filter(|_| holds) {
+            link.flushes += 1;
         }
         let volatile = self.disk.as_ref().is_some_and(|d| d.attachment.volatile_cache);
         if volatile
             && self.has_disk()
-            && let Some(line) = env.line.as_mut()
+            && let Some(link) = env.link.as_mut()
         {
-            line.flushes += 1;
-            let key = self.works.insert(VolumeOperation::EpochFlush);
+            link.flushes += 1;
+            let key = self.operations.insert(VolumeOperation::EpochFlush);
             self.submit_disk_request(env, key, Request::flush());
         }
     }
@@ -331,15 +304,15 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        self.works.remove(key);
+        self.operations.remove(key);
         if result.is_err() {
             self.fail_disk(env);
             if self.defer_epoch_ack(env) {
                 return;
             }
         }
-        if let Some(line) = env.line.as_mut() {
-            line.flushes = line.flushes.saturating_sub(1);
+        if let Some(link) = env.link.as_mut() {
+            link.flushes = link.flushes.saturating_sub(1);
         }
     }
 
@@ -347,19 +320,19 @@ impl ReplicatedVolume {
 
     pub fn handle_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest) {
         let range = sectors(asked.extent);
-        if range.end > self.met.size_sectors() {
+        if range.end > self.sizes.device() {
             return self.abort_on_protocol_error(
                 env,
                 format!("a read beyond the end of the device: {:?}", asked.extent),
             );
         }
         if asked.id == DISK_LOSS_PROBE_ID {
-            let (extent, id, seq) = (asked.extent, asked.id, self.next_seq());
-            return self.answer(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
+            let (extent, id, seq) = (asked.extent, asked.id, self.ids.next_seq());
+            return self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
         }
-        self.record_application_io(env.cx.now);
+        self.load.record_request(env.cx.now);
         let read = PeerRead { extent: asked.extent, id: asked.id, is_out: false, is_wanted: true };
-        let key = self.works.insert(VolumeOperation::PeerRead(read));
+        let key = self.operations.insert(VolumeOperation::PeerRead(read));
         if self.lock_range_or_queue(key, range, RangeLockKind::Read) {
             self.start_peer_read(env, key);
         }
@@ -367,7 +340,7 @@ impl ReplicatedVolume {
     }
 
     pub(super) fn start_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let Some(VolumeOperation::PeerRead(read)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::PeerRead(read)) = self.operations.get_mut(key) else { return };
         read.is_out = true;
         let range = sectors(read.extent);
         let len = (range.end - range.start) * SECTOR_BYTES;
@@ -386,8 +359,8 @@ impl ReplicatedVolume {
         request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(VolumeOperation::PeerRead(read)) = self.works.try_remove(key) else { return };
-        self.give_back(key, &sectors(read.extent));
+        let Some(VolumeOperation::PeerRead(read)) = self.operations.try_remove(key) else { return };
+        self.release_range(key, &sectors(read.extent));
         if !read.is_wanted {
             return;
         }
@@ -396,19 +369,17 @@ impl ReplicatedVolume {
             let head = DataHead { extent, id, seq: Seq(0), flags: DpFlags::NONE };
             return self.send_with_payload(env, DataPacket::DataReply(head), request.bufs);
         }
-        let seq = self.next_seq();
-        self.answer(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
+        let seq = self.ids.next_seq();
+        self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
     }
 
     /// Drops the peer's unsubmitted requests after a disconnect. Submitted ones finish without an acknowledgement.
     pub(super) fn drop_peer_requests(&mut self) {
-        self.early.clear();
-        self.later.clear();
-        self.marking = BitmapWaiters::default();
-        self.drop_superseded_acks();
-        let keys: Vec<usize> = self.works.iter().map(|(key, _)| key).collect();
+        self.peer_writes.connection_lost();
+        self.superseded.connection_lost();
+        let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for key in keys {
-            match self.works.get_mut(key) {
+            match self.operations.get_mut(key) {
                 Some(VolumeOperation::PeerWrite(write)) => {
                     write.epoch = None;
                     if write.request.is_some() {
@@ -419,14 +390,13 @@ impl ReplicatedVolume {
                     read.is_wanted = false;
                     if !read.is_out {
                         let range = sectors(read.extent);
-                        self.works.remove(key);
-                        self.give_back(key, &range);
+                        self.operations.remove(key);
+                        self.release_range(key, &range);
                     }
                 }
                 _ => {}
             }
         }
-        let works = &self.works;
-        self.unsaved.retain(|key| works.contains(*key));
+        self.waiters.retain(WaitReason::Superblock, |key| self.operations.contains(*key));
     }
 }

@@ -6,7 +6,7 @@ use crate::api::InFlightCounts;
 impl ReplicatedVolume {
     /// Whether an application request is waiting for the peer.
     pub fn waits_for_peer(&self) -> bool {
-        self.works.iter().any(|(_, work)| match work {
+        self.operations.iter().any(|(_, operation)| match operation {
             VolumeOperation::Write(write) => write.waits_for_peer(),
             VolumeOperation::Read(read) => read.waits_for_peer(),
             _ => false,
@@ -15,14 +15,15 @@ impl ReplicatedVolume {
 
     /// Counts the incomplete requests.
     pub fn pending(&self) -> InFlightCounts {
-        let mut pending = InFlightCounts { users: self.frozen.len() as u64, ..InFlightCounts::default() };
-        for (_, work) in &self.works {
-            match work {
+        let mut pending =
+            InFlightCounts { users: self.waiters.held_count() as u64, ..InFlightCounts::default() };
+        for (_, operation) in &self.operations {
+            match operation {
                 VolumeOperation::Write(write) => {
                     pending.users += u64::from(!write.is_part());
                     pending.peer += u64::from(write.waits_for_peer());
                 }
-                VolumeOperation::Whole(_) | VolumeOperation::Read(_) | VolumeOperation::Flush(_) => {
+                VolumeOperation::Split(_) | VolumeOperation::Read(_) | VolumeOperation::Flush(_) => {
                     pending.users += 1;
                 }
                 VolumeOperation::PeerWrite(_) | VolumeOperation::PeerRead(_) | VolumeOperation::Serve(_) => {

@@ -11,7 +11,7 @@ use replicator_wire::packet::BlockRequest;
 use replicator_wire::{BlockId, ConnectionState as Conn, DataPacket, DiskState, Extent, Role};
 
 use super::submit::{finish, id, packet_bytes, split_block_id};
-use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, extent};
+use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, extent};
 use crate::buffer_copy;
 use crate::range_locks::{RangeLockKind, RangeLockToken};
 
@@ -52,8 +52,8 @@ impl ReplicatedVolume {
     pub fn fast_path_readable_bytes(&self) -> u64 {
         // A resync or verify must see application reads in order to pace itself.
         let is_plain = self.state.role == Role::Primary && self.state.connection <= Conn::Connected;
-        let waits = self.is_frozen() || !self.frozen.is_empty() || self.gives_up;
-        if is_plain && !waits && self.has_data() { self.met.size_sectors() * SECTOR_BYTES } else { 0 }
+        let waits = self.is_frozen() || self.waiters.held_count() > 0 || self.is_force_demoting();
+        if is_plain && !waits && self.has_data() { self.sizes.device() * SECTOR_BYTES } else { 0 }
     }
 
     pub(super) fn new_read(&mut self, env: &mut VolumeContext<'_, '_>, request: Request) {
@@ -67,7 +67,7 @@ impl ReplicatedVolume {
             was_there: false,
             serial: 0,
         };
-        let key = self.works.insert(VolumeOperation::Read(read));
+        let key = self.operations.insert(VolumeOperation::Read(read));
         if self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
             self.start_read(env, key);
         }
@@ -75,39 +75,39 @@ impl ReplicatedVolume {
 
     pub(super) fn start_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         if self.is_frozen() {
-            return self.stalled.push(key);
+            return self.waiters.push(WaitReason::Resume, key);
         }
         let has_data = self.has_data();
-        let Some(VolumeOperation::Read(read)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::Read(read)) = self.operations.get(key) else { return };
         let sectors = read.sectors();
-        if self.queue_behind_displaced(key, &sectors) {
-            return self.give_back(key, &sectors);
+        if self.displaced.queue_behind(key, &sectors) {
+            return self.release_range(key, &sectors);
         }
-        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
         if has_data && std::mem::take(&mut read.was_there) {
             let sectors = read.sectors.clone();
-            self.give_back(key, &sectors);
+            self.release_range(key, &sectors);
             if !self.lock_range_or_queue(key, sectors, RangeLockKind::Read) {
                 return;
             }
         }
-        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
         if has_data && let Some(request) = read.request.take() {
             return self.submit_disk_request(env, key, request);
         }
         if self.state.connection < Conn::Connected || self.state.peer_disk != DiskState::UpToDate {
             return self.end_read(env, key, Err(IoErrorKind::Medium.into()));
         }
-        if let Some(line) = env.line.as_mut() {
-            line.heard.get_or_insert(env.cx.now);
+        if let Some(link) = env.link.as_mut() {
+            link.heard.get_or_insert(env.cx.now);
         }
-        self.serial = self.serial.wrapping_add(1);
-        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return };
+        let serial = self.ids.next_serial();
+        let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else { return };
         let from = read.sectors.start + read.done / SECTOR_BYTES;
         let to = read.sectors.end.min(from + packet_bytes(env) / SECTOR_BYTES);
-        (read.is_asked, read.was_there, read.serial) = (true, true, self.serial);
+        (read.is_asked, read.was_there, read.serial) = (true, true, serial);
         self.ranges.change(RangeLockToken(key as u64), read.sectors.start, RangeLockKind::ReadThere);
-        let id = id(self.serial, key);
+        let id = id(serial, key);
         if let Some(extent) = extent(&(from..to)) {
             self.send(env, DataPacket::DataRequest(BlockRequest { extent, id }));
         }
@@ -120,7 +120,9 @@ impl ReplicatedVolume {
         request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else { return request.abandon() };
+        let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else {
+            return request.abandon();
+        };
         read.request = Some(request);
         if result.is_err() {
             // The peer may have the data.
@@ -134,8 +136,8 @@ impl ReplicatedVolume {
     }
 
     fn end_read(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, result: Result<(), IoError>) {
-        let Some(VolumeOperation::Read(read)) = self.works.try_remove(key) else { return };
-        self.give_back(key, &read.sectors);
+        let Some(VolumeOperation::Read(read)) = self.operations.try_remove(key) else { return };
+        self.release_range(key, &read.sectors);
         if let Some(request) = read.request {
             finish(env, request, result);
         }
@@ -150,7 +152,7 @@ impl ReplicatedVolume {
         data: Option<&Bufs>,
     ) {
         let (serial, key) = split_block_id(id);
-        let Some(VolumeOperation::Read(read)) = self.works.get_mut(key) else {
+        let Some(VolumeOperation::Read(read)) = self.operations.get_mut(key) else {
             return self.abort_on_protocol_error(env, format!("data that nobody asked for: {at:?}"));
         };
         let next = read.sectors.start + read.done / SECTOR_BYTES;

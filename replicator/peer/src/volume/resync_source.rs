@@ -2,7 +2,6 @@
 //!
 //! Local writes to these blocks wait from the read until the peer's acknowledgement.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use block::{Bufs, IoError, IoErrorKind, Request};
@@ -14,18 +13,10 @@ use replicator_wire::{
     ReplicaState, Seq,
 };
 
-use super::resync_pacing::CompetingIo;
 use super::{ReplicatedVolume, VolumeContext, VolumeOperation, blocks, sectors, whole_blocks};
 use crate::api::VolumeEvent;
 use crate::buffer_copy;
 use crate::range_locks::RangeLockKind;
-
-/// Maximum number of outstanding requests from the peer. Beyond it, the peer's packets are not read.
-const SOURCE_REQUESTS_MAX: usize = 20_000;
-/// Limits on data that was read for the peer and not yet acknowledged, while the device is idle and while it is in use. The peer
-/// does the flow control, but it cannot see applications that only read on this node.
-const IDLE_BYTES_MAX: u64 = 32 << 20;
-const BUSY_BYTES_MAX: u64 = 1 << 20;
 
 /// What the peer requests for a range of blocks.
 #[derive(Clone, Copy, Debug)]
@@ -54,62 +45,41 @@ pub(super) struct SourceRequest {
     held: u32,
 }
 
-/// All outstanding block requests from the peer.
-#[derive(Debug, Default)]
-pub(super) struct SourceRequests {
-    count: usize,
-    bytes: u64,
-    /// Requests that hold their range but are waiting for buffer credit.
-    waiting: VecDeque<usize>,
-    /// Started requests, by first sector. They never overlap.
-    started: BTreeMap<u64, usize>,
-    /// Requests whose data is durable on the peer.
-    acked: Vec<usize>,
-}
-
-impl SourceRequests {
-    pub(super) fn is_empty(&self) -> bool {
-        self.count == 0
-    }
-}
-
 impl ReplicatedVolume {
     /// Starts the resync from this node after the bitmap exchange, once the target's new generation is on stable storage here.
     /// Otherwise, after a power failure only the target would know that generation, and the nodes would consider their data
     /// unrelated. Returns whether the resync has started.
     pub(super) fn start_sync_source(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let Some(uuid) = self.bitmaps.sync_uuid else {
-            self.bitmaps.sync_uuid = Some(self.record_source_sync_start(env));
+        let Some(uuid) = self.exchange.unsent_sync_uuid() else {
+            let uuid = self.record_source_sync_start(env);
+            self.exchange.set_unsent_sync_uuid(Some(uuid));
             return false;
         };
         if self.is_superblock_pending() {
             return false;
         }
-        self.bitmaps.sync_uuid = None;
+        self.exchange.set_unsent_sync_uuid(None);
         let peer_disk = DiskState::Inconsistent;
         self.change(env, ReplicaState { connection: Conn::SyncSource, peer_disk, ..self.state });
         self.send(env, DataPacket::SyncUuid(uuid));
         let blocks = self.out_of_sync().unwrap_or_default();
-        self.tell(env, VolumeEvent::ResyncBegins { blocks });
+        self.notify(env, VolumeEvent::ResyncBegins { blocks });
         true
-    }
-
-    /// Whether the peer has too many outstanding requests.
-    pub(super) fn is_serve_queue_full(&self) -> bool {
-        self.serving.count > SOURCE_REQUESTS_MAX
     }
 
     /// Handles a block request from the peer.
     pub fn serve(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest, wants: SourceRequestKind) {
         let range = sectors(asked.extent);
-        if range.is_empty() || range.end > self.met.size_sectors() {
+        if range.is_empty() || range.end > self.sizes.device() {
             return self.abort_on_protocol_error(
                 env,
                 format!("blocks beyond the end of the device are wanted: {:?}", asked.extent),
             );
         }
-        if matches!(wants, SourceRequestKind::Digest) {
-            self.track_verify_progress(&range);
+        if matches!(wants, SourceRequestKind::Digest)
+            && let Some(verify) = &mut self.verify
+        {
+            verify.track_peer_request(&blocks(&range));
         }
         if self.state.connection == Conn::Ahead {
             return self.send_cancellation(env, asked.extent, asked.id);
@@ -123,8 +93,8 @@ impl ReplicatedVolume {
             is_wanted: true,
             held: 0,
         };
-        let key = self.works.insert(VolumeOperation::Serve(serve));
-        self.serving.count += 1;
+        let key = self.operations.insert(VolumeOperation::Serve(serve));
+        self.serving.add();
         if self.lock_range_or_queue(key, range, RangeLockKind::Resync) {
             self.start_serving(env, key);
         }
@@ -132,14 +102,12 @@ impl ReplicatedVolume {
     }
 
     pub(super) fn start_serving(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let bytes_max = self.served_bytes_max(env);
-        let Some(VolumeOperation::Serve(serve)) = self.works.get_mut(key) else { return };
+        let competing = self.competing_io(env.cx.now);
+        let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { return };
         let (offset, len) = (serve.extent.sector().byte(), serve.extent.bytes() as usize);
-        if self.serving.bytes > 0 && self.serving.bytes + len as u64 > bytes_max {
-            return self.serving.waiting.push_back(key);
+        if !self.serving.start_or_queue(key, serve.extent, competing) {
+            return;
         }
-        self.serving.bytes += len as u64;
-        self.serving.started.insert(serve.extent.sector().get(), key);
         (serve.is_started, serve.is_out) = (true, true);
         let request = Request::read(offset, Bufs::from_iter([env.cx.pool.get(len)]));
         if self.has_disk() {
@@ -148,35 +116,27 @@ impl ReplicatedVolume {
         self.serve_read(env, key, request, Err(IoErrorKind::Gone.into()));
     }
 
-    fn served_bytes_max(&self, env: &VolumeContext<'_, '_>) -> u64 {
-        if self.others(env.cx.now) == CompetingIo::Nobody { IDLE_BYTES_MAX } else { BUSY_BYTES_MAX }
-    }
-
     /// Finishes a request and starts the next waiting ones.
-    fn served(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+    fn finish_serving(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         self.remove_served_request(key);
-        let bytes_max = self.served_bytes_max(env);
-        while let Some(&next) = self.serving.waiting.front() {
-            let bytes = match self.works.get(next) {
+        let competing = self.competing_io(env.cx.now);
+        while let Some(next) = self.serving.first_waiting() {
+            let bytes = match self.operations.get(next) {
                 Some(VolumeOperation::Serve(serve)) => u64::from(serve.extent.bytes()),
                 _ => 0,
             };
-            if self.serving.bytes > 0 && self.serving.bytes + bytes > bytes_max {
+            if !self.serving.has_credit(bytes, competing) {
                 return;
             }
-            self.serving.waiting.pop_front();
+            self.serving.pop_waiting();
             self.start_serving(env, next);
         }
     }
 
     fn remove_served_request(&mut self, key: usize) {
-        let Some(VolumeOperation::Serve(serve)) = self.works.try_remove(key) else { return };
-        self.serving.count -= 1;
-        if serve.is_started {
-            self.serving.bytes -= u64::from(serve.extent.bytes());
-            self.serving.started.remove(&serve.extent.sector().get());
-        }
-        self.give_back(key, &sectors(serve.extent));
+        let Some(VolumeOperation::Serve(serve)) = self.operations.try_remove(key) else { return };
+        self.serving.remove(serve.extent, serve.is_started);
+        self.release_range(key, &sectors(serve.extent));
     }
 
     pub(super) fn serve_read(
@@ -186,7 +146,7 @@ impl ReplicatedVolume {
         request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(VolumeOperation::Serve(serve)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { return };
         serve.is_out = false;
         let (extent, id, wants) = (serve.extent, serve.id, serve.wants);
         if !serve.is_wanted {
@@ -197,22 +157,22 @@ impl ReplicatedVolume {
             return self.send_cancellation(env, extent, id);
         }
         if result.is_err() {
-            self.served(env, key);
-            let seq = self.next_seq();
-            self.answer(env, MetaPacket::NegRsDreply(BlockAck { extent, id, seq }));
+            self.finish_serving(env, key);
+            let seq = self.ids.next_seq();
+            self.send_meta(env, MetaPacket::NegRsDreply(BlockAck { extent, id, seq }));
             return self.handle_sync_read_error(env);
         }
-        let agreed = env.line.as_ref().map(|line| line.agreed);
+        let agreed = env.link.as_ref().map(|link| link.agreed);
         let digest = |algorithm: Option<Algorithm>| algorithm.map(|a| buffer_copy::digest(a, &request.bufs));
         match wants {
             SourceRequestKind::ThinData if buffer_copy::is_zero(&request.bufs) => {
                 return self.send(env, DataPacket::RsDeallocated(extent));
             }
             SourceRequestKind::Newer(other) if digest(agreed.and_then(|a| a.csums)) == Some(other) => {
-                let seq = self.next_seq();
-                self.answer(env, MetaPacket::RsIsInSync(BlockAck { extent, id, seq }));
+                let seq = self.ids.next_seq();
+                self.send_meta(env, MetaPacket::RsIsInSync(BlockAck { extent, id, seq }));
                 // No acknowledgement follows. The peer keeps its own bit until the block is durable there.
-                self.serving.acked.push(key);
+                self.serving.acknowledge(key);
                 return self.advance(env);
             }
             SourceRequestKind::Digest => {
@@ -231,20 +191,30 @@ impl ReplicatedVolume {
     }
 
     /// Finds the served request to which a reply belongs.
-    fn find_served_request(&self, extent: Extent, is_it: impl Fn(&SourceRequest) -> bool) -> Option<usize> {
-        let key = *self.serving.started.get(&extent.sector().get())?;
-        match self.works.get(key) {
-            Some(VolumeOperation::Serve(s)) if s.extent == extent && !s.is_out && is_it(s) => Some(key),
+    fn find_served_request(
+        &self,
+        extent: Extent,
+        matches_reply: impl Fn(&SourceRequest) -> bool,
+    ) -> Option<usize> {
+        let key = self.serving.find(extent)?;
+        match self.operations.get(key) {
+            Some(VolumeOperation::Serve(s)) if s.extent == extent && !s.is_out && matches_reply(s) => {
+                Some(key)
+            }
             _ => None,
         }
     }
 
     /// Handles the acknowledgement that resync blocks are durable on the peer.
     pub fn resync_acked(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck) {
-        let is_it = |s: &SourceRequest| s.id == ack.id && !matches!(s.wants, SourceRequestKind::Digest);
-        match self.find_served_request(ack.extent, is_it).filter(|key| !self.serving.acked.contains(key)) {
-            Some(key) => self.serving.acked.push(key),
-            None => return self.is_late(env, format!("an answer to no resync: {ack:?}")),
+        let matches_reply =
+            |s: &SourceRequest| s.id == ack.id && !matches!(s.wants, SourceRequestKind::Digest);
+        match self
+            .find_served_request(ack.extent, matches_reply)
+            .filter(|key| !self.serving.is_acknowledged(*key))
+        {
+            Some(key) => self.serving.acknowledge(key),
+            None => return self.handle_unexpected_reply(env, format!("an answer to no resync: {ack:?}")),
         }
         self.advance(env);
     }
@@ -252,8 +222,8 @@ impl ReplicatedVolume {
     /// Handles the result of the peer's digest comparison.
     pub fn handle_verify_result(&mut self, env: &mut VolumeContext<'_, '_>, result: &OvResult) {
         match self.find_served_request(result.extent, |s| matches!(s.wants, SourceRequestKind::Digest)) {
-            Some(key) => self.served(env, key),
-            None => return self.is_late(env, format!("an answer to no verify: {result:?}")),
+            Some(key) => self.finish_serving(env, key),
+            None => return self.handle_unexpected_reply(env, format!("an answer to no verify: {result:?}")),
         }
         self.compared(env, blocks(&sectors(result.extent)), result.equal);
         self.advance(env);
@@ -261,10 +231,11 @@ impl ReplicatedVolume {
 
     /// Clears the bits of acknowledged blocks, once their pages are loaded.
     pub(super) fn clear_served(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let size = self.met.size_sectors();
+        let size = self.sizes.device();
         let mut moved = false;
-        for key in std::mem::take(&mut self.serving.acked) {
-            let (Some(VolumeOperation::Serve(serve)), Some(disk)) = (self.works.get_mut(key), &mut self.disk)
+        for key in self.serving.take_acknowledged() {
+            let (Some(VolumeOperation::Serve(serve)), Some(disk)) =
+                (self.operations.get_mut(key), &mut self.disk)
             else {
                 continue;
             };
@@ -279,25 +250,25 @@ impl ReplicatedVolume {
                 }
             }
             if pages.start + serve.held < pages.end || !pages.clone().all(|page| bitmap.is_ready(page)) {
-                self.serving.acked.push(key);
+                self.serving.acknowledge(key);
                 continue;
             }
             let _ = bitmap.clear(whole_blocks(&sectors(extent), size));
             pages.for_each(|page| bitmap.release(page));
-            self.served(env, key);
+            self.finish_serving(env, key);
             moved = true;
         }
-        if !(moved || self.is_resync_end_reported)
+        if !(moved || self.resync_end.has_target_report())
             || self.state.connection != Conn::SyncSource
-            || self.serving.count > 0
+            || !self.serving.is_empty()
         {
             return moved;
         }
         match self.out_of_sync() {
             Some(0) => self.end_resync(env),
-            Some(_) if std::mem::take(&mut self.is_resync_end_reported) => {
+            Some(_) if self.resync_end.take_target_report() => {
                 // The peer does not know of all blocks, so exchange the bitmaps again.
-                self.bitmaps.restart();
+                self.exchange.restart();
                 self.send_uuids(env);
                 self.change(env, ReplicaState { connection: Conn::WFBitMapS, ..self.state });
             }
@@ -308,12 +279,12 @@ impl ReplicatedVolume {
 
     /// Cancels the requests that have not started, because this node is going Ahead.
     pub(super) fn cancel_served(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.serving.waiting.clear();
-        let unread = |(key, work): (usize, &VolumeOperation)| match work {
+        self.serving.clear_waiting();
+        let unread = |(key, operation): (usize, &VolumeOperation)| match operation {
             VolumeOperation::Serve(serve) if !serve.is_started => Some((key, serve.extent, serve.id)),
             _ => None,
         };
-        let unread: Vec<_> = self.works.iter().filter_map(unread).collect();
+        let unread: Vec<_> = self.operations.iter().filter_map(unread).collect();
         for (key, extent, id) in unread {
             self.remove_served_request(key);
             self.send_cancellation(env, extent, id);
@@ -322,11 +293,10 @@ impl ReplicatedVolume {
 
     /// Drops the peer's requests after a disconnect.
     pub(super) fn stop_serving(&mut self) {
-        self.serving.waiting.clear();
-        self.serving.acked.clear();
-        let keys: Vec<usize> = self.works.iter().map(|(key, _)| key).collect();
+        self.serving.stop();
+        let keys: Vec<usize> = self.operations.iter().map(|(key, _)| key).collect();
         for key in keys {
-            let Some(VolumeOperation::Serve(serve)) = self.works.get_mut(key) else { continue };
+            let Some(VolumeOperation::Serve(serve)) = self.operations.get_mut(key) else { continue };
             let (first, held, out) = (pages(serve.extent).start, serve.held, serve.is_out);
             (serve.is_wanted, serve.held) = (false, 0);
             if let Some(disk) = &mut self.disk {

@@ -7,28 +7,9 @@ use replicator_wire::{
     ConnectionState as Conn, DataPacket, DiskState, MetaPacket, ReplicaState, Role, StateChange,
 };
 
+use super::parts::PendingStateChange;
 use super::{ReplicatedVolume, VolumeContext};
 use crate::state_rules::{check, check_state_transition, settle};
-
-/// A state change that was requested from the peer.
-#[derive(Clone, Debug, Default)]
-pub(super) struct PendingStateChange {
-    change: StateChange,
-    /// Promote regardless of the state of this node's data.
-    forced: bool,
-    /// The blocks to verify.
-    range: Range<u64>,
-}
-
-impl PendingStateChange {
-    pub(super) fn is_for(&self, connection: Conn) -> bool {
-        self.change.connection == Some(connection)
-    }
-
-    pub(super) fn needs_peer(&self) -> bool {
-        self.change.connection.is_some()
-    }
-}
 
 pub(super) fn with(state: &ReplicaState, change: StateChange) -> ReplicaState {
     ReplicaState {
@@ -47,12 +28,12 @@ impl ReplicatedVolume {
         let whole = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
         let disk = whole.then_some(DiskState::UpToDate);
         let change = StateChange { role: Some(Role::Primary), disk, ..StateChange::default() };
-        self.ask_for(env, PendingStateChange { change, forced: whole, range: 0..0 });
+        self.negotiate_change(env, PendingStateChange { change, forced: whole, range: 0..0 });
     }
 
     /// Demotes this node. Applications must have finished using the device.
     pub fn demote(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.want(env, StateChange { role: Some(Role::Secondary), ..StateChange::default() });
+        self.request_change(env, StateChange { role: Some(Role::Secondary), ..StateChange::default() });
     }
 
     /// Detaches the disk if the data stays accessible without it, or in any case if `forced` is set. [`VolumeEvent::Detached`] follows.
@@ -61,34 +42,34 @@ impl ReplicatedVolume {
             self.begin_disk_detach(env);
             return self.advance(env);
         }
-        self.want(env, StateChange { disk: Some(DiskState::Failed), ..StateChange::default() });
+        self.request_change(env, StateChange { disk: Some(DiskState::Failed), ..StateChange::default() });
     }
 
     /// Requests a full resync to or from this node.
     pub(super) fn request_full_resync(&mut self, env: &mut VolumeContext<'_, '_>, connection: Conn) {
-        self.want(env, StateChange { connection: Some(connection), ..StateChange::default() });
+        self.request_change(env, StateChange { connection: Some(connection), ..StateChange::default() });
     }
 
     /// Compares both disks.
     pub fn verify(&mut self, env: &mut VolumeContext<'_, '_>, range: Range<u64>) {
         let change = StateChange { connection: Some(Conn::VerifyS), ..StateChange::default() };
-        self.ask_for(env, PendingStateChange { change, forced: false, range });
+        self.negotiate_change(env, PendingStateChange { change, forced: false, range });
     }
 
     /// Whether a state change is being negotiated with the peer.
     pub(crate) fn is_state_change_pending(&self) -> bool {
-        self.asked.is_some()
-            || self.gives_up
+        self.admin.pending_change().is_some()
+            || self.is_force_demoting()
             || self.state.connection == Conn::WFReportParams
             || matches!(self.state.disk, DiskState::Attaching | DiskState::Negotiating)
     }
 
-    pub(super) fn want(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
-        self.ask_for(env, PendingStateChange { change, ..PendingStateChange::default() });
+    pub(super) fn request_change(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
+        self.negotiate_change(env, PendingStateChange { change, ..PendingStateChange::default() });
     }
 
-    fn ask_for(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
-        if self.is_state_change_pending() || env.line.as_ref().is_some_and(|line| line.is_ending) {
+    fn negotiate_change(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
+        if self.is_state_change_pending() || env.link.as_ref().is_some_and(|link| link.is_ending) {
             return self.queue_admin_reply(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
         if asked.change.connection == Some(self.state.connection) {
@@ -108,20 +89,19 @@ impl ReplicatedVolume {
             asked.change.role == Some(Role::Primary) || asked.change.connection.is_some() || leaves;
         if self.state.connection >= Conn::Connected && concerns_peer {
             self.send(env, DataPacket::StateChgReq(asked.change));
-            self.asked = Some(asked);
-            return;
+            return self.admin.await_consent(asked);
         }
-        self.carry_out(env, asked);
+        self.apply_change(env, asked);
     }
 
-    fn carry_out(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
+    fn apply_change(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
         if asked.change.disk == Some(DiskState::Failed) {
             self.begin_disk_detach(env);
             return self.advance(env);
         }
         let new = with(&self.state, asked.change);
         if new.role == Role::Secondary {
-            self.request_unflushed_drain();
+            self.unflushed.request_drain();
         }
         if asked.forced {
             // The peer must receive the new generation before the new state.
@@ -143,7 +123,7 @@ impl ReplicatedVolume {
     fn start_agreed_operation(&mut self, connection: Option<Conn>, range: Range<u64>) {
         match connection {
             Some(Conn::StartingSyncS | Conn::StartingSyncT) => {
-                self.bitmaps.restart();
+                self.exchange.restart();
                 self.mark_all_out_of_sync();
             }
             Some(Conn::VerifyS) => self.begin_verify(range, false),
@@ -154,7 +134,7 @@ impl ReplicatedVolume {
 
     /// Handles the peer's reply to a state change request.
     pub fn handle_negotiation_reply(&mut self, env: &mut VolumeContext<'_, '_>, answer: StateChangeReply) {
-        let Some(asked) = self.asked.take() else {
+        let Some(asked) = self.admin.take_pending_change() else {
             return self.abort_on_protocol_error(env, "an answer to no change of the state".to_owned());
         };
         let has_lost_disk = asked.change.connection.is_some() && !self.has_disk();
@@ -166,7 +146,7 @@ impl ReplicatedVolume {
             answer
         };
         if answer.is_granted() {
-            return self.carry_out(env, asked);
+            return self.apply_change(env, asked);
         }
         self.handle_repromotion_result(env, Err(answer));
         self.queue_admin_reply(env, Err(answer));
@@ -175,20 +155,20 @@ impl ReplicatedVolume {
     /// Handles the peer's state change request.
     pub fn take_request(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
         let answer = self.grant(env, change.mirrored());
-        self.answer(env, MetaPacket::StateChgReply(answer));
+        self.send_meta(env, MetaPacket::StateChgReply(answer));
         self.advance(env);
     }
 
     fn grant(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) -> StateChangeReply {
-        if env.line.as_ref().is_some_and(|line| line.is_ending) {
+        if env.link.as_ref().is_some_and(|link| link.is_ending) {
             return StateChangeReply::IN_TRANSIENT_STATE;
         }
-        let decides = env.line.as_ref().is_some_and(|l| l.agreed.decides);
-        if self.asked.is_some() && decides {
+        let decides = env.link.as_ref().is_some_and(|l| l.agreed.decides);
+        if self.admin.pending_change().is_some() && decides {
             return StateChangeReply::CONCURRENT_CHANGE;
         }
-        let two = env.line.as_ref().is_some_and(|line| line.agreed.two_primaries);
-        if change.peer == Some(Role::Primary) && self.retains_primary_role() && !two {
+        let two = env.link.as_ref().is_some_and(|link| link.agreed.two_primaries);
+        if change.peer == Some(Role::Primary) && self.primary_return.retains_role() && !two {
             return StateChangeReply::TWO_PRIMARIES;
         }
         let wanted = with(&self.state, change);
@@ -201,7 +181,9 @@ impl ReplicatedVolume {
         if let Err(answer) = checked {
             return answer;
         }
-        self.has_lost_disk |= change.peer_disk == Some(DiskState::Failed);
+        if change.peer_disk == Some(DiskState::Failed) {
+            self.disk_loss.record();
+        }
         self.start_agreed_operation(change.connection, 0..0);
         // The peer reports its new disk state itself, after its generations.
         self.change(env, ReplicaState { peer_disk: self.state.peer_disk, ..new });

@@ -3,7 +3,7 @@
 use block::{IoError, IoErrorKind, Op, Request, check};
 use replicator_wire::{BlockId, Features};
 
-use super::{ReplicatedVolume, VolumeContext, VolumeOperation};
+use super::{ReplicatedVolume, VolumeContext, VolumeOperation, WaitReason};
 use crate::api::EngineAction;
 use crate::buffer_copy;
 
@@ -37,7 +37,7 @@ pub(super) fn split_block_id(id: BlockId) -> (u32, usize) {
 
 /// The most data that one packet to this peer may carry or request. Old protocol versions allow less.
 pub(super) fn packet_bytes(env: &VolumeContext<'_, '_>) -> u64 {
-    let agreed = env.line.as_ref().map(|line| line.agreed.dialect.request_bytes_max());
+    let agreed = env.link.as_ref().map(|link| link.agreed.dialect.request_bytes_max());
     agreed.map_or(PART_BYTES, |most| PART_BYTES.min(most.into()))
 }
 
@@ -50,9 +50,9 @@ impl ReplicatedVolume {
         if request.len == 0 && request.op != Op::Flush {
             return finish(env, request, Ok(()));
         }
-        self.record_application_io(env.cx.now);
-        if self.is_frozen() || !self.frozen.is_empty() {
-            return self.frozen.push_back(request);
+        self.load.record_request(env.cx.now);
+        if self.is_frozen() || self.waiters.held_count() > 0 {
+            return self.waiters.hold(request);
         }
         self.start(env, request);
         self.advance(env);
@@ -77,7 +77,7 @@ impl ReplicatedVolume {
             Op::Discard if !self.peer_supports_discard(env) => finish(env, request, Ok(())),
             _ if request.len > self.part_bytes(env, request.op) => {
                 let whole = SplitWrite { request, next: 0, open: 0, result: Ok(()) };
-                let key = self.works.insert(VolumeOperation::Whole(whole));
+                let key = self.operations.insert(VolumeOperation::Split(whole));
                 self.next_parts(env, key);
             }
             _ => self.new_write(env, request, None),
@@ -87,7 +87,7 @@ impl ReplicatedVolume {
     /// Resumes the requests that were suspended.
     pub(super) fn thaw(&mut self, env: &mut VolumeContext<'_, '_>) {
         while !self.is_frozen()
-            && let Some(request) = self.frozen.pop_front()
+            && let Some(request) = self.waiters.pop_held()
         {
             // The device may have become secondary or smaller in the meantime.
             match self.admit(&request) {
@@ -96,15 +96,15 @@ impl ReplicatedVolume {
             }
         }
         if !self.is_frozen() {
-            for key in std::mem::take(&mut self.stalled) {
-                self.go_on(env, key);
+            for key in self.waiters.take(WaitReason::Resume) {
+                self.resume_operation(env, key);
             }
         }
     }
 
     /// Resumes a waiting operation at the stage that it had reached.
-    pub(super) fn go_on(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        match self.works.get(key) {
+    pub(super) fn resume_operation(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
+        match self.operations.get(key) {
             Some(VolumeOperation::Write(write)) if !write.has_begun() => self.begin_write(env, key),
             Some(VolumeOperation::Write(_)) => self.try_finish(env, key),
             Some(VolumeOperation::Flush(_)) => self.try_complete_flush(env, key),
@@ -115,11 +115,11 @@ impl ReplicatedVolume {
     }
 
     fn peer_supports_discard(&self, env: &VolumeContext<'_, '_>) -> bool {
-        !self.mirrors() || env.line.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::TRIM))
+        !self.mirrors() || env.link.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::TRIM))
     }
 
     fn part_bytes(&self, env: &VolumeContext<'_, '_>, op: Op) -> u64 {
-        let zeroes = env.line.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::WZEROES));
+        let zeroes = env.link.as_ref().is_none_or(|l| l.agreed.dialect.features.has(Features::WZEROES));
         match op {
             Op::Discard => 4 * PART_BYTES,
             Op::WriteZeroes { .. } if zeroes => 4 * PART_BYTES,
@@ -134,7 +134,7 @@ impl ReplicatedVolume {
         key: usize,
         result: Result<(), IoError>,
     ) {
-        if let Some(VolumeOperation::Whole(whole)) = self.works.get_mut(key) {
+        if let Some(VolumeOperation::Split(whole)) = self.operations.get_mut(key) {
             whole.open -= 1;
             whole.result = whole.result.and(result);
         }
@@ -143,13 +143,13 @@ impl ReplicatedVolume {
 
     fn next_parts(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         loop {
-            let Some(VolumeOperation::Whole(whole)) = self.works.get(key) else { return };
+            let Some(VolumeOperation::Split(whole)) = self.operations.get(key) else { return };
             let (op, next, len) = (whole.request.op, whole.next, whole.request.len);
             if next == len || whole.open == PARTS_MAX || whole.result.is_err() {
                 break;
             }
             let part = (len - next).min(self.part_bytes(env, op));
-            let Some(VolumeOperation::Whole(whole)) = self.works.get_mut(key) else { return };
+            let Some(VolumeOperation::Split(whole)) = self.operations.get_mut(key) else { return };
             let offset = whole.request.offset + next;
             let mut request = Request::new(op, offset, part);
             if matches!(op, Op::Write { .. }) {
@@ -159,8 +159,8 @@ impl ReplicatedVolume {
             whole.open += 1;
             self.new_write(env, request, Some(key));
         }
-        let over = matches!(self.works.get(key), Some(VolumeOperation::Whole(w)) if w.open == 0);
-        if over && let Some(VolumeOperation::Whole(whole)) = self.works.try_remove(key) {
+        let over = matches!(self.operations.get(key), Some(VolumeOperation::Split(w)) if w.open == 0);
+        if over && let Some(VolumeOperation::Split(whole)) = self.operations.try_remove(key) {
             finish(env, whole.request, whole.result);
         }
     }

@@ -10,7 +10,7 @@ use replicator_wire::{
 };
 
 use super::submit::{finish, id, split_block_id};
-use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, blocks, extent};
+use super::{ReplicatedVolume, SECTOR_BYTES, VolumeContext, VolumeOperation, WaitReason, blocks, extent};
 use crate::api::EngineAction;
 use crate::buffer_copy;
 use crate::epochs::WriteEpoch;
@@ -51,7 +51,7 @@ pub(super) struct ApplicationWrite {
     disk: WriteStatus,
     peer: WriteStatus,
     epoch: Option<WriteEpoch>,
-    met: Option<ConflictOutcome>,
+    conflict: Option<ConflictOutcome>,
     /// Set if the peer was lost and its applications may have written newer data since. The value is whether the peer had
     /// acknowledged the write.
     is_past: Option<bool>,
@@ -73,7 +73,7 @@ impl ApplicationWrite {
     }
 
     /// Whether the write is at the local disk and has not completed.
-    pub(super) fn is_on_its_way(&self) -> bool {
+    pub(super) fn is_at_disk(&self) -> bool {
         self.disk == WriteStatus::Open
     }
 
@@ -99,12 +99,12 @@ impl ApplicationWrite {
             return None;
         }
         // A write that the peer rejected is not on its disk.
-        let may_be_there = has_users && !self.met.is_some_and(|met| met.again);
+        let may_be_there = has_users && !self.conflict.is_some_and(|conflict| conflict.again);
         if self.peer != WriteStatus::Lost {
             self.is_past = may_be_there.then_some(self.peer == WriteStatus::Done);
         }
         // Under protocols A and B, even a completed write may not be on the peer's disk.
-        (self.peer, self.epoch, self.met) = (WriteStatus::Lost, None, None);
+        (self.peer, self.epoch, self.conflict) = (WriteStatus::Lost, None, None);
         self.in_log.then(|| blocks(&self.sectors))
     }
 }
@@ -118,49 +118,45 @@ impl ReplicatedVolume {
     ) {
         let (op, start) = (request.op, request.offset / SECTOR_BYTES);
         let sectors = start..start + request.len / SECTOR_BYTES;
-        self.serial = self.serial.wrapping_add(1);
         let write = ApplicationWrite {
             request: Some(request),
             op,
             sectors,
             whole,
-            serial: self.serial,
+            serial: self.ids.next_serial(),
             disk: WriteStatus::Out,
             peer: WriteStatus::Out,
             epoch: None,
-            met: None,
+            conflict: None,
             is_past: None,
             in_log: false,
         };
-        let key = self.works.insert(VolumeOperation::Write(write));
+        let key = self.operations.insert(VolumeOperation::Write(write));
         self.begin_write(env, key);
     }
 
     /// Starts a write, or resumes it after it waited for a new generation.
     pub(super) fn begin_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         if self.is_frozen() {
-            return self.stalled.push(key);
+            return self.waiters.push(WaitReason::Resume, key);
         }
         if self.must_delay_write(env) {
-            return self.unsent.push_back(key);
+            return self.waiters.push(WaitReason::Link, key);
         }
         self.schedule_new_generation();
         if !self.ensure_new_generation(env) {
-            return self.unsaved.push_back(key);
+            return self.waiters.push(WaitReason::Superblock, key);
         }
-        let Some(VolumeOperation::Write(write)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.operations.get(key) else { return };
         let (blocks, sectors, in_log) = (blocks(&write.sectors), write.sectors.clone(), write.in_log);
-        if self.queue_behind_displaced(key, &sectors) {
+        if self.displaced.queue_behind(key, &sectors) {
             return self.release_log_extents(key);
         }
         let uses_disk = self.has_disk();
         if let Some(disk) = self.disk.as_mut().filter(|_| !in_log && uses_disk) {
             match disk.metadata.begin(key as u64, &blocks) {
-                Ok(BeginResult::Go) => self.is_logged(key),
-                Ok(BeginResult::Wait) => {
-                    self.log_waiters += 1;
-                    return;
-                }
+                Ok(BeginResult::Go) => self.record_in_log(key),
+                Ok(BeginResult::Wait) => return self.waiters.add_log_waiter(),
                 Err(_) => self.fail_disk(env),
             }
         }
@@ -169,16 +165,16 @@ impl ReplicatedVolume {
         }
     }
 
-    fn is_logged(&mut self, key: usize) {
-        if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
+    fn record_in_log(&mut self, key: usize) {
+        if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
             write.in_log = true;
         }
     }
 
     /// Detaches all writes from the activity log, which is gone with its disk. The next log does not know them.
     pub(super) fn detach_writes_from_log(&mut self) {
-        for (_, work) in &mut self.works {
-            if let VolumeOperation::Write(write) = work {
+        for (_, operation) in &mut self.operations {
+            if let VolumeOperation::Write(write) = operation {
                 write.in_log = false;
             }
         }
@@ -186,27 +182,23 @@ impl ReplicatedVolume {
 
     /// Whether a write was sent to the peer and has not been acknowledged.
     pub(super) fn is_write_unacked(&self, key: usize) -> bool {
-        matches!(self.works.get(key), Some(VolumeOperation::Write(write)) if write.peer == WriteStatus::Open)
-    }
-
-    pub(super) fn waits_for_log(&self) -> bool {
-        self.log_waiters > 0
+        matches!(self.operations.get(key), Some(VolumeOperation::Write(write)) if write.peer == WriteStatus::Open)
     }
 
     /// Resumes the writes whose extents are now in the activity log. Returns whether there were any.
     pub(super) fn resume_granted_writes(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let mut moved = false;
         while let Some(granted) = self.disk.as_mut().and_then(|d| d.metadata.next_granted()) {
-            self.log_waiters = self.log_waiters.saturating_sub(1);
+            self.waiters.remove_log_waiter();
             moved = true;
             let key = granted.id as usize;
             if granted.result.is_err() {
                 self.fail_disk(env);
             }
             if granted.result.is_ok() {
-                self.is_logged(key);
+                self.record_in_log(key);
             }
-            let Some(VolumeOperation::Write(write)) = self.works.get(key) else { continue };
+            let Some(VolumeOperation::Write(write)) = self.operations.get(key) else { continue };
             let sectors = write.sectors.clone();
             if self.lock_range_or_queue(key, sectors, RangeLockKind::Write) {
                 self.send_write(env, key);
@@ -217,38 +209,38 @@ impl ReplicatedVolume {
 
     /// Resumes the writes that were waiting for the activity log of a failed disk, without a log.
     pub(super) fn log_failed(&mut self, env: &mut VolumeContext<'_, '_>) {
-        self.discard_unflushed_list();
+        self.unflushed.discard();
         while self.resume_granted_writes(env) {}
     }
 
     /// Submits a write that holds its range to the local disk and the peer.
     pub(super) fn send_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
         let (frozen, waits) = (self.is_frozen(), self.must_delay_write(env) && !self.mirrors());
-        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         let sectors = write.sectors.clone();
-        if self.queue_behind_displaced(key, &sectors) {
+        if self.displaced.queue_behind(key, &sectors) {
             self.requeue_write(key, &sectors);
             return self.release_log_extents(key);
         }
         if frozen || waits {
             // The write keeps its activity log extents and is retried later.
             self.requeue_write(key, &sectors);
-            return if frozen { self.stalled.push(key) } else { self.unsent.push_back(key) };
+            return self.waiters.push(if frozen { WaitReason::Resume } else { WaitReason::Link }, key);
         }
         // The peer may have been lost since the write started.
         self.schedule_new_generation();
         if !self.ensure_new_generation(env) {
             self.requeue_write(key, &sectors);
-            return self.unsaved.push_back(key);
+            return self.waiters.push(WaitReason::Superblock, key);
         }
-        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         if !write.in_log && self.has_disk() {
             // When the write started, this node had no disk or a different one.
             self.requeue_write(key, &sectors);
             return self.begin_write(env, key);
         }
         self.displaced.remove(key);
-        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         let Some(request) = write.request.take() else { return };
         if matches!(write.op, Op::Write { .. }) && request.bufs.is_empty() {
             // The abandoned disk still holds the write's buffers.
@@ -257,11 +249,11 @@ impl ReplicatedVolume {
         }
         let (op, serial) = (write.op, write.serial);
         self.check_congestion(env);
-        let mirrors = self.mirrors() && env.line.is_some();
+        let mirrors = self.mirrors() && env.link.is_some();
         let peer_is_whole = mirrors && self.state.peer_disk == DiskState::UpToDate;
         if self.state.disk != DiskState::UpToDate && !peer_is_whole {
             // A disk that is still waiting for its resync would lose this write again.
-            if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
+            if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
                 (write.request, write.disk) = (Some(request), WriteStatus::Failed);
             }
             return self.finish_write(env, key);
@@ -273,9 +265,11 @@ impl ReplicatedVolume {
             self.mark_unreplicated_write(env, &sectors);
         }
         let disk = if self.has_disk() { WriteStatus::Open } else { WriteStatus::Out };
-        self.missed_writes_while_diskless |= disk == WriteStatus::Out && peer != WriteStatus::Out;
-        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
-        (write.disk, write.peer, write.epoch, write.met) = (disk, peer, epoch, None);
+        if disk == WriteStatus::Out && peer != WriteStatus::Out {
+            self.disk_lifecycle.record_missed_write();
+        }
+        let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
+        (write.disk, write.peer, write.epoch, write.conflict) = (disk, peer, epoch, None);
         if disk == WriteStatus::Open {
             self.submit_disk_request(env, key, discard_to_zeroes(request));
         } else {
@@ -287,18 +281,18 @@ impl ReplicatedVolume {
     /// Releases a write's range so that it restarts later, whatever its earlier progress. Without a range lock it must not go to
     /// either side.
     fn requeue_write(&mut self, key: usize, sectors: &Range<u64>) {
-        if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
+        if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
             if write.has_begun() {
                 self.displaced.add(key, sectors);
             }
             (write.disk, write.peer) = (WriteStatus::Out, WriteStatus::Out);
         }
-        self.give_back(key, sectors);
+        self.release_range(key, sectors);
     }
 
     /// Releases the activity log extents of a write that waits for an older one, which may need them.
     fn release_log_extents(&mut self, key: usize) {
-        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return };
         if std::mem::take(&mut write.in_log)
             && let Some(disk) = &mut self.disk
         {
@@ -316,19 +310,19 @@ impl ReplicatedVolume {
     ) -> (WriteStatus, Option<WriteEpoch>) {
         let start = request.offset / SECTOR_BYTES;
         let sectors = start..start + request.len / SECTOR_BYTES;
-        let (seq, Some(extent)) = (self.next_seq(), extent(&sectors)) else {
+        let (seq, Some(extent)) = (self.ids.next_seq(), extent(&sectors)) else {
             return (WriteStatus::Failed, None);
         };
-        let Some(line) = env.line.as_mut() else { return (WriteStatus::Lost, None) };
-        line.heard.get_or_insert(env.cx.now);
+        let Some(link) = env.link.as_mut() else { return (WriteStatus::Lost, None) };
+        link.heard.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
-        let epoch = line.sent.write(data_bytes);
-        let (answer, side) = match line.agreed.protocol {
+        let epoch = link.sent.write(data_bytes);
+        let (answer, side) = match link.agreed.protocol {
             Protocol::A => (DpFlags::NONE, WriteStatus::Done),
             Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::Open),
             Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::Open),
         };
-        let has_zeroes = line.agreed.dialect.features.has(Features::WZEROES);
+        let has_zeroes = link.agreed.dialect.features.has(Features::WZEROES);
         let flags = DpFlags::SYNC | answer;
         let covering = |flags| RangeWrite { extent, id, seq, flags };
         match op {
@@ -373,7 +367,9 @@ impl ReplicatedVolume {
         mut request: Request,
         result: Result<(), IoError>,
     ) {
-        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return request.abandon() };
+        let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else {
+            return request.abandon();
+        };
         request.op = write.op;
         write.request = Some(request);
         write.disk = if result.is_ok() { WriteStatus::Done } else { WriteStatus::Failed };
@@ -386,7 +382,7 @@ impl ReplicatedVolume {
     /// Finds the write to which an acknowledgement belongs.
     fn find_acked_write(&mut self, ack: &BlockAck) -> Option<(usize, &mut ApplicationWrite)> {
         let (serial, key) = split_block_id(ack.id);
-        let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) else { return None };
+        let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return None };
         let asked = write.serial == serial
             && write.peer == WriteStatus::Open
             && extent(&write.sectors) == Some(ack.extent);
@@ -413,48 +409,49 @@ impl ReplicatedVolume {
             return self.abort_on_protocol_error(env, format!("an answer to no write: {ack:?}"));
         };
         write.peer = WriteStatus::Done;
-        write.met = Some(ConflictOutcome { again, seq: ack.seq });
-        if let (Some(epoch), Some(line)) = (write.epoch.take(), env.line.as_mut()) {
-            line.sent.taken_back(epoch, line.agreed.policies.rules == ComparisonRules::Drbd);
+        write.conflict = Some(ConflictOutcome { again, seq: ack.seq });
+        if let (Some(epoch), Some(link)) = (write.epoch.take(), env.link.as_mut()) {
+            link.sent.taken_back(epoch, link.agreed.policies.rules == ComparisonRules::Drbd);
         }
         self.try_finish(env, key);
     }
 
     /// Rechecks the writes that have yielded.
     pub(super) fn recheck_yielded_writes(&mut self, env: &mut VolumeContext<'_, '_>) {
-        for key in std::mem::take(&mut self.yielded_writes) {
+        for key in self.waiters.take(WaitReason::PeerWrite) {
             self.try_finish(env, key);
         }
     }
 
     /// Whether the peer write to which this one yielded has completed locally.
-    fn is_superseding_write_done(&self, write: &ApplicationWrite, met: ConflictOutcome) -> bool {
-        let is_it = |work: &VolumeOperation| matches!(work, VolumeOperation::PeerWrite(peers) if peers.overlaps(&write.sectors));
-        self.seen.has_all_before(met.seq) && !self.works.iter().any(|(_, work)| is_it(work))
+    fn is_superseding_write_done(&self, write: &ApplicationWrite, conflict: ConflictOutcome) -> bool {
+        let overlaps = |operation: &VolumeOperation| matches!(operation, VolumeOperation::PeerWrite(peers) if peers.overlaps(&write.sectors));
+        self.peer_sequences.has_all_before(conflict.seq)
+            && !self.operations.iter().any(|(_, operation)| overlaps(operation))
     }
 
     pub(super) fn try_finish(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let Some(VolumeOperation::Write(write)) = self.works.get(key) else { return };
+        let Some(VolumeOperation::Write(write)) = self.operations.get(key) else { return };
         if write.disk == WriteStatus::Open || write.peer == WriteStatus::Open {
             return;
         }
         // If the peer has lost its disk, only the order on this disk matters.
         let both = self.state.peer_disk >= DiskState::Inconsistent;
-        if let Some(met) = write.met.filter(|_| both) {
+        if let Some(conflict) = write.conflict.filter(|_| both) {
             let start = write.sectors.start;
-            if !self.is_superseding_write_done(write, met) {
+            if !self.is_superseding_write_done(write, conflict) {
                 // Yield only now, because this write could have overwritten the peer's while it was at the disk.
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Yielding);
-                return self.yielded_writes.push(key);
+                return self.waiters.push(WaitReason::PeerWrite, key);
             }
-            if met.again {
+            if conflict.again {
                 self.ranges.change(RangeLockToken(key as u64), start, RangeLockKind::Write);
                 return self.send_write(env, key);
             }
         }
         if write.peer == WriteStatus::Lost {
             if self.is_frozen() {
-                return self.stalled.push(key);
+                return self.waiters.push(WaitReason::Resume, key);
             }
             if self.state.disk != DiskState::UpToDate || write.disk == WriteStatus::Out {
                 // The next resync would undo the write on this disk, or this disk was absent. Send it to the node that has the
@@ -465,7 +462,7 @@ impl ReplicatedVolume {
                 };
             }
             if !self.ensure_new_generation(env) {
-                return self.unsaved.push_back(key);
+                return self.waiters.push(WaitReason::Superblock, key);
             }
         }
         self.finish_write(env, key);
@@ -474,9 +471,9 @@ impl ReplicatedVolume {
     /// Finishes a write that must not be resent, because it could overwrite what the peer's applications wrote after reading it.
     fn finish_without_resend(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, was_answered: bool) {
         let is_crashed_primary =
-            self.met.uuids.is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
+            self.handshake.peer_uuids().is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
         let is_there = was_answered && self.state.peer_disk == DiskState::UpToDate && !is_crashed_primary;
-        if let Some(VolumeOperation::Write(write)) = self.works.get_mut(key) {
+        if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
             (write.disk, write.peer) =
                 (WriteStatus::Out, if is_there { WriteStatus::Done } else { WriteStatus::Failed });
         }
@@ -484,8 +481,8 @@ impl ReplicatedVolume {
     }
 
     fn finish_write(&mut self, env: &mut VolumeContext<'_, '_>, key: usize) {
-        let Some(VolumeOperation::Write(write)) = self.works.try_remove(key) else { return };
-        self.give_back(key, &write.sectors);
+        let Some(VolumeOperation::Write(write)) = self.operations.try_remove(key) else { return };
+        self.release_range(key, &write.sectors);
         self.displaced.remove(key);
         // The only up-to-date disk stays attached despite errors and serves later reads, so a write that only the peer has counts
         // as failed.
@@ -495,7 +492,7 @@ impl ReplicatedVolume {
             let _ = disk.metadata.set(blocks(&write.sectors));
             // Otherwise, the target would finish its resync with data that this disk does not have.
             if matches!(self.state.connection, Conn::SyncSource | Conn::PausedSyncS)
-                && env.line.as_ref().is_some_and(|line| line.agreed.dialect.has_out_of_sync())
+                && env.link.as_ref().is_some_and(|link| link.agreed.dialect.has_out_of_sync())
                 && let Some(extent) = extent(&write.sectors)
             {
                 self.send(env, DataPacket::OutOfSync(extent));
@@ -510,11 +507,13 @@ impl ReplicatedVolume {
         } else {
             Err(IoError::at(IoErrorKind::Medium, write.sectors.start * SECTOR_BYTES))
         };
-        if write.in_log {
-            self.track_unflushed_write(blocks(&write.sectors), write.epoch);
+        if write.in_log
+            && let Some(disk) = &self.disk
+        {
+            self.unflushed.push(blocks(&write.sectors), write.epoch, disk.attachment.volatile_cache);
         }
-        if let (Some(epoch), Some(line)) = (write.epoch, env.line.as_mut())
-            && let Some(barrier) = line.sent.answered(epoch)
+        if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut())
+            && let Some(barrier) = link.sent.answered(epoch)
         {
             env.out.push_back(EngineAction::Data {
                 volume: 0,

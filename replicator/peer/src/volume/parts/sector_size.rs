@@ -9,16 +9,27 @@ use replicator_ondisk::SuperblockFlags;
 use replicator_wire::packet::{Sizes, SizesFlags};
 use replicator_wire::{ConnectionState as Conn, DiskState, ReplicaState, Role};
 
-use super::{BLOCK_BYTES, ReplicatedVolume, SECTOR_BYTES};
+use super::units::{BLOCK_BYTES, SECTOR_BYTES};
 use crate::api::DiskAttachment;
 
 /// What is known about the sector sizes of both nodes, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SectorSize {
+pub struct SectorSize {
     own: u32,
     peer: Option<u32>,
     /// The device has had data of this sector size since its disk was attached.
     is_fixed: bool,
+}
+
+/// The peer's disk cannot accept this device's writes.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the peer's disk has sectors of {peer} bytes, and this device has data with sectors of {own} bytes. Give the peer a disk \
+     with sectors of {own} bytes, or run a current plinthd there, which emulates them"
+)]
+pub struct SectorSizeMismatch {
+    own: u32,
+    peer: u32,
 }
 
 impl Default for SectorSize {
@@ -62,29 +73,22 @@ impl SectorSize {
         }
         self.is_fixed |= has_peers_data || new.disk == DiskState::UpToDate;
     }
-}
 
-impl ReplicatedVolume {
-    /// Records the peer's sector size. An error says why the nodes are incompatible.
-    pub(super) fn handle_peer_sector_size(&mut self, sizes: &Sizes) -> Result<(), String> {
+    /// Records the peer's sector size.
+    pub fn peer_reported(&mut self, sizes: &Sizes) -> Result<(), SectorSizeMismatch> {
         let peer = sizes.limits.logical_block;
         // Old protocol versions send no sector size.
         if !peer.is_power_of_two() || !(SECTOR_BYTES..=BLOCK_BYTES).contains(&u64::from(peer)) {
             return Ok(());
         }
-        let size = &mut self.sector_size;
-        size.peer = Some(peer);
-        if peer <= size.own || sizes.disk.get() == 0 || sizes.flags.has(SizesFlags::ANY_SECTOR_SIZE) {
+        self.peer = Some(peer);
+        if peer <= self.own || sizes.disk.get() == 0 || sizes.flags.has(SizesFlags::ANY_SECTOR_SIZE) {
             return Ok(());
         }
-        if size.is_fixed {
-            return Err(format!(
-                "the peer's disk has sectors of {peer} bytes, and this device has data with sectors of {own} bytes. Give the peer a disk \
-                 with sectors of {own} bytes, or run a current plinthd there, which emulates them",
-                own = size.own
-            ));
+        if self.is_fixed {
+            return Err(SectorSizeMismatch { own: self.own, peer });
         }
-        size.own = peer;
+        self.own = peer;
         Ok(())
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use base::Mono;
 
-use super::{BLOCK_BYTES, ReplicatedVolume};
+use super::units::BLOCK_BYTES;
 
 /// The device counts as in use for this long after an application request.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
@@ -44,10 +44,10 @@ const REQUESTS_PER_WINDOW: u64 = 4;
 
 /// The adaptive window of a resync or verify.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ResyncWindow {
+pub struct ResyncWindow {
     bytes: u64,
     /// The base latency. `probed` is when it was measured.
-    alone: Option<Duration>,
+    base_latency: Option<Duration>,
     probed: Mono,
     /// The duration of the disk's last flush. The data that a flush covers stays in flight until it completes.
     flush: Duration,
@@ -56,14 +56,14 @@ pub(super) struct ResyncWindow {
     /// The current window during application I/O: its start time and the bytes not yet requested.
     turn: Option<(Mono, u64)>,
     /// The end of the pause in which only applications do I/O.
-    rests: Option<Mono>,
+    pause_end: Option<Mono>,
     /// When to poll again if no reply arrives first.
     due: Option<Mono>,
 }
 
 /// The competing I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CompetingIo {
+pub enum CompetingIo {
     Nobody,
     /// Applications on either node. The resync or verify still maintains this rate.
     Users {
@@ -73,15 +73,15 @@ pub(super) enum CompetingIo {
 
 impl Default for ResyncWindow {
     fn default() -> Self {
-        let (alone, turn, rests, due) = (None, None, None, None);
+        let (base_latency, turn, pause_end, due) = (None, None, None, None);
         ResyncWindow {
             bytes: WINDOW_INITIAL,
-            alone,
+            base_latency,
             flush: Duration::ZERO,
             probed: Mono::ZERO,
             is_probing: false,
             turn,
-            rests,
+            pause_end,
             due,
         }
     }
@@ -94,18 +94,18 @@ impl ResyncWindow {
     }
 
     /// Clears the expired deadline. A caller that wants to continue polls again.
-    pub fn is_up(&mut self) {
+    pub fn clear_deadline(&mut self) {
         self.due = None;
     }
 
     /// The maximum size of the next request, or `None` if the `open` bytes in flight are enough.
-    pub fn next(&mut self, now: Mono, others: CompetingIo, open: u64) -> Option<u64> {
-        let most = if others == CompetingIo::Nobody { REQUEST_MAX } else { BUSY_REQUEST_MAX };
+    pub fn next(&mut self, now: Mono, competing: CompetingIo, open: u64) -> Option<u64> {
+        let most = if competing == CompetingIo::Nobody { REQUEST_MAX } else { BUSY_REQUEST_MAX };
         let part = 1 << (self.bytes / REQUESTS_PER_WINDOW).clamp(WINDOW_MIN, most).ilog2();
-        match others {
+        match competing {
             CompetingIo::Nobody => {
-                (self.turn, self.rests, self.due) = (None, None, None);
-                let is_due = self.alone.is_none() || now.since(self.probed) >= IDLE_PROBE_INTERVAL;
+                (self.turn, self.pause_end, self.due) = (None, None, None);
+                let is_due = self.base_latency.is_none() || now.since(self.probed) >= IDLE_PROBE_INTERVAL;
                 if open == 0 {
                     self.is_probing = is_due;
                     return Some(if is_due { WINDOW_MIN } else { part });
@@ -129,13 +129,13 @@ impl ResyncWindow {
         if let Some((began, _)) = self.turn.take() {
             let took = now.since(began);
             let most = Duration::from_micros(self.bytes.saturating_mul(1_000_000) / least.max(1));
-            self.rests = Some(now + (took * BUSY_PAUSE_FACTOR).min(most.saturating_sub(took)));
+            self.pause_end = Some(now + (took * BUSY_PAUSE_FACTOR).min(most.saturating_sub(took)));
         }
-        self.due = self.rests.filter(|until| now < *until);
+        self.due = self.pause_end.filter(|until| now < *until);
         if self.due.is_some() {
             return None;
         }
-        self.rests = None;
+        self.pause_end = None;
         self.is_probing = true;
         self.turn = Some((now, self.bytes.saturating_sub(WINDOW_MIN)));
         Some(WINDOW_MIN)
@@ -147,43 +147,55 @@ impl ResyncWindow {
     }
 
     /// Adjusts the window after the reply to a request of `bytes`, whose latency was `took`.
-    pub fn answered(&mut self, now: Mono, others: CompetingIo, bytes: u64, took: Duration, bytes_max: u64) {
+    pub fn answered(
+        &mut self,
+        now: Mono,
+        competing: CompetingIo,
+        bytes: u64,
+        took: Duration,
+        bytes_max: u64,
+    ) {
         if std::mem::take(&mut self.is_probing) {
-            (self.alone, self.probed) = (Some(took), now);
+            (self.base_latency, self.probed) = (Some(took), now);
         }
-        let alone = self.alone.unwrap_or(took);
-        let (queue, least) = match others {
+        let base_latency = self.base_latency.unwrap_or(took);
+        let (queue, least) = match competing {
             CompetingIo::Nobody if took < QUEUE_DELAY_MAX && self.bytes >= WINDOW_CACHED => {
-                (((alone + self.flush) * QUEUE_DELAY_FACTOR).min(QUEUE_DELAY_MAX), WINDOW_CACHED)
+                (((base_latency + self.flush) * QUEUE_DELAY_FACTOR).min(QUEUE_DELAY_MAX), WINDOW_CACHED)
             }
             CompetingIo::Nobody => (QUEUE_DELAY_MAX, 0),
             CompetingIo::Users { bytes_per_second } => {
                 let least = took.as_micros().saturating_mul(bytes_per_second.into()) / 1_000_000;
                 (
-                    (alone / QUEUE_DELAY_DIVISOR).clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX),
+                    (base_latency / QUEUE_DELAY_DIVISOR).clamp(QUEUE_DELAY_MIN, QUEUE_DELAY_MAX),
                     u64::try_from(least).unwrap_or(u64::MAX),
                 )
             }
         };
         let took = (took.as_nanos() as u64).max(1);
-        let wanted = ((alone + queue).as_nanos() as u64).clamp(took / 2, took.saturating_mul(2));
+        let wanted = ((base_latency + queue).as_nanos() as u64).clamp(took / 2, took.saturating_mul(2));
         let change = u128::from(bytes) * u128::from(wanted) / u128::from(took);
         let grown = (self.bytes + u64::try_from(change).unwrap_or(u64::MAX)).saturating_sub(bytes);
         self.bytes = grown.max(least).max(WINDOW_MIN).min(bytes_max.max(WINDOW_MIN));
     }
 }
 
-impl ReplicatedVolume {
-    /// Records an application request on either node.
-    pub(super) fn record_application_io(&mut self, now: Mono) {
-        self.last_application_io = Some(now);
+/// Tracks whether applications on either node are using the device.
+#[derive(Debug, Default)]
+pub struct ApplicationLoad {
+    last_request: Option<Mono>,
+}
+
+impl ApplicationLoad {
+    pub fn record_request(&mut self, now: Mono) {
+        self.last_request = Some(now);
     }
 
-    /// The I/O to which a resync or verify must yield.
-    pub(super) fn others(&self, now: Mono) -> CompetingIo {
-        match self.config.resync_min_bytes_per_second {
+    /// The I/O to which a resync or verify must yield. Without a minimum rate, it never yields.
+    pub fn competing_io(&self, now: Mono, min_bytes_per_second: Option<u64>) -> CompetingIo {
+        match min_bytes_per_second {
             Some(bytes_per_second)
-                if self.last_application_io.is_some_and(|last| now.since(last) < IDLE_THRESHOLD) =>
+                if self.last_request.is_some_and(|last| now.since(last) < IDLE_THRESHOLD) =>
             {
                 CompetingIo::Users { bytes_per_second }
             }
@@ -201,7 +213,7 @@ mod tests {
     const MAX: u64 = 16 << 20;
 
     /// A path with a bandwidth and a fixed latency.
-    struct Way {
+    struct SimulatedPath {
         bytes_per_second: u64,
         delay: Duration,
     }
@@ -209,29 +221,29 @@ mod tests {
     /// Keeps the window full for `time`. Returns the rate and the final queueing delay.
     fn run(
         window: &mut ResyncWindow,
-        way: &Way,
-        others: CompetingIo,
+        way: &SimulatedPath,
+        competing: CompetingIo,
         from: Mono,
         time: Duration,
     ) -> (u64, Duration) {
         let (mut now, mut free, mut open, mut done) = (from, from, 0, 0);
-        let mut under_way: VecDeque<(Mono, Mono, u64)> = VecDeque::new();
+        let mut in_flight: VecDeque<(Mono, Mono, u64)> = VecDeque::new();
         let mut queue = Duration::ZERO;
         while now < from + time {
-            while let Some(bytes) = window.next(now, others, open) {
+            while let Some(bytes) = window.next(now, competing, open) {
                 queue = free.since(now);
                 free = free.max(now) + Duration::from_nanos(bytes * 1_000_000_000 / way.bytes_per_second);
-                under_way.push_back((free + way.delay, now, bytes));
+                in_flight.push_back((free + way.delay, now, bytes));
                 open += bytes;
             }
-            let Some((at, asked, bytes)) = under_way.pop_front() else {
+            let Some((at, asked, bytes)) = in_flight.pop_front() else {
                 now = window.due().unwrap();
                 continue;
             };
             now = at;
             open -= bytes;
             done += bytes;
-            window.answered(now, others, bytes, now.since(asked), MAX);
+            window.answered(now, competing, bytes, now.since(asked), MAX);
         }
         (done * 1_000_000 / time.as_micros() as u64, queue)
     }
@@ -247,7 +259,7 @@ mod tests {
             (10 << 20, Duration::from_millis(150)),
         ];
         for (bytes_per_second, delay) in ways {
-            let (way, mut window) = (Way { bytes_per_second, delay }, ResyncWindow::default());
+            let (way, mut window) = (SimulatedPath { bytes_per_second, delay }, ResyncWindow::default());
             let start = Mono::from_nanos(1_000_000_000);
             let time = Duration::from_secs(30);
             let (speed, queue) = run(&mut window, &way, CompetingIo::Nobody, start, time);
@@ -264,7 +276,7 @@ mod tests {
 
     #[test]
     fn fast_link_uses_small_window_unless_flushes_are_slow() {
-        let way = Way { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
+        let way = SimulatedPath { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
         for (flush, wanted) in [(Duration::ZERO, WINDOW_CACHED), (Duration::from_millis(5), MAX)] {
             let mut window = ResyncWindow::default();
             window.flushed(flush);

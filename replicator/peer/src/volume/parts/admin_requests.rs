@@ -1,0 +1,58 @@
+//! Administrative requests that have not been answered yet.
+
+use std::ops::Range;
+
+use replicator_wire::state::StateChangeReply;
+use replicator_wire::{ConnectionState as Conn, StateChange};
+
+/// A state change that was requested from the peer.
+#[derive(Clone, Debug, Default)]
+pub struct PendingStateChange {
+    pub change: StateChange,
+    /// Promote regardless of the state of this node's data.
+    pub forced: bool,
+    /// The blocks to verify.
+    pub range: Range<u64>,
+}
+
+impl PendingStateChange {
+    pub fn is_for(&self, connection: Conn) -> bool {
+        self.change.connection == Some(connection)
+    }
+
+    pub fn needs_peer(&self) -> bool {
+        self.change.connection.is_some()
+    }
+}
+
+/// The requests that wait for the peer's consent, or for their effect to be persisted.
+#[derive(Debug, Default)]
+pub struct AdminRequests {
+    /// At most one change is negotiated at a time.
+    pending_change: Option<PendingStateChange>,
+    /// Replies that are held until the superblock is on stable storage.
+    replies: Vec<Result<(), StateChangeReply>>,
+}
+
+impl AdminRequests {
+    /// Records a change that was sent to the peer.
+    pub fn await_consent(&mut self, change: PendingStateChange) {
+        self.pending_change = Some(change);
+    }
+
+    pub fn pending_change(&self) -> Option<&PendingStateChange> {
+        self.pending_change.as_ref()
+    }
+
+    pub fn take_pending_change(&mut self) -> Option<PendingStateChange> {
+        self.pending_change.take()
+    }
+
+    pub fn queue_reply(&mut self, reply: Result<(), StateChangeReply>) {
+        self.replies.push(reply);
+    }
+
+    pub fn take_replies(&mut self) -> Vec<Result<(), StateChangeReply>> {
+        std::mem::take(&mut self.replies)
+    }
+}

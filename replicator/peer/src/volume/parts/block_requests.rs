@@ -1,0 +1,38 @@
+//! This node's outstanding resync and verify requests. They are identified by their key.
+
+use std::collections::BTreeMap;
+
+use replicator_wire::Extent;
+
+/// The block requests that were sent to the peer.
+#[derive(Debug, Default)]
+pub struct BlockRequests {
+    /// Requests that a reply can belong to, by first sector.
+    by_sector: BTreeMap<u64, usize>,
+    /// Verify requests for which the peer has sent a digest, and whose blocks this node has not read yet.
+    unread: Vec<usize>,
+}
+
+impl BlockRequests {
+    pub fn insert(&mut self, first_sector: u64, key: usize) {
+        self.by_sector.insert(first_sector, key);
+    }
+
+    pub fn remove(&mut self, first_sector: u64) {
+        self.by_sector.remove(&first_sector);
+    }
+
+    /// The request that starts where a reply does.
+    pub fn find(&self, reply: Extent) -> Option<usize> {
+        self.by_sector.get(&reply.sector().get()).copied()
+    }
+
+    /// Queues a verify request for its local read.
+    pub fn queue_read(&mut self, key: usize) {
+        self.unread.push(key);
+    }
+
+    pub fn take_unread(&mut self) -> Vec<usize> {
+        std::mem::take(&mut self.unread)
+    }
+}

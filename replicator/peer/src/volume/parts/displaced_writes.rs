@@ -1,0 +1,53 @@
+//! Displaced writes: writes that had started and must restart, because a disk or the peer was lost before they completed.
+//!
+//! A displaced write holds no range lock, because whatever it waits for may need the range. Applications may have read its data
+//! already, so no newer request to the same blocks may overtake it. Such requests wait here, with neither a range lock nor an
+//! activity log extent.
+
+use std::ops::Range;
+
+/// The displaced writes, and the requests that wait for them.
+#[derive(Debug, Default)]
+pub struct DisplacedWrites {
+    writes: Vec<(usize, Range<u64>)>,
+    /// Reads and writes that are queued behind a displaced write.
+    behind: Vec<usize>,
+    /// Some of the queued requests may be able to proceed.
+    has_moved: bool,
+}
+
+impl DisplacedWrites {
+    /// Records a write that has released its range.
+    pub fn add(&mut self, key: usize, sectors: &Range<u64>) {
+        if !self.writes.iter().any(|(known, _)| *known == key) {
+            self.writes.push((key, sectors.clone()));
+        }
+    }
+
+    /// Removes a write that has regained its range or has finished.
+    pub fn remove(&mut self, key: usize) {
+        let before = self.writes.len();
+        self.writes.retain(|(known, _)| *known != key);
+        self.has_moved |= self.writes.len() < before;
+    }
+
+    /// Whether a request must wait for a displaced write.
+    fn precedes(&self, key: usize, sectors: &Range<u64>) -> bool {
+        let older = self.writes.iter().take_while(|(known, _)| *known != key);
+        older.into_iter().any(|(_, held)| held.start < sectors.end && sectors.start < held.end)
+    }
+
+    /// Queues a request if an older write must go first. The caller then releases whatever the request holds.
+    pub fn queue_behind(&mut self, key: usize, sectors: &Range<u64>) -> bool {
+        let waits = self.precedes(key, sectors);
+        if waits {
+            self.behind.push(key);
+        }
+        waits
+    }
+
+    /// Takes the queued requests if a write has been removed since the last call.
+    pub fn take_unblocked(&mut self) -> Option<Vec<usize>> {
+        std::mem::take(&mut self.has_moved).then(|| std::mem::take(&mut self.behind))
+    }
+}

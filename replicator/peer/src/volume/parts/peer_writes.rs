@@ -1,0 +1,85 @@
+//! The queues in which the peer's writes wait before they reach the local disk. Writes are identified by their key.
+
+use std::collections::VecDeque;
+
+use replicator_ondisk::Bitmap;
+use replicator_ondisk::bitmap::BitmapVersion;
+
+/// Maximum amount of peer data waiting for the local disk. Beyond it, the peer's packets are not read.
+const PEER_WRITE_BYTES_MAX: u64 = 64 << 20;
+
+/// The peer's writes in flight.
+#[derive(Debug, Default)]
+pub struct PeerWriteQueues {
+    /// Writes that wait for the peer's earlier acknowledgements, in order of arrival.
+    unsequenced: VecDeque<usize>,
+    /// Writes that wait for the end of an epoch.
+    behind_epoch: Vec<usize>,
+    /// Writes that start once their bits are on stable storage. Those in `saving` are waiting for `pages`.
+    unmarked: Vec<usize>,
+    saving: Vec<usize>,
+    pages: Vec<(u32, BitmapVersion)>,
+    /// The total payload, including that of writes at the disk.
+    bytes: u64,
+}
+
+impl PeerWriteQueues {
+    /// Adds a write that has arrived.
+    pub fn add(&mut self, key: usize, data_bytes: u64) {
+        self.bytes += data_bytes;
+        self.unsequenced.push_back(key);
+    }
+
+    /// Accounts for a write that has finished or was dropped.
+    pub fn removed(&mut self, data_bytes: u64) {
+        self.bytes -= data_bytes;
+    }
+
+    /// Whether the peer writes faster than this node's disk.
+    pub fn is_full(&self) -> bool {
+        self.bytes > PEER_WRITE_BYTES_MAX
+    }
+
+    pub fn first_unsequenced(&self) -> Option<usize> {
+        self.unsequenced.front().copied()
+    }
+
+    pub fn pop_unsequenced(&mut self) {
+        self.unsequenced.pop_front();
+    }
+
+    pub fn wait_for_epoch(&mut self, key: usize) {
+        self.behind_epoch.push(key);
+    }
+
+    pub fn take_epoch_waiters(&mut self) -> Vec<usize> {
+        std::mem::take(&mut self.behind_epoch)
+    }
+
+    pub fn wait_for_bitmap(&mut self, key: usize) {
+        self.unmarked.push(key);
+    }
+
+    /// Tracks the pages that are being saved, and starts saving for the next batch of writes once their bits are set.
+    pub fn save_marks(&mut self, bitmap: &mut Bitmap, are_bits_set: bool) {
+        self.pages.retain(|&(page, version)| !bitmap.is_saved(page, version));
+        if self.saving.is_empty() && !self.unmarked.is_empty() && are_bits_set {
+            (self.saving, self.pages) =
+                (std::mem::take(&mut self.unmarked), bitmap.save_pages_with_set_bits());
+        }
+    }
+
+    /// Takes the batch of writes whose bits are on stable storage, or never will be because the disk is gone.
+    pub fn take_marked(&mut self, has_disk: bool) -> Option<Vec<usize>> {
+        if self.saving.is_empty() || !self.pages.is_empty() && has_disk {
+            return None;
+        }
+        self.pages.clear();
+        Some(std::mem::take(&mut self.saving))
+    }
+
+    /// Empties the queues. Each write's payload still counts until the write is removed.
+    pub fn connection_lost(&mut self) {
+        *self = PeerWriteQueues { bytes: self.bytes, ..PeerWriteQueues::default() };
+    }
+}

@@ -1,0 +1,45 @@
+//! The state of a former primary that is to be promoted again after its daemon restarts.
+
+use base::Mono;
+
+/// Whether a node is returning as primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PrimaryReturn {
+    #[default]
+    No,
+    /// The node is leaving briefly.
+    Leaving,
+    /// Promote as soon as that is safe, but not before this time unless the peer connects.
+    Due(Mono),
+    /// The promotion was refused in the current state.
+    Refused,
+}
+
+impl PrimaryReturn {
+    /// Whether the peer must not take over, because this node's applications are only waiting.
+    pub fn retains_role(self) -> bool {
+        matches!(self, PrimaryReturn::Leaving | PrimaryReturn::Due(_))
+    }
+
+    /// Retries a refused promotion, because the peer's state has changed.
+    pub fn retry(&mut self) {
+        if *self == PrimaryReturn::Refused {
+            *self = PrimaryReturn::Due(Mono::ZERO);
+        }
+    }
+
+    /// When the wait for an absent peer expires.
+    pub fn deadline(self) -> Option<Mono> {
+        match self {
+            PrimaryReturn::Due(due) if due > Mono::ZERO => Some(due),
+            _ => None,
+        }
+    }
+
+    /// Expires the wait for the peer.
+    pub fn tick(&mut self, now: Mono) {
+        if self.deadline().is_some_and(|due| due <= now) {
+            *self = PrimaryReturn::Due(Mono::ZERO);
+        }
+    }
+}

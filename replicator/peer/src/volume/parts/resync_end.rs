@@ -1,0 +1,102 @@
+//! How both nodes agree that a resync has ended.
+//!
+//! The target reports its new state, and the source confirms that once the end is on its stable storage. Until then the source
+//! could continue alone, so the target's data may not be read. DRBD sends no confirmation.
+
+use replicator_wire::{DiskState, ReplicaState};
+
+/// How many ping replies are followed by a state packet. The first reply may belong to an earlier ping.
+const STATE_REPEATS: u8 = 2;
+
+/// The source's confirmation, as the target sees it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Confirmation {
+    #[default]
+    None,
+    /// The resync has finished here, but the source has not confirmed that.
+    Awaited,
+    /// The source considers this disk up to date, possibly before this node has finished.
+    Received,
+}
+
+/// The state of the agreement, for both roles.
+#[derive(Debug, Default)]
+pub struct ResyncEnd {
+    confirmation: Confirmation,
+    /// How many more times the target repeats its state, because a DRBD source may have missed the end.
+    state_repeats: u8,
+    /// The target has reported that it has everything.
+    is_target_done: bool,
+    /// This node, as the source, has yet to send its confirmation.
+    must_confirm: bool,
+}
+
+impl ResyncEnd {
+    // The target.
+
+    /// Discards a confirmation that belongs to an earlier resync.
+    pub fn target_started(&mut self) {
+        if self.confirmation == Confirmation::Received {
+            self.confirmation = Confirmation::None;
+        }
+    }
+
+    pub fn target_finished(&mut self, is_drbd_peer: bool) {
+        if self.confirmation != Confirmation::Received {
+            self.confirmation = if is_drbd_peer { Confirmation::None } else { Confirmation::Awaited };
+        }
+        if is_drbd_peer {
+            self.state_repeats = STATE_REPEATS;
+        }
+    }
+
+    pub fn peer_state_received(&mut self, peer: &ReplicaState) {
+        self.confirmation = match self.confirmation {
+            _ if peer.peer_disk == DiskState::UpToDate => Confirmation::Received,
+            // A diskless source cannot continue alone.
+            Confirmation::Awaited if peer.disk >= DiskState::Inconsistent => Confirmation::Awaited,
+            _ => Confirmation::None,
+        };
+    }
+
+    pub fn awaits_confirmation(&self) -> bool {
+        self.confirmation == Confirmation::Awaited
+    }
+
+    /// Returns whether the caller must repeat its state after a ping reply.
+    pub fn take_state_repeat(&mut self) -> bool {
+        let repeats = self.state_repeats > 0;
+        self.state_repeats -= u8::from(repeats);
+        repeats
+    }
+
+    // The source.
+
+    /// Records the target's report that it has everything, which this node's bitmap does not show yet.
+    pub fn target_reported(&mut self) {
+        self.is_target_done = true;
+    }
+
+    pub fn has_target_report(&self) -> bool {
+        self.is_target_done
+    }
+
+    /// Consumes the target's report. Returns whether there was one.
+    pub fn take_target_report(&mut self) -> bool {
+        std::mem::take(&mut self.is_target_done)
+    }
+
+    pub fn source_finished(&mut self, is_drbd_peer: bool) {
+        self.must_confirm = !is_drbd_peer;
+    }
+
+    /// Returns whether the caller must send the confirmation now.
+    pub fn take_due_confirmation(&mut self) -> bool {
+        std::mem::take(&mut self.must_confirm)
+    }
+
+    /// Resets the state. Returns whether this node was still waiting for a confirmation.
+    pub fn connection_lost(&mut self) -> bool {
+        std::mem::take(self).awaits_confirmation()
+    }
+}

@@ -1,0 +1,174 @@
+//! The sizes of both disks and of the device, and the limit on them.
+
+use replicator_wire::Role;
+use replicator_wire::packet::{Sizes, SizesFlags};
+
+use crate::api::DiskAttachment;
+use crate::sync_decision::ResyncDirection;
+
+/// The known sizes in sectors. 0 means diskless or not reported.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KnownSizes {
+    /// The capacity of the local disk.
+    capacity: u64,
+    /// The size limit that an administrator set on either node, or 0 for none.
+    limit: u64,
+    /// The capacity of the peer's disk.
+    peer: u64,
+    device: u64,
+    /// The size of the existing data on either node. A limit never goes below it.
+    data: u64,
+    /// The disk size and limit last reported to the peer.
+    reported: (u64, u64),
+    /// The new space is assumed to be identical on both nodes.
+    is_clean: bool,
+    /// The peer reported new sizes, which apply once the nodes are connected and not resyncing.
+    has_peer_update: bool,
+    /// One node grew without the other, so the new space must be resynced.
+    uneven: Option<GrownNode>,
+}
+
+/// The node that grew alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GrownNode {
+    This,
+    Peer,
+}
+
+impl KnownSizes {
+    pub fn device(&self) -> u64 {
+        self.device
+    }
+
+    pub fn connection_lost(&mut self) {
+        *self = KnownSizes {
+            capacity: self.capacity,
+            limit: self.limit,
+            device: self.device,
+            ..KnownSizes::default()
+        };
+    }
+
+    /// Records an attached disk, and returns the device's size for now.
+    pub fn attached(&mut self, attachment: &DiskAttachment, limit: u64) -> u64 {
+        (self.capacity, self.limit) = (attachment.data_sectors, limit);
+        let agreed = attachment.superblock.size_sectors;
+        if self.device == 0 || agreed > 0 {
+            self.device =
+                if agreed == 0 { min_limit(self.capacity, limit) } else { agreed.min(self.capacity) };
+        }
+        self.device
+    }
+
+    /// The resync direction if one node grew alone and nothing else differs. The source is the primary, or else the node that
+    /// grew.
+    pub fn growth_resync_direction(&mut self, own: Role, peer: Role) -> Option<ResyncDirection> {
+        let grown = self.uneven.take()?;
+        let is_source = match (own, peer) {
+            (Role::Primary, Role::Secondary) => true,
+            (Role::Secondary, Role::Primary) => false,
+            _ => grown == GrownNode::This,
+        };
+        Some(if is_source { ResyncDirection::Source } else { ResyncDirection::Target })
+    }
+
+    pub fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    pub fn peer(&self) -> u64 {
+        self.peer
+    }
+
+    /// Whether the new space is assumed to be identical on both nodes.
+    pub fn is_growth_clean(&self) -> bool {
+        self.is_clean
+    }
+
+    /// Records an administrator's assertion that the new space is identical on both disks.
+    pub fn assume_growth_clean(&mut self) {
+        self.is_clean = true;
+    }
+
+    pub fn set_device(&mut self, sectors: u64) {
+        self.device = sectors;
+    }
+
+    /// Applies an administrator's size limit.
+    pub fn set_limit(&mut self, sectors: u64) {
+        // Report the sizes again. The peer then rechecks its disk, which may have grown since the last report.
+        (self.limit, self.reported) = (sectors, (0, 0));
+    }
+
+    /// Returns the disk size to report to the peer, and remembers it.
+    pub fn report(&mut self, has_data: bool, may_grow: bool) -> u64 {
+        if has_data {
+            self.data = self.data.max(self.device);
+        }
+        let disk = if may_grow { self.own() } else { self.own().min(self.device) };
+        self.reported = (disk, self.limit);
+        disk
+    }
+
+    /// Whether the local disk has space beyond the device that the peer does not know of.
+    pub fn has_unreported_growth(&self) -> bool {
+        self.reported != (self.own(), self.limit) && self.own() > self.device
+    }
+
+    /// Records the peer's sizes. `peer_device` is the size of its data, or 0. Returns whether the limit has changed.
+    pub fn peer_reported(
+        &mut self,
+        sizes: &Sizes,
+        peer_device: u64,
+        in_handshake: bool,
+        has_data: bool,
+    ) -> bool {
+        // A peer that has not grown yet reports only its current size, and will follow the node that has data.
+        let follows = in_handshake && has_data && peer_device > 0 && peer_device < self.device;
+        self.peer = if follows { self.device } else { sizes.disk.get() };
+        self.data = self.data.max(peer_device);
+        self.is_clean |= sizes.flags.has(SizesFlags::NO_RESYNC);
+        // During the handshake, the smaller limit applies. Once connected, the latest one does.
+        let (old_limit, peer_limit) = (self.limit, sizes.user.get());
+        self.limit = if in_handshake { min_limit(old_limit, peer_limit) } else { peer_limit };
+        self.limit != old_limit
+    }
+
+    /// Schedules a check for growth, because the peer's sizes were accepted.
+    pub fn queue_peer_update(&mut self) {
+        self.has_peer_update = true;
+    }
+
+    pub fn take_peer_update(&mut self) -> bool {
+        std::mem::take(&mut self.has_peer_update)
+    }
+
+    pub fn is_peer_disk_larger(&self) -> bool {
+        self.peer > self.capacity && self.capacity > 0
+    }
+
+    /// Records that one node grew without the other.
+    pub fn record_uneven_growth(&mut self, grown: GrownNode) {
+        self.uneven = Some(grown);
+    }
+
+    fn within_limit(&self, sectors: u64) -> u64 {
+        if self.limit == 0 { sectors } else { sectors.min(self.limit.max(self.data)) }
+    }
+
+    /// The local disk's usable size.
+    pub fn own(&self) -> u64 {
+        self.within_limit(self.capacity)
+    }
+
+    /// The usable size of the smaller disk.
+    pub fn both(&self) -> Option<u64> {
+        let smaller = [self.capacity, self.peer].into_iter().filter(|n| *n > 0).min();
+        smaller.map(|sectors| self.within_limit(sectors))
+    }
+}
+
+/// The smaller of two limits. 0 means no limit.
+fn min_limit(a: u64, b: u64) -> u64 {
+    if a == 0 || b == 0 { a.max(b) } else { a.min(b) }
+}

@@ -1,0 +1,124 @@
+//! The completed writes that still hold their activity log extents, in the order of completion.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use replicator_ondisk::AttachedMetadata;
+
+use crate::epochs::WriteEpoch;
+use crate::link::LinkState;
+
+/// The number of unflushed writes that triggers a flush.
+const UNFLUSHED_WRITES_MAX: usize = 4096;
+
+#[derive(Debug)]
+struct UnflushedWrite {
+    blocks: Range<u64>,
+    /// The peer may lose the write until this epoch is durable there.
+    epoch: Option<WriteEpoch>,
+    /// The write's position in the order of completion.
+    number: u64,
+}
+
+/// The completed writes that are not yet durable on both nodes.
+#[derive(Debug, Default)]
+pub struct UnflushedWrites {
+    writes: VecDeque<UnflushedWrite>,
+    /// The number of completed writes. `durable` counts those that are durable on the local disk.
+    completed: u64,
+    durable: u64,
+    is_flushing: bool,
+    /// Something is waiting for the whole list to drain.
+    must_drain: bool,
+}
+
+/// An internal flush.
+#[derive(Debug)]
+pub struct InternalFlush {
+    covers: u64,
+}
+
+impl UnflushedWrites {
+    /// The number of completed writes that a flush starting now would cover.
+    pub fn covers(&self) -> u64 {
+        self.completed
+    }
+
+    /// Whether the first `count` completed writes have all left the list.
+    pub fn has_retired(&self, count: u64) -> bool {
+        self.writes.front().is_none_or(|write| write.number > count)
+    }
+
+    /// Records a finished flush that covered this many completed writes.
+    pub fn flushed(&mut self, covers: u64) {
+        self.durable = self.durable.max(covers);
+    }
+
+    /// Adds a completed write. It is already durable here unless the disk has a volatile cache.
+    pub fn push(&mut self, blocks: Range<u64>, epoch: Option<WriteEpoch>, volatile_cache: bool) {
+        self.completed += 1;
+        if !volatile_cache {
+            self.durable = self.completed;
+        }
+        self.writes.push_back(UnflushedWrite { blocks, epoch, number: self.completed });
+    }
+
+    /// Requests that all writes leave the list as soon as possible.
+    pub fn request_drain(&mut self) {
+        self.must_drain = true;
+    }
+
+    /// Removes the oldest write if it is durable on both nodes, and returns its blocks.
+    pub fn pop_durable(&mut self, link: Option<&LinkState>) -> Option<Range<u64>> {
+        let first = self.writes.front()?;
+        let is_on_peer = first.epoch.is_none_or(|epoch| link.is_some_and(|l| l.sent.is_durable(epoch)));
+        if first.number > self.durable || !is_on_peer {
+            return None;
+        }
+        self.writes.pop_front().map(|write| write.blocks)
+    }
+
+    /// Starts a flush if something is waiting for one and none is in flight. A drain request ends when the list is empty.
+    pub fn begin_flush(&mut self, has_log_waiters: bool, has_disk: bool) -> Option<InternalFlush> {
+        let Some(last) = self.writes.back() else {
+            self.must_drain = false;
+            return None;
+        };
+        let is_wanted = self.must_drain || has_log_waiters || self.writes.len() >= UNFLUSHED_WRITES_MAX;
+        if !is_wanted || last.number <= self.durable || self.is_flushing || !has_disk {
+            return None;
+        }
+        self.is_flushing = true;
+        Some(InternalFlush { covers: self.completed })
+    }
+
+    pub fn end_flush(&mut self, flush: &InternalFlush, ok: bool) {
+        self.is_flushing = false;
+        if ok {
+            self.flushed(flush.covers);
+        }
+    }
+
+    /// Stops waiting for the peer, and marks the writes that are not durable there as out of sync. Returns whether there were any.
+    pub fn mark_out_of_sync(&mut self, link: &LinkState, metadata: &mut AttachedMetadata) -> bool {
+        let mut has_marked = false;
+        for write in &mut self.writes {
+            let Some(epoch) = write.epoch.take() else { continue };
+            if !link.sent.is_durable(epoch) {
+                // The page is in memory, because the activity log still has the extent.
+                has_marked |= metadata.set(write.blocks.clone()).is_ok();
+            }
+        }
+        has_marked
+    }
+
+    /// Releases all extents, because the disk has been flushed and is being detached.
+    pub fn release_extents(&mut self, metadata: &mut AttachedMetadata) {
+        self.writes.drain(..).for_each(|write| metadata.end(&write.blocks));
+    }
+
+    /// Drops the list, because the disk and its activity log are gone.
+    pub fn discard(&mut self) {
+        *self = UnflushedWrites::default();
+    }
+}
