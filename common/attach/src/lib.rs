@@ -2,11 +2,14 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+pub mod api;
 mod attacher;
+mod device_names;
 mod errno;
 mod fuse;
 pub mod helper;
 mod links;
+mod manager;
 mod namespace;
 mod nbd;
 mod probe;
@@ -25,7 +28,9 @@ use block::BlockDevice;
 use reactor::ReactorThread;
 use serde::{Deserialize, Serialize};
 
+pub use device_names::{names_of, registered_name};
 pub use links::DiskLinks;
+pub use manager::{AttachmentError, AttachmentManager, ForceDetachError};
 #[cfg(feature = "fuzzing")]
 pub use nbd::fuzz_nbd;
 pub use probe::shell_word;

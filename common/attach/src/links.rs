@@ -81,7 +81,7 @@ impl DiskLinks {
                 }
             }
         };
-        std::thread::Builder::new().name("attach-links".into()).spawn(body)?;
+        task::detach("attach-links", body)?;
         Ok(links)
     }
 

@@ -47,7 +47,7 @@ fn other_namespaces() -> Option<Vec<PathBuf>> {
 /// Returns the IDs of the attachments in `dir` that are mounted only in a namespace in which this is the last process.
 pub fn orphaned(dir: &Path) -> Vec<String> {
     let Some(others) = other_namespaces() else { return Vec::new() };
-    let own = service::mounts::all().unwrap_or_default();
+    let own = usage::own_mounts();
     let is_orphaned = |device: &Path| {
         let points = usage::places(device);
         let numbers: Vec<_> =

@@ -41,7 +41,7 @@ impl ResizeThread {
                 }
             }
         };
-        std::thread::Builder::new().name("attach-resize".into()).spawn(body)?;
+        task::detach("attach-resize", body)?;
         Ok(ResizeThread(queue))
     }
 

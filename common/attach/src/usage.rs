@@ -54,7 +54,7 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
         by_path.extend(parts.0.values().map(|path| (path.as_path(), index)));
     }
     let mut usages: Vec<Option<DeviceUsage>> = vec![None; devices.len()];
-    for mount in service::mounts::all().unwrap_or_default() {
+    for mount in own_mounts() {
         let number = format!("{}:{}", mount.number.0, mount.number.1);
         if let Some(index) = by_number.get(number.as_str()).or_else(|| by_path.get(Path::new(&mount.source)))
         {
@@ -77,6 +77,13 @@ pub fn of_all(devices: &[PathBuf]) -> Vec<Option<DeviceUsage>> {
         }
     }
     usages
+}
+
+/// This process's mounts, or none if the mount table cannot be read.
+pub(crate) fn own_mounts() -> Vec<service::mounts::MountEntry> {
+    service::mounts::all()
+        .inspect_err(|e| tracing::warn!("cannot read the mount table: {e}"))
+        .unwrap_or_default()
 }
 
 /// Returns the mount points of `device` and its partitions.
@@ -105,7 +112,7 @@ impl PartitionPaths {
 }
 
 fn mounts(parts: &PartitionPaths) -> impl Iterator<Item = PathBuf> {
-    service::mounts::all().unwrap_or_default().into_iter().filter_map(|place| {
+    own_mounts().into_iter().filter_map(|place| {
         let (major, minor) = place.number;
         let ours = parts.0.contains_key(&format!("{major}:{minor}"))
             || parts.0.values().any(|part| *part == place.source);

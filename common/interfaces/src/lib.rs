@@ -9,4 +9,4 @@ mod sys;
 
 pub use announcer::Announcer;
 pub use route::{Neighbour, Route};
-pub use rtnetlink::{Address, INFINITE_LIFETIME, Link, RtnetlinkSocket, bits, ip_of, octets, u32_at};
+pub use rtnetlink::{Address, INFINITE_LIFETIME, Link, RtnetlinkSocket, bits, ip_of, octets};

@@ -3,9 +3,10 @@
 use std::io;
 use std::net::IpAddr;
 
+use base::bytes::ne32;
 use netlink::{Attributes, Message, flag};
 
-use crate::rtnetlink::{ip_of, u32_at};
+use crate::rtnetlink::ip_of;
 use crate::{RtnetlinkSocket, bits, octets};
 
 /// The size of both `struct rtmsg` and `struct ndmsg`.
@@ -57,7 +58,7 @@ impl Neighbour {
         let state = u16::from_ne_bytes(*state);
         let mac = fields.get(NDA_LLADDR).filter(|_| state & NUD_VALID != 0);
         Some(Neighbour {
-            link: u32_at(&message.body, 4)?,
+            link: ne32(&message.body, 4)?,
             ip: ip_of(fields.get(NDA_DST)?)?,
             mac: mac.and_then(|mac| mac.try_into().ok()),
             is_confirmed: state & NUD_CONFIRMED != 0,

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 
+use base::bytes::ne32;
 use netlink::{Attributes, Message, Protocol, Socket, flag};
 
 /// The sizes of `struct ifinfomsg` and `struct ifaddrmsg`.
@@ -75,17 +76,12 @@ pub fn ip_of(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or(<[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// Reads a native-endian field of a kernel struct.
-pub fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes)
-}
-
 impl Link {
     fn of(message: &Message) -> Option<Link> {
-        let (fields, flags) = (message.attributes(LINK_BYTES), u32_at(&message.body, 8)? as i32);
+        let (fields, flags) = (message.attributes(LINK_BYTES), ne32(&message.body, 8)? as i32);
         let is_ethernet = message.body[2..4] == libc::ARPHRD_ETHER.to_ne_bytes();
         Some(Link {
-            index: u32_at(&message.body, 4)?,
+            index: ne32(&message.body, 4)?,
             name: fields.text(IFLA_IFNAME)?.to_owned(),
             mac: fields.get(IFLA_ADDRESS).filter(|_| is_ethernet).and_then(|mac| mac.try_into().ok()),
             is_loopback: flags & libc::IFF_LOOPBACK != 0,
@@ -100,7 +96,7 @@ impl Address {
     fn of(message: &Message) -> Option<Address> {
         let fields = message.attributes(ADDRESS_BYTES);
         Some(Address {
-            link: u32_at(&message.body, 4)?,
+            link: ne32(&message.body, 4)?,
             ip: ip_of(fields.get(IFA_LOCAL).or(fields.get(IFA_ADDRESS))?)?,
             prefix: message.body[1],
             adds_prefix_route: fields.u32(IFA_FLAGS).unwrap_or(0) & libc::IFA_F_NOPREFIXROUTE == 0,

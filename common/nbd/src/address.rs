@@ -12,6 +12,41 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_S_MAX: u64 = 86_400;
 const SYNTAX_HINT: &str = "nbd://HOST[:PORT]/EXPORT or nbd+unix:///EXPORT?socket=PATH is right";
 
+/// Why a URI is not the address of an export.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    /// The URI has neither of the supported forms.
+    #[error("{SYNTAX_HINT}")]
+    Syntax,
+    /// This `x-timeout` parameter is out of range.
+    #[error("{0}: 1 to {TIMEOUT_S_MAX} seconds are right")]
+    Timeout(String),
+    /// This parameter is unknown.
+    #[error("{0}: the parameters are socket=PATH and x-timeout=SECONDS")]
+    UnknownParameter(String),
+    /// An `nbd+unix` URI has a host, or lacks an absolute socket path.
+    #[error("nbd+unix:///EXPORT?socket=PATH with a whole path is right")]
+    SocketPath,
+    /// TLS is not supported.
+    #[error("NBD over TLS does not exist here; {SYNTAX_HINT}")]
+    Tls,
+    /// The export's name is too long.
+    #[error("an export's name has {EXPORT_BYTES_MAX} bytes at most")]
+    ExportTooLong,
+    /// An IPv6 address lacks its closing bracket.
+    #[error("an IPv6 address stands between [ and ]")]
+    UnclosedBracket,
+    /// This host name is invalid.
+    #[error("`{0}` is no host; {SYNTAX_HINT}")]
+    Host(String),
+    /// This port is invalid.
+    #[error("`{0}` is no port; :1 to :65535 is right")]
+    Port(String),
+    /// The percent-encoding of this text is invalid.
+    #[error("{0}: two hexadecimal digits follow each %, and make UTF-8 without a zero")]
+    Encoding(String),
+}
+
 /// The address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ServerAddress {
@@ -43,10 +78,10 @@ impl fmt::Display for ServerAddress {
 }
 
 impl FromStr for ExportAddress {
-    type Err = String;
+    type Err = AddressError;
 
-    fn from_str(uri: &str) -> Result<ExportAddress, String> {
-        let (scheme, rest) = uri.split_once("://").ok_or(SYNTAX_HINT)?;
+    fn from_str(uri: &str) -> Result<ExportAddress, AddressError> {
+        let (scheme, rest) = uri.split_once("://").ok_or(AddressError::Syntax)?;
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (authority, export) = rest.split_once('/').unwrap_or((rest, ""));
         let (mut socket, mut timeout) = (None, DEFAULT_TIMEOUT);
@@ -55,10 +90,10 @@ impl FromStr for ExportAddress {
                 Some(("socket", path)) => socket = Some(decoded(path)?),
                 Some(("x-timeout", seconds)) => {
                     let seconds = seconds.parse().ok().filter(|s| (1..=TIMEOUT_S_MAX).contains(s));
-                    let wrong = || format!("{word}: 1 to {TIMEOUT_S_MAX} seconds are right");
+                    let wrong = || AddressError::Timeout(word.into());
                     timeout = Duration::from_secs(seconds.ok_or_else(wrong)?);
                 }
-                _ => return Err(format!("{word}: the parameters are socket=PATH and x-timeout=SECONDS")),
+                _ => return Err(AddressError::UnknownParameter(word.into())),
             }
         }
         let server = match (scheme, socket) {
@@ -66,39 +101,37 @@ impl FromStr for ExportAddress {
             ("nbd+unix", Some(path)) if authority.is_empty() && path.starts_with('/') => {
                 ServerAddress::Unix(path.into())
             }
-            ("nbd+unix", _) => return Err("nbd+unix:///EXPORT?socket=PATH with a whole path is right".into()),
-            ("nbds" | "nbds+unix", _) => {
-                return Err(format!("NBD over TLS does not exist here; {SYNTAX_HINT}"));
-            }
-            _ => return Err(SYNTAX_HINT.into()),
+            ("nbd+unix", _) => return Err(AddressError::SocketPath),
+            ("nbds" | "nbds+unix", _) => return Err(AddressError::Tls),
+            _ => return Err(AddressError::Syntax),
         };
         let export = decoded(export)?;
         if export.len() > EXPORT_BYTES_MAX {
-            return Err(format!("an export's name has {EXPORT_BYTES_MAX} bytes at most"));
+            return Err(AddressError::ExportTooLong);
         }
         Ok(ExportAddress { server, export, timeout })
     }
 }
 
-fn tcp(authority: &str) -> Result<ServerAddress, String> {
+fn tcp(authority: &str) -> Result<ServerAddress, AddressError> {
     let (host, port) = match authority.strip_prefix('[') {
-        Some(rest) => rest.split_once(']').ok_or("an IPv6 address stands between [ and ]")?,
+        Some(rest) => rest.split_once(']').ok_or(AddressError::UnclosedBracket)?,
         None => authority.split_at(authority.find(':').unwrap_or(authority.len())),
     };
     if host.is_empty() || !host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:".contains(c)) {
-        return Err(format!("`{host}` is no host; {SYNTAX_HINT}"));
+        return Err(AddressError::Host(host.into()));
     }
     let number = match port {
         "" => Some(PORT),
         given => given.strip_prefix(':').and_then(|number| number.parse().ok()).filter(|number| *number > 0),
     };
-    let number = number.ok_or_else(|| format!("`{port}` is no port; :1 to :65535 is right"))?;
+    let number = number.ok_or_else(|| AddressError::Port(port.into()))?;
     Ok(ServerAddress::Tcp(host.to_ascii_lowercase(), number))
 }
 
 /// Decodes percent-encoding (RFC 3986 2.1).
-fn decoded(text: &str) -> Result<String, String> {
-    let wrong = || format!("{text}: two hexadecimal digits follow each %, and make UTF-8 without a zero");
+fn decoded(text: &str) -> Result<String, AddressError> {
+    let wrong = || AddressError::Encoding(text.into());
     let (mut bytes, mut rest) = (Vec::new(), text.bytes());
     while let Some(byte) = rest.next() {
         let mut digit = || char::from(rest.next()?).to_digit(16);

@@ -1,5 +1,6 @@
 //! Drives a [`NbdClient`] with a socket and timers, as the only handler on its reactor.
 
+use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +13,7 @@ use reactor::{
 };
 
 use crate::wire::{self, NbdCommand, RequestHeader};
-use crate::{Export, ExportAddress, NbdClient, handshake};
+use crate::{ClientError, Export, ExportAddress, NbdClient, handshake};
 
 const RECEIVE_BYTES: usize = 256 << 10;
 /// The interval at which the client's timers are checked, while it has any.
@@ -23,6 +24,17 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const SLOW_REPLY_THRESHOLD: Duration = Duration::from_secs(10);
 /// The timeout for the final flush.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a connection failed or was dropped.
+#[derive(Debug, thiserror::Error)]
+enum ConnectionError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("the server ended the connection")]
+    Closed,
+}
 
 /// The status that is published to other threads.
 #[derive(Debug, Default)]
@@ -126,15 +138,16 @@ impl ConnectionDriver {
         (self.epoch, self.batch) = (self.epoch + 1, None);
     }
 
-    fn on_connection_lost(&mut self, now: Mono, why: String) {
+    fn on_connection_lost(&mut self, now: Mono, error: &ConnectionError) {
         self.hang_up();
         self.client.on_connection_lost(now);
         if !self.has_sent_disconnect {
-            self.schedule_reconnect(now, why);
+            self.schedule_reconnect(now, error);
         }
     }
 
-    fn schedule_reconnect(&mut self, now: Mono, why: String) {
+    fn schedule_reconnect(&mut self, now: Mono, error: &ConnectionError) {
+        let why = error.to_string();
         self.next_connect_at = now + RECONNECT_DELAY;
         if self.shared.condition().trouble.as_ref() != Some(&why) {
             tracing::warn!("{}: {why}; connecting again", self.shared.name);
@@ -146,25 +159,29 @@ impl ConnectionDriver {
         self.next_connect_at = Mono::NEVER;
         let (me, shared) = (self.me.clone(), Arc::clone(&self.shared));
         let body = move || {
-            let called = handshake::connect(&shared.address).map_err(|e| e.to_string());
+            let called = handshake::connect(&shared.address);
             // The message is not delivered if the device has been closed in the meantime.
             let _ = me.tell(|link| link.called(called));
         };
-        if let Err(e) = std::thread::Builder::new().name("nbd-call".into()).spawn(body) {
-            self.schedule_reconnect(now, e.to_string());
+        if let Err(e) = task::detach("nbd-call", body) {
+            self.schedule_reconnect(now, &e.into());
         }
     }
 
-    fn called(&mut self, called: Result<(OwnedFd, Export), String>) {
+    fn called(&mut self, called: io::Result<(OwnedFd, Export)>) {
         let now = clock::now();
-        match called.and_then(|(socket, export)| self.client.connected(now, &export).map(|()| socket)) {
+        let accepted = called.map_err(ConnectionError::Io).and_then(|(socket, export)| {
+            self.client.connected(now, &export)?;
+            Ok(socket)
+        });
+        match accepted {
             Ok(socket) => {
                 self.take(socket);
                 let mut condition = self.shared.condition();
                 (condition.trouble, condition.has_given_up) = (None, false);
                 tracing::info!("{}: connected again", self.shared.name);
             }
-            Err(why) => self.schedule_reconnect(now, why),
+            Err(error) => self.schedule_reconnect(now, &error),
         }
         self.publish();
     }
@@ -227,19 +244,19 @@ impl ConnectionDriver {
         }
     }
 
-    fn happened(&mut self, now: Mono, event: Event) -> Result<(), String> {
+    fn happened(&mut self, now: Mono, event: Event) -> Result<(), ConnectionError> {
         let Some(socket) = self.socket.clone() else { return Ok(()) };
         match event {
             Event::Received { token, batch, result } if token == self.epoch => {
-                let bytes = result.map_err(|e| e.to_string())?;
+                let bytes = result?;
                 if bytes == 0 {
-                    return Err("the server ended the connection".into());
+                    return Err(ConnectionError::Closed);
                 }
                 self.client.received(now, &batch.staging[..bytes])?;
                 self.ring.receive(&socket, self.token(), batch);
             }
             Event::Sent { token, mut batch, result } if token == self.epoch => {
-                batch.cut(result.map_err(|e| e.to_string())?);
+                batch.cut(result?);
                 if batch.total > 0 {
                     self.ring.send(&socket, self.token(), batch);
                 } else {
@@ -256,8 +273,8 @@ impl ConnectionDriver {
 
 impl reactor::Handler for ConnectionDriver {
     fn event(&mut self, now: Mono, event: Event) {
-        if let Err(why) = self.happened(now, event) {
-            self.on_connection_lost(now, why);
+        if let Err(error) = self.happened(now, event) {
+            self.on_connection_lost(now, &error);
         }
         self.publish();
     }
@@ -269,8 +286,8 @@ impl reactor::Handler for ConnectionDriver {
         }
         if now >= self.tick_at {
             self.tick_at = now + TICK_INTERVAL;
-            if let Err(why) = self.client.tick(now) {
-                self.on_connection_lost(now, why);
+            if let Err(error) = self.client.tick(now) {
+                self.on_connection_lost(now, &error.into());
             }
             self.is_slow = self.client.waited(now) >= SLOW_REPLY_THRESHOLD;
             let mut condition = self.shared.condition();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use block::{Features, Geometry};
 use rustix::net::sockopt::{self, Timeout};
 
-use crate::{ExportAddress, ServerAddress};
+use crate::{ClientError, ExportAddress, ServerAddress};
 
 /// The timeout for connecting to each of a host's addresses, and for the negotiation.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -90,16 +90,16 @@ impl Export {
     }
 
     /// Explains why `now` cannot replace this export, if it cannot.
-    pub(crate) fn difference(&self, now: &Export) -> Option<String> {
+    pub(crate) fn difference(&self, now: &Export) -> Option<ClientError> {
         let used = self.flags & (Export::FUA | Export::TRIM | Export::WRITE_ZEROES);
         if now.bytes != self.bytes {
-            Some(format!("the export has {} bytes now, and had {}", now.bytes, self.bytes))
+            Some(ClientError::SizeChanged { old: self.bytes, new: now.bytes })
         } else if (now.flags ^ self.flags) & (Export::READ_ONLY | Export::FLUSH) != 0
             || now.flags & used != used
         {
-            Some(format!("the export has the flags {:#x} now, and had {:#x}", now.flags, self.flags))
+            Some(ClientError::FlagsChanged { old: self.flags, new: now.flags })
         } else if now.block > self.block || now.payload < self.payload {
-            Some("the export has other block sizes now".into())
+            Some(ClientError::BlockSizesChanged)
         } else {
             None
         }

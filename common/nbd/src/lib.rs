@@ -16,6 +16,7 @@ mod change;
 mod client;
 mod connection;
 mod device;
+mod error;
 #[cfg(feature = "fuzzing")]
 mod fuzz;
 mod handshake;
@@ -23,9 +24,10 @@ mod in_doubt;
 mod unflushed;
 pub mod wire;
 
-pub use address::{ExportAddress, ServerAddress};
+pub use address::{AddressError, ExportAddress, ServerAddress};
 pub use client::NbdClient;
 pub use device::Device;
+pub use error::ClientError;
 #[cfg(feature = "fuzzing")]
 pub use fuzz::fuzz_server;
 pub use handshake::{Export, handshake};

@@ -59,7 +59,7 @@ impl Device {
         })?;
         let (served, home, is_closed) =
             (Arc::clone(&device.served), device.home.clone(), Arc::clone(&device.is_closed));
-        std::thread::Builder::new().name("rbd-keeper".into()).spawn(move || {
+        task::detach("rbd-keeper", move || {
             track_image_size(&image, &served, &calls, &is_closed);
             home.join();
             drop(image);

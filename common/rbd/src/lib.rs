@@ -16,5 +16,5 @@ mod device;
 mod driver;
 mod sys;
 
-pub use address::ImageAddress;
+pub use address::{AddressError, ImageAddress};
 pub use device::Device;

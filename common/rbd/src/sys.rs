@@ -73,13 +73,13 @@ functions! {
 
 /// Loads librbd, and with it librados, on which it depends. A failure is not cached, so a library that is installed later is
 /// found.
-fn functions() -> Result<&'static Functions, String> {
+fn functions() -> io::Result<&'static Functions> {
     static LIBRARY: OnceLock<Library> = OnceLock::new();
     static FUNCTIONS: OnceLock<Functions> = OnceLock::new();
     if let Some(functions) = FUNCTIONS.get() {
         return Ok(functions);
     }
-    let absent = |e| format!("{e}; the package librbd1 of Ceph 16 or later is needed");
+    let absent = |e| io::Error::other(format!("{e}; the package librbd1 of Ceph 16 or later is needed"));
     // SAFETY: loading runs the library's constructors, as in any program that links it.
     let library = unsafe { Library::new("librbd.so.1") }.map_err(absent)?;
     let functions = Functions::of(LIBRARY.get_or_init(|| library)).map_err(absent)?;
@@ -150,7 +150,7 @@ extern "C" fn on_image_update(watcher: *mut c_void) {
 impl Image {
     /// Opens the image. `watcher` is called when its size may have changed.
     pub fn open(address: &ImageAddress, watcher: UpdateCallback) -> io::Result<Image> {
-        let f = functions().map_err(io::Error::other)?;
+        let f = functions()?;
         let mut it = Image { f, cluster: null_mut(), pool: null_mut(), image: null_mut(), watch: None };
         it.connect(address)?;
         let ImageAddress { pool, namespace, image, snapshot, .. } = address;

@@ -156,8 +156,9 @@ impl BlockDevice for RemoteDisk {
             drop(BlockingDevice::open(disk).map(|disk| disk.flush()));
             drop(ends);
         };
-        if std::thread::Builder::new().name("flush".into()).spawn(body).is_ok() {
-            let _ = ended.recv_timeout(limit);
+        match task::detach("flush", body) {
+            Ok(()) => _ = ended.recv_timeout(limit),
+            Err(e) => tracing::warn!("cannot start a thread to flush {}: {e}", self.name()),
         }
     }
 

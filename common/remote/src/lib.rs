@@ -11,15 +11,20 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod added;
+pub mod api;
 mod disk;
+mod error;
 mod name;
 mod table;
 
+pub use added::{AddedDisks, DiskHost, StartError};
 pub use disk::{RemoteDisk, RemoteDiskStatus};
+pub use error::{NotShareable, RemoteError, RemoteErrorReason};
 #[cfg(feature = "fuzzing")]
 pub use name::fuzz_name;
 pub use name::{check, check_shared, common_name, is_name, is_same};
-pub use table::{CLOSE_TIMEOUT, OPEN_TIMEOUT, all, close_all, find, hurry, open, wait_closed};
+pub use table::{CLOSE_TIMEOUT, OPEN_TIMEOUT, aliases, all, close_all, find, hurry, open, wait_closed};
 
-/// The control socket operation that adds a remote disk to the node daemon's devices. Its argument is the disk's name.
-pub const ADD: &str = "remote.add";
+/// TRANSITIONAL: use [`api::AddRemote`].
+pub const ADD: &str = <api::AddRemote as control::Operation>::NAME;

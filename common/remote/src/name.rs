@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::error::{NotShareable, RemoteError, RemoteErrorReason};
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RemoteAddress {
     Nbd(nbd::ExportAddress),
@@ -15,11 +17,9 @@ pub fn is_name(name: &str) -> bool {
 }
 
 /// Fails if several nodes must not write to this disk concurrently.
-pub fn check_shared(name: &str) -> Result<(), String> {
+pub fn check_shared(name: &str) -> Result<(), NotShareable> {
     match RemoteAddress::of(name) {
-        Ok(RemoteAddress::Nbd(_)) => Err(format!(
-            "{name} is an NBD export, which is for one node at a time: after a break, a node would write again what another one has overwritten"
-        )),
+        Ok(RemoteAddress::Nbd(_)) => Err(NotShareable(name.to_owned())),
         _ => Ok(()),
     }
 }
@@ -36,7 +36,7 @@ pub fn common_name(name: &str) -> Option<String> {
 }
 
 /// Validates the syntax of a name, without contacting a server.
-pub fn check(name: &str) -> Result<(), String> {
+pub fn check(name: &str) -> Result<(), RemoteError> {
     RemoteAddress::of(name).map(drop)
 }
 
@@ -55,14 +55,20 @@ pub fn fuzz_name(input: &[u8]) {
 }
 
 impl RemoteAddress {
-    pub fn of(name: &str) -> Result<RemoteAddress, String> {
+    pub fn of(name: &str) -> Result<RemoteAddress, RemoteError> {
         match name.strip_prefix("rbd:") {
             // Omit the options from the message, because a user may have put a secret key there.
             Some(rest) => {
                 let image = rest.split(':').next().unwrap_or_default();
-                name.parse().map(RemoteAddress::Rbd).map_err(|why| format!("rbd:{image}: {why}"))
+                name.parse().map(RemoteAddress::Rbd).map_err(|error| RemoteError {
+                    name: format!("rbd:{image}"),
+                    reason: RemoteErrorReason::RbdAddress(error),
+                })
             }
-            None => name.parse().map(RemoteAddress::Nbd).map_err(|why| format!("{name}: {why}")),
+            None => name.parse().map(RemoteAddress::Nbd).map_err(|error| RemoteError {
+                name: name.to_owned(),
+                reason: RemoteErrorReason::NbdAddress(error),
+            }),
         }
     }
 

@@ -11,6 +11,7 @@ use base::lock;
 use block::WriteLossTracker;
 
 use crate::RemoteDisk;
+use crate::error::{RemoteError, RemoteErrorReason};
 use crate::name::RemoteAddress;
 
 /// The timeout of [`open`].
@@ -28,7 +29,7 @@ const DISKS_MAX: usize = 256;
 /// A value that is set once, and that threads can wait for.
 struct WaitCell<T>(Mutex<Option<T>>, Condvar);
 
-type OpenOutcome = WaitCell<Result<Arc<RemoteDisk>, (io::ErrorKind, String)>>;
+type OpenOutcome = WaitCell<Result<Arc<RemoteDisk>, RemoteErrorReason>>;
 
 /// Owned by a disk's threads. Dropping it signals that they have finished.
 struct ThreadExitGuard(Arc<WaitCell<()>>);
@@ -89,7 +90,7 @@ impl DiskEntry {
         let before = (self.open.strong_count() == 0).then(|| Arc::clone(&self.end));
         let (name, losses, told) = (name.to_owned(), Arc::clone(&self.losses), Arc::clone(&outcome));
         let life = Box::new(ThreadExitGuard(Arc::clone(&end)));
-        std::thread::Builder::new().name("remote-open".into()).spawn(move || {
+        task::detach("remote-open", move || {
             while before.as_ref().is_some_and(|before| before.wait(OPEN_TIMEOUT).is_none()) {}
             let opened = RemoteDisk::connect(&name, &address, losses, life);
             if let Ok(disk) = &opened {
@@ -97,17 +98,17 @@ impl DiskEntry {
                 let key = address.disk();
                 lock(&TABLE).iter_mut().filter(|e| e.disk == key).for_each(|e| e.open = Arc::downgrade(disk));
             }
-            told.set(opened.map_err(|e| (e.kind(), e.to_string())));
+            told.set(opened.map_err(|e| RemoteErrorReason::Io(e.into())));
         })?;
         (self.open, self.attempt, self.end) = (Weak::new(), Arc::downgrade(&outcome), end);
         Ok(outcome)
     }
 }
 
-/// Returns the disk called `name`, opening it if necessary. An error message starts with the name.
-pub fn open(name: &str) -> Result<Arc<RemoteDisk>, String> {
+/// Returns the disk called `name`, opening it if necessary.
+pub fn open(name: &str) -> Result<Arc<RemoteDisk>, RemoteError> {
     let address = RemoteAddress::of(name)?;
-    let (key, failed) = (address.disk(), |why: &dyn std::fmt::Display| format!("{name}: {why}"));
+    let (key, failed) = (address.disk(), |reason| RemoteError { name: name.to_owned(), reason });
     let mut table = lock(&TABLE);
     table.retain(DiskEntry::matters);
     let known = table.iter().position(|entry| entry.disk == key);
@@ -116,10 +117,10 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, String> {
         return Ok(disk);
     }
     if table.iter().any(|entry| entry.disk.shares_server_with(&key) && entry.recently_unresponsive()) {
-        return Err(failed(&"its server did not answer a moment ago"));
+        return Err(failed(RemoteErrorReason::RecentlyUnresponsive));
     }
     if known.is_none() && table.len() >= DISKS_MAX {
-        return Err(failed(&format_args!("a process has {DISKS_MAX} remote disks at most")));
+        return Err(failed(RemoteErrorReason::TooManyDisks(DISKS_MAX)));
     }
     let at = known.unwrap_or(table.len());
     if known.is_none() {
@@ -135,27 +136,35 @@ pub fn open(name: &str) -> Result<Arc<RemoteDisk>, String> {
     }
     let outcome = match table[at].attempt.upgrade().filter(|outcome| !outcome.is_set()) {
         Some(outcome) => outcome,
-        None => table[at].begin(name, address).map_err(|e| failed(&e))?,
+        None => table[at].begin(name, address).map_err(|e| failed(RemoteErrorReason::Io(e.into())))?,
     };
     drop(table);
-    let late = || Err((io::ErrorKind::TimedOut, format!("no answer within {} s", OPEN_TIMEOUT.as_secs())));
-    let (kind, why) = match outcome.wait(OPEN_TIMEOUT).unwrap_or_else(late) {
+    let timed_out = Err(RemoteErrorReason::TimedOut(OPEN_TIMEOUT.as_secs()));
+    let reason = match outcome.wait(OPEN_TIMEOUT).unwrap_or(timed_out) {
         Ok(disk) => {
             disk.call(name);
             return Ok(disk);
         }
         Err(failure) => failure,
     };
-    if kind == io::ErrorKind::TimedOut {
+    if reason.is_timeout() {
         lock(&TABLE).iter_mut().filter(|e| e.disk == key).for_each(|e| e.silent_at = Some(Instant::now()));
     }
-    Err(failed(&why))
+    Err(failed(reason))
 }
 
 /// Returns the disk called `name`, if it is open.
 pub fn find(name: &str) -> Option<Arc<RemoteDisk>> {
     let key = RemoteAddress::of(name).ok()?.disk();
     lock(&TABLE).iter().find(|entry| entry.disk == key)?.open.upgrade()
+}
+
+/// `name`, and all other names by which the same remote disk was opened.
+pub fn aliases(name: String) -> Vec<String> {
+    let mut all = find(&name).map(|disk| disk.view().names).unwrap_or_default();
+    all.retain(|other| *other != name);
+    all.push(name);
+    all
 }
 
 /// Returns all open remote disks.
@@ -174,7 +183,7 @@ pub fn hurry() {
         }
     };
     if !all().is_empty()
-        && let Err(e) = std::thread::Builder::new().name("remote-end".into()).spawn(body)
+        && let Err(e) = task::detach("remote-end", body)
     {
         tracing::error!("{e}: requests to remote disks are waited for until their timeouts");
     }

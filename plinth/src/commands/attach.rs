@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use attach::{Attachment, Backend};
+use attach::Backend;
+use attach::api::{Attach, AttachRequest, Detach, DetachRequest};
 use clap::{Parser, ValueEnum};
-use serde_json::json;
 use tool::LONG_REQUEST_TIMEOUT;
 
 use super::common::{CommonArgs, command, print_json};
@@ -19,8 +19,8 @@ enum BackendArg {
 }
 
 impl From<BackendArg> for Backend {
-    fn from(way: BackendArg) -> Backend {
-        match way {
+    fn from(backend: BackendArg) -> Backend {
+        match backend {
             BackendArg::Nbd => Backend::Nbd,
             BackendArg::Fuse => Backend::Fuse,
         }
@@ -43,7 +43,7 @@ struct AttachArgs {
     common: CommonArgs,
 }
 
-/// Takes a block device that `plinth attach` made away again.
+/// Takes a block device that `plinth attach` attachment away again.
 #[derive(Debug, Parser)]
 #[command(name = "plinth detach", version)]
 struct DetachArgs {
@@ -66,19 +66,19 @@ fn absolutize_path(name: String) -> String {
 /// Runs `plinth attach` and returns its exit code.
 pub fn attach(arguments: &[OsString]) -> i32 {
     command("attach", arguments, |a: AttachArgs| {
-        let body = json!({
-            "name": absolutize_path(a.name),
-            "backend": a.backend.map(Backend::from),
-            "read_only": a.read_only,
-        });
-        let made: Attachment = a.common.ask("attach", &body, LONG_REQUEST_TIMEOUT)?;
-        if made.read_only && !a.read_only {
-            eprintln!("plinth attach: {} can only be read", made.name);
+        let request = AttachRequest {
+            name: absolutize_path(a.name),
+            backend: a.backend.map(Backend::from),
+            read_only: a.read_only,
+        };
+        let attachment = tool::request::<Attach>(&a.common.root(), &request, LONG_REQUEST_TIMEOUT)?;
+        if attachment.read_only && !a.read_only {
+            eprintln!("plinth attach: {} can only be read", attachment.name);
         }
         if a.common.json {
-            return print_json(&made);
+            return print_json(&attachment);
         }
-        println!("{}", made.path.display());
+        println!("{}", attachment.path.display());
         Ok(())
     })
 }
@@ -86,8 +86,8 @@ pub fn attach(arguments: &[OsString]) -> i32 {
 /// Runs `plinth detach` and returns its exit code.
 pub fn detach(arguments: &[OsString]) -> i32 {
     command("detach", arguments, |d: DetachArgs| {
-        let body = json!({ "name": absolutize_path(d.name), "force": d.force });
-        let gone: Attachment = d.common.ask("detach", &body, LONG_REQUEST_TIMEOUT)?;
-        if d.common.json { print_json(&gone) } else { Ok(()) }
+        let request = DetachRequest { name: absolutize_path(d.name), force: d.force };
+        let detached = tool::request::<Detach>(&d.common.root(), &request, LONG_REQUEST_TIMEOUT)?;
+        if d.common.json { print_json(&detached) } else { Ok(()) }
     })
 }

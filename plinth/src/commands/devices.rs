@@ -2,12 +2,12 @@
 
 use std::ffi::OsString;
 
+use attach::api::{DeviceView, ListDevices};
 use base::text::shown;
 use clap::Parser;
 use tool::{Table, size};
 
 use super::common::{CommonArgs, command, print_json};
-use crate::node::status::DeviceView;
 
 /// Lists the node's devices: what `plinth attach` and a LUN of the target can stand on.
 #[derive(Debug, Parser)]
@@ -20,7 +20,7 @@ struct Arguments {
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
     command("devices", arguments, |a: Arguments| {
-        let devices: Vec<DeviceView> = a.common.view("devices")?;
+        let devices = tool::query::<ListDevices>(&a.common.root())?;
         if a.common.json {
             return print_json(&devices);
         }

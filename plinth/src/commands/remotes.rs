@@ -3,11 +3,11 @@
 use std::ffi::OsString;
 
 use clap::{Parser, Subcommand};
-use serde_json::Value;
+use control::{Done, Operation};
+use remote::api::{AddRemote, ListRemotes, RemoveRemote};
 use tool::{LONG_REQUEST_TIMEOUT, Table, size};
 
 use super::common::{CommonArgs, command, print_json};
-use crate::node::remotes::{LIST, REMOVE, RemoteSummary};
 
 /// NBD exports and images of Ceph as devices of the node. A LUN, a replica and `plinth attach` take their names as they are; a PV has to
 /// be added, which pvcreate does on its own node.
@@ -38,20 +38,21 @@ struct RemoteNameArgs {
 
 /// Runs the command and returns its exit code.
 pub fn main(arguments: &[OsString]) -> i32 {
-    command("remote", arguments, |a: Arguments| {
-        let (op, RemoteNameArgs { name, common }) = match a.command {
-            Command::List(common) => return list(&common),
-            Command::Add(named) => (remote::ADD, named),
-            Command::Remove(named) => (REMOVE, named),
-        };
-        remote::check(&name).map_err(anyhow::Error::msg)?;
-        let answer: Value = common.ask(op, &name, LONG_REQUEST_TIMEOUT)?;
-        if common.json { print_json(&answer) } else { Ok(()) }
+    command("remote", arguments, |a: Arguments| match a.command {
+        Command::List(common) => list(&common),
+        Command::Add(args) => change::<AddRemote>(&args),
+        Command::Remove(args) => change::<RemoveRemote>(&args),
     })
 }
 
+fn change<O: Operation<Request = String, Reply = Done>>(args: &RemoteNameArgs) -> anyhow::Result<()> {
+    remote::check(&args.name)?;
+    let reply = tool::request::<O>(&args.common.root(), &args.name, LONG_REQUEST_TIMEOUT)?;
+    if args.common.json { print_json(&reply) } else { Ok(()) }
+}
+
 fn list(common: &CommonArgs) -> anyhow::Result<()> {
-    let lines: Vec<RemoteSummary> = common.view(LIST)?;
+    let lines = tool::query::<ListRemotes>(&common.root())?;
     if common.json {
         return print_json(&lines);
     }
@@ -59,7 +60,7 @@ fn list(common: &CommonArgs) -> anyhow::Result<()> {
     table.extend(lines.into_iter().map(|line| {
         let added = if line.added { "yes" } else { "no" }.to_owned();
         let size = line.size_bytes.map(size::text).unwrap_or_default();
-        [line.name, size, added, line.users.join(", "), line.trouble.unwrap_or_else(|| "works".into())]
+        [line.name, size, added, line.users.join(", "), line.error.unwrap_or_else(|| "works".into())]
     }));
     print!("{table}");
     Ok(())

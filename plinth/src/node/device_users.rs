@@ -2,6 +2,8 @@
 
 use std::sync::OnceLock;
 
+pub use remote::aliases as device_name_aliases;
+
 use super::context::{NodeContext, names_of};
 use super::target;
 
@@ -22,12 +24,4 @@ pub fn of(context: &NodeContext, name: &str) -> Vec<String> {
         context.state::<gfs2_fs::MountManager>().users(&names),
     ]
     .concat()
-}
-
-/// `name`, and all other names by which the same remote disk was opened.
-pub fn device_name_aliases(name: String) -> Vec<String> {
-    let mut all = remote::find(&name).map(|disk| disk.view().names).unwrap_or_default();
-    all.retain(|other| *other != name);
-    all.push(name);
-    all
 }

@@ -1,101 +1,31 @@
-//! NBD exports and Ceph images (`remote`).
-//!
-//! LUNs, replicas and attachments open their remote disks themselves. PVs, however, are found by scanning all devices, so a disk
-//! can also be *added*. It then stays in the registry, across daemon restarts, until it is removed.
+//! Connects NBD exports and Ceph images (`remote`) to the node's other subsystems.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
-use base::lock;
-use control::Failure;
+use base::Root;
+use block::Registry;
+use control::{ControlRequest, Done, Failure, Operation};
 use prometheus_client::encoding::DescriptorEncoder;
-use serde::{Deserialize, Serialize};
+use remote::api::{AddRemote, ListRemotes, RemoveRemote};
+use remote::{AddedDisks, DiskHost};
 use serde_json::Value;
 
 use super::context::NodeContext;
-use super::control_request::{ControlRequest, answer, done};
-use super::device_users::{RemoteUserFinder, device_name_aliases};
+use super::device_users::RemoteUserFinder;
 use super::metrics::gauge;
 use super::status::{DaemonStatus, Problems};
 use super::subsystem::Subsystem;
 use super::{attachments, replicas, target, volumes};
 
-/// Returns a list of [`RemoteSummary`].
-pub const LIST: &str = "remote.list";
-/// Removes the added disk with the given name.
-pub const REMOVE: &str = "remote.remove";
-
-const REMOTES_FILE: &str = "/var/lib/plinth/remotes.json";
-/// The delay between attempts to open missing disks.
-const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
-
 /// The subsystem that manages remote disks.
 pub struct Remotes;
 
-/// A remote disk that is open, or should be.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RemoteSummary {
-    /// The disk's name.
-    pub name: String,
-    /// Whether the disk was added, and so stays until it is removed.
-    pub added: bool,
-    /// `None` if the disk is not open.
-    pub size_bytes: Option<u64>,
-    /// The error, if the disk does not work.
-    pub trouble: Option<String>,
-    /// The devices and services that use the disk.
-    pub users: Vec<String>,
-}
-
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct PersistedRemotes {
-    added: BTreeSet<String>,
-}
-
-impl state::Stored for PersistedRemotes {
-    const VERSION: u32 = 1;
-}
-
-#[derive(Default)]
-struct RemotesState {
-    /// `None` until the file has been read.
-    kept: Mutex<Option<PersistedRemotes>>,
-    /// The last error of each wanted disk that could not be opened.
-    missing: Mutex<BTreeMap<String, String>>,
-    is_ending: AtomicBool,
-}
-
-impl RemotesState {
-    fn added(&self) -> BTreeSet<String> {
-        lock(&self.kept).clone().unwrap_or_default().added
-    }
-
-    /// Applies `change` and persists the result, and then calls `then` under the same lock.
-    fn change(
-        &self,
-        context: &NodeContext,
-        change: impl FnOnce(&mut PersistedRemotes),
-        then: impl FnOnce(),
-    ) -> Result<(), Failure> {
-        let mut kept = lock(&self.kept);
-        let unread =
-            || Failure::new("remote", format!("{REMOTES_FILE} was not read; `plinth status` says why"));
-        let mut next = kept.clone().ok_or_else(unread)?;
-        change(&mut next);
-        state::write(&context.root.join(REMOTES_FILE), &next, 0o600)
-            .map_err(|e| Failure::new("system", e.to_string()))?;
-        *kept = Some(next);
-        then();
-        Ok(())
-    }
-}
-
 /// The LUNs, file systems, replicas and volumes on a remote disk.
 fn users(context: &NodeContext, name: &str) -> Vec<String> {
-    let names = device_name_aliases(name.to_owned());
+    let names = remote::aliases(name.to_owned());
     let mut users = context.state::<target::RunningTarget>().users(&names);
     users.extend(context.state::<gfs2_fs::MountManager>().users(&names));
     users.extend(
@@ -104,108 +34,35 @@ fn users(context: &NodeContext, name: &str) -> Vec<String> {
     users
 }
 
-fn all_users(context: &NodeContext, name: &str) -> Vec<String> {
-    let attached = attachments::attached(context).map(|attached| attached.list()).unwrap_or_default();
-    let attached = attached.into_iter().filter(|a| remote::is_same(&a.name, name));
-    attached.map(|a| a.path.display().to_string()).chain(users(context, name)).collect()
-}
-
-/// Registers an added disk, replacing an earlier instance that its cluster rejects.
-fn register(context: &NodeContext, name: &str, disk: &Arc<remote::RemoteDisk>) {
-    attachments::attached(context).iter().for_each(|attached| attached.leave(name));
-    if context.registry.get(name).is_some_and(|old| !std::ptr::addr_eq(Arc::as_ptr(&old), Arc::as_ptr(disk)))
-    {
-        context.registry.remove(name);
+impl DiskHost for NodeContext {
+    fn root(&self) -> &Root {
+        &self.root
     }
-    // The disk may already be registered.
-    let _ = context.registry.insert(name, Arc::clone(disk) as _);
-}
 
-fn add(context: &NodeContext, name: &str) -> Result<Value, Failure> {
-    let state = context.state::<RemotesState>();
-    let disk = remote::open(name).map_err(|why| Failure::new("no_device", why))?;
-    let mut known = state.added().into_iter().chain(context.registry.names());
-    if let Some(other) = known.find(|other| other != name && remote::is_same(other, name)) {
-        return Err(Failure::new("invalid", format!("{name}: this node has that disk as {other}")));
+    fn registry(&self) -> &Registry {
+        &self.registry
     }
-    state.change(
-        context,
-        |kept| _ = kept.added.insert(name.to_owned()),
-        || register(context, name, &disk),
-    )?;
-    lock(&state.missing).remove(name);
-    Ok(done())
-}
 
-fn remove(context: &NodeContext, name: &str) -> Result<Value, Failure> {
-    let state = context.state::<RemotesState>();
-    let name = state.added().into_iter().find(|added| remote::is_same(added, name)).ok_or_else(|| {
-        Failure::new("no_device", format!("{name} was not added; `plinth remote list` shows what was"))
-    })?;
-    let users = all_users(context, &name);
-    if !users.is_empty() {
-        return Err(Failure::new(Failure::BUSY, format!("{name} is used by {}", users.join(", "))));
+    fn disk_users(&self, name: &str) -> Vec<String> {
+        let attached = attachments::attached(self).map(|manager| manager.list()).unwrap_or_default();
+        let attached = attached.into_iter().filter(|a| remote::is_same(&a.name, name));
+        attached.map(|a| a.path.display().to_string()).chain(users(self, name)).collect()
     }
-    state.change(context, |kept| _ = kept.added.remove(&name), || drop(context.registry.remove(&name)))?;
-    lock(&state.missing).remove(&name);
-    Ok(done())
-}
 
-fn list(context: &NodeContext) -> Vec<RemoteSummary> {
-    let state = context.state::<RemotesState>();
-    let (added, missing) = (state.added(), lock(&state.missing).clone());
-    let open = remote::all().into_iter().map(|disk| disk.name());
-    let others = open.filter(|name| added.iter().all(|other| !remote::is_same(other, name)));
-    let line = |name: String| {
-        let view = remote::find(&name).map(|disk| disk.view());
-        let closed = || Some(missing.get(&name).cloned().unwrap_or_else(|| "it is being opened".into()));
-        RemoteSummary {
-            added: added.contains(&name),
-            size_bytes: view.as_ref().map(|view| view.size_bytes),
-            trouble: view.map_or_else(closed, |view| view.trouble),
-            users: all_users(context, &name),
-            name,
+    fn awaited_devices(&self) -> Vec<String> {
+        let attached = attachments::attached(self).map(|manager| manager.list()).unwrap_or_default();
+        attached.into_iter().filter(|a| a.waiting).map(|a| a.name).collect()
+    }
+
+    fn keep_registered(&self, name: &str) {
+        if let Some(manager) = attachments::attached(self) {
+            manager.leave(name);
         }
-    };
-    added.iter().cloned().chain(others).map(line).collect()
-}
+    }
 
-/// Keeps trying to open missing disks that are added or attached, until the daemon exits.
-fn bring_back(context: &Weak<NodeContext>) {
-    while let Some(context) = context.upgrade() {
-        let (state, attached) = (context.state::<RemotesState>(), attachments::attached(&context));
-        let waiting =
-            attached.iter().flat_map(|attached| attached.list()).filter(|a| a.waiting).map(|a| a.name);
-        let mut wanted: BTreeSet<String> = waiting.filter(|name| remote::is_name(name)).collect();
-        wanted.extend(state.added().into_iter().filter(|name| context.registry.get(name).is_none()));
-        lock(&state.missing).retain(|name, _| wanted.contains(name));
-        for name in wanted {
-            let opened = remote::open(&name);
-            if state.is_ending.load(Ordering::Relaxed) {
-                return;
-            }
-            match opened {
-                Ok(disk) => {
-                    let kept = lock(&state.kept);
-                    if kept.as_ref().is_some_and(|kept| kept.added.contains(&name)) {
-                        register(&context, &name, &disk);
-                    }
-                    drop(kept);
-                    lock(&state.missing).remove(&name);
-                    attached.iter().for_each(|attached| drop(attached.came(&name)));
-                }
-                Err(why) => {
-                    let short = why.strip_prefix(&format!("{name}: ")).unwrap_or(&why).to_owned();
-                    if lock(&state.missing).insert(name, short).is_none() {
-                        tracing::warn!("{why}; it is tried again");
-                    }
-                }
-            }
-        }
-        drop((context, attached));
-        std::thread::sleep(REOPEN_INTERVAL);
-        if state.is_ending.load(Ordering::Relaxed) {
-            return;
+    fn disk_opened(&self, name: &str) {
+        if let Some(manager) = attachments::attached(self) {
+            manager.came(name);
         }
     }
 }
@@ -217,18 +74,11 @@ impl Subsystem for Remotes {
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
         context.state::<RemoteUserFinder>().0.get_or_init(|| users);
-        let state = context.state::<RemotesState>();
-        let mut kept = lock(&state.kept);
-        if kept.is_none() {
-            *kept = Some(state::read(&context.root.join(REMOTES_FILE))?.unwrap_or_default());
-            let context = Arc::downgrade(context);
-            std::thread::Builder::new().name("remotes".into()).spawn(move || bring_back(&context))?;
-        }
-        Ok(())
+        Ok(context.state::<AddedDisks>().start(context)?)
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
-        lock(&context.state::<RemotesState>().kept).is_some()
+        context.state::<AddedDisks>().is_started()
     }
 
     fn operations(&self) -> &'static [&'static str] {
@@ -236,19 +86,18 @@ impl Subsystem for Remotes {
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &[LIST]
+        &[ListRemotes::NAME]
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        match question.op {
-            LIST => answer(list(context)),
-            remote::ADD => add(context, &question.body::<String>()?),
-            REMOVE => remove(context, &question.body::<String>()?),
-            _ => Err(question.unknown()),
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        let (disks, host) = (context.state::<AddedDisks>(), &**context);
+        match request.op {
+            ListRemotes::NAME => request.serve::<ListRemotes>(|(), _| Ok(disks.list(host))),
+            AddRemote::NAME => request.serve::<AddRemote>(|name, _| disks.add(host, &name).map(|()| Done {})),
+            RemoveRemote::NAME => {
+                request.serve::<RemoveRemote>(|name, _| disks.remove(host, &name).map(|()| Done {}))
+            }
+            _ => Err(request.unknown()),
         }
     }
 
@@ -258,13 +107,12 @@ impl Subsystem for Remotes {
             problems.lost.extend(view.trouble.iter().map(|why| format!("{}: {why}", disk.name())));
             status.remotes.push(view);
         }
-        let missing = lock(&context.state::<RemotesState>().missing).clone();
+        let missing = context.state::<AddedDisks>().missing();
         problems.missing.extend(missing.iter().map(|(name, why)| format!("{name} is not there: {why}")));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let missing =
-            lock(&context.state::<RemotesState>().missing).clone().into_keys().map(|name| (name, 0));
+        let missing = context.state::<AddedDisks>().missing().into_keys().map(|name| (name, 0));
         let mut all: BTreeMap<String, i64> = missing.collect();
         all.extend(remote::all().iter().map(|disk| (disk.name(), i64::from(disk.view().trouble.is_none()))));
         if all.is_empty() {
@@ -275,7 +123,7 @@ impl Subsystem for Remotes {
     }
 
     fn quiesce(&self, context: &NodeContext) {
-        context.state::<RemotesState>().is_ending.store(true, Ordering::Relaxed);
+        context.state::<AddedDisks>().stop_reopening();
     }
 
     fn ending(&self) -> String {

@@ -201,7 +201,7 @@ impl HolderClient {
                 tracing::error!("attached devices would not outlive this daemon: {e}");
             }
         };
-        if let Err(e) = std::thread::Builder::new().name("attach-keeper".into()).spawn(body) {
+        if let Err(e) = task::detach("attach-keeper", body) {
             tracing::warn!("the process that keeps attached devices is not watched: {e}");
         }
     }

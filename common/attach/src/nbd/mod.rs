@@ -108,7 +108,9 @@ impl NbdDevice {
         let index = connected.map_err(failed("set up an nbd device"))?;
         record.path = Some(PathBuf::from(format!("/dev/nbd{index}")));
         if let Err(e) = record.save(&tools.dir) {
-            let _ = driver.disconnect(index);
+            if let Err(e) = driver.disconnect(index) {
+                tracing::warn!("cannot disconnect /dev/nbd{index}, which has no attachment record: {e}");
+            }
             return Err(AttachError::system("write the attachment's record", e));
         }
         let resizes = follow(tools, &record, index, device);

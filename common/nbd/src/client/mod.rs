@@ -12,11 +12,11 @@ use base::Mono;
 use block::{CompletionQueue, Extent, ExtentState, IoError, IoErrorKind, Op, Request, TxBatch};
 use slab::Slab;
 
-use crate::Export;
 use crate::change::{ChangeContent, DataChange};
 use crate::in_doubt::InDoubtWrites;
 use crate::unflushed::UnflushedWrites;
 use crate::wire::{self, NbdCommand, RequestHeader};
+use crate::{ClientError, Export};
 use replies::PartialReply;
 
 const REQUESTS_MAX: usize = 65536;
@@ -256,7 +256,7 @@ impl NbdClient {
 
     /// Handles a new connection. Fails if its export differs from the previous one, in which case the connection must not be
     /// used.
-    pub fn connected(&mut self, now: Mono, export: &Export) -> Result<(), String> {
+    pub fn connected(&mut self, now: Mono, export: &Export) -> Result<(), ClientError> {
         if let Some(difference) = self.export.difference(export) {
             return Err(difference);
         }
@@ -274,11 +274,11 @@ impl NbdClient {
     }
 
     /// Runs the timers. An error means that the connection must be dropped.
-    pub fn tick(&mut self, now: Mono) -> Result<(), String> {
+    pub fn tick(&mut self, now: Mono) -> Result<(), ClientError> {
         if !self.is_connected {
             self.expire(now);
         } else if self.waited(now) >= self.timeout / 2 {
-            return Err(format!("the server has not answered for {:?}", self.timeout / 2));
+            return Err(ClientError::TimedOut(self.timeout / 2));
         } else if now >= self.next_read_back_at {
             self.next_read_back_at = Mono::NEVER;
             self.scrub_in_doubt_range(now, 0);

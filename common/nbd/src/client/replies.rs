@@ -4,9 +4,9 @@ use base::Mono;
 use block::{IoError, IoErrorKind, Request};
 
 use super::{Command, CommandKind, CommandOrigin, FLUSH_DELAY, NbdClient, UserRequest};
-use crate::Export;
 use crate::change::{ChangeContent, DataChange};
 use crate::wire::{REPLY_BYTES, parse_reply};
+use crate::{ClientError, Export};
 
 /// The protocol's error numbers (proto.md, "Error values").
 const EPERM: u32 = 1;
@@ -49,7 +49,7 @@ fn scatter(request: &mut Request, mut at: usize, mut bytes: &[u8]) {
 
 impl NbdClient {
     /// Processes received bytes. An error means that the connection must be dropped.
-    pub fn received(&mut self, now: Mono, mut bytes: &[u8]) -> Result<(), String> {
+    pub fn received(&mut self, now: Mono, mut bytes: &[u8]) -> Result<(), ClientError> {
         while !bytes.is_empty() {
             bytes = match self.incoming.data {
                 Some((cookie, got)) => self.data(now, (cookie, got), bytes)?,
@@ -59,7 +59,7 @@ impl NbdClient {
         Ok(())
     }
 
-    fn head<'b>(&mut self, now: Mono, bytes: &'b [u8]) -> Result<&'b [u8], String> {
+    fn head<'b>(&mut self, now: Mono, bytes: &'b [u8]) -> Result<&'b [u8], ClientError> {
         let PartialReply { head, head_len, .. } = &mut self.incoming;
         let (own, rest) = bytes.split_at(bytes.len().min(REPLY_BYTES - *head_len));
         head[*head_len..*head_len + own.len()].copy_from_slice(own);
@@ -67,10 +67,10 @@ impl NbdClient {
         if *head_len > 0 {
             return Ok(rest);
         }
-        let (cookie, number) = parse_reply(head).map_err(|e| e.to_string())?;
-        let (command, _) = self.sent.get(&cookie).ok_or("the server answered what was not asked")?;
+        let (cookie, number) = parse_reply(head)?;
+        let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedReply)?;
         match (number, &command.what) {
-            (ESHUTDOWN, _) => return Err("the server is shutting down".into()),
+            (ESHUTDOWN, _) => return Err(ClientError::ShuttingDown),
             (0, CommandKind::Read) => {
                 self.incoming.data = Some((cookie, 0));
                 self.incoming.copy = self.doubts.watches(command.start, command.end).then(Vec::new);
@@ -86,8 +86,8 @@ impl NbdClient {
         now: Mono,
         (cookie, got): (u64, usize),
         bytes: &'b [u8],
-    ) -> Result<&'b [u8], String> {
-        let (command, _) = self.sent.get(&cookie).ok_or("the server sent data that nobody waits for")?;
+    ) -> Result<&'b [u8], ClientError> {
+        let (command, _) = self.sent.get(&cookie).ok_or(ClientError::UnexpectedData)?;
         let (start, len) = (command.start, (command.end - command.start) as usize);
         let (own, rest) = bytes.split_at(bytes.len().min(len - got));
         if let CommandOrigin::User(key) = command.owner {

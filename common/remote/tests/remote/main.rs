@@ -147,8 +147,8 @@ fn remote_names_are_normalized_and_validated() {
     for wrong in
         ["rbd:", "rbd:a/", "rbd:a@", "rbd:a/b/c/d", "rbd:a:conf=here", "rbd:a:id=", "rbd:a:timeout=0"]
     {
-        assert!(remote::check(wrong).unwrap_err().ends_with(" right"), "{wrong}");
+        assert!(remote::check(wrong).unwrap_err().to_string().ends_with(" right"), "{wrong}");
     }
-    let why = remote::open("rbd:pool/a:cephx_key=secret").unwrap_err();
+    let why = remote::open("rbd:pool/a:cephx_key=secret").unwrap_err().to_string();
     assert!(why.starts_with("rbd:pool/a: `cephx_key` is no option") && !why.contains("secret"), "{why}");
 }

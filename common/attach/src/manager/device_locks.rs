@@ -9,7 +9,7 @@ use base::lock;
 #[derive(Debug, Default)]
 pub(super) struct DeviceLocks {
     names: Mutex<BTreeSet<String>>,
-    over: Condvar,
+    released: Condvar,
 }
 
 /// A device's lock, which is released on drop.
@@ -20,7 +20,7 @@ impl DeviceLocks {
     /// Locks the device `name`, waiting if necessary.
     pub fn take(&self, name: &str) -> DeviceLockGuard<'_> {
         let is_taken = |names: &mut BTreeSet<String>| names.contains(name);
-        let names = self.over.wait_while(lock(&self.names), is_taken);
+        let names = self.released.wait_while(lock(&self.names), is_taken);
         names.unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
         DeviceLockGuard(self, name.to_owned())
     }
@@ -29,7 +29,7 @@ impl DeviceLocks {
 impl Drop for DeviceLockGuard<'_> {
     fn drop(&mut self) {
         lock(&self.0.names).remove(&self.1);
-        self.0.over.notify_all();
+        self.0.released.notify_all();
     }
 }
 
@@ -41,22 +41,22 @@ mod tests {
 
     #[test]
     fn device_lock_blocks_only_the_same_device() {
-        let turns = DeviceLocks::default();
-        let slow = turns.take("/dev/vg/slow");
-        drop(turns.take("/dev/vg/other"));
+        let locks = DeviceLocks::default();
+        let slow = locks.take("/dev/vg/slow");
+        drop(locks.take("/dev/vg/other"));
         std::thread::scope(|scope| {
-            let (tell, told) = channel();
+            let (send, received) = channel();
             let next = scope.spawn({
-                let turns = &turns;
+                let locks = &locks;
                 move || {
-                    let turn = turns.take("/dev/vg/slow");
-                    tell.send(()).unwrap();
-                    drop(turn);
+                    let guard = locks.take("/dev/vg/slow");
+                    send.send(()).unwrap();
+                    drop(guard);
                 }
             });
-            assert!(told.try_recv().is_err());
+            assert!(received.try_recv().is_err());
             drop(slow);
-            told.recv().unwrap();
+            received.recv().unwrap();
             next.join().unwrap();
         });
     }

@@ -4,21 +4,25 @@
 //! registry when it is detached. If an earlier daemon left a device attached because it was in use, that attachment waits until
 //! its device reappears.
 
+mod device_locks;
+mod identity;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use attach::{AttachError, AttachOptions, Attacher, Attachment, DiskLinks};
 use base::{Root, lock};
 use block::{BlockDevice, Registry};
+use control::Failure;
 use health::Probe;
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions, ReactorThread};
 
-use super::device_locks::DeviceLocks;
-use super::identity;
-use crate::node::context::names_of;
+use crate::api::{DeviceView, NOT_ATTACHED, UNSUPPORTED};
+use crate::device_names::names_of;
+use crate::{AttachError, AttachOptions, Attacher, Attachment, DiskLinks};
+use device_locks::DeviceLocks;
 
 /// How long to wait for unflushed data when a file is closed.
 const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -34,7 +38,7 @@ pub enum AttachmentError {
     Kernel(#[from] AttachError),
     /// The device is already attached with different options.
     #[error("{name} is attached {how} already, as {path}; `plinth detach {path}` comes first", path = path.display())]
-    Otherwise {
+    OptionsDiffer {
         /// The device's name.
         name: String,
         /// How the existing attachment differs from the request.
@@ -54,8 +58,8 @@ pub enum AttachmentError {
     #[error("{0}: another device took this name just now")]
     Taken(String),
     /// The remote disk cannot be opened.
-    #[error("{0}")]
-    Remote(String),
+    #[error(transparent)]
+    Remote(remote::RemoteError),
     /// The file cannot be opened.
     #[error(transparent)]
     File(#[from] FileError),
@@ -68,7 +72,7 @@ impl AttachmentError {
             self,
             AttachmentError::Kernel(AttachError::Busy { .. })
                 | AttachmentError::File(FileError::InUse { .. })
-                | AttachmentError::Otherwise { .. }
+                | AttachmentError::OptionsDiffer { .. }
                 | AttachmentError::Taken(_)
         )
     }
@@ -79,6 +83,27 @@ impl AttachmentError {
     }
 }
 
+impl From<AttachmentError> for Failure {
+    fn from(error: AttachmentError) -> Failure {
+        let kind = match &error {
+            _ if error.is_busy() => Failure::BUSY,
+            AttachmentError::Kernel(AttachError::NotAttached(_)) => NOT_ATTACHED,
+            AttachmentError::Kernel(AttachError::Unsupported(_)) => UNSUPPORTED,
+            AttachmentError::NoDevice { .. } | AttachmentError::Remote(_) => Failure::NO_DEVICE,
+            _ => Failure::SYSTEM,
+        };
+        Failure::new(kind, error)
+    }
+}
+
+/// A block device remains although it was detached by force.
+#[derive(Debug, thiserror::Error)]
+#[error("{path} could not be detached: {cause}", path = path.display())]
+pub struct ForceDetachError {
+    path: PathBuf,
+    cause: Box<AttachmentError>,
+}
+
 /// The node's attachments.
 #[derive(Debug)]
 pub struct AttachmentManager {
@@ -87,13 +112,13 @@ pub struct AttachmentManager {
     attacher: Attacher,
     links: DiskLinks,
     /// Per-device locks for attaching and detaching, keyed by registry name, because a flush may take a minute.
-    turns: DeviceLocks,
+    device_locks: DeviceLocks,
     /// Files that are in the registry only because they are attached.
     files: Mutex<BTreeSet<String>>,
     /// Devices that the node failed to attach automatically, with the reason.
     failed: Mutex<BTreeMap<String, String>>,
     /// Devices that were removed permanently while their block device is still in use.
-    gone: Mutex<BTreeMap<String, Probe>>,
+    removed: Mutex<BTreeMap<String, Probe>>,
     /// The device and inode numbers that the path of each attached file had when it was opened.
     identities: Mutex<BTreeMap<String, (u64, u64)>>,
 }
@@ -101,20 +126,20 @@ pub struct AttachmentManager {
 impl AttachmentManager {
     /// Takes over the attachments that an earlier daemon left.
     pub fn start(
-        home: &ReactorThread,
+        reactor: &ReactorThread,
         root: &Root,
         registry: Arc<Registry>,
     ) -> std::io::Result<AttachmentManager> {
-        let attacher = Attacher::start(home, root)?;
+        let attacher = Attacher::start(reactor, root)?;
         let attached = AttachmentManager {
             started: Instant::now(),
             registry,
             attacher,
             links: DiskLinks::start(root)?,
-            turns: DeviceLocks::default(),
+            device_locks: DeviceLocks::default(),
             files: Mutex::default(),
             failed: Mutex::default(),
-            gone: Mutex::default(),
+            removed: Mutex::default(),
             identities: Mutex::default(),
         };
         attached.prune_device_links();
@@ -127,6 +152,12 @@ impl AttachmentManager {
         Ok(attached)
     }
 
+    /// Starts reporting attached files that are deleted or replaced, until the manager is dropped.
+    pub fn watch_files(self: &Arc<Self>) -> std::io::Result<()> {
+        let manager = Arc::downgrade(self);
+        task::detach("attach-health", move || identity::watch(&manager))
+    }
+
     fn files(&self) -> MutexGuard<'_, BTreeSet<String>> {
         lock(&self.files)
     }
@@ -137,12 +168,12 @@ impl AttachmentManager {
 
     /// Attaches the device `name` on an explicit request. Fails if it is already attached with different options.
     pub fn attach(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
-        let _turn = self.turns.take(&self.key(name));
-        if let Some(there) = self.find(name) {
+        let _guard = self.device_locks.take(&self.key(name));
+        if let Some(existing) = self.find(name) {
             // A file is opened in the requested mode, whereas a disk may be inherently read-only.
-            let by_itself = !self.files().contains(&there.name)
-                && self.registry.get(&there.name).is_some_and(|device| device.features().read_only);
-            check_options_match(&there, options, by_itself)?;
+            let is_inherently_read_only = !self.files().contains(&existing.name)
+                && self.registry.get(&existing.name).is_some_and(|device| device.features().read_only);
+            check_options_match(&existing, options, is_inherently_read_only)?;
         }
         self.attach_now(name, options)
     }
@@ -165,7 +196,7 @@ impl AttachmentManager {
         name: &str,
         options: AttachOptions,
     ) -> Result<Attachment, AttachmentError> {
-        let _turn = self.turns.take(&self.key(name));
+        let _guard = self.device_locks.take(&self.key(name));
         let attached = self.attach_now(name, options);
         if let Err(e) = &attached {
             self.failures().insert(name.to_owned(), e.to_string());
@@ -175,19 +206,19 @@ impl AttachmentManager {
 
     fn attach_now(&self, name: &str, options: AttachOptions) -> Result<Attachment, AttachmentError> {
         let (name, device) = self.device(name, options)?;
-        let news = !self.attacher.list().iter().any(|a| a.name == name && !a.waiting);
+        let is_new = !self.attacher.list().iter().any(|a| a.name == name && !a.waiting);
         match self.attacher.attach(&name, device, options) {
             Ok(a) => {
                 self.failures().remove(&name);
-                self.name(&a);
-                if news {
+                self.create_links(&a);
+                if is_new {
                     tracing::info!("{name} is {}", a.path.display());
                 }
                 Ok(a)
             }
             Err(e) => {
-                if news {
-                    self.forget(&name);
+                if is_new {
+                    self.close_opened(&name);
                 }
                 Err(e.into())
             }
@@ -195,7 +226,7 @@ impl AttachmentManager {
     }
 
     /// Creates links to a block device for each of its disk's registry names.
-    fn name(&self, a: &Attachment) {
+    fn create_links(&self, a: &Attachment) {
         // Skip files, because a file's path could be mistaken for a volume's name.
         if self.files().contains(&a.name) {
             return;
@@ -206,7 +237,7 @@ impl AttachmentManager {
     /// Updates the links of all block devices; a disk has one for each of its paths. Attachments that are waiting for their disk
     /// keep their links.
     pub fn update_device_links(&self) {
-        self.list().iter().filter(|a| !a.waiting).for_each(|a| self.name(a));
+        self.list().iter().filter(|a| !a.waiting).for_each(|a| self.create_links(a));
     }
 
     /// Removes the links of block devices that no longer exist.
@@ -276,10 +307,10 @@ impl AttachmentManager {
     }
 
     /// Closes and unregisters a file that was opened only for an attachment.
-    fn forget(&self, name: &str) {
+    fn close_opened(&self, name: &str) {
         lock(&self.identities).remove(name);
-        let is_its = self.files().remove(name);
-        if is_its && let Some(file) = self.registry.remove(name) {
+        let is_owned = self.files().remove(name);
+        if is_owned && let Some(file) = self.registry.remove(name) {
             file.put_away(CLOSE_FLUSH_TIMEOUT);
         }
     }
@@ -288,16 +319,16 @@ impl AttachmentManager {
     fn find(&self, name: &str) -> Option<Attachment> {
         let path = std::fs::canonicalize(name).unwrap_or_else(|_| name.into());
         let names = names_of(&self.registry, name);
-        let is_it = |a: &Attachment| {
+        let is_match = |a: &Attachment| {
             a.name == name || a.path == path || Path::new(&a.name) == path || names.contains(&a.name)
         };
-        self.list().into_iter().find(is_it)
+        self.list().into_iter().find(is_match)
     }
 
     /// Detaches by device name or block device path. If the device had failed to attach, this clears that failure.
     pub fn detach(&self, name: &str, force: bool) -> Result<Attachment, AttachmentError> {
         let key = self.find(name).map_or_else(|| self.key(name), |found| found.name);
-        let _turn = self.turns.take(&key);
+        let _guard = self.device_locks.take(&key);
         // Look it up again, now that the lock is held.
         let Some(found) = self.find(name) else {
             let names = names_of(&self.registry, name);
@@ -305,12 +336,12 @@ impl AttachmentManager {
             return Err(AttachError::NotAttached(name.to_owned()).into());
         };
         // Force the detach of a removed device, because it cannot be flushed.
-        let gone = lock(&self.gone).contains_key(&found.name) && self.in_use(&found.name).is_none();
+        let gone = lock(&self.removed).contains_key(&found.name) && self.in_use(&found.name).is_none();
         self.attacher.detach(&found.name, force || gone)?;
-        lock(&self.gone).remove(&found.name);
+        lock(&self.removed).remove(&found.name);
         self.links.set(&found.path, []);
         tracing::info!("{} is no longer {}", found.name, found.path.display());
-        self.forget(&found.name);
+        self.close_opened(&found.name);
         Ok(found)
     }
 
@@ -318,7 +349,7 @@ impl AttachmentManager {
     /// if none was resumed.
     pub fn came(&self, name: &str) -> Option<Attachment> {
         self.update_device_links();
-        if lock(&self.gone).remove(name).is_some()
+        if lock(&self.removed).remove(name).is_some()
             && let Err(e) = self.attacher.suspend(name, REMOVAL_DRAIN_TIMEOUT)
         {
             tracing::error!("{name} is back, and what is attached does not get it: {e}");
@@ -350,17 +381,17 @@ impl AttachmentManager {
             && let Err(e) = self.detach(name, false)
         {
             tracing::error!("{name} is gone: {e}");
-            lock(&self.gone).insert(name.to_owned(), identity::lost(&attachment));
+            lock(&self.removed).insert(name.to_owned(), identity::lost(&attachment));
         }
     }
 
     /// Renames the attachment after its device was renamed from `old` to `new`.
     pub fn renamed(&self, old: &str, new: &str) {
-        let Some(there) = self.list().into_iter().find(|a| a.name == old) else { return };
-        let _turns = (self.turns.take(old), self.turns.take(new));
+        let Some(existing) = self.list().into_iter().find(|a| a.name == old) else { return };
+        let _guards = (self.device_locks.take(old), self.device_locks.take(new));
         match self.attacher.rename(old, new) {
             Ok(()) => {
-                self.name(&Attachment { name: new.to_owned(), ..there });
+                self.create_links(&Attachment { name: new.to_owned(), ..existing });
                 tracing::info!("{old} is called {new}");
             }
             Err(e) => tracing::error!("{old} is called {new}, and what is attached of it is not: {e}"),
@@ -368,20 +399,20 @@ impl AttachmentManager {
     }
 
     /// The attached files, and what [`identity::of`] returned when they were opened.
-    pub(super) fn identities(&self) -> BTreeMap<String, (u64, u64)> {
+    fn identities(&self) -> BTreeMap<String, (u64, u64)> {
         lock(&self.identities).clone()
     }
 
     /// Force-detaches all attachments whose device was removed permanently, so that data still cached in the kernel is never
     /// written. Fails if any remain.
-    pub fn detach_removed_devices(&self) -> Result<(), String> {
+    pub fn detach_removed_devices(&self) -> Result<(), ForceDetachError> {
         let gone = |a: &Attachment| !a.waiting && self.registry.get(&a.name).is_none();
         self.force_detach_all(&self.list().into_iter().filter(gone).collect::<Vec<_>>())
     }
 
     /// Force-detaches the attachments that are waiting for the previous daemon's disks. In a cluster, other nodes may have taken
     /// those disks over.
-    pub fn detach_waiting(&self) -> Result<(), String> {
+    pub fn detach_waiting(&self) -> Result<(), ForceDetachError> {
         self.force_detach_all(&self.list().into_iter().filter(|a| a.waiting).collect::<Vec<_>>())
     }
 
@@ -404,7 +435,7 @@ impl AttachmentManager {
         }
     }
 
-    fn force_detach_all(&self, all: &[Attachment]) -> Result<(), String> {
+    fn force_detach_all(&self, all: &[Attachment]) -> Result<(), ForceDetachError> {
         let mut left = Ok(());
         for a in all {
             match self.detach(&a.name, true) {
@@ -414,9 +445,9 @@ impl AttachmentManager {
                 // It was detached concurrently.
                 Err(e) if e.is_not_attached() => {}
                 Err(e) => {
-                    let text = format!("{} could not be detached: {e}", a.path.display());
-                    tracing::error!("{text}");
-                    left = Err(text);
+                    let error = ForceDetachError { path: a.path.clone(), cause: Box::new(e) };
+                    tracing::error!("{error}");
+                    left = Err(error);
                 }
             }
         }
@@ -425,28 +456,66 @@ impl AttachmentManager {
 
     /// Flushes the devices behind `attached`, and returns the names of those that succeeded within `limit`.
     pub fn flush(&self, attached: &[Attachment], limit: Duration) -> Vec<String> {
-        let (tell, told) = sync_channel(attached.len().max(1));
+        let (sender, flushed) = sync_channel(attached.len().max(1));
         for name in attached.iter().map(|a| a.name.clone()) {
-            let (Some(device), tell) = (self.registry.get(&name), tell.clone()) else { continue };
+            let (Some(device), sender) = (self.registry.get(&name), sender.clone()) else { continue };
             // The thread exits when the flush completes or the device goes away.
             let body = move || {
                 if BlockingDevice::open(device).is_ok_and(|device| device.flush().is_ok()) {
-                    let _ = tell.send(name);
+                    let _ = sender.send(name);
                 }
             };
-            if let Err(e) = std::thread::Builder::new().name("flush".into()).spawn(body) {
+            if let Err(e) = task::detach("flush", body) {
                 tracing::error!("no thread for a flush: {e}");
             }
         }
-        drop(tell);
+        drop(sender);
         let end = Instant::now() + limit;
         let left = || end.saturating_duration_since(Instant::now());
-        std::iter::from_fn(|| told.recv_timeout(left()).ok()).collect()
+        std::iter::from_fn(|| flushed.recv_timeout(left()).ok()).collect()
     }
 
     /// Describes what is using the block device of `name`, as the end of a sentence.
     pub fn in_use(&self, name: &str) -> Option<String> {
         self.attacher.in_use(name)
+    }
+
+    /// Lists the registry's devices and the remote disks, with the users that `users` finds for each name.
+    pub fn devices(&self, users: impl Fn(&str) -> Vec<String>) -> Vec<DeviceView> {
+        let (registry, list) = (&self.registry, self.list());
+        let describe = |name: String, aliases: &[String], device: &dyn BlockDevice| {
+            let (geometry, features) = (device.geometry(), device.features());
+            let path = list.iter().find(|a| a.name == name).map(|a| a.path.clone());
+            DeviceView {
+                size_bytes: geometry.size_bytes,
+                block_bytes: geometry.logical_block_bytes,
+                read_only: features.read_only,
+                discard: features.discard,
+                links: path.as_ref().map(|path| self.links(path)).unwrap_or_default(),
+                attached: path,
+                users: users(&name),
+                aliases: aliases.to_vec(),
+                name,
+            }
+        };
+        let view = |name: String| {
+            let names = names_of(registry, &name);
+            // An alias is listed with its device, not separately.
+            let (first, aliases) = names.split_first()?;
+            if *first != name {
+                return None;
+            }
+            Some(describe(name.clone(), aliases, &*registry.get(&name)?))
+        };
+        let open = remote::all().into_iter().filter_map(|disk| {
+            let names = disk.view().names;
+            let (name, aliases) = names.split_first()?;
+            names
+                .iter()
+                .all(|name| registry.get(name).is_none())
+                .then(|| describe(name.clone(), aliases, &*disk))
+        });
+        registry.names().into_iter().filter_map(view).chain(open).collect()
     }
 
     /// All attachments.
@@ -466,20 +535,19 @@ impl AttachmentManager {
     }
 }
 
-/// Fails if an existing attachment does not match the requested options. `by_itself` means that the device is inherently
-/// read-only.
+/// Fails if an existing attachment does not match the requested options.
 fn check_options_match(
-    there: &Attachment,
+    existing: &Attachment,
     wanted: AttachOptions,
-    by_itself: bool,
+    is_inherently_read_only: bool,
 ) -> Result<(), AttachmentError> {
     let how = match wanted.backend {
-        Some(backend) if backend != there.backend => "by another backend",
-        _ if wanted.read_only && !there.read_only => "for writing",
-        _ if !wanted.read_only && there.read_only && !by_itself => "read-only",
+        Some(backend) if backend != existing.backend => "by another backend",
+        _ if wanted.read_only && !existing.read_only => "for writing",
+        _ if !wanted.read_only && existing.read_only && !is_inherently_read_only => "read-only",
         _ => return Ok(()),
     };
-    Err(AttachmentError::Otherwise { name: there.name.clone(), how, path: there.path.clone() })
+    Err(AttachmentError::OptionsDiffer { name: existing.name.clone(), how, path: existing.path.clone() })
 }
 
 #[cfg(test)]
@@ -488,9 +556,9 @@ mod tests {
 
     #[test]
     fn a_file_that_another_process_uses_is_busy() {
-        let error = |file| control::Failure::from(AttachmentError::File(file));
-        assert_eq!(error(FileError::InUse { path: "/srv/disk".into() }).kind, control::Failure::BUSY);
-        assert_eq!(error(FileError::NotADisk { path: "/srv".into() }).kind, "system");
+        let error = |file| Failure::from(AttachmentError::File(file));
+        assert_eq!(error(FileError::InUse { path: "/srv/disk".into() }).kind, Failure::BUSY);
+        assert_eq!(error(FileError::NotADisk { path: "/srv".into() }).kind, Failure::SYSTEM);
     }
 
     #[test]
@@ -498,13 +566,17 @@ mod tests {
         let there = |read_only| Attachment {
             name: "/srv/disk".into(),
             path: "/dev/loop3".into(),
-            backend: attach::Backend::Fuse,
+            backend: crate::Backend::Fuse,
             read_only,
             waiting: false,
         };
-        let ask = |there_read_only, backend, read_only, by_itself| {
-            check_options_match(&there(there_read_only), AttachOptions { backend, read_only }, by_itself)
-                .map_err(|e| e.to_string())
+        let ask = |there_read_only, backend, read_only, is_inherently_read_only| {
+            check_options_match(
+                &there(there_read_only),
+                AttachOptions { backend, read_only },
+                is_inherently_read_only,
+            )
+            .map_err(|e| e.to_string())
         };
         assert!(ask(true, None, true, false).is_ok() && ask(false, None, false, false).is_ok());
         assert!(ask(true, None, false, true).is_ok(), "a disk that nobody can write to");
@@ -514,6 +586,6 @@ mod tests {
             "{refused}"
         );
         assert!(ask(false, None, true, false).is_err());
-        assert!(ask(false, Some(attach::Backend::Nbd), false, false).is_err());
+        assert!(ask(false, Some(crate::Backend::Nbd), false, false).is_err());
     }
 }

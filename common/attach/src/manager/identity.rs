@@ -5,11 +5,11 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::sync::Weak;
 use std::time::Duration;
 
-use attach::Attachment;
 use base::text::shown;
 use health::{FailureScope, Probe, ProbeSubject};
 
 use super::AttachmentManager;
+use crate::Attachment;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,7 +39,7 @@ fn replaced(path: &str) -> Probe {
     let failure = format!(
         "it was deleted or replaced after it was attached; copy the data that you need from its block device, then run \
          `plinth detach {}`",
-        attach::shell_word(&name)
+        crate::shell_word(&name)
     );
     failed(format!("the attached file {name}"), path, failure)
 }

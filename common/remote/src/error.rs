@@ -1,0 +1,53 @@
+//! Errors in naming and opening remote disks.
+
+use std::io;
+use std::sync::Arc;
+
+/// A remote disk's name is invalid, or the disk cannot be opened.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{name}: {reason}")]
+pub struct RemoteError {
+    /// The disk's name. An invalid image name lacks its options, because a user may have put a secret key there.
+    pub name: String,
+    /// What went wrong.
+    pub reason: RemoteErrorReason,
+}
+
+/// The reason for a [`RemoteError`].
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum RemoteErrorReason {
+    /// The name is not a valid NBD URI.
+    #[error(transparent)]
+    NbdAddress(nbd::AddressError),
+    /// The name is not a valid image name.
+    #[error(transparent)]
+    RbdAddress(rbd::AddressError),
+    /// The server timed out so recently that no new attempt was made.
+    #[error("its server did not answer a moment ago")]
+    RecentlyUnresponsive,
+    /// The process has reached this limit on remote disks.
+    #[error("a process has {0} remote disks at most")]
+    TooManyDisks(usize),
+    /// The attempt did not finish within this many seconds.
+    #[error("no answer within {0} s")]
+    TimedOut(u64),
+    /// The attempt failed. All callers that waited for it share the error.
+    #[error("{0}")]
+    Io(Arc<io::Error>),
+}
+
+impl RemoteErrorReason {
+    pub(crate) fn is_timeout(&self) -> bool {
+        match self {
+            RemoteErrorReason::Io(error) => error.kind() == io::ErrorKind::TimedOut,
+            other => matches!(other, RemoteErrorReason::TimedOut(_)),
+        }
+    }
+}
+
+/// Several nodes must not write to the disk with this name concurrently.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "{0} is an NBD export, which is for one node at a time: after a break, a node would write again what another one has overwritten"
+)]
+pub struct NotShareable(pub(crate) String);
