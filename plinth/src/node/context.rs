@@ -5,8 +5,9 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
+pub use attach::names_of;
 use base::{Root, lock};
-use block::{BlockDevice, Registry};
+use block::Registry;
 use reactor::ReactorThread;
 
 /// The command-line settings for the subsystems.
@@ -77,34 +78,5 @@ impl NodeContext {
     /// The subsystems that should be running but are not, with the reason.
     pub fn stopped(&self) -> Vec<(&'static str, String)> {
         lock(&self.stopped).clone()
-    }
-}
-
-/// All names of the device `name`, starting with its canonical name. A disk has an alias for each path.
-pub fn names_of(registry: &Registry, name: &str) -> Vec<String> {
-    let place = |device: &Arc<dyn BlockDevice>| Arc::as_ptr(device).cast::<()>();
-    let Some(wanted) = registry.get(name).map(|d| place(&d)) else { return Vec::new() };
-    // The registry lists by-id names before by-path names.
-    let mut names = registry.names();
-    names.retain(|n| registry.get(n).is_some_and(|d| place(&d) == wanted));
-    names
-}
-
-#[cfg(test)]
-mod tests {
-    use block::NullDevice;
-
-    use super::*;
-
-    #[test]
-    fn names_of_returns_all_aliases_of_a_device() {
-        let registry = Registry::default();
-        let disk: Arc<dyn BlockDevice> = Arc::new(NullDevice::new(4096, 512));
-        for name in ["/dev/disk/by-path/p", "/dev/disk/by-id/i"] {
-            registry.insert(name, Arc::clone(&disk)).unwrap();
-        }
-        registry.insert("/dev/disk/by-id/a", Arc::new(NullDevice::new(4096, 512))).unwrap();
-        assert_eq!(names_of(&registry, "/dev/disk/by-path/p"), ["/dev/disk/by-id/i", "/dev/disk/by-path/p"]);
-        assert!(names_of(&registry, "/dev/disk/by-id/x").is_empty());
     }
 }

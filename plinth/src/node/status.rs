@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use attach::Attachment;
+pub use attach::api::DeviceView;
 use initiator_engine::api::{DiskView, Sid};
 use serde::{Deserialize, Serialize};
 use target_control::summary::TargetSummary;
@@ -126,28 +127,4 @@ pub struct SessionSummary {
     pub why: Option<String>,
     /// The number of disks.
     pub disks: usize,
-}
-
-/// A device in the registry.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DeviceView {
-    /// The device's canonical name.
-    pub name: String,
-    /// Its other names.
-    pub aliases: Vec<String>,
-    /// The size in bytes.
-    pub size_bytes: u64,
-    /// The logical block size in bytes.
-    pub block_bytes: u32,
-    /// Whether it rejects writes.
-    pub read_only: bool,
-    /// Whether it supports discard.
-    pub discard: bool,
-    /// The block device as which it is attached.
-    pub attached: Option<std::path::PathBuf>,
-    /// The links under /dev/disk that point to that block device.
-    #[serde(default)]
-    pub links: Vec<std::path::PathBuf>,
-    /// The LUNs and other users that it backs.
-    pub users: Vec<String>,
 }

@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU32;
 use std::os::fd::OwnedFd;
 
-use interfaces::{octets, u32_at};
+use base::bytes::ne32;
+use interfaces::octets;
 use libc::{IPPROTO_ICMPV6, IPPROTO_IP, IPPROTO_IPV6};
 use lvs_vrrp::advert::{PROTOCOL, TTL};
 use lvs_vrrp::{AddressClaim, VrrpPacket};
@@ -106,7 +107,7 @@ fn packet_v4(received: &ReceivedDatagram, bytes: &[u8]) -> Option<(u32, VrrpPack
     let bytes = bytes.get(usize::from(header[0] & 15) * 4..)?.to_vec();
     let packet =
         VrrpPacket { interface: String::new(), source: ip(12), destination: ip(16), ttl: header[8], bytes };
-    Some((u32_at(received.control(IPPROTO_IP, libc::IP_PKTINFO)?, 0)?, packet))
+    Some((ne32(received.control(IPPROTO_IP, libc::IP_PKTINFO)?, 0)?, packet))
 }
 
 fn packet_v6(received: &ReceivedDatagram, bytes: &[u8]) -> Option<(u32, VrrpPacket)> {
@@ -115,10 +116,10 @@ fn packet_v6(received: &ReceivedDatagram, bytes: &[u8]) -> Option<(u32, VrrpPack
         interface: String::new(),
         source: IpAddr::from(*received.from[8..].first_chunk::<16>()?),
         destination: IpAddr::from(*info.first_chunk::<16>()?),
-        ttl: u32_at(received.control(IPPROTO_IPV6, libc::IPV6_HOPLIMIT)?, 0)? as u8,
+        ttl: ne32(received.control(IPPROTO_IPV6, libc::IPV6_HOPLIMIT)?, 0)? as u8,
         bytes: bytes.to_vec(),
     };
-    Some((u32_at(info, 16)?, packet))
+    Some((ne32(info, 16)?, packet))
 }
 
 fn claim(is_v6: bool, received: &ReceivedDatagram, bytes: &[u8]) -> Option<ReceivedPacket> {
@@ -127,7 +128,7 @@ fn claim(is_v6: bool, received: &ReceivedDatagram, bytes: &[u8]) -> Option<Recei
         return Some(ReceivedPacket::Claim(link, AddressClaim::of_advertisement(&packet.bytes)?));
     }
     // Read the `struct sockaddr_ll`. PACKET_OTHERHOST also covers frames from other VLANs.
-    let link = u32_at(&received.from, 4).filter(|_| received.from[10] != libc::PACKET_OTHERHOST)?;
+    let link = ne32(&received.from, 4).filter(|_| received.from[10] != libc::PACKET_OTHERHOST)?;
     Some(ReceivedPacket::Claim(link, AddressClaim::of_arp(bytes)?))
 }
 

@@ -306,7 +306,7 @@ impl SessionManager {
     pub fn give_up(&self, last: &NodeIncarnation) -> Result<(), String> {
         self.kept.clear();
         let ended = self.initiator.end_incarnations(last).map_err(|e| e.to_string())?;
-        self.attached.detach_removed_devices()?;
+        self.attached.detach_removed_devices().map_err(|e| e.to_string())?;
         if ended { Ok(()) } else { Err("an iSCSI session of its last life has not ended".into()) }
     }
 

@@ -46,7 +46,7 @@ impl MetadataDevice {
     fn open_as(path: &str, place: MetadataLocation, access: DiskAccess) -> Result<MetadataDevice, ExitError> {
         let failed = |why: String| ExitError::new(code::USAGE, why);
         let (device, file): (Arc<dyn BlockDevice>, _) = if remote::is_name(path) {
-            (remote::open(path).map_err(failed)?, None)
+            (remote::open(path).map_err(|e| failed(e.to_string()))?, None)
         } else {
             let file = local_disk::open(Path::new(path), place, access, DISK_RELEASE_TIMEOUT)
                 .map_err(|e| failed(e.to_string()))?;
