@@ -11,10 +11,10 @@ pub struct VolumeStatus {
     pub volumes: Vec<String>,
     /// One line for each running backup.
     pub backups: Vec<String>,
-    /// The health problems of active volumes.
-    pub degraded: Vec<String>,
-    /// The volumes that are waiting to be reactivated.
-    pub awaited: Vec<String>,
+    /// The health problems of active volumes, as the device path and a message.
+    pub degraded: Vec<(String, String)>,
+    /// The volumes that are waiting to be reactivated, as the device path and a message.
+    pub awaited: Vec<(String, String)>,
 }
 
 impl VolumeStatus {
@@ -24,8 +24,11 @@ impl VolumeStatus {
         let mut shown = engine.list();
         // Include pools, which have no device, because a pool's problems show before those of its volumes.
         shown.retain(|active| active.metadata.is_some() || registry.get(&path(active)).is_some());
-        let problem = |active: &ActiveVolume| Some(format!("{}: {}", path(active), active.trouble.as_ref()?));
-        let awaited = |(name, why)| format!("{name} was in use before, and is waited for: {why}");
+        let problem = |active: &ActiveVolume| Some((path(active), format!("{}: {}", path(active), active.trouble.as_ref()?)));
+        let awaited = |(name, why): (String, String)| {
+let message = format!("{name} was in use before, and is waited for: {why}");
+(name, message)
+};
         VolumeStatus {
             volumes: shown.iter().map(summary).collect(),
             backups: engine.copies(),

@@ -230,8 +230,9 @@ impl Subsystem for LogicalVolumes {
                 status.more.insert(title.to_owned(), lines);
             }
         }
-        problems.lost.extend(degraded);
-        problems.missing.extend(awaited);
+        let mut about_device = |(path, message): (String, String)| problems.subjects.device(&path, message);
+        problems.lost.extend(degraded.into_iter().map(&mut about_device));
+        problems.missing.extend(awaited.into_iter().map(about_device));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
