@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use crate::diagnostics::shown;
 use crate::fence_agent::FenceAction;
-use crate::{ClusterConf, ClusterNode, Method, MethodDevice, Parameters};
+use crate::{ClusterConf, ClusterNode, FenceDeviceError, Method, MethodDevice, Parameters};
 
 /// The directories that are searched, in order, for an agent that is given without a path.
 pub const AGENT_DIRS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"];
@@ -167,20 +166,16 @@ impl ClusterConf {
     }
 
     /// Merges a fence device's parameters with the node-specific ones, which take precedence.
-    pub fn parameters(&self, device: &MethodDevice) -> Result<Parameters, String> {
+    pub fn parameters(&self, device: &MethodDevice) -> Result<Parameters, FenceDeviceError> {
         let known = self.devices.get(&device.name);
-        let mut all =
-            known.ok_or_else(|| format!("no fence device {:?} is configured", device.name))?.clone();
+        let mut all = known.ok_or_else(|| FenceDeviceError::UnknownDevice(device.name.clone()))?.clone();
         all.extend(device.parameters.clone());
         let agent = all.get("agent").map_or("", String::as_str);
         if agent.is_empty() {
-            return Err(format!("fence device {:?} has no agent", device.name));
+            return Err(FenceDeviceError::NoAgent(device.name.clone()));
         }
         if !is_valid_agent_name(agent) {
-            return Err(format!(
-                "agent {}: a name such as fence_apc, or a whole path is right",
-                shown(agent)
-            ));
+            return Err(FenceDeviceError::InvalidAgent(agent.into()));
         }
         if is_built_in(agent) {
             all.insert("agent".into(), agent_name(&all).to_owned());
@@ -189,7 +184,7 @@ impl ClusterConf {
     }
 
     /// Builds the request for `device`, or explains why the device can never work.
-    pub fn request(&self, device: &MethodDevice) -> Result<FenceDeviceRequest, String> {
+    pub fn request(&self, device: &MethodDevice) -> Result<FenceDeviceRequest, FenceDeviceError> {
         let mut parameters = self.parameters(device)?;
         let name = &device.name;
         let option = parameters.remove("option");
@@ -199,16 +194,17 @@ impl ClusterConf {
             Some("off" | "disable") => Some(FenceAction::Off),
             Some("on" | "enable") => Some(FenceAction::On),
             Some("reboot") if cuts_off(agent_name(&parameters)) => {
-                return Err(format!("{name} cuts off from storage and has no reboot: use off"));
+                return Err(FenceDeviceError::FabricReboot(name.clone()));
             }
             Some("reboot") => Some(FenceAction::Reboot),
-            Some(other) => return Err(format!("action {} of {name}: off, on or reboot it is", shown(other))),
+            Some(other) => {
+                return Err(FenceDeviceError::InvalidAction { device: name.clone(), action: other.into() });
+            }
         };
         let delay = match parameters.remove("delay") {
             None => 0,
-            Some(text) => {
-                seconds(&text).ok_or_else(|| format!("delay {} of {name}: seconds", shown(&text)))?
-            }
+            Some(text) => seconds(&text)
+                .ok_or_else(|| FenceDeviceError::InvalidDelay { device: name.clone(), delay: text })?,
         };
         // Leave non-numeric values for the agent to reject.
         let times = TIMEOUT_PARAMETERS.iter().filter_map(|time| seconds(parameters.get(*time)?));

@@ -14,6 +14,7 @@ mod edit;
 mod encoding;
 pub mod fence_agent;
 mod fence_devices;
+mod fence_error;
 mod fence_request;
 mod list;
 mod model;
@@ -35,6 +36,7 @@ pub use edit::{
 };
 pub use encoding::text;
 pub use fence_devices::{AgentProbe, check_agents, unknown_agents};
+pub use fence_error::FenceDeviceError;
 pub use fence_request::{
     AGENT_DIRS, FenceDeviceRequest, FenceKind, MANUAL_AGENT, SCSI_AGENT, STORAGE_AGENT, agent_name, cuts_off,
 };

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::NodeId;
 
 use crate::fence_request::{FenceDeviceRequest, SCSI_AGENT, agent_name};
-use crate::{ClusterConf, ClusterNode, MethodDevice, Parameters};
+use crate::{ClusterConf, ClusterNode, FenceDeviceError, MethodDevice, Parameters};
 
 /// Returns the disks that the `devices` parameter of `fence_scsi` lists. An empty list stands for all of a node's disks.
 pub fn reserved_disks(parameters: &Parameters) -> Vec<&str> {
@@ -97,20 +97,21 @@ impl ClusterConf {
         &self,
         node: &ClusterNode,
         device: &MethodDevice,
-    ) -> Result<FenceDeviceRequest, String> {
+    ) -> Result<FenceDeviceRequest, FenceDeviceError> {
         self.check_key(node, device)?;
         self.request(device)
     }
 
     /// Checks that the key that `device` removes is the one that `node` registers, and that no other node registers it.
-    pub(crate) fn check_key(&self, node: &ClusterNode, device: &MethodDevice) -> Result<(), String> {
+    pub(crate) fn check_key(
+        &self,
+        node: &ClusterNode,
+        device: &MethodDevice,
+    ) -> Result<(), FenceDeviceError> {
         let (Some(key), name) = (self.key(device), &device.name) else { return Ok(()) };
         let registered = self.registered_keys(node, name);
         if !registered.is_empty() && !registered.contains(&key) {
-            return Err(format!(
-                "{} is fenced by another key of {name} than <unfence> registers; set the same `key` in both, or in neither",
-                node.name
-            ));
+            return Err(FenceDeviceError::KeyMismatch { device: name.clone(), node: node.name.clone() });
         }
         let shares_it = |other: &&ClusterNode| {
             let mut own = other.unfence.iter().filter(|own| own.name == *name);
@@ -119,10 +120,11 @@ impl ClusterConf {
                 && own.any(|own| self.key(own).as_ref() == Some(&key))
         };
         match self.nodes.iter().find(shares_it) {
-            Some(other) => Err(format!(
-                "{} and {} have the same key of {name}; give each node its own `key`, or none",
-                node.name, other.name
-            )),
+            Some(other) => Err(FenceDeviceError::SharedKey {
+                device: name.clone(),
+                node: node.name.clone(),
+                other: other.name.clone(),
+            }),
             None => Ok(()),
         }
     }

@@ -3,25 +3,20 @@
 //! An edit changes only the file, under a lock on its directory. `update` applies the file to the running cluster. The previous
 //! version is saved as `cluster.conf.old`.
 
-use std::fs::File;
-use std::io::{ErrorKind, Read};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use control::CallError;
+use control::{CallError, Failure};
 use ha_conf::{EditError, NewNode, Parameters, Skeleton, UpdateError};
+use ha_engine::operations::{ConfigureCluster, NOT_NEWER, OTHER_CLUSTER};
 use ha_node::api::{ConfigureReply, ConfigureRequest};
-use rustix::fs::{FlockOperation, flock};
 use tool::getopt::{JSON, LongOption, OptionSpec, ParsedOption, parse};
 use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 
+use crate::conf_file::{
+    CONFIG_FILE_MODE, CONFIG_PATH, ConfFileError, create_directory, install, lock, read, replace_with_backup,
+};
 use crate::config_validate::validate_conf_text;
 use crate::daemon_client::{cluster, is_not_in_cluster};
-
-/// The path of the cluster configuration, relative to the configuration root.
-pub const CONFIG_PATH: &str = "/etc/cluster/cluster.conf";
-/// Not world-readable, because the file contains fence device passwords.
-const CONFIG_FILE_MODE: u32 = 0o640;
 
 /// Why a command failed.
 enum CcsToolError {
@@ -31,6 +26,12 @@ enum CcsToolError {
     Die(String),
     /// Print an error message without the prefix.
     Say(String),
+}
+
+impl From<ConfFileError> for CcsToolError {
+    fn from(e: ConfFileError) -> Self {
+        CcsToolError::Die(e.to_string())
+    }
 }
 
 impl From<EditError> for CcsToolError {
@@ -273,21 +274,12 @@ fn given(
     Ok(SubcommandArgs { line, config, output })
 }
 
-/// Reads the text of a configuration file.
-pub fn read(path: &Path) -> Result<String, String> {
-    let say = |e: std::io::Error| format!("{}: {e}", path.display());
-    let mut bytes = Vec::new();
-    let limit = ha_conf::BYTES_MAX as u64 + 1;
-    File::open(path).map_err(say)?.take(limit).read_to_end(&mut bytes).map_err(say)?;
-    ha_conf::text(&bytes).map_err(|problem| format!("{}: {problem}", path.display()))
-}
-
 fn list(
     given: &SubcommandArgs,
     t: &mut Terminal<'_>,
     text: fn(&str, bool) -> Result<String, EditError>,
 ) -> Result<(), CcsToolError> {
-    let conf = read(&given.config).map_err(CcsToolError::Die)?;
+    let conf = read(&given.config)?;
     if given.line.has(JSON) {
         let conf =
             ha_conf::parse(&conf).map_err(|p| CcsToolError::Die(UpdateError::Problems(p).to_string()))?;
@@ -302,45 +294,20 @@ fn said(given: &SubcommandArgs, e: &EditError) -> CcsToolError {
     CcsToolError::Die(e.said(&given.config.display().to_string()))
 }
 
-/// Locks the directory of `path`, so that no other configuration command changes files in it until the result is dropped.
-pub fn lock(path: &Path) -> Result<File, String> {
-    let dir = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let locked = File::open(dir)
-        .and_then(|f| flock(&f, FlockOperation::LockExclusive).map(|()| f).map_err(Into::into));
-    locked.map_err(|e| format!("{}: {e}", dir.display()))
-}
-
-fn replace(path: &Path, text: &str) -> Result<(), CcsToolError> {
-    replace_with_backup(path, text).map_err(CcsToolError::Die)
-}
-
-/// Replaces the file at `path` with `text`, and saves the previous version as `<path>.old`.
-pub fn replace_with_backup(path: &Path, text: &str) -> Result<(), String> {
-    let mut old = path.as_os_str().to_owned();
-    old.push(".old");
-    let kept = match std::fs::read(path) {
-        Ok(before) => state::write_durably(Path::new(&old), &before, CONFIG_FILE_MODE),
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(e),
-    };
-    kept.and_then(|()| state::write_durably(path, text.as_bytes(), CONFIG_FILE_MODE))
-        .map_err(|e| format!("Error writing new config file {}: {e}", path.display()))
-}
-
 /// Reads the file, applies `change`, and writes the result to the requested output.
 fn edit(
     given: &SubcommandArgs,
     t: &mut Terminal<'_>,
     change: impl FnOnce(&str) -> Result<String, EditError>,
 ) -> Result<(), CcsToolError> {
-    let _lock = lock(&given.config).map_err(CcsToolError::Die)?;
-    let text = read(&given.config).map_err(CcsToolError::Die)?;
+    let _lock = lock(&given.config)?;
+    let text = read(&given.config)?;
     let text = change(&text).map_err(|e| said(given, &e))?;
     match given.output.as_deref() {
         Some("-") => t.print(&text),
-        Some(path) => replace(Path::new(path), &text)?,
+        Some(path) => replace_with_backup(Path::new(path), &text)?,
         None => {
-            replace(&given.config, &text)?;
+            replace_with_backup(&given.config, &text)?;
             remind(given, t);
         }
     }
@@ -366,25 +333,7 @@ fn create(given: &SubcommandArgs, _: &mut Terminal<'_>) -> Result<(), CcsToolErr
         nodes: given.number('n')?.unwrap_or(0),
         agent: given.line.option('f').map(str::to_owned),
     };
-    install(&given.config, &ha_conf::create(&skeleton)?).map_err(CcsToolError::Die)
-}
-
-/// Creates the parent directory of `path`.
-fn create_directory(path: &Path) -> Result<(), String> {
-    let Some(dir) = path.parent().filter(|d| !d.as_os_str().is_empty()) else { return Ok(()) };
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
-    made.map_err(|e| format!("{}: {e}", path.display()))
-}
-
-/// Writes an initial configuration to `path`. Fails if the file exists.
-pub fn install(path: &Path, text: &str) -> Result<(), String> {
-    let say = |e: std::io::Error| format!("{}: {e}", path.display());
-    create_directory(path)?;
-    let _lock = lock(path)?;
-    if std::fs::symlink_metadata(path).is_ok() {
-        return Err(format!("{} already exists", path.display()));
-    }
-    state::write_durably(path, text.as_bytes(), CONFIG_FILE_MODE).map_err(say)
+    Ok(install(&given.config, &ha_conf::create(&skeleton)?)?)
 }
 
 fn add_node(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolError> {
@@ -449,12 +398,12 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
     let installed = t.root.join(CONFIG_PATH);
     let path = given.line.operands.first().map_or_else(|| installed.clone(), PathBuf::from);
     let failed = |why: String| CcsToolError::Say(format!("{why}\n\nFailed to update config file."));
-    let text = read(&path).map_err(failed)?;
+    let text = read(&path).map_err(|e| failed(e.to_string()))?;
     let examined =
         validate_conf_text(&text).map_err(|p| CcsToolError::Say(UpdateError::Problems(p).to_string()))?;
     examined.tell(&path, t);
-    match t.ask::<ConfigureReply>(
-        "cluster.configure",
+    match tool::request::<ConfigureCluster>(
+        &t.root,
         &ConfigureRequest { text: text.clone() },
         LONG_REQUEST_TIMEOUT,
     ) {
@@ -464,7 +413,7 @@ fn update(given: &SubcommandArgs, t: &mut Terminal<'_>) -> Result<(), CcsToolErr
         }
         Err(e) if is_not_in_cluster(&e) => update_locally(&installed, &path, &text, t),
         // These messages already describe the file's problem in ccs_tool's wording.
-        Err(CallError::Refused(f)) if matches!(f.kind.name(), "not_newer" | "other_cluster" | "invalid") => {
+        Err(CallError::Refused(f)) if [NOT_NEWER, OTHER_CLUSTER, Failure::INVALID].contains(&f.kind) => {
             Err(CcsToolError::Say(f.message))
         }
         Err(e) => Err(failed(e.to_string())),
@@ -486,8 +435,8 @@ fn update_locally(
     t: &mut Terminal<'_>,
 ) -> Result<(), CcsToolError> {
     let alone = "no cluster runs on this node: the other nodes need the file as well, before they start";
-    create_directory(installed).map_err(CcsToolError::Die)?;
-    let _lock = lock(installed).map_err(CcsToolError::Die)?;
+    create_directory(installed)?;
+    let _lock = lock(installed)?;
     let same = |a: &Path, b: &Path| {
         std::fs::canonicalize(a).ok().is_some_and(|a| std::fs::canonicalize(b).ok() == Some(a))
     };
@@ -501,11 +450,11 @@ fn update_locally(
         t.complain(&format!("{}: it is there now; {alone}\n", installed.display()));
         return Ok(());
     }
-    let current = read(installed).map_err(CcsToolError::Say)?;
+    let current = read(installed).map_err(|e| CcsToolError::Say(e.to_string()))?;
     let current = ha_conf::parse(&current)
         .map_err(|p| CcsToolError::Say(format!("{}: {}", installed.display(), UpdateError::Problems(p))))?;
     let update = ha_conf::update(&current, text).map_err(|e| CcsToolError::Say(e.to_string()))?;
-    replace(installed, text)?;
+    replace_with_backup(installed, text)?;
     t.print(&format!("{update}\n"));
     t.complain(&format!("{}: {alone}\n", installed.display()));
     Ok(())

@@ -3,13 +3,15 @@
 use std::fmt::Write;
 use std::path::PathBuf;
 
+use anyhow::anyhow;
 use clap::{Parser, Subcommand};
 use control::CallError;
 use ha_conf::{NewNode, Quorumd, Skeleton};
+use ha_engine::operations::ExplainCluster;
 use ha_node::api::{ClusterQuery, ClusterStatus, FenceDomain, MembershipState, NodeStanding};
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, Terminal, arguments, time};
 
-use crate::ccs_tool::{self, CONFIG_PATH};
+use crate::conf_file::{self, CONFIG_PATH};
 use crate::daemon_client::{cluster, fencing, is_not_in_cluster};
 use crate::{config_validate, keygen};
 
@@ -87,18 +89,18 @@ pub fn failed(e: &CallError) -> ExitError {
 }
 
 /// Generates an initial cluster.conf.
-fn first(name: String, nodes: &[String], witness: Option<String>) -> Result<String, String> {
+fn initial_conf(name: String, nodes: &[String], witness: Option<String>) -> anyhow::Result<String> {
     let skeleton = Skeleton { name, ..Skeleton::default() };
-    let mut text = ha_conf::create(&skeleton).map_err(|e| e.to_string())?;
+    let mut text = ha_conf::create(&skeleton)?;
     for (id, name) in (1..).zip(nodes) {
         let node = NewNode { name: name.clone(), id, ..NewNode::default() };
-        text = ha_conf::add_node(&text, &node).map_err(|e| e.to_string())?;
+        text = ha_conf::add_node(&text, &node)?;
     }
     let read = |text: &str| {
         let message = |problems: Vec<ha_conf::Diagnostic>| {
             problems.into_iter().map(|p| p.message).collect::<Vec<_>>().join("\n")
         };
-        ha_conf::parse(text).map_err(message)
+        ha_conf::parse(text).map_err(|problems| anyhow!(message(problems)))
     };
     let mut conf = read(&text)?;
     conf.version = 1;
@@ -123,9 +125,9 @@ fn init(
              vote less.\n"
         )
     });
-    let text = first(name, nodes, witness)?;
+    let text = initial_conf(name, nodes, witness).map_err(|e| ExitError::new(1, format!("{e:#}")))?;
     let path = t.root.join(CONFIG_PATH);
-    ccs_tool::install(&path, &text)?;
+    conf_file::install(&path, &text)?;
     let key = match keygen::make(&t.root, false) {
         Ok(key) => Some(key),
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => None,
@@ -212,11 +214,11 @@ fn status_text(c: &ClusterStatus, domain: &FenceDomain) -> String {
 }
 
 fn explain(node: Option<String>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let said: Vec<String> =
-        t.ask("cluster.explain", &ClusterQuery { node }, SHORT_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
+    let sentences = tool::request::<ExplainCluster>(&t.root, &ClusterQuery { node }, SHORT_REQUEST_TIMEOUT)
+        .map_err(|e| failed(&e))?;
     if as_json {
-        return Ok(t.json(&said)?);
+        return Ok(t.json(&sentences)?);
     }
-    said.iter().for_each(|sentence| t.print(&format!("{sentence}\n")));
+    sentences.iter().for_each(|sentence| t.print(&format!("{sentence}\n")));
     Ok(())
 }

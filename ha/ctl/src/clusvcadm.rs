@@ -307,7 +307,10 @@ impl ClusvcadmInvocation<'_, '_> {
 
 fn end_of(e: &CallError) -> RgmanagerResult {
     let CallError::Refused(failure) = e else { return FAILURE };
-    REFUSALS.iter().find(|(refusal, _)| refusal.kind() == failure.kind.name()).map_or(FAILURE, |(_, end)| *end)
+    REFUSALS
+        .iter()
+        .find(|(refusal, _)| refusal.kind() == failure.kind.name())
+        .map_or(FAILURE, |(_, end)| *end)
 }
 
 /// The nodes on which the service runs. For a promotable clone, only the nodes on which it is promoted, if there are any.

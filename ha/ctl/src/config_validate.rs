@@ -11,8 +11,8 @@ use serde_json::json;
 use tool::getopt::OptionSpec;
 use tool::{ExitError, ParsedArgs, Terminal};
 
-use crate::ccs_tool::{CONFIG_PATH, read};
 use crate::cluster::EXIT_DEGRADED;
+use crate::conf_file::{CONFIG_PATH, read};
 
 /// A valid configuration file, with its notes and warnings.
 pub struct ValidatedConfig {

@@ -3,24 +3,24 @@
 use std::io::ErrorKind;
 
 use base::Root;
-use control::{CallError, Failure};
-use ha_node::api::{ClusterStatus, FenceDomain, NOT_JOINED};
-use serde::Serialize;
-use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, ask};
+use control::{CallError, Done, Failure, Operation};
+use ha_engine::operations::{GetClusterStatus, GetFenceStatus, NOT_JOINED};
+use ha_node::api::{ClusterStatus, FenceDomain};
+use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT};
 
-/// Sends a request whose reply is `{}`.
-pub fn order(root: &Root, op: &str, body: &impl Serialize) -> Result<(), CallError> {
-    ask::<serde_json::Value>(root, op, body, LONG_REQUEST_TIMEOUT).map(drop)
+/// Sends a request for an operation that has no result.
+pub fn perform<O: Operation<Reply = Done>>(root: &Root, request: &O::Request) -> Result<(), CallError> {
+    tool::request::<O>(root, request, LONG_REQUEST_TIMEOUT).map(drop)
 }
 
 /// Requests `cluster.status`, which is also open to members of the group `plinth`.
 pub fn cluster(root: &Root) -> Result<ClusterStatus, CallError> {
-    tool::view(root, "cluster.status")
+    tool::query::<GetClusterStatus>(root)
 }
 
 /// Requests `fence.status`.
 pub fn fencing(root: &Root) -> Result<FenceDomain, CallError> {
-    ask(root, "fence.status", &serde_json::json!({}), SHORT_REQUEST_TIMEOUT)
+    tool::request::<GetFenceStatus>(root, &(), SHORT_REQUEST_TIMEOUT)
 }
 
 /// Whether the failure means that the daemon is not in a cluster, or has no cluster engine.

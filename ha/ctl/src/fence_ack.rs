@@ -1,9 +1,10 @@
 //! `fence_ack_manual`: lets an administrator confirm that a node is powered off.
 
+use ha_engine::operations::AcknowledgeFence;
 use ha_node::api::NodeRequest;
 use tool::Terminal;
 
-use crate::daemon_client::{is_not_in_cluster, order};
+use crate::daemon_client::{is_not_in_cluster, perform};
 
 const USAGE: &str = "usage:
  	fence_ack_manual <nodename>
@@ -36,7 +37,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print("Aborted.\n");
         return 1;
     }
-    match order(&t.root, "fence.acknowledge", &NodeRequest { node }) {
+    match perform::<AcknowledgeFence>(&t.root, &NodeRequest { node }) {
         Ok(()) => {
             t.print("Done\n");
             0

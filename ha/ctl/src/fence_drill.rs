@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Parser;
 use control::ControlClient;
+use ha_engine::operations::RunFenceDrill;
 use ha_node::api::{ClusterStatus, DrillCheck, DrillProgress};
-use serde_json::json;
 use tool::{ExitError, Progress, Table, Terminal, arguments};
 
 use crate::cluster::{EXIT_DEGRADED, failed};
@@ -50,8 +50,8 @@ fn drill(as_json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
             bar.at(done as u64);
         }
     };
-    let checks: Result<Vec<DrillCheck>, _> = ControlClient::connect(&t.root)
-        .and_then(|mut c| c.call_with("fence.drill", &json!({}), PROGRESS_TIMEOUT, follow));
+    let checks = ControlClient::connect(&t.root)
+        .and_then(|mut c| c.request_with::<RunFenceDrill>(&(), PROGRESS_TIMEOUT, follow));
     bar.done();
     let checks = checks.map_err(|e| failed(&e))?;
     if as_json {

@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow};
 use base::NodeId;
 use control::CallError;
+use ha_engine::operations::FenceNode;
 use ha_node::api::{ClusterStatus, FenceDomain, FenceRecord, NodeRequest, NodeStatus};
 use tool::getopt::OptionSpec;
 use tool::{POLL_INTERVAL, ParsedArgs, Terminal};
 
-use crate::daemon_client::{cluster, fencing, is_not_in_cluster, order};
+use crate::daemon_client::{cluster, fencing, is_not_in_cluster, perform};
 
 /// How long to wait for the first fencing attempt, or for unfencing.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -44,24 +46,24 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         return 0;
     }
     let result = match given.operands.as_slice() {
-        [_, more, ..] => Err(format!("unknown option {more}")),
-        [] if !given.has('U') => Err("no node name specified".into()),
+        [_, more, ..] => Err(anyhow!("unknown option {more}")),
+        [] if !given.has('U') => Err(anyhow!("no node name specified")),
         names => work(names.first().map(String::as_str), given.has('U'), given.has('v'), t),
     };
-    t.end("fence_node", result.map_err(String::into))
+    t.end("fence_node", result.map_err(|e| format!("{e:#}").into()))
 }
 
-fn unreachable(e: &CallError) -> String {
-    if is_not_in_cluster(e) { "cannot connect to cman".into() } else { e.to_string() }
+fn unreachable(e: &CallError) -> anyhow::Error {
+    if is_not_in_cluster(e) { anyhow!("cannot connect to cman") } else { anyhow!("{e}") }
 }
 
 /// Finds the named node, or the local node if no name is given.
-fn find<'a>(c: &'a ClusterStatus, name: Option<&str>) -> Result<&'a NodeStatus, String> {
+fn find<'a>(c: &'a ClusterStatus, name: Option<&str>) -> Result<&'a NodeStatus> {
     let found = c.nodes.iter().find(|n| name.map_or(n.id == c.me, |name| n.name == name));
-    found.ok_or_else(|| format!("{} is not in cluster.conf", name.unwrap_or("this node")))
+    found.with_context(|| format!("{} is not in cluster.conf", name.unwrap_or("this node")))
 }
 
-fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) -> Result<i32, String> {
+fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) -> Result<i32> {
     let now = cluster(&t.root).map_err(|e| unreachable(&e))?;
     let node = find(&now, name)?;
     let (action, defined) =
@@ -70,13 +72,13 @@ fn work(name: Option<&str>, unfence: bool, verbose: bool, t: &mut Terminal<'_>) 
         t.complain(&format!("{action} {} undefined\n", node.name));
         return Ok(EXIT_NO_METHOD);
     }
-    let success = if unfence { let_in(node, t)? } else { fence(node, verbose, t)? };
+    let success = if unfence { wait_until_unfenced(node, t)? } else { fence(node, verbose, t)? };
     t.complain(&format!("{action} {} {}\n", node.name, if success { "success" } else { "failed" }));
     Ok(i32::from(!success))
 }
 
 /// Waits until the node is unfenced. The cluster unfences members automatically before it uses them.
-fn let_in(node: &NodeStatus, t: &mut Terminal<'_>) -> Result<bool, String> {
+fn wait_until_unfenced(node: &NodeStatus, t: &mut Terminal<'_>) -> Result<bool> {
     let begin = Instant::now();
     loop {
         let now = cluster(&t.root).map_err(|e| unreachable(&e))?;
@@ -96,9 +98,9 @@ fn last(domain: &FenceDomain, node: NodeId) -> Option<FenceRecord> {
 
 /// Requests fencing and returns the result of the first attempt. After a failure, the cluster keeps trying until the node is
 /// fenced.
-fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool, String> {
+fn fence(node: &NodeStatus, verbose: bool, t: &mut Terminal<'_>) -> Result<bool> {
     let before = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);
-    order(&t.root, "fence.node", &NodeRequest { node: node.name.clone() }).map_err(|e| unreachable(&e))?;
+    perform::<FenceNode>(&t.root, &NodeRequest { node: node.name.clone() }).map_err(|e| unreachable(&e))?;
     let begin = Instant::now();
     loop {
         let after = last(&fencing(&t.root).map_err(|e| unreachable(&e))?, node.id);

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
+use ha_engine::operations::GetFenceLog;
 use ha_node::api::{ClusterStatus, FenceDomain, FenceProof};
-use serde_json::json;
 use tool::getopt::{JSON, OptionSpec};
 use tool::{ExitError, POLL_INTERVAL, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
 
@@ -85,8 +85,7 @@ fn join(waits: bool, seconds: Option<&str>, t: &Terminal<'_>) -> Result<(), Exit
 }
 
 fn dump(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let lines: Vec<String> = t
-        .ask("fence.log", &json!({}), SHORT_REQUEST_TIMEOUT)
+    let lines = tool::request::<GetFenceLog>(&t.root, &(), SHORT_REQUEST_TIMEOUT)
         .map_err(|_| "dump: can't communicate with fenced")?;
     if as_json {
         return Ok(t.json(&lines)?);

@@ -1,6 +1,6 @@
 //! The cluster commands, with the options, output and exit codes of RHCS 3 (docs/migration/rhcs.md lists the differences):
 //!
-//! * `cman_tool`, `clustat`, `fence_tool`, `fence_node` and `fence_ack_manual` send requests to plinthd (`ha_node::api`).
+//! * `cman_tool`, `clustat`, `fence_tool`, `fence_node` and `fence_ack_manual` send requests to plinthd (`ha_engine::operations`).
 //! * `ccs_tool` edits cluster.conf and distributes it to the cluster. `ccs_config_validate` validates it.
 //! * `clusvcadm`, `clustat` and Pacemaker's `crm_mon` send service requests to plinthd (`ha_manager::api`).
 //! * `mkqdisk` creates and lists quorum disks.
@@ -18,6 +18,7 @@ mod clustat_services;
 mod cluster;
 mod clusvcadm;
 mod cman_tool;
+pub mod conf_file;
 mod config_validate;
 mod crm_mon;
 mod daemon_client;
@@ -44,12 +45,6 @@ use tool::Terminal;
 /// Runs `ccs_tool`, which edits and distributes cluster.conf.
 pub fn ccs_tool(args: &[OsString]) -> i32 {
     Terminal::run("ccs_tool", args, ccs_tool::run)
-}
-
-/// Access to this host's cluster.conf, for other commands that edit it.
-pub mod conf_file {
-    pub use crate::ccs_tool::{CONFIG_PATH, lock, read, replace_with_backup};
-    pub use crate::daemon_client::is_not_in_cluster;
 }
 
 /// Runs `ccs_config_validate`, which validates a cluster.conf.

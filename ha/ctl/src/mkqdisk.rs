@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, bail};
 use base::NodeId;
 use ha_conf::qdisk::{Header, LABEL_BYTES_MAX, SLOTS, SlotLiveness, SlotState, StatusBlock, beat};
 use ha_engine::{QuorumDevice, block_devices};
@@ -58,7 +59,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
             1
         }
         (Some(device), Some(label)) => make(Path::new(device), label, t).unwrap_or_else(|why| {
-            t.complain(&format!("mkqdisk: {why}\n"));
+            t.complain(&format!("mkqdisk: {why:#}\n"));
             EXIT_FAILED
         }),
         _ => {
@@ -72,8 +73,8 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 struct OpenQuorumDisk(QuorumDevice);
 
 impl OpenQuorumDisk {
-    fn open(path: &Path, write: bool) -> Result<OpenQuorumDisk, String> {
-        QuorumDevice::open(path, write, write).map(OpenQuorumDisk)
+    fn open(path: &Path, write: bool) -> Result<OpenQuorumDisk> {
+        Ok(OpenQuorumDisk(QuorumDevice::open(path, write, write)?))
     }
 
     /// Reads each node's status block. An unreadable slot yields `None`.
@@ -119,23 +120,20 @@ fn nodes() -> impl Iterator<Item = NodeId> {
     (1..=SLOTS as u32).map(NodeId)
 }
 
-fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32, String> {
+fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32> {
     let shown = path.display();
     if label.is_empty() || label.len() > LABEL_BYTES_MAX || label.chars().any(char::is_control) {
-        return Err(format!("a label has 1 to {LABEL_BYTES_MAX} bytes, and no control characters"));
+        bail!("a label has 1 to {LABEL_BYTES_MAX} bytes, and no control characters");
     }
     let disk = OpenQuorumDisk::open(path, true)?;
     let size = disk.0.blocks.geometry().size_bytes;
     if size < disk.0.layout.bytes() {
-        return Err(format!("{shown} has {size} bytes; a quorum disk needs {}", disk.0.layout.bytes()));
+        bail!("{shown} has {size} bytes; a quorum disk needs {}", disk.0.layout.bytes());
     }
     if let Ok(header) = disk.0.header()
         && let Some(node) = disk.user()
     {
-        return Err(format!(
-            "{shown} is the quorum disk '{}' of a running cluster: node {node} writes to it",
-            header.label
-        ));
+        bail!("{shown} is the quorum disk '{}' of a running cluster: node {node} writes to it", header.label);
     }
     let answer = t.answer(&format!(
         "Writing new quorum disk label '{label}' to {shown}.\n\
@@ -150,7 +148,7 @@ fn make(path: &Path, label: &str, t: &mut Terminal<'_>) -> Result<i32, String> {
     disk.0.write(disk.0.layout.header(), &vec![0; disk.0.layout.sector()])?;
     for node in nodes() {
         t.print(&format!("Initializing status block for node {node}...\n"));
-        let offset = disk.0.layout.slot(node).ok_or_else(|| format!("node {node} has no place"))?;
+        let offset = disk.0.layout.slot(node).with_context(|| format!("node {node} has no place"))?;
         disk.0.write(offset, &StatusBlock::unused(node, created_s).encode(disk.0.layout))?;
     }
     let header = Header { label: label.to_owned(), host, created_s, sector: Some(disk.0.sector) };
@@ -189,7 +187,7 @@ fn list(label: Option<&str>, operands: &[String], nodes: bool, as_json: bool, t:
             Err(why) => {
                 // When scanning all devices, stay quiet: every host has some that cannot be opened.
                 if nodes || !operands.is_empty() {
-                    t.complain(&format!("mkqdisk: {why}\n"));
+                    t.complain(&format!("mkqdisk: {why:#}\n"));
                 }
                 continue;
             }

@@ -13,7 +13,7 @@ use ha_services::{PlannerState, explain, plan};
 use serde_json::{Value, json};
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal, arguments};
 
-use crate::ccs_tool::read;
+use crate::conf_file::read;
 
 /// Services of the cluster. `clusvcadm`, `pcs` and `crm` change them; `clustat` and `crm_mon` show them.
 #[derive(Debug, Parser)]

@@ -2,13 +2,12 @@
 //! as their witness (ha_engine::witness).
 
 use std::fmt;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::{NodeIncarnation, lock};
 use ha_engine::KEY_PATH;
-use ha_engine::witness::{Admission, KEYS_DIR, PORT, STATE_DIR, Server, is_configured, read_keys};
+use ha_engine::witness::{Admission, AdmissionError, KEYS_DIR, WitnessService, is_configured};
 use prometheus_client::encoding::DescriptorEncoder;
 
 use super::context::NodeContext;
@@ -20,88 +19,57 @@ use super::target;
 /// The subsystem that runs the witness and storage fencing service.
 pub struct Witness;
 
-#[derive(Default)]
-struct RunningWitness {
-    server: Option<Server>,
-    /// Errors from keys that cannot be used.
-    problems: Vec<String>,
-}
+type WitnessState = Mutex<WitnessService>;
 
-type WitnessState = Mutex<RunningWitness>;
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "no target runs on this machine, and fence_plinth needs one even if it exports nothing: run \
+     `mkdir -p /etc/tgt; touch /etc/tgt/targets.conf; systemctl reload plinthd` there"
+)]
+struct NoTarget;
 
 /// The node's target, as storage that can fence nodes.
 struct FenceableTarget(Arc<target::RunningTarget>);
 
 impl FenceableTarget {
-    fn admission(&self) -> Result<target_daemon::Admission, String> {
-        self.0.admission().ok_or_else(|| {
-            "no target runs on this machine, and fence_plinth needs one even if it exports nothing: run \
-             `mkdir -p /etc/tgt; touch /etc/tgt/targets.conf; systemctl reload plinthd` there"
-                .to_owned()
-        })
+    fn admission(&self) -> Result<target_daemon::Admission, NoTarget> {
+        self.0.admission().ok_or(NoTarget)
     }
 }
 
 impl Admission for FenceableTarget {
-    fn close(&self, last: &NodeIncarnation, initiators: &[String], limit: Duration) -> Result<(), String> {
-        self.admission()?.close(last, initiators, limit)
+    fn close(
+        &self,
+        last: &NodeIncarnation,
+        initiators: &[String],
+        limit: Duration,
+    ) -> Result<(), AdmissionError> {
+        Ok(self.admission()?.close(last, initiators, limit)?)
     }
 
-    fn open(&self, back: &NodeIncarnation) -> Result<(), String> {
-        self.admission()?.open(back)
+    fn open(&self, back: &NodeIncarnation) -> Result<(), AdmissionError> {
+        Ok(self.admission()?.open(back)?)
     }
 
     fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
         self.admission().ok()?.is_closed(life)
     }
 
-    fn check(&self) -> Result<(), String> {
-        self.admission().map(drop)
+    fn check(&self) -> Result<(), AdmissionError> {
+        Ok(self.admission().map(drop)?)
     }
 }
 
-/// Listens on all of the host's addresses, falling back to IPv4 if IPv6 is unavailable.
-fn anywhere(start: impl Fn(SocketAddr) -> std::io::Result<Server>) -> std::io::Result<Server> {
-    start((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|e| match e.kind() {
-        std::io::ErrorKind::AddrInUse => Err(e),
-        _ => start((Ipv4Addr::UNSPECIFIED, PORT).into()),
+fn view(service: &WitnessService) -> Option<WitnessView> {
+    let server = service.server()?;
+    let status = server.status();
+    let cluster = |(name, vote): (String, Option<base::NodeId>)| ServedCluster { name, vote };
+    Some(WitnessView {
+        address: server.address().to_string(),
+        clusters: status.clusters.into_iter().map(cluster).collect(),
+        requests: status.requests,
+        refused: status.refused,
     })
-}
-
-impl RunningWitness {
-    /// Replaces the problems, and logs each new one once.
-    fn set_problems(&mut self, problems: Vec<String>) {
-        for problem in problems.iter().filter(|p| !self.problems.contains(p)) {
-            tracing::error!("witness: {problem}");
-        }
-        self.problems = problems;
-    }
-
-    fn view(&self) -> Option<WitnessView> {
-        let server = self.server.as_ref()?;
-        let status = server.status();
-        let cluster = |(name, vote): (String, Option<base::NodeId>)| ServedCluster { name, vote };
-        Some(WitnessView {
-            address: server.address().to_string(),
-            clusters: status.clusters.into_iter().map(cluster).collect(),
-            requests: status.requests,
-            refused: status.refused,
-        })
-    }
-}
-
-/// Describes the changes to the set of served clusters.
-fn news(before: &[String], now: &[String]) -> Option<String> {
-    let not_in = |all: &[String], other: &[String]| {
-        let names: Vec<&str> = all.iter().filter(|name| !other.contains(name)).map(String::as_str).collect();
-        (!names.is_empty()).then(|| names.join(", "))
-    };
-    let come = not_in(now, before).map(|names| format!("{names} served from now on"));
-    let gone = not_in(before, now).map(|names| {
-        format!("{names} not served any more, for lack of a key in {KEYS_DIR}: its nodes cannot fence by this machine, nor get its vote")
-    });
-    let news: Vec<String> = come.into_iter().chain(gone).collect();
-    (!news.is_empty()).then(|| news.join("; "))
 }
 
 impl Subsystem for Witness {
@@ -118,67 +86,35 @@ impl Subsystem for Witness {
     }
 
     fn start(&self, context: &Arc<NodeContext>) -> anyhow::Result<()> {
-        let state = context.state::<WitnessState>();
-        let mut serving = lock(&state);
-        if serving.server.is_some() {
-            return Ok(());
-        }
-        let (root, address) = (&context.root, context.settings.witness);
-        let (keys, problems) = read_keys(root);
-        serving.set_problems(problems);
         let admission: Arc<dyn Admission> = Arc::new(FenceableTarget(context.state()));
-        let start =
-            |at: SocketAddr| Server::start(at, keys.clone(), Arc::clone(&admission), root.join(STATE_DIR));
-        let server = address.map_or_else(|| anywhere(start), start);
-        let server = server.map_err(|e| {
-            let at = address.map_or_else(|| format!("TCP port {PORT}"), |a| format!("TCP {a}"));
-            anyhow::anyhow!("{at}: {e}; `plinthd --witness ADDRESS:PORT` takes another one")
-        })?;
-        let root = root.clone();
-        server.set_key_source(move || read_keys(&root).0);
-        let names = keys.keys().cloned().collect::<Vec<_>>().join(", ");
-        tracing::info!("witness and fence service at {} for {names}", server.address());
-        serving.server = Some(server);
+        lock(&context.state::<WitnessState>()).start(&context.root, context.settings.witness, &admission)?;
         Ok(())
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
-        lock(&context.state::<WitnessState>()).server.is_some()
+        lock(&context.state::<WitnessState>()).server().is_some()
     }
 
     fn read_files(&self, context: &NodeContext) {
-        let state = context.state::<WitnessState>();
-        let mut serving = lock(&state);
-        if serving.server.is_none() {
-            return;
-        }
-        let (keys, problems) = read_keys(&context.root);
-        serving.set_problems(problems);
-        if let Some(server) = &serving.server {
-            let before: Vec<String> = server.status().clusters.into_keys().collect();
-            if let Some(news) = news(&before, &keys.keys().cloned().collect::<Vec<_>>()) {
-                tracing::info!("witness: {news}");
-            }
-            server.set_keys(keys);
-        }
+        lock(&context.state::<WitnessState>()).reload(&context.root);
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let state = context.state::<WitnessState>();
-        let serving = lock(&state);
-        status.witness = serving.view();
-        problems.lost.extend(serving.problems.iter().map(|p| format!("a cluster is not served: {p}")));
+        let service = lock(&state);
+        status.witness = view(&service);
+        problems.lost.extend(service.problems().iter().map(|p| format!("a cluster is not served: {p}")));
     }
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let view = lock(&context.state::<WitnessState>()).view();
+        let view = view(&lock(&context.state::<WitnessState>()));
         let votes = view.into_iter().flat_map(|w| w.clusters);
         let votes = votes.map(|c| (vec![("cluster", c.name)], c.vote.map_or(0, |node| i64::from(node.0))));
         gauge(&mut encoder, "witness_vote", "The node that has the witness's vote, 0 for none", votes)
     }
 
     fn stop(&self, context: &NodeContext, _limit: Duration) {
-        let server = lock(&context.state::<WitnessState>()).server.take();
+        let server = lock(&context.state::<WitnessState>()).take_server();
         drop(server);
     }
 }
@@ -199,7 +135,7 @@ mod tests {
         Witness.start(&context).unwrap();
         let served = || {
             Witness.read_files(&context);
-            let view = lock(&context.state::<WitnessState>()).view().unwrap();
+            let view = view(&lock(&context.state::<WitnessState>())).unwrap();
             view.clusters.into_iter().map(|c| c.name).collect::<Vec<_>>()
         };
         assert_eq!(served(), ["one"]);
@@ -208,15 +144,5 @@ mod tests {
         put("two");
         assert_eq!(served(), ["two"]);
         Witness.stop(&context, Duration::ZERO);
-    }
-
-    #[test]
-    fn change_of_served_clusters_is_logged_in_one_line() {
-        let names = |all: &[&str]| all.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
-        let news = |before: &[&str], now: &[&str]| news(&names(before), &names(now));
-        assert_eq!(news(&["a", "b"], &["a", "b"]), None);
-        assert_eq!(news(&["a"], &["a", "b"]).unwrap(), "b served from now on");
-        assert!(news(&["a"], &[]).unwrap().starts_with("a not served any more"));
-        assert!(news(&["a"], &["b"]).unwrap().starts_with("b served from now on; a not served any more"));
     }
 }

@@ -10,7 +10,7 @@ use ha_node::{Addresses, ConfJobKind, ConfigurationJob, ConfigurationRecord};
 use rustix::fs::{FlockOperation, flock};
 use state::write_durably;
 
-use super::node_addresses::NodeAddresses;
+use super::node_addresses::{AddressProblem, NodeAddresses};
 use super::versioned_file::VersionedFile;
 
 /// The path, below the root, of the record that accompanies cluster.conf.
@@ -19,6 +19,17 @@ pub(super) const RECORD_PATH: &str = "/var/lib/plinth/cluster/configuration";
 const FILE_MODE: u32 = 0o640;
 /// The maximum number of jobs that can queue behind a slow disk or name server.
 const QUEUED_JOBS_MAX: usize = 64;
+
+/// Why a configuration job failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ConfJobError {
+    #[error(transparent)]
+    Address(AddressProblem),
+    #[error(transparent)]
+    Record(#[from] state::StateError),
+    #[error("{}: {error}", path.display())]
+    Install { path: PathBuf, error: io::Error },
+}
 
 /// The paths of cluster.conf and its record.
 #[derive(Clone, Debug)]
@@ -37,9 +48,8 @@ impl ConfFiles {
         Ok(record)
     }
 
-    fn keep(&self, record: &ConfigurationRecord) -> Result<(), String> {
-        state::write_reserved(&self.record, &VersionedFile(record.clone()), FILE_MODE)
-            .map_err(|e| e.to_string())
+    fn persist(&self, record: &ConfigurationRecord) -> Result<(), ConfJobError> {
+        Ok(state::write_reserved(&self.record, &VersionedFile(record.clone()), FILE_MODE)?)
     }
 
     /// Replaces cluster.conf with `text`. The previous file is saved as `cluster.conf.old`, including any `ccs_tool` edits that
@@ -63,33 +73,34 @@ impl ConfFiles {
         Ok(())
     }
 
-    fn work(&self, work: ConfJobKind) -> Result<Addresses, String> {
+    fn work(&self, work: ConfJobKind) -> Result<Addresses, ConfJobError> {
         match work {
             ConfJobKind::Prepare { conf, record, is_new } => {
                 let places = NodeAddresses::find(&conf, Some(self.me));
                 // A configuration that other nodes already use is accepted regardless, and its names are resolved again later.
                 if let Some(problem) = places.problems.first().filter(|_| is_new) {
-                    return Err(problem.to_string());
+                    return Err(ConfJobError::Address(problem.clone()));
                 }
-                record.map_or(Ok(()), |record| self.keep(&record))?;
+                record.map_or(Ok(()), |record| self.persist(&record))?;
                 Ok(places.addresses)
             }
             ConfJobKind::Install { text, record } => {
-                self.install(&text).map_err(|e| format!("{}: {e}", self.conf.display()))?;
-                self.keep(&record).map(|()| Addresses::new())
+                self.install(&text)
+                    .map_err(|error| ConfJobError::Install { path: self.conf.clone(), error })?;
+                self.persist(&record).map(|()| Addresses::new())
             }
-            ConfJobKind::Keep(record) => self.keep(&record).map(|()| Addresses::new()),
+            ConfJobKind::Keep(record) => self.persist(&record).map(|()| Addresses::new()),
         }
     }
 
     /// Starts the thread, which calls `done` after each job.
     pub fn start(
         self,
-        done: impl Fn(u64, Result<Addresses, String>) + Send + 'static,
+        done: impl Fn(u64, Result<Addresses, ConfJobError>) + Send + 'static,
     ) -> io::Result<SyncSender<ConfigurationJob>> {
         let (give, jobs): (_, Receiver<ConfigurationJob>) = sync_channel(QUEUED_JOBS_MAX);
         let body = move || jobs.into_iter().for_each(|job| done(job.number, self.work(job.work)));
-        std::thread::Builder::new().name("cluster-conf".into()).spawn(body)?;
+        task::detach("cluster-conf", body)?;
         Ok(give)
     }
 }
@@ -111,7 +122,7 @@ mod tests {
             |text: &str| files.work(ConfJobKind::Install { text: text.into(), record: kept.clone() });
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         for (text, old) in [("two", "one"), ("two", "one"), ("three", "two")] {
-            assert_eq!(install(text), Ok(Addresses::new()));
+            assert_eq!(install(text).unwrap(), Addresses::new());
             assert_eq!((read("cluster.conf").as_str(), read("cluster.conf.old").as_str()), (text, old));
         }
         assert_eq!(record().unwrap(), kept);

@@ -17,6 +17,7 @@ use ha_quorum::disk::LocalPartition;
 use reactor::SystemEntropy;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
+use super::conf_files::ConfJobError;
 use super::debug_log::{self, DebugLog};
 use super::fence_monitor::FenceMonitor;
 use super::group::GroupMemberships;
@@ -99,7 +100,7 @@ pub(super) struct Driver {
     pub node: Node,
     pub report: StatusReporter,
     /// The callers that wait for a fence drill to finish.
-    pub drills: Vec<SyncSender<Result<Vec<DrillCheck>, String>>>,
+    pub drills: Vec<SyncSender<Result<Vec<DrillCheck>, ha_fence::FenceRefusal>>>,
     /// The callers that wait for all nodes to adopt a new cluster.conf, by ticket.
     pub askers: BTreeMap<u64, SyncSender<Result<ConfChange, ConfRejection>>>,
     /// The event queues of this node's groups.
@@ -147,7 +148,8 @@ impl Driver {
         };
         let store = store.start(persisted).map_err(SetupError::Thread)?;
         let done = Arc::clone(&inbox);
-        let configured = move |number, result| {
+        let configured = move |number, result: Result<_, ConfJobError>| {
+            let result = result.map_err(|error| error.to_string());
             done.put(Box::new(move |driver: &mut Driver, cx: &mut Cx<'_>| {
                 driver.node.configured(cx, number, result);
             }));
@@ -327,7 +329,7 @@ impl Driver {
             device.stop();
             inbox.put(Box::new(|driver, _| driver.stopping = false));
         };
-        let thread = std::thread::Builder::new().name("device-end".into()).spawn(body);
+        let thread = task::detach("device-end", body);
         // If the thread could not start, the device is not released explicitly, and its lease expires instead.
         self.stopping = thread.is_ok();
         // Trigger the next loop iteration immediately, to handle the consequences.
@@ -352,7 +354,7 @@ impl Driver {
                 }
             }));
         };
-        if let Err(e) = std::thread::Builder::new().name("cluster-names".into()).spawn(body) {
+        if let Err(e) = task::detach("cluster-names", body) {
             tracing::error!("no thread looks for names that are not found: {e}");
         }
     }
@@ -427,15 +429,14 @@ impl Driver {
             }));
         };
         let failed = tell.clone();
-        let thread = std::thread::Builder::new().name("fence-agent".into());
         let built_in = Arc::clone(&self.agent);
         let body = move || {
             let program =
-                || fence_agents::run(&run, &name, declared, &claimed).map_err(FenceAgentError::Failed);
+                || fence_agents::run(&run, &name, declared, &claimed).map_err(FenceAgentError::failed);
             tell(built_in(&run, &name).unwrap_or_else(program));
         };
-        if let Err(e) = thread.spawn(body) {
-            failed(Err(format!("no thread for the fence agent: {e}").into()));
+        if let Err(e) = task::detach("fence-agent", body) {
+            failed(Err(FenceAgentError::Failed(format!("no thread for the fence agent: {e}"))));
         }
     }
 }

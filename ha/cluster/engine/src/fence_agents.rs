@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use ha_conf::fence_agent::{FenceAction, FenceAgentMetadata, FenceOutcome, input, outcome, plain};
 use ha_conf::{AGENT_DIRS, AgentProbe, Diagnostic, FenceKind, Parameters, SCSI_AGENT, agent_name};
 use ha_node::{DeviceAction, FenceRun};
-use service::program::{Program, ProgramOutput};
+use service::program::{Program, ProgramError, ProgramOutput};
 
 use crate::scsi_keys::{ScsiInitiator, VictimKeys};
 use crate::scsi_program::{self, ClaimedDisks, KernelDiskError, KernelDisks};
@@ -26,29 +26,84 @@ const TOTAL_METADATA_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of bytes of a program that are searched for evidence that it supports the metadata action.
 const PROGRAM_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
+/// Why an external fence agent could not be used, or failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentProgramError {
+    /// There is no executable at this path.
+    #[error("there is no program {0} on this node")]
+    NoProgram(String),
+    /// No agent with this name is installed.
+    #[error(
+        "there is no fence agent {agent} in {} of this node (Debian's package fence-agents has many)",
+        AGENT_DIRS.join(", ")
+    )]
+    NotInstalled {
+        /// The agent's name.
+        agent: String,
+    },
+    /// The victim must be powered off, but the agent only cuts it off from storage.
+    #[error(
+        "{agent} only cuts {victim} off, which may run: make sure that it is off, then say so: fence_ack_manual {victim}"
+    )]
+    NoPowerControl {
+        /// The agent's name.
+        agent: String,
+        /// The victim's name.
+        victim: String,
+    },
+    /// This agent is a fabric agent.
+    #[error("{0} is a fabric fence agent, so a node that it has fenced may still be running")]
+    Fabric(String),
+    /// A parameter cannot be passed to the agent.
+    #[error(transparent)]
+    Input(#[from] ha_conf::fence_agent::AgentInputError),
+    /// The agent did not run to completion.
+    #[error("{0}")]
+    Program(ProgramError),
+    /// The agent reported a failure.
+    #[error("{} {}", path.display(), exit_text(*code, output))]
+    Exit {
+        /// The agent's path.
+        path: PathBuf,
+        /// The exit code, or `None` if the agent was killed.
+        code: Option<i32>,
+        /// The end of the agent's output.
+        output: String,
+    },
+}
+
+fn exit_text(code: Option<i32>, output: &str) -> String {
+    let code = code.map_or_else(|| "was killed".to_owned(), |code| format!("ended with {code}"));
+    if output.is_empty() { format!("{code}, without a word") } else { format!("{code}: {output}") }
+}
+
+/// Why an external agent did not fence, or could not.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ExternalFenceError {
+    #[error(transparent)]
+    Agent(#[from] AgentProgramError),
+    #[error(transparent)]
+    Disks(#[from] KernelDiskError),
+}
+
 /// Finds an agent's executable by name or absolute path.
-pub(super) fn program(agent: &str) -> Result<PathBuf, String> {
+pub(super) fn program(agent: &str) -> Result<PathBuf, AgentProgramError> {
     let runs = |path: &Path| {
         std::fs::metadata(path).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
     };
     if agent.starts_with('/') {
         let path = PathBuf::from(agent);
-        return if runs(&path) { Ok(path) } else { Err(format!("there is no program {agent} on this node")) };
+        return if runs(&path) { Ok(path) } else { Err(AgentProgramError::NoProgram(agent.into())) };
     }
     let found = AGENT_DIRS.iter().map(|dir| Path::new(dir).join(agent)).find(|path| runs(path));
-    found.ok_or_else(|| {
-        format!(
-            "there is no fence agent {agent} in {} of this node (Debian's package fence-agents has many)",
-            AGENT_DIRS.join(", ")
-        )
-    })
+    found.ok_or_else(|| AgentProgramError::NotInstalled { agent: agent.into() })
 }
 
 /// Checks that a device's agent is installed, and that `fence_scsi` could fence from its disks. Does not run the agent.
-pub(super) fn check_external(run: &FenceRun) -> Result<(), String> {
+pub(super) fn check_external(run: &FenceRun) -> Result<(), ExternalFenceError> {
     program(run.parameters.get("agent").map_or("", String::as_str))?;
     if agent_name(&run.parameters) == SCSI_AGENT {
-        KernelDisks::new(run).and_then(|disks| disks.check_ready()).map_err(|e| e.to_string())?;
+        KernelDisks::new(run).and_then(|disks| disks.check_ready())?;
     }
     Ok(())
 }
@@ -62,15 +117,14 @@ fn reason_to_skip_on(
     run: &FenceRun,
     name: &str,
     declared: Option<FenceKind>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, AgentProgramError> {
     if run.verb != DeviceAction::On || run.node == run.by.node {
         return Ok(None);
     }
-    let kind = match ask(&run.parameters, run.limit)? {
-        AgentProbe::Missing(why) => return Err(why),
-        AgentProbe::Told(agent) if agent.cuts_off() => Some(FenceKind::Fabric),
-        AgentProbe::Told(agent) if agent.can_reboot() => declared.or(Some(FenceKind::Power)),
-        AgentProbe::Told(_) | AgentProbe::Silent => declared,
+    let kind = match metadata(&run.parameters, run.limit)? {
+        Some(agent) if agent.cuts_off() => Some(FenceKind::Fabric),
+        Some(agent) if agent.can_reboot() => declared.or(Some(FenceKind::Power)),
+        Some(_) | None => declared,
     };
     Ok(match kind {
         Some(FenceKind::Power) => None,
@@ -85,20 +139,21 @@ fn reason_to_skip_on(
 
 /// Fails if the victim must be powered off but this agent only cuts it off. The victim might still be running services that its
 /// peer in a two-node cluster would start. An agent without metadata is trusted unless cluster.conf declares it a fabric agent.
-fn ensure_agent_powers_off(run: &FenceRun, name: &str, declared: Option<FenceKind>) -> Result<(), String> {
+fn ensure_agent_powers_off(
+    run: &FenceRun,
+    name: &str,
+    declared: Option<FenceKind>,
+) -> Result<(), AgentProgramError> {
     if !run.power || !matches!(run.verb, DeviceAction::Off | DeviceAction::Reboot) {
         return Ok(());
     }
-    let cuts_off = match ask(&run.parameters, run.limit)? {
-        AgentProbe::Told(agent) => agent.is_fabric(),
-        AgentProbe::Silent => declared == Some(FenceKind::Fabric),
-        AgentProbe::Missing(why) => return Err(why),
+    let cuts_off = match metadata(&run.parameters, run.limit)? {
+        Some(agent) => agent.is_fabric(),
+        None => declared == Some(FenceKind::Fabric),
     };
     if cuts_off {
-        let agent = agent_name(&run.parameters);
-        return Err(format!(
-            "{agent} only cuts {name} off, which may run: make sure that it is off, then say so: fence_ack_manual {name}"
-        ));
+        let agent = agent_name(&run.parameters).to_owned();
+        return Err(AgentProgramError::NoPowerControl { agent, victim: name.into() });
     }
     Ok(())
 }
@@ -109,7 +164,7 @@ pub(super) fn run(
     name: &str,
     declared: Option<FenceKind>,
     claimed: &ClaimedDisks,
-) -> Result<(), String> {
+) -> Result<(), ExternalFenceError> {
     if let Some(why) = reason_to_skip_on(run, name, declared)? {
         tracing::info!("{}: {why}", run.device);
         return Ok(());
@@ -117,9 +172,9 @@ pub(super) fn run(
     ensure_agent_powers_off(run, name, declared)?;
     let path = program(run.parameters.get("agent").map_or("", String::as_str))?;
     if agent_name(&run.parameters) != SCSI_AGENT {
-        return invoke(&path, run, name, None, run.limit);
+        return Ok(invoke(&path, run, name, None, run.limit)?);
     }
-    run_scsi(&path, run, name, KernelDisks::new(run), claimed).map_err(|e| e.to_string())
+    Ok(run_scsi(&path, run, name, KernelDisks::new(run), claimed)?)
 }
 
 /// Runs the `fence_scsi` program and verifies its work. The program cannot ask cman for keys here, so it is given them.
@@ -150,7 +205,13 @@ pub(crate) fn run_scsi(
 }
 
 /// Runs an agent once and interprets its exit code. `key` is the reservation key for `fence_scsi`.
-fn invoke(path: &Path, run: &FenceRun, name: &str, key: Option<u64>, limit: Duration) -> Result<(), String> {
+fn invoke(
+    path: &Path,
+    run: &FenceRun,
+    name: &str,
+    key: Option<u64>,
+    limit: Duration,
+) -> Result<(), AgentProgramError> {
     let action = match run.verb {
         DeviceAction::Off => FenceAction::Off,
         DeviceAction::On => FenceAction::On,
@@ -159,7 +220,7 @@ fn invoke(path: &Path, run: &FenceRun, name: &str, key: Option<u64>, limit: Dura
     };
     let mut parameters = key.map_or_else(|| run.parameters.clone(), |key| scsi_program::parameters(run, key));
     parameters.remove("agent");
-    let text = input(&parameters, action, name).map_err(|e| e.to_string())?;
+    let text = input(&parameters, action, name)?;
     let ended = execute(path, &[], &text, limit)?;
     let code = ended.status.code();
     match outcome(action, code) {
@@ -167,19 +228,21 @@ fn invoke(path: &Path, run: &FenceRun, name: &str, key: Option<u64>, limit: Dura
         // A status check only needs the device to respond.
         FenceOutcome::Off if run.verb == DeviceAction::Status => Ok(()),
         FenceOutcome::Off | FenceOutcome::Failed => {
-            let code = code.map_or_else(|| "was killed".to_owned(), |c| format!("ended with {c}"));
-            let said = output_tail(&ended);
-            let said = if said.is_empty() { ", without a word".to_owned() } else { format!(": {said}") };
-            Err(format!("{} {code}{said}", path.display()))
+            Err(AgentProgramError::Exit { path: path.into(), code, output: output_tail(&ended) })
         }
     }
 }
 
 /// Runs an agent with `text` on its standard input.
-fn execute(path: &Path, arguments: &[&str], text: &str, limit: Duration) -> Result<ProgramOutput, String> {
+fn execute(
+    path: &Path,
+    arguments: &[&str],
+    text: &str,
+    limit: Duration,
+) -> Result<ProgramOutput, AgentProgramError> {
     let program =
         Program { path, arguments, variables: &[], input: text, limit, output_bytes_max: OUTPUT_BYTES_MAX };
-    program.run().map_err(|e| e.to_string())
+    program.run().map_err(AgentProgramError::Program)
 }
 
 fn output_tail(ended: &ProgramOutput) -> String {
@@ -188,7 +251,7 @@ fn output_tail(ended: &ProgramOutput) -> String {
 
 /// Whether it is safe to ask a program for its metadata. Some home-grown agents ignore their input and fence whenever they run.
 /// Those contain neither the word "metadata" nor an import of the library that all of Debian's agents use.
-fn answers(path: &Path) -> bool {
+fn supports_metadata(path: &Path) -> bool {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|f| f.take(PROGRAM_BYTES_MAX).read_to_end(&mut bytes));
     let has = |word: &[u8]| bytes.windows(word.len()).any(|w| w == word);
@@ -196,50 +259,53 @@ fn answers(path: &Path) -> bool {
 }
 
 /// Queries an agent's metadata. An agent that does not respond counts as having none.
-fn know(parameters: &Parameters, limit: Duration) -> AgentProbe {
-    if limit.is_zero() { AgentProbe::Silent } else { ask(parameters, limit).unwrap_or(AgentProbe::Silent) }
+fn probe_agent(parameters: &Parameters, limit: Duration) -> AgentProbe {
+    if limit.is_zero() {
+        return AgentProbe::Silent;
+    }
+    match metadata(parameters, limit) {
+        Ok(Some(metadata)) => AgentProbe::Told(metadata),
+        Err(error @ (AgentProgramError::NoProgram(_) | AgentProgramError::NotInstalled { .. })) => {
+            AgentProbe::Missing(error.to_string())
+        }
+        Ok(None) | Err(_) => AgentProbe::Silent,
+    }
 }
 
-/// Queries an agent's metadata (FenceAgentAPI.md: `-o metadata`, or `action=metadata`). Fails if the agent does not run to
-/// completion.
-fn ask(parameters: &Parameters, limit: Duration) -> Result<AgentProbe, String> {
+/// Queries an agent's metadata (FenceAgentAPI.md: `-o metadata`, or `action=metadata`). Returns `None` if it has none. Fails if the
+/// agent is missing or does not run to completion.
+fn metadata(
+    parameters: &Parameters,
+    limit: Duration,
+) -> Result<Option<FenceAgentMetadata>, AgentProgramError> {
     let agent = parameters.get("agent").map_or("", String::as_str);
     if let Some(metadata) = FenceAgentMetadata::built_in_metadata(agent) {
-        return Ok(AgentProbe::Told(metadata));
+        return Ok(Some(metadata));
     }
-    let path = match program(agent) {
-        Ok(path) => path,
-        Err(why) => return Ok(AgentProbe::Missing(why)),
-    };
-    if !answers(&path) {
-        return Ok(AgentProbe::Silent);
+    let path = program(agent)?;
+    if !supports_metadata(&path) {
+        return Ok(None);
     }
     let ended = execute(&path, &["-o", "metadata"], "action=metadata\n", limit.min(METADATA_TIMEOUT))?;
     let text = ended.first(ha_conf::BYTES_MAX);
     // Any output before the XML comes from the agent's libraries.
-    let told = text
-        .find("<?xml")
-        .or_else(|| text.find("<resource-agent"))
-        .and_then(|at| FenceAgentMetadata::parse(text.get(at..)?).ok());
-    Ok(told.map_or(AgentProbe::Silent, AgentProbe::Told))
+    let start = text.find("<?xml").or_else(|| text.find("<resource-agent"));
+    Ok(start.and_then(|at| FenceAgentMetadata::parse(text.get(at..)?).ok()))
 }
 
 /// Queries the metadata of the fence agent called `agent`.
 pub fn describe_agent(agent: &str) -> AgentProbe {
-    know(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_TIMEOUT)
+    probe_agent(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_TIMEOUT)
 }
 
 /// Checks that the metadata of `agent`, if it has any, describes a power switch.
 ///
 /// # Errors
 /// The agent is a fabric agent, is not installed, or timed out.
-pub fn check_power_switch(agent: &str) -> Result<(), String> {
-    match ask(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_TIMEOUT)? {
-        AgentProbe::Told(told) if told.is_fabric() => {
-            Err(format!("{agent} is a fabric fence agent, so a node that it has fenced may still be running"))
-        }
-        AgentProbe::Told(_) | AgentProbe::Silent => Ok(()),
-        AgentProbe::Missing(why) => Err(why),
+pub fn check_power_switch(agent: &str) -> Result<(), AgentProgramError> {
+    match metadata(&Parameters::from([("agent".to_owned(), agent.to_owned())]), METADATA_TIMEOUT)? {
+        Some(metadata) if metadata.is_fabric() => Err(AgentProgramError::Fabric(agent.into())),
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -258,7 +324,7 @@ pub fn check_agents(text: &str) -> AgentFindings {
     let mut known: BTreeMap<String, AgentProbe> = BTreeMap::new();
     let mut probe = |parameters: &Parameters| {
         let agent = parameters.get("agent").cloned().unwrap_or_default();
-        let ask = |_: &String| know(parameters, end.saturating_duration_since(Instant::now()));
+        let ask = |_: &String| probe_agent(parameters, end.saturating_duration_since(Instant::now()));
         known.entry(agent).or_insert_with_key(ask).clone()
     };
     let warnings = ha_conf::check_agents(text, &mut probe);
@@ -278,7 +344,7 @@ pub(super) fn log_unusable_devices(text: &str) {
             tracing::info!("{}: {note}", super::CONF_PATH);
         }
     };
-    if let Err(e) = std::thread::Builder::new().name("cluster-check".into()).spawn(body) {
+    if let Err(e) = task::detach("cluster-check", body) {
         tracing::error!("no thread looks at the fence agents: {e}");
     }
 }
@@ -296,13 +362,13 @@ mod tests {
     impl Agents {
         fn script(&self, text: &str, limit: Duration) -> Result<(Option<i32>, String), String> {
             let done = execute(&self.0.program("agent", text), &[], "port=7\naction=off\n", limit);
-            done.map(|ended| (ended.status.code(), output_tail(&ended)))
+            done.map(|ended| (ended.status.code(), output_tail(&ended))).map_err(|error| error.to_string())
         }
 
         /// Probes an agent that is configured by its path.
         fn known(&self, text: &str) -> AgentProbe {
             let path = self.0.program("fence_case", text).display().to_string();
-            know(&Parameters::from([("agent".to_owned(), path)]), METADATA_TIMEOUT)
+            probe_agent(&Parameters::from([("agent".to_owned(), path)]), METADATA_TIMEOUT)
         }
     }
 
@@ -356,16 +422,16 @@ mod tests {
             let order = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
             run(&FenceRun { verb: DeviceAction::Off, power, ..order }, "web3", None, &ClaimedDisks::default())
         };
-        let why = record_powered_off(off, true).unwrap_err();
+        let why = record_powered_off(off, true).unwrap_err().to_string();
         assert_eq!(
             why,
             "fence_port only cuts web3 off, which may run: make sure that it is off, then say so: fence_ack_manual web3"
         );
-        assert_eq!(record_powered_off(off, false), Ok(()));
-        assert_eq!(record_powered_off(&format!("{off}{reboot}"), true), Ok(()));
+        record_powered_off(off, false).unwrap();
+        record_powered_off(&format!("{off}{reboot}"), true).unwrap();
         let check =
             |text: &str| check_power_switch(&folder.0.program("fence_port", text).display().to_string());
-        assert_eq!(check(&port(&format!("{off}{reboot}"))), Ok(()));
+        check(&port(&format!("{off}{reboot}"))).unwrap();
         assert!(check(&port(off)).is_err());
         assert!(
             check(&port(off).replace("<?xml version='1.0'?>", "")).is_err(),
@@ -379,12 +445,12 @@ mod tests {
             .to_string();
         let mut slow = order(3, 1, Parameters::from([("agent".to_owned(), path)]));
         slow.limit = Duration::from_millis(100);
-        let why = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err();
+        let why = run(&slow, "web3", None, &ClaimedDisks::default()).unwrap_err().to_string();
         assert!(why.contains("no end within"), "it may have to stay off: {why}");
         assert_eq!(folder.known("echo no metadata"), AgentProbe::Silent);
         let missing = Parameters::from([("agent".to_owned(), "fence_nobody_has".to_owned())]);
         assert!(
-            matches!(know(&missing, METADATA_TIMEOUT), AgentProbe::Missing(why) if why.contains("fence-agents has many"))
+            matches!(probe_agent(&missing, METADATA_TIMEOUT), AgentProbe::Missing(why) if why.contains("fence-agents has many"))
         );
     }
 

@@ -58,7 +58,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
                 Ok(request) => drop(devices.entry(&device.name).or_insert((peer.id, request.parameters))),
                 Err(why) => problems.push(format!(
                     "the fence device {} cannot fence {}: {}; correct cluster.conf, and apply it with `ccs_tool update FILE`",
-                    device.name, peer.name, ha_conf::fence_agent::plain(&why)
+                    device.name, peer.name, ha_conf::fence_agent::plain(&why.to_string())
                 )),
             }
         }
@@ -86,7 +86,7 @@ fn requests(node: &Node, peers: &[NodeId]) -> (Vec<FenceRun>, Vec<String>) {
 fn check(run: &FenceRun, agent: &BuiltInFencer) -> Option<String> {
     let why = match agent(run, "") {
         Some(result) => result.err()?.to_string(),
-        None => fence_agents::check_external(run).err()?,
+        None => fence_agents::check_external(run).err()?.to_string(),
     };
     let (device, why) = (&run.device, ha_conf::fence_agent::plain(&why));
     Some(format!("the fence device {device} cannot fence: {why}; repair it, then run `plinth fence --drill`"))
@@ -125,8 +125,8 @@ impl FenceMonitor {
                 }
             }));
         };
-        match std::thread::Builder::new().name("fence-check".into()).spawn(body) {
-            Ok(_) => self.is_running = true,
+        match task::detach("fence-check", body) {
+            Ok(()) => self.is_running = true,
             Err(e) => self.finished(now, vec![format!("cannot check the fence devices: no thread: {e}")]),
         }
     }

@@ -30,7 +30,6 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use base::Mono;
@@ -231,16 +230,13 @@ impl Group {
     }
 
     /// Starts a thread that calls `hear` for each event until the group ends.
-    pub fn listen(
-        self,
-        mut hear: impl FnMut(&Group, GroupEvent) + Send + 'static,
-    ) -> io::Result<JoinHandle<()>> {
+    pub fn listen(self, mut hear: impl FnMut(&Group, GroupEvent) + Send + 'static) -> io::Result<task::Task> {
         let body = move || {
             while let Some(news) = self.next(Duration::MAX) {
                 hear(&self, news);
             }
         };
-        std::thread::Builder::new().name("cluster-group".into()).spawn(body)
+        task::spawn("cluster-group", body)
     }
 }
 

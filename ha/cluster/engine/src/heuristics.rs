@@ -30,9 +30,8 @@ pub(super) fn start(
         let mut program = ShellCommand { text: heuristic.program.clone(), last: None };
         let interval = Duration::from_secs(heuristic.interval.max(1).into());
         let times = (interval, heuristic.tko.max(1));
-        let thread = std::thread::Builder::new().name("heuristic".into());
         let body = move || poll(times, &mut program, &stopped, |missed| tell(place, missed));
-        if let Err(e) = thread.spawn(body) {
+        if let Err(e) = task::detach("heuristic", body) {
             tracing::error!("qdiskd: no thread for a heuristic: {e}");
         }
         stop

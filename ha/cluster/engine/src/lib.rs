@@ -23,6 +23,7 @@ mod group;
 mod heuristics;
 mod liveness;
 mod node_addresses;
+pub mod operations;
 mod qdisk;
 mod qdisk_device;
 mod qdisk_io;
@@ -41,20 +42,19 @@ pub mod witness;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, Once, PoisonError};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use base::{NodeIncarnation, Root};
 use block::Registry;
 
-pub use fence_agents::{AgentFindings, check_agents, check_power_switch, describe_agent};
+pub use fence_agents::{AgentFindings, AgentProgramError, check_agents, check_power_switch, describe_agent};
 #[cfg(feature = "fuzzing")]
 pub use fuzz::{fuzz_api_requests, fuzz_state};
 pub use group::Group;
 pub use liveness::NodeProblem;
 pub use node_addresses::AddressProblem;
-pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, block_devices};
-pub use resolver::find as addresses_of;
+pub use qdisk_device::{AttachedAs, HeaderError, QuorumDevice, QuorumDeviceError, block_devices};
+pub use resolver::{ResolveError, find as addresses_of};
 pub use scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
 pub use scsi_program::is_aptpl_off;
 pub use setup::{
@@ -97,15 +97,10 @@ pub enum FenceAgentError {
     Unreachable(String),
 }
 
-impl From<ScsiKeyError> for FenceAgentError {
-    fn from(error: ScsiKeyError) -> Self {
+impl FenceAgentError {
+    /// Wraps an agent's own error, which the cluster records and sends to the other nodes as text.
+    pub fn failed(error: impl std::fmt::Display) -> FenceAgentError {
         FenceAgentError::Failed(error.to_string())
-    }
-}
-
-impl From<String> for FenceAgentError {
-    fn from(why: String) -> Self {
-        FenceAgentError::Failed(why)
     }
 }
 
@@ -186,7 +181,7 @@ pub(crate) fn hurry() {
 pub struct Engine {
     inbox: Arc<Inbox>,
     start: Arc<StartProgress>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Mutex<Option<task::Task>>,
 }
 
 impl Engine {
@@ -235,13 +230,13 @@ impl Engine {
         &self,
         limit: Duration,
         mut progress: impl FnMut(DrillProgress),
-    ) -> Result<Result<Vec<DrillCheck>, String>, NodeUnavailable> {
+    ) -> Result<Result<Vec<DrillCheck>, ha_fence::FenceRefusal>, NodeUnavailable> {
         self.start.look()?;
         let (tell, told) = sync_channel(1);
         self.inbox.put(Box::new(move |driver, cx| match driver.node.drill(cx) {
             Ok(()) => driver.drills.push(tell),
             Err(why) => {
-                let _ = tell.send(Err(why.to_string()));
+                let _ = tell.send(Err(why));
             }
         }));
         let until = Instant::now() + limit;
@@ -320,7 +315,7 @@ impl Engine {
         }
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         // The thread is exiting, and any panic has been logged.
-        let _ = thread.map(JoinHandle::join);
+        thread.and_then(task::Task::join);
         Ok(())
     }
 }

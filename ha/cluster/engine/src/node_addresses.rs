@@ -65,8 +65,9 @@ impl NodeAddresses {
         let until = Instant::now() + RESOLVE_TIMEOUT;
         resolver::ask(conf.nodes.iter().flat_map(all_names));
         let find = |name: &str| {
-            let all = resolver::find(name, port, until.saturating_duration_since(Instant::now()))?;
-            all.first().copied().ok_or_else(|| "the name has no address".to_owned())
+            let all = resolver::find(name, port, until.saturating_duration_since(Instant::now()));
+            all.and_then(|all| all.first().copied().ok_or(resolver::ResolveError::NoAddress))
+                .map_err(|error| error.to_string())
         };
         let mut places = NodeAddresses::default();
         for node in &conf.nodes {

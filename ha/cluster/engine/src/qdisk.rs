@@ -161,7 +161,6 @@ fn run(
         liveness: Arc::clone(&around.liveness),
         _programs: programs,
     };
-    let thread = std::thread::Builder::new().name("qdisk".into());
     let body = move || {
         hurry();
         let probe = thread_probe("the quorum disk's thread", health::FailureScope::Node, STALL_TIMEOUT);
@@ -169,7 +168,7 @@ fn run(
             probe.set_oldest(Some(Instant::now()));
         }
     };
-    thread.spawn(body).map(drop)
+    task::detach("qdisk", body)
 }
 
 /// The state of the quorum disk thread.
@@ -306,7 +305,8 @@ impl QdiskWorker {
                 let side = self.side.clone();
                 self.with(|disk, cx| disk.side(cx, side));
             }
-            QdiskIoResult::Missing(why) => {
+            QdiskIoResult::Missing(error) => {
+                let why = error.to_string();
                 if self.missing.as_ref() != Some(&why) {
                     tracing::warn!("qdiskd: {why}; it is looked for again");
                 }
@@ -314,11 +314,11 @@ impl QdiskWorker {
             }
             QdiskIoResult::Read(result) => {
                 self.count(result.is_ok());
-                self.with(|disk, cx| disk.read_done(cx, result));
+                self.with(|disk, cx| disk.read_done(cx, result.map_err(|error| error.to_string())));
             }
             QdiskIoResult::Written(result) => {
                 self.count(result.is_ok());
-                self.with(|disk, cx| disk.write_done(cx, result));
+                self.with(|disk, cx| disk.write_done(cx, result.map_err(|error| error.to_string())));
             }
         }
     }

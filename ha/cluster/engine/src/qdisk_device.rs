@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base::Root;
-use block::BlockDevice;
+use block::{BlockDevice, IoError};
 use ha_conf::qdisk::{BlockError, Header, Layout};
 use reactor::{BlockingDevice, FileDevice, FileError, FileOptions};
 
@@ -15,12 +15,45 @@ const SECTOR: u32 = 512;
 /// Returns the registry name of the device that this daemon has attached under a device number.
 pub type AttachedAs = Arc<dyn Fn(u64) -> Option<String> + Send + Sync>;
 
+/// Why a quorum disk cannot be opened, read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum QuorumDeviceError {
+    /// A system call failed while the device was being opened.
+    #[error("{device}: {error}")]
+    Open {
+        /// The device's name or path.
+        device: String,
+        /// The cause.
+        error: std::io::Error,
+    },
+    /// The file or kernel device cannot be used as a block device.
+    #[error("{0}")]
+    File(FileError),
+    /// The quorum disk format does not support the device's sector size.
+    #[error("{device}: no quorum disk has sectors of {sector} bytes")]
+    SectorSize {
+        /// The device's name or path.
+        device: String,
+        /// The sector size in bytes.
+        sector: u32,
+    },
+    /// The request at this offset ends outside the partition.
+    #[error("offset {0} is beyond the end of the partition")]
+    OutOfRange(u64),
+    /// The read at this offset failed.
+    #[error("read at {0}: {1}")]
+    Read(u64, IoError),
+    /// The write at this offset failed.
+    #[error("write at {0}: {1}")]
+    Write(u64, IoError),
+}
+
 /// Why a device has no quorum disk header.
 #[derive(Debug, thiserror::Error)]
 pub enum HeaderError {
     /// The read failed, so the device may still be a quorum disk.
     #[error("{0}")]
-    Unreadable(String),
+    Unreadable(QuorumDeviceError),
     /// The device holds something else.
     #[error("{0}")]
     Invalid(BlockError),
@@ -73,8 +106,9 @@ pub struct QuorumDevice {
 impl QuorumDevice {
     /// Opens a block device or a file. A block device bypasses the page cache, because other hosts write to it. With `exclusive`,
     /// the device must not be in use elsewhere.
-    pub fn open(path: &Path, write: bool, exclusive: bool) -> Result<QuorumDevice, String> {
-        let is_file = std::fs::metadata(path).map_err(|e| format!("{}: {e}", path.display()))?.is_file();
+    pub fn open(path: &Path, write: bool, exclusive: bool) -> Result<QuorumDevice, QuorumDeviceError> {
+        let failed = |error| QuorumDeviceError::Open { device: path.display().to_string(), error };
+        let is_file = std::fs::metadata(path).map_err(failed)?.is_file();
         let options = |block_bytes| FileOptions {
             direct: !is_file,
             sync: write,
@@ -87,7 +121,7 @@ impl QuorumDevice {
             Err(FileError::BlockSize { own, .. }) => (FileDevice::open(path, options(own)), own),
             opened => (opened, SECTOR),
         };
-        let device = device.map_err(|e| e.to_string())?;
+        let device = device.map_err(QuorumDeviceError::File)?;
         let mut disk = QuorumDevice::of(&path.display().to_string(), Arc::new(device), sector)?;
         // For a file, use the sector size that it was formatted for.
         if let Some(own) = disk.header().ok().filter(|_| is_file).and_then(|h| h.sector)
@@ -99,15 +133,16 @@ impl QuorumDevice {
     }
 
     /// Opens the registry device called `name`.
-    pub fn registered(name: &str, device: Arc<dyn BlockDevice>) -> Result<QuorumDevice, String> {
+    pub fn registered(name: &str, device: Arc<dyn BlockDevice>) -> Result<QuorumDevice, QuorumDeviceError> {
         let sector = device.geometry().logical_block_bytes;
         QuorumDevice::of(name, device, sector)
     }
 
-    fn of(name: &str, device: Arc<dyn BlockDevice>, sector: u32) -> Result<QuorumDevice, String> {
-        let blocks = BlockingDevice::open(device).map_err(|e| format!("{name}: {e}"))?;
+    fn of(name: &str, device: Arc<dyn BlockDevice>, sector: u32) -> Result<QuorumDevice, QuorumDeviceError> {
+        let blocks = BlockingDevice::open(device)
+            .map_err(|error| QuorumDeviceError::Open { device: name.into(), error })?;
         let layout = Layout::new(sector)
-            .ok_or_else(|| format!("{name}: no quorum disk has sectors of {sector} bytes"))?;
+            .ok_or_else(|| QuorumDeviceError::SectorSize { device: name.into(), sector })?;
         Ok(QuorumDevice { blocks, sector, layout, extent: None })
     }
 
@@ -122,25 +157,25 @@ impl QuorumDevice {
     }
 
     /// Translates a range of the quorum disk to an offset on `blocks`.
-    fn locate(&self, offset: u64, bytes: usize) -> Result<u64, String> {
+    fn locate(&self, offset: u64, bytes: usize) -> Result<u64, QuorumDeviceError> {
         match self.extent {
             None => Ok(offset),
             Some(extent) if offset.saturating_add(bytes as u64) <= extent.bytes => Ok(extent.offset + offset),
-            Some(_) => Err(format!("offset {offset} is beyond the end of the partition")),
+            Some(_) => Err(QuorumDeviceError::OutOfRange(offset)),
         }
     }
 
     /// Reads whole sectors.
-    pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, String> {
+    pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, QuorumDeviceError> {
         let block = self.blocks.read(self.locate(offset, bytes)?, bytes);
-        block.map(|b| b.to_vec()).map_err(|e| format!("read at {offset}: {e}"))
+        block.map(|b| b.to_vec()).map_err(|e| QuorumDeviceError::Read(offset, e))
     }
 
     /// Writes whole sectors to stable storage.
-    pub fn write(&self, offset: u64, block: &[u8]) -> Result<(), String> {
+    pub fn write(&self, offset: u64, block: &[u8]) -> Result<(), QuorumDeviceError> {
         self.blocks
             .write(self.locate(offset, block.len())?, block, true)
-            .map_err(|e| format!("write at {offset}: {e}"))
+            .map_err(|e| QuorumDeviceError::Write(offset, e))
     }
 
     /// Reads the disk header.

@@ -9,11 +9,13 @@ use std::time::Duration;
 use base::Root;
 use block::Registry;
 use ha_conf::Quorumd;
-use ha_conf::qdisk::{Header, Layout};
+use ha_conf::qdisk::{BlockError, Header, Layout};
 use health::{FailureScope, Probe, ProbeSubject};
 
 use super::hurry;
-use super::qdisk_device::{AttachedAs, DiskExtent, QuorumDevice, block_devices};
+use super::qdisk_device::{
+    AttachedAs, DiskExtent, HeaderError, QuorumDevice, QuorumDeviceError, block_devices,
+};
 use super::quorum_device::QuorumDeviceContext;
 
 /// The number of requests between header checks, which detect a disk that was wiped or reused.
@@ -31,14 +33,41 @@ pub(super) enum QdiskIoRequest {
 /// The result of a request.
 pub(super) enum QdiskIoResult {
     Found { name: String, layout: Layout, disk_created_s: u64 },
-    Missing(String),
-    Read(Result<Vec<u8>, String>),
-    Written(Result<(), String>),
+    Missing(QdiskIoError),
+    Read(Result<Vec<u8>, QdiskIoError>),
+    Written(Result<(), QdiskIoError>),
+}
+
+/// Why the quorum disk was not found, or a request to it failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum QdiskIoError {
+    #[error(transparent)]
+    Device(#[from] QuorumDeviceError),
+    #[error("it was not found yet")]
+    NotFoundYet,
+    #[error("there is no device {0} any more")]
+    Unregistered(String),
+    #[error("{0} is another quorum disk now")]
+    Replaced(DiskLocation),
+    #[error("{0}: the header: {1}")]
+    Header(DiskLocation, HeaderError),
+    #[error("no device has the label {0:?}")]
+    UnknownLabel(String),
+    #[error("cluster.conf names neither a device nor a label")]
+    NotConfigured,
+    #[error("cannot read {0}: {1}; check the path to it with `iscsiadm -m session -P 1` or `dmesg`")]
+    Unreadable(DiskLocation, QuorumDeviceError),
+    #[error("{0} is no quorum disk: {1}; `mkqdisk -c {0} -l LABEL` makes it one")]
+    NotFormatted(DiskLocation, BlockError),
+    #[error("{location} was made for other sectors than the {sector} bytes here")]
+    SectorSize { location: DiskLocation, sector: u32 },
+    #[error("{location} has {size} bytes; a quorum disk needs {needed}")]
+    TooSmall { location: DiskLocation, size: u64, needed: u64 },
 }
 
 /// The location of a disk: a registry name or a path.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum DiskLocation {
+pub(super) enum DiskLocation {
     Registered(String),
     Path(PathBuf),
 }
@@ -103,15 +132,15 @@ pub(super) fn start(
         while let Ok(order) = orders.recv() {
             // Do not time a search, because it waits for each of the host's devices in turn.
             let _in_flight = (!matches!(order, QdiskIoRequest::Find)).then(|| probe.begin());
-            tell(finder.obey(order));
+            tell(finder.handle(order));
         }
     };
-    std::thread::Builder::new().name("qdisk-io".into()).spawn(body)?;
+    task::detach("qdisk-io", body)?;
     Ok(send)
 }
 
 impl QdiskIoWorker {
-    fn obey(&mut self, order: QdiskIoRequest) -> QdiskIoResult {
+    fn handle(&mut self, order: QdiskIoRequest) -> QdiskIoResult {
         match order {
             QdiskIoRequest::Find => self.find().unwrap_or_else(QdiskIoResult::Missing),
             QdiskIoRequest::Read { offset, bytes } => {
@@ -125,7 +154,10 @@ impl QdiskIoWorker {
 
     /// Runs `f` on the disk. After an error the device is reopened, because it may have been replaced, and because only reopening
     /// clears a file's record of lost writes.
-    fn with<T>(&mut self, f: impl FnOnce(&QuorumDevice) -> Result<T, String>) -> Result<T, String> {
+    fn with<T>(
+        &mut self,
+        f: impl FnOnce(&QuorumDevice) -> Result<T, QuorumDeviceError>,
+    ) -> Result<T, QdiskIoError> {
         let disk = match self.open.take() {
             Some(disk) if self.requests_since_check < HEADER_CHECK_INTERVAL => disk,
             Some(disk) => self.checked(disk)?,
@@ -137,63 +169,59 @@ impl QdiskIoWorker {
         Ok(result)
     }
 
-    fn reopen(&mut self) -> Result<QuorumDevice, String> {
-        let (place, _) = self.found.as_ref().ok_or("it was not found yet")?;
-        self.checked(self.open(place)?)
+    fn reopen(&mut self) -> Result<QuorumDevice, QdiskIoError> {
+        let (location, _) = self.found.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
+        self.checked(self.open(location)?)
     }
 
     /// Returns `disk` if it still has the header with which it was found.
-    fn checked(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, String> {
-        let (place, header) = self.found.as_ref().ok_or("it was not found yet")?;
+    fn checked(&mut self, disk: QuorumDevice) -> Result<QuorumDevice, QdiskIoError> {
+        let (location, header) = self.found.as_ref().ok_or(QdiskIoError::NotFoundYet)?;
         self.requests_since_check = 0;
         match disk.header() {
             Ok(now) if now == *header => Ok(disk),
-            Ok(_) => Err(format!("{place} is another quorum disk now")),
-            Err(e) => Err(format!("{place}: the header: {e}")),
+            Ok(_) => Err(QdiskIoError::Replaced(location.clone())),
+            Err(e) => Err(QdiskIoError::Header(location.clone(), e)),
         }
     }
 
-    fn open(&self, place: &DiskLocation) -> Result<QuorumDevice, String> {
-        open(&self.registry, &self.attached_as, place, true)
+    fn open(&self, location: &DiskLocation) -> Result<QuorumDevice, QdiskIoError> {
+        open(&self.registry, &self.attached_as, location, true)
     }
 
-    fn find(&mut self) -> Result<QdiskIoResult, String> {
+    fn find(&mut self) -> Result<QdiskIoResult, QdiskIoError> {
         self.open = None;
-        let place = match (&self.device, &self.label) {
-            (Some(device), None) => self.place(device),
+        let location = match (&self.device, &self.label) {
+            (Some(device), None) => self.location(device),
             (_, Some(label)) => {
                 let label = label.clone();
-                self.find_by_label(&label).ok_or_else(|| format!("no device has the label {label:?}"))?
+                self.find_by_label(&label).ok_or(QdiskIoError::UnknownLabel(label))?
             }
-            (None, None) => return Err("cluster.conf names neither a device nor a label".into()),
+            (None, None) => return Err(QdiskIoError::NotConfigured),
         };
-        let disk = self.open(&place)?;
+        let disk = self.open(&location)?;
         let header = disk.header().map_err(|e| match e {
-            crate::HeaderError::Unreadable(why) => format!(
-                "cannot read {place}: {why}; check the path to it with `iscsiadm -m session -P 1` or `dmesg`"
-            ),
-            crate::HeaderError::Invalid(why) => {
-                format!("{place} is no quorum disk: {why}; `mkqdisk -c {place} -l LABEL` makes it one")
-            }
+            HeaderError::Unreadable(error) => QdiskIoError::Unreadable(location.clone(), error),
+            HeaderError::Invalid(error) => QdiskIoError::NotFormatted(location.clone(), error),
         })?;
         if !header.fits(disk.layout) {
-            return Err(format!("{place} was made for other sectors than the {} bytes here", disk.sector));
+            return Err(QdiskIoError::SectorSize { location, sector: disk.sector });
         }
         let size = disk.size();
         if size < disk.layout.bytes() {
-            return Err(format!("{place} has {size} bytes; a quorum disk needs {}", disk.layout.bytes()));
+            return Err(QdiskIoError::TooSmall { location, size, needed: disk.layout.bytes() });
         }
         let found = QdiskIoResult::Found {
-            name: place.to_string(),
+            name: location.to_string(),
             layout: disk.layout,
             disk_created_s: header.created_s,
         };
-        (self.found, self.open) = (Some((place, header)), Some(disk));
+        (self.found, self.open) = (Some((location, header)), Some(disk));
         Ok(found)
     }
 
     /// Interprets `device` as a registry name, or else as a path.
-    fn place(&self, device: &str) -> DiskLocation {
+    fn location(&self, device: &str) -> DiskLocation {
         match self.registry.get(device) {
             Some(_) => DiskLocation::Registered(device.to_owned()),
             None => DiskLocation::Path(device.into()),
@@ -211,24 +239,24 @@ impl QdiskIoWorker {
             .map(DiskLocation::Registered)
             .chain(paths.map(DiskLocation::Path))
             .collect();
-        all.into_iter().find(|place| self.probe(place).is_some_and(|header| header.label == label))
+        all.into_iter().find(|location| self.probe(location).is_some_and(|header| header.label == label))
     }
 
     /// Reads a device's header on a separate thread, because the device may hang.
-    fn probe(&mut self, place: &DiskLocation) -> Option<Header> {
-        let answer = match self.hanging.remove(place) {
+    fn probe(&mut self, location: &DiskLocation) -> Option<Header> {
+        let answer = match self.hanging.remove(location) {
             Some(answer) => answer,
             None => {
                 let (tell, told) = sync_channel(1);
-                let (registry, place) = (Arc::clone(&self.registry), place.clone());
+                let (registry, location) = (Arc::clone(&self.registry), location.clone());
                 let attached_as = Arc::clone(&self.attached_as);
                 let look = move || {
-                    let disk = open(&registry, &attached_as, &place, false).ok();
+                    let disk = open(&registry, &attached_as, &location, false).ok();
                     let header = disk.and_then(|d| d.header().ok().filter(|h| h.fits(d.layout)));
                     // The caller may have timed out.
                     let _ = tell.send(header);
                 };
-                std::thread::Builder::new().name("qdisk-probe".into()).spawn(look).ok()?;
+                task::detach("qdisk-probe", look).ok()?;
                 match told.recv_timeout(PROBE_TIMEOUT) {
                     Ok(header) => return header,
                     Err(_) => told,
@@ -239,7 +267,7 @@ impl QdiskIoWorker {
             Ok(header) => header,
             Err(TryRecvError::Disconnected) => None,
             Err(TryRecvError::Empty) => {
-                self.hanging.insert(place.clone(), answer);
+                self.hanging.insert(location.clone(), answer);
                 None
             }
         }
@@ -251,19 +279,19 @@ impl QdiskIoWorker {
 fn open(
     registry: &Registry,
     attached_as: &AttachedAs,
-    place: &DiskLocation,
+    location: &DiskLocation,
     write: bool,
-) -> Result<QuorumDevice, String> {
+) -> Result<QuorumDevice, QdiskIoError> {
     let registered = |name: &str| {
-        let device = registry.get(name).ok_or_else(|| format!("there is no device {name} any more"))?;
-        QuorumDevice::registered(name, device)
+        let device = registry.get(name).ok_or_else(|| QdiskIoError::Unregistered(name.into()))?;
+        QuorumDevice::registered(name, device).map_err(QdiskIoError::Device)
     };
-    match place {
+    match location {
         DiskLocation::Registered(name) => registered(name),
         DiskLocation::Path(path) => {
             match DiskExtent::of(path).and_then(|extent| Some((attached_as(extent.disk)?, extent))) {
                 Some((name, extent)) => Ok(registered(&name)?.within(extent)),
-                None => QuorumDevice::open(path, write, false),
+                None => Ok(QuorumDevice::open(path, write, false)?),
             }
         }
     }

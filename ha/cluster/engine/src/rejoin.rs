@@ -58,8 +58,7 @@ pub(super) fn tell(node: &Node, agent: &BuiltInFencer, told: &AnnouncedEpoch) {
             registrations: ha_node::Registrations::default(),
         };
         let (agent, told) = (Arc::clone(agent), Arc::clone(told));
-        let thread = std::thread::Builder::new().name("fence-back".into());
-        if let Err(e) = thread.spawn(move || persist(&run, &agent, &told)) {
+        if let Err(e) = task::detach("fence-back", move || persist(&run, &agent, &told)) {
             tracing::error!("no thread tells the storage that this node is back: {e}");
         }
     }

@@ -10,6 +10,23 @@ use std::time::{Duration, Instant};
 /// The maximum number of cached names, which is more than cluster.conf can contain.
 const NAMES_MAX: usize = 1024;
 
+/// Why a name did not resolve.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ResolveError {
+    /// The resolver did not reply within this time.
+    #[error("the name service has not answered for {} s", .0.as_secs_f32())]
+    TimedOut(Duration),
+    /// The resolver returned an empty list.
+    #[error("the name has no address")]
+    NoAddress,
+    /// The resolver failed.
+    #[error(transparent)]
+    Lookup(Arc<io::Error>),
+    /// The lookup's thread could not be started.
+    #[error("no thread asks the name service: {0}")]
+    Thread(Arc<io::Error>),
+}
+
 /// The cache entry for a name.
 #[derive(Clone, Debug, Default)]
 struct ResolverEntry {
@@ -18,7 +35,7 @@ struct ResolverEntry {
     /// The most recent addresses, with port 0.
     addresses: Vec<SocketAddr>,
     /// Why the last lookup returned no address.
-    trouble: Option<String>,
+    error: Option<ResolveError>,
 }
 
 type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -34,9 +51,9 @@ pub(crate) struct CachingResolver {
 static SYSTEM_RESOLVER: LazyLock<Arc<CachingResolver>> =
     LazyLock::new(|| CachingResolver::new(|name| Ok((name, 0).to_socket_addrs()?.collect())));
 
-/// Resolves a name, waiting at most `patience`. IPv4 addresses come before IPv6, and loopback addresses come last.
-pub fn find(name: &str, port: u16, patience: Duration) -> Result<Vec<SocketAddr>, String> {
-    let mut all = SYSTEM_RESOLVER.find(name, patience)?;
+/// Resolves a name, waiting at most `timeout`. IPv4 addresses come before IPv6, and loopback addresses come last.
+pub fn find(name: &str, port: u16, timeout: Duration) -> Result<Vec<SocketAddr>, ResolveError> {
+    let mut all = SYSTEM_RESOLVER.find(name, timeout)?;
     all.iter_mut().for_each(|address| address.set_port(port));
     Ok(all)
 }
@@ -60,11 +77,11 @@ impl CachingResolver {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn find(self: &Arc<Self>, name: &str, patience: Duration) -> Result<Vec<SocketAddr>, String> {
+    fn find(self: &Arc<Self>, name: &str, timeout: Duration) -> Result<Vec<SocketAddr>, ResolveError> {
         if let Ok(address) = name.parse::<IpAddr>() {
             return Ok(vec![(address, 0).into()]);
         }
-        let until = Instant::now() + patience;
+        let until = Instant::now() + timeout;
         let question = self.question(name)?;
         let mut known = self.known();
         loop {
@@ -75,9 +92,8 @@ impl CachingResolver {
                 known = self.answered.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner).0;
                 continue;
             }
-            let silent = || format!("the name service has not answered for {} s", patience.as_secs_f32());
-            let trouble = if waits { Some(silent()) } else { now.trouble };
-            return match trouble {
+            let error = if waits { Some(ResolveError::TimedOut(timeout)) } else { now.error };
+            return match error {
                 Some(why) if now.addresses.is_empty() => Err(why),
                 _ => Ok(now.addresses),
             };
@@ -85,7 +101,7 @@ impl CachingResolver {
     }
 
     /// Starts a lookup unless one is in flight, and returns its number.
-    fn question(self: &Arc<Self>, name: &str) -> Result<u64, String> {
+    fn question(self: &Arc<Self>, name: &str) -> Result<u64, ResolveError> {
         let mut known = self.known();
         if let Some(question) = known.0.get(name).and_then(|k| k.lookup_in_flight) {
             return Ok(question);
@@ -97,8 +113,8 @@ impl CachingResolver {
         let question = known.1;
         let (names, asked) = (Arc::clone(self), name.to_owned());
         let body = move || names.answer(&asked, (names.ask)(&asked));
-        let thread = std::thread::Builder::new().name("name".into()).spawn(body);
-        thread.map_err(|e| format!("no thread asks the name service: {e}"))?;
+        let thread = task::detach("name", body);
+        thread.map_err(|e| ResolveError::Thread(Arc::new(e)))?;
         known.0.entry(name.to_owned()).or_default().lookup_in_flight = Some(question);
         Ok(question)
     }
@@ -107,15 +123,15 @@ impl CachingResolver {
         let mut known = self.known();
         let known = known.0.entry(name.to_owned()).or_default();
         known.lookup_in_flight = None;
-        known.trouble = match answer {
-            Ok(found) if found.is_empty() => Some("the name has no address".into()),
+        known.error = match answer {
+            Ok(found) if found.is_empty() => Some(ResolveError::NoAddress),
             Ok(mut found) => {
                 found.sort_by_key(|a| (a.ip().is_loopback(), a.is_ipv6()));
                 found.dedup();
                 known.addresses = found;
                 None
             }
-            Err(e) => Some(e.to_string()),
+            Err(e) => Some(ResolveError::Lookup(Arc::new(e))),
         };
         self.answered.notify_all();
     }
@@ -139,8 +155,8 @@ mod tests {
         });
         let addresses = |all: [&str; 3]| all.map(|text| (text.parse::<IpAddr>().unwrap(), 0).into()).to_vec();
         assert_eq!(names.find("10.0.0.1", Duration::ZERO).unwrap().len(), 1);
-        assert_eq!(names.find("web2", Duration::from_secs(60)), Err("no such name".into()));
-        let why = names.find("web1", SHORT).unwrap_err();
+        assert_eq!(names.find("web2", Duration::from_secs(60)).unwrap_err().to_string(), "no such name");
+        let why = names.find("web1", SHORT).unwrap_err().to_string();
         assert!(why.contains("has not answered"), "{why}");
         let questions = names.known().1;
         assert!(names.find("web1", SHORT).is_err());
@@ -149,11 +165,11 @@ mod tests {
         tell.send(Ok(addresses(["127.0.1.1", "fe80::1", "10.0.0.1"]))).unwrap();
         let found = addresses(["10.0.0.1", "fe80::1", "127.0.1.1"]);
         while names.find("web1", SHORT).is_err() {}
-        assert_eq!(names.find("web1", SHORT), Ok(found.clone()), "nobody answers any more");
+        assert_eq!(names.find("web1", SHORT).unwrap(), found, "nobody answers any more");
         tell.send(Err(io::Error::other("no such name"))).unwrap();
-        while names.known().0["web1"].trouble.is_none() {
+        while names.known().0["web1"].error.is_none() {
             std::thread::sleep(SHORT);
         }
-        assert_eq!(names.find("web1", SHORT), Ok(found), "it was there once");
+        assert_eq!(names.find("web1", SHORT).unwrap(), found, "it was there once");
     }
 }

@@ -14,6 +14,7 @@ use ha_conf::fence_agent::plain;
 use ha_node::FenceRun;
 use service::program::{Program, ProgramError};
 
+use crate::fence_agents::AgentProgramError;
 use crate::scsi_keys::{REGISTRATION_WINDOW, ScsiInitiator, ScsiKeyError, VictimKeys};
 
 /// The exit code of sg3_utils for a unit attention, which the failed command has cleared.
@@ -52,8 +53,8 @@ pub(crate) enum KernelDiskError {
         "{0}: this node's key is not registered on every path; once all paths work, restart plinthd on this node"
     )]
     NotRegistered(String),
-    #[error("{0}")]
-    Agent(String),
+    #[error(transparent)]
+    Agent(AgentProgramError),
 }
 
 /// The disks on which this node has claimed its keys since it joined.
@@ -87,7 +88,7 @@ impl<'a> KernelDisks<'a> {
     pub fn fence(
         &self,
         keys: &VictimKeys,
-        remove: impl Fn(u64, Duration) -> Result<(), String>,
+        remove: impl Fn(u64, Duration) -> Result<(), AgentProgramError>,
     ) -> Result<(), KernelDiskError> {
         let to_remove = |device: &str| {
             let found = keys.to_remove(&self.keys(device)?);

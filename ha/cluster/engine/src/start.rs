@@ -1,7 +1,6 @@
 //! Starts a node from its files. The future cluster thread waits for any prerequisite that is only temporarily missing.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{NodeIncarnation, Root};
@@ -135,7 +134,7 @@ pub(super) fn begin(
     root: &Root,
     inbox: &Arc<Inbox>,
     around: DaemonServices,
-) -> Result<(Arc<StartProgress>, JoinHandle<()>), SetupError> {
+) -> Result<(Arc<StartProgress>, task::Task), SetupError> {
     let settings = NodeSettings::read(root)?;
     let start = Arc::new(StartProgress::default());
     let (inbox, teller) = (Arc::clone(inbox), Arc::clone(&start));
@@ -154,8 +153,7 @@ pub(super) fn begin(
             }
         }
     };
-    let thread = std::thread::Builder::new().name("cluster".into());
-    let thread = thread.spawn(body).map_err(SetupError::Thread)?;
+    let thread = task::spawn("cluster", body).map_err(SetupError::Thread)?;
     let begins = |(phase, _): &mut (StartPhase, _)| matches!(phase, StartPhase::Begins);
     let state = start.changed.wait_timeout_while(start.state(), START_TIMEOUT, begins);
     let mut state = state.unwrap_or_else(PoisonError::into_inner).0;

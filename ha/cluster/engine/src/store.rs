@@ -202,7 +202,7 @@ impl Store {
             hurry();
             self.work(&queue, done);
         };
-        std::thread::Builder::new().name("cluster-store".into()).spawn(body)?;
+        task::detach("cluster-store", body)?;
         Ok(writer)
     }
 

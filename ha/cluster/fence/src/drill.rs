@@ -56,7 +56,13 @@ impl Fence {
         for (node, method, device, step) in std::mem::take(&mut drill.waiting) {
             match step {
                 Err(problem) => {
-                    drill.found.push(DrillCheck { node, method, device, problem: Some(problem), took_ms: 0 });
+                    drill.found.push(DrillCheck {
+                        node,
+                        method,
+                        device,
+                        problem: Some(problem.to_string()),
+                        took_ms: 0,
+                    });
                 }
                 Ok(step)
                     if drill.asked.len() >= CONCURRENT_CHECKS_MAX

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use base::NodeId;
 use ha_conf::fence_agent::FenceAction;
-use ha_conf::{ClusterConf, ClusterNode, MethodDevice, Parameters, STORAGE_AGENT, agent_name, cuts_off};
+use ha_conf::{
+    ClusterConf, ClusterNode, FenceDeviceError, MethodDevice, Parameters, STORAGE_AGENT, agent_name, cuts_off,
+};
 
 use crate::DeviceAction;
 
@@ -76,13 +78,28 @@ impl MethodPlan {
     }
 }
 
+/// Why a method can never fence its node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MethodError {
+    #[error(transparent)]
+    Device(#[from] FenceDeviceError),
+    #[error("no device of it turns anything off")]
+    NothingOff,
+    #[error("no method is configured: fencing would wait for fence_ack_manual")]
+    NoMethod,
+    #[error("it has no device")]
+    NoDevice,
+    #[error("it is a person: fencing would wait for fence_ack_manual")]
+    Manual,
+}
+
 /// Builds a device's step, and returns whether its action was configured explicitly.
 fn step(
     conf: &ClusterConf,
     name: &str,
     device: &MethodDevice,
     verb: Option<DeviceAction>,
-) -> Result<(DeviceStep, bool), String> {
+) -> Result<(DeviceStep, bool), MethodError> {
     let mut request = conf.request(device)?;
     let given = request.action.filter(|_| verb.is_none()).map(|action| match action {
         FenceAction::On => DeviceAction::On,
@@ -101,7 +118,7 @@ fn step(
 
 /// Builds a method's steps. A reboot that was not configured explicitly becomes off for all devices, then on for all. The node
 /// counts as fenced once the last supply is off, without waiting for the remaining steps.
-fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<MethodPlan, String> {
+fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Result<MethodPlan, MethodError> {
     let (mut steps, mut wake) = (Vec::new(), Vec::new());
     for device in &method.devices {
         conf.fence_request(node, device)?;
@@ -114,7 +131,7 @@ fn way(conf: &ClusterConf, node: &ClusterNode, method: &ha_conf::Method) -> Resu
     }
     steps.append(&mut wake);
     let proof = steps.iter().rposition(|s| s.verb != DeviceAction::On).map(|n| n + 1);
-    let proof = proof.ok_or("no device of it turns anything off")?;
+    let proof = proof.ok_or(MethodError::NothingOff)?;
     Ok(MethodPlan { name: method.name.clone(), steps, proof, fault: None })
 }
 
@@ -129,7 +146,7 @@ pub(crate) fn fencing(conf: &ClusterConf, node: NodeId, back: bool) -> Vec<Metho
     let methods = node.methods.iter().filter(one_life);
     let faulty =
         |name: &str, fault| MethodPlan { name: name.to_owned(), fault: Some(fault), ..MethodPlan::default() };
-    methods.map(|m| way(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault))).collect()
+    methods.map(|m| way(conf, node, m).unwrap_or_else(|fault| faulty(&m.name, fault.to_string()))).collect()
 }
 
 /// Whether `ways` contact only the witness of a two-node cluster, and only about Plinth's own initiator.
@@ -151,7 +168,7 @@ pub(crate) fn unfencing(conf: &ClusterConf, node: NodeId) -> MethodPlan {
     for device in &node.unfence {
         match step(conf, &node.name, device, Some(DeviceAction::On)) {
             Ok((step, _)) => way.steps.push(step),
-            Err(fault) => return MethodPlan { fault: Some(fault), ..MethodPlan::default() },
+            Err(fault) => return MethodPlan { fault: Some(fault.to_string()), ..MethodPlan::default() },
         }
     }
     way.proof = way.steps.len();
@@ -175,22 +192,19 @@ pub(crate) fn race(conf: &ClusterConf, me: NodeId, victim: NodeId, stood_still: 
 }
 
 /// One check of a drill: the node, the method, the device, and its step or configuration error.
-pub(crate) type PlannedCheck = (NodeId, String, String, Result<DeviceStep, String>);
+pub(crate) type PlannedCheck = (NodeId, String, String, Result<DeviceStep, MethodError>);
 
 /// Builds a status request for every device of every node.
 pub(crate) fn drill(conf: &ClusterConf) -> Vec<PlannedCheck> {
     let mut all = Vec::new();
     for node in &conf.nodes {
         if node.methods.is_empty() {
-            let problem = "no method is configured: fencing would wait for fence_ack_manual";
-            all.push((node.id, String::new(), String::new(), Err(problem.to_owned())));
+            all.push((node.id, String::new(), String::new(), Err(MethodError::NoMethod)));
         }
         for method in &node.methods {
             let fault = match method.devices.is_empty() {
-                true => Some("it has no device".to_owned()),
-                false if !conf.is_automatic(method) => {
-                    Some("it is a person: fencing would wait for fence_ack_manual".into())
-                }
+                true => Some(MethodError::NoDevice),
+                false if !conf.is_automatic(method) => Some(MethodError::Manual),
                 false => way(conf, node, method).err(),
             };
             let mut asked: Vec<&MethodDevice> = Vec::new();

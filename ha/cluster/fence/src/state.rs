@@ -116,8 +116,9 @@ pub(crate) enum FenceBroadcast {
 
 impl FenceBroadcast {
     pub fn encode(&self) -> Vec<u8> {
-        // Serializing owned data into a vector cannot fail.
-        postcard::to_stdvec(self).unwrap_or_default()
+        let encoded = postcard::to_stdvec(self);
+        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+        encoded.unwrap_or_default()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<FenceBroadcast> {

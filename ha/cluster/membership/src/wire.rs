@@ -155,8 +155,9 @@ pub const VIEWS_FORMAT: u32 = 1;
 
 /// Encodes views for stable storage.
 pub(crate) fn encode_views(views: &[AcceptedView]) -> Vec<u8> {
-    // Serializing owned data into a vector cannot fail.
-    postcard::to_stdvec(views).unwrap_or_default()
+    let encoded = postcard::to_stdvec(views);
+    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+    encoded.unwrap_or_default()
 }
 
 pub(crate) fn decode_views(bytes: &[u8]) -> Vec<AcceptedView> {
@@ -168,8 +169,9 @@ pub(crate) fn decode_views(bytes: &[u8]) -> Vec<AcceptedView> {
 
 impl MembershipMessage {
     pub fn encode(&self) -> Vec<u8> {
-        // Serializing owned data into a vector cannot fail.
-        postcard::to_stdvec(self).unwrap_or_default()
+        let encoded = postcard::to_stdvec(self);
+        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+        encoded.unwrap_or_default()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<MembershipMessage> {

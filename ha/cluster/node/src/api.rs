@@ -1,28 +1,6 @@
-//! The cluster requests that plinthd accepts on the control socket (common/control), and its replies.
+//! The requests and replies of the cluster's control operations, which `ha_engine::operations` declares.
 //!
-//! | operation | request | reply |
-//! |---|---|---|
-//! | `cluster.join` | `{}` | `{}`: this node starts to look for the others |
-//! | `cluster.leave` | [`LeaveRequest`] | `{}`, once the node has left |
-//! | `cluster.status` | `{}` | [`ClusterStatus`] |
-//! | `cluster.expected` | [`ExpectedVotesRequest`] | `{}` |
-//! | `cluster.votes` | [`NodeVotesRequest`] | [`ConfigureReply`], once every member has the changed cluster.conf |
-//! | `cluster.kill` | [`NodeRequest`] | `{}`: the other members now fence the node |
-//! | `cluster.configure` | [`ConfigureRequest`] | [`ConfigureReply`], once every member has the file |
-//! | `cluster.explain` | [`ClusterQuery`] | `[String]`: one sentence each |
-//! | `fence.status` | `{}` | [`FenceDomain`] |
-//! | `fence.node` | [`NodeRequest`] | `{}`: fencing has begun, and `fence.status` shows its progress |
-//! | `fence.acknowledge` | [`NodeRequest`] | `{}` |
-//! | `fence.drill` | `{}` | `[Check]` at the end; until then, [`DrillProgress`] as progress |
-//! | `fence.log` | `{}` | `[String]`: the latest fencing log lines, oldest first, each with its time in seconds since 1970 |
-//!
-//! A node is identified by its name or an alternative name in cluster.conf. Refusals have one of these kinds:
-//!
-//! - `not_joined`: this node is in no cluster (any operation except `cluster.join`)
-//! - `joined`: this node is already in a cluster
-//! - `busy`: something still uses the cluster
-//! - `unknown_node`, `not_newer`, `other_cluster`, `invalid`
-//! - `refused`: any other reason
+//! A node is identified by its name or an alternative name in cluster.conf.
 
 use std::net::IpAddr;
 
@@ -31,7 +9,7 @@ pub use ha_fence::{DrillCheck, FenceProof, FenceRecord, VictimStatus};
 pub use ha_quorum::QuorumStatus as Quorum;
 use serde::{Deserialize, Serialize};
 
-/// The refusal kind for a node that is not in a cluster.
+/// The wire name of the failure kind for a node that is not in a cluster.
 pub const NOT_JOINED: &str = "not_joined";
 
 /// The request for `cluster.leave`.

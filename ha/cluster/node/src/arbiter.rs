@@ -76,8 +76,9 @@ pub fn is_valid_arbiter_state(stored: &[u8]) -> bool {
 }
 
 fn encode(knowledge: &ArbiterState) -> Vec<u8> {
-    // Serializing owned data into a vector cannot fail.
-    postcard::to_stdvec(knowledge).unwrap_or_default()
+    let encoded = postcard::to_stdvec(knowledge);
+    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+    encoded.unwrap_or_default()
 }
 
 /// Returns the judge's state without the older half of its unconfirmed history, or `None` if there is nothing to drop.

@@ -73,8 +73,9 @@ impl QuorumDeviceLease {
 /// Encodes the record for the quorum device. Its space is small, so the oldest views are dropped if many were attempted.
 pub(crate) fn memory(mut stored: PersistedMembership) -> Vec<u8> {
     loop {
-        // Serializing owned data into a vector cannot fail.
-        let bytes = postcard::to_stdvec(&stored).unwrap_or_default();
+        let encoded = postcard::to_stdvec(&stored);
+        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+        let bytes = encoded.unwrap_or_default();
         let knowledge = (bytes.len() > RECORD_PAYLOAD_MAX).then(|| arbiter::shorter(&stored.knowledge));
         let Some(knowledge) = knowledge else { return bytes };
         let fewer = stored.forget_views();

@@ -16,7 +16,7 @@ use ha_conf::ClusterConf;
 use ha_fence::{Fence, FenceRefusal, SlowStartReason};
 use ha_link::{LinkConfig, Links, PeerConfig};
 use ha_membership::{BroadcastError, Membership, MembershipConfig};
-use ha_quorum::{LastManStanding, QuorumRules};
+use ha_quorum::{ExpectedVotesError, LastManStanding, QuorumRules};
 
 use crate::arbiter::Arbiter;
 use crate::configuration::Configuration;
@@ -390,7 +390,7 @@ impl Node {
     }
 
     /// Implements `cman_tool expected`: overrides the expected votes until a node joins or leaves.
-    pub fn set_expected(&mut self, cx: &mut Cx<'_>, expected: u32) -> Result<(), String> {
+    pub fn set_expected(&mut self, cx: &mut Cx<'_>, expected: u32) -> Result<(), ExpectedVotesError> {
         self.look(cx);
         self.arbiter.quorum.set_expected(expected)?;
         self.member(cx, |m, cx| m.reevaluate_quorum(cx));

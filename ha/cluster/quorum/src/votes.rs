@@ -10,6 +10,14 @@ use crate::{ExpectedOverride, QuorumDecision, QuorumInput, QuorumRules, QuorumSt
 /// Beyond the limit, the oldest is dropped.
 const ATTEMPTS_MAX: usize = 64;
 
+/// The requested number of expected votes is out of range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected votes must be 1 to {total}, the sum of all that there are")]
+pub struct ExpectedVotesError {
+    /// The sum of all configured votes.
+    pub total: u32,
+}
+
 /// One node's quorum state. The crate documentation explains the rules.
 #[derive(Clone, Debug)]
 pub struct Quorum {
@@ -287,10 +295,10 @@ impl Quorum {
 
     /// Implements `cman_tool expected -e`: overrides the expected votes until a node joins or leaves. The votes present are
     /// always expected, whatever the value. Quorum must then be judged again.
-    pub fn set_expected(&mut self, expected: u32) -> Result<(), String> {
+    pub fn set_expected(&mut self, expected: u32) -> Result<(), ExpectedVotesError> {
         let all = self.all_votes();
         if expected == 0 || expected > all {
-            return Err(format!("expected votes must be 1 to {all}, the sum of all that there are"));
+            return Err(ExpectedVotesError { total: all });
         }
         let here = VoteCount::of(&self.voters(&self.known), &self.present, self.device).total;
         self.known.by_hand = Some(ExpectedOverride { expected: expected.max(here), decides: !self.quorate });
@@ -366,8 +374,9 @@ pub fn shorter(knowledge: &[u8]) -> Option<Vec<u8>> {
 }
 
 pub(crate) fn encode(known: &VoterHistory) -> Vec<u8> {
-    // Serializing owned data into a vector cannot fail.
-    postcard::to_stdvec(known).unwrap_or_default()
+    let encoded = postcard::to_stdvec(known);
+    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+    encoded.unwrap_or_default()
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Option<VoterHistory> {

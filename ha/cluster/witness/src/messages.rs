@@ -115,8 +115,9 @@ pub enum WitnessReply {
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
-    // Serializing owned data into a vector cannot fail.
-    postcard::to_stdvec(message).unwrap_or_default()
+    let encoded = postcard::to_stdvec(message);
+    debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+    encoded.unwrap_or_default()
 }
 
 fn decode<T: for<'a> Deserialize<'a>>(bytes: &[u8]) -> Option<T> {

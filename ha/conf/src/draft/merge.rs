@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::constraints::is_constraint;
-use super::{Draft, Element};
+use super::{Draft, DraftError, Element};
 
 /// Identifies an element among its siblings: its tag and name, and the number of earlier siblings with the same tag and name.
 type SiblingKey = (String, usize);
@@ -28,11 +28,11 @@ fn by_key(parent: &Element) -> BTreeMap<SiblingKey, &Element> {
     keys(parent).into_iter().zip(parent.children()).collect()
 }
 
-fn conflict(what: &str) -> String {
-    format!("{what} was changed in the cluster as well, and in another way")
+fn conflict(what: &str) -> DraftError {
+    DraftError::Conflict(what.to_owned())
 }
 
-fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
+fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
     if old == new || now == new {
         return Ok(());
     }
@@ -67,7 +67,7 @@ fn merge(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> 
 }
 
 /// Applies the additions, removals and reordering of child elements.
-fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(), String> {
+fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(), DraftError> {
     let (olds, news, mut nows) = (keys(old), keys(new), keys(now));
     let [was, wanted]: [BTreeSet<&SiblingKey>; 2] = [&olds, &news].map(|all| all.iter().collect());
     let common = |all: &[SiblingKey]| {
@@ -105,7 +105,7 @@ fn merge_children(now: &mut Element, old: &Element, new: &Element) -> Result<(),
 
 impl Draft {
     /// Applies the changes from `old` to `new`, except for `config_version`. Fails if a change conflicts with one in this draft.
-    pub fn merge(&mut self, old: &Draft, new: &Draft) -> Result<(), String> {
+    pub fn merge(&mut self, old: &Draft, new: &Draft) -> Result<(), DraftError> {
         let mut new = new.cluster.clone();
         new.set("config_version", old.cluster.text("config_version"));
         merge(&mut self.cluster, &old.cluster, &new)

@@ -5,6 +5,7 @@
 
 mod constraints;
 mod element;
+mod error;
 mod fencing;
 mod merge;
 mod redact;
@@ -12,9 +13,9 @@ mod resources;
 
 pub use self::constraints::{constraint_id, is_constraint, referenced_resources};
 pub use self::element::Element;
+pub use self::error::DraftError;
 pub use self::resources::{GroupPosition, is_clone, is_clone_attribute, is_resource, within};
 use crate::Diagnostic;
-use crate::diagnostics::shown;
 use crate::xml::open;
 
 /// A cluster.conf that is being edited in memory.
@@ -43,15 +44,12 @@ impl Draft {
     }
 
     /// Serializes the whole file.
-    pub fn text(&self) -> Result<String, String> {
+    pub fn text(&self) -> Result<String, DraftError> {
         match self.cluster.find_invalid_attribute() {
             Some((name, value)) if crate::xml::is_text(value) => {
-                return Err(format!(
-                    "{} cannot be a name: a letter or _, then letters, digits, _, - and dots, is right",
-                    shown(name)
-                ));
+                return Err(DraftError::InvalidName(name.into()));
             }
-            Some((_, value)) => return Err(format!("{} has letters that XML cannot hold", shown(value))),
+            Some((_, value)) => return Err(DraftError::InvalidValue(value.into())),
             None => {}
         }
         let mut out = self.head.clone();

@@ -1,7 +1,7 @@
 //! A redacted cluster.conf for read-only users. Any agent parameter could be a password, so only attributes known to be safe are
 //! included.
 
-use super::{Draft, Element};
+use super::{Draft, DraftError, Element};
 use crate::rm::{ELEMENTS, ResourceType};
 
 fn with(element: &Element, stays: impl Fn(&str) -> bool) -> Element {
@@ -38,7 +38,7 @@ fn part(element: &Element) -> Element {
 
 impl Draft {
     /// Returns a cluster.conf that contains only the nodes' names and the services without their parameters.
-    pub fn outline(&self) -> Result<String, String> {
+    pub fn outline(&self) -> Result<String, DraftError> {
         let node = |node| with(node, |name| matches!(name, "name" | "nodeid" | "votes"));
         let nodes = self.nodes().map(node).fold(Element::new("clusternodes"), Element::around);
         let cluster = with(&self.cluster, |name| matches!(name, "name" | "config_version")).around(nodes);

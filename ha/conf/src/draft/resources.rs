@@ -1,7 +1,7 @@
 //! Adds, removes and nests primitives, groups and clones.
 
 use super::constraints::is_constraint;
-use super::{Draft, Element};
+use super::{Draft, DraftError, Element};
 use crate::rm::{CLONE, PROMOTABLE};
 
 /// The position of new members in a group.
@@ -65,8 +65,8 @@ fn extract(element: &mut Element, id: &str, emptied: &mut Vec<String>) -> Option
     taken
 }
 
-fn missing(id: &str) -> String {
-    format!("Resource '{id}' does not exist")
+fn missing(id: &str) -> DraftError {
+    DraftError::UnknownResource(id.to_owned())
 }
 
 impl Draft {
@@ -90,7 +90,7 @@ impl Draft {
     }
 
     /// Looks up a primitive, group or clone for editing.
-    pub fn resource_mut(&mut self, id: &str) -> Result<&mut Element, String> {
+    pub fn resource_mut(&mut self, id: &str) -> Result<&mut Element, DraftError> {
         self.resource(id).ok_or_else(|| missing(id))?;
         find_mut(self.rm_mut(), id).ok_or_else(|| missing(id))
     }
@@ -136,7 +136,7 @@ impl Draft {
 
     /// Deletes a resource, its children, any parents that become empty, and the constraints that refer to any of these. Returns
     /// the IDs of the deleted constraints.
-    pub fn delete(&mut self, id: &str) -> Result<Vec<String>, String> {
+    pub fn delete(&mut self, id: &str) -> Result<Vec<String>, DraftError> {
         let mut gone = vec![id.to_owned()];
         let taken = extract(self.rm_mut(), id, &mut gone).ok_or_else(|| missing(id))?;
         gone.extend(within(&taken).iter().map(|inner| inner.id().to_owned()));
@@ -150,7 +150,7 @@ impl Draft {
         group: &str,
         members: &[&str],
         beside: GroupPosition,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, DraftError> {
         if self.resource(group).is_none() {
             self.add(Element::new("group").with("id", group));
         }
@@ -162,9 +162,9 @@ impl Draft {
         }
         let element = self.resource_mut(group)?;
         element.take(|member| is(member, ""));
-        let place = |id| {
+        let place = |id: &str| {
             let found = element.children().position(|member| is(member, id));
-            found.ok_or_else(|| format!("'{id}' is not in the group '{group}'"))
+            found.ok_or_else(|| DraftError::NotInGroup { id: id.into(), group: group.into() })
         };
         let at = match beside {
             GroupPosition::End => element.children().count(),
@@ -180,7 +180,7 @@ impl Draft {
 
     /// Moves a resource out of its group or clone. Returns the IDs of the constraints that were deleted together with parents
     /// that became empty.
-    pub fn release(&mut self, id: &str) -> Result<Vec<String>, String> {
+    pub fn release(&mut self, id: &str) -> Result<Vec<String>, DraftError> {
         let mut emptied = Vec::new();
         let taken = extract(self.rm_mut(), id, &mut emptied).ok_or_else(|| missing(id))?;
         self.add(taken);
@@ -188,7 +188,7 @@ impl Draft {
     }
 
     /// Wraps a resource in `clone`, and redirects the constraints on the wrapped resources to the clone.
-    pub fn wrap(&mut self, id: &str, clone: Element) -> Result<(), String> {
+    pub fn wrap(&mut self, id: &str, clone: Element) -> Result<(), DraftError> {
         let own = clone.id().to_owned();
         let element = self.resource_mut(id)?;
         element.replace(|inner| clone.around(inner));
@@ -198,7 +198,7 @@ impl Draft {
     }
 
     /// Changes a resource's ID and updates its constraints.
-    pub fn rename(&mut self, id: &str, new: &str) -> Result<(), String> {
+    pub fn rename(&mut self, id: &str, new: &str) -> Result<(), DraftError> {
         self.resource_mut(id)?.set("id", new);
         self.retarget(id, new);
         Ok(())

@@ -3,16 +3,18 @@
 use std::time::{Duration, Instant};
 
 use control::{CallError, Failure};
+use ha_engine::operations::{
+    ConfigureCluster, JOINED, JoinCluster, KillNode, LeaveCluster, SetExpectedVotes, SetNodeVotes,
+};
 use ha_node::api::{
-    ConfigureReply, ConfigureRequest, ExpectedVotesRequest, LeaveRequest, MembershipState, NodeRequest,
-    NodeVotesRequest,
+    ConfigureRequest, ExpectedVotesRequest, LeaveRequest, MembershipState, NodeRequest, NodeVotesRequest,
 };
 use serde_json::json;
-use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Terminal, ask};
+use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Terminal, request};
 
 use super::{CmanOperation, CmanToolArgs, unreachable};
-use crate::ccs_tool;
-use crate::daemon_client::{cluster, is_not_in_cluster, order};
+use crate::daemon_client::{cluster, is_not_in_cluster, perform};
+use crate::{ccs_tool, conf_file};
 
 /// cman_tool's exit code for a timeout.
 const EXIT_TIMED_OUT: i32 = 2;
@@ -29,19 +31,20 @@ pub fn run(operation: CmanOperation, line: &CmanToolArgs, t: &mut Terminal<'_>) 
         }
         CmanOperation::Expected => {
             let votes = line.expected.ok_or("can't set expected votes: -e says how many")?;
-            order(&t.root, "cluster.expected", &ExpectedVotesRequest { votes })
+            perform::<SetExpectedVotes>(&t.root, &ExpectedVotesRequest { votes })
                 .map_err(|e| failed("can't set expected votes", &e))
         }
         CmanOperation::Votes => {
             let votes = line.votes.ok_or("can't set votes: -v says how many")?;
             let body = NodeVotesRequest { node: line.nodes.first().cloned(), votes };
-            let done = ask::<ConfigureReply>(&t.root, "cluster.votes", &body, LONG_REQUEST_TIMEOUT);
+            let done = request::<SetNodeVotes>(&t.root, &body, LONG_REQUEST_TIMEOUT);
             done.map(|done| ccs_tool::tell(&done, t)).map_err(|e| failed("can't set votes", &e))
         }
         CmanOperation::Version => set_version(line, t),
         _ => {
             let debug = line.debug != Some(0);
-            order(&t.root, "log.level", &json!({ "debug": debug }))
+            t.ask::<control::Done>("log.level", &json!({ "debug": debug }), LONG_REQUEST_TIMEOUT)
+                .map(drop)
                 .map_err(|e| failed("can't set the log level", &e))
         }
     }
@@ -60,10 +63,10 @@ fn join(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     if line.timeout.is_some() && !line.wait && !line.quorate {
         return Err("timeout is only appropriate with wait".into());
     }
-    match order(&t.root, "cluster.join", &json!({})) {
+    match perform::<JoinCluster>(&t.root, &()) {
         Ok(()) => {}
         // plinthd joins automatically at startup, so this is no error if the caller only wants to wait for membership.
-        Err(CallError::Refused(failure)) if failure.kind == "joined" => {
+        Err(CallError::Refused(failure)) if failure.kind == JOINED => {
             if !line.wait && !line.quorate {
                 return Err("Node is already active".into());
             }
@@ -100,7 +103,7 @@ fn wait(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn leave(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let body = LeaveRequest { remove: line.remove, force: line.force };
-    poll_until_done(line, t, |t| match order(&t.root, "cluster.leave", &body) {
+    poll_until_done(line, t, |t| match perform::<LeaveCluster>(&t.root, &body) {
         Ok(()) => Ok(true),
         Err(CallError::Refused(failure)) if line.wait && failure.kind == Failure::BUSY => Ok(false),
         Err(e) => Err(failed("Error leaving cluster", &e)),
@@ -113,7 +116,7 @@ fn kill(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     }
     let mut code = 0;
     for node in &line.nodes {
-        match order(&t.root, "cluster.kill", &NodeRequest { node: node.clone() }) {
+        match perform::<KillNode>(&t.root, &NodeRequest { node: node.clone() }) {
             Ok(()) => {}
             Err(e) if is_not_in_cluster(&e) => return Err(unreachable(&e)),
             Err(e) => {
@@ -127,9 +130,9 @@ fn kill(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 /// Runs `version -r`, which distributes this node's cluster.conf to all members.
 fn set_version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let path = t.root.join(ccs_tool::CONFIG_PATH);
+    let path = t.root.join(conf_file::CONFIG_PATH);
     let refused = |why: &str| ExitError::from(format!("can't set version: {why}"));
-    let text = ccs_tool::read(&path).map_err(|why| refused(&why))?;
+    let text = conf_file::read(&path).map_err(|why| refused(&why.to_string()))?;
     let version = ha_conf::parse(&text).map(|conf| conf.version).map_err(|problems| {
         let all: Vec<String> = problems.iter().map(|p| format!("{}: {p}", path.display())).collect();
         ExitError::from(format!("Not reloading, configuration is not valid\n{}", all.join("\n")))
@@ -137,7 +140,7 @@ fn set_version(line: &CmanToolArgs, t: &mut Terminal<'_>) -> Result<(), ExitErro
     if line.version.is_some_and(|v| v != 0 && u64::from(v) != version) {
         return Err(refused(&format!("{} has config_version {version}", path.display())));
     }
-    ask::<ConfigureReply>(&t.root, "cluster.configure", &ConfigureRequest { text }, LONG_REQUEST_TIMEOUT)
+    request::<ConfigureCluster>(&t.root, &ConfigureRequest { text }, LONG_REQUEST_TIMEOUT)
         .map(|done| ccs_tool::tell(&done, t))
         .map_err(|e| failed("can't set version", &e))
 }

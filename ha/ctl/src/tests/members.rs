@@ -95,7 +95,7 @@ fn cman_tool_commands_send_expected_requests() {
     }
     let run = |line: &str| (machine.run(cman_tool::run, line), machine.asked());
     for (line, op, body) in [
-        ("cman_tool join -w -q -t 5", "cluster.join", json!({})),
+        ("cman_tool join -w -q -t 5", "cluster.join", json!(null)),
         ("cman_tool leave remove -w", "cluster.leave", json!({ "remove": true, "force": false })),
         ("cman_tool leave force", "cluster.leave", json!({ "remove": false, "force": true })),
         ("cman_tool expected -e 3", "cluster.expected", json!({ "votes": 3 })),

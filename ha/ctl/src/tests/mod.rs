@@ -76,7 +76,7 @@ impl TestHost {
     }
 
     /// Creates a host whose plinthd rejects all of `ops` with the given error.
-    fn refusing(ops: &[&str], kind: &str, message: &str) -> TestHost {
+    fn refusing(ops: &[&str], kind: &'static str, message: &str) -> TestHost {
         let mut machine = TestHost::quiet();
         ops.iter().for_each(|op| machine.refuse(op, kind, message));
         machine.listen();
@@ -92,8 +92,8 @@ impl TestHost {
         self.play.answers.lock().unwrap().entry(op.into()).or_default().push(Ok(value));
     }
 
-    fn refuse(&self, op: &str, kind: &str, message: &str) {
-        let failure = Failure::new(kind, message);
+    fn refuse(&self, op: &str, kind: &'static str, message: &str) {
+        let failure = Failure::new(control::FailureKind::new(kind), message);
         self.play.answers.lock().unwrap().entry(op.into()).or_default().push(Err(failure));
     }
 

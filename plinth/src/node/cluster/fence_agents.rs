@@ -7,9 +7,9 @@ use std::sync::Arc;
 use base::Root;
 use ha_engine::witness::fence_plinth;
 use ha_engine::{BuiltInFencer, FenceAgentError, read_key};
+use ha_member::fence_scsi::{self, RegisteredKey, ScsiFenceAgent};
 use ha_node::{DeviceAction, FenceRun};
 
-use super::fence_scsi::{self, RegisteredKey, ScsiFenceAgent};
 use crate::node::attachments;
 use crate::node::context::{NodeContext, names_of};
 use crate::node::initiator;
@@ -53,15 +53,15 @@ fn reservations(
     let running = context.state::<initiator::RunningInitiator>();
     let initiator = match running.engine() {
         Ok(initiator) => initiator,
-        Err(why) => return Some(Err(why.into())),
+        Err(error) => return Some(Err(FenceAgentError::failed(error))),
     };
-    let (coming, is_incomplete) =
+    let (is_logging_in, is_incomplete) =
         (&|| running.is_first_login_pending(), &|| running.may_lack_disks(&context.root));
-    Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, coming, is_incomplete }.run(run))
+    Some(ScsiFenceAgent { initiator, registered, name_of: &name_of, is_logging_in, is_incomplete }.run(run))
 }
 
 fn storage(root: &Root, run: &FenceRun) -> Result<(), FenceAgentError> {
     // Read the key each time, so that a replaced key takes effect immediately.
-    let key = read_key(root).map_err(|e| e.to_string())?;
+    let key = read_key(root).map_err(FenceAgentError::failed)?;
     fence_plinth(run, &key)
 }

@@ -2,9 +2,7 @@
 
 mod eviction;
 mod fence_agents;
-mod fence_scsi;
-mod member;
-mod metrics;
+mod host;
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,19 +10,21 @@ use std::time::Duration;
 
 use anyhow::Error;
 use base::NodeId;
-use control::Failure;
+use control::{ControlRequest, Failure, Operation};
+use ha_engine::operations::{GetClusterStatus, JoinCluster};
 use ha_engine::{CONF_PATH, Group, KEY_PATH};
+pub use ha_member::{ClusterMember, MembershipStatus};
+use ha_member::{JoinGroupError, SessionOwner};
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
 use super::attachments;
 use super::context::NodeContext;
-use super::control_request::ControlRequest;
 use super::membership::Membership;
 pub use super::membership::is_configured;
-use super::status::{DaemonStatus, Problems};
+use super::status::{DaemonStatus, EvictionRecord, Problems};
 use super::subsystem::{EnablingConfig, Subsystem};
-pub use member::{ClusterMember, MembershipStatus};
+use host::DaemonHost;
 
 /// The subsystem that runs the cluster engine.
 pub struct Cluster;
@@ -46,12 +46,12 @@ impl Subsystem for QuorumDisk {
     }
 
     fn stop(&self, context: &NodeContext, limit: Duration) {
-        context.state::<ClusterMember>().give_way(limit);
+        context.state::<ClusterMember>().hand_over_quorum_disk(limit);
     }
 }
 
 /// Joins a cluster group. Fails if this node is not in a cluster.
-pub fn join(context: &NodeContext, group: &str) -> Result<Group, String> {
+pub fn join(context: &NodeContext, group: &str) -> Result<Group, JoinGroupError> {
     context.state::<ClusterMember>().join_group(group)
 }
 
@@ -62,7 +62,7 @@ pub fn engine(context: &NodeContext) -> Result<Arc<ha_engine::Engine>, Failure> 
 
 /// This node's current membership status.
 pub fn seat(context: &NodeContext) -> MembershipStatus {
-    context.state::<ClusterMember>().seat()
+    context.state::<ClusterMember>().status()
 }
 
 /// Whether this node was told to leave its cluster, and has not been told to join again.
@@ -103,7 +103,8 @@ impl Subsystem for Cluster {
             attached.detach_waiting().map_err(Error::msg)?;
         }
         eviction::start(context)?;
-        member.start(context).map_err(Error::msg)
+        // The message of a `SetupError` includes its cause.
+        member.start(&DaemonHost(context)).map_err(Error::msg)
     }
 
     fn is_running(&self, context: &NodeContext) -> bool {
@@ -115,24 +116,30 @@ impl Subsystem for Cluster {
     }
 
     fn views(&self) -> &'static [&'static str] {
-        &["cluster.status"]
+        &[GetClusterStatus::NAME]
     }
 
-    fn answer(
-        &self,
-        context: &Arc<NodeContext>,
-        question: &mut ControlRequest<'_>,
-    ) -> Result<Value, Failure> {
-        if question.op == "cluster.join" {
-            eviction::start(context).map_err(|e| Failure::new("system", e.to_string()))?;
+    fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
+        if request.op == JoinCluster::NAME {
+            eviction::start(context).map_err(|e| Failure::new(Failure::SYSTEM, e))?;
         }
-        context.state::<ClusterMember>().answer(context, question)
+        context.state::<ClusterMember>().serve(&DaemonHost(context), request)
     }
 
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let membership = context.state::<Membership>();
-        status.evicted = membership.evicted();
-        problems.lost.extend(membership.unfenceable(&status.sessions));
+        status.evicted = membership.evicted().map(|eviction| EvictionRecord {
+            life: eviction.incarnation.to_string(),
+            unix: eviction.unix_time,
+            why: eviction.reason,
+            back: eviction.has_rejoined,
+        });
+        let owners = status.sessions.iter().map(|session| SessionOwner {
+            sid: session.sid,
+            target: &session.target,
+            incarnation: session.life.as_ref().and_then(|text| text.parse().ok()),
+        });
+        problems.lost.extend(membership.unfenceable(&owners.collect::<Vec<_>>()));
         problems.lost.extend(
             status
                 .evicted
@@ -146,8 +153,8 @@ impl Subsystem for Cluster {
 
     fn metrics(&self, context: &NodeContext, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         // If the cluster thread does not respond, report no metrics.
-        let figures = context.state::<ClusterMember>().figures();
-        figures.map_or(Ok(()), |figures| metrics::encode(&figures, &mut encoder))
+        let metrics = context.state::<ClusterMember>().metrics();
+        metrics.map_or(Ok(()), |metrics| metrics.encode(&mut encoder))
     }
 
     fn quiesce(&self, context: &NodeContext) {

@@ -58,7 +58,7 @@ fn connect(server: &str, until: Instant) -> Result<TcpStream, WitnessClientError
     let port = port.unwrap_or(PORT);
     // Leave half of the time for connecting to the name's cached address.
     let all = resolver::find(host, port, left(until, server)? / 2);
-    let all = all.map_err(|why| WitnessClientError::Name(server.to_owned(), why))?;
+    let all = all.map_err(|why| WitnessClientError::Name(server.to_owned(), why.to_string()))?;
     let mut last = io::Error::other("the name has no address");
     for (n, address) in all.iter().enumerate() {
         // Divide the remaining time among the addresses.

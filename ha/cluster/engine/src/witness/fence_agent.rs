@@ -16,12 +16,29 @@ const REPLY_MARGIN: Duration = Duration::from_millis(500);
 /// The timeout for connecting and authenticating.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why a device's parameters are invalid.
+#[derive(Debug, thiserror::Error)]
+enum ParameterError {
+    #[error("{name} names {count} of {most} that are possible at most")]
+    TooMany { name: &'static str, count: usize, most: usize },
+    #[error("fence_plinth needs ipaddr=\"HOST\": the storage server, or several with commas between them")]
+    NoServer,
+    #[error("initiator {0:?} is longer than an iSCSI name may be")]
+    InitiatorTooLong(String),
+}
+
+impl From<ParameterError> for FenceAgentError {
+    fn from(error: ParameterError) -> Self {
+        FenceAgentError::failed(error)
+    }
+}
+
 /// Splits a comma-separated parameter.
-fn list<'a>(run: &'a FenceRun, name: &str, most: usize) -> Result<Vec<&'a str>, String> {
+fn list<'a>(run: &'a FenceRun, name: &'static str, most: usize) -> Result<Vec<&'a str>, ParameterError> {
     let text = run.parameters.get(name).map_or("", String::as_str);
     let parts: Vec<&str> = text.split(',').map(str::trim).filter(|p| !p.is_empty()).collect();
     if parts.len() > most {
-        return Err(format!("{name} names {} of {most} that are possible at most", parts.len()));
+        return Err(ParameterError::TooMany { name, count: parts.len(), most });
     }
     Ok(parts)
 }
@@ -35,13 +52,11 @@ pub fn fence_plinth(run: &FenceRun, key: &ClusterKey) -> Result<(), FenceAgentEr
     let until = Instant::now() + run.limit;
     let servers = list(run, "ipaddr", SERVERS_MAX)?;
     if servers.is_empty() {
-        let why =
-            "fence_plinth needs ipaddr=\"HOST\": the storage server, or several with commas between them";
-        return Err(why.to_owned().into());
+        return Err(ParameterError::NoServer.into());
     }
     let initiators = list(run, "initiator", INITIATORS_MAX)?;
     if let Some(name) = initiators.iter().find(|n| n.len() > INITIATOR_BYTES_MAX) {
-        return Err(format!("initiator {name:?} is longer than an iSCSI name may be").into());
+        return Err(ParameterError::InitiatorTooLong((*name).to_owned()).into());
     }
     for server in servers {
         ask(run, key, server, &initiators, until)?;

@@ -11,24 +11,32 @@ use ha_witness::fenced::FencedIncarnations;
 use ha_witness::lease::VoteLease;
 use ha_witness::{VoteRequest, WitnessReply, WitnessRequest};
 
-use super::vote_files;
+use super::vote_files::{self, UnreadableVote};
 use crate::hurry;
 
 /// The cap on a fence request's timeout, regardless of what the client asks for.
 const FENCE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
+/// The error of the storage behind [`Admission`]. The node that sent the request receives its text.
+pub type AdmissionError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The interface through which this host's storage refuses nodes. All methods may block, because they are called on worker
 /// threads.
 pub trait Admission: Send + Sync {
     /// Permanently refuses `last` and all earlier incarnations, as well as the named initiators if they do not identify their
     /// node. Returns `Ok` only once none of their I/O is in flight.
-    fn close(&self, last: &NodeIncarnation, initiators: &[String], limit: Duration) -> Result<(), String>;
+    fn close(
+        &self,
+        last: &NodeIncarnation,
+        initiators: &[String],
+        limit: Duration,
+    ) -> Result<(), AdmissionError>;
     /// Readmits the node's initiators, because it has rejoined its cluster as incarnation `back`.
-    fn open(&self, back: &NodeIncarnation) -> Result<(), String>;
+    fn open(&self, back: &NodeIncarnation) -> Result<(), AdmissionError>;
     /// Returns the reason if this incarnation is refused.
     fn is_closed(&self, life: &NodeIncarnation) -> Option<String>;
     /// Checks that there is storage on which a node could be fenced.
-    fn check(&self) -> Result<(), String>;
+    fn check(&self) -> Result<(), AdmissionError>;
 }
 
 /// The result of handling a request.
@@ -125,14 +133,23 @@ fn fence(
         (Ok(()), _) => tracing::info!("{verb:?} of {last} for {by}: done"),
         (Err(why), _) => tracing::error!("{verb:?} of {last} for {by}: {why}"),
     }
-    result.map_or_else(WitnessReply::Failed, |()| WitnessReply::Done)
+    result.map_or_else(|error| WitnessReply::Failed(error.to_string()), |()| WitnessReply::Done)
+}
+
+/// Why a vote cannot be granted.
+#[derive(Debug, thiserror::Error)]
+enum VoteError {
+    #[error("cluster {0} is not served here any more")]
+    NotServed(String),
+    #[error("{0}: the witness gives no vote before it can write that")]
+    Write(state::StateError),
 }
 
 /// The votes of all clusters, and their files.
 struct VoteTable {
     dir: PathBuf,
     /// Each cluster's lease, or the reason why it could not be loaded.
-    leases: Mutex<BTreeMap<String, Result<VoteLease, String>>>,
+    leases: Mutex<BTreeMap<String, Result<VoteLease, UnreadableVote>>>,
     /// Held while a file is written.
     writing: Mutex<()>,
 }
@@ -155,8 +172,8 @@ impl VoteTable {
     fn with(&self, cluster: &str, f: impl FnOnce(&mut VoteLease) -> WitnessReply) -> WitnessReply {
         match lock(&self.leases).get_mut(cluster) {
             Some(Ok(lease)) => f(lease),
-            Some(Err(why)) => WitnessReply::Failed(why.clone()),
-            None => WitnessReply::Failed(format!("cluster {cluster} is not served here any more")),
+            Some(Err(why)) => WitnessReply::Failed(why.to_string()),
+            None => WitnessReply::Failed(VoteError::NotServed(cluster.into()).to_string()),
         }
     }
 
@@ -202,20 +219,19 @@ impl VoteTable {
                 Ok(()) => answer,
                 Err(why) => {
                     tracing::error!("{why}");
-                    WitnessReply::Failed(why)
+                    WitnessReply::Failed(why.to_string())
                 }
             }
         }))
     }
 
-    fn write(&self, cluster: &str) -> Result<(), String> {
+    fn write(&self, cluster: &str) -> Result<(), VoteError> {
         let _alone = lock(&self.writing);
         let kept = match lock(&self.leases).get(cluster) {
             Some(Ok(lease)) => lease.kept().clone(),
-            _ => return Err(format!("cluster {cluster} is not served here any more")),
+            _ => return Err(VoteError::NotServed(cluster.into())),
         };
-        let written = vote_files::write(&self.dir, cluster, &kept);
-        written.map_err(|e| format!("{e}: the witness gives no vote before it can write that"))?;
+        vote_files::write(&self.dir, cluster, &kept).map_err(VoteError::Write)?;
         if let Some(Ok(lease)) = lock(&self.leases).get_mut(cluster) {
             lease.stored(&kept);
         }

@@ -1,18 +1,31 @@
 //! Loads the keys of the clusters that this host serves: those for which it is a witness or storage server, and its own.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base::Root;
 use ha_link::ClusterKey;
 use ha_witness::channel::{ClusterKeys, NAME_BYTES_MAX};
 
-use crate::{CONF_PATH, KEY_PATH, read_key};
+use crate::{CONF_PATH, KEY_PATH, SetupError, read_key};
 
 /// The directory for the keys of clusters that this host is not a node of. Each file is named after its cluster.
 pub const KEYS_DIR: &str = "/etc/cluster/keys";
 /// The maximum number of clusters that one host serves.
 const CLUSTERS_MAX: usize = 256;
+
+/// Why the key of a cluster was not loaded.
+#[derive(Debug, thiserror::Error)]
+enum KeyError {
+    #[error("{}: {error}", path.display())]
+    Read { path: PathBuf, error: io::Error },
+    #[error("{}: {length} bytes; it has to be a copy of the cluster's {KEY_PATH}, 32 bytes", path.display())]
+    Length { path: PathBuf, length: usize },
+    #[error("{}: {}", path.display(), problem.as_ref().map_or_else(|| "not in order".into(), ToString::to_string))]
+    Conf { path: PathBuf, problem: Option<ha_conf::Diagnostic> },
+    #[error(transparent)]
+    Own(#[from] SetupError),
+}
 
 /// Whether any cluster key is configured below `root`.
 pub fn is_configured(root: &Root) -> bool {
@@ -20,30 +33,24 @@ pub fn is_configured(root: &Root) -> bool {
     named || crate::is_configured(root)
 }
 
-fn key(path: &Path) -> Result<ClusterKey, String> {
-    let bytes = std::fs::read(path).map_err(|e| format!("{}: {e}", path.display()))?;
+fn key(path: &Path) -> Result<ClusterKey, KeyError> {
+    let bytes = std::fs::read(path).map_err(|error| KeyError::Read { path: path.into(), error })?;
     crate::warn_if_key_exposed(path);
     let length = bytes.len();
-    <[u8; 32]>::try_from(bytes).map(ClusterKey).map_err(|_| {
-        format!(
-            "{}: {length} bytes; it has to be a copy of the cluster's {KEY_PATH}, 32 bytes",
-            path.display()
-        )
-    })
+    <[u8; 32]>::try_from(bytes).map(ClusterKey).map_err(|_| KeyError::Length { path: path.into(), length })
 }
 
 /// Returns the name and key of the cluster that this host is a node of.
-fn own(root: &Root) -> Result<Option<(String, ClusterKey)>, String> {
+fn own(root: &Root) -> Result<Option<(String, ClusterKey)>, KeyError> {
     if !crate::is_configured(root) {
         return Ok(None);
     }
     let path = root.join(CONF_PATH);
-    let text = std::fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
-    let conf = ha_conf::parse(&text).map_err(|all| match all.first() {
-        Some(first) => format!("{}: {first}", path.display()),
-        None => format!("{}: not in order", path.display()),
-    })?;
-    Ok(Some((conf.name, read_key(root).map_err(|e| e.to_string())?)))
+    let text =
+        std::fs::read_to_string(&path).map_err(|error| KeyError::Read { path: path.clone(), error })?;
+    let conf =
+        ha_conf::parse(&text).map_err(|all| KeyError::Conf { path, problem: all.into_iter().next() })?;
+    Ok(Some((conf.name, read_key(root)?)))
 }
 
 /// Returns all valid keys, and a message for each that could not be loaded.
@@ -71,7 +78,7 @@ pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
         }
         match key(&entry.path()) {
             Ok(key) => drop(keys.insert(name, key)),
-            Err(why) => problems.push(why),
+            Err(why) => problems.push(why.to_string()),
         }
     }
     match own(root) {
@@ -83,7 +90,7 @@ pub fn read(root: &Root) -> (ClusterKeys, Vec<String>) {
             keys.insert(name, key);
         }
         Ok(None) => {}
-        Err(why) => problems.push(why),
+        Err(why) => problems.push(why.to_string()),
     }
     (keys, problems)
 }

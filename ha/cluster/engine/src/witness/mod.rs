@@ -2,6 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `service` | starts the server, and reloads its keys |
 //! | `server`, `connection` | the server thread and its connections |
 //! | `handler` | request handling: storage admission, votes and their files |
 //! | `vote_files` | where each cluster's state is stored |
@@ -15,12 +16,14 @@ mod fence_agent;
 mod handler;
 mod keys;
 mod server;
+mod service;
 pub(crate) mod vote;
 mod vote_files;
 
+pub use self::service::{ListenError, WitnessService};
 pub use client::{WitnessClient, WitnessClientError};
 pub use fence_agent::fence_plinth;
-pub use handler::Admission;
+pub use handler::{Admission, AdmissionError};
 pub use keys::{KEYS_DIR, is_configured, read as read_keys};
 pub use server::{Server, WitnessServerStatus};
 

@@ -17,7 +17,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base::{Mono, NodeId, lock};
@@ -96,7 +95,7 @@ impl ServerShared {
 /// A running witness server, which stops when dropped.
 pub struct Server {
     shared: Arc<ServerShared>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<task::Task>,
     address: SocketAddr,
 }
 
@@ -133,7 +132,7 @@ impl Server {
             key_reload: None,
             accept_retry_at: None,
         };
-        let thread = std::thread::Builder::new().name("witness".into()).spawn(move || serving.run())?;
+        let thread = task::spawn("witness", move || serving.run())?;
         Ok(Server { shared, thread: Some(thread), address })
     }
 
@@ -172,7 +171,7 @@ impl Drop for Server {
         self.shared.ends.store(true, Ordering::Release);
         self.shared.wake();
         // Any panic in the thread has been logged.
-        let _ = self.thread.take().map(JoinHandle::join);
+        self.thread.take().and_then(task::Task::join);
     }
 }
 
@@ -186,7 +185,7 @@ struct ServerLoop {
     working: usize,
     last_warning_at: Option<Mono>,
     /// The last thread that read the keys again, and when it started.
-    key_reload: Option<(JoinHandle<()>, Mono)>,
+    key_reload: Option<(task::Task, Mono)>,
     /// After the system has run out of descriptors, the time at which to try accepting again.
     accept_retry_at: Option<Mono>,
 }
@@ -310,8 +309,8 @@ impl ServerLoop {
                     lock(&shared.done).push((number, answer));
                     shared.wake();
                 };
-                match std::thread::Builder::new().name("witness-job".into()).spawn(body) {
-                    Ok(_) => self.working += 1,
+                match task::detach("witness-job", body) {
+                    Ok(()) => self.working += 1,
                     Err(e) => {
                         self.answer(now, number, &WitnessReply::Failed(format!("no thread for it: {e}")));
                     }
@@ -322,15 +321,12 @@ impl ServerLoop {
 
     fn reload_keys(&mut self, now: Mono) {
         let is_recent =
-            |(thread, at): &(JoinHandle<()>, Mono)| !thread.is_finished() || now < *at + KEY_RELOAD_INTERVAL;
+            |(thread, at): &(task::Task, Mono)| !thread.is_finished() || now < *at + KEY_RELOAD_INTERVAL;
         let source =
             self.shared.key_source.get().filter(|_| !self.key_reload.as_ref().is_some_and(is_recent));
         let Some(source) = source.cloned() else { return };
         let shared = Arc::clone(&self.shared);
-        match std::thread::Builder::new()
-            .name("witness-keys".into())
-            .spawn(move || shared.replace_keys(source()))
-        {
+        match task::spawn("witness-keys", move || shared.replace_keys(source())) {
             Ok(thread) => self.key_reload = Some((thread, now)),
             Err(e) => tracing::debug!("witness: cannot read the keys again: no thread: {e}"),
         }

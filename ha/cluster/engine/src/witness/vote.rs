@@ -79,8 +79,7 @@ impl WitnessThread {
             is_withheld: false,
             trouble: None,
         };
-        let thread = std::thread::Builder::new().name("cluster-witness".into());
-        if let Err(e) = thread.spawn(move || asker.run(&end)) {
+        if let Err(e) = task::detach("cluster-witness", move || asker.run(&end)) {
             let why = format!("no thread asks it: {e}");
             tracing::error!("witness {server}: {why}");
             shared.post().state = why;

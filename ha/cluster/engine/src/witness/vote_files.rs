@@ -15,6 +15,13 @@ use crate::versioned_file::VersionedFile;
 const DOTTED_NAMES: &str = "clusters-with-dotted-names";
 const _: () = assert!(DOTTED_NAMES.len() > NAME_BYTES_MAX);
 
+/// A cluster's state file cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{0}: the witness gives no vote without it; where all nodes of the cluster are off, it can be deleted"
+)]
+pub(super) struct UnreadableVote(state::StateError);
+
 fn path(dir: &Path, cluster: &str) -> PathBuf {
     if cluster.contains('.') { dir.join(DOTTED_NAMES).join(cluster).join("vote") } else { dir.join(cluster) }
 }
@@ -27,11 +34,9 @@ fn is_companion(dir: &Path, cluster: &str) -> bool {
 }
 
 /// Reads the stored state of `cluster`, or returns the default if there is none.
-pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, String> {
-    let hint =
-        "the witness gives no vote without it; where all nodes of the cluster are off, it can be deleted";
+pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, UnreadableVote> {
     let read = |path: &Path| state::read(path).map(|file| file.map(|VersionedFile(kept)| kept));
-    let current = read(&path(dir, cluster)).map_err(|e| format!("{e}: {hint}"))?;
+    let current = read(&path(dir, cluster)).map_err(UnreadableVote)?;
     if current.is_some() || !cluster.contains('.') {
         return Ok(current.unwrap_or_default());
     }
@@ -43,7 +48,7 @@ pub(super) fn read(dir: &Path, cluster: &str) -> Result<PersistedLease, String> 
             }
             Ok(kept)
         }
-        Err(e) if !is_companion(dir, cluster) => Err(format!("{e}: {hint}")),
+        Err(e) if !is_companion(dir, cluster) => Err(UnreadableVote(e)),
         Ok(None) | Err(_) => Ok(PersistedLease::default()),
     }
 }
@@ -66,12 +71,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let names = ["web", "web.spare", "web.spare2", "web.new", "web.spare.spare"];
         for (number, name) in (0..).zip(names) {
-            assert_eq!(read(dir.path(), name), Ok(PersistedLease::default()), "{name}");
+            assert_eq!(read(dir.path(), name).unwrap(), PersistedLease::default(), "{name}");
             write(dir.path(), name, &kept(number)).unwrap();
         }
         write(dir.path(), "web", &kept(0)).unwrap();
         for (number, name) in (0..).zip(names) {
-            assert_eq!(read(dir.path(), name), Ok(kept(number)), "{name}");
+            assert_eq!(read(dir.path(), name).unwrap(), kept(number), "{name}");
         }
     }
 
@@ -79,9 +84,9 @@ mod tests {
     fn state_of_an_earlier_release_is_read_and_damage_is_not_ignored() {
         let dir = tempfile::tempdir().unwrap();
         state::write_reserved(&dir.path().join("web.spare"), &VersionedFile(kept(7)), 0o600).unwrap();
-        assert_eq!(read(dir.path(), "web.spare"), Ok(kept(7)));
+        assert_eq!(read(dir.path(), "web.spare").unwrap(), kept(7));
         write(dir.path(), "web", &kept(1)).unwrap();
-        assert_eq!(read(dir.path(), "web.spare"), Ok(kept(7)));
+        assert_eq!(read(dir.path(), "web.spare").unwrap(), kept(7));
         std::fs::write(dir.path().join("web.lab"), "{").unwrap();
         assert!(read(dir.path(), "web.lab").is_err());
     }

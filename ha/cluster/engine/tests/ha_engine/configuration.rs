@@ -82,7 +82,11 @@ fn configuration_update_applies_to_all_nodes_or_none() {
         ("<cluster/>".into(), "invalid", "line 1"),
     ] {
         let why = configure(&two, text).unwrap_err();
-        assert!(why.kind() == kind && why.to_string().contains(words), "{why:?}");
+        assert!(
+            plinth_ha_engine::operations::rejection_failure(&why).kind.name() == kind
+                && why.to_string().contains(words),
+            "{why:?}"
+        );
     }
 
     // While one node is down, a node that it does not know is added.

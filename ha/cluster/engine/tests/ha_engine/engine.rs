@@ -16,7 +16,7 @@ use ha_link::ClusterKey;
 use ha_node::api::{ClusterStatus, NodeStanding};
 use ha_node::group::{GroupEvent, GroupJoinError};
 use ha_node::{DeviceAction, FenceRun};
-use plinth_ha_engine::witness::{Admission, Server};
+use plinth_ha_engine::witness::{Admission, AdmissionError, Server};
 use plinth_ha_engine::{CONF_PATH, DaemonServices, Engine, Group, KEY_PATH, NODE_NAME_PATH};
 use testkit::ports::reserve_port;
 use testkit::wait::{wait_for, wait_for_state};
@@ -142,16 +142,16 @@ fn group_members_receive_same_events_and_one_leaves() {
 struct NoStorage;
 
 impl Admission for NoStorage {
-    fn close(&self, _: &NodeIncarnation, _: &[String], _: Duration) -> Result<(), String> {
+    fn close(&self, _: &NodeIncarnation, _: &[String], _: Duration) -> Result<(), AdmissionError> {
         Err("there is nothing to close".into())
     }
-    fn open(&self, _: &NodeIncarnation) -> Result<(), String> {
+    fn open(&self, _: &NodeIncarnation) -> Result<(), AdmissionError> {
         Ok(())
     }
     fn is_closed(&self, _: &NodeIncarnation) -> Option<String> {
         None
     }
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), AdmissionError> {
         Err("there is nothing to close".into())
     }
 }
@@ -275,7 +275,11 @@ fn joined_node_unfences_itself_at_storage_fence_device() {
     let agent = move |run: &FenceRun, _: &str| {
         let first = tell.send(run.clone()).is_ok() && run.verb == DeviceAction::On;
         let again = FAILED.swap(true, Ordering::Relaxed);
-        Some(if first && !again { Err("it is not there".to_owned().into()) } else { Ok(()) })
+        Some(if first && !again {
+            Err(plinth_ha_engine::FenceAgentError::failed("it is not there"))
+        } else {
+            Ok(())
+        })
     };
     static FAILED: AtomicBool = AtomicBool::new(false);
     let engine =
@@ -342,7 +346,11 @@ fn fence_device_that_cannot_fence_is_reported_until_it_works() {
         let works = Arc::clone(&works);
         let agent = Arc::new(move |run: &FenceRun, _: &str| {
             let fails = run.verb == DeviceAction::Status && !works.load(Ordering::Relaxed);
-            Some(if fails { Err("no target runs".to_owned().into()) } else { Ok(()) })
+            Some(if fails {
+                Err(plinth_ha_engine::FenceAgentError::failed("no target runs"))
+            } else {
+                Ok(())
+            })
         });
         Engine::start(&root, DaemonServices { agent, ..DaemonServices::default() }).unwrap()
     });

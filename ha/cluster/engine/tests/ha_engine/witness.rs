@@ -12,7 +12,7 @@ use ha_link::ClusterKey;
 use ha_node::{DeviceAction, FenceRun};
 use ha_witness::{IncarnationId, VoteRequest, WitnessReply, WitnessRequest, channel::ClusterKeys};
 use plinth_ha_engine::FenceAgentError;
-use plinth_ha_engine::witness::{Admission, Server, WitnessClient, fence_plinth};
+use plinth_ha_engine::witness::{Admission, AdmissionError, Server, WitnessClient, fence_plinth};
 use tempfile::TempDir;
 use testkit::ports::reserve_port;
 use testkit::wait::wait_for;
@@ -31,7 +31,12 @@ struct MockStorage {
 }
 
 impl Admission for MockStorage {
-    fn close(&self, last: &NodeIncarnation, initiators: &[String], limit: Duration) -> Result<(), String> {
+    fn close(
+        &self,
+        last: &NodeIncarnation,
+        initiators: &[String],
+        limit: Duration,
+    ) -> Result<(), AdmissionError> {
         self.initiators.lock().unwrap().extend_from_slice(initiators);
         let drains = self.drains.lock().unwrap();
         let drained = self.drained.wait_timeout_while(drains, limit, |drains| *drains).unwrap();
@@ -41,14 +46,14 @@ impl Admission for MockStorage {
         self.closed.lock().unwrap().push(last.clone());
         Ok(())
     }
-    fn open(&self, _back: &NodeIncarnation) -> Result<(), String> {
+    fn open(&self, _back: &NodeIncarnation) -> Result<(), AdmissionError> {
         Ok(())
     }
     fn is_closed(&self, life: &NodeIncarnation) -> Option<String> {
         let closed = self.closed.lock().unwrap();
         closed.iter().find(|last| life.is_covered_by(last)).map(|last| format!("{last} was fenced"))
     }
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), AdmissionError> {
         Ok(())
     }
 }

@@ -212,17 +212,6 @@ pub enum ConfRejection {
 }
 
 impl ConfRejection {
-    /// Returns the error kind for the control socket ([`crate::api`]).
-    pub fn kind(&self) -> &'static str {
-        match self {
-            ConfRejection::Busy(_) => "busy",
-            ConfRejection::Text(UpdateError::NotNewer { .. }) => "not_newer",
-            ConfRejection::Text(UpdateError::OtherCluster { .. }) => "other_cluster",
-            ConfRejection::Text(UpdateError::Problems(_)) => "invalid",
-            ConfRejection::Refused(_) | ConfRejection::Unclear(_) => "refused",
-        }
-    }
-
     /// The `config_version` that is already in use, if the proposed one is not newer.
     pub fn current_version(&self) -> Option<u64> {
         match self {

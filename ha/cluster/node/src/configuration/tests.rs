@@ -142,7 +142,7 @@ fn config_change_applies_to_all_nodes_or_none() {
     let two = text(2, &"x".repeat(600_000));
     assert_eq!(world.ask(2, &two), Ok(ConfChange { from: 1, to: 2, later: vec![] }));
     assert_eq!(world.texts(), [&two; 3]);
-    assert_eq!(world.ask(3, &two).unwrap_err().kind(), "not_newer");
+    assert!(matches!(world.ask(3, &two), Err(ConfRejection::Text(ha_conf::UpdateError::NotNewer { .. }))));
 
     world.against.insert(NodeId(3), "no".into());
     assert_eq!(world.ask(1, &text(3, "")), Err(ConfRejection::Refused("web3: no".into())));
@@ -161,8 +161,12 @@ fn only_one_concurrent_config_change_succeeds() {
     world.node(1).ask(now, text(2, "of web1"));
     world.node(1).ask(now, text(3, "at once again"));
     world.run();
-    let mut kinds: Vec<&str> =
-        world.answers.iter().map(|a| a.as_ref().map_or_else(ConfRejection::kind, |_| "ok")).collect();
+    let kind = |answer: &Result<_, ConfRejection>| match answer {
+        Ok(_) => "ok",
+        Err(ConfRejection::Busy(_)) => "busy",
+        Err(_) => "other",
+    };
+    let mut kinds: Vec<&str> = world.answers.iter().map(kind).collect();
     kinds.sort_unstable();
     assert_eq!(kinds, ["busy", "busy", "ok"]);
     let texts = world.texts();

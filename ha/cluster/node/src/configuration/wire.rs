@@ -118,8 +118,9 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 impl ConfBroadcast {
     pub fn encode(&self) -> Vec<u8> {
-        // Serializing owned data into a vector cannot fail.
-        postcard::to_stdvec(self).unwrap_or_default()
+        let encoded = postcard::to_stdvec(self);
+        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+        encoded.unwrap_or_default()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<ConfBroadcast> {
@@ -135,7 +136,9 @@ pub(crate) fn is_ours(bytes: &[u8]) -> bool {
 impl DirectMessage {
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![DIRECT_MESSAGE_TAG];
-        bytes.extend(postcard::to_stdvec(self).unwrap_or_default());
+        let encoded = postcard::to_stdvec(self);
+        debug_assert!(encoded.is_ok(), "serializing into a vector cannot fail");
+        bytes.extend(encoded.unwrap_or_default());
         bytes
     }
 

@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::{Epoch, Incarnation, NodeId, NodeIncarnation};
 use block::{IoErrorKind, Registry};
 use ha_node::Registrations;
+use initiator_engine::RawCommand;
 use initiator_engine::api::ConnectParams;
+use initiator_scsi::{Status, cdb};
 use reactor::{BlockingDevice, ReactorThread};
+use service::ShutdownReceiver;
+use target_daemon::tgtd::{TargetDaemon, TgtdOptions};
 
+use super::lun_path::COMMAND_TIMEOUT;
 use super::*;
-use crate::node::context::NodeSettings;
-use crate::node::daemon::{Daemon, DaemonOptions};
-use crate::node::target::TARGETS_CONF;
 
 const IQN: &str = "iqn.2026-01.com.example:shared";
 
@@ -86,7 +89,7 @@ impl Host {
             initiator: &self.initiator,
             registered: &self.registered,
             name_of: &|name| name.to_owned(),
-            coming: &|| false,
+            is_logging_in: &|| false,
             is_incomplete: &|| true,
         };
         agent.run(&run)
@@ -109,45 +112,54 @@ impl Drop for Host {
     }
 }
 
-fn words(result: Result<(), FenceAgentError>) -> String {
+fn error_text(result: Result<(), FenceAgentError>) -> String {
     result.unwrap_err().to_string()
 }
 
 /// Starts a target with one LUN, and three hosts that are logged in to it.
-fn start(folder: &world::TestDir) -> (Daemon, [Host; 3]) {
-    let image = folder.path("lun");
+fn start(dir: &world::TestDir) -> (TargetDaemon, [Host; 3]) {
+    let image = dir.path("lun");
     std::fs::File::create(&image).unwrap().set_len(1 << 20).unwrap();
     let conf = format!("<target {IQN}>\n backing-store {}\n</target>\n", image.display());
-    folder.put(TARGETS_CONF, conf);
+    dir.put("/etc/tgt/targets.conf", conf);
     let port = testkit::ports::reserve_port();
-    let setup = DaemonOptions {
-        root: folder.root().clone(),
-        engines: Some(vec!["target".into()]),
-        settings: NodeSettings {
-            iscsi: format!("portal=127.0.0.1:{port}"),
-            threads: 1,
-            ..NodeSettings::default()
-        },
-        ..DaemonOptions::default()
+    let options = TgtdOptions {
+        foreground: true,
+        control_port: 0,
+        threads: 1,
+        pid_file: None,
+        debug: false,
+        iscsi: format!("portal=127.0.0.1:{port}"),
+        persist: true,
+        metrics: None,
+        slow_request_ms: 2000,
+        spin: true,
+        root: dir.root().clone(),
+        registry: Arc::default(),
+        home: None,
+        services: Arc::default(),
     };
-    let target = Daemon::start(setup, None).unwrap();
+    let target = TargetDaemon::start(options, ShutdownReceiver::default().teller()).unwrap();
+    let (code, _, errors) =
+        tool::Terminal::capture(dir.root(), "", |t| target_ctl::update_target(target.handle(), t));
+    assert_eq!(code, 0, "{errors}");
     (target, [1, 2, 3].map(|id| Host::new(id, port)))
 }
 
 #[test]
 fn startup_fence_stops_a_node_that_has_a_members_key() {
-    let folder = world::TestDir::new();
-    let (target, mut hosts) = start(&folder);
+    let dir = world::TestDir::new();
+    let (target, mut hosts) = start(&dir);
     let [one, two, three] = &mut hosts;
     one.registrations.is_starting = true;
-    assert_eq!(words(one.run(DeviceAction::On, 1, &[])), INCOMPLETE);
+    assert_eq!(error_text(one.run(DeviceAction::On, 1, &[])), ScsiFenceError::Incomplete.to_string());
     one.registrations.is_starting = false;
     // Node 3 runs with a configuration in which it has node 2's key. In the first round it also holds the reservation.
     for is_joining in [true, false] {
         three.run(DeviceAction::On, 3, &[("key", "6c9d0002")]).unwrap();
         one.run(DeviceAction::On, 1, &[]).unwrap();
         one.registrations.unregistered = vec![NodeId(2)];
-        let error = words(one.run(DeviceAction::Off, 3, &[]));
+        let error = error_text(one.run(DeviceAction::Off, 3, &[]));
         assert!(error.contains("0x6c9d0002") && error.contains("fence_ack_manual"), "{error}");
         assert_eq!(three.write(), Ok(()));
 
@@ -161,7 +173,7 @@ fn startup_fence_stops_a_node_that_has_a_members_key() {
     }
     // A path that logs in later is not registered.
     two.initiator.login(&ConnectParams { qualifier: 2, ..two.connect.clone() }).unwrap();
-    let error = words(two.run(DeviceAction::Status, 3, &[]));
+    let error = error_text(two.run(DeviceAction::Status, 3, &[]));
     assert!(error.contains("only 2 of 3 paths"), "{error}");
     // A fence skips an unregistered path.
     let path = one.initiator.disks().unwrap().remove(0).paths.remove(0);
@@ -173,16 +185,16 @@ fn startup_fence_stops_a_node_that_has_a_members_key() {
     one.run(DeviceAction::Off, 2, &[]).unwrap();
     assert_eq!(two.write(), Err(IoErrorKind::ReservationConflict));
     drop(hosts);
-    target.stop(Duration::from_secs(30)).unwrap();
+    target.stop();
 }
 
 #[test]
 fn fenced_node_cannot_write_while_others_can() {
-    let folder = world::TestDir::new();
-    let (target, mut hosts) = start(&folder);
+    let dir = world::TestDir::new();
+    let (target, mut hosts) = start(&dir);
     let [one, ..] = &hosts;
     assert!(
-        words(one.run(DeviceAction::Off, 3, &[])).contains("<unfence>"),
+        error_text(one.run(DeviceAction::Off, 3, &[])).contains("<unfence>"),
         "who is not registered cannot fence"
     );
     for host in &hosts {
@@ -211,7 +223,7 @@ fn fenced_node_cannot_write_while_others_can() {
     );
     three.run(DeviceAction::On, 3, &[("aptpl", "0")]).unwrap();
     assert!(three.write().is_ok());
-    let error = words(one.run(DeviceAction::Off, 3, &[("key", "a3")]));
+    let error = error_text(one.run(DeviceAction::Off, 3, &[("key", "a3")]));
     assert!(error.contains("0x6c9d0003") && error.contains("fence_ack_manual"), "{error}");
     // Node 3 has registered the default key for kernel disks.
     three.run(DeviceAction::On, 3, &[("key", "ddb40003")]).unwrap();
@@ -229,17 +241,17 @@ fn fenced_node_cannot_write_while_others_can() {
         (two.run(DeviceAction::Reboot, 3, &[]), "on, off and status"),
         (two.run(DeviceAction::Off, 3, &[("key", "melon")]), "hexadecimal"),
     ] {
-        let said = words(result);
+        let said = error_text(result);
         assert!(said.contains(word), "{said}");
     }
     drop(hosts);
-    target.stop(Duration::from_secs(30)).unwrap();
+    target.stop();
 }
 
 #[test]
 fn fence_without_devices_fails_unless_it_covers_the_disks_of_all_nodes() {
-    let folder = world::TestDir::new();
-    let (target, mut hosts) = start(&folder);
+    let dir = world::TestDir::new();
+    let (target, mut hosts) = start(&dir);
     hosts.iter().for_each(|host| host.run(DeviceAction::On, host.id.0, &[]).unwrap());
     let [one, two, three] = &mut hosts;
     let shared = (*three.initiator.disk_ids()).clone();
@@ -250,17 +262,17 @@ fn fence_without_devices_fails_unless_it_covers_the_disks_of_all_nodes() {
     for node in [three.id, two.id] {
         one.registrations.other_disks = [(node, shared.iter().copied().chain([7]).collect())].into();
         for verb in [DeviceAction::Status, DeviceAction::Off] {
-            let error = words(one.run(verb, 3, &[]));
+            let error = error_text(one.run(verb, 3, &[]));
             assert!(error.starts_with(&format!("node {node} has a disk")), "{error}");
         }
     }
     assert_eq!(three.write(), Ok(()), "the victim may be the only node that can fence");
     one.run(DeviceAction::Off, 3, &[("devices", &device)]).unwrap();
     one.registrations = Registrations { awaits_member: true, ..Registrations::default() };
-    assert!(words(one.run(DeviceAction::Off, 3, &[])).contains("has not registered"));
+    assert!(error_text(one.run(DeviceAction::Off, 3, &[])).contains("has not registered"));
     let sessions = two.initiator.sessions().unwrap();
     sessions.iter().for_each(|session| two.initiator.logout(session.sid).unwrap());
     testkit::wait::wait_for("the disk to go", || two.initiator.disk_ids().is_empty());
     drop(hosts);
-    target.stop(Duration::from_secs(30)).unwrap();
+    target.stop();
 }

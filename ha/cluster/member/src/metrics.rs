@@ -8,7 +8,8 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 
-use crate::node::metrics::Labels;
+/// Label names and values.
+type Labels = Vec<(&'static str, String)>;
 
 /// A snapshot of the values, taken on the cluster thread.
 pub struct ClusterMetrics {
@@ -24,7 +25,7 @@ pub struct ClusterMetrics {
 
 impl ClusterMetrics {
     /// Takes the snapshot.
-    pub fn of(node: &mut Node, report: &StatusReporter, cx: &mut Cx<'_>) -> ClusterMetrics {
+    pub(crate) fn of(node: &mut Node, report: &StatusReporter, cx: &mut Cx<'_>) -> ClusterMetrics {
         let name = |id| node.conf().node(id).map_or_else(|| format!("Node{id}"), |n| n.name.clone());
         let links = node.links();
         let links =
@@ -38,6 +39,33 @@ impl ClusterMetrics {
             foreign: node.foreign(),
             handshakes: node.handshakes(),
         }
+    }
+
+    /// Encodes all cluster metrics.
+    pub fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+        for Metric { name, help, unit, rows } in gauges(self) {
+            let mut metric = encoder.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?;
+            for (labels, value) in rows {
+                match labels.as_slice() {
+                    [] => metric.encode_gauge(&value)?,
+                    _ => metric.encode_family(&labels)?.encode_gauge(&value)?,
+                }
+            }
+        }
+        for (name, help, rows) in counters(self) {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            for (labels, value) in rows {
+                match labels.as_slice() {
+                    [] => metric.encode_counter::<NoLabelSet, u64, f64>(&value, None)?,
+                    _ => {
+                        metric
+                            .encode_family(&labels)?
+                            .encode_counter::<NoLabelSet, u64, f64>(&value, None)?;
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 }
 
@@ -140,27 +168,4 @@ fn counters(f: &ClusterMetrics) -> Vec<Counter> {
         ("cluster_fence_attempts", "Fence devices that this node asked", one(f.counts.fence_attempts)),
         ("cluster_fence_failures", "Of these, how many did not do it", one(f.counts.fence_failures)),
     ]
-}
-
-/// Encodes all cluster metrics.
-pub fn encode(figures: &ClusterMetrics, encoder: &mut DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-    for Metric { name, help, unit, rows } in gauges(figures) {
-        let mut metric = encoder.encode_descriptor(name, help, unit.as_ref(), MetricType::Gauge)?;
-        for (labels, value) in rows {
-            match labels.as_slice() {
-                [] => metric.encode_gauge(&value)?,
-                _ => metric.encode_family(&labels)?.encode_gauge(&value)?,
-            }
-        }
-    }
-    for (name, help, rows) in counters(figures) {
-        let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-        for (labels, value) in rows {
-            match labels.as_slice() {
-                [] => metric.encode_counter::<NoLabelSet, u64, f64>(&value, None)?,
-                _ => metric.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, f64>(&value, None)?,
-            }
-        }
-    }
-    Ok(())
 }

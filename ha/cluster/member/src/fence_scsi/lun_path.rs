@@ -1,0 +1,184 @@
+//! Persistent reservation commands through one path to a LUN.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use ha_engine::VictimKeys;
+use initiator_engine::{Initiator, RawCommand, RawResponse};
+use initiator_scsi::cdb::{self, Cdb, REGISTRANTS_ONLY, ReserveAction};
+use initiator_scsi::parameter_data::{self, Reservation};
+use initiator_scsi::{SenseKey, Status};
+
+use super::error::{LunError, LunFault, PathFault};
+
+/// The timeout for one SCSI command.
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The maximum number of attempts for a command. It is retried after a unit attention or a busy status.
+const ATTEMPTS_MAX: u32 = 20;
+/// The delay before retrying a busy LUN, and between searches for missing disks.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The buffer size for READ KEYS, which holds more than 500 registrations.
+const KEYS_BYTES: u16 = 4096;
+/// The reservation types that let only registrants write: held by one registrant (5) or by all (7).
+const RESERVATION_TYPES: [u8; 2] = [REGISTRANTS_ONLY, 7];
+
+/// A disk, accessed through one path.
+pub(super) struct LunPath<'a> {
+    pub initiator: &'a Initiator,
+    pub name: String,
+    pub sid: u32,
+    pub lun: u32,
+    pub was_registered: bool,
+    /// The number of working paths to the disk.
+    pub paths: usize,
+}
+
+impl LunPath<'_> {
+    fn send(&self, cdb: Cdb, out: &[u8], response_bytes: u16) -> Result<RawResponse, LunError> {
+        let raw = RawCommand { cdb, out: out.to_vec(), room: response_bytes.into(), limit: COMMAND_TIMEOUT };
+        let mut last = PathFault::NoPath;
+        for attempts in 1..=ATTEMPTS_MAX {
+            let response = self.initiator.command(self.sid, self.lun, raw.clone());
+            let response = response.map_err(|e| self.error(LunFault::Path(PathFault::Transport(e))))?;
+            match (response.status, response.sense.key) {
+                (Status::Good, _) => return Ok(response),
+                (Status::CheckCondition, SenseKey::UnitAttention) => {}
+                (Status::CheckCondition, SenseKey::IllegalRequest) if response.sense.asc == 0x2000 => {
+                    return Err(self.error(LunFault::Unsupported));
+                }
+                (Status::Busy | Status::TaskSetFull, _) => std::thread::sleep(RETRY_DELAY),
+                (Status::CheckCondition, _) => {
+                    return Err(self.error(LunFault::CheckCondition(response.sense)));
+                }
+                // Another path may be registered.
+                (Status::ReservationConflict, _) => {
+                    return Err(self.error(LunFault::Path(PathFault::ReservationConflict)));
+                }
+                (status, _) => return Err(self.error(LunFault::Status(status))),
+            }
+            last = PathFault::Retries { status: response.status, sense: response.sense, attempts };
+        }
+        Err(self.error(LunFault::Path(last)))
+    }
+
+    fn error(&self, fault: LunFault) -> LunError {
+        LunError { lun: self.name.clone(), fault }
+    }
+
+    pub fn keys(&self) -> Result<Vec<u64>, LunError> {
+        let response = self.send(cdb::read_keys(KEYS_BYTES), &[], KEYS_BYTES)?;
+        let (keys, all) =
+            parameter_data::keys(&response.data).ok_or_else(|| self.error(LunFault::ShortResponse))?;
+        // Reject a truncated list, because a key that is cut off would appear to have been removed.
+        if all > response.data.len() {
+            return Err(self.error(LunFault::TooManyKeys));
+        }
+        Ok(keys)
+    }
+
+    fn reservation(&self) -> Result<Option<Reservation>, LunError> {
+        let response = self.send(cdb::read_reservation(64), &[], 64)?;
+        let held =
+            parameter_data::reservation(&response.data).ok_or_else(|| self.error(LunFault::ShortResponse))?;
+        match held {
+            Some(r) if !RESERVATION_TYPES.contains(&r.kind) => {
+                Err(self.error(LunFault::ReservationType { key: r.key, kind: r.kind }))
+            }
+            held => Ok(held),
+        }
+    }
+
+    pub fn reserve(
+        &self,
+        action: ReserveAction,
+        own: u64,
+        action_key: u64,
+        aptpl: bool,
+    ) -> Result<(), LunError> {
+        let list = cdb::reserve_list(own, action_key, aptpl);
+        self.send(cdb::persistent_reserve_out(action), &list, 0).map(drop)
+    }
+
+    /// Registers this path with `key`.
+    pub fn register(&self, key: u64, aptpl: bool) -> Result<(), LunError> {
+        self.reserve(ReserveAction::RegisterAndIgnore, 0, key, aptpl)?;
+        self.check_registered(key)
+    }
+
+    /// Ensures that a reservation exists.
+    pub fn ensure_reserved(&self, own: u64) -> Result<(), LunError> {
+        if self.reservation()?.is_none()
+            && let Err(e) = self.reserve(ReserveAction::Reserve, own, 0, false)
+            // The failure is harmless if another node reserved the disk first.
+            && self.reservation()?.is_none()
+        {
+            return Err(e);
+        }
+        Ok(())
+    }
+
+    fn check_registered(&self, own: u64) -> Result<(), LunError> {
+        if self.keys()?.contains(&own) {
+            return Ok(());
+        }
+        if self.was_registered {
+            return Err(self.error(LunFault::Fenced(own)));
+        }
+        Err(self.error(LunFault::NotRegistered))
+    }
+
+    /// Checks that this node could fence another node from the disk.
+    pub fn check(&self, own: u64) -> Result<(), LunError> {
+        // A status request must not evict this node, which a refusal would do.
+        self.check_registered(own).map_err(|error| match error.fault {
+            LunFault::Fenced(key) => self.error(LunFault::KeyLost(key)),
+            _ => error,
+        })?;
+        let registered = self.keys()?.iter().filter(|&&key| key == own).count();
+        if registered < self.paths {
+            return Err(self.error(LunFault::UnregisteredPaths { registered, paths: self.paths }));
+        }
+        self.check_reserved()
+    }
+
+    fn check_reserved(&self) -> Result<(), LunError> {
+        match self.reservation()? {
+            Some(_) => Ok(()),
+            None => Err(self.error(LunFault::NotReserved)),
+        }
+    }
+
+    /// Removes the victim's keys and aborts its outstanding commands.
+    pub fn preempt(&self, own: u64, victim: &VictimKeys, deadline: Instant) -> Result<(), LunError> {
+        // If this node had been fenced, the fencing node would still be registered. An empty list means that the target lost all
+        // registrations.
+        if self.was_registered && self.keys()?.is_empty() {
+            tracing::warn!(
+                "fence_scsi: {}: all registrations are lost; this node registers again",
+                self.name
+            );
+            self.reserve(ReserveAction::RegisterAndIgnore, 0, own, false)?;
+        }
+        self.check_registered(own)?;
+        self.ensure_reserved(own)?;
+        let to_remove = || -> Result<BTreeSet<u64>, LunError> {
+            let keys = victim.to_remove(&self.keys()?);
+            let mut keys = keys.map_err(|e| self.error(LunFault::Key(e)))?;
+            keys.remove(&own);
+            Ok(keys)
+        };
+        for key in to_remove()? {
+            // After the timeout, the cluster lets absent nodes register again.
+            if Instant::now() >= deadline {
+                return Err(self.error(LunFault::TimedOut));
+            }
+            tracing::info!("fence_scsi: {}: removing key {key:#x}", self.name);
+            self.reserve(ReserveAction::PreemptAndAbort, own, key, false)?;
+        }
+        if let Some(key) = to_remove()?.first() {
+            return Err(self.error(LunFault::StillRegistered(*key)));
+        }
+        self.check_registered(own)?;
+        self.check_reserved()
+    }
+}

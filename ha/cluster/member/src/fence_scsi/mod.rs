@@ -1,0 +1,273 @@
+//! `agent="fence_scsi"`: fences nodes from shared disks with SCSI-3 persistent reservations (SPC-4 5.12).
+//!
+//! Each node registers its own key with every disk, and one node reserves the disk so that only registrants can write. Fencing a
+//! node removes its key, which also aborts its outstanding commands. The agent reaches the disks through this node's own
+//! sessions. `on` uses all paths, because each path is a separate registrant. Other actions use the first path that responds.
+//!
+//! | parameter | meaning |
+//! |---|---|
+//! | `devices` | comma-separated disk names; default: all disks that this node has logged in to, which must include those of the others |
+//! | `key` | the node's key in hex; default: four digits of the MD5 of the cluster name, followed by the node ID |
+//! | `aptpl` | `0`: registrations are lost if the target loses power |
+
+mod error;
+mod lun_path;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::FileTypeExt;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Instant;
+
+use ha_engine::{FenceAgentError, REGISTRATION_WINDOW, ScsiInitiator, VictimKeys, is_aptpl_off};
+use ha_node::{DeviceAction, FenceRun};
+use initiator_engine::Initiator;
+use initiator_engine::api::{DiskView, PathView};
+use initiator_scsi::cdb::ReserveAction;
+
+use self::error::{LunError, LunFault, ScsiFenceError};
+use self::lun_path::{LunPath, RETRY_DELAY};
+
+/// The key that this node registered, and the disks with which it registered.
+#[derive(Debug, Default)]
+pub struct RegisteredKey(Mutex<RegisteredState>);
+
+#[derive(Debug, Default)]
+struct RegisteredState {
+    key: Option<u64>,
+    /// The disks on which this node has claimed its keys.
+    claimed_disks: BTreeSet<String>,
+}
+
+/// The agent's dependencies.
+pub struct ScsiFenceAgent<'a> {
+    /// The initiator, which owns the sessions.
+    pub initiator: &'a Initiator,
+    /// The registrations made by earlier `on` actions.
+    pub registered: &'a RegisteredKey,
+    /// Maps any name of a device to its registry name.
+    pub name_of: &'a dyn Fn(&str) -> String,
+    /// Whether some of this node's sessions are still logging in.
+    pub is_logging_in: &'a dyn Fn() -> bool,
+    /// Whether this node knows of a target to which it has no session, even after the first attempt.
+    pub is_incomplete: &'a dyn Fn() -> bool,
+}
+
+impl ScsiFenceAgent<'_> {
+    /// Performs the action that `run` requests.
+    pub fn run(&self, run: &FenceRun) -> Result<(), FenceAgentError> {
+        // If a joining node cannot fence because its key is gone, it was an earlier incarnation that was fenced.
+        let is_earlier_incarnation = run.verb == DeviceAction::Off && run.registrations.is_joining;
+        self.perform(run).map_err(|error| match error {
+            ScsiFenceError::Lun(LunError { fault: LunFault::Fenced(_), .. }) if !is_earlier_incarnation => {
+                FenceAgentError::Refused(error.to_string())
+            }
+            _ => FenceAgentError::failed(error),
+        })
+    }
+
+    fn perform(&self, run: &FenceRun) -> Result<(), ScsiFenceError> {
+        let keys = VictimKeys::new(run, ScsiInitiator::Plinth)?;
+        if run.verb == DeviceAction::On {
+            if run.node != run.by.node {
+                return Err(ScsiFenceError::UnfenceOtherNode);
+            }
+            return self.register_all(run, &keys);
+        }
+        let (own, deadline) = (self.registered.lock().key, Instant::now() + run.limit);
+        let own = own.map_or_else(|| ScsiInitiator::Plinth.key(run, run.by.node, None), Ok)?;
+        let (disks, missing) = self.find(run)?;
+        if let Some(name) = missing.first() {
+            return Err(ScsiFenceError::MissingDisks(vec![name.clone()]));
+        }
+        match run.verb {
+            DeviceAction::Off if keys.primary == own => Err(ScsiFenceError::FenceSelf),
+            DeviceAction::Off => self.on_each_disk(run, &disks, |lun| lun.preempt(own, &keys, deadline)),
+            DeviceAction::Status => self.on_each_disk(run, &disks, |lun| lun.check(own)),
+            DeviceAction::Reboot | DeviceAction::On => Err(ScsiFenceError::UnsupportedAction),
+        }
+    }
+
+    /// Returns the selected disks, and the names of those that are missing.
+    fn find(&self, run: &FenceRun) -> Result<(Vec<DiskView>, Vec<String>), ScsiFenceError> {
+        let all = self.initiator.disks()?;
+        let names = run.devices();
+        if names.is_empty() {
+            return if all.is_empty() { Err(ScsiFenceError::NoDisks) } else { Ok((all, vec![])) };
+        }
+        let (mut found, mut missing) = (Vec::new(), Vec::new());
+        for name in names {
+            let device = (self.name_of)(name);
+            let is_named = |d: &&DiskView| d.matches_name(&device) || d.wwid == name;
+            match all.iter().find(is_named) {
+                Some(disk) => found.push(disk.clone()),
+                None => missing.push(name.to_owned()),
+            }
+        }
+        Ok((found, missing))
+    }
+
+    /// Registers with every disk and claims this node's keys, after waiting for sessions that are still logging in.
+    fn register_all(&self, run: &FenceRun, own: &VictimKeys) -> Result<(), ScsiFenceError> {
+        let end = Instant::now() + run.limit / 2;
+        let named = !run.devices().is_empty();
+        let disks = loop {
+            let late = Instant::now() >= end;
+            // Query the sessions before the disks, so that the disks of a login that ends in between are not missed.
+            let needs_all = !named && run.registrations.is_starting && !run.has_seen_all;
+            let (is_logging_in, is_incomplete) =
+                ((self.is_logging_in)(), needs_all && (self.is_incomplete)());
+            match self.find(run) {
+                Ok((disks, missing)) if missing.is_empty() && (late || !is_logging_in) => {
+                    // A startup fence relies on this node having claimed its key on every disk.
+                    if is_incomplete {
+                        return Err(ScsiFenceError::Incomplete);
+                    }
+                    break disks;
+                }
+                Ok((_, missing)) if late => {
+                    return Err(ScsiFenceError::MissingDisks(missing));
+                }
+                Err(error) if late => return Err(error),
+                _ => std::thread::sleep(RETRY_DELAY),
+            }
+        };
+        let (key, aptpl, is_joining) = (own.primary, !is_aptpl_off(run), run.registrations.is_joining);
+        if is_joining {
+            self.registered.lock().claimed_disks.retain(|name| disks.iter().all(|disk| disk.device != *name));
+        }
+        let mut registered = Vec::new();
+        for disk in disks {
+            let is_claimed = self.registered.lock().claimed_disks.contains(&disk.device);
+            let earlier = if is_claimed { Ok(Vec::new()) } else { self.on_any_path(&disk, |lun| lun.keys()) };
+            match earlier.and_then(|keys| Ok((keys, self.register(&disk, key, aptpl)?))) {
+                Ok((keys, paths)) => registered.push((disk, own.claimed(&keys), paths)),
+                Err(error @ LunError { fault: LunFault::Unsupported, .. }) if !named => {
+                    tracing::info!("fence_scsi: {error}");
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.registered.lock().key = Some(key);
+        if !is_joining && !registered.is_empty() {
+            std::thread::sleep(REGISTRATION_WINDOW);
+        }
+        for (disk, earlier, paths) in &registered {
+            claim(paths, own, earlier, aptpl)?;
+            // From now on, a missing key means that this node has been fenced.
+            self.registered.lock().claimed_disks.insert(disk.device.clone());
+            self.on_any_path(disk, |lun| lun.ensure_reserved(key))?;
+        }
+        Ok(())
+    }
+
+    /// Registers through all working paths, and returns them.
+    fn register(&self, disk: &DiskView, key: u64, aptpl: bool) -> Result<Vec<LunPath<'_>>, LunError> {
+        let mut last = LunError::no_path(&disk.device);
+        let mut registered = Vec::new();
+        for lun in disk.paths.iter().map(|path| self.lun_path(disk, path)) {
+            match lun.register(key, aptpl) {
+                Ok(()) => registered.push(lun),
+                Err(error) if error.is_path_failure() => {
+                    tracing::warn!(
+                        "fence_scsi: {error}: this path cannot write when it is back, until the node is unfenced again"
+                    );
+                    last = error;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if registered.is_empty() { Err(last) } else { Ok(registered) }
+    }
+
+    /// Runs `act` on each disk, through the first path that responds. Without `devices`, that must cover the disks of all other nodes.
+    fn on_each_disk(
+        &self,
+        run: &FenceRun,
+        disks: &[DiskView],
+        act: impl Fn(&LunPath<'_>) -> Result<(), LunError>,
+    ) -> Result<(), ScsiFenceError> {
+        // Check before the first command too, or this node could preempt the one that is able to fence.
+        check_coverage(run, &disks.iter().map(|disk| disk.id).collect())?;
+        let mut covered = BTreeSet::new();
+        for disk in disks {
+            match self.on_any_path(disk, &act) {
+                Err(LunError { fault: LunFault::Unsupported, .. }) if run.devices().is_empty() => {}
+                done => {
+                    done?;
+                    covered.insert(disk.id);
+                }
+            }
+        }
+        if covered.is_empty() {
+            return Err(ScsiFenceError::NoReservationSupport);
+        }
+        check_coverage(run, &covered)
+    }
+
+    /// Runs `act` through the first path of `disk` that responds.
+    fn on_any_path<T>(
+        &self,
+        disk: &DiskView,
+        act: impl Fn(&LunPath<'_>) -> Result<T, LunError>,
+    ) -> Result<T, LunError> {
+        let mut result = Err(LunError::no_path(&disk.device));
+        for path in &disk.paths {
+            result = act(&self.lun_path(disk, path));
+            if !result.as_ref().is_err_and(LunError::is_path_failure) {
+                break;
+            }
+        }
+        result
+    }
+
+    fn lun_path<'b>(&'b self, disk: &DiskView, path: &PathView) -> LunPath<'b> {
+        let was_registered = self.registered.lock().claimed_disks.contains(&disk.device);
+        let name = format!("{} by {}", disk.device, path.portal);
+        let paths = disk.paths.iter().filter(|path| path.is_usable()).count();
+        LunPath { initiator: self.initiator, name, sid: path.sid, lun: path.lun, was_registered, paths }
+    }
+}
+
+/// Without `devices`, checks that the disks with the IDs `covered` include those of all other nodes. The victim may have logged in to
+/// any of them since its last report.
+fn check_coverage(run: &FenceRun, covered: &BTreeSet<u64>) -> Result<(), ScsiFenceError> {
+    if !run.devices().is_empty() {
+        return Ok(());
+    }
+    if run.verb == DeviceAction::Off && run.registrations.awaits_member {
+        return Err(ScsiFenceError::AwaitsMember);
+    }
+    match run.registrations.other_disks.iter().find(|(_, ids)| !ids.is_subset(covered)) {
+        Some((node, _)) => Err(ScsiFenceError::NotCovered(*node)),
+        None => Ok(()),
+    }
+}
+
+/// Removes the registrations of `keys` (see [`VictimKeys::claimed`]), except those of `paths`. Every command fails if this node has been
+/// fenced in the meantime.
+fn claim(paths: &[LunPath<'_>], own: &VictimKeys, keys: &[u64], aptpl: bool) -> Result<(), LunError> {
+    let Some(first) = paths.first().filter(|_| !keys.is_empty()) else { return Ok(()) };
+    let (primary, temporary) = (own.primary, own.temporary());
+    paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, primary, temporary, aptpl))?;
+    let registered = first.keys()?;
+    for &key in keys.iter().filter(|key| registered.contains(key)) {
+        tracing::info!("fence_scsi: {}: removing the earlier registrations of key {key:#x}", first.name);
+        first.reserve(ReserveAction::PreemptAndAbort, temporary, key, false)?;
+    }
+    paths.iter().try_for_each(|path| path.reserve(ReserveAction::Register, temporary, primary, aptpl))
+}
+
+/// Whether `devices` names only kernel disks, which Debian's agent of the same name handles.
+pub fn names_only_kernel_disks(run: &FenceRun, is_ours: impl Fn(&str) -> bool) -> bool {
+    let is_block = |name: &str| std::fs::metadata(name).is_ok_and(|m| m.file_type().is_block_device());
+    let names = run.devices();
+    !names.is_empty() && names.iter().all(|name| !is_ours(name) && is_block(name))
+}
+
+impl RegisteredKey {
+    fn lock(&self) -> MutexGuard<'_, RegisteredState> {
+        base::lock(&self.0)
+    }
+}

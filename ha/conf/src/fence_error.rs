@@ -1,0 +1,56 @@
+//! The errors in a fence device's configuration.
+
+use crate::diagnostics::shown;
+
+/// Why a fence device can never fence a node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FenceDeviceError {
+    /// No `fencedevice` has this name.
+    #[error("no fence device {0:?} is configured")]
+    UnknownDevice(String),
+    /// This device has no `agent`.
+    #[error("fence device {0:?} has no agent")]
+    NoAgent(String),
+    /// This agent is neither a plain name nor an absolute path.
+    #[error("agent {}: a name such as fence_apc, or a whole path is right", shown(.0))]
+    InvalidAgent(String),
+    /// This fabric device is configured to reboot.
+    #[error("{0} cuts off from storage and has no reboot: use off")]
+    FabricReboot(String),
+    /// The action is unknown.
+    #[error("action {} of {device}: off, on or reboot it is", shown(.action))]
+    InvalidAction {
+        /// The device's name.
+        device: String,
+        /// The configured action.
+        action: String,
+    },
+    /// The delay is not a number of seconds.
+    #[error("delay {} of {device}: seconds", shown(.delay))]
+    InvalidDelay {
+        /// The device's name.
+        device: String,
+        /// The configured delay.
+        delay: String,
+    },
+    /// The device removes a key that the node does not register.
+    #[error(
+        "{node} is fenced by another key of {device} than <unfence> registers; set the same `key` in both, or in neither"
+    )]
+    KeyMismatch {
+        /// The device's name.
+        device: String,
+        /// The node's name.
+        node: String,
+    },
+    /// Two nodes register the same key.
+    #[error("{node} and {other} have the same key of {device}; give each node its own `key`, or none")]
+    SharedKey {
+        /// The device's name.
+        device: String,
+        /// The name of the node to be fenced.
+        node: String,
+        /// The name of the other node.
+        other: String,
+    },
+}
