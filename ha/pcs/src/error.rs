@@ -54,6 +54,18 @@ impl From<String> for Error {
     }
 }
 
+impl From<ha_conf::draft::DraftError> for Error {
+    fn from(e: ha_conf::draft::DraftError) -> Error {
+        e.to_string().into()
+    }
+}
+
+impl From<ha_ctl::conf_file::ConfFileError> for Error {
+    fn from(e: ha_ctl::conf_file::ConfFileError) -> Error {
+        e.to_string().into()
+    }
+}
+
 impl From<CallError> for Error {
     fn from(e: CallError) -> Error {
         if is_not_in_cluster(&e) { NOT_RUNNING.to_owned().into() } else { e.to_string().into() }

@@ -92,7 +92,10 @@ impl HostInfo for LocalHost {
     fn read(&self, path: &str) -> Result<String, String> {
         let mut known = self.files.borrow_mut();
         let file = if path == "-" { "/dev/stdin" } else { path };
-        known.entry(path.into()).or_insert_with(|| ha_ctl::conf_file::read(Path::new(file))).clone()
+        known
+            .entry(path.into())
+            .or_insert_with(|| ha_ctl::conf_file::read(Path::new(file)).map_err(|e| e.to_string()))
+            .clone()
     }
 
     fn now(&self) -> u64 {

@@ -19,7 +19,7 @@ pub fn apply(files: &mut [PlannedFile]) -> Result<(), String> {
         let folder = file.path.parent().unwrap_or(Path::new("/"));
         if locks.iter().all(|(locked, _)| locked != folder) {
             state::make_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
-            locks.push((folder.to_owned(), ha_ctl::conf_file::lock(&file.path)?));
+            locks.push((folder.to_owned(), ha_ctl::conf_file::lock(&file.path).map_err(|e| e.to_string())?));
         }
         if input::bytes(&file.path).ok() != file.before {
             return Err(format!("{} has changed meanwhile; run this again", file.path.display()));

@@ -141,5 +141,5 @@ pub fn with_service(text: &str, wishes: &InitOptions, minor: u16, others: &[&str
         rm.push(element("location", &[("rsc", &disk), ("node", node), ("score", "-INFINITY")]));
     });
     draft.set_version(draft.version() + 1);
-    draft.text()
+    draft.text().map_err(|e| e.to_string())
 }

@@ -119,7 +119,7 @@ impl Cluster for LocksClusterLink {
 
     fn join(&self, group: &str) -> Result<Arc<dyn GroupMember>, String> {
         let context = self.context.upgrade().ok_or("the daemon ends")?;
-        let group = cluster::join(&context, group)?;
+        let group = cluster::join(&context, group).map_err(|e| e.to_string())?;
         Ok(Arc::new(GroupMembership { group, ended: Arc::clone(&self.ended) }))
     }
 

@@ -56,7 +56,7 @@ impl LedgerCluster for LunClusterLink {
     }
 
     fn join(&self, group: &str) -> Result<Arc<dyn LedgerGroupMember>, String> {
-        Ok(Arc::new(GroupMembership(cluster::join(&*self.context()?, group)?)))
+        Ok(Arc::new(GroupMembership(cluster::join(&*self.context()?, group).map_err(|e| e.to_string())?)))
     }
 }
 

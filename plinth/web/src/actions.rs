@@ -136,7 +136,8 @@ fn plan_drain(station: &StatusCache, all: &Overview, node: &str, on: bool) -> Re
         return Err(format!("{node} is {}", if on { "drained already" } else { "not drained" }));
     }
     draft.set_node_mode(node, "standby", on);
-    let follow = steps(station, &PreviewRequest { text: Some(draft.text()?), wish: None })?;
+    let follow =
+        steps(station, &PreviewRequest { text: Some(draft.text().map_err(|e| e.to_string())?), wish: None })?;
     let (title, first) = match on {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
         false => (

@@ -165,7 +165,9 @@ impl Peers {
         let (roster, port) = (self.roster(), self.station.options.peers.map_or(PEERS_PORT, |at| at.port()));
         let mut why = String::new();
         for host in machine.hosts.clone() {
-            let addresses = aside(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT)).await;
+            let addresses =
+                aside(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT).map_err(|e| e.to_string()))
+                    .await;
             for address in addresses.map_err(|e| why = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {
                 match within(PEER_TIMEOUT, PeerChannel::call(address, &roster.cluster, &roster.keys)).await {

@@ -124,7 +124,7 @@ impl Runner {
     pub fn outline(&self) -> Result<String, RefusedRequest> {
         let draft = Draft::open(&self.configuration()?).map_err(|problem| problem.to_string());
         draft
-            .and_then(|draft| draft.outline())
+            .and_then(|draft| draft.outline().map_err(|e| e.to_string()))
             .map_err(|words| RefusedRequest { refusal: AdminRefusal::Impossible, words })
     }
 

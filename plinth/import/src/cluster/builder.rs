@@ -61,7 +61,7 @@ impl ClusterBasics {
             .with("config_version", "1");
         settings.iter().for_each(|(section, name, value)| cluster.section(section).set(name, value));
         cluster.push(nodes);
-        draft.text()
+        draft.text().map_err(|e| e.to_string())
     }
 }
 
@@ -111,7 +111,7 @@ impl<'a> ClusterConfBuilder<'a> {
     pub fn change(&mut self, edit: impl FnOnce(&mut Draft)) -> Result<(), String> {
         let mut next = self.draft.clone();
         edit(&mut next);
-        judge(&next.text()?)?;
+        judge(&next.text().map_err(|e| e.to_string())?)?;
         self.draft = next;
         Ok(())
     }
@@ -120,13 +120,15 @@ impl<'a> ClusterConfBuilder<'a> {
     pub fn allows(&self, resource: Element) -> Result<(), String> {
         let mut alone = self.empty.clone();
         alone.add(resource);
-        judge(&alone.text()?)
+        judge(&alone.text().map_err(|e| e.to_string())?)
     }
 
     /// Applies a pcs command to the draft, and returns the warnings about its omitted parts.
     pub fn pcs(&mut self, words: &[String]) -> Result<Vec<String>, String> {
         let (text, warnings) =
-            ha_pcs::apply(words, &self.draft.text()?, &|agent| self.machine.fence_agent(agent))?;
+            ha_pcs::apply(words, &self.draft.text().map_err(|e| e.to_string())?, &|agent| {
+                self.machine.fence_agent(agent)
+            })?;
         self.draft = Draft::open(&text).map_err(|problem| problem.message)?;
         Ok(warnings)
     }

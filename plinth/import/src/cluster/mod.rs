@@ -152,7 +152,7 @@ fn conclude(
             draft
         };
     }
-    let text = draft.text()?;
+    let text = draft.text().map_err(|e| e.to_string())?;
     let placed = |problem: &Diagnostic| format!("{name}: {problem}");
     let (file, services) = match ha_conf::read(&text).and_then(|file| Ok((file, ha_conf::rm::read(&text)?))) {
         Ok(both) => both,

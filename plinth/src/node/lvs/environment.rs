@@ -54,7 +54,8 @@ impl lvs_engine::DirectorHost for DirectorEnvironment {
         let conf = ha_engine::configured(&self.root).map_err(|e| e.to_string())?;
         let (mut own, mut others, mut unknown) = (None, Vec::new(), None);
         for node in &conf.nodes {
-            let found = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT);
+            let found = ha_engine::addresses_of(&node.name, IPVS_SYNC_GROUP.port(), RESOLVE_TIMEOUT)
+                .map_err(|e| e.to_string());
             match found.map(|all| all.first().copied()) {
                 Ok(Some(at))
                     if own.is_none()
