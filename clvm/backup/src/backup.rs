@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use base::Root;
-use clvm_engine::backup_restore::{MountScope, is_zero};
+use base::bytes::is_zero;
+use clvm_engine::backup_restore::MountScope;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use tool::Progress;

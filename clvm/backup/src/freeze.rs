@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use base::Root;
-use gfs2_fs::api::{ADMINISTER, AdminCommand, AdminRequest, DeviceNumber};
+use gfs2_fs::api::{AdminCommand, AdminRequest, Administer, DeviceNumber};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use crate::source::{GFS2, SourceFileSystem, number};
@@ -76,12 +76,12 @@ fn switch(kind: &str, own: DeviceNumber, at: &Path) -> Result<FreezeFn> {
     if kind == GFS2 {
         return Ok(Box::new(move |freezes| {
             let order = if freezes { AdminCommand::Freeze } else { AdminCommand::Thaw };
-            let was: Option<bool> = tool::ask(
+            let reply = tool::request::<Administer>(
                 &tool::root(),
-                ADMINISTER,
                 &AdminRequest { number: own, order },
                 tool::LONG_REQUEST_TIMEOUT,
             )?;
+            let was: Option<bool> = serde_json::from_value(reply)?;
             Ok(was.unwrap_or_default())
         }));
     }

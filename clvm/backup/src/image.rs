@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use clvm_engine::backup_restore::is_zero;
+use base::bytes::is_zero;
 use rustix::fs::{Advice, AtFlags, CWD};
 use sha2::{Digest, Sha256};
 use tool::Progress;

@@ -23,10 +23,8 @@ mod source;
 mod sys;
 
 pub use backup::{BackupArgs, BackupSummary};
+pub use description::ImageDescription;
 #[cfg(feature = "fuzzing")]
 pub use description::fuzz;
-// TRANSITIONAL
-pub use base::hex::encode as hex;
-pub use description::ImageDescription;
 pub use output_paths::OutputPaths;
 pub use restore::{RestoreArgs, RestoreSummary};

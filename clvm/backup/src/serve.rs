@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use base::Root;
+use base::bytes::is_zero;
 use block::{BlockDevice, IoError, IoErrorKind, Op};
-use clvm_engine::backup_restore::{BackupCoordinator, RestoreCoordinator, is_zero};
+use clvm_engine::backup_restore::{BackupCoordinator, RestoreCoordinator};
 use clvm_engine::{VolumeEngine, VolumeError};
 use reactor::BlockingDevice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow};
 use attach::Attachment;
+use attach::api::ListAttachments;
 use base::Root;
-use gfs2_fs::api::{DeviceNumber, MountStatus};
+use gfs2_fs::api::{DeviceNumber, ListMounts, MountStatus};
 use tool::SHORT_REQUEST_TIMEOUT;
 
 use crate::api::VolumeName;
@@ -28,8 +29,8 @@ pub fn number(device: u64) -> DeviceNumber {
 }
 
 fn file_systems(root: &Root) -> Result<Vec<SourceFileSystem>> {
-    let mounts: Vec<MountStatus> = tool::ask(root, gfs2_fs::api::LIST, &(), SHORT_REQUEST_TIMEOUT)?;
-    let attached: Vec<Attachment> = tool::ask(root, "attachments", &(), SHORT_REQUEST_TIMEOUT)?;
+    let mounts: Vec<MountStatus> = tool::request::<ListMounts>(root, &(), SHORT_REQUEST_TIMEOUT)?;
+    let attached: Vec<Attachment> = tool::request::<ListAttachments>(root, &(), SHORT_REQUEST_TIMEOUT)?;
     let places = service::mounts::all().context("what is mounted cannot be read")?;
     let gfs2 = |MountStatus { number, options, .. }| {
         Some(SourceFileSystem {

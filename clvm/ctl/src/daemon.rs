@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use attach::api::{DeviceView, ListDevices};
 use base::Root;
 use clvm_engine::api::{self, ActiveVolume, DeviceRange, PIECE_BYTES_MAX};
 use clvm_engine::hex_encoding;
@@ -24,23 +25,21 @@ pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Replaces /dev/disk aliases in the operands with the imported disk's primary name, which is the only name of its PV. Extent
 /// ranges are preserved.
 pub fn canonicalize_disk_names(root: &Root, operands: &mut [String]) {
-    #[derive(serde::Deserialize)]
-    struct Known {
-        name: String,
-        aliases: Vec<String>,
-        #[serde(default)]
-        links: Vec<String>,
-    }
     let mut disks = operands.iter_mut().filter(|operand| operand.starts_with("/dev/disk/")).peekable();
     if disks.peek().is_none() {
         return;
     }
     // An unresponsive daemon is reported later, by the device scan.
-    let all: Vec<Known> = tool::view(root, "devices").unwrap_or_default();
+    let all = tool::query::<ListDevices>(root).unwrap_or_default();
     for operand in disks {
-        let renamed = |known: &Known| {
-            let mut rests =
-                known.aliases.iter().chain(&known.links).filter_map(|other| operand.strip_prefix(other));
+        let renamed = |known: &DeviceView| {
+            let links = known.links.iter().filter_map(|link| link.to_str());
+            let mut rests = known
+                .aliases
+                .iter()
+                .map(String::as_str)
+                .chain(links)
+                .filter_map(|other| operand.strip_prefix(other));
             Some(known.name.clone() + rests.find(|rest| rest.is_empty() || rest.starts_with(':'))?)
         };
         if let Some(name) = all.iter().find_map(renamed) {

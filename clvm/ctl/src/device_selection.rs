@@ -13,6 +13,7 @@ use clvm_store::filter::DeviceFilter;
 use clvm_store::identity::{AttachedAs, AttachedDevices};
 use clvm_store::scanner::{ScanRules, ScanWarning};
 use clvm_store::{Device, DiskIdentity, ScanResult};
+use remote::api::AddRemote;
 
 use crate::daemon::{self, DaemonDevice, DaemonState};
 use crate::inventory::{ActivationStates, Inventory};
@@ -95,7 +96,7 @@ impl CommandSession<'_, '_> {
         if asks && !self.is_test() && ["pvcreate", "vgcreate", "vgextend"].contains(&self.command.name) {
             // Add each remote disk that will become a PV to the node's devices.
             for name in self.given.operands.iter().filter(|name| remote::is_name(name)) {
-                self.t.ask::<serde_json::Value>(remote::ADD, name, daemon::CHANGE_TIMEOUT)?;
+                tool::request::<AddRemote>(&self.t.root, name, daemon::CHANGE_TIMEOUT)?;
             }
         }
         let (daemon, active, registered) = if asks {

@@ -11,11 +11,12 @@ use clvm_metadata::{LogicalVolume, VolumeGroup};
 use clvm_store::lock;
 use control::{CallError, Failure};
 use ha_dlm::Mode;
+use ha_engine::operations::GetClusterStatus;
 use ha_locks::api::{
-    HeldLockRef, LockParty, LockQuery, PolledLockRequest, ResourceContention, TakeLockRequest,
+    ExplainContention, HeldLockRef, LeaveLockspace, ListLockspaces, LockParty, LockQuery, PolledLockRequest,
+    ResourceContention, TakeLockRequest, Unlock,
 };
 use ha_locks::waiter::{LivenessPipes, PollResult, Waiter};
-use serde::Deserialize;
 
 use crate::activation_options::is_activated_per_node;
 use crate::inaccessible_vgs;
@@ -42,8 +43,7 @@ impl Drop for CommandLocks {
     fn drop(&mut self) {
         for (root, gives, _) in &self.cluster {
             // If this fails, the daemon releases the lock when the process exits.
-            let _: Result<serde_json::Value, _> =
-                tool::ask(root, ha_locks::api::UNLOCK, gives, tool::SHORT_REQUEST_TIMEOUT);
+            let _ = tool::request::<Unlock>(root, gives, tool::SHORT_REQUEST_TIMEOUT);
         }
     }
 }
@@ -68,18 +68,6 @@ fn is_told(world: &Inventory, group: &VolumeGroup) -> bool {
         group.lvs.iter().any(|lv| (lv.uuid == pool.uuid || is_of(lv)) && world.states.active(lv).is_some())
     };
     group.lvs.iter().any(|lv| is_waiting(lv) && is_active(lv))
-}
-
-/// The part of the node's cluster status that locking needs.
-#[derive(Deserialize)]
-struct ClusterStatus {
-    quorum: QuorumStatus,
-}
-
-#[derive(Deserialize)]
-struct QuorumStatus {
-    quorate: bool,
-    why: String,
 }
 
 /// A cluster-wide lock.
@@ -118,7 +106,7 @@ impl CommandSession<'_, '_> {
     /// rely on them. Without quorum or a cluster, that option still lets an operator recover a shared VG.
     fn cluster_lock_timeout(&self) -> Option<Duration> {
         let is_quorate = || {
-            let cluster = self.t.ask::<ClusterStatus>("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT);
+            let cluster = tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT);
             cluster.is_ok_and(|cluster| cluster.quorum.quorate)
         };
         self.lock_timeout().or_else(|| is_quorate().then(|| self.configured_timeout()))
@@ -141,7 +129,7 @@ impl CommandSession<'_, '_> {
             locks._local.push(lock::take(&lock::global_path(&self.conf), lock::VgLockMode::Write, limit)?);
         }
         let Some(limit) = self.cluster_lock_timeout().filter(|_| !self.is_test()) else { return Ok(locks) };
-        let quorum = match self.t.ask::<ClusterStatus>("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT) {
+        let quorum = match tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT) {
             Ok(cluster) => cluster.quorum,
             Err(e @ (CallError::TimedOut { .. } | CallError::Broken { .. })) => {
                 return Err(CommandError::failed(format!("Cannot take the global lock: {e}")));
@@ -187,14 +175,12 @@ impl CommandSession<'_, '_> {
     /// Leaves the lockspaces of VGs that no longer exist under that name.
     pub fn leave_stale_lockspaces(&mut self) {
         for lockspace in std::mem::take(&mut self.stale_lockspaces) {
-            let joined: Result<Vec<ha_locks::api::LockspaceStatus>, _> =
-                self.t.ask(ha_locks::api::LIST, &(), tool::SHORT_REQUEST_TIMEOUT);
+            let joined = tool::request::<ListLockspaces>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT);
             if !joined.is_ok_and(|joined| joined.iter().any(|space| space.name == lockspace)) {
                 continue;
             }
             let about = LockQuery { lockspace: lockspace.clone(), name: String::new() };
-            if let Err(e) =
-                self.t.ask::<serde_json::Value>(ha_locks::api::LEAVE, &about, tool::LONG_REQUEST_TIMEOUT)
+            if let Err(e) = tool::request::<LeaveLockspace>(&self.t.root, &about, tool::LONG_REQUEST_TIMEOUT)
             {
                 self.warn(&format!(
                     "WARNING: Cannot leave the lockspace: {e}. Run `dlm_tool leave {lockspace}`."
@@ -343,9 +329,7 @@ impl CommandSession<'_, '_> {
         }
         match self.conf.text("global/locking_type").as_str() {
             "3" if !group.is_shared()
-                && self
-                    .t
-                    .ask::<ClusterStatus>("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT)
+                && tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT)
                     .is_err() =>
             {
                 if !self.conf.is_on("global/fallback_to_local_locking") {
@@ -364,14 +348,15 @@ impl CommandSession<'_, '_> {
 
     /// Returns why this partition has no quorum, or `None` if it has quorum.
     fn lacks_quorum(&self) -> Option<String> {
-        let cluster: ClusterStatus = self.t.ask("cluster.status", &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
+        let cluster =
+            tool::request::<GetClusterStatus>(&self.t.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()?;
         (!cluster.quorum.quorate).then(|| format!("no quorum: {}", cluster.quorum.why))
     }
 
     /// Describes the holder of a lock that could not be acquired.
     fn in_use(&self, at: &LockQuery, limit: Duration) -> String {
         let why: Result<ResourceContention, CallError> =
-            self.t.ask(ha_locks::api::WHY, at, tool::SHORT_REQUEST_TIMEOUT);
+            tool::request::<ExplainContention>(&self.t.root, at, tool::SHORT_REQUEST_TIMEOUT);
         let waited = if limit.is_zero() { String::new() } else { format!("; waited {} s", limit.as_secs()) };
         // The holder may have released the lock in the meantime.
         format!(

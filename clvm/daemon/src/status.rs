@@ -18,17 +18,30 @@ pub struct VolumeStatus {
 }
 
 impl VolumeStatus {
+    /// The status lines about the volume at `path` and the pool that contains it. `all` are the node's active volumes.
+    pub fn lines_about(all: &[ActiveVolume], path: &str) -> Vec<String> {
+        let is_about = |active: &&ActiveVolume| {
+            let Some(name) = path.strip_prefix(&format!("/dev/{}/", active.group)) else { return false };
+            let upper = active.upper_volumes();
+            let is_shown = active.metadata.is_some() || upper.is_empty();
+            is_shown && (active.name == name || upper.contains(&name))
+        };
+        all.iter().filter(is_about).map(summary).collect()
+    }
+
     /// Describes the volumes that have a device in `registry`, and the thin pools.
     pub fn of(engine: &VolumeEngine, registry: &Registry) -> VolumeStatus {
         let path = |active: &ActiveVolume| format!("/dev/{}/{}", active.group, active.name);
         let mut shown = engine.list();
         // Include pools, which have no device, because a pool's problems show before those of its volumes.
         shown.retain(|active| active.metadata.is_some() || registry.get(&path(active)).is_some());
-        let problem = |active: &ActiveVolume| Some((path(active), format!("{}: {}", path(active), active.trouble.as_ref()?)));
+        let problem = |active: &ActiveVolume| {
+            Some((path(active), format!("{}: {}", path(active), active.trouble.as_ref()?)))
+        };
         let awaited = |(name, why): (String, String)| {
-let message = format!("{name} was in use before, and is waited for: {why}");
-(name, message)
-};
+            let message = format!("{name} was in use before, and is waited for: {why}");
+            (name, message)
+        };
         VolumeStatus {
             volumes: shown.iter().map(summary).collect(),
             backups: engine.copies(),
@@ -53,4 +66,24 @@ fn summary(active: &ActiveVolume) -> String {
     active.outlook.iter().for_each(|outlook| append(outlook.clone()));
     active.users.iter().for_each(|user| append(format!("used by {user}")));
     line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_about_a_thin_volume_include_its_pool() {
+        let volume =
+            |name: &str| ActiveVolume { group: "vg".into(), name: name.into(), ..ActiveVolume::default() };
+        let pool = ActiveVolume { metadata: Some(0), ..volume("pool") };
+        let current = ActiveVolume { upper_volumes: Some(vec!["thin".into()]), ..pool.clone() };
+        let previous_release = ActiveVolume { users: vec!["logical volume thin".into()], ..pool };
+        for pool in [current, previous_release] {
+            let all = [pool, volume("thin"), volume("other")];
+            assert_eq!(VolumeStatus::lines_about(&all, "/dev/vg/thin"), [summary(&all[0]), summary(&all[1])]);
+            assert_eq!(VolumeStatus::lines_about(&all, "/dev/vg/other"), [summary(&all[2])]);
+            assert!(VolumeStatus::lines_about(&all, "/dev/vg2/thin").is_empty());
+        }
+    }
 }

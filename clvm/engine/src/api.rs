@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use control::{Done, FailureKind, Operation};
+use control::{Done, FailureKind};
 use serde::{Deserialize, Serialize};
 
 control::operations! {
@@ -39,13 +39,6 @@ control::operations! {
     /// names.
     ListUnderlyingDevices = "volumes.below": (String, String) => Option<Vec<String>>;
 }
-
-/// TRANSITIONAL: use [`ReadDevice`].
-pub const READ: &str = ReadDevice::NAME;
-/// TRANSITIONAL: use [`WriteDevice`].
-pub const WRITE: &str = WriteDevice::NAME;
-/// TRANSITIONAL: use [`ListVolumes`].
-pub const LIST: &str = ListVolumes::NAME;
 
 /// The volume engine refused the request.
 pub const REFUSED: FailureKind = FailureKind::new("volumes");
@@ -197,6 +190,10 @@ pub struct ActiveVolume {
     pub is_shared: bool,
     /// A description of each user that has the volume open.
     pub users: Vec<String>,
+    /// The LVs that are built on this one, if it has no device of its own. Older daemons do not report this, so read it through
+    /// [`ActiveVolume::upper_volumes`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upper_volumes: Option<Vec<String>>,
     /// The sync progress of a raid, a mirror or a move, in hundredths of a percent.
     pub sync: Option<u32>,
     /// The positions of the images that hold all data. Older daemons do not report this.
@@ -220,6 +217,15 @@ pub struct ActiveVolume {
 }
 
 impl ActiveVolume {
+    /// Returns the names of the LVs that are built on this one, if it has no device of its own.
+    pub fn upper_volumes(&self) -> Vec<&str> {
+        match &self.upper_volumes {
+            Some(names) => names.iter().map(String::as_str).collect(),
+            // The previous release names them only in `users`. Its wording is fixed.
+            None => self.users.iter().filter_map(|user| user.strip_prefix("logical volume ")).collect(),
+        }
+    }
+
     /// Returns the kind of the volume's health problem, or `None` if the volume is healthy.
     pub fn problem(&self) -> Option<ProblemKind> {
         self.trouble_kind.or_else(|| self.trouble.as_deref().map(problem_from_previous_release))

@@ -156,7 +156,10 @@ impl ActiveGroup {
             let LvSpec { uuid, name, .. } = &node.spec;
             // A pool has no device of its own.
             let is_pool = matches!(node.spec.parts.first(), Some((_, SegmentSpec::Pool(_))));
-            let users = match self.wanted.contains_key(uuid) && !is_pool {
+            let has_device = self.wanted.contains_key(uuid) && !is_pool;
+            let upper = index.above.get(uuid).filter(|_| !has_device).into_iter().flatten();
+            let upper_volumes = Some(upper.map(ToString::to_string).collect());
+            let users = match has_device {
                 true => users(&format!("/dev/{}/{name}", self.text.name)),
                 false => {
                     let above = index.above.get(uuid).into_iter().flatten();
@@ -173,6 +176,7 @@ impl ActiveGroup {
                 is_shared: crate::is_clustered(&self.text)
                     && self.wanted.get(uuid).is_some_and(|mode| !mode.exclusive),
                 users,
+                upper_volumes,
                 sync,
                 current_images: index.current_images(*uuid),
                 data,

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use state::Stored;
+use state::{Stored, UpgradeError};
 
 use crate::Backend;
 
@@ -32,7 +32,7 @@ impl Stored for AttachmentRecord {
     const VERSION: u32 = 1;
 
     /// The first release wrote the same fields, without a version.
-    fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+    fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         Ok(fields)
     }
 }

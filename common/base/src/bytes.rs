@@ -1,9 +1,16 @@
-//! Reads integers at an offset of a byte slice. Each function returns `None` if the slice is too short.
+//! Inspects byte slices. Each function that reads at an offset returns `None` if the slice is too short.
 
 /// The `N` bytes at offset `at`.
 #[inline]
 pub fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
+}
+
+/// Whether all bytes are zero.
+pub fn is_zero(bytes: &[u8]) -> bool {
+    // Compare the buffer with a shifted copy of itself, because memcmp is faster than a loop.
+    let (head, rest) = bytes.split_at(bytes.len().min(16));
+    head.iter().all(|b| *b == 0) && bytes.starts_with(rest)
 }
 
 macro_rules! readers {

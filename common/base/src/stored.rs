@@ -16,10 +16,24 @@ pub trait Stored: Serialize + DeserializeOwned {
 
     /// Upgrades the fields of `version` to the next version, or explains why that is impossible. It is called once for each step
     /// up to [`Self::VERSION`].
-    fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+    fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         let _ = fields;
-        Err(format!("version {version} was never written"))
+        Err(UpgradeError::UnknownVersion(version))
     }
+}
+
+/// The reason why [`Stored::next`] cannot upgrade the fields of an earlier version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UpgradeError {
+    /// No release has used this version.
+    #[error("version {0} was never written")]
+    UnknownVersion(u32),
+    /// The named field is missing.
+    #[error("it has no {0}")]
+    MissingField(&'static str),
+    /// The named field has an invalid value.
+    #[error("its {0} makes no sense")]
+    InvalidField(&'static str),
 }
 
 /// The reason why persisted bytes cannot be loaded.
@@ -121,10 +135,13 @@ mod tests {
     impl Stored for Disk {
         const VERSION: u32 = 2;
 
-        fn next(version: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+        fn next(version: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
             match version {
                 0 => {
-                    let kib = fields.remove("size_kib").and_then(|v| v.as_u64()).ok_or("no size_kib")?;
+                    let kib = fields
+                        .remove("size_kib")
+                        .and_then(|v| v.as_u64())
+                        .ok_or(UpgradeError::MissingField("size_kib"))?;
                     fields.insert("size".into(), (kib * 1024).into());
                 }
                 _ => drop(fields.insert("name".into(), "disk".into())),
@@ -150,7 +167,7 @@ mod tests {
         let now = Disk { size: 2048, name: "disk".into() };
         assert_eq!(disk(r#"{"size_kib":2}"#), Ok(now));
         assert_eq!(disk(r#"{"version":1,"size":3}"#).unwrap().size, 3);
-        assert_eq!(disk(r#"{"size":2}"#), Err(DecodeError::Content("no size_kib".into())));
+        assert_eq!(disk(r#"{"size":2}"#), Err(DecodeError::Content("it has no size_kib".into())));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use crate::wire::{WireReply, WireRequest, read_line, write_line};
 use crate::{Failure, Operation, SOCKET, VERSION, VIEW_SOCKET};
 
 /// The reason why a control request failed.
+// The messages include the cause. `r#source` keeps thiserror from also returning it as `Error::source`, which anyhow would print again.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No daemon is listening, or this user may not connect.
@@ -22,7 +23,7 @@ pub enum CallError {
         /// The socket's path.
         path: PathBuf,
         /// The underlying error.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// No line of the reply arrived in time.
     #[error("the node daemon did not answer `{op}` within {} s", waited.as_secs())]
@@ -38,7 +39,7 @@ pub enum CallError {
         /// The requested operation.
         op: String,
         /// The underlying error.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The daemon rejected the request.
     #[error("{0}")]

@@ -24,19 +24,6 @@ impl FailureKind {
     }
 }
 
-// TRANSITIONAL
-impl From<&str> for FailureKind {
-    fn from(name: &str) -> FailureKind {
-        FailureKind(Cow::Owned(name.to_owned()))
-    }
-}
-// TRANSITIONAL
-impl PartialEq<&str> for FailureKind {
-    fn eq(&self, name: &&str) -> bool {
-        self.0 == *name
-    }
-}
-
 /// An error reply, with a kind for programs and a message for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
@@ -71,7 +58,7 @@ impl Failure {
     pub const OTHER: FailureKind = FailureKind::new("other");
 
     /// Creates a failure of the given `kind`.
-    pub fn new(kind: impl Into<FailureKind>, message: impl Display) -> Self {
-        Failure { kind: kind.into(), message: message.to_string(), current_version: None }
+    pub fn new(kind: FailureKind, message: impl Display) -> Self {
+        Failure { kind, message: message.to_string(), current_version: None }
     }
 }

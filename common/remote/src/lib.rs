@@ -25,6 +25,3 @@ pub use error::{NotShareable, RemoteError, RemoteErrorReason};
 pub use name::fuzz_name;
 pub use name::{check, check_shared, common_name, is_name, is_same};
 pub use table::{CLOSE_TIMEOUT, OPEN_TIMEOUT, aliases, all, close_all, find, hurry, open, wait_closed};
-
-/// TRANSITIONAL: use [`api::AddRemote`].
-pub const ADD: &str = <api::AddRemote as control::Operation>::NAME;

@@ -16,7 +16,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-pub use base::stored::{DecodeError, Stored, checksum, from_bytes, to_bytes};
+pub use base::stored::{DecodeError, Stored, UpgradeError, checksum, from_bytes, to_bytes};
 pub use durable::{make_dir, write_durably};
 pub use spare_files::write_with_reserve;
 

@@ -62,6 +62,6 @@ pub mod time;
 pub use exit::ExitError;
 pub use options::{ParsedArgs, arguments};
 pub use progress::Progress;
-pub use request::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT, ask, query, request, view};
+pub use request::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT, query, request};
 pub use table::Table;
 pub use terminal::{Terminal, root};

@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use base::Root;
 use control::{CallError, ControlClient, Operation};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 /// The timeout for a request that the daemon can answer from its own state.
 pub const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,19 +24,4 @@ pub fn request<O: Operation>(
 /// Like `request`, for a read-only operation without arguments, which users with view-only access may also send.
 pub fn query<O: Operation<Request = ()>>(root: &Root) -> Result<O::Reply, CallError> {
     ControlClient::connect_read_only(root)?.request::<O>(&(), SHORT_REQUEST_TIMEOUT)
-}
-
-/// Sends `op` with `body` to the daemon of `root`, and waits at most `limit`.
-pub fn ask<T: DeserializeOwned>(
-    root: &Root,
-    op: &str,
-    body: &impl Serialize,
-    limit: Duration,
-) -> Result<T, CallError> {
-    ControlClient::connect(root)?.call(op, body, limit)
-}
-
-/// Like `ask`, for a read-only request, which users with view-only access may also send.
-pub fn view<T: DeserializeOwned>(root: &Root, op: &str) -> Result<T, CallError> {
-    ControlClient::connect_read_only(root)?.call(op, &(), SHORT_REQUEST_TIMEOUT)
 }

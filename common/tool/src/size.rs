@@ -19,10 +19,24 @@ pub fn text(bytes: u64) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size(pub u64);
 
-impl FromStr for Size {
-    type Err = String;
+/// The reason why a text is not a [`Size`]. Each variant holds the text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseSizeError {
+    /// The suffix is not a known unit.
+    #[error("{0}: a number with k, M, G or T would be right")]
+    UnknownUnit(String),
+    /// The part before the unit is not an unsigned integer.
+    #[error("{0} is no number of bytes")]
+    InvalidNumber(String),
+    /// The size does not fit in 64 bits.
+    #[error("{0} is too much")]
+    TooLarge(String),
+}
 
-    fn from_str(text: &str) -> Result<Size, String> {
+impl FromStr for Size {
+    type Err = ParseSizeError;
+
+    fn from_str(text: &str) -> Result<Size, ParseSizeError> {
         let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
         let shift = match text.get(digits.len()..).unwrap_or_default().to_ascii_lowercase().as_str() {
             "" => 0,
@@ -30,10 +44,10 @@ impl FromStr for Size {
             "m" | "mib" => 20,
             "g" | "gib" => 30,
             "t" | "tib" => 40,
-            _ => return Err(format!("{text}: a number with k, M, G or T would be right")),
+            _ => return Err(ParseSizeError::UnknownUnit(text.into())),
         };
-        let number: u64 = digits.parse().map_err(|_| format!("{text} is no number of bytes"))?;
-        number.checked_mul(1 << shift).map(Size).ok_or_else(|| format!("{text} is too much"))
+        let number: u64 = digits.parse().map_err(|_| ParseSizeError::InvalidNumber(text.into()))?;
+        number.checked_mul(1 << shift).map(Size).ok_or_else(|| ParseSizeError::TooLarge(text.into()))
     }
 }
 

@@ -3,13 +3,10 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{BufRead, Read, Write};
-use std::time::Duration;
 
 use base::Root;
 use base::root::ROOT_VARIABLE;
-use control::CallError;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::ExitError;
 use crate::output::CheckedStdout;
@@ -124,16 +121,6 @@ impl Terminal<'_> {
     /// Returns an environment variable.
     pub fn variable(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
-    }
-
-    /// Sends `op` with `body` to the node daemon, and waits at most `limit`.
-    pub fn ask<T: DeserializeOwned>(
-        &self,
-        op: &str,
-        body: &impl Serialize,
-        limit: Duration,
-    ) -> Result<T, CallError> {
-        crate::ask(&self.root, op, body, limit)
     }
 }
 

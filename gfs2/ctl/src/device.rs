@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use attach::api::{DeviceView, ListDevices};
 use base::Root;
 use block::{IoError, IoErrorKind};
 use clvm_engine::api::{self, DeviceRange, PIECE_BYTES_MAX};
@@ -67,28 +68,13 @@ impl From<io::Error> for DeviceOpenError {
     }
 }
 
-/// A device as the node daemon lists it.
-#[derive(Debug, serde::Deserialize)]
-struct ListedDevice {
-    name: String,
-    aliases: Vec<String>,
-    size_bytes: u64,
-    block_bytes: u32,
-    read_only: bool,
-    attached: Option<PathBuf>,
-    #[serde(default)]
-    links: Vec<PathBuf>,
-    users: Vec<String>,
-}
-
-impl ListedDevice {
-    fn is_named(&self, name: &str) -> bool {
-        let real = fs::canonicalize(name).ok();
-        self.name == name
-            || self.aliases.iter().any(|alias| alias == name)
-            || self.links.iter().any(|link| link == Path::new(name))
-            || self.attached.is_some() && self.attached == real
-    }
+/// Whether `name` refers to `device`.
+fn is_named(device: &DeviceView, name: &str) -> bool {
+    let real = fs::canonicalize(name).ok();
+    device.name == name
+        || device.aliases.iter().any(|alias| alias == name)
+        || device.links.iter().any(|link| link == Path::new(name))
+        || device.attached.is_some() && device.attached == real
 }
 
 enum DeviceBackend {
@@ -136,8 +122,8 @@ impl ToolDevice {
 
     /// Checks only the users on this node.
     fn open_here(root: &Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, DeviceOpenError> {
-        let known = match tool::view::<Vec<ListedDevice>>(root, "devices") {
-            Ok(all) => all.into_iter().find(|known| known.is_named(name)),
+        let known = match tool::query::<ListDevices>(root) {
+            Ok(all) => all.into_iter().find(|known| is_named(known, name)),
             Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
             Err(silent) => {
                 return Err(DeviceOpenError::other(format!(
@@ -384,8 +370,9 @@ impl Disk for ToolDevice {
                         bytes: part.len() as u64,
                         data: String::new(),
                     };
-                    let piece: DeviceRange =
-                        client.call(api::READ, &wanted, DAEMON_IO_TIMEOUT).map_err(|e| e.to_string())?;
+                    let piece: DeviceRange = client
+                        .request::<api::ReadDevice>(&wanted, DAEMON_IO_TIMEOUT)
+                        .map_err(|e| e.to_string())?;
                     hex_encoding::decode(&piece.data, part)
                         .ok_or("the node daemon's answer has not these bytes")?;
                     at += wanted.bytes;
@@ -425,7 +412,7 @@ impl Disk for ToolDevice {
                         data: hex_encoding::encode(part),
                     };
                     client
-                        .call::<serde_json::Value>(api::WRITE, &piece, DAEMON_IO_TIMEOUT)
+                        .request::<api::WriteDevice>(&piece, DAEMON_IO_TIMEOUT)
                         .map_err(|e| e.to_string())?;
                     at += piece.bytes;
                     Ok(())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use control::{Done, FailureKind, Operation};
+use control::{Done, FailureKind};
 use serde::{Deserialize, Serialize};
 
 pub use crate::mounts::ClusterState;
@@ -20,11 +20,6 @@ control::operations! {
     /// Claims a device for a tool, and reports [`MountProgress`] meanwhile. Returns false if the node is not in a cluster.
     ClaimDevice = "gfs2.claim": ClaimRequest => bool;
 }
-
-/// TRANSITIONAL: use [`ListMounts`].
-pub const LIST: &str = ListMounts::NAME;
-/// TRANSITIONAL: use [`Administer`].
-pub const ADMINISTER: &str = Administer::NAME;
 
 /// The failure kind of all GFS2 operations.
 pub const GFS2_FAILED: FailureKind = FailureKind::new("gfs2");

@@ -1,7 +1,7 @@
 //! Collects the diagnostics for a configuration: all its errors, notes on settings without effect, and warnings about settings
 //! that cannot work.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use base::nearest;
@@ -23,6 +23,9 @@ pub struct Diagnostic {
     pub column: u32,
     /// What is wrong, and what is expected instead.
     pub message: String,
+    /// The message without its list of accepted names, if it has such a list.
+    #[serde(skip)]
+    pub summary: Option<String>,
 }
 
 impl Diagnostic {
@@ -32,7 +35,12 @@ impl Diagnostic {
         let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX).saturating_add(1);
         let line = before.rfind('\n').map_or(0, |i| i + 1);
         let column = before.get(line..).map_or(0, |l| l.chars().count());
-        Diagnostic { line: number(before.matches('\n').count()), column: number(column), message }
+        Diagnostic {
+            line: number(before.matches('\n').count()),
+            column: number(column),
+            message,
+            summary: None,
+        }
     }
 }
 
@@ -40,6 +48,8 @@ impl Diagnostic {
 #[derive(Default)]
 pub(crate) struct Diagnostics {
     problems: Vec<(usize, String)>,
+    /// The [`Diagnostic::summary`] of each message that has one.
+    summaries: BTreeMap<String, String>,
     more: bool,
     notes: Vec<(usize, String)>,
     warnings: Vec<(usize, String)>,
@@ -58,6 +68,15 @@ impl Diagnostics {
         self.more |= self.problems.len() >= PROBLEMS_MAX;
         if !self.more {
             self.problems.push((at, message.into()));
+        }
+    }
+
+    /// Records an error whose message is `summary` followed by the list `accepted`.
+    pub fn problem_with_list(&mut self, at: usize, summary: String, accepted: &str) {
+        let message = format!("{summary}{accepted}");
+        self.problem(at, &message);
+        if !self.more {
+            self.summaries.insert(message, summary);
         }
     }
 
@@ -91,7 +110,11 @@ impl Diagnostics {
         let place = |mut found: Vec<(usize, String)>| -> Vec<Diagnostic> {
             found.sort();
             found.dedup();
-            found.into_iter().map(|(at, message)| Diagnostic::at(text, at, message)).collect()
+            let locate = |(at, message)| Diagnostic {
+                summary: self.summaries.get(&message).cloned(),
+                ..Diagnostic::at(text, at, message)
+            };
+            found.into_iter().map(locate).collect()
         };
         if self.problems.is_empty() {
             return Ok((place(self.notes), place(self.warnings)));

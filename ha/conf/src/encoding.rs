@@ -67,7 +67,7 @@ pub fn text(bytes: &[u8]) -> Result<String, Diagnostic> {
                 "the encoding {:?} is not known here: save it as UTF-8",
                 declared.unwrap_or_default()
             );
-            Err(Diagnostic { line: 1, column: 1, message })
+            Err(Diagnostic { line: 1, column: 1, message, summary: None })
         }
     }
 }

@@ -18,7 +18,7 @@ const NAMESPACES_MAX: usize = 16;
 pub(crate) fn open(text: &str) -> Result<Document<'_>, Diagnostic> {
     if text.len() > BYTES_MAX {
         let message = format!("{} bytes are too many; {BYTES_MAX} is the most", text.len());
-        return Err(Diagnostic { line: 1, column: 1, message });
+        return Err(Diagnostic { line: 1, column: 1, message, summary: None });
     }
     // An attribute cannot contain `<`, so the text between two `<` holds the attributes of at most one element.
     let mut start: usize = 0;
@@ -56,7 +56,7 @@ fn explain(text: &str, error: &Error) -> Diagnostic {
             let pos = other.pos();
             let said = other.to_string();
             let said = said.strip_suffix(&format!(" at {pos}")).unwrap_or(&said);
-            Diagnostic { line: pos.row, column: pos.col, message: said.to_owned() }
+            Diagnostic { line: pos.row, column: pos.col, message: said.to_owned(), summary: None }
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The only supported node attribute is the promotion score of this node's instance of a promotable clone.
 
 use ha_conf::rm::Score;
-use ha_manager::api::{PromotionScore, op};
+use ha_manager::api::PromotionScore;
 use ha_node::api::{ClusterStatus, NodeStanding, NodeStatus};
 use tool::getopt::{HasArg, JSON, LongOption, OptionSpec};
 use tool::{ExitError, ParsedArgs, SHORT_REQUEST_TIMEOUT, Terminal};
@@ -174,9 +174,12 @@ fn attribute(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> 
         })
     };
     let score = if given.has('D') { Some(Score::NEVER) } else { given.option('v').map(read).transpose()? };
-    let now: PromotionScore = t
-        .ask(op::SCORE, &PromotionScore { resource: resource.clone(), score }, SHORT_REQUEST_TIMEOUT)
-        .map_err(|e| failed(&e))?;
+    let now: PromotionScore = tool::request::<ha_runner::operations::Score>(
+        &t.root,
+        &PromotionScore { resource: resource.clone(), score },
+        SHORT_REQUEST_TIMEOUT,
+    )
+    .map_err(|e| failed(&e))?;
     let value = now.score.filter(|score| *score != Score::NEVER).map(|score| score.to_string());
     match value.as_deref().or(given.option('d')) {
         _ if given.has(JSON) => t.json(&now)?,

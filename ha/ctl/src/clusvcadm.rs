@@ -5,7 +5,8 @@ use std::time::Duration;
 use base::text::{same_name, shown};
 use control::CallError;
 use ha_conf::rm::Role;
-use ha_manager::api::{AdminRefusal, AdminRequest, ManagerStatus, ServiceState, ServiceStatus, op};
+use ha_manager::api::{AdminRefusal, AdminRequest, ManagerStatus, ServiceState, ServiceStatus};
+use ha_runner::operations::{Administer, failure_kind};
 use serde_json::json;
 use tool::getopt::{JSON, OptionSpec};
 use tool::{ParsedArgs, Terminal};
@@ -158,7 +159,7 @@ impl ClusvcadmInvocation<'_, '_> {
     }
 
     fn wish(&self, wish: &AdminRequest) -> Result<ManagerStatus, CallError> {
-        self.t.ask(op::WISH, wish, PROGRESS_TIMEOUT)
+        tool::request::<Administer>(&self.t.root, wish, PROGRESS_TIMEOUT)
     }
 
     fn lock(&mut self, before: ManagerStatus, letter: char) -> i32 {
@@ -274,7 +275,7 @@ impl ClusvcadmInvocation<'_, '_> {
         match answer {
             Ok(status) => Ok(status),
             Err(CallError::Refused(failure))
-                if letter == 's' && failure.kind == AdminRefusal::NotRunning.kind() =>
+                if letter == 's' && failure.kind == failure_kind(AdminRefusal::NotRunning) =>
             {
                 Ok(seen.status.clone())
             }

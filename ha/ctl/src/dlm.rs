@@ -59,7 +59,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 
 fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let all: Vec<LockspaceStatus> =
-        t.ask(api::LIST, &serde_json::json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
+        tool::request::<api::ListLockspaces>(&t.root, &(), LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
     if as_json {
         return Ok(t.json(&all)?);
     }
@@ -90,7 +90,9 @@ fn status(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let about = LockQuery { lockspace: lockspace.to_owned(), name: name.to_owned() };
-    let why: ResourceContention = t.ask(api::WHY, &about, LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
+    let why: ResourceContention =
+        tool::request::<api::ExplainContention>(&t.root, &about, LONG_REQUEST_TIMEOUT)
+            .map_err(|e| failed(&e))?;
     if as_json {
         return Ok(t.json(&why)?);
     }
@@ -100,7 +102,7 @@ fn why(lockspace: &str, name: &str, as_json: bool, t: &mut Terminal<'_>) -> Resu
 
 fn explain(lockspace: Option<&str>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let mut all: Vec<LockspaceWaits> =
-        t.ask(api::EXPLAIN, &serde_json::json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
+        tool::request::<api::ExplainWaits>(&t.root, &(), LONG_REQUEST_TIMEOUT).map_err(|e| failed(&e))?;
     if let Some(name) = lockspace {
         all.retain(|space| space.lockspace == name);
         if all.is_empty() {

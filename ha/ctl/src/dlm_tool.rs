@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use control::Operation;
 use ha_locks::api::{self, DumpedLock, EventLogEntry, LockQuery, LockspaceStatus};
 use serde_json::json;
 use tool::getopt::{JSON, OptionSpec};
@@ -91,7 +92,8 @@ fn as_json(
             let cluster = daemon_client::cluster(&t.root).map_err(|e| e.to_string())?;
             json!({ "cluster": cluster, "fencing": daemon_client::fencing(&t.root).map_err(|e| e.to_string())? })
         }
-        "dump" => t.ask(api::EVENT_LOG, &json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?,
+        "dump" => tool::request::<api::ReadEventLog>(&t.root, &(), LONG_REQUEST_TIMEOUT)
+            .map_err(|e| e.to_string())?,
         _ => {
             let (mut all, me) = (known(name.ok_or(NO_NAME)?, t)?, me(t)?);
             all.retain(|lock| command == "lockdebug" || with_others || lock.party.node == me);
@@ -104,7 +106,8 @@ fn as_json(
 /// Returns all lockspaces of this node, or only the named one.
 fn spaces(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<LockspaceStatus>, ExitError> {
     let mut all: Vec<LockspaceStatus> =
-        t.ask(api::LIST, &json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?;
+        tool::request::<api::ListLockspaces>(&t.root, &(), LONG_REQUEST_TIMEOUT)
+            .map_err(|e| e.to_string())?;
     if let Some(name) = name {
         all.retain(|space| space.name == name);
         if all.is_empty() {
@@ -203,7 +206,7 @@ fn status(t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn diary(t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let all: Vec<EventLogEntry> =
-        t.ask(api::EVENT_LOG, &json!({}), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?;
+        tool::request::<api::ReadEventLog>(&t.root, &(), LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string())?;
     t.print(&all.iter().map(noted).collect::<String>());
     Ok(())
 }
@@ -216,7 +219,7 @@ fn noted(line: &EventLogEntry) -> String {
 
 fn known(name: &str, t: &Terminal<'_>) -> Result<Vec<DumpedLock>, ExitError> {
     let about = LockQuery { lockspace: name.to_owned(), name: String::new() };
-    t.ask(api::DUMP, &about, LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string().into())
+    tool::request::<api::DumpLocks>(&t.root, &about, LONG_REQUEST_TIMEOUT).map_err(|e| e.to_string().into())
 }
 
 fn me(t: &Terminal<'_>) -> Result<u32, ExitError> {
@@ -291,11 +294,11 @@ fn print_by_resource(name: &str, with_processes: bool, t: &mut Terminal<'_>) -> 
     Ok(())
 }
 
-fn order(op: &str, name: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
+fn order<O: Operation<Request = LockQuery>>(name: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
     let about = LockQuery { lockspace: name.to_owned(), name: String::new() };
     // Allow time for the other nodes to report their locks.
     let limit = LONG_REQUEST_TIMEOUT + std::time::Duration::from_secs(60);
-    t.ask::<serde_json::Value>(op, &about, limit).map(drop).map_err(|e| e.to_string().into())
+    tool::request::<O>(&t.root, &about, limit).map(drop).map_err(|e| e.to_string().into())
 }
 
 fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -307,14 +310,14 @@ fn come(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             cluster.quorum.why
         ));
     }
-    order(api::JOIN, name, t)?;
+    order::<api::JoinLockspace>(name, t)?;
     t.print("done\n");
     Ok(())
 }
 
 fn go(name: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     t.print(&format!("Leaving lockspace \"{name}\"\n"));
-    order(api::LEAVE, name, t)?;
+    order::<api::LeaveLockspace>(name, t)?;
     t.print("done\n");
     Ok(())
 }

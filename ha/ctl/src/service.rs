@@ -7,8 +7,9 @@ use ha_conf::Diagnostic;
 use ha_conf::rm::{ParsedRm, Rm};
 use ha_manager::api::{
     AdminRequest, DetachRequest, ExplainReply, ExplainRequest, FailoverPhases, ManagerStatus, PreviewRequest,
-    op, unknown_node_message, unknown_service_message,
+    unknown_node_message, unknown_service_message,
 };
+use ha_runner::operations::{Administer, Detach, Explain, Preview};
 use ha_services::{PlannerState, explain, plan};
 use serde_json::{Value, json};
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal, arguments};
@@ -88,7 +89,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn ask(about: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let explained = t.ask(op::EXPLAIN, about, SHORT_REQUEST_TIMEOUT).map_err(|e| {
+    let explained = tool::request::<Explain>(&t.root, about, SHORT_REQUEST_TIMEOUT).map_err(|e| {
         let hint = if crate::daemon_client::is_not_in_cluster(&e) {
             "; `--config FILE` needs no cluster"
         } else {
@@ -101,7 +102,7 @@ fn ask(about: &ExplainRequest, as_json: bool, t: &mut Terminal<'_>) -> Result<()
 
 fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let preview = PreviewRequest { text: path.map(read).transpose()?, wish: None };
-    let steps: Vec<Vec<String>> = t.ask(op::PREVIEW, &preview, SHORT_REQUEST_TIMEOUT)?;
+    let steps: Vec<Vec<String>> = tool::request::<Preview>(&t.root, &preview, SHORT_REQUEST_TIMEOUT)?;
     if as_json {
         return Ok(t.json(&json!({ "steps": steps }))?);
     }
@@ -113,7 +114,7 @@ fn preview(path: Option<&Path>, as_json: bool, t: &mut Terminal<'_>) -> Result<(
 }
 
 fn detach(wanted: bool, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    t.ask::<Value>(op::DETACH, &DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT)?;
+    tool::request::<Detach>(&t.root, &DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT)?;
     if as_json {
         return Ok(t.json(&DetachRequest { wanted })?);
     }
@@ -132,7 +133,7 @@ fn wish(
     as_json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<ManagerStatus, ExitError> {
-    let status: ManagerStatus = t.ask(op::WISH, wish, LONG_REQUEST_TIMEOUT)?;
+    let status: ManagerStatus = tool::request::<Administer>(&t.root, wish, LONG_REQUEST_TIMEOUT)?;
     if as_json {
         t.json(&status)?;
     } else {

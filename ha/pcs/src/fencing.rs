@@ -5,8 +5,8 @@ use std::time::Instant;
 use ha_conf::AgentProbe;
 use ha_conf::draft::{Draft, Element};
 use ha_conf::fence_agent::FenceAgentMetadata;
+use ha_engine::operations::{AcknowledgeFence, FenceNode, GetFenceStatus};
 use ha_node::api::{FenceDomain, NodeRequest};
-use serde_json::{Value, json};
 use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 
 use crate::arguments::{NameValuePairs, assign, attributes, take, value_of};
@@ -323,11 +323,16 @@ impl Session<'_, '_> {
             return refuse(format!("unable to fence '{name}': no device fences it"));
         }
         let last = |session: &Self| -> Result<_> {
-            let domain: FenceDomain = session.t.ask("fence.status", &json!({}), SHORT_REQUEST_TIMEOUT)?;
+            let domain: FenceDomain =
+                tool::request::<GetFenceStatus>(&session.t.root, &(), SHORT_REQUEST_TIMEOUT)?;
             Ok(domain.history.into_iter().rfind(|record| record.node == node.id))
         };
         let (before, begin) = (last(self)?, Instant::now());
-        self.t.ask::<Value>("fence.node", &NodeRequest { node: node.name.clone() }, LONG_REQUEST_TIMEOUT)?;
+        tool::request::<FenceNode>(
+            &self.t.root,
+            &NodeRequest { node: node.name.clone() },
+            LONG_REQUEST_TIMEOUT,
+        )?;
         while begin.elapsed() < DEFAULT_WAIT_TIMEOUT {
             match last(self)?.filter(|record| Some(record) != before.as_ref()) {
                 Some(record) if record.success => {
@@ -361,7 +366,11 @@ impl Session<'_, '_> {
         self.confirm_unless_forced(&format!(
             "Where {name} still runs and reaches its disks, this destroys data. Is it off?"
         ))?;
-        self.t.ask::<Value>("fence.acknowledge", &NodeRequest { node: name.into() }, LONG_REQUEST_TIMEOUT)?;
+        tool::request::<AcknowledgeFence>(
+            &self.t.root,
+            &NodeRequest { node: name.into() },
+            LONG_REQUEST_TIMEOUT,
+        )?;
         self.report.say(format!("Node: {name} confirmed fenced"));
         Ok(())
     }

@@ -9,9 +9,10 @@ use control::CallError;
 use ha_agents::OcfMetadata;
 use ha_conf::AgentProbe;
 use ha_ctl::conf_file::is_not_in_cluster;
-use ha_manager::api::{ManagerStatus, op};
+use ha_engine::operations::GetClusterStatus;
+use ha_manager::api::ManagerStatus;
 use ha_node::api::ClusterStatus;
-use serde_json::json;
+use ha_runner::operations::GetStatus;
 
 use crate::error::{Result, refuse};
 
@@ -93,7 +94,7 @@ impl HostInfo for LocalHost {
         if !self.is_live {
             return Ok(None);
         }
-        match tool::ask::<ManagerStatus>(&self.root, op::STATUS, &json!({}), tool::SHORT_REQUEST_TIMEOUT) {
+        match tool::request::<GetStatus>(&self.root, &(), tool::SHORT_REQUEST_TIMEOUT) {
             Err(e) if is_not_in_cluster(&e) => Ok(None),
             other => other.map(Some),
         }
@@ -101,7 +102,7 @@ impl HostInfo for LocalHost {
 
     fn own_node(&self) -> Option<String> {
         let cluster: ClusterStatus = self.is_live.then(|| {
-            tool::ask(&self.root, "cluster.status", &json!({}), tool::SHORT_REQUEST_TIMEOUT).ok()
+            tool::request::<GetClusterStatus>(&self.root, &(), tool::SHORT_REQUEST_TIMEOUT).ok()
         })??;
         cluster.nodes.into_iter().find(|node| node.id == cluster.me).map(|node| node.name)
     }

@@ -9,8 +9,9 @@ use ha_conf::rm::{Operation, Rm, Role};
 use ha_ctl::mon::ServiceSnapshot;
 use ha_manager::api::{
     AdminRefusal, AdminRequest, ExplainReply, ExplainRequest, InstanceStatus, ManagerStatus, NodeState,
-    NodeStatus, PreviewRequest, WaitRequest, op,
+    NodeStatus, PreviewRequest, WaitRequest,
 };
+use ha_runner::operations::{Administer, Explain, WaitUntilSettled, failure_kind};
 use serde_json::json;
 use tool::{POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 
@@ -159,7 +160,8 @@ impl Session<'_, '_> {
             let left = limit.saturating_sub(begin.elapsed());
             let wait =
                 WaitRequest { config_version, limit_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX) };
-            let status: ManagerStatus = self.t.ask(op::WAIT, &wait, left + SHORT_REQUEST_TIMEOUT)?;
+            let status: ManagerStatus =
+                tool::request::<WaitUntilSettled>(&self.t.root, &wait, left + SHORT_REQUEST_TIMEOUT)?;
             if status.settled && status.config_version >= config_version {
                 return Ok(status);
             }
@@ -227,8 +229,8 @@ impl Session<'_, '_> {
             lines.push(format!("{what} of {resource} has failed on {node}: {}", base::text::shown(why)));
         }
         lines.extend(status.notices.iter().cloned());
-        match self.t.ask::<ExplainReply>(
-            op::EXPLAIN,
+        match tool::request::<Explain>(
+            &self.t.root,
             &ExplainRequest { service: id.into(), without: Vec::new() },
             SHORT_REQUEST_TIMEOUT,
         ) {
@@ -244,10 +246,11 @@ impl Session<'_, '_> {
             return self.show_steps(&PreviewRequest { text: None, wish: Some(wish) }).map(|()| None);
         }
         self.flush();
-        match self.t.ask(op::WISH, &wish, self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT)) {
+        match tool::request::<Administer>(&self.t.root, &wish, self.mode.wait.unwrap_or(DEFAULT_WAIT_TIMEOUT))
+        {
             Ok(status) => Ok(Some(status)),
             Err(CallError::TimedOut { .. }) => refuse("waiting timeout; the cluster goes on with it"),
-            Err(CallError::Refused(failure)) if failure.kind == AdminRefusal::NotRunning.kind() => {
+            Err(CallError::Refused(failure)) if failure.kind == failure_kind(AdminRefusal::NotRunning) => {
                 refuse(format!("the resource is not currently running: {}", failure.message))
             }
             Err(e) => Err(e.into()),

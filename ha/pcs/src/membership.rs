@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use control::CallError;
-use ha_manager::api::{AdminRequest, ManagerStatus, op};
+use ha_engine::operations::{JOINED, JoinCluster, LeaveCluster};
+use ha_manager::api::{AdminRequest, ManagerStatus};
 use ha_node::api::{ClusterStatus, LeaveRequest, MembershipState, NodeStanding};
-use serde_json::{Value, json};
+use ha_runner::operations::{Administer, GetStatus};
 use tool::{LONG_REQUEST_TIMEOUT, POLL_INTERVAL, SHORT_REQUEST_TIMEOUT};
 
 use crate::arguments::strs;
@@ -47,8 +48,8 @@ impl Session<'_, '_> {
             let words: Vec<&str> = START_COMMAND.into_iter().chain(wait.as_deref()).collect();
             return refuse_all(self.run_on_nodes(&strs(named), &words));
         }
-        match self.t.ask::<Value>("cluster.join", &json!({}), LONG_REQUEST_TIMEOUT) {
-            Err(CallError::Refused(failure)) if failure.kind == "joined" => {}
+        match tool::request::<JoinCluster>(&self.t.root, &(), LONG_REQUEST_TIMEOUT) {
+            Err(CallError::Refused(failure)) if failure.kind == JOINED => {}
             Err(e) => return refuse(format!("Unable to start the cluster: {e}")),
             Ok(_) => self.report.say("Starting Cluster..."),
         }
@@ -68,7 +69,7 @@ impl Session<'_, '_> {
             let advice = format!("{} not in the cluster", quoted(lacking.clone()));
             // The service manager starts after the node has joined.
             let is_there = cluster.way == MembershipState::Member
-                && self.t.ask::<Value>(op::STATUS, &json!({}), SHORT_REQUEST_TIMEOUT).is_ok();
+                && tool::request::<GetStatus>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT).is_ok();
             if is_there && lacking.is_empty() {
                 if cluster.quorum.quorate {
                     self.settle(cluster.config_version, limit.saturating_sub(begin.elapsed()))?;
@@ -148,15 +149,16 @@ impl Session<'_, '_> {
                 .map_err(|error| error.and(&format!("this node stays a member{advice}")));
         }
         if goes {
-            self.t.ask::<Value>("cluster.leave", &LeaveRequest::default(), limit)?;
+            tool::request::<LeaveCluster>(&self.t.root, &LeaveRequest::default(), limit)?;
         }
         Ok(())
     }
 
     fn halt(&mut self, limit: Duration) -> Result {
-        let status: ManagerStatus = self.t.ask(op::WISH, &AdminRequest::Halt, limit).map_err(|e| {
-            Error::from(e).and("no node has left; `plinth service resume` starts what was stopped")
-        })?;
+        let status: ManagerStatus = tool::request::<Administer>(&self.t.root, &AdminRequest::Halt, limit)
+            .map_err(|e| {
+                Error::from(e).and("no node has left; `plinth service resume` starts what was stopped")
+            })?;
         let left = status.services.iter().filter(|service| !service.owners.is_empty());
         for service in left {
             self.report.warn(format!("{} is not stopped on {}", service.name, service.owners.join(", ")));

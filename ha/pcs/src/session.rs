@@ -7,8 +7,10 @@ use std::time::{Duration, Instant};
 
 use control::{CallError, Failure};
 use ha_ctl::conf_file::{CONFIG_PATH, is_not_in_cluster, lock, read, replace_with_backup};
-use ha_manager::api::{PreviewRequest, op};
+use ha_engine::operations::{ConfigureCluster, GetClusterStatus, NOT_JOINED, NOT_NEWER};
+use ha_manager::api::PreviewRequest;
 use ha_node::api::{ClusterStatus, ConfigureReply, ConfigureRequest};
+use ha_runner::operations::{GetConfiguration, Preview};
 use serde_json::{Value, json};
 use tool::{LONG_REQUEST_TIMEOUT, SHORT_REQUEST_TIMEOUT, Terminal};
 
@@ -115,7 +117,7 @@ impl<'a, 't> Session<'a, 't> {
 
     /// The cluster that this node is in, if any.
     pub fn cluster(&self) -> Result<Option<ClusterStatus>> {
-        match tool::view(&self.t.root, "cluster.status") {
+        match tool::query::<GetClusterStatus>(&self.t.root) {
             Err(e) if is_not_in_cluster(&e) => Ok(None),
             other => Ok(Some(other?)),
         }
@@ -129,12 +131,10 @@ impl<'a, 't> Session<'a, 't> {
             // The service manager learns of a change shortly after the node does.
             let is_fresh =
                 |text: &str| ha_conf::parse(text).is_ok_and(|c| c.version >= cluster.config_version);
-            let why = match self.t.ask::<String>(op::CONFIGURATION, &json!({}), SHORT_REQUEST_TIMEOUT) {
+            let why = match tool::request::<GetConfiguration>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT) {
                 Ok(text) if is_fresh(&text) => return Ok(Some(text)),
                 Ok(_) => format!("it does not go by version {} yet", cluster.config_version),
-                Err(CallError::Refused(failure)) if failure.kind == ha_node::api::NOT_JOINED => {
-                    failure.message
-                }
+                Err(CallError::Refused(failure)) if failure.kind == NOT_JOINED => failure.message,
                 Err(e) => return refuse(format!("the node daemon does not tell its configuration: {e}")),
             };
             if begin.elapsed() > SHORT_REQUEST_TIMEOUT {
@@ -248,8 +248,8 @@ impl<'a, 't> Session<'a, 't> {
                 self.show_change(&before, &text);
                 return self.show_steps(&PreviewRequest { text: Some(text), wish: None });
             }
-            match self.t.ask::<ConfigureReply>(
-                "cluster.configure",
+            match tool::request::<ConfigureCluster>(
+                &self.t.root,
                 &ConfigureRequest { text: text.clone() },
                 LONG_REQUEST_TIMEOUT,
             ) {
@@ -289,7 +289,7 @@ impl<'a, 't> Session<'a, 't> {
 
     /// Prints the steps that the cluster would take.
     pub fn show_steps(&mut self, preview: &PreviewRequest) -> Result {
-        let steps: Vec<Vec<String>> = self.t.ask(op::PREVIEW, preview, LONG_REQUEST_TIMEOUT)?;
+        let steps: Vec<Vec<String>> = tool::request::<Preview>(&self.t.root, preview, LONG_REQUEST_TIMEOUT)?;
         self.report.line(if steps.is_empty() { "Nothing would be started or stopped." } else { "Steps:" });
         for (number, at_once) in steps.iter().enumerate() {
             at_once.iter().for_each(|step| self.report.line(format!("{:3}. {step}", number + 1)));
@@ -319,7 +319,7 @@ fn harmless(text: &str) -> String {
 }
 
 fn is_update_conflict(failure: &Failure) -> bool {
-    failure.kind == "not_newer" || failure.kind == Failure::BUSY
+    failure.kind == NOT_NEWER || failure.kind == Failure::BUSY
 }
 
 /// The version that a refusal reports as already used. A failed change also uses up a version.
@@ -360,7 +360,7 @@ mod tests {
 
     #[test]
     fn version_in_use_prefers_the_field_to_the_released_text() {
-        let released = Failure::new("not_newer", "Current config_version :: 35\n");
+        let released = Failure::new(NOT_NEWER, "Current config_version :: 35\n");
         assert_eq!(version_in_use(&released), 35);
         assert_eq!(version_in_use(&Failure { current_version: Some(36), ..released }), 36);
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use state::Stored;
+use state::{Stored, UpgradeError};
 
 use super::endpoint::OpenEndpoint;
 use super::identity::Identity;
@@ -32,15 +32,18 @@ impl Stored for CheckpointState {
     const VERSION: u32 = 3;
 
     /// Upgrades an older file. Version 1 stored a library's internal hash state, and version 2 had no marks.
-    fn next(version: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+    fn next(version: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         match version {
             1 => {}
             2 => return Ok(fields),
-            _ => return Err(format!("version {version} was never written")),
+            _ => return Err(UpgradeError::UnknownVersion(version)),
         }
-        let position = fields.get("position").and_then(Value::as_u64).ok_or("it has no position")?;
-        let kept = fields.get("sha256").and_then(Value::as_str).ok_or("it has no checksum")?;
-        let hash = Sha256::restore_legacy_hash_state(kept, position).ok_or("its checksum makes no sense")?;
+        let position =
+            fields.get("position").and_then(Value::as_u64).ok_or(UpgradeError::MissingField("position"))?;
+        let kept =
+            fields.get("sha256").and_then(Value::as_str).ok_or(UpgradeError::MissingField("checksum"))?;
+        let hash = Sha256::restore_legacy_hash_state(kept, position)
+            .ok_or(UpgradeError::InvalidField("checksum"))?;
         fields.insert("sha256".into(), hash.serialize_hash_state().into());
         Ok(fields)
     }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
+use base::bytes::is_zero;
 use clap::Args;
 use serde_json::json;
 use tool::{Progress, size};
@@ -10,7 +11,7 @@ use tool::{Progress, size};
 use super::IoOptions;
 use super::checkpoint::Checkpoint;
 use super::endpoint::{LunSessions, OpenEndpoint};
-use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader, PipelinedWriter, is_zero};
+use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader, PipelinedWriter};
 use super::sha256::Sha256;
 use crate::print_json;
 

@@ -338,13 +338,6 @@ impl Drop for PipelinedWriter {
     }
 }
 
-/// Whether all bytes are zero.
-pub fn is_zero(bytes: &[u8]) -> bool {
-    // Compare the buffer with a shifted copy of itself, because memcmp is faster than a loop.
-    let (head, rest) = bytes.split_at(bytes.len().min(16));
-    head.iter().all(|b| *b == 0) && bytes.starts_with(rest)
-}
-
 /// Checks that the source fits on the destination, and is a whole number of the destination's blocks.
 pub fn check_destination_fits(from: &Geometry, to: &Geometry) -> anyhow::Result<()> {
     let block = u64::from(to.logical_block_bytes);

@@ -3,12 +3,13 @@
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base::bytes::is_zero;
 use clap::Args;
 use serde_json::json;
 use tool::{Progress, size};
 
 use super::endpoint::{LunSessions, OpenEndpoint};
-use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader, is_zero};
+use super::pipeline::{ContentChunk, IoPipeline, PipelinedReader};
 use super::sha256::Sha256;
 use super::{IoOptions, copy};
 use crate::print_json;

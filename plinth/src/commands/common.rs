@@ -8,9 +8,9 @@ use anyhow::Result;
 use base::Root;
 use clap::{Args, Parser};
 use control::{CallError, Operation};
-use ha_node::api::{ClusterStatus, NOT_JOINED};
+use ha_engine::operations::{GetClusterStatus, NOT_JOINED};
+use ha_node::api::ClusterStatus;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use tool::ExitError;
 
 use crate::arguments::parse;
@@ -33,23 +33,17 @@ impl CommonArgs {
     }
 
     /// Sends a request and waits at most `limit` for the reply.
-    pub fn ask<T: DeserializeOwned>(
+    pub fn request<O: Operation>(
         &self,
-        op: &str,
-        body: &impl Serialize,
+        request: &O::Request,
         limit: Duration,
-    ) -> Result<T, CallError> {
-        tool::ask(&self.root(), op, body, limit)
-    }
-
-    /// Sends a read-only request, which is also open to users with read-only access.
-    pub fn view<T: DeserializeOwned>(&self, op: &str) -> Result<T, CallError> {
-        tool::view(&self.root(), op)
+    ) -> Result<O::Reply, CallError> {
+        tool::request::<O>(&self.root(), request, limit)
     }
 
     /// The node's view of its cluster, or `None` if it is not in one.
     pub fn cluster(&self) -> Result<Option<ClusterStatus>, CallError> {
-        match self.view("cluster.status") {
+        match self.query::<GetClusterStatus>() {
             Err(CallError::Refused(failure)) if failure.kind == NOT_JOINED => Ok(None),
             asked => asked.map(Some),
         }
@@ -70,9 +64,7 @@ pub fn command<T: Parser>(name: &str, arguments: &[OsString], body: impl FnOnce(
     };
     let Err(e) = body(parsed) else { return 0 };
     let asked = e.downcast_ref::<CallError>();
-    // A `CallError`'s message already includes its source.
-    let text = asked.map_or_else(|| format!("{e:#}"), ToString::to_string);
-    eprintln!("plinth {name}: {text}");
+    eprintln!("plinth {name}: {e:#}");
     asked.map_or(1, ExitError::exit_code_for)
 }
 

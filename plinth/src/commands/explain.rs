@@ -4,8 +4,11 @@ use std::ffi::OsString;
 
 use anyhow::{Result, bail};
 use clap::Parser;
+use clvm_daemon::VolumeStatus;
+use clvm_engine::api::{ActiveVolume, ListVolumes};
+use initiator_adm::operations::ListSessions;
 use initiator_engine::api::{DiskView, SessionView};
-use replicator_engine::api::ResourceStatus;
+use replicator_engine::api::{ResourceStatus, op};
 use tool::size;
 
 use super::common::{CommonArgs, command, print_json};
@@ -28,14 +31,18 @@ pub fn main(arguments: &[OsString]) -> i32 {
         let status = a.common.query::<GetStatus>()?;
         let sessions: Vec<SessionView> = match status.sessions.is_empty() {
             true => Vec::new(),
-            false => a.common.view("iscsi.sessions")?,
+            false => a.common.query::<ListSessions>()?,
         };
         let path = std::fs::canonicalize(&a.device).unwrap_or_else(|_| a.device.clone().into());
         let replicas: Vec<ResourceStatus> = match status.more.contains_key("Replicas") {
-            true => a.common.view(replicator_engine::api::VIEW)?,
+            true => a.common.query::<op::View>()?,
             false => Vec::new(),
         };
-        let lines = explain(&status, (&sessions, &replicas), &a.device, &path)?;
+        let active = match status.more.contains_key("Volumes") {
+            true => a.common.query::<ListVolumes>()?,
+            false => Vec::new(),
+        };
+        let lines = explain(&status, (&sessions, &replicas, &active), &a.device, &path)?;
         if a.common.json {
             return print_json(&lines);
         }
@@ -46,14 +53,14 @@ pub fn main(arguments: &[OsString]) -> i32 {
 
 fn explain(
     status: &DaemonStatus,
-    (sessions, replicas): (&[SessionView], &[ResourceStatus]),
+    (sessions, replicas, active): (&[SessionView], &[ResourceStatus], &[ActiveVolume]),
     device: &str,
     path: &std::path::Path,
 ) -> Result<Vec<String>> {
     let attachment = status.attachments.iter().find(|a| a.name == device || a.path == path);
     let name = attachment.map_or(device, |a| a.name.as_str());
     let disk = status.disks.iter().find(|d| d.matches_name(name));
-    let volumes = volumes(status, name);
+    let volumes = VolumeStatus::lines_about(active, name);
     let mut lines = Vec::new();
     if let Some(a) = attachment {
         lines.push(format!("{} is {}", a.path.display(), a.name));
@@ -114,18 +121,6 @@ fn device_problems(status: &DaemonStatus, name: &str) -> Vec<String> {
 /// resource agents or health probes can name any device.
 fn untyped_problem_mentions(problem: &str, device: &str) -> bool {
     problem.contains(device)
-}
-
-/// The status lines about a logical volume and the pool that contains it.
-fn volumes(status: &DaemonStatus, name: &str) -> Vec<String> {
-    let Some((group, volume)) = name.rsplit_once('/') else { return Vec::new() };
-    let user = format!("used by logical volume {volume}");
-    let is_about = |line: &&String| {
-        let mut parts = line.split(", ");
-        let of = parts.next().unwrap_or_default();
-        of == name || of.rsplit_once('/').is_some_and(|(of, _)| of == group) && parts.any(|part| part == user)
-    };
-    status.more.get("Volumes").into_iter().flatten().filter(is_about).cloned().collect()
 }
 
 fn explain_disk(disk: &DiskView, sessions: &[SessionView]) -> Vec<String> {
@@ -217,8 +212,9 @@ mod tests {
             }],
             ..DaemonStatus::default()
         };
-        let ask =
-            |s: &DaemonStatus, device: &str| explain(s, (&[], &[]), device, std::path::Path::new(device));
+        let ask = |s: &DaemonStatus, device: &str| {
+            explain(s, (&[], &[], &[]), device, std::path::Path::new(device))
+        };
         let lines = ask(&status(disk("active")), "/dev/loop7").unwrap();
         assert_eq!(lines[0], "/dev/loop7 is /dev/disk/by-id/scsi-3600");
         assert_eq!(lines.last().unwrap(), "It works; 3 commands are in flight.");

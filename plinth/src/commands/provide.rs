@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use attach::Attachment;
+use attach::api::{Attach, AttachRequest, ListDevices};
 use clap::Parser;
 use serde_json::json;
 use service::program::Program;
@@ -53,9 +54,8 @@ pub fn main(arguments: &[OsString]) -> i32 {
         }
         let mut path = a.name.clone();
         if a.attach {
-            let body = json!({ "name": a.name, "read_only": a.read_only });
-            path =
-                a.common.ask::<Attachment>("attach", &body, LONG_REQUEST_TIMEOUT)?.path.display().to_string();
+            let body = AttachRequest { name: a.name.clone(), backend: None, read_only: a.read_only };
+            path = a.common.request::<Attach>(&body, LONG_REQUEST_TIMEOUT)?.path.display().to_string();
         }
         if a.common.json {
             return print_json(&json!({ "name": a.name, "path": path }));
@@ -98,7 +98,7 @@ impl Arguments {
     }
 
     fn device(&self) -> Result<Option<DeviceView>> {
-        let all: Vec<DeviceView> = self.common.view("devices")?;
+        let all: Vec<DeviceView> = self.common.query::<ListDevices>()?;
         let is_it = |name: &String| {
             *name == self.name || volume_of(name).is_some_and(|own| Some(own) == volume_of(&self.name))
         };

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use control::{CallError, Failure};
+use gfs2_fs::api::ListMounts;
 use ha_conf::rm::Operation;
-use ha_locks::api::{DumpedLock, LockQuery, LockspaceStatus};
-use ha_manager::api::{self as services, DetachRequest, op};
+use ha_locks::api::{DumpLocks, DumpedLock, ListLockspaces, LockQuery, LockspaceStatus};
+use ha_manager::api::{self as services, DetachRequest};
 use ha_node::api::{ClusterStatus, NodeStanding};
+use ha_runner::operations::{Detach, GetOutline};
 use serde::Serialize;
 use service::program::Program;
 use tool::SHORT_REQUEST_TIMEOUT;
@@ -93,7 +95,7 @@ impl NodeSnapshot {
     }
 
     fn obstacles(&self, common: &CommonArgs) -> Result<Vec<String>> {
-        let mounts: Vec<gfs2_fs::api::MountStatus> = common.view(gfs2_fs::api::LIST)?;
+        let mounts: Vec<gfs2_fs::api::MountStatus> = common.query::<ListMounts>()?;
         let ends = |m: &gfs2_fs::api::MountStatus| {
             format!("the GFS2 at {} would end with it: unmount it first", m.options.path)
         };
@@ -121,11 +123,11 @@ impl NodeSnapshot {
     }
 
     fn lock_holders(&self, common: &CommonArgs, cluster: &ClusterStatus) -> Result<BTreeSet<String>> {
-        let spaces: Vec<LockspaceStatus> = common.ask(ha_locks::api::LIST, &(), SHORT_REQUEST_TIMEOUT)?;
+        let spaces: Vec<LockspaceStatus> = common.request::<ListLockspaces>(&(), SHORT_REQUEST_TIMEOUT)?;
         let mut all = BTreeSet::new();
         for space in spaces.into_iter().filter(|space| space.own_locks > 0) {
             let about = LockQuery { lockspace: space.name, name: String::new() };
-            let locks: Vec<DumpedLock> = common.ask(ha_locks::api::DUMP, &about, SHORT_REQUEST_TIMEOUT)?;
+            let locks: Vec<DumpedLock> = common.request::<DumpLocks>(&about, SHORT_REQUEST_TIMEOUT)?;
             let of_programs = locks.into_iter().filter(|DumpedLock { party, .. }| {
                 party.node == cluster.me.0 && ![0, self.status.pid].contains(&party.pid)
             });
@@ -144,9 +146,7 @@ impl NodeSnapshot {
              it, and start it again",
             self.status.pid
         );
-        let detach = |wanted| {
-            common.ask::<serde_json::Value>(op::DETACH, &DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT)
-        };
+        let detach = |wanted| common.request::<Detach>(&DetachRequest { wanted }, SHORT_REQUEST_TIMEOUT);
         let has_services = match &self.cluster {
             Some(cluster) => !local_service_instances(common, cluster)?.is_empty(),
             None => false,
@@ -206,7 +206,7 @@ fn local_service_instances(
     cluster: &ClusterStatus,
 ) -> Result<Vec<services::InstanceStatus>> {
     let me = cluster.nodes.iter().find(|node| node.id == cluster.me).map(|node| &node.name);
-    let status: services::ManagerStatus = common.view(op::STATUS)?;
+    let status: services::ManagerStatus = common.query::<ha_runner::operations::GetStatus>()?;
     Ok(status.instances.into_iter().filter(|instance| Some(&instance.node) == me).collect())
 }
 
@@ -215,7 +215,7 @@ fn services_blocking_restart(common: &CommonArgs, cluster: &ClusterStatus) -> Re
     if here.is_empty() {
         return Ok(Vec::new());
     }
-    let text: String = common.view(op::OUTLINE)?;
+    let text: String = common.query::<GetOutline>()?;
     let Ok(reading) = ha_conf::rm::read(&text) else {
         return Ok(vec!["the services of cluster.conf have a mistake: see `plinth cluster check`".into()]);
     };

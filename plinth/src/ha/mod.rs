@@ -2,13 +2,15 @@
 
 use std::ffi::OsString;
 
+use attach::api::ListDevices;
 use base::Root;
 use control::CallError;
 use ha_target::init::{self, DaemonFacts, DaemonQueries, DeviceFacts, EngineFacts};
 use target_cluster::LedgerReport;
+use target_daemon::operations::ListUnits;
 use tool::Terminal;
 
-use crate::node::status::{DaemonStatus, DeviceView};
+use crate::node::status::{DaemonStatus, DeviceView, GetStatus};
 
 /// Runs the command and returns its exit code.
 pub fn main(args: &[OsString]) -> i32 {
@@ -19,7 +21,7 @@ struct ControlSocket;
 
 impl DaemonQueries for ControlSocket {
     fn status(&self, root: &Root) -> Result<DaemonFacts, CallError> {
-        let status: DaemonStatus = tool::view(root, "status")?;
+        let status: DaemonStatus = tool::query::<GetStatus>(root)?;
         let engines = status.engines.into_iter().map(|e| EngineFacts {
             name: e.engine,
             is_running: e.running,
@@ -38,10 +40,10 @@ impl DaemonQueries for ControlSocket {
             names: std::iter::once(device.name).chain(device.aliases).collect(),
             attached: device.attached,
         };
-        Ok(tool::view::<Vec<DeviceView>>(root, "devices")?.into_iter().map(facts).collect())
+        Ok(tool::query::<ListDevices>(root)?.into_iter().map(facts).collect())
     }
 
     fn lun_state(&self, root: &Root) -> Result<LedgerReport, CallError> {
-        tool::ask(root, crate::unit::LIST, &serde_json::json!({}), tool::LONG_REQUEST_TIMEOUT)
+        tool::request::<ListUnits>(root, &(), tool::LONG_REQUEST_TIMEOUT)
     }
 }

@@ -83,8 +83,10 @@ impl Subsystem for Attachments {
     fn status(&self, context: &NodeContext, status: &mut DaemonStatus, problems: &mut Problems) {
         let Some(attached) = attached(context) else { return };
         status.attachments = attached.list();
-        let failed =
-            attached.failed().into_iter().map(|(name, why)| problems.subjects.device(&name, format!("{name} is not attached: {why}")));
+        let failed = attached
+            .failed()
+            .into_iter()
+            .map(|(name, why)| problems.subjects.device(&name, format!("{name} is not attached: {why}")));
         problems.without_device.extend(failed);
         let waiting = status.attachments.iter().filter(|a| a.waiting).map(|a| {
             let problem = format!(

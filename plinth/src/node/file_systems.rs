@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use block::BlockDevice;
-use control::{ControlRequest, Failure, FailureKind};
+use control::{ControlRequest, Failure};
 use gfs2_fs::api::{self, ClusterState, DeviceCheck};
 use gfs2_fs::{MountHost, MountManager};
+use ha_engine::operations::NOT_JOINED;
 use prometheus_client::encoding::DescriptorEncoder;
 use serde_json::Value;
 
@@ -38,9 +39,7 @@ impl MountHost for MountEnvironment<'_> {
     fn locks(&self) -> Result<(Arc<ha_locks::LockManager>, String), Failure> {
         let locks = locks::manager(self.0)?;
         let incarnation = self.0.state::<Membership>().for_session().ok().flatten();
-        let left = || {
-            Failure::new(FailureKind::new(ha_node::api::NOT_JOINED), "this node has just left its cluster")
-        };
+        let left = || Failure::new(NOT_JOINED, "this node has just left its cluster");
         Ok((locks, incarnation.ok_or_else(left)?.cluster))
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::{Mono, NodeId, Root};
 use control::{ControlRequest, Done, Failure, Operation};
 use ha_engine::Group;
-use ha_node::api::NOT_JOINED;
+use ha_engine::operations::NOT_JOINED;
 use ha_node::group::{GroupEvent, GroupSendError};
 use serde_json::Value;
 use target_daemon::ledger_driver::{LedgerCluster, LedgerGroupMember, LedgerStore};

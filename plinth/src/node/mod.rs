@@ -21,7 +21,6 @@ mod attachments;
 pub(crate) mod cluster;
 mod context;
 mod control;
-mod control_request;
 mod daemon;
 mod device_users;
 mod exclusive_locks;

@@ -6,12 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result, anyhow, bail};
+use control::Operation;
 use ha_conf::draft::Draft;
-use ha_manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest, op};
+use ha_manager::api::{AdminRequest, ManagerStatus, PreviewRequest, ServiceState, WaitRequest};
+use ha_runner::operations::{GetConfiguration, GetOutline, Preview, WaitUntilSettled};
 use replicator_wire::ConnectionState;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::json;
 
 use crate::api::{Action, Event, HealthLevel, Job, JobState, Overview, Plan};
 use crate::explain::typed;
@@ -67,8 +66,8 @@ impl Jobs {
     }
 }
 
-fn ask<T: DeserializeOwned>(cache: &StatusCache, op: &str, body: &impl Serialize) -> Result<T> {
-    tool::ask(&cache.options.root, op, body, tool::SHORT_REQUEST_TIMEOUT).map_err(Error::msg)
+fn ask<O: Operation>(cache: &StatusCache, request: &O::Request) -> Result<O::Reply> {
+    tool::request::<O>(&cache.options.root, request, tool::SHORT_REQUEST_TIMEOUT).map_err(Error::msg)
 }
 
 fn command(action: &Action) -> Vec<&str> {
@@ -108,7 +107,7 @@ fn check_node(all: &Overview, name: &str) -> Result<()> {
 }
 
 fn steps(cache: &StatusCache, preview: &PreviewRequest) -> Result<Vec<String>> {
-    let waves: Vec<Vec<String>> = ask(cache, op::PREVIEW, preview)?;
+    let waves: Vec<Vec<String>> = ask::<Preview>(cache, preview)?;
     Ok(waves.iter().map(|wave| wave.join(", ")).collect())
 }
 
@@ -120,7 +119,7 @@ fn plan_move(cache: &StatusCache, all: &Overview, service: &str, to: &str) -> Re
     let wish = AdminRequest::Move { service: service.to_owned(), node: Some(to.to_owned()) };
     let steps = steps(cache, &PreviewRequest { text: None, wish: Some(wish) })?;
     let mut warnings = vec!["Its users wait until it has started there.".to_owned()];
-    let rm = ha_conf::rm::read(&ask::<String>(cache, op::OUTLINE, &json!({}))?).map(|reading| reading.rm);
+    let rm = ha_conf::rm::read(&ask::<GetOutline>(cache, &())?).map(|reading| reading.rm);
     if rm.iter().flat_map(|rm| &rm.services).any(|known| known.name == service && known.tree.is_none()) {
         warnings.push(format!(
             "No constraint is left: where its scores prefer another node to {to}, it goes back."
@@ -134,7 +133,7 @@ fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Resu
     if !all.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
         bail!("without quorum the cluster's configuration cannot be changed");
     }
-    let text: String = ask(cache, op::CONFIGURATION, &json!({}))?;
+    let text: String = ask::<GetConfiguration>(cache, &())?;
     let mut draft = Draft::open(&text).map_err(Error::msg)?;
     if draft.is_node_in_mode(node, "standby") == on {
         bail!("{node} is {}", if on { "drained already" } else { "not drained" });
@@ -266,8 +265,12 @@ async fn execute(site: &AppState, action: Action) -> Result<String> {
 
 fn settled(cache: &StatusCache) -> Result<ManagerStatus> {
     let wait = WaitRequest { config_version: 0, limit_ms: ACTION_TIMEOUT.as_millis() as u64 };
-    tool::ask(&cache.options.root, op::WAIT, &wait, ACTION_TIMEOUT + tool::SHORT_REQUEST_TIMEOUT)
-        .map_err(Error::msg)
+    tool::request::<WaitUntilSettled>(
+        &cache.options.root,
+        &wait,
+        ACTION_TIMEOUT + tool::SHORT_REQUEST_TIMEOUT,
+    )
+    .map_err(Error::msg)
 }
 
 /// Checks that the service runs on `to`, because the command succeeds if any node has taken it.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Error, Result, anyhow, bail};
 use base::Root;
 use ha_engine::witness::{is_configured, read_keys};
 use ha_witness::channel::ClusterKeys;
-use replicator_engine::api::{ResourceStatus, VIEW};
+use replicator_engine::api::{ResourceStatus, op};
 use replicator_wire::ConnectionState;
 use serde::Serialize;
 use serde_json::Value;
@@ -192,7 +192,7 @@ fn build_report(
 }
 
 fn resource(cache: &StatusCache, name: &str) -> Result<ResourceStatus> {
-    let all: Vec<ResourceStatus> = tool::view(&cache.options.root, VIEW).map_err(Error::msg)?;
+    let all: Vec<ResourceStatus> = tool::query::<op::View>(&cache.options.root).map_err(Error::msg)?;
     all.into_iter()
         .find(|resource| resource.name == name)
         .with_context(|| format!("it has no resource {name}"))

@@ -8,15 +8,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clvm_engine::api::ListVolumes;
 use control::{CallError, ControlClient, Failure, GetStatus, Operation};
+use gfs2_fs::api::ListMounts;
 use ha_conf::draft::Draft;
-use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus, op};
-use ha_node::api::{NOT_JOINED, NodeStanding};
+use ha_engine::operations::{GetClusterStatus, GetFenceStatus, NOT_JOINED};
+use ha_locks::api::ExplainWaits;
+use ha_manager::api::{AdminRefusal, ExplainRequest, ServiceStatus};
+use ha_node::api::NodeStanding;
+use ha_runner::operations::{Explain, GetOutline, failure_kind};
+use initiator_adm::operations::ListDisks;
 use lvs_engine::api::ServiceReport;
-use replicator_engine::api::{EventBatch, EventsRequest, ResourceStatus};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::json;
+use replicator_engine::api::{EventBatch, EventsRequest, ResourceStatus, op};
 
 use crate::facts::{ClusterFacts, StatusSummary};
 use crate::history::{BALANCER, FILE_SYSTEM, REPLICA, TARGET};
@@ -145,31 +148,22 @@ impl Poller {
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
 fn optional_reply<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
-    let suspended = ha_locks::api::SUSPENDED;
-    let absent = [NOT_JOINED, AdminRefusal::Pending.kind(), suspended.name()];
+    let absent = [NOT_JOINED, failure_kind(AdminRefusal::Pending), ha_locks::api::SUSPENDED];
     match answer {
         Ok(answer) => Ok(Some(answer)),
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(None),
-        Err(CallError::Refused(failure)) if absent.contains(&failure.kind.name()) => Ok(None),
+        Err(CallError::Refused(failure)) if absent.contains(&failure.kind) => Ok(None),
         Err(CallError::NoDaemon { .. }) => Err(PollError::Closed),
         Err(e) => Err(PollError::Request(e)),
     }
 }
 
 fn query<O: Operation<Request = ()>>(cache: &StatusCache) -> Result<Option<O::Reply>, PollError> {
-    optional_reply(tool::request::<O>(&cache.options.root, &(), NO_TIMEOUT))
+    request::<O>(cache, &())
 }
 
-fn ask_for<T: DeserializeOwned>(
-    cache: &StatusCache,
-    op: &str,
-    body: &impl Serialize,
-) -> Result<Option<T>, PollError> {
-    optional_reply(tool::ask(&cache.options.root, op, body, NO_TIMEOUT))
-}
-
-fn ask<T: DeserializeOwned>(cache: &StatusCache, op: &str) -> Result<Option<T>, PollError> {
-    ask_for(cache, op, &json!({}))
+fn request<O: Operation>(cache: &StatusCache, request: &O::Request) -> Result<Option<O::Reply>, PollError> {
+    optional_reply(tool::request::<O>(&cache.options.root, request, NO_TIMEOUT))
 }
 
 fn sample(cache: &StatusCache, kind: &str, name: &str, counters: Vec<u64>) {
@@ -183,8 +177,8 @@ fn status(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 }
 
 fn cluster(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let view = match ask(cache, "cluster.status")? {
-        Some(cluster) => ask(cache, "fence.status")?.map(|fencing| ClusterFacts { cluster, fencing }),
+    let view = match query::<GetClusterStatus>(cache)? {
+        Some(cluster) => query::<GetFenceStatus>(cache)?.map(|fencing| ClusterFacts { cluster, fencing }),
         None => None,
     };
     let mut facts = lock(&cache.facts);
@@ -199,10 +193,10 @@ fn cluster(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 }
 
 fn services(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Option<ha_manager::api::ManagerStatus> = ask(cache, op::STATUS)?;
+    let now: Option<ha_manager::api::ManagerStatus> = query::<ha_runner::operations::GetStatus>(cache)?;
     let known = lock(&cache.facts).drained.0;
     if let Some(now) = now.as_ref().filter(|now| now.config_version != known)
-        && let Some(outline) = ask::<String>(cache, op::OUTLINE)?
+        && let Some(outline) = query::<GetOutline>(cache)?
     {
         let draft = Draft::open(&outline).map_err(PollError::InvalidConfiguration)?;
         let drained = now
@@ -246,7 +240,7 @@ fn places(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     for ServiceStatus { name, .. } in due.into_iter().take(PLACEMENTS_MAX) {
         // This fails without quorum, which the cluster's state already shows.
         let explained =
-            ask_for(cache, op::EXPLAIN, &ExplainRequest { service: name.clone(), without: Vec::new() });
+            request::<Explain>(cache, &ExplainRequest { service: name.clone(), without: Vec::new() });
         let mut facts = lock(&cache.facts);
         match explained {
             Ok(Some(explained)) => {
@@ -260,18 +254,17 @@ fn places(cache: &StatusCache, state: &mut PollerState) -> PollResult {
 }
 
 fn locks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let locks = ask(cache, ha_locks::api::EXPLAIN)?;
+    let locks = query::<ExplainWaits>(cache)?;
     lock(&cache.facts).locks = locks.unwrap_or_default();
     Ok(())
 }
 
 fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     // If the replicator is not running, the node has no replicas, and its status says why.
-    let all: Vec<ResourceStatus> =
-        match tool::ask(&cache.options.root, replicator_engine::api::VIEW, &(), NO_TIMEOUT) {
-            Err(CallError::Refused(_)) => Vec::new(),
-            answer => optional_reply(answer)?.unwrap_or_default(),
-        };
+    let all: Vec<ResourceStatus> = match tool::request::<op::View>(&cache.options.root, &(), NO_TIMEOUT) {
+        Err(CallError::Refused(_)) => Vec::new(),
+        answer => optional_reply(answer)?.unwrap_or_default(),
+    };
     for (resource, volume) in all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
         let done = volume.done;
         let counters = vec![done.read_bytes, done.written_bytes, done.sent_bytes, done.received_bytes];
@@ -281,7 +274,7 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     lock(&cache.facts).replicas = all;
     if has_any {
         let since = EventsRequest { next: state.next, wait_ms: 0 };
-        let told: EventBatch = ask_for(cache, replicator_engine::api::EVENTS, &since)?.unwrap_or_default();
+        let told: EventBatch = request::<op::Events>(cache, &since)?.unwrap_or_default();
         state.next = Some(told.next);
         cache.timeline.add(told.events.iter().filter_map(events::replica));
     }
@@ -291,7 +284,7 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
 /// Polls the volumes. The delay doubles after each failure, because the commands time out on a hung disk while the daemon stays
 /// blocked.
 fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
-    let active: Vec<clvm_engine::api::ActiveVolume> = ask(cache, clvm_engine::api::LIST)?.unwrap_or_default();
+    let active: Vec<clvm_engine::api::ActiveVolume> = query::<ListVolumes>(cache)?.unwrap_or_default();
     let cache_fingerprint: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
     let waits = {
         let mut facts = lock(&cache.facts);
@@ -313,7 +306,7 @@ fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
 }
 
 fn mounts(cache: &StatusCache, _: &mut PollerState) -> PollResult {
-    let now: Vec<gfs2_fs::api::MountStatus> = ask(cache, gfs2_fs::api::LIST)?.unwrap_or_default();
+    let now: Vec<gfs2_fs::api::MountStatus> = query::<ListMounts>(cache)?.unwrap_or_default();
     for mount in &now {
         sample(
             cache,
@@ -341,7 +334,7 @@ fn targets(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 
 fn disks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     // If the initiator is not running, the node has no disks, and its status says why.
-    let now: Vec<_> = match tool::ask(&cache.options.root, "iscsi.disks", &(), NO_TIMEOUT) {
+    let now: Vec<_> = match tool::request::<ListDisks>(&cache.options.root, &(), NO_TIMEOUT) {
         Err(CallError::Refused(_)) => Vec::new(),
         answer => optional_reply(answer)?.unwrap_or_default(),
     };
@@ -354,7 +347,8 @@ fn disks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
 fn balancers(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     let mut pieces = Vec::new();
     let call = |mut client: ControlClient| {
-        client.call_with::<serde_json::Value>(<lvs_engine::api::op::Status as control::Operation>::NAME, &(), NO_TIMEOUT, |piece| {
+        // Only the progress lines are used, so the final reply is not parsed.
+        client.call_with::<control::Done>(lvs_engine::api::op::Status::NAME, &(), NO_TIMEOUT, |piece| {
             pieces.push(piece);
         })
     };

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use control::{FailureKind, Operation};
+use control::FailureKind;
 use replicator_wire::{ConnectionState, DiskState, ReplicaState, Role};
 use serde::{Deserialize, Serialize};
 
@@ -35,10 +35,6 @@ pub mod op {
     }
 }
 
-/// The name of [`op::View`].
-pub const VIEW: &str = op::View::NAME;
-/// The name of [`op::Events`].
-pub const EVENTS: &str = op::Events::NAME;
 /// The longest that [`op::Events`] waits if nothing happens.
 pub const EVENTS_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use base::stored::{self, DecodeError, Stored};
+use base::stored::{self, DecodeError, Stored, UpgradeError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -129,12 +129,8 @@ pub enum RestoreError {
 impl Stored for SavedState {
     const VERSION: u32 = 2;
 
-    fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
-        if version == FIRST_VERSION {
-            Ok(fields)
-        } else {
-            Err(format!("version {version} was never written"))
-        }
+    fn next(version: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
+        if version == FIRST_VERSION { Ok(fields) } else { Err(UpgradeError::UnknownVersion(version)) }
     }
 }
 

@@ -118,7 +118,7 @@ impl<'a> HaPair<'a> {
 
     /// Sends a control request to the daemon of node `id`.
     pub fn ask(&self, id: u8, op: &str, body: &Value) -> Result<Value, control::CallError> {
-        tool::ask(&Root::new(self.node(id).root()), op, body, EVENT_TIMEOUT)
+        control::ControlClient::connect(&Root::new(self.node(id).root()))?.call(op, body, EVENT_TIMEOUT)
     }
 
     /// Returns the node that runs the service according to node `id`, if the cluster has settled with `online` nodes.

@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use attach::api::{Attach, AttachRequest, Detach, DetachRequest, ListAttachments};
 use clvm_engine::api::{self, ActivateRequest, ClusterActivation};
 use clvm_metadata::{LogicalVolume, VolumeGroup};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::inventory::Inventory;
 use crate::session::{CommandError, CommandResult, CommandSession};
@@ -22,12 +21,6 @@ const SIZE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 enum FileSystemKind {
     Ext,
     Xfs,
-}
-
-#[derive(Deserialize)]
-struct Attachment {
-    name: String,
-    path: PathBuf,
 }
 
 /// The file system on an active volume. If the block device was attached for the resize, dropping this detaches it.
@@ -91,8 +84,11 @@ impl Drop for ResizableFs {
     fn drop(&mut self) {
         if let Some(root) = &self.temp_attachment_root {
             // If this fails, `plinth status` shows the leftover attachment.
-            let _: Result<Value, _> =
-                tool::ask(root, "detach", &json!({ "name": self.name }), tool::LONG_REQUEST_TIMEOUT);
+            let _ = tool::request::<Detach>(
+                root,
+                &DetachRequest { name: self.name.clone(), force: false },
+                tool::LONG_REQUEST_TIMEOUT,
+            );
         }
     }
 }
@@ -151,12 +147,16 @@ impl ResizableFs {
             )));
         }
         let (t, name) = (&session.t, format!("/dev/{path}"));
-        let all: Vec<Attachment> = t.ask("attachments", &(), tool::SHORT_REQUEST_TIMEOUT)?;
+        let all = tool::request::<ListAttachments>(&t.root, &(), tool::SHORT_REQUEST_TIMEOUT)?;
         let there = all.into_iter().find(|attached| attached.name == name);
         let is_made = there.is_none();
         let attached = match there {
             Some(attached) => attached,
-            None => t.ask("attach", &json!({ "name": name }), tool::LONG_REQUEST_TIMEOUT)?,
+            None => tool::request::<Attach>(
+                &t.root,
+                &AttachRequest { name: name.clone(), ..AttachRequest::default() },
+                tool::LONG_REQUEST_TIMEOUT,
+            )?,
         };
         let mounts =
             std::fs::read_to_string("/proc/self/mounts").map_err(|e| failed("/proc/self/mounts", e))?;

@@ -70,8 +70,11 @@ fn lockspace(session: &mut CommandSession<'_, '_>, name: &str) -> CommandResult 
         return Ok(());
     }
     let about = ha_locks::api::LockQuery { lockspace: format!("lvm_{name}"), name: String::new() };
-    let op = if session.given.has("lockstart") { ha_locks::api::JOIN } else { ha_locks::api::LEAVE };
-    let _: serde_json::Value = session.t.ask(op, &about, tool::LONG_REQUEST_TIMEOUT)?;
+    let send = match session.given.has("lockstart") {
+        true => tool::request::<ha_locks::api::JoinLockspace>,
+        false => tool::request::<ha_locks::api::LeaveLockspace>,
+    };
+    send(&session.t.root, &about, tool::LONG_REQUEST_TIMEOUT)?;
     let what = if session.given.has("lockstart") { "started" } else { "stopped" };
     session.say(&format!("VG {name} lockspace {what}"));
     Ok(())

@@ -20,7 +20,6 @@ mod restore;
 mod snapshot;
 
 pub use backup::{BackupCoordinator, MountScope};
-pub use clvm_snapshot::clustered::is_zero;
 pub use lock::RunLvmFn;
 pub(crate) use lock::backup_source_uuid;
 pub(crate) use participant::BackupTable;

@@ -17,6 +17,7 @@ mod record;
 
 use std::collections::HashMap;
 
+use base::bytes::is_zero;
 use block::{Buf, IoError};
 
 use crate::{StoreIoFn, StoreRequest};
@@ -209,12 +210,4 @@ impl SavedChunkIndex {
         }
         Ok(piece)
     }
-}
-
-/// Whether all bytes are zero.
-pub fn is_zero(bytes: &[u8]) -> bool {
-    // Compare the buffer with a shifted copy of itself, because memcmp is faster than a loop.
-    let head = bytes.len().min(16);
-    let (first, rest) = bytes.split_at(head);
-    first.iter().all(|b| *b == 0) && bytes.get(..rest.len()).is_some_and(|shifted| shifted == rest)
 }

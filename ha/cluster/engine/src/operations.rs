@@ -40,7 +40,7 @@ control::operations! {
 }
 
 /// This node is not in a cluster. Any operation except [`JoinCluster`] can fail with it.
-pub const NOT_JOINED: FailureKind = FailureKind::new(ha_node::api::NOT_JOINED);
+pub const NOT_JOINED: FailureKind = FailureKind::new("not_joined");
 /// This node is already in a cluster.
 pub const JOINED: FailureKind = FailureKind::new("joined");
 /// cluster.conf has no node with that name.

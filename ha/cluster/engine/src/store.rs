@@ -67,12 +67,12 @@ impl state::Stored for PersistedNodeState {
 
     /// Upgrades version 0, which had bare bytes in format 1 and no mark. The mark is inferred from whether the node was ever in a
     /// cluster.
-    fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+    fn next(_: u32, mut fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
         let last =
             if fields.get("epoch") == Some(&json!(0)) { LastPeerState::Nothing } else { LastPeerState::Both };
         fields.insert("mark".into(), json!(StartupRecord { last, ..StartupRecord::default() }));
         for name in ["knowledge", "views"] {
-            let bytes = fields.remove(name).ok_or_else(|| format!("it has no {name}"))?;
+            let bytes = fields.remove(name).ok_or(state::UpgradeError::MissingField(name))?;
             fields.insert(name.into(), json!({ "format": 1, "bytes": bytes }));
         }
         Ok(fields)

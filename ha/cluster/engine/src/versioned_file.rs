@@ -12,7 +12,7 @@ pub(crate) struct VersionedFile<T>(pub T);
 impl<T: Serialize + DeserializeOwned> state::Stored for VersionedFile<T> {
     const VERSION: u32 = 1;
 
-    fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+    fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, state::UpgradeError> {
         Ok(fields)
     }
 }

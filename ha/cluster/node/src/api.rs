@@ -9,9 +9,6 @@ pub use ha_fence::{DrillCheck, FenceProof, FenceRecord, VictimStatus};
 pub use ha_quorum::QuorumStatus as Quorum;
 use serde::{Deserialize, Serialize};
 
-/// The wire name of the failure kind for a node that is not in a cluster.
-pub const NOT_JOINED: &str = "not_joined";
-
 /// The request for `cluster.leave`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -2,14 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use control::{CallError, Failure};
+use control::{CallError, Failure, SetLogLevel};
 use ha_engine::operations::{
     ConfigureCluster, JOINED, JoinCluster, KillNode, LeaveCluster, SetExpectedVotes, SetNodeVotes,
 };
 use ha_node::api::{
     ConfigureRequest, ExpectedVotesRequest, LeaveRequest, MembershipState, NodeRequest, NodeVotesRequest,
 };
-use serde_json::json;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, POLL_INTERVAL, Terminal, request};
 
 use super::{CmanOperation, CmanToolArgs, unreachable};
@@ -43,7 +42,7 @@ pub fn run(operation: CmanOperation, line: &CmanToolArgs, t: &mut Terminal<'_>) 
         CmanOperation::Version => set_version(line, t),
         _ => {
             let debug = line.debug != Some(0);
-            t.ask::<control::Done>("log.level", &json!({ "debug": debug }), LONG_REQUEST_TIMEOUT)
+            tool::request::<SetLogLevel>(&t.root, &control::LogLevel { debug }, LONG_REQUEST_TIMEOUT)
                 .map(drop)
                 .map_err(|e| failed("can't set the log level", &e))
         }

@@ -6,8 +6,8 @@ use base::Root;
 use base::text::shown;
 use control::CallError;
 use ha_conf::rm::{Location, Rm, Role, Score};
-use ha_manager::api::{ManagerStatus, NodeStatus, ServiceState, ServiceStatus, op};
-use serde_json::json;
+use ha_manager::api::{ManagerStatus, NodeStatus, ServiceState, ServiceStatus};
+use ha_runner::operations::{GetConfiguration, GetOutline, GetStatus};
 use tool::{ExitError, SHORT_REQUEST_TIMEOUT, time};
 
 use crate::daemon_client;
@@ -46,10 +46,10 @@ impl ServiceSnapshot {
     pub(crate) fn call(root: &Root) -> Result<ServiceSnapshot, CallError> {
         let mut tries = 1;
         loop {
-            let status: ManagerStatus = tool::view(root, op::STATUS)?;
-            let text: String = match tool::ask(root, op::CONFIGURATION, &json!({}), SHORT_REQUEST_TIMEOUT) {
+            let status: ManagerStatus = tool::query::<GetStatus>(root)?;
+            let text: String = match tool::request::<GetConfiguration>(root, &(), SHORT_REQUEST_TIMEOUT) {
                 // Read-only users get an outline of the configuration, without its passwords.
-                Err(CallError::NoDaemon { .. }) => tool::view(root, op::OUTLINE)?,
+                Err(CallError::NoDaemon { .. }) => tool::query::<GetOutline>(root)?,
                 text => text?,
             };
             let differs = ha_conf::parse(&text).is_ok_and(|conf| conf.version != status.config_version);

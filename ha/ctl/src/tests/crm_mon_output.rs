@@ -2,7 +2,7 @@
 
 use ha_conf::rm::{Operation, Role};
 use ha_manager::agent::OcfCode;
-use ha_manager::api::{FailureStatus, InstanceStatus, ManagerStatus, NodeState, ServiceState, op};
+use ha_manager::api::{FailureStatus, InstanceStatus, ManagerStatus, NodeState, ServiceState};
 use serde_json::{Value, json};
 use tool::time::ctime;
 
@@ -211,8 +211,8 @@ fn status_and_configuration_use_same_version() {
     let machine = TestHost::of(&four(), &domain());
     [ManagerStatus { config_version: 35, ..idle() }, well()]
         .iter()
-        .for_each(|s| machine.answer(op::STATUS, json!(s)));
-    machine.answer(op::CONFIGURATION, json!(configuration(RM)));
+        .for_each(|s| machine.answer("services.status", json!(s)));
+    machine.answer("services.configuration", json!(configuration(RM)));
     assert!(machine.run(crm_mon::run, "crm_mon -1").1.contains("Promoted: [ web1 ]"));
 }
 

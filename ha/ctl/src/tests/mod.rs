@@ -44,7 +44,7 @@ impl ControlHandler for MockDaemon {
     ) -> Result<Value, Failure> {
         self.asked.lock().unwrap().push((op.to_owned(), body));
         let mut all = self.answers.lock().unwrap();
-        if op == ha_manager::api::op::STATUS && !all.contains_key(op) {
+        if op == "services.status" && !all.contains_key(op) {
             // Behave like a daemon version without service support.
             return Err(Failure::new(Failure::UNKNOWN_OP, op));
         }
@@ -100,7 +100,7 @@ impl TestHost {
     /// Takes the requests received so far, excluding state queries.
     fn asked(&self) -> Vec<(String, Value)> {
         let mut all = std::mem::take(&mut *self.play.asked.lock().unwrap());
-        all.retain(|(op, _)| !op.ends_with(".status") && op != ha_manager::api::op::CONFIGURATION);
+        all.retain(|(op, _)| !op.ends_with(".status") && op != "services.configuration");
         all
     }
 

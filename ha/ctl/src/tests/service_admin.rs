@@ -2,7 +2,7 @@
 
 use ha_conf::rm::Role;
 use ha_manager::api::ServiceState::{Disabled, Failed, Started, Stopped};
-use ha_manager::api::{AdminRefusal, ManagerStatus, op};
+use ha_manager::api::{AdminRefusal, ManagerStatus};
 use serde_json::{Value, json};
 
 use super::service_status::{TREES, failure, idle, instance, machine, service, web};
@@ -12,7 +12,7 @@ use crate::clusvcadm;
 /// Returns the command's output and the requests that it sent.
 fn call(before: &ManagerStatus, line: &str, after: &ManagerStatus) -> (CommandOutput, Vec<Value>) {
     let machine = machine(TREES, before);
-    machine.answer(op::WISH, json!(after));
+    machine.answer("services.wish", json!(after));
     (run(&machine, line), machine.asked().into_iter().map(|(_, wish)| wish).collect())
 }
 
@@ -97,7 +97,7 @@ fn promotable_clone_is_reported_on_promoted_node() {
         ManagerStatus { services: vec![service("disk", Started, &["web1", "web2"])], instances, ..idle() }
     };
     let machine = machine(r#"<master id="disk"><primitive id="r0" agent="ocf:a:b"/></master>"#, &status(0));
-    machine.answer(op::WISH, json!(status(1)));
+    machine.answer("services.wish", json!(status(1)));
     assert_eq!(
         run(&machine, "-r r0"),
         ok("Trying to relocate disk...Success\ndisk is now running on web2\n")
@@ -118,7 +118,7 @@ fn error_messages_and_codes_match_rgmanager() {
         (AdminRefusal::Pending, 243, "Fencing operation pending; try again later"),
     ] {
         let machine = machine(TREES, &web(Started, &["web1"]));
-        machine.refuse(op::WISH, refusal.kind(), "the\nreason");
+        machine.refuse("services.wish", refusal.kind(), "the\nreason");
         let err = if code == 0 { "" } else { "clusvcadm: the\\nreason\n" };
         assert_eq!(
             run(&machine, "-r web"),
@@ -126,8 +126,8 @@ fn error_messages_and_codes_match_rgmanager() {
         );
     }
     let machine = machine(TREES, &web(Disabled, &[]));
-    machine.refuse(op::WISH, AdminRefusal::Impossible.kind(), "web1 is not in its domain");
-    machine.answer(op::WISH, json!(web(Started, &["web2"])));
+    machine.refuse("services.wish", AdminRefusal::Impossible.kind(), "web1 is not in its domain");
+    machine.answer("services.wish", json!(web(Started, &["web2"])));
     assert!(run(&machine, "-e web").1.ends_with("Success\nservice:web is now running on web2\n"));
 }
 

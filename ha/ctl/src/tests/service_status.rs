@@ -4,7 +4,7 @@ use base::NodeId;
 use ha_conf::rm::{Operation, Role};
 use ha_manager::agent::OcfCode;
 use ha_manager::api::{
-    FailureStatus, InstanceStatus, ManagerStatus, NodeState, NodeStatus, ServiceState, ServiceStatus, op,
+    FailureStatus, InstanceStatus, ManagerStatus, NodeState, NodeStatus, ServiceState, ServiceStatus,
 };
 use serde_json::{Value, json};
 use tool::time::ctime;
@@ -95,8 +95,8 @@ pub fn web(state: ServiceState, owners: &[&str]) -> ManagerStatus {
 
 pub fn machine(rm: &str, status: &ManagerStatus) -> TestHost {
     let machine = TestHost::of(&four(), &domain());
-    machine.answer(op::STATUS, json!(status));
-    machine.answer(op::CONFIGURATION, json!(configuration(rm)));
+    machine.answer("services.status", json!(status));
+    machine.answer("services.configuration", json!(configuration(rm)));
     machine
 }
 
@@ -192,7 +192,7 @@ fn clustat_without_services_matches_output_with_older_daemon() {
         assert_eq!(said(&new), said(&old), "{line}");
     }
     let broken = TestHost::of(&four(), &domain());
-    broken.answer(op::STATUS, json!("zork"));
+    broken.answer("services.status", json!("zork"));
     let (code, text, err) = broken.run(clustat::run, "clustat");
     assert!(
         code == 0 && text.contains("web4") && err.starts_with("Service information unavailable: "),

@@ -3,14 +3,13 @@
 use std::sync::{Arc, Mutex};
 
 use base::lock;
-use control::{Failure, FailureKind};
+use control::Failure;
+use ha_engine::operations::NOT_JOINED;
 use ha_locks::{ClusterError, LockManager, api};
 
 use crate::cluster_link::ClusterLink;
 use crate::exclusive::ExclusiveLocks;
 use crate::host::LockHost;
-
-const NOT_JOINED: FailureKind = FailureKind::new(ha_node::api::NOT_JOINED);
 
 #[derive(Default)]
 enum ManagerState {

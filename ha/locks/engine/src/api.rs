@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use control::{Done, FailureKind, Operation};
+use control::{Done, FailureKind};
 use ha_dlm::Mode;
 use serde::{Deserialize, Serialize};
 
@@ -32,23 +32,6 @@ control::operations! {
     /// Leaves a lockspace. The query has no name.
     LeaveLockspace = "lock.leave": LockQuery => Done;
 }
-
-/// TRANSITIONAL: use [`Unlock`].
-pub const UNLOCK: &str = Unlock::NAME;
-/// TRANSITIONAL: use [`ListLockspaces`].
-pub const LIST: &str = ListLockspaces::NAME;
-/// TRANSITIONAL: use [`ExplainContention`].
-pub const WHY: &str = ExplainContention::NAME;
-/// TRANSITIONAL: use [`DumpLocks`].
-pub const DUMP: &str = DumpLocks::NAME;
-/// TRANSITIONAL: use [`ExplainWaits`].
-pub const EXPLAIN: &str = ExplainWaits::NAME;
-/// TRANSITIONAL: use [`ReadEventLog`].
-pub const EVENT_LOG: &str = ReadEventLog::NAME;
-/// TRANSITIONAL: use [`JoinLockspace`].
-pub const JOIN: &str = JoinLockspace::NAME;
-/// TRANSITIONAL: use [`LeaveLockspace`].
-pub const LEAVE: &str = LeaveLockspace::NAME;
 
 /// The longest time for which one request blocks. If many are blocked, a request returns immediately, and the client repeats it
 /// after [`POLL_INTERVAL_MS`].

@@ -59,7 +59,7 @@ impl MockDaemonState {
         let (from, to) = (self.version(), ha_conf::parse(text).unwrap().version);
         if to <= from.max(self.taken) {
             let refusal = UpdateError::NotNewer { current: from.max(self.taken), proposed: to };
-            return Err(Failure::new("not_newer", refusal.to_string()));
+            return Err(Failure::new(ha_engine::operations::NOT_NEWER, refusal.to_string()));
         }
         self.text = text.into();
         self.history.push(text.into());

@@ -9,20 +9,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::agent::OcfCode;
 
-/// TRANSITIONAL: use `ha_runner::operations`.
-#[allow(missing_docs)]
-pub mod op {
-    pub const STATUS: &str = "services.status";
-    pub const CONFIGURATION: &str = "services.configuration";
-    pub const OUTLINE: &str = "services.outline";
-    pub const WISH: &str = "services.wish";
-    pub const WAIT: &str = "services.wait";
-    pub const EXPLAIN: &str = "services.explain";
-    pub const PREVIEW: &str = "services.preview";
-    pub const SCORE: &str = "services.score";
-    pub const DETACH: &str = "services.detach";
-}
-
 /// An administrative request that does not change the configuration. Services and resources can be given by any name that
 /// [`ha_conf::rm::Rm::named`] accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

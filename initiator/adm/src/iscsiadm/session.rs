@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use attach::Attachment;
+use attach::api::ListAttachments;
 use initiator_engine::api::{SessionView, UnitView};
 use initiator_records::{NodeRecord, VERSION};
 use serde_json::{Value, json};
@@ -98,8 +99,8 @@ impl Iscsiadm<'_, '_> {
 
     /// Returns the attachment of each attached device, by device name.
     fn disks(&self) -> Result<HashMap<String, Attachment>, AdmError> {
-        let all: Vec<Attachment> =
-            tool::ask(&self.t.root, "attachments", &(), SHORT_REQUEST_TIMEOUT).map_err(|e| adm_error(&e))?;
+        let all: Vec<Attachment> = tool::request::<ListAttachments>(&self.t.root, &(), SHORT_REQUEST_TIMEOUT)
+            .map_err(|e| adm_error(&e))?;
         Ok(all.into_iter().map(|a| (a.name.clone(), a)).collect())
     }
 

@@ -68,7 +68,23 @@ impl ClusterBasics {
 
 fn validate(text: &str) -> Result<()> {
     let problems = ha_conf::rm::read(text).err().unwrap_or_default();
-    problems.into_iter().next().map_or(Ok(()), |problem| Err(Error::msg(problem.message)))
+    problems.into_iter().next().map_or(Ok(()), |problem| Err(Error::msg(InvalidDraft(problem))))
+}
+
+/// A problem in the generated text. Its position is not shown, because the user never sees that text.
+#[derive(Debug)]
+struct InvalidDraft(ha_conf::Diagnostic);
+
+impl std::fmt::Display for InvalidDraft {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0.message)
+    }
+}
+
+/// The message of an error from [`ClusterConfBuilder::allows`], without any list of accepted names.
+pub fn error_summary(error: &Error) -> String {
+    let summary = error.downcast_ref().and_then(|InvalidDraft(problem)| problem.summary.clone());
+    summary.unwrap_or_else(|| format!("{error:#}"))
 }
 
 pub struct ClusterConfBuilder<'a> {

@@ -7,7 +7,7 @@ use ha_conf::draft::Element;
 use ha_conf::rm::{is_default, is_property};
 use roxmltree::{Document, Node as Xml, ParsingOptions};
 
-use super::builder::{ClusterBasics, ClusterConfBuilder, ITEMS_MAX, Member, primitive};
+use super::builder::{ClusterBasics, ClusterConfBuilder, ITEMS_MAX, Member, error_summary, primitive};
 use super::stonith::{self, Pairs};
 use crate::input::InputFile;
 use crate::plan::ImportPlan;
@@ -310,11 +310,7 @@ impl<'a> CibReader<'a, '_> {
                 Err(why) if CRITICAL_META_ATTRIBUTES.contains(&name.as_str()) => {
                     self.miss(node, &format!("{why:#}"));
                 }
-                Err(why) => self.builder.plan.lost(format!(
-                    "{}: {}",
-                    id(node),
-                    format!("{why:#}").split("; it has ").next().unwrap_or_default()
-                )),
+                Err(why) => self.builder.plan.lost(format!("{}: {}", id(node), error_summary(&why))),
             }
         }
         Some(element)

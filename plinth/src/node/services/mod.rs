@@ -9,8 +9,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::{ControlRequest, Failure, FailureKind};
+use control::{ControlRequest, Failure};
 use ha_agents::{Agents, BuiltInAgent};
+use ha_engine::operations::NOT_JOINED;
 use ha_locks::ClusterError;
 use ha_manager::api;
 use ha_runner::{ConfChangeCheck, Runner, RunnerCell, operations};
@@ -84,7 +85,7 @@ impl Subsystem for Services {
     }
 
     fn answer(&self, context: &Arc<NodeContext>, request: &mut ControlRequest<'_>) -> Result<Value, Failure> {
-        let out = || Failure::new(FailureKind::new(ha_node::api::NOT_JOINED), ClusterError::NotJoined);
+        let out = || Failure::new(NOT_JOINED, ClusterError::NotJoined);
         let runner = runner(context)
             .filter(|_| super::cluster::seat(context) != super::cluster::MembershipStatus::Out)
             .ok_or_else(out)?;

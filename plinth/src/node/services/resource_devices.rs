@@ -38,7 +38,7 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
             let devices = parameter(call, &["device"]).map(|device| aliases(context, device));
             devices.into_iter().flatten().chain(directory.map(str::to_owned)).collect()
         }
-        "ocf:plinth:iSCSILogicalUnit" => {
+        ha_target::agents::LUN_AGENT => {
             let resolved = crate::node::ha_target::with_device(context, call).ok();
             parameter(resolved.as_ref().unwrap_or(call), &["path"])
                 .map(|path| aliases(context, path))
@@ -50,7 +50,7 @@ fn device_names(context: &NodeContext, call: &AgentCall) -> Vec<String> {
                 parameter(call, &["vgname", "vg_name"]).map(|group| format!("/dev/{group}/{volume}")),
             )
         }
-        "ocf:plinth:drbd" | "ocf:linbit:drbd" | "drbd" => {
+        agent if replicator_daemon::services::AGENTS.contains(&agent) => {
             let name = parameter(call, &["drbd_resource", "resource"]);
             let own =
                 replicas(context).into_iter().flatten().filter(|replica| Some(replica.name.as_str()) == name);

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use attach::api::{Attach, AttachRequest, Detach, DetachRequest};
 use control::CallError;
 use replicator_conf::request::ReplicatorRequest;
 use replicator_engine::PersistedConfig;
 use replicator_engine::api::ResourceStatus;
 use replicator_wire::{DiskState, Role};
-use serde_json::{Value, json};
 use tool::ocf::{self, OcfCode, OcfError, generic};
 use tool::{LONG_REQUEST_TIMEOUT, Terminal};
 
@@ -324,25 +324,22 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Attaches a device as a kernel block device, and links its configured name to it.
     fn attach(&mut self, device: &str) -> Result<(), OcfError> {
-        let made: Value = self
-            .t
-            .ask(
-                "attach",
-                &json!({ "name": device, "backend": null, "read_only": false }),
-                LONG_REQUEST_TIMEOUT,
-            )
-            .map_err(|e| generic(format!("{device}: {e}; attach_devices=false leaves that out")))?;
-        let path = made["path"].as_str().unwrap_or_default();
+        let made = tool::request::<Attach>(
+            &self.t.root,
+            &AttachRequest { name: device.to_owned(), ..AttachRequest::default() },
+            LONG_REQUEST_TIMEOUT,
+        )
+        .map_err(|e| generic(format!("{device}: {e}; attach_devices=false leaves that out")))?;
         let link = self.t.root.join(device);
-        link_to(&link, Path::new(path)).map_err(|e| generic(format!("{}: {e}", link.display())))
+        link_to(&link, &made.path).map_err(|e| generic(format!("{}: {e}", link.display())))
     }
 
     /// Detaches the kernel block devices. Devices that are in use are reported and stay attached.
     fn detach_block_devices(&mut self) {
         for device in self.devices.clone() {
-            let gone = self.t.ask::<Value>(
-                "detach",
-                &json!({ "name": device, "force": false }),
+            let gone = tool::request::<Detach>(
+                &self.t.root,
+                &DetachRequest { name: device.clone(), force: false },
                 LONG_REQUEST_TIMEOUT,
             );
             let link = self.t.root.join(&device);

@@ -83,7 +83,13 @@ impl ControlHandler for MockDaemon {
             api::op::Events::NAME => json!(EventBatch::default()),
             "attach" | "detach" => {
                 node.attached = op == "attach";
-                json!({ "path": "/dev/loop9" })
+                json!(attach::Attachment {
+                    name: "/dev/drbd0".into(),
+                    path: "/dev/loop9".into(),
+                    backend: attach::Backend::Fuse,
+                    read_only: false,
+                    waiting: false
+                })
             }
             _ => panic!("{op}"),
         })

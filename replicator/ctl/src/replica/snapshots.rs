@@ -1,8 +1,10 @@
 //! `plinth replica kept`: divergence snapshots, which retain data that was discarded after a split brain.
 
+use attach::api::{Attach, AttachRequest};
 use clap::Subcommand;
+use control::{ControlClient, Operation};
 use replicator_engine::api::{DivergenceSnapshot, DivergenceSnapshots, DropSnapshotRequest, op};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, size, time};
 
 #[derive(Debug, Subcommand)]
@@ -64,8 +66,9 @@ fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         }
         .into());
     }
-    let body = json!({ "name": version.device, "backend": null, "read_only": true });
-    let made: Value = t.ask("attach", &body, LONG_REQUEST_TIMEOUT)?;
+    let body = AttachRequest { name: version.device.clone(), backend: None, read_only: true };
+    // Pass the reply through, because the daemon may be another release with other fields.
+    let made: Value = ControlClient::connect(&t.root)?.call(Attach::NAME, &body, LONG_REQUEST_TIMEOUT)?;
     if json {
         return Ok(t.json(&made)?);
     }

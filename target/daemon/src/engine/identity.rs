@@ -22,7 +22,7 @@ use block::{IoError, IoErrorKind, Registry};
 use scsi::LogicalUnit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use state::Stored;
+use state::{Stored, UpgradeError};
 
 use super::convert;
 use super::shared::{BackedUnit, EngineShared};
@@ -47,7 +47,7 @@ impl Stored for PersistedLunState {
     const VERSION: u32 = 1;
 
     /// In the unversioned format, the LUN's state was the whole file.
-    fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, String> {
+    fn next(_: u32, fields: Map<String, Value>) -> Result<Map<String, Value>, UpgradeError> {
         Ok(Map::from_iter([("medium".to_owned(), Value::Null), ("unit".to_owned(), Value::Object(fields))]))
     }
 }

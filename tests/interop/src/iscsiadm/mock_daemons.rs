@@ -99,9 +99,10 @@ impl ControlHandler for MockDaemons {
     ) -> Result<Value, Failure> {
         match op {
             "iscsi.sessions" => Ok(json!([])),
-            "iscsi.discover" if body["port"] != self.port => {
-                Err(Failure::new(FailureKind::new("transport"), format!("{}: connection refused", body["host"])))
-            }
+            "iscsi.discover" if body["port"] != self.port => Err(Failure::new(
+                FailureKind::new("transport"),
+                format!("{}: connection refused", body["host"]),
+            )),
             "iscsi.discover" => Ok(TARGETS
                 .map(|t| json!({ "target": t, "host": "127.0.0.1", "port": self.port, "group": 1 }))
                 .into_iter()

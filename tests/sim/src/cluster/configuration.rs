@@ -151,7 +151,12 @@ impl ClusterSim {
     /// Checks the result given to a proposer: either all members of its view have the text, or no node ever will.
     pub(super) fn answered(&mut self, id: NodeId, ticket: u64, result: &Result<ConfChange, ConfRejection>) {
         let incarnation = self.machines[&id].incarnation;
-        let kind = result.as_ref().map_or_else(|e| e.kind().len() as u64, |change| change.to << 8);
+        let kind = match result {
+            Ok(change) => change.to << 8,
+            Err(ConfRejection::Busy(_)) => 1,
+            Err(ConfRejection::Text(_)) => 2,
+            Err(ConfRejection::Refused(_) | ConfRejection::Unclear(_)) => 3,
+        };
         self.note("answer", &[u64::from(id.0), ticket, kind]);
         let asked =
             self.texts.asked.get(&(id, incarnation)).and_then(|all| all.get(ticket as usize - 1)).cloned();

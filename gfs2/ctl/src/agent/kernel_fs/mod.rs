@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use attach::api::{Attach, AttachRequest, ListAttachments};
 use gfs2_fs::api::DeviceNumber;
 use tool::Terminal;
 use tool::ocf::{OcfCode, OcfError, generic};
@@ -93,13 +94,10 @@ fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, OcfError> {
         return Ok(PathBuf::from(&p.device));
     }
     let absent = |why: String| OcfError(OcfCode::Installed, format!("there is no {}: {why}", p.device));
-    let attached: serde_json::Value = t
-        .ask("attach", &serde_json::json!({ "name": p.device }), tool::LONG_REQUEST_TIMEOUT)
+    let request = AttachRequest { name: p.device.clone(), ..AttachRequest::default() };
+    let attached = tool::request::<Attach>(&t.root, &request, tool::LONG_REQUEST_TIMEOUT)
         .map_err(|e| absent(e.to_string()))?;
-    attached["path"]
-        .as_str()
-        .map(PathBuf::from)
-        .ok_or_else(|| absent("the daemon names no block device".into()))
+    Ok(attached.path)
 }
 
 pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
@@ -169,10 +167,10 @@ fn check_attachment(place: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Res
         return Ok(());
     }
     // Without a daemon, requests to its devices wait for the next one, and so would the read below.
-    let Ok(attached) = tool::view::<Vec<serde_json::Value>>(&t.root, "attachments") else { return Ok(()) };
+    let Ok(attached) = tool::query::<ListAttachments>(&t.root) else { return Ok(()) };
     let is_device_or_partition =
         |path: &str| source.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('p'));
-    if attached.iter().filter_map(|one| one["path"].as_str()).any(is_device_or_partition) {
+    if attached.iter().filter_map(|one| one.path.to_str()).any(is_device_or_partition) {
         return Ok(());
     }
     // The device may also be another program's loop or NBD device, which is readable. A forced detach may have removed the device

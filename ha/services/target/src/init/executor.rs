@@ -10,6 +10,7 @@ use base::Root;
 use base::root::ROOT_VARIABLE;
 use control::CallError;
 use ha_manager::api::{self, ServiceState};
+use ha_runner::operations::GetStatus;
 use serde::{Deserialize, Serialize};
 use service::program::{run_while, scratch};
 use tool::Terminal;
@@ -252,8 +253,7 @@ fn accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotRead
 }
 
 fn runs(root: &Root, daemon: &dyn DaemonQueries, service: &str) -> Result<(), NotReady> {
-    let status: api::ManagerStatus =
-        tool::ask(root, api::op::STATUS, &serde_json::json!({}), tool::SHORT_REQUEST_TIMEOUT)?;
+    let status: api::ManagerStatus = tool::request::<GetStatus>(root, &(), tool::SHORT_REQUEST_TIMEOUT)?;
     let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
     let own = status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
     let not_running = || anyhow!("{service} does not run: `plinth service explain {service}` says why");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use base::Root;
 use ha_conf::rm::Role;
-use ha_manager::api::{ManagerStatus, op};
+use ha_manager::api::ManagerStatus;
 use interop::target::tail;
 use testkit::command::TestCommand;
 use testkit::wait::until;
@@ -78,7 +78,7 @@ impl<'a> AgentCluster<'a> {
 
     pub fn status(&self) -> Result<ManagerStatus> {
         let mut daemon = control::ControlClient::connect(&Root::new(self.on(1).node.root()))?;
-        Ok(daemon.call(op::STATUS, &serde_json::json!({}), WAIT_TIMEOUT)?)
+        Ok(daemon.call("services.status", &serde_json::json!({}), WAIT_TIMEOUT)?)
     }
 
     fn logs(&self) -> String {

@@ -1,7 +1,7 @@
 //! Tests of administrative commands and configuration changes.
 
 use anyhow::{Result, ensure};
-use ha_manager::api::{PreviewRequest, op};
+use ha_manager::api::PreviewRequest;
 
 use super::fixture::{ServiceFixture, domains, prefers, primitive, service};
 use crate::cluster::ClusterEnv;
@@ -119,8 +119,11 @@ fn interleaving(site: &ServiceFixture) -> Result<()> {
     site.news()?;
     let warned = site.cluster.member(1).run(&format!("rg_test test {}", site.draft(&clones(0, 0))?))?;
     has(&warned.stderr, &["upper restarts on all nodes", "interleave=\"1\""])?;
-    let steps: Vec<Vec<String>> =
-        site.ask(2, op::PREVIEW, &PreviewRequest { text: Some(site.text(&clones(0, 0))), wish: None })?;
+    let steps: Vec<Vec<String>> = site.ask(
+        2,
+        "services.preview",
+        &PreviewRequest { text: Some(site.text(&clones(0, 0))), wish: None },
+    )?;
     let foreseen = steps
         .concat()
         .iter()

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use base::Root;
 use control::ControlClient;
-use ha_manager::api::{ManagerStatus, NodeState, WaitRequest, op};
+use ha_manager::api::{ManagerStatus, NodeState, WaitRequest};
 use interop::target::tail;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -162,7 +162,7 @@ impl<'a> ServiceFixture<'a> {
     pub fn rests(&self, at: u8) -> Result<ManagerStatus> {
         let wait =
             WaitRequest { config_version: self.version.get(), limit_ms: WAIT_TIMEOUT.as_millis() as u64 };
-        let status: ManagerStatus = self.ask(at, op::WAIT, &wait)?;
+        let status: ManagerStatus = self.ask(at, "services.wait", &wait)?;
         ensure!(status.settled, "web{at} does not come to rest: {}", self.told(at, &status));
         Ok(status)
     }
@@ -172,7 +172,7 @@ impl<'a> ServiceFixture<'a> {
         let mut last = ManagerStatus::default();
         let found = until(WAIT_TIMEOUT, what, || {
             // A daemon that has just started has not joined the cluster yet.
-            let Ok(status) = self.ask(at, op::STATUS, &serde_json::json!({})) else { return Ok(None) };
+            let Ok(status) = self.ask(at, "services.status", &serde_json::json!({})) else { return Ok(None) };
             last = status;
             Ok(is_so(&last).then_some(()))
         });
