@@ -52,9 +52,9 @@ impl SourceLocation {
     }
 
     pub fn error(&self, message: impl Display) -> Error {
-        let place =
+        let location =
             if self.line == 0 { self.file.to_string() } else { format!("{}:{}", self.short(), self.column) };
-        Error { place, message: shown(&message.to_string()).into_owned() }
+        Error { place: location, message: shown(&message.to_string()).into_owned() }
     }
 }
 
@@ -66,11 +66,11 @@ pub(crate) struct Notices {
 
 impl Notices {
     /// Records a notice. A repeated notice is reported only at its first location.
-    pub fn say(&mut self, place: &SourceLocation, text: impl Into<String>) {
+    pub fn say(&mut self, location: &SourceLocation, text: impl Into<String>) {
         let text = text.into();
         if self.lines.len() <= NOTICES_MAX && self.said.insert(text.clone()) {
-            let text = if self.lines.len() == NOTICES_MAX { "further notices are left out" } else { &text };
-            self.lines.push(format!("{}: {}", place.short(), shown(text)));
+            let text = if self.lines.len() == NOTICES_MAX { "further notices are omitted" } else { &text };
+            self.lines.push(format!("{}: {}", location.short(), shown(text)));
         }
     }
 
@@ -79,15 +79,15 @@ impl Notices {
         if files.is_non_root_writable(path) {
             self.say(
                 &SourceLocation::whole(path).at(1, 1),
-                format!("others than root may write {path}, and so run programs as root"),
+                format!("{path} is writable by non-root users, who can use it to run programs as root"),
             );
         }
     }
 
     /// Reports a keyword that has no effect. Only the first keyword for each reason is reported.
-    pub fn warn_no_effect(&mut self, place: &SourceLocation, word: &str, why: &str) {
-        if self.said.insert(why.into()) {
-            self.say(place, format!("{word} has no effect: {why}"));
+    pub fn warn_no_effect(&mut self, location: &SourceLocation, word: &str, reason: &str) {
+        if self.said.insert(reason.into()) {
+            self.say(location, format!("{word} has no effect: {reason}"));
         }
     }
 }

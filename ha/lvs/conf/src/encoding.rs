@@ -26,25 +26,25 @@ pub(crate) fn read(path: &str, files: &mut dyn HostAccess) -> std::result::Resul
 }
 
 /// Rejects characters that cannot be intended. `line` must not include its comment.
-pub(crate) fn check(line: &str, place: &SourceLocation) -> Result {
+pub(crate) fn check(line: &str, location: &SourceLocation) -> Result {
     if line.len() > LINE_BYTES_MAX {
-        return Err(place.error(format!("the line has more than {LINE_BYTES_MAX} bytes")));
+        return Err(location.error(format!("line is longer than {LINE_BYTES_MAX} bytes")));
     }
     let mut is_quoted = false;
     for (at, c) in line.char_indices() {
         is_quoted ^= c == '"';
-        let why = match c {
-            '\u{fffd}' => "this is not UTF-8: save the file in that encoding".into(),
+        let reason = match c {
+            '\u{fffd}' => "invalid UTF-8; save the file as UTF-8".into(),
             '“' | '”' | '„' | '‘' | '’' if !is_quoted => {
-                format!("{c} is a typographic quote: write \"")
+                format!("typographic quote {c}; use \" instead")
             }
             '\t' | '\x0c' => continue,
             c if base::text::is_nonprinting(c) || c == '\u{200b}' => {
-                format!("an invisible character, U+{:04X}: delete it", u32::from(c))
+                format!("invisible character U+{:04X}; delete it", u32::from(c))
             }
             _ => continue,
         };
-        return Err(place.after(&line[..at]).error(why));
+        return Err(location.after(&line[..at]).error(reason));
     }
     Ok(())
 }

@@ -7,11 +7,11 @@ const MATCHES_MAX: usize = 4096;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum GlobError {
-    #[error("its braces stand for more than {ALTERNATIVES_MAX} names")]
+    #[error("braces expand to more than {ALTERNATIVES_MAX} names")]
     TooManyAlternatives,
-    #[error("it finds more than {MATCHES_MAX} files")]
+    #[error("pattern matches more than {MATCHES_MAX} files")]
     TooManyMatches,
-    #[error("its brackets are no set of characters")]
+    #[error("invalid character set in brackets")]
     InvalidSet,
     #[error("{directory}: {error}")]
     List { directory: String, error: FileError },

@@ -15,10 +15,10 @@ pub enum FileError {
     #[error("{0}")]
     System(String),
     /// The file is larger than [`FILE_BYTES_MAX`].
-    #[error("it has more than {} MiB", FILE_BYTES_MAX >> 20)]
+    #[error("file is larger than {} MiB", FILE_BYTES_MAX >> 20)]
     TooLarge,
     /// The directory has more than this number of entries.
-    #[error("it has more than {0} names")]
+    #[error("directory has more than {0} entries")]
     TooManyEntries(usize),
 }
 
@@ -27,7 +27,7 @@ pub trait HostAccess {
     /// Reads a file, or returns `None` if it does not exist. Reading may stop one byte past [`FILE_BYTES_MAX`].
     fn read(&mut self, path: &str) -> Result<Option<Vec<u8>>, FileError>;
     /// Lists a directory's entries, each with whether it is a directory. The list is empty if the directory does not exist.
-    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, FileError>;
+    fn list(&mut self, directory: &str) -> Result<Vec<(String, bool)>, FileError>;
     /// Returns this host's name.
     fn hostname(&mut self) -> String;
     /// Resolves a host name to its addresses.
@@ -77,9 +77,9 @@ impl HostAccess for InMemoryHost {
         Ok(self.files.get(path).cloned())
     }
 
-    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, FileError> {
-        let folder = format!("{}/", folder.trim_end_matches('/'));
-        let inside = self.files.keys().filter_map(|path| path.strip_prefix(&folder));
+    fn list(&mut self, directory: &str) -> Result<Vec<(String, bool)>, FileError> {
+        let directory = format!("{}/", directory.trim_end_matches('/'));
+        let inside = self.files.keys().filter_map(|path| path.strip_prefix(&directory));
         let names = inside
             .map(|rest| rest.split_once('/').map_or((rest.into(), false), |(name, _)| (name.into(), true)));
         Ok(names.collect::<BTreeSet<_>>().into_iter().collect())
@@ -112,7 +112,7 @@ impl HostAccess for InMemoryHost {
     fn unfit(&mut self, script: &Script) -> Option<ScriptProblem> {
         match &script.user {
             Some(name) if !self.has_user(name) => {
-                Some(ScriptProblem::Refused(format!("there is no user {name}")))
+                Some(ScriptProblem::Refused(format!("user {name} does not exist")))
             }
             _ => script
                 .words

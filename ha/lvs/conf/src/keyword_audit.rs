@@ -23,27 +23,27 @@ pub(crate) struct AuditContext {
 }
 
 fn parse(context: &AuditContext, statement: &str) -> Result<DesiredConfig, Error> {
-    let mut machine = InMemoryHost::default();
+    let mut host = InMemoryHost::default();
     let text = context.text.replace(';', "\n").replace("@@", statement);
-    machine.files.insert(context.path.into(), text.into());
-    machine.files.insert("/pem".into(), b"CERTIFICATE-----\nPRIVATE KEY-----".into());
-    machine.files.insert("/certificate".into(), b"CERTIFICATE-----".into());
-    crate::read(context.path, &mut machine)
+    host.files.insert(context.path.into(), text.into());
+    host.files.insert("/pem".into(), b"CERTIFICATE-----\nPRIVATE KEY-----".into());
+    host.files.insert("/certificate".into(), b"CERTIFICATE-----".into());
+    crate::read(context.path, &mut host)
 }
 
 fn is_accounted_for(context: &AuditContext, word: &str) -> bool {
-    let meaning = |wanted: DesiredConfig| DesiredConfig { notices: Vec::new(), ..wanted };
+    let meaning = |config: DesiredConfig| DesiredConfig { notices: Vec::new(), ..config };
     let mut first = parse(context, "").ok().map(meaning);
     let separator = if context.path.ends_with(".cf") { "=" } else { " " };
     TRIAL_VALUES.split('|').any(|value| match parse(context, &format!("{word}{separator}{value}")) {
-        Ok(wanted)
-            if wanted.notices.iter().any(|notice| notice.contains(&format!("{word} has no effect"))) =>
+        Ok(config)
+            if config.notices.iter().any(|notice| notice.contains(&format!("{word} has no effect"))) =>
         {
             true
         }
-        Ok(wanted) => {
-            let wanted = meaning(wanted);
-            *first.get_or_insert_with(|| wanted.clone()) != wanted
+        Ok(config) => {
+            let config = meaning(config);
+            *first.get_or_insert_with(|| config.clone()) != config
         }
         Err(error) => error.message.starts_with(&format!("{word} is not supported")),
     })
@@ -51,12 +51,12 @@ fn is_accounted_for(context: &AuditContext, word: &str) -> bool {
 
 #[test]
 fn every_keyword_is_read_reported_rejected_or_documented() {
-    let harmless =
+    let documented =
         MANUAL.split("\n## ").find(|section| section.starts_with("Keywords without effect")).unwrap();
     let mut ignored = Vec::new();
     for contexts in crate::keepalived::contexts().into_iter().chain([crate::ldirectord::contexts()]) {
         for word in contexts[0].words.iter().filter(|word| !VALIDATION_ONLY_KEYWORDS.contains(word)) {
-            if !harmless.contains(&format!("`{word}`"))
+            if !documented.contains(&format!("`{word}`"))
                 && !contexts.iter().any(|context| is_accounted_for(context, word))
             {
                 ignored.push(format!(

@@ -23,16 +23,16 @@ pub use host_access::{FILE_BYTES_MAX, FileError, HostAccess, InMemoryHost, Scrip
 
 /// Parses a file and its includes. The format is ldirectord's if the name ends in `.cf`, and keepalived's otherwise.
 pub fn read(path: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig, Error> {
-    let whole = diagnostics::SourceLocation::whole(path);
-    let text = encoding::read(path, files).map_err(|why| whole.error(why))?;
-    let text = text.ok_or_else(|| whole.error("there is no such file"))?;
-    let is_ldirectords = |line: &str| {
+    let location = diagnostics::SourceLocation::whole(path);
+    let text = encoding::read(path, files).map_err(|error| location.error(error))?;
+    let text = text.ok_or_else(|| location.error("no such file"))?;
+    let is_ldirectord_line = |line: &str| {
         line.split_once('=').is_some_and(|(key, _)| matches!(key.trim_end(), "virtual" | "virtual6"))
     };
     if path.to_ascii_lowercase().ends_with(".cf") {
         ldirectord::read(path, &text, files)
-    } else if text.lines().any(is_ldirectords) {
-        Err(whole.error("this is a file of ldirectord: its name must end in .cf"))
+    } else if text.lines().any(is_ldirectord_line) {
+        Err(location.error("this is an ldirectord file, so its name must end in .cf"))
     } else {
         keepalived::read(path, &text, files)
     }

@@ -8,11 +8,11 @@ const END_ANCHOR: &str = r"(?:\n?\z)";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RegexError {
-    #[error("the regular expression cannot be used ({0}): write it otherwise, or check with a script")]
+    #[error("unsupported regular expression ({0}); rewrite it, or use a script for the check")]
     Unsupported(regex_lite::Error),
     #[error("the regular expression ends in a backslash")]
     TrailingBackslash,
-    #[error("the regular expression has a [ without its ]")]
+    #[error("the regular expression has an unclosed [")]
     UnclosedSet,
 }
 

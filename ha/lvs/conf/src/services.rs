@@ -27,67 +27,72 @@ pub(crate) struct ServiceCollector {
 impl ServiceCollector {
     pub fn add(
         &mut self,
-        mut wanted: DesiredService,
-        place: &SourceLocation,
+        mut desired: DesiredService,
+        location: &SourceLocation,
         notices: &mut Notices,
     ) -> Result {
-        let service = &mut wanted.service;
+        let service = &mut desired.service;
         let key = service.key;
-        if let Some(first) = self.places.insert(key, place.short()) {
-            return Err(place.error(format!("{key} is defined at {first} already")));
+        if let Some(first) = self.places.insert(key, location.short()) {
+            return Err(location.error(format!("{key} is already defined at {first}")));
         }
-        self.servers += wanted.servers.len();
-        self.checks += wanted.servers.iter().map(|server| server.checks.len()).sum::<usize>();
-        for (has, room, what) in [
+        self.servers += desired.servers.len();
+        self.checks += desired.servers.iter().map(|server| server.checks.len()).sum::<usize>();
+        for (count, limit, what) in [
             (self.places.len(), SERVICES_MAX, "services"),
             (
-                wanted.servers.len() + usize::from(wanted.sorry.is_some()),
+                desired.servers.len() + usize::from(desired.sorry.is_some()),
                 SERVERS_MAX,
-                "real servers of a service",
+                "real servers in one service",
             ),
             (self.servers, ALL_SERVERS_MAX, "real servers"),
             (self.checks, ALL_CHECKS_MAX, "checks"),
-            (service.local_addresses.len(), LOCAL_ADDRESSES_MAX, "local addresses of a service"),
+            (service.local_addresses.len(), LOCAL_ADDRESSES_MAX, "local addresses in one service"),
         ] {
-            if has > room {
-                return Err(place.error(format!("there is room for {room} {what}")));
+            if count > limit {
+                return Err(location.error(format!("too many {what} (the limit is {limit})")));
             }
         }
         if let Some(ip) = service.local_addresses.iter().find(|ip| Family::of(**ip) != key.family()) {
-            return Err(place.error(format!("the local address {ip} is not of the family of {key}")));
+            return Err(
+                location.error(format!("local address {ip} is not in the same address family as {key}"))
+            );
         }
         if service.one_packet && matches!(key, ServiceKey::Port { protocol: Protocol::Tcp, .. }) {
-            notices.warn_no_effect(place, "ops", "only UDP is scheduled packet by packet");
+            notices.warn_no_effect(location, "ops", "one-packet scheduling applies only to UDP");
             service.one_packet = false;
         }
-        report_inapplicable(&wanted, place, notices);
-        self.all.push(wanted);
+        report_inapplicable(&desired, location, notices);
+        self.all.push(desired);
         Ok(())
     }
 }
 
 /// Reports settings that have no effect in combination with the rest of the service.
-fn report_inapplicable(wanted: &DesiredService, place: &SourceLocation, notices: &mut Notices) {
+fn report_inapplicable(desired: &DesiredService, location: &SourceLocation, notices: &mut Notices) {
     use Scheduler::{Mh, Nq, Sed, Sh, Wlc, Wrr};
-    let service = &wanted.service;
+    let service = &desired.service;
     if let ServiceKey::Port { address, .. } = service.key
         && (address.ip().is_unspecified() || address.ip().is_multicast())
     {
         notices.say(
-            place,
-            format!("{} matches no packet: write the virtual address, or use a firewall mark", service.key),
+            location,
+            format!(
+                "{} matches no packets; specify the virtual address, or use a firewall mark",
+                service.key
+            ),
         );
     }
     if (service.flags.fallback || service.flags.port) && !matches!(service.scheduler, Sh | Mh) {
-        notices.warn_no_effect(place, "a scheduler flag", "fallback and port apply only to sh and mh");
+        notices.warn_no_effect(location, "a scheduler flag", "fallback and port apply only to sh and mh");
     }
-    if wanted.slow_start_ms > 0 && !matches!(service.scheduler, Wrr | Wlc | Sed | Nq) {
-        notices.warn_no_effect(place, "slow_start", "it applies only to wrr, wlc, sed and nq");
+    if desired.slow_start_ms > 0 && !matches!(service.scheduler, Wrr | Wlc | Sed | Nq) {
+        notices.warn_no_effect(location, "slow_start", "it applies only to wrr, wlc, sed and nq");
     }
-    let mut servers = wanted.servers.iter().map(|one| &one.server).chain(&wanted.sorry);
+    let mut servers = desired.servers.iter().map(|one| &one.server).chain(&desired.sorry);
     if !service.local_addresses.is_empty() && !servers.any(|server| server.forward == ForwardMethod::FullNat)
     {
-        notices.warn_no_effect(place, "local_address", "no real server of the service uses full NAT");
+        notices.warn_no_effect(location, "local_address", "no real server of the service uses full NAT");
     }
 }
 
@@ -95,12 +100,12 @@ pub(crate) fn persistence(
     key: ServiceKey,
     timeout_s: u32,
     mask: Option<IpAddr>,
-    place: &SourceLocation,
+    location: &SourceLocation,
 ) -> Result<Persistence> {
     match mask.unwrap_or(key.family().mask(128)) {
         mask if Family::of(mask) == key.family() => Ok(Persistence { timeout_s, mask }),
-        _ => Err(place
-            .error("the mask of persistence is like 255.255.255.0 in IPv4, and a length like 64 in IPv6")),
+        _ => Err(location
+            .error("the persistence mask must be a netmask such as 255.255.255.0 for IPv4, or a prefix length such as 64 for IPv6")),
     }
 }
 
@@ -108,29 +113,28 @@ pub(crate) fn persistence(
 pub(crate) fn fit(
     server: &mut Server,
     key: ServiceKey,
-    place: &SourceLocation,
+    location: &SourceLocation,
     notices: &mut Notices,
 ) -> Result {
     let address = server.address;
     if Family::of(address.ip()) != key.family() && !matches!(server.forward, ForwardMethod::Tunnel(_)) {
-        return Err(
-            place.error(format!("{} is not of the family of {key}: only a tunnel leads there", address.ip()))
-        );
+        return Err(location.error(format!(
+            "{} is not in the same address family as {key}, so only a tunnel can reach it",
+            address.ip()
+        )));
     }
     if address.ip().is_unspecified() || address.ip().is_multicast() {
-        return Err(place.error(format!("{} is not the address of a server", address.ip())));
+        return Err(location.error(format!("{} is not a valid real server address", address.ip())));
     }
     if server.lower > server.upper {
-        return Err(place.error(format!(
-            "the lower threshold {} is above the upper one, {}",
-            server.lower, server.upper
-        )));
+        return Err(location
+            .error(format!("lower threshold {} exceeds upper threshold {}", server.lower, server.upper)));
     }
     if matches!(key, ServiceKey::Port { .. }) && (address.port() == 0 || !server.forward.translates()) {
         if ![0, key.port()].contains(&address.port()) {
             notices.say(
-                place,
-                format!("packets keep port {} on their way to {address}: only NAT changes it", key.port()),
+                location,
+                format!("packets forwarded to {address} keep port {}: only NAT changes the port", key.port()),
             );
         }
         server.address = SocketAddr::new(address.ip(), key.port());
@@ -139,13 +143,15 @@ pub(crate) fn fit(
 }
 
 /// Rejects a server that the service already has.
-pub(crate) fn is_new(wanted: &DesiredService, server: &Server, place: &SourceLocation) -> Result {
-    if wanted.servers.len() >= SERVERS_MAX {
-        return Err(place.error(format!("there is room for {SERVERS_MAX} real servers of a service")));
-    }
-    if wanted.servers.iter().any(|other| other.server.address == server.address) {
+pub(crate) fn is_new(desired: &DesiredService, server: &Server, location: &SourceLocation) -> Result {
+    if desired.servers.len() >= SERVERS_MAX {
         return Err(
-            place.error(format!("{} has the real server {} already", wanted.service.key, server.address))
+            location.error(format!("too many real servers in one service (the limit is {SERVERS_MAX})"))
+        );
+    }
+    if desired.servers.iter().any(|other| other.server.address == server.address) {
+        return Err(
+            location.error(format!("{} already has real server {}", desired.service.key, server.address))
         );
     }
     Ok(())

@@ -31,11 +31,11 @@ pub(crate) fn number<T: FromStr + PartialOrd + Display>(
 }
 
 /// Parses seconds with an optional fraction, and returns milliseconds.
-pub(crate) fn seconds(text: &str, least_ms: u32) -> ValueResult<u32> {
+pub(crate) fn seconds(text: &str, min_ms: u32) -> ValueResult<u32> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     match text.parse::<f64>().map(|seconds| (seconds * 1000.0).round()) {
-        Ok(ms) if is_plain && ms >= least_ms.into() && ms <= f64::from(SECONDS_MAX) * 1000.0 => Ok(ms as u32),
-        _ => Err(ValueError::Seconds { text: text.into(), min: f64::from(least_ms) / 1000.0 }),
+        Ok(ms) if is_plain && ms >= min_ms.into() && ms <= f64::from(SECONDS_MAX) * 1000.0 => Ok(ms as u32),
+        _ => Err(ValueError::Seconds { text: text.into(), min: f64::from(min_ms) / 1000.0 }),
     }
 }
 
@@ -85,13 +85,13 @@ pub(crate) fn network(text: &str) -> ValueResult<(IpAddr, u8)> {
 }
 
 /// Returns all addresses from `first` to `last`.
-pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> ValueResult<Vec<IpAddr>> {
+pub(crate) fn between(first: IpAddr, last: IpAddr, max: usize) -> ValueResult<Vec<IpAddr>> {
     let (from, to) = (as_number(first), as_number(last));
     if first.is_ipv4() != last.is_ipv4() || to < from {
         return Err(ValueError::InvalidRange { first, last });
     }
-    if to - from >= most as u128 {
-        return Err(ValueError::RangeTooLarge { first, last, max: most });
+    if to - from >= max as u128 {
+        return Err(ValueError::RangeTooLarge { first, last, max });
     }
     let address = |n| {
         if first.is_ipv4() { Ipv4Addr::from_bits(n as u32).into() } else { Ipv6Addr::from_bits(n).into() }
@@ -100,17 +100,17 @@ pub(crate) fn between(first: IpAddr, last: IpAddr, most: usize) -> ValueResult<V
 }
 
 /// Parses `10.0.0.1`, `10.0.0.1-9`, `10.0.0.250-10.0.1.9` or `10.0.0.8/29`, and the same forms in IPv6.
-pub(crate) fn range(text: &str, most: usize) -> ValueResult<Vec<IpAddr>> {
+pub(crate) fn range(text: &str, max: usize) -> ValueResult<Vec<IpAddr>> {
     if let Some((first, last)) = text.split_once('-') {
         let head = first.trim_end_matches(|c: char| c.is_ascii_hexdigit());
-        return between(ip(first)?, ip(last).or_else(|_| ip(&format!("{head}{last}")))?, most);
+        return between(ip(first)?, ip(last).or_else(|_| ip(&format!("{head}{last}")))?, max);
     }
     let (first, length) = network(text)?;
     let hosts = u128::MAX.checked_shr(u32::from(128 - (bits(first) - length))).unwrap_or(0);
     match first {
         _ if as_number(first) & hosts != 0 => Err(ValueError::HostBitsSet { address: first, prefix: length }),
-        IpAddr::V4(ip) => between(first, Ipv4Addr::from_bits(ip.to_bits() | hosts as u32).into(), most),
-        IpAddr::V6(ip) => between(first, Ipv6Addr::from_bits(ip.to_bits() | hosts).into(), most),
+        IpAddr::V4(ip) => between(first, Ipv4Addr::from_bits(ip.to_bits() | hosts as u32).into(), max),
+        IpAddr::V6(ip) => between(first, Ipv6Addr::from_bits(ip.to_bits() | hosts).into(), max),
     }
 }
 

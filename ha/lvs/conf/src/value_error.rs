@@ -8,64 +8,64 @@ use crate::value::SECONDS_MAX;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ValueError {
     /// The bounds are text because they can have any integer type.
-    #[error("{} is not a whole number from {min} to {max}", quoted(text))]
+    #[error("invalid value {}: expected an integer from {min} to {max}", quoted(text))]
     Number { text: String, min: String, max: String },
-    #[error("{} is not a number of seconds from {min} to {SECONDS_MAX}", quoted(text))]
+    #[error("invalid duration {}: expected {min} to {SECONDS_MAX} seconds", quoted(text))]
     Seconds { text: String, min: f64 },
-    #[error("{} is none of {}{hint}", quoted(text), choices.join(", "))]
+    #[error("invalid value {}: expected one of {}{hint}", quoted(text), choices.join(", "))]
     Choice { text: String, choices: Vec<String>, hint: String },
     /// The text may be a misspelled keyword instead of a value.
     #[error("{error}{hint}")]
     WithHint { error: Box<ValueError>, hint: String },
-    #[error("its quote is not closed at the end of the line")]
+    #[error("unclosed quote at the end of the line")]
     UnclosedQuote,
 
     #[error("{} is not an IP address", quoted(.0))]
     IpAddress(String),
     #[error("{} is not an IPv4 address", quoted(.0))]
     Ipv4Address(String),
-    #[error("{0} is no multicast group")]
+    #[error("{0} is not a multicast group")]
     NotMulticast(IpAddr),
-    #[error("{first} to {last} is no range: the lower address comes first")]
+    #[error("invalid range {first} to {last}: the lower address must come first")]
     InvalidRange { first: IpAddr, last: IpAddr },
-    #[error("{first} to {last} are more than the {max} addresses that there is room for")]
+    #[error("the range {first} to {last} exceeds the limit of {max} addresses")]
     RangeTooLarge { first: IpAddr, last: IpAddr, max: usize },
-    #[error("{address} is not the first address of a /{prefix}")]
+    #[error("{address} is not the first address of a /{prefix} network")]
     HostBitsSet { address: IpAddr, prefix: u8 },
-    #[error("{} is neither a mask like 255.255.255.0 nor, for IPv6, a length from 1 to 128", quoted(.0))]
+    #[error("invalid mask {}: expected a netmask such as 255.255.255.0 or, for IPv6, a prefix length from 1 to 128", quoted(.0))]
     Netmask(String),
-    #[error("write {} {}, with a space", .0.ip(), .0.port())]
+    #[error("separate the address and the port with a space: {} {}", .0.ip(), .0.port())]
     AttachedPort(SocketAddr),
 
-    #[error("{} is no name of an interface: that has 1 to 15 characters", quoted(.0))]
+    #[error("invalid interface name {}: expected 1 to 15 characters", quoted(.0))]
     InterfaceName(String),
-    #[error("{} is no name of the DNS", quoted(.0))]
+    #[error("invalid DNS name {}", quoted(.0))]
     DomainName(String),
-    #[error("{} is no name of a host", quoted(.0))]
+    #[error("invalid host name {}", quoted(.0))]
     HostName(String),
-    #[error("{} is no iSCSI name", quoted(.0))]
+    #[error("invalid iSCSI name {}", quoted(.0))]
     IscsiName(String),
-    #[error("{} is not an MD5 sum of 32 hexadecimal digits", quoted(.0))]
+    #[error("invalid MD5 digest {}: expected 32 hexadecimal digits", quoted(.0))]
     Md5Digest(String),
 
-    #[error("{}: an IPv6 address stands in brackets", quoted(.0))]
+    #[error("{}: an IPv6 address must be in brackets", quoted(.0))]
     MissingBrackets(String),
-    #[error("no address is known for the host {}", quoted(.0))]
+    #[error("cannot resolve host {}", quoted(.0))]
     UnknownHost(String),
-    #[error("{0} is not of IPv4: IPv6 has virtual6, real6 and fallback6")]
+    #[error("{0} has no IPv4 address; for IPv6, use virtual6, real6 and fallback6")]
     HostNotIpv4(String),
-    #[error("{0} is not of IPv6: IPv4 has virtual, real and fallback")]
+    #[error("{0} has no IPv6 address; for IPv4, use virtual, real and fallback")]
     HostNotIpv6(String),
-    #[error("/etc/services has no port {}: give its number", quoted(.0))]
+    #[error("port {} is not listed in /etc/services; use its number", quoted(.0))]
     UnknownPort(String),
-    #[error("{} is neither HOST:PORT nor a mark above 0", quoted(.0))]
+    #[error("invalid value {}: expected HOST:PORT or a firewall mark above 0", quoted(.0))]
     VirtualService(String),
-    #[error("port 0, which stands for all, needs persistent=")]
+    #[error("port 0 (all ports) requires persistent=")]
     PortZeroNotPersistent,
-    #[error("gate, masq or ipip must follow the address")]
+    #[error("expected gate, masq or ipip after the address")]
     MissingForwardMethod,
-    #[error("{} is neither a weight, nor \"REQUEST\", \"RECEIVE\", nor l:N or u:N", quoted(.0))]
+    #[error("invalid options {}: expected a weight, \"REQUEST\", \"RECEIVE\", l:N or u:N", quoted(.0))]
     RealServerOptions(String),
-    #[error("a check of the DNS needs a request: a name or an address")]
+    #[error("a DNS check requires a request with a name or an address")]
     MissingDnsRequest,
 }

@@ -52,7 +52,7 @@ pub enum ServiceConfigError {
         problem: TableChangeError,
     },
     /// A service is defined twice.
-    #[error("{location}: {key} is at {first_location} already; a service stands once")]
+    #[error("{location}: {key} is already defined at {first_location}; a service can be defined only once")]
     Duplicate {
         /// The location of the second definition.
         location: String,
@@ -63,7 +63,8 @@ pub enum ServiceConfigError {
     },
     /// The files exceed the limit on services or on real servers.
     #[error(
-        "the files have {services} services with {servers} real servers; {SERVICES_MAX} with {ALL_SERVERS_MAX} are the most"
+        "the files define {services} services with {servers} real servers; the limits are {SERVICES_MAX} services and \
+         {ALL_SERVERS_MAX} real servers"
     )]
     TooLarge {
         /// The number of services.
@@ -124,27 +125,27 @@ pub struct Director {
 impl Director {
     /// Creates a director that resumes from the previous director's state. Services from files stay unchanged until
     /// [`Self::set_files`].
-    pub fn new(kept: RetainedState) -> Director {
-        let mut director = Director { held: Some(kept.owned.clone()), ..Director::default() };
-        for &(service, server, is_up) in &kept.verdicts {
+    pub fn new(retained: RetainedState) -> Director {
+        let mut director = Director { held: Some(retained.owned.clone()), ..Director::default() };
+        for &(service, server, is_up) in &retained.verdicts {
             director.memories.entry(service).or_default().recall(server, is_up);
         }
-        director.restore(kept);
+        director.restore(retained);
         director
     }
 
-    /// Rolls the manual changes back to those in `kept`.
-    pub fn restore(&mut self, mut kept: RetainedState) {
-        self.hand = std::mem::take(&mut kept.hand).into_iter().collect();
-        kept.owned.append(&mut self.kept.owned);
-        self.kept = kept;
+    /// Rolls the manual changes back to those in `retained`.
+    pub fn restore(&mut self, mut retained: RetainedState) {
+        self.hand = std::mem::take(&mut retained.hand).into_iter().collect();
+        retained.owned.append(&mut self.kept.owned);
+        self.kept = retained;
     }
 
     /// Like [`Self::restore`], for single services.
     pub fn restore_services(&mut self, records: Vec<ServiceRecord>) {
-        for ServiceRecord { key, hand, is_owned } in records {
+        for ServiceRecord { key, hand: manual, is_owned } in records {
             self.hand.remove(&key);
-            self.hand.extend(hand.map(|hand| (key, hand)));
+            self.hand.extend(manual.map(|manual| (key, manual)));
             self.kept.owned.extend(is_owned.then_some(key));
         }
     }
@@ -163,9 +164,9 @@ impl Director {
         let verdicts = self
             .memories
             .iter()
-            .flat_map(|(key, memory)| memory.verdicts().map(|(server, is_up)| (*key, server, is_up)));
+            .flat_map(|(key, history)| history.verdicts().map(|(server, is_up)| (*key, server, is_up)));
         RetainedState {
-            hand: self.hand.iter().map(|(key, hand)| (*key, hand.clone())).collect(),
+            hand: self.hand.iter().map(|(key, manual)| (*key, manual.clone())).collect(),
             verdicts: verdicts.collect(),
             ..self.kept.clone()
         }
@@ -174,8 +175,8 @@ impl Director {
     /// Replaces the complete set of files. On error, nothing changes.
     pub fn set_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
         self.set_partial_files(files)?;
-        let wanted = &self.wanted;
-        self.hand.retain(|key, hand| hand.over.is_none() || wanted.contains_key(key));
+        let desired = &self.wanted;
+        self.hand.retain(|key, manual| manual.over.is_none() || desired.contains_key(key));
         self.kept.prints.retain(|path, _| files.iter().any(|file| file.path == *path));
         self.held = None;
         Ok(())
@@ -183,25 +184,25 @@ impl Director {
 
     /// Uses the files that could be read at the start. The last daemon's other services stay as they are until [`Self::set_files`].
     pub fn set_partial_files(&mut self, files: &[LoadedConfigFile]) -> Result<(), ServiceConfigError> {
-        let wanted = merged(files)?;
+        let desired = merged(files)?;
         let is_same = |path: &String| {
             files.iter().any(|file| file.path == *path && self.kept.prints.get(path) == Some(&file.print))
         };
-        for (key, hand) in std::mem::take(&mut self.hand) {
-            let file = wanted.get(&key).map(|(path, _)| path);
-            match (&hand.over, file) {
-                (_, None) => drop(self.hand.insert(key, hand)),
-                (_, Some(path)) if is_same(path) && !hand.is_deleted => drop(self.hand.insert(key, hand)),
+        for (key, manual) in std::mem::take(&mut self.hand) {
+            let file = desired.get(&key).map(|(path, _)| path);
+            match (&manual.over, file) {
+                (_, None) => drop(self.hand.insert(key, manual)),
+                (_, Some(path)) if is_same(path) && !manual.is_deleted => drop(self.hand.insert(key, manual)),
                 (_, Some(path)) => {
                     self.effects.push(DirectorEffect::Note(format!(
-                        "{key} is as {path} says, and not as it was set by hand"
+                        "{key} is now configured as in {path}, not as it was set manually"
                     )));
                 }
             }
         }
-        for (key, (_, old)) in self.wanted.iter().filter(|(key, _)| !wanted.contains_key(key)) {
-            if let Some(memory) = self.memories.get_mut(key) {
-                memory.end(old, &mut self.effects);
+        for (key, (_, old)) in self.wanted.iter().filter(|(key, _)| !desired.contains_key(key)) {
+            if let Some(history) = self.memories.get_mut(key) {
+                history.end(old, &mut self.effects);
             }
         }
         let timeouts = files.iter().rev().find_map(|file| file.wanted.timeouts);
@@ -209,7 +210,7 @@ impl Director {
             self.kept.timeouts = None;
         }
         self.kept.prints.extend(files.iter().map(|file| (file.path.clone(), file.print)));
-        (self.wanted, self.file_timeouts) = (wanted, timeouts);
+        (self.wanted, self.file_timeouts) = (desired, timeouts);
         Ok(())
     }
 
@@ -241,8 +242,9 @@ impl Director {
 
     /// The timeouts currently in effect.
     pub fn timeouts(&self) -> Timeouts {
-        let of_file =
-            self.file_timeouts.map_or_else(Timeouts::default, |said| over(said, Timeouts::default()));
+        let of_file = self
+            .file_timeouts
+            .map_or_else(Timeouts::default, |overrides| over(overrides, Timeouts::default()));
         self.kept.timeouts.unwrap_or(of_file)
     }
 
@@ -264,40 +266,40 @@ impl Director {
     /// Called when the daemon stops. Queues the notify scripts of services with `omega`.
     pub fn end(&mut self) {
         for (key, (_, service)) in &self.wanted {
-            if let Some(memory) = self.memories.get_mut(key) {
-                memory.end(service, &mut self.effects);
+            if let Some(history) = self.memories.get_mut(key) {
+                history.end(service, &mut self.effects);
             }
         }
     }
 
     /// Records the plane's current state. When the plane is replaced or closed, call this with an empty list first.
-    pub fn look(&mut self, figures: Vec<ServiceStats>, now: Mono) {
-        if figures.is_empty() {
+    pub fn look(&mut self, stats: Vec<ServiceStats>, now: Mono) {
+        if stats.is_empty() {
             self.actual_timeouts = None;
         }
-        self.actual = figures.into_iter().map(|figures| (figures.service.key, figures)).collect();
+        self.actual = stats.into_iter().map(|stats| (stats.service.key, stats)).collect();
         self.server_count = self.actual.values().map(|actual| actual.servers.len()).sum();
         self.rates.sample(&self.actual, now);
     }
 
     /// Like [`Self::look`], for one service.
-    pub fn look_at(&mut self, key: &ServiceKey, figures: Option<ServiceStats>) {
+    pub fn look_at(&mut self, key: &ServiceKey, stats: Option<ServiceStats>) {
         self.server_count -= self.actual.remove(key).map_or(0, |actual| actual.servers.len());
-        if let Some(figures) = figures {
-            self.server_count += figures.servers.len();
-            self.rates.count(&figures);
-            self.actual.insert(*key, figures);
+        if let Some(stats) = stats {
+            self.server_count += stats.servers.len();
+            self.rates.count(&stats);
+            self.actual.insert(*key, stats);
         }
     }
 }
 
-/// Overrides `old` with the nonzero values in `said`.
-fn over(said: Timeouts, old: Timeouts) -> Timeouts {
-    let pick = |said: u32, old: u32| if said == 0 { old } else { said };
+/// Overrides `old` with the nonzero values in `overrides`.
+fn over(overrides: Timeouts, old: Timeouts) -> Timeouts {
+    let pick = |overrides: u32, old: u32| if overrides == 0 { old } else { overrides };
     Timeouts {
-        tcp: pick(said.tcp, old.tcp),
-        tcp_fin: pick(said.tcp_fin, old.tcp_fin),
-        udp: pick(said.udp, old.udp),
+        tcp: pick(overrides.tcp, old.tcp),
+        tcp_fin: pick(overrides.tcp_fin, old.tcp_fin),
+        udp: pick(overrides.udp, old.udp),
     }
 }
 
@@ -306,14 +308,14 @@ fn merged(
 ) -> Result<BTreeMap<ServiceKey, (String, DesiredService)>, ServiceConfigError> {
     let mut all = BTreeMap::new();
     for file in files {
-        for wanted in &file.wanted.services {
-            let (key, location) = (wanted.service.key, || wanted.place.clone());
-            validate::wanted(wanted).map_err(|problem| ServiceConfigError::Invalid {
+        for desired in &file.wanted.services {
+            let (key, location) = (desired.service.key, || desired.place.clone());
+            validate::wanted(desired).map_err(|problem| ServiceConfigError::Invalid {
                 location: location(),
                 key,
                 problem,
             })?;
-            if let Some((_, other)) = all.insert(key, (file.path.clone(), wanted.clone())) {
+            if let Some((_, other)) = all.insert(key, (file.path.clone(), desired.clone())) {
                 return Err(ServiceConfigError::Duplicate {
                     location: location(),
                     key,

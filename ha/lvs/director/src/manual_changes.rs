@@ -14,8 +14,8 @@ use crate::{Director, DirectorEffect, over, validate};
 /// The longest timeout, as in ip_vs at 1000 ticks per second.
 const TIMEOUT_S_MAX: u32 = i32::MAX as u32 / 1000;
 
-fn failed(fault: PlaneError) -> TableChangeError {
-    TableChangeError::Failed(fault.0)
+fn failed(error: PlaneError) -> TableChangeError {
+    TableChangeError::Failed(error.0)
 }
 
 /// A service as defined by its file and the manual changes together, before health checks are applied.
@@ -33,15 +33,15 @@ impl Director {
     }
 
     pub(crate) fn agreed(&self, key: &ServiceKey) -> Option<MergedService<'_>> {
-        let hand = self.hand.get(key);
-        let file = self.wanted.get(key).map(|(_, wanted)| wanted);
-        if file.is_none() && hand.is_some_and(|hand| hand.over.is_some()) {
+        let manual = self.hand.get(key);
+        let file = self.wanted.get(key).map(|(_, desired)| desired);
+        if file.is_none() && manual.is_some_and(|manual| manual.over.is_some()) {
             return None;
         }
-        let file = file.filter(|_| !hand.is_some_and(|hand| hand.is_deleted));
-        let service = hand.and_then(|hand| hand.service.as_ref()).or(file.map(|file| &file.service))?;
+        let file = file.filter(|_| !manual.is_some_and(|manual| manual.is_deleted));
+        let service = manual.and_then(|manual| manual.service.as_ref()).or(file.map(|file| &file.service))?;
         let mut servers: Vec<Server> = file.iter().flat_map(|f| &f.servers).map(|s| s.server).collect();
-        for (address, server) in hand.iter().flat_map(|hand| &hand.servers) {
+        for (address, server) in manual.iter().flat_map(|manual| &manual.servers) {
             // Skip the search for a service without a file: it may have many servers, and none can appear twice.
             match (file.and_then(|_| servers.iter().position(|s| s.address == *address)), server) {
                 (Some(at), Some(server)) => servers[at] = *server,
@@ -75,11 +75,13 @@ impl Director {
             (TableChange::StopDaemon(role), _) => {
                 self.kept.daemons.remove(role).map(drop).ok_or(TableChangeError::NoEntry)
             }
-            (TableChange::SetTimeouts(said), plane) => {
-                if said.tcp.max(said.tcp_fin).max(said.udp) > TIMEOUT_S_MAX {
-                    return Err(TableChangeError::Invalid(format!("a timeout is {TIMEOUT_S_MAX} s at most")));
+            (TableChange::SetTimeouts(requested), plane) => {
+                if requested.tcp.max(requested.tcp_fin).max(requested.udp) > TIMEOUT_S_MAX {
+                    return Err(TableChangeError::Invalid(format!(
+                        "a timeout cannot exceed {TIMEOUT_S_MAX} s"
+                    )));
                 }
-                let timeouts = over(*said, self.timeouts());
+                let timeouts = over(*requested, self.timeouts());
                 plane.map_or(Ok(()), |plane| plane.set_timeouts(timeouts)).map_err(failed)?;
                 self.kept.timeouts = Some(timeouts);
                 Ok(())
@@ -126,12 +128,12 @@ impl Director {
         self.forget(key);
         match self.wanted.get(key) {
             Some((path, _)) => {
-                let hand =
+                let manual =
                     ManualChanges { over: Some(path.clone()), is_deleted: true, ..ManualChanges::default() };
-                if self.hand.insert(*key, hand.clone()) != Some(hand) {
-                    let words =
-                        format!("{key} of {path} is deleted by hand; `plinth lvs reload` brings it back");
-                    self.effects.push(DirectorEffect::Warning(words));
+                if self.hand.insert(*key, manual.clone()) != Some(manual) {
+                    let message =
+                        format!("{key} from {path} was deleted manually; `plinth lvs reload` restores it");
+                    self.effects.push(DirectorEffect::Warning(message));
                 }
             }
             None => drop(self.hand.remove(key)),
@@ -147,26 +149,26 @@ impl Director {
         now: Mono,
     ) -> Result<(), TableChangeError> {
         let before = self.hand.get(key).cloned();
-        let hand = self.changed(key, change)?;
-        let (was_owned, was_there) = (self.kept.owned.contains(key), self.actual.contains_key(key));
-        self.set_manual_changes(key, hand);
-        let mut done = Ok(());
+        let manual = self.changed(key, change)?;
+        let (was_owned, existed) = (self.kept.owned.contains(key), self.actual.contains_key(key));
+        self.set_manual_changes(key, manual);
+        let mut result = Ok(());
         if let TableChange::DeleteServer(_, address) = change {
-            done = self.remove_server(key, *address, plane);
+            result = self.remove_server(key, *address, plane);
         }
-        let Err(fault) = done.and_then(|()| self.reconcile_service(key, plane, now)) else { return Ok(()) };
+        let Err(error) = result.and_then(|()| self.reconcile_service(key, plane, now)) else { return Ok(()) };
         self.set_manual_changes(key, before);
-        if was_there && !was_owned {
+        if existed && !was_owned {
             self.kept.owned.remove(key);
         }
         // If the rollback fails, the next round reports the fault.
         let _ = self.reconcile_service(key, plane, now);
-        Err(failed(fault))
+        Err(failed(error))
     }
 
-    fn set_manual_changes(&mut self, key: &ServiceKey, hand: Option<ManualChanges>) {
-        match hand {
-            Some(hand) => self.hand.insert(*key, hand),
+    fn set_manual_changes(&mut self, key: &ServiceKey, manual: Option<ManualChanges>) {
+        match manual {
+            Some(manual) => self.hand.insert(*key, manual),
             None => self.hand.remove(key),
         };
     }
@@ -175,14 +177,14 @@ impl Director {
     /// it.
     fn manual_changes_of(&self, key: &ServiceKey) -> ManualChanges {
         let over = self.wanted.get(key).map(|(path, _)| path.clone());
-        let stranger = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
-        match (stranger, self.hand.get(key)) {
-            (Some(figures), _) => ManualChanges {
-                service: Some(figures.service.clone()),
-                servers: figures.servers.iter().rev().map(|s| (s.server.address, Some(s.server))).collect(),
+        let unmanaged = self.actual.get(key).filter(|_| !self.plans.contains_key(key) && over.is_none());
+        match (unmanaged, self.hand.get(key)) {
+            (Some(stats), _) => ManualChanges {
+                service: Some(stats.service.clone()),
+                servers: stats.servers.iter().rev().map(|s| (s.server.address, Some(s.server))).collect(),
                 ..ManualChanges::default()
             },
-            (None, Some(hand)) => hand.clone(),
+            (None, Some(manual)) => manual.clone(),
             (None, None) => ManualChanges { over, ..ManualChanges::default() },
         }
     }
@@ -193,14 +195,14 @@ impl Director {
         key: &ServiceKey,
         change: &TableChange,
     ) -> Result<Option<ManualChanges>, TableChangeError> {
-        let mut hand = self.manual_changes_of(key);
-        let file = self.wanted.get(key).map(|(_, file)| file).filter(|_| !hand.is_deleted);
-        let old = hand.service.clone().or(file.map(|file| file.service.clone()));
+        let mut manual = self.manual_changes_of(key);
+        let file = self.wanted.get(key).map(|(_, file)| file).filter(|_| !manual.is_deleted);
+        let old = manual.service.clone().or(file.map(|file| file.service.clone()));
         let new = match (change, old) {
             (TableChange::AddService(_), Some(_)) => return Err(TableChangeError::Exists),
             (TableChange::AddService(_), None) if self.actual.len() >= SERVICES_MAX => {
                 return Err(TableChangeError::Invalid(format!(
-                    "a director has {SERVICES_MAX} services at most"
+                    "a director can have at most {SERVICES_MAX} services"
                 )));
             }
             (TableChange::AddService(new), None) => new.clone(),
@@ -225,20 +227,20 @@ impl Director {
                 service
             }
             (_, Some(old)) => {
-                self.change_server(key, change, &mut hand, file)?;
+                self.change_server(key, change, &mut manual, file)?;
                 old
             }
         };
         validate::service(&new)?;
-        hand.service = file.is_none_or(|file| file.service != new).then_some(new);
-        Ok((hand.service.is_some() || !hand.servers.is_empty()).then_some(hand))
+        manual.service = file.is_none_or(|file| file.service != new).then_some(new);
+        Ok((manual.service.is_some() || !manual.servers.is_empty()).then_some(manual))
     }
 
     fn change_server(
         &self,
         key: &ServiceKey,
         change: &TableChange,
-        hand: &mut ManualChanges,
+        manual: &mut ManualChanges,
         file: Option<&DesiredService>,
     ) -> Result<(), TableChangeError> {
         let (address, new): (SocketAddr, _) = match change {
@@ -251,13 +253,13 @@ impl Director {
         new.iter().try_for_each(|server| validate::server(key, server))?;
         let of_file =
             file.and_then(|file| file.servers.iter().map(|s| s.server).find(|s| s.address == address));
-        let at = hand.servers.iter().position(|(own, _)| *own == address);
-        let is_there = at.map_or(of_file.is_some(), |at| hand.servers[at].1.is_some());
+        let at = manual.servers.iter().position(|(own, _)| *own == address);
+        let exists = at.map_or(of_file.is_some(), |at| manual.servers[at].1.is_some());
         let is_sorry = file.and_then(|file| file.sorry).is_some_and(|sorry| sorry.address == address);
-        match (matches!(change, TableChange::AddServer(..)), is_there, file) {
+        match (matches!(change, TableChange::AddServer(..)), exists, file) {
             (_, false, Some(file)) if is_sorry => {
                 return Err(TableChangeError::Invalid(format!(
-                    "{address} is the sorry server of {}; change it there",
+                    "{address} is the sorry server defined at {}; change it there",
                     file.place
                 )));
             }
@@ -267,17 +269,17 @@ impl Director {
                 validate::servers(self.actual.get(key).map_or(0, |actual| actual.servers.len()) + 1)?;
                 if self.server_count >= ALL_SERVERS_MAX {
                     return Err(TableChangeError::Invalid(format!(
-                        "a director has {ALL_SERVERS_MAX} real servers at most"
+                        "a director can have at most {ALL_SERVERS_MAX} real servers"
                     )));
                 }
             }
             (false, true, _) => {}
         }
         match at {
-            Some(at) if new == of_file => drop(hand.servers.remove(at)),
-            Some(at) => hand.servers[at].1 = new,
+            Some(at) if new == of_file => drop(manual.servers.remove(at)),
+            Some(at) => manual.servers[at].1 = new,
             None if new == of_file => {}
-            None => hand.servers.push((address, new)),
+            None => manual.servers.push((address, new)),
         }
         Ok(())
     }

@@ -28,31 +28,31 @@ fn growth(now: Counters, before: Counters) -> Counters {
 
 impl RateEstimator {
     /// Adds to the total what a service has counted since it was last seen.
-    pub fn count(&mut self, figures: &ServiceStats) {
-        let before = self.seen.insert(figures.service.key, figures.counters).unwrap_or_default();
-        self.total = self.total.zip(growth(figures.counters, before), u64::saturating_add);
+    pub fn count(&mut self, stats: &ServiceStats) {
+        let before = self.seen.insert(stats.service.key, stats.counters).unwrap_or_default();
+        self.total = self.total.zip(growth(stats.counters, before), u64::saturating_add);
     }
 
     pub fn sample(&mut self, actual: &BTreeMap<ServiceKey, ServiceStats>, now: Mono) {
-        actual.values().for_each(|figures| self.count(figures));
+        actual.values().for_each(|stats| self.count(stats));
         self.seen.retain(|key, _| actual.contains_key(key));
-        let passed = self.last_sampled_at.map_or(SAMPLE_INTERVAL, |then| now.since(then));
-        if passed < SAMPLE_INTERVAL {
+        let elapsed = self.last_sampled_at.map_or(SAMPLE_INTERVAL, |then| now.since(then));
+        if elapsed < SAMPLE_INTERVAL {
             return;
         }
         let is_first = self.last_sampled_at.replace(now).is_none();
-        let rows = actual.iter().flat_map(|(key, figures)| {
-            let servers = figures.servers.iter().map(|s| ((*key, Some(s.server.address)), s.counters));
-            servers.chain([((*key, None), figures.counters)])
+        let rows = actual.iter().flat_map(|(key, stats)| {
+            let servers = stats.servers.iter().map(|s| ((*key, Some(s.server.address)), s.counters));
+            servers.chain([((*key, None), stats.counters)])
         });
-        let a_second = |count: u64| {
-            (u128::from(count) * u128::from(FIXED_POINT_SCALE) * 1000 / passed.as_millis()) as u64
+        let per_second = |count: u64| {
+            (u128::from(count) * u128::from(FIXED_POINT_SCALE) * 1000 / elapsed.as_millis()) as u64
         };
         let step = |(name, counters): (_, Counters)| {
             // Traffic counted under an earlier daemon does not belong to this period.
             let start = if is_first { counters } else { Counters::default() };
             let (before, rates) = self.all.get(&name).copied().unwrap_or((start, Counters::default()));
-            let toward = |grown, rate: u64| rate - rate.div_ceil(4) + a_second(grown) / 4;
+            let toward = |grown, rate: u64| rate - rate.div_ceil(4) + per_second(grown) / 4;
             (name, (counters, growth(counters, before).zip(rates, toward)))
         };
         self.all = rows.map(step).collect();

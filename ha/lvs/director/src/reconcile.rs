@@ -19,17 +19,17 @@ impl Director {
         if self.actual_timeouts != Some(timeouts) {
             match plane.set_timeouts(timeouts) {
                 Ok(()) => self.actual_timeouts = Some(timeouts),
-                Err(fault) => drop(faults.insert(None, format!("the timeouts are not set: {fault}"))),
+                Err(error) => drop(faults.insert(None, format!("cannot set the timeouts: {error}"))),
             }
         }
         let keys = self.kept.owned.iter().chain(self.wanted.keys()).chain(self.hand.keys());
         for key in keys.copied().collect::<BTreeSet<_>>() {
-            if let Err(fault) = self.reconcile_service(&key, plane, now) {
-                faults.insert(Some(key), format!("{key} is not as it should be: {fault}"));
+            if let Err(error) = self.reconcile_service(&key, plane, now) {
+                faults.insert(Some(key), format!("cannot apply the configuration of {key}: {error}"));
             }
         }
-        let new = faults.iter().filter(|(key, words)| self.faults.get(key) != Some(words));
-        self.effects.extend(new.map(|(_, words)| DirectorEffect::Warning(words.clone())));
+        let new = faults.iter().filter(|(key, message)| self.faults.get(key) != Some(message));
+        self.effects.extend(new.map(|(_, message)| DirectorEffect::Warning(message.clone())));
         self.faults = faults;
     }
 
@@ -80,7 +80,7 @@ impl Director {
         plane: &mut dyn Plane,
     ) -> Result<(), PlaneError> {
         let Some(actual) = self.actual.get_mut(key) else { return Ok(()) };
-        if let Some(at) = actual.servers.iter().position(|figures| figures.server.address == server) {
+        if let Some(at) = actual.servers.iter().position(|stats| stats.server.address == server) {
             plane.remove_server(key, server)?;
             actual.servers.remove(at);
             self.server_count -= 1;
@@ -90,12 +90,12 @@ impl Director {
 
     /// Returns `None` if the service needs no action.
     fn plan(&mut self, key: &ServiceKey, now: Mono) -> Option<ServicePlan> {
-        let mut memory = self.memories.remove(key).unwrap_or_default();
-        let (mut effects, known) =
+        let mut history = self.memories.remove(key).unwrap_or_default();
+        let (mut effects, inputs) =
             (Vec::new(), PlanInputs { health: &self.health, drains: &self.drains, now });
         let is_ours = self.kept.owned.contains(key) && !self.is_held(key);
         let plan = match (self.agreed(key), self.actual.get(key)) {
-            (Some(agreed), _) => Some(memory.plan(&agreed, &known, &mut effects)),
+            (Some(merged), _) => Some(history.plan(&merged, &inputs, &mut effects)),
             (None, Some(actual)) if is_ours => Some(ServicePlan {
                 service: actual.service.clone(),
                 is_leaving: true,
@@ -105,7 +105,7 @@ impl Director {
             (None, _) => None,
         };
         self.effects.append(&mut effects);
-        self.memories.insert(*key, memory);
+        self.memories.insert(*key, history);
         plan
     }
 
@@ -126,18 +126,18 @@ impl Director {
         if !self.actual.contains_key(key) {
             self.set_service(&plan.service, plane)?;
         }
-        let (Some(actual), Some(memory)) = (self.actual.get(key), self.memories.get_mut(key)) else {
+        let (Some(actual), Some(history)) = (self.actual.get(key), self.memories.get_mut(key)) else {
             return Ok(());
         };
         let (gone, old_flags) =
-            (memory.retain_draining_servers(&mut plan, actual, now), actual.service.flags);
-        memory.trim(&plan);
+            (history.retain_draining_servers(&mut plan, actual, now), actual.service.flags);
+        history.trim(&plan);
         let old = self.plans.insert(*key, plan.clone());
         for (server, is_cut) in gone {
             if is_cut {
-                let words =
-                    format!("{key}: {server} is removed with its connections: its time to drain is over");
-                self.effects.push(DirectorEffect::Warning(words));
+                let message =
+                    format!("{key}: removed {server} and its connections because its drain timeout expired");
+                self.effects.push(DirectorEffect::Warning(message));
             }
             plane.end(key, server, ExpireScope::All)?;
             self.remove_server(key, server, plane)?;
@@ -153,8 +153,8 @@ impl Director {
         interim.flags.fallback |= old_flags.fallback;
         interim.flags.third |= old_flags.third;
         self.set_service(&interim, plane)?;
-        let done = self.set_servers(&plan, plane).and(self.set_service(&service, plane));
-        done.and(self.let_go(&plan, old.as_ref(), plane))
+        let result = self.set_servers(&plan, plane).and(self.set_service(&service, plane));
+        result.and(self.let_go(&plan, old.as_ref(), plane))
     }
 
     fn set_service(&mut self, service: &Service, plane: &mut dyn Plane) -> Result<(), PlaneError> {
@@ -179,21 +179,21 @@ impl Director {
         changed.retain(|server| has.get(&server.address) != Some(server));
         // Enable the replacement servers before disabling the others. New servers keep their order.
         changed.sort_by_key(|server| server.weight == 0 && has.contains_key(&server.address));
-        let mut done = Ok(());
+        let mut result = Ok(());
         for server in changed {
-            if let Err(fault) = plane.set_server(&plan.service.key, &server) {
-                done = done.and(Err(PlaneError(format!("{}: {fault}", server.address))));
+            if let Err(error) = plane.set_server(&plan.service.key, &server) {
+                result = result.and(Err(PlaneError(format!("{}: {error}", server.address))));
                 continue;
             }
-            match actual.servers.iter_mut().find(|figures| figures.server.address == server.address) {
-                Some(figures) => figures.server = server,
+            match actual.servers.iter_mut().find(|stats| stats.server.address == server.address) {
+                Some(stats) => stats.server = server,
                 None => {
                     actual.servers.insert(0, unused(server));
                     self.server_count += 1;
                 }
             }
         }
-        done
+        result
     }
 
     /// Releases the clients of servers that have just been taken out.
@@ -210,20 +210,20 @@ impl Director {
             if was.is_some_and(|was| was.standing == planned.standing) {
                 continue;
             }
-            let figures =
+            let stats =
                 self.actual.get(key).and_then(|a| a.servers.iter().find(|s| s.server.address == address));
             if matches!(planned.standing, RealServerState::Leaving | RealServerState::Drained) {
-                let (word, active) = (planned.standing.word(), figures.map_or(0, |figures| figures.active));
+                let (state, active) = (planned.standing.word(), stats.map_or(0, |stats| stats.active));
                 self.effects.push(DirectorEffect::Note(format!(
-                    "{key}: {address} is {word}; active connections: {active}"
+                    "{key}: {address} is {state}; active connections: {active}"
                 )));
-                if self.memories.get(key).is_some_and(|memory| memory.is_iscsi(key, address)) {
+                if self.memories.get(key).is_some_and(|history| history.is_iscsi(key, address)) {
                     self.effects.push(DirectorEffect::AskAway(*key, address));
                 }
             }
             // A drained server keeps its persistent clients as long as it has active connections.
             let is_bound =
-                planned.standing == RealServerState::Drained && figures.is_some_and(|f| f.active > 0);
+                planned.standing == RealServerState::Drained && stats.is_some_and(|f| f.active > 0);
             if !is_bound {
                 plane.end(key, address, ExpireScope::Unbound)?;
             }
@@ -232,8 +232,8 @@ impl Director {
     }
 }
 
-fn with_servers(figures: &ServiceStats) -> (Service, Vec<Server>) {
-    (figures.service.clone(), figures.servers.iter().map(|s| s.server).collect())
+fn with_servers(stats: &ServiceStats) -> (Service, Vec<Server>) {
+    (stats.service.clone(), stats.servers.iter().map(|s| s.server).collect())
 }
 
 pub(crate) fn unused(server: Server) -> ServerStats {

@@ -73,14 +73,14 @@ impl Director {
     }
 
     fn table_of<'a>(&self, services: impl Iterator<Item = (&'a ServiceKey, &'a ServiceStats)>) -> TableView {
-        let service = |(key, figures): (&ServiceKey, &ServiceStats)| {
+        let service = |(key, stats): (&ServiceKey, &ServiceStats)| {
             let listed =
                 |s: &&ServerStats| self.planned(key, s.server.address).is_none_or(|p| p.listed.is_some());
             ServiceView {
-                service: self.configured(&figures.service),
-                counters: figures.counters,
+                service: self.configured(&stats.service),
+                counters: stats.counters,
                 rates: self.rates.of(*key, None),
-                servers: figures.servers.iter().filter(listed).map(|s| self.server_view(key, s)).collect(),
+                servers: stats.servers.iter().filter(listed).map(|s| self.server_view(key, s)).collect(),
             }
         };
         TableView {
@@ -98,9 +98,9 @@ impl Director {
     /// Reports on all services, including those that ipvsadm does not list.
     pub fn report(&self) -> Vec<ServiceReport> {
         let missing = self.wanted.iter().filter(|(key, _)| !self.actual.contains_key(key));
-        let missing = missing.map(|(_, (_, wanted))| {
+        let missing = missing.map(|(_, (_, desired))| {
             self.service_report(&ServiceStats {
-                service: wanted.service.clone(),
+                service: desired.service.clone(),
                 counters: Counters::default(),
                 servers: Vec::new(),
             })
@@ -114,58 +114,60 @@ impl Director {
         self.plans.get(key)?.servers.iter().find(|planned| planned.server.address == server)
     }
 
-    fn server_view(&self, key: &ServiceKey, figures: &ServerStats) -> ServerView {
-        let planned = self.planned(key, figures.server.address).filter(|p| p.server == figures.server);
-        let weight = planned.and_then(|planned| planned.listed).unwrap_or(figures.server.weight);
+    fn server_view(&self, key: &ServiceKey, stats: &ServerStats) -> ServerView {
+        let planned = self.planned(key, stats.server.address).filter(|p| p.server == stats.server);
+        let weight = planned.and_then(|planned| planned.listed).unwrap_or(stats.server.weight);
         ServerView {
-            server: Server { weight, ..figures.server },
-            active: figures.active,
-            inactive: figures.inactive,
-            templates: figures.templates,
-            counters: figures.counters,
-            rates: self.rates.of(*key, Some(figures.server.address)),
+            server: Server { weight, ..stats.server },
+            active: stats.active,
+            inactive: stats.inactive,
+            templates: stats.templates,
+            counters: stats.counters,
+            rates: self.rates.of(*key, Some(stats.server.address)),
         }
     }
 
-    fn service_report(&self, figures: &ServiceStats) -> ServiceReport {
-        let key = &figures.service.key;
-        let (hand, plan) = (self.hand.get(key), self.plans.get(key));
+    fn service_report(&self, stats: &ServiceStats) -> ServiceReport {
+        let key = &stats.service.key;
+        let (manual, plan) = (self.hand.get(key), self.plans.get(key));
         let file = self.wanted.get(key).map(|(_, file)| file);
         let remark = match plan {
-            _ if hand.is_some_and(|hand| hand.is_deleted && hand.service.is_none()) => {
-                Some("deleted by hand; `plinth lvs reload` brings it back")
+            _ if manual.is_some_and(|manual| manual.is_deleted && manual.service.is_none()) => {
+                Some("deleted manually; `plinth lvs reload` restores it")
             }
             _ if !self.actual.contains_key(key) => Some("not in the table"),
-            Some(plan) => plan.is_leaving.then_some("it left its file, and goes with its last connection"),
-            None if self.kept.owned.contains(key) => {
-                Some("as the last daemon left it, and not checked: its file cannot be read")
-            }
-            None => Some("another program's"),
+            Some(plan) => plan
+                .is_leaving
+                .then_some("removed from its file; will be deleted after its last connection ends"),
+            None if self.kept.owned.contains(key) => Some(
+                "left as the previous daemon configured it, without health checks, because its file cannot be read",
+            ),
+            None => Some("managed by another program"),
         };
         let one = |server: &ServerStats| {
             let idle =
                 if server.server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
-            let standing = self.planned(key, server.server.address).map_or(idle, |planned| planned.standing);
-            self.server_report(key, server, standing, file)
+            let state = self.planned(key, server.server.address).map_or(idle, |planned| planned.standing);
+            self.server_report(key, server, state, file)
         };
-        let mut servers: Vec<ServerReport> = figures.servers.iter().map(one).collect();
-        for (address, _) in hand.iter().flat_map(|hand| &hand.servers).filter(|(_, server)| server.is_none())
+        let mut servers: Vec<ServerReport> = stats.servers.iter().map(one).collect();
+        for (address, _) in
+            manual.iter().flat_map(|manual| &manual.servers).filter(|(_, server)| server.is_none())
         {
-            let wanted = file.and_then(|file| file.servers.iter().find(|s| s.server.address == *address));
-            let figures =
-                wanted.map(|wanted| crate::reconcile::unused(Server { weight: 0, ..wanted.server }));
-            servers.extend(
-                figures.map(|figures| self.server_report(key, &figures, RealServerState::Deleted, file)),
-            );
+            let desired = file.and_then(|file| file.servers.iter().find(|s| s.server.address == *address));
+            let stats =
+                desired.map(|desired| crate::reconcile::unused(Server { weight: 0, ..desired.server }));
+            servers
+                .extend(stats.map(|stats| self.server_report(key, &stats, RealServerState::Deleted, file)));
         }
         servers.sort_by_key(|server| server.view.server.address);
         ServiceReport {
-            service: self.configured(&figures.service),
+            service: self.configured(&stats.service),
             place: file.map(|file| file.place.clone()),
-            is_by_hand: hand.is_some(),
+            is_by_hand: manual.is_some(),
             remark: remark.map(str::to_owned),
             has_quorum: plan.is_none_or(|plan| plan.has_quorum),
-            counters: figures.counters,
+            counters: stats.counters,
             rates: self.rates.of(*key, None),
             servers,
         }
@@ -174,21 +176,21 @@ impl Director {
     fn server_report(
         &self,
         key: &ServiceKey,
-        figures: &ServerStats,
-        standing: RealServerState,
+        stats: &ServerStats,
+        state: RealServerState,
         file: Option<&DesiredService>,
     ) -> ServerReport {
-        let address = figures.server.address;
-        let wanted = file.and_then(|file| file.servers.iter().find(|s| s.server.address == address));
-        let checks = wanted.iter().flat_map(|wanted| &wanted.checks);
+        let address = stats.server.address;
+        let desired = file.and_then(|file| file.servers.iter().find(|s| s.server.address == address));
+        let checks = desired.iter().flat_map(|desired| &desired.checks);
         ServerReport {
-            view: self.server_view(key, figures),
-            standing,
-            is_overloaded: figures.is_overloaded,
+            view: self.server_view(key, stats),
+            standing: state,
+            is_overloaded: stats.is_overloaded,
             is_by_hand: self
                 .hand
                 .get(key)
-                .is_some_and(|hand| hand.servers.iter().any(|(own, _)| *own == address)),
+                .is_some_and(|manual| manual.servers.iter().any(|(own, _)| *own == address)),
             checks: checks.map(|c| (c.words(), self.health.get(c).cloned().unwrap_or_default())).collect(),
         }
     }

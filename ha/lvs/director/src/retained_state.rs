@@ -33,15 +33,15 @@ pub struct ServiceRecord {
 impl RetainedState {
     /// Applies later records, oldest first.
     pub fn apply(&mut self, records: impl Iterator<Item = ServiceRecord>) {
-        let mut hands: BTreeMap<ServiceKey, ManualChanges> =
+        let mut by_service: BTreeMap<ServiceKey, ManualChanges> =
             std::mem::take(&mut self.hand).into_iter().collect();
-        for ServiceRecord { key, hand, is_owned } in records {
-            hands.remove(&key);
-            hands.extend(hand.map(|hand| (key, hand)));
+        for ServiceRecord { key, hand: manual, is_owned } in records {
+            by_service.remove(&key);
+            by_service.extend(manual.map(|manual| (key, manual)));
             self.owned.remove(&key);
             self.owned.extend(is_owned.then_some(key));
         }
-        self.hand = hands.into_iter().collect();
+        self.hand = by_service.into_iter().collect();
     }
 }
 

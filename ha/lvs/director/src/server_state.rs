@@ -128,10 +128,10 @@ pub(crate) struct PlannedServer {
 }
 
 impl PlannedServer {
-    fn out(server: Server, standing: RealServerState, is_listed: bool) -> PlannedServer {
+    fn out(server: Server, state: RealServerState, is_listed: bool) -> PlannedServer {
         PlannedServer {
             server: Server { weight: 0, ..server },
-            standing,
+            standing: state,
             listed: is_listed.then_some(0),
             is_out_of_rotation: true,
         }
@@ -168,7 +168,7 @@ impl ServiceHistory {
     }
 
     pub fn verdicts(&self) -> impl Iterator<Item = (SocketAddr, bool)> {
-        self.servers.iter().filter_map(|(address, past)| Some((*address, past.is_up?)))
+        self.servers.iter().filter_map(|(address, history)| Some((*address, history.is_up?)))
     }
 
     pub fn is_iscsi(&self, key: &ServiceKey, server: SocketAddr) -> bool {
@@ -177,99 +177,100 @@ impl ServiceHistory {
     }
 
     /// Implements keepalived's `omega`.
-    pub fn end(&mut self, wanted: &DesiredService, effects: &mut Vec<DirectorEffect>) {
+    pub fn end(&mut self, desired: &DesiredService, effects: &mut Vec<DirectorEffect>) {
         let had_quorum = self.has_quorum.take() == Some(true);
-        if wanted.omega {
+        if desired.omega {
             let is_up = |s: &&DesiredServer| {
                 self.servers.get(&s.server.address).is_some_and(|p| p.is_up == Some(true))
             };
-            let scripts = wanted.servers.iter().filter(is_up).filter_map(|server| server.notify_down.clone());
+            let scripts =
+                desired.servers.iter().filter(is_up).filter_map(|server| server.notify_down.clone());
             effects.extend(
-                scripts.chain(wanted.quorum_down.clone().filter(|_| had_quorum)).map(DirectorEffect::Run),
+                scripts.chain(desired.quorum_down.clone().filter(|_| had_quorum)).map(DirectorEffect::Run),
             );
         }
     }
 
     pub fn plan(
         &mut self,
-        agreed: &MergedService<'_>,
-        known: &PlanInputs<'_>,
+        merged: &MergedService<'_>,
+        inputs: &PlanInputs<'_>,
         effects: &mut Vec<DirectorEffect>,
     ) -> ServicePlan {
-        let key = agreed.service.key;
+        let key = merged.service.key;
         let of_file: BTreeMap<SocketAddr, &DesiredServer> =
-            agreed.file.iter().flat_map(|file| &file.servers).map(|s| (s.server.address, s)).collect();
-        let mut servers: Vec<PlannedServer> = (agreed.servers.iter())
-            .map(|server| self.stand(&key, *server, of_file.get(&server.address).copied(), known, effects))
+            merged.file.iter().flat_map(|file| &file.servers).map(|s| (s.server.address, s)).collect();
+        let mut servers: Vec<PlannedServer> = (merged.servers.iter())
+            .map(|server| self.stand(&key, *server, of_file.get(&server.address).copied(), inputs, effects))
             .collect();
         let mut has_quorum = true;
-        if let Some(file) = agreed.file {
+        if let Some(file) = merged.file {
             self.drain = Some(Duration::from_millis(file.drain_ms.into()));
             has_quorum = self.count(file, &servers, effects);
-            self.apply_slow_start(agreed.service.scheduler, file.slow_start_ms, &mut servers, known.now);
+            self.apply_slow_start(merged.service.scheduler, file.slow_start_ms, &mut servers, inputs.now);
             if let Some(sorry) = file.sorry {
                 plan_sorry_server(sorry, has_quorum, file, &of_file, &mut servers);
             }
         }
-        ServicePlan { service: agreed.service.clone(), is_leaving: false, has_quorum, servers }
+        ServicePlan { service: merged.service.clone(), is_leaving: false, has_quorum, servers }
     }
 
     fn stand(
         &mut self,
         key: &ServiceKey,
         mut server: Server,
-        wanted: Option<&DesiredServer>,
-        known: &PlanInputs<'_>,
+        desired: Option<&DesiredServer>,
+        inputs: &PlanInputs<'_>,
         effects: &mut Vec<DirectorEffect>,
     ) -> PlannedServer {
-        let past = self.servers.entry(server.address).or_default();
-        past.left = None;
+        let history = self.servers.entry(server.address).or_default();
+        history.left = None;
         let configured_weight = server.weight;
-        let is_drained = known.drains.iter().any(|drain| drain.covers(server.address));
-        if let Some(wanted) = wanted {
-            let health = || wanted.checks.iter().map(|check| (check, known.health.get(check)));
+        let is_drained = inputs.drains.iter().any(|drain| drain.covers(server.address));
+        if let Some(desired) = desired {
+            let health = || desired.checks.iter().map(|check| (check, inputs.health.get(check)));
             let failing =
                 health().find_map(|(check, h)| h.filter(|h| h.is_up == Some(false)).map(|h| (check, h)));
             let all_pass = health().all(|(_, health)| health.is_some_and(|h| h.is_up == Some(true)));
-            let was_up = past.is_up.unwrap_or(!wanted.alpha || wanted.checks.is_empty());
+            let was_up = history.is_up.unwrap_or(!desired.alpha || desired.checks.is_empty());
             // A new check has no effect until its first verdict.
             let is_up = all_pass || (was_up && failing.is_none());
             let name = format!("{key}: {}", server.address);
             if let Some((check, health)) = failing.filter(|_| was_up) {
-                let why = health.why.as_deref().unwrap_or("it fails");
-                effects.push(DirectorEffect::Warning(format!("{name} is down: {}: {why}", check.words())));
-                effects.extend(wanted.notify_down.clone().map(DirectorEffect::Run));
+                let reason = health.why.as_deref().unwrap_or("check failed");
+                effects.push(DirectorEffect::Warning(format!("{name} is down: {}: {reason}", check.words())));
+                effects.extend(desired.notify_down.clone().map(DirectorEffect::Run));
             } else if is_up && !was_up {
                 effects.push(DirectorEffect::Note(format!("{name} is up")));
-                effects.extend(wanted.notify_up.clone().map(DirectorEffect::Run));
+                effects.extend(desired.notify_up.clone().map(DirectorEffect::Run));
             }
-            past.is_up = Some(is_up);
-            past.is_iscsi = wanted
+            history.is_up = Some(is_up);
+            history.is_iscsi = desired
                 .checks
                 .iter()
                 .any(|check| matches!(check.probe, Probe::Dialogue(Dialogue::Iscsi { .. }, _)));
             if !is_up {
-                past.came_back = Some(Mono::NEVER);
-                let standing =
+                history.came_back = Some(Mono::NEVER);
+                let state =
                     if failing.is_some() { RealServerState::Down } else { RealServerState::Unchecked };
-                return PlannedServer::out(server, standing, wanted.inhibit);
+                return PlannedServer::out(server, state, desired.inhibit);
             }
             // A weight set with ipvsadm overrides the weights that checks request.
-            if server.weight == wanted.server.weight {
-                let asked = health().filter_map(|(_, health)| health?.weight).min();
-                server.weight = asked.unwrap_or(server.weight).min(WEIGHT_MAX);
+            if server.weight == desired.server.weight {
+                let requested = health().filter_map(|(_, health)| health?.weight).min();
+                server.weight = requested.unwrap_or(server.weight).min(WEIGHT_MAX);
             }
         } else {
-            past.is_up = None;
+            history.is_up = None;
         }
         if is_drained {
-            past.came_back = Some(Mono::NEVER);
+            history.came_back = Some(Mono::NEVER);
             return PlannedServer::out(server, RealServerState::Drained, true);
         }
-        past.came_back = past.came_back.map(|at| at.min(known.now));
-        let standing = if server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
+        history.came_back = history.came_back.map(|at| at.min(inputs.now));
+        let state = if server.weight == 0 { RealServerState::Quiesced } else { RealServerState::Up };
         let is_out_of_rotation = server.weight == 0 && configured_weight > 0;
-        PlannedServer { server, standing, listed: Some(server.weight), is_out_of_rotation }
+        PlannedServer { server, standing: state, listed: Some(server.weight), is_out_of_rotation }
     }
 
     fn count(
@@ -284,22 +285,23 @@ impl ServiceHistory {
         let needed = if had { quorum.saturating_sub(hysteresis) } else { quorum + hysteresis }.max(1);
         let (has, key) = (sum >= needed, file.service.key);
         // Name the real servers, because in a cluster "quorum" alone would be mistaken for the cluster's quorum.
-        let (lacks, has_enough) = match file.quorum {
-            0 | 1 => ("has no real server", "has a real server again"),
-            _ => ("has lost its quorum of real servers", "has its quorum of real servers"),
+        let (lost_text, regained_text) = match file.quorum {
+            0 | 1 => ("has no available real server", "has an available real server again"),
+            _ => ("has lost its quorum of real servers", "has regained its quorum of real servers"),
         };
-        let weights = format!("its servers weigh {sum}, and {needed} are needed");
+        let weights = format!("total server weight is {sum} (required: {needed})");
         match (self.has_quorum.replace(has), has) {
             (Some(true), false) => {
-                let sorry = file.sorry.map(|sorry| format!("; {} takes their place", sorry.address));
+                let sorry = file.sorry.map(|sorry| format!("; switching to sorry server {}", sorry.address));
                 effects.push(DirectorEffect::Warning(format!(
-                    "{key} {lacks}: {weights}{}",
+                    "{key} {lost_text}: {weights}{}",
                     sorry.unwrap_or_default()
                 )));
                 effects.extend(file.quorum_down.clone().map(DirectorEffect::Run));
             }
             (was @ (None | Some(false)), true) => {
-                effects.extend(was.map(|_| DirectorEffect::Note(format!("{key} {has_enough}: {weights}"))));
+                effects
+                    .extend(was.map(|_| DirectorEffect::Note(format!("{key} {regained_text}: {weights}"))));
                 effects.extend(file.quorum_up.clone().map(DirectorEffect::Run));
             }
             (None, false) if file.notifies_at_start => {
@@ -313,23 +315,23 @@ impl ServiceHistory {
     fn apply_slow_start(
         &mut self,
         scheduler: Scheduler,
-        lasts_ms: u32,
+        duration_ms: u32,
         servers: &mut [PlannedServer],
         now: Mono,
     ) {
         // For the other schedulers, a weight is a limit, a rank or a share of a hash table, or is ignored.
         let shares = matches!(scheduler, Scheduler::Wrr | Scheduler::Wlc | Scheduler::Sed | Scheduler::Nq);
         let mut step_of = |planned: &PlannedServer| {
-            let past = self
+            let history = self
                 .servers
                 .get_mut(&planned.server.address)
                 .filter(|_| planned.standing == RealServerState::Up)?;
-            let age_ms = now.since(past.came_back?).as_millis();
-            if !shares || age_ms >= lasts_ms.into() {
-                past.came_back = None;
+            let age_ms = now.since(history.came_back?).as_millis();
+            if !shares || age_ms >= duration_ms.into() {
+                history.came_back = None;
                 return None;
             }
-            Some(1 + (age_ms * u128::from(SLOW_START_STEPS - 1) / u128::from(lasts_ms)) as u32)
+            Some(1 + (age_ms * u128::from(SLOW_START_STEPS - 1) / u128::from(duration_ms)) as u32)
         };
         let steps: Vec<Option<u32>> = servers.iter().map(&mut step_of).collect();
         if steps.iter().all(Option::is_none) {
@@ -354,18 +356,18 @@ impl ServiceHistory {
         now: Mono,
     ) -> Vec<(SocketAddr, bool)> {
         let (mut gone, limit) = (Vec::new(), self.drain.unwrap_or(DEFAULT_DRAIN_TIMEOUT));
-        let wanted: std::collections::BTreeSet<SocketAddr> =
+        let desired: std::collections::BTreeSet<SocketAddr> =
             plan.servers.iter().map(|p| p.server.address).collect();
-        for figures in actual.servers.iter().filter(|figures| !wanted.contains(&figures.server.address)) {
-            let past = self.servers.entry(figures.server.address).or_default();
-            past.is_up = None;
+        for stats in actual.servers.iter().filter(|stats| !desired.contains(&stats.server.address)) {
+            let history = self.servers.entry(stats.server.address).or_default();
+            history.is_up = None;
             // The counts were read before the weight became 0, so a connection may have started since.
-            let is_new = past.left.is_none() && figures.server.weight != 0;
-            let is_late = now.since(*past.left.get_or_insert(now)) >= limit;
-            if is_late || (!is_new && figures.active + figures.inactive == 0) {
-                gone.push((figures.server.address, figures.active > 0));
+            let is_new = history.left.is_none() && stats.server.weight != 0;
+            let is_late = now.since(*history.left.get_or_insert(now)) >= limit;
+            if is_late || (!is_new && stats.active + stats.inactive == 0) {
+                gone.push((stats.server.address, stats.active > 0));
             } else {
-                plan.servers.push(PlannedServer::out(figures.server, RealServerState::Leaving, false));
+                plan.servers.push(PlannedServer::out(stats.server, RealServerState::Leaving, false));
             }
         }
         gone
@@ -395,7 +397,7 @@ fn plan_sorry_server(
         return;
     }
     for planned in servers.iter_mut().filter(|planned| planned.server.weight > 0) {
-        let is_listed = of_file.get(&planned.server.address).is_none_or(|wanted| wanted.inhibit);
+        let is_listed = of_file.get(&planned.server.address).is_none_or(|desired| desired.inhibit);
         *planned = PlannedServer::out(planned.server, RealServerState::NoQuorum, is_listed);
     }
     let planned = PlannedServer {

@@ -76,16 +76,16 @@ pub enum SyncDaemonRole {
 #[serde(rename_all = "snake_case")]
 pub enum TableChangeError {
     /// The service, server, local address or daemon already exists.
-    #[error("it is there already")]
+    #[error("already exists")]
     Exists,
     /// There is no such service.
-    #[error("there is no such service")]
+    #[error("no such service")]
     NoService,
     /// There is no such server, local address or daemon.
-    #[error("there is no such entry")]
+    #[error("no such entry")]
     NoEntry,
     /// The lower threshold is above the upper one.
-    #[error("the lower threshold is above the upper one")]
+    #[error("the lower threshold exceeds the upper threshold")]
     Thresholds,
     /// The change is invalid or exceeds a limit.
     #[error("{0}")]

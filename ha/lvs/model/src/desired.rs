@@ -68,10 +68,10 @@ pub struct DesiredService {
 
 impl DesiredService {
     /// Creates a service with no servers and default settings.
-    pub fn new(service: Service, place: String) -> DesiredService {
+    pub fn new(service: Service, location: String) -> DesiredService {
         DesiredService {
             service,
-            place,
+            place: location,
             servers: Vec::new(),
             sorry: None,
             lists_idle_sorry_server: false,

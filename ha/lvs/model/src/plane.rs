@@ -46,7 +46,7 @@ pub trait Plane: Send {
     fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError>;
     /// One service of [`Self::figures`].
     fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
-        Ok(self.figures()?.into_iter().find(|figures| figures.service.key == *service))
+        Ok(self.figures()?.into_iter().find(|stats| stats.service.key == *service))
     }
     /// Zeroes the counters of one service and its servers, or of all services.
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError>;
@@ -64,7 +64,7 @@ pub trait Plane: Send {
     fn path(&mut self) -> PathView;
 
     /// Starts or stops collecting [`Self::changes`].
-    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError>;
+    fn watch(&mut self, enabled: bool) -> Result<(), PlaneError>;
     /// Returns the changes since the last call that other directors should receive:
     ///
     /// - new UDP connections and templates;
@@ -104,7 +104,7 @@ pub enum Scheduling {
 /// The plane's operations for packets that the daemon forwards itself.
 pub trait Flows {
     /// Finds the packet's connection in either direction, or creates one. Counts the packet and advances the connection's state.
-    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict;
+    fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict;
     /// Finds the connection of a packet with `tuple`, for an ICMP error about that packet. Changes no state.
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch>;
 }

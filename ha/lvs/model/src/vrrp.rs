@@ -120,15 +120,15 @@ impl VrrpConfig {
 }
 
 fn join<T: PartialEq>(
-    ours: &mut BTreeMap<String, T>,
-    theirs: BTreeMap<String, T>,
+    target: &mut BTreeMap<String, T>,
+    source: BTreeMap<String, T>,
     keyword: &'static str,
 ) -> Result<(), VrrpConfigError> {
-    for (name, one) in theirs {
-        if ours.get(&name).is_some_and(|other| *other != one) {
+    for (name, one) in source {
+        if target.get(&name).is_some_and(|other| *other != one) {
             return Err(VrrpConfigError::ConflictingDefinitions { keyword, name });
         }
-        ours.insert(name, one);
+        target.insert(name, one);
     }
     Ok(())
 }
@@ -253,7 +253,7 @@ impl Instance {
     fn check(&self) -> Result<(), BlockProblem> {
         let listed = self.addresses.iter().map(|address| address.ip);
         let mut all = listed.chain(self.peers.iter().copied()).chain(self.source).chain(self.group);
-        let (step, most) = if self.advert_version() == 2 { (1000, 255_000) } else { (10, 40_950) };
+        let (step, max) = if self.advert_version() == 2 { (1000, 255_000) } else { (10, 40_950) };
         let problem = if self.interface.is_empty() {
             BlockProblem::NoInterface
         } else if self.id == 0 {
@@ -273,7 +273,7 @@ impl Instance {
             BlockProblem::TooManyPeers
         } else if let Some(ip) = all.find(|ip| ip.is_ipv6() != self.is_v6()) {
             BlockProblem::MixedFamilies(ip)
-        } else if !(step..=most).contains(&self.advert_ms) || !self.advert_ms.is_multiple_of(step) {
+        } else if !(step..=max).contains(&self.advert_ms) || !self.advert_ms.is_multiple_of(step) {
             BlockProblem::InvalidAdvertInterval
         } else {
             return Ok(());

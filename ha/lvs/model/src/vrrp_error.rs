@@ -8,16 +8,16 @@ use crate::vrrp::{ADDRESSES_MAX, INSTANCES_MAX, PEERS_MAX, TRACKERS_MAX, Tracked
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VrrpConfigError {
     /// There are too many instances. Holds the location of the first excess instance.
-    #[error("{0}: there is room for {INSTANCES_MAX} instances")]
+    #[error("{0}: too many instances (the limit is {INSTANCES_MAX})")]
     TooManyInstances(String),
     /// There are too many tracked objects.
-    #[error("there is room for {TRACKERS_MAX} tracked scripts, files and processes")]
+    #[error("too many tracked scripts, files and processes (the limit is {TRACKERS_MAX})")]
     TooManyTrackers,
     /// A static address has no interface.
-    #[error("static_ipaddress: {0} needs a dev")]
+    #[error("static_ipaddress: {0} requires a dev")]
     StaticAddressWithoutInterface(IpAddr),
     /// Two files define the same tracked object differently.
-    #[error("two files have a {keyword} {name}, and they differ: rename one")]
+    #[error("two files define {keyword} {name} differently; rename one")]
     ConflictingDefinitions {
         /// The keyword that defines the object.
         keyword: &'static str,
@@ -52,36 +52,38 @@ pub struct InvalidVrrpBlock {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum BlockProblem {
-    #[error("{location} has that name already")]
+    #[error("the name is already used at {location}")]
     DuplicateName { location: String },
-    #[error("there is no vrrp_instance {0}")]
+    #[error("vrrp_instance {0} is not defined")]
     UnknownMember(String),
-    #[error("{member} is in {group} already, and can be in one group only")]
+    #[error("{member} is already in {group}; an instance can be in only one group")]
     MemberOfOtherGroup { member: String, group: String },
-    #[error("it tracks the {0}, which is not defined")]
+    #[error("tracked {0} is not defined")]
     UndefinedTracker(Tracked),
-    #[error("it needs an interface")]
+    #[error("interface is missing")]
     NoInterface,
-    #[error("it needs a virtual_router_id from 1 to 255")]
+    #[error("a virtual_router_id from 1 to 255 is required")]
     NoRouterId,
-    #[error("its priority must be from 1 to 255")]
+    #[error("priority must be from 1 to 255")]
     ZeroPriority,
-    #[error("its version must be 2 or 3")]
+    #[error("version must be 2 or 3")]
     UnknownVersion,
     #[error("down_timer_adverts must be at least 1")]
     ZeroDownAdverts,
-    #[error("there is room for {ADDRESSES_MAX} addresses in virtual_ipaddress")]
+    #[error("too many addresses in virtual_ipaddress (the limit is {ADDRESSES_MAX})")]
     TooManyAddresses,
-    #[error("in version 3 and in IPv6 it needs a virtual_ipaddress: one that nobody uses will do")]
+    #[error("VRRP version 3 and IPv6 require a virtual_ipaddress; an otherwise unused address is sufficient")]
     NoAddress,
-    #[error("there is room for {PEERS_MAX} unicast peers")]
+    #[error("too many unicast peers (the limit is {PEERS_MAX})")]
     TooManyPeers,
-    #[error("{0} is not of its first address's family, as only virtual_ipaddress_excluded may be")]
+    #[error(
+        "{0} is not in the same address family as the first virtual address; only virtual_ipaddress_excluded may mix families"
+    )]
     MixedFamilies(IpAddr),
     #[error("advert_int must be whole seconds up to 255 in version 2, or 0.01 to 40.95 in version 3")]
     InvalidAdvertInterval,
-    #[error("{name} ({location}) has virtual_router_id {id} on {interface} already")]
+    #[error("{name} ({location}) already uses virtual_router_id {id} on {interface}")]
     DuplicateRouterId { name: String, location: String, id: u8, interface: String },
-    #[error("{instance} has the interface {vmac} already: give use_vmac another name")]
+    #[error("{instance} already uses interface {vmac}; give use_vmac a different name")]
     DuplicateVmac { instance: String, vmac: String },
 }

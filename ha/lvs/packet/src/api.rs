@@ -61,7 +61,7 @@ pub struct OutputPackets {
 impl OutputPackets {
     /// Iterates over the packets.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (PacketEgress, &[u8])> {
-        self.packets.iter().map(|(exit, _, place)| (*exit, &self.bytes[place.clone()]))
+        self.packets.iter().map(|(egress, _, range)| (*egress, &self.bytes[range.clone()]))
     }
 
     /// For each packet, the source address that its route may depend on. Replies and errors have one, as with ip_vs.
@@ -75,8 +75,8 @@ impl OutputPackets {
         self.packets.clear();
     }
 
-    pub(crate) fn push(&mut self, exit: PacketEgress, source: Option<IpAddr>, packet: &[u8]) {
-        self.packets.push((exit, source, self.bytes.len()..self.bytes.len() + packet.len()));
+    pub(crate) fn push(&mut self, egress: PacketEgress, source: Option<IpAddr>, packet: &[u8]) {
+        self.packets.push((egress, source, self.bytes.len()..self.bytes.len() + packet.len()));
         self.bytes.extend_from_slice(packet);
     }
 }

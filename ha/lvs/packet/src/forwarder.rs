@@ -110,34 +110,32 @@ impl Forwarder {
     }
 
     /// Processes an IP packet whose checksums are complete.
-    pub fn forward(&mut self, cx: &mut ForwarderContext<'_>, packet: &[u8], arrival: PacketOrigin) {
+    pub fn forward(&mut self, cx: &mut ForwarderContext<'_>, packet: &[u8], origin: PacketOrigin) {
         let Some(ip) = Ip::parse(packet) else {
             self.counts.malformed += 1;
             return;
         };
         let bytes = &packet[..ip.bytes];
         if ip.fragment.is_none() {
-            return self.take(cx, &Datagram { bytes, ip, arrival, pieces: None });
+            return self.take(cx, &Datagram { bytes, ip, arrival: origin, pieces: None });
         }
-        let Some((whole, arrival, pieces)) = self.reassembly.add(bytes, &ip, arrival, cx.now) else { return };
+        let Some((whole, origin, pieces)) = self.reassembly.add(bytes, &ip, origin, cx.now) else { return };
         self.counts.reassembled += 1;
         match Ip::parse(&whole).filter(|ip| ip.fragment.is_none()) {
-            Some(ip) => self.take(cx, &Datagram { bytes: &whole, ip, arrival, pieces: Some(pieces) }),
+            Some(ip) => self.take(cx, &Datagram { bytes: &whole, ip, arrival: origin, pieces: Some(pieces) }),
             None => self.counts.malformed += 1,
         }
     }
 
     fn take(&mut self, cx: &mut ForwarderContext<'_>, datagram: &Datagram<'_>) {
         self.id = self.id.wrapping_add(1);
-        let Datagram { bytes, ip, arrival, .. } = *datagram;
+        let Datagram { bytes, ip, arrival: origin, .. } = *datagram;
         if let Some(error) = ReceivedIcmpError::parse(&ip, bytes) {
             return self.follow(cx, datagram, &error);
         }
         let Some(headers) = Headers::behind(ip, bytes) else { return self.pass(cx, datagram) };
         let Headers { tuple, flags, .. } = headers;
-        match cx
-            .flows
-            .packet(&PacketInfo { tuple, flags, mark: arrival.mark, bytes: ip.bytes as u32 }, cx.now)
+        match cx.flows.packet(&PacketInfo { tuple, flags, mark: origin.mark, bytes: ip.bytes as u32 }, cx.now)
         {
             PacketVerdict::Pass => self.pass(cx, datagram),
             PacketVerdict::Drop => self.counts.dropped += 1,
@@ -150,8 +148,8 @@ impl Forwarder {
                 let is_hidden =
                     found.direction == Direction::Inbound && found.course.forward == ForwardMethod::FullNat;
                 if is_hidden && tuple.protocol == Protocol::Tcp {
-                    let tells = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
-                    nat::write_client_option(packet, &headers, tells.then_some(tuple.source), mtu);
+                    let adds_option = found.is_opening && !flags.has(TcpFlags::RST | TcpFlags::FIN);
+                    nat::write_client_option(packet, &headers, adds_option.then_some(tuple.source), mtu);
                 }
             }),
         }
@@ -209,7 +207,7 @@ impl Forwarder {
             return None;
         }
         self.counts.forwarded += 1;
-        let mut complaint = IcmpErrorKind::Host;
+        let mut error_kind = IcmpErrorKind::Host;
         if let Some(mtu) = error.mtu {
             let mtu = mtu.max(family_min_mtu(server));
             // Ignore the error if the packet fits the reported MTU.
@@ -219,13 +217,13 @@ impl Forwarder {
             if self.reduced_mtus.len() < REDUCED_MTUS_MAX || self.reduced_mtus.contains_key(&server) {
                 self.reduced_mtus.insert(server, (mtu, cx.now + REDUCED_MTU_EXPIRY));
             }
-            let room = tunnel_inner_mtu(mtu, kind, server, ip.source);
-            if ip.may_fragment || ip.bytes <= room {
+            let inner_mtu = tunnel_inner_mtu(mtu, kind, server, ip.source);
+            if ip.may_fragment || ip.bytes <= inner_mtu {
                 return Some(());
             }
-            complaint = IcmpErrorKind::TooBig(room);
+            error_kind = IcmpErrorKind::TooBig(inner_mtu);
         }
-        self.complain(cx, ip.destination, complaint, &ip, packet);
+        self.complain(cx, ip.destination, error_kind, &ip, packet);
         Some(())
     }
 
@@ -241,14 +239,14 @@ impl Forwarder {
         let (ends, is_inbound) = (leaving(found), found.direction == Direction::Inbound);
         let next = if is_inbound { found.course.destination.ip() } else { ends.destination.ip() };
         // There are many clients, so the route to a client is looked up only if it may matter.
-        let way = if is_inbound {
+        let route = if is_inbound {
             cx.ways.to(next)
         } else if datagram.largest() > family_min_mtu(next) {
             cx.ways.back(ends.source.ip(), next)
         } else {
             Some(RouteInfo { source: ends.source.ip(), mtu: family_min_mtu(next), is_local: false })
         };
-        if way.is_some_and(|way| way.is_local) && !found.course.forward.translates() {
+        if route.is_some_and(|route| route.is_local) && !found.course.forward.translates() {
             return self.pass(cx, datagram);
         }
         let mut packet = std::mem::take(&mut self.changed);
@@ -256,11 +254,11 @@ impl Forwarder {
         packet.extend_from_slice(bytes);
         let is_one_family =
             [ends.source, ends.destination].iter().all(|end| end.is_ipv4() == ip.source.is_ipv4());
-        let sent = way.filter(|_| is_one_family).ok_or(DropReason::Unroutable).and_then(|way| {
+        let sent = route.filter(|_| is_one_family).ok_or(DropReason::Unroutable).and_then(|route| {
             if found.course.forward.translates() {
-                translate(&mut packet, &ends, way.mtu);
+                translate(&mut packet, &ends, route.mtu);
             }
-            self.send(cx, datagram, &mut packet, found, (next, way))
+            self.send(cx, datagram, &mut packet, found, (next, route))
         });
         self.changed = packet;
         match sent {
@@ -272,9 +270,9 @@ impl Forwarder {
                     self.complain(cx, ip.destination, IcmpErrorKind::Host, &ip, bytes);
                 }
             }
-            Err(DropReason::Complain(complaint)) => {
+            Err(DropReason::Complain(error_kind)) => {
                 let counts = &mut self.counts;
-                *if complaint == IcmpErrorKind::Expired {
+                *if error_kind == IcmpErrorKind::Expired {
                     &mut counts.expired
                 } else {
                     &mut counts.too_big
@@ -282,10 +280,10 @@ impl Forwarder {
                 let from = if is_inbound {
                     Some(ip.destination)
                 } else {
-                    cx.ways.to(ip.source).map(|way| way.source)
+                    cx.ways.to(ip.source).map(|route| route.source)
                 };
                 if let Some(from) = from.filter(|from| from.is_ipv4() == ip.source.is_ipv4()) {
-                    self.complain(cx, from, complaint, &ip, bytes);
+                    self.complain(cx, from, error_kind, &ip, bytes);
                 }
             }
         }
@@ -298,17 +296,17 @@ impl Forwarder {
         datagram: &Datagram<'_>,
         packet: &mut [u8],
         found: &FlowMatch,
-        (next, way): (IpAddr, RouteInfo),
+        (next, route): (IpAddr, RouteInfo),
     ) -> Result<(), DropReason> {
         let (ip, id, is_inbound) =
             (&datagram.ip, self.id_of(datagram), found.direction == Direction::Inbound);
         let largest = datagram.pieces.map_or(packet.len(), |pieces| pieces.largest);
         let source = (!is_inbound).then(|| found.course.tuple.destination.ip());
-        if way.is_local {
+        if route.is_local {
             // No interface accepts a packet from the host's own address, or to a loopback address.
             let comes_in = is_inbound && found.course.local.is_none() && !next.is_loopback();
-            let exit = if comes_in { PacketEgress::Machine } else { PacketEgress::To(next) };
-            return cut(packet, largest, id, &mut |piece| cx.output.push(exit, source, piece))
+            let egress = if comes_in { PacketEgress::Machine } else { PacketEgress::To(next) };
+            return cut(packet, largest, id, &mut |piece| cx.output.push(egress, source, piece))
                 .ok_or(DropReason::Malformed);
         }
         if is_inbound && leaving(found).source.ip().is_loopback() {
@@ -322,24 +320,25 @@ impl Forwarder {
         packet[if ip.source.is_ipv4() { 8 } else { 7 }] -= hops;
         let tunnel =
             if let ForwardMethod::Tunnel(tunnel) = found.course.forward { Some(tunnel) } else { None };
-        let narrow = self.reduced_mtus.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
-        let mtu = narrow.map_or(0xffff, |(mtu, _)| *mtu).min(way.mtu);
-        let room = tunnel.map_or(mtu, |tunnel| tunnel_inner_mtu(mtu, tunnel, next, ip.source));
-        if largest > room {
+        let reduced_mtu =
+            self.reduced_mtus.get(&next).filter(|(_, until)| tunnel.is_some() && cx.now < *until);
+        let mtu = reduced_mtu.map_or(0xffff, |(mtu, _)| *mtu).min(route.mtu);
+        let inner_mtu = tunnel.map_or(mtu, |tunnel| tunnel_inner_mtu(mtu, tunnel, next, ip.source));
+        if largest > inner_mtu {
             if !datagram.is_fragmentable() {
-                return Err(DropReason::Complain(IcmpErrorKind::TooBig(room)));
+                return Err(DropReason::Complain(IcmpErrorKind::TooBig(inner_mtu)));
             }
             if ip.source.is_ipv4() {
                 packet[6] = 0;
             }
         }
         seal(packet);
-        let (limit, exit) = (largest.min(room), PacketEgress::To(next));
+        let (limit, egress) = (largest.min(inner_mtu), PacketEgress::To(next));
         let Some(tunnel) = tunnel else {
-            return cut(packet, limit, id, &mut |piece| cx.output.push(exit, source, piece))
+            return cut(packet, limit, id, &mut |piece| cx.output.push(egress, source, piece))
                 .ok_or(DropReason::Malformed);
         };
-        let outer = Header { ttl: ip.ttl - hops, class: ip.class, ..Header::new(way.source, next, 0) };
+        let outer = Header { ttl: ip.ttl - hops, class: ip.class, ..Header::new(route.source, next, 0) };
         let may_fragment = ip.source.is_ipv6() || packet[6] == 0;
         let mut is_sent = true;
         let cut_inside = cut(packet, limit, id, &mut |piece| {
@@ -347,7 +346,7 @@ impl Forwarder {
             let outer = Header { id: self.id as u16, may_fragment, ..outer };
             tunnel::wrap(tunnel, outer, &found.course.tuple, piece, &mut self.encap_buffer);
             is_sent &=
-                cut(&self.encap_buffer, mtu, self.id, &mut |piece| cx.output.push(exit, source, piece))
+                cut(&self.encap_buffer, mtu, self.id, &mut |piece| cx.output.push(egress, source, piece))
                     .is_some();
         });
         cut_inside.filter(|()| is_sent).ok_or(DropReason::Malformed)
@@ -357,17 +356,21 @@ impl Forwarder {
         &mut self,
         cx: &mut ForwarderContext<'_>,
         from: IpAddr,
-        complaint: IcmpErrorKind,
+        error_kind: IcmpErrorKind,
         ip: &Ip,
         packet: &[u8],
     ) {
         if !icmp::may_send_icmp_error(ip, packet) {
             return;
         }
-        let is_size = matches!(complaint, IcmpErrorKind::TooBig(_));
+        let is_size = matches!(error_kind, IcmpErrorKind::TooBig(_));
         if if is_size { &mut self.mtu_error_limiter } else { &mut self.other_error_limiter }.take(cx.now) {
             self.counts.errors_sent += 1;
-            cx.output.push(PacketEgress::To(ip.source), Some(from), &icmp::make(from, complaint, ip, packet));
+            cx.output.push(
+                PacketEgress::To(ip.source),
+                Some(from),
+                &icmp::make(from, error_kind, ip, packet),
+            );
         } else {
             self.counts.errors_withheld += 1;
         }
@@ -377,6 +380,6 @@ impl Forwarder {
 /// The largest packet from `client` that fits into a tunnel. If that is below the minimum MTU of the client's address family, the
 /// outer packet is fragmented instead (RFC 2473 7.1).
 fn tunnel_inner_mtu(mtu: usize, tunnel: Tunnel, server: IpAddr, client: IpAddr) -> usize {
-    let least = if client.is_ipv4() { MTU_MIN } else { family_min_mtu(client) };
-    mtu.saturating_sub(tunnel::tunnel_bytes(tunnel, server)).max(least)
+    let min = if client.is_ipv4() { MTU_MIN } else { family_min_mtu(client) };
+    mtu.saturating_sub(tunnel::tunnel_bytes(tunnel, server)).max(min)
 }

@@ -43,7 +43,7 @@ struct PartialDatagram {
 
 impl PartialDatagram {
     /// Adds a fragment. Returns `None` if it conflicts with the others, because an overlap discards the datagram (RFC 5722).
-    fn add(&mut self, packet: &[u8], ip: &Ip, fragment: Fragment, arrival: PacketOrigin) -> Option<()> {
+    fn add(&mut self, packet: &[u8], ip: &Ip, fragment: Fragment, origin: PacketOrigin) -> Option<()> {
         let (data, offset) = (ip.payload(packet), fragment.offset);
         let end = offset + data.len();
         if self.pieces.get(&offset).is_some_and(|had| had == data) {
@@ -68,7 +68,7 @@ impl PartialDatagram {
                 head.truncate(ip.cut.0);
                 head[ip.cut.1] = ip.protocol;
             }
-            self.head = Some((head, arrival));
+            self.head = Some((head, origin));
         }
         self.pieces.insert(offset, data.to_vec());
         self.have += data.len();
@@ -94,13 +94,13 @@ impl Reassembly {
         &mut self,
         packet: &[u8],
         ip: &Ip,
-        arrival: PacketOrigin,
+        origin: PacketOrigin,
         now: Mono,
     ) -> Option<(Vec<u8>, PacketOrigin, FragmentHistory)> {
         let fragment = ip.fragment?;
         self.expire(now);
         let protocol = if ip.source.is_ipv4() { ip.protocol } else { 0 };
-        let key = (ip.source, ip.destination, protocol, fragment.id, arrival.is_own);
+        let key = (ip.source, ip.destination, protocol, fragment.id, origin.is_own);
         let partial = self.partials.entry(key).or_insert_with(|| {
             self.begun += 1;
             self.by_age.insert(self.begun, (key, now));
@@ -108,7 +108,7 @@ impl Reassembly {
             PartialDatagram { age, head: None, pieces, have: 0, end: None, largest: 0, cost: 0 }
         });
         let before = partial.cost;
-        if partial.add(packet, ip, fragment, arrival).is_none() {
+        if partial.add(packet, ip, fragment, origin).is_none() {
             self.give_up(&key);
             return None;
         }
@@ -118,14 +118,14 @@ impl Reassembly {
             return None;
         }
         let partial = self.take(&key)?;
-        let (mut whole, arrival) = partial.head?;
+        let (mut whole, origin) = partial.head?;
         if whole.len() + partial.have > 0xffff + if ip.source.is_ipv4() { 0 } else { 40 } {
             self.given_up += 1;
             return None;
         }
         partial.pieces.values().for_each(|piece| whole.extend_from_slice(piece));
         measure(&mut whole);
-        Some((whole, arrival, FragmentHistory { largest: partial.largest, id: fragment.id }))
+        Some((whole, origin, FragmentHistory { largest: partial.largest, id: fragment.id }))
     }
 
     pub(crate) fn expire(&mut self, now: Mono) {
@@ -176,12 +176,12 @@ pub(crate) fn cut(packet: &[u8], limit: usize, id: u32, each: &mut dyn FnMut(&[u
     let ip = Ip::quoted(packet)?;
     let is_v4 = ip.source.is_ipv4();
     let (head, data) = packet.split_at(if is_v4 { ip.header_bytes } else { ip.cut.0 });
-    let room =
-        Some(limit.checked_sub(head.len() + if is_v4 { 0 } else { 8 })? & !7).filter(|room| *room > 0)?;
+    let payload_bytes = Some(limit.checked_sub(head.len() + if is_v4 { 0 } else { 8 })? & !7)
+        .filter(|payload_bytes| *payload_bytes > 0)?;
     let (flags, later) = (be16(head, 6)? & DONT_FRAGMENT, is_v4.then(|| later_fragment_header(head)));
     let mut fragment = Vec::with_capacity(limit);
-    for (n, piece) in data.chunks(room).enumerate() {
-        let (offset, has_more) = ((n * room) as u16, (n + 1) * room < data.len());
+    for (n, piece) in data.chunks(payload_bytes).enumerate() {
+        let (offset, has_more) = ((n * payload_bytes) as u16, (n + 1) * payload_bytes < data.len());
         fragment.clear();
         fragment.extend_from_slice(later.as_deref().filter(|_| n > 0).unwrap_or(head));
         if is_v4 {

@@ -75,8 +75,8 @@ pub(crate) fn may_send_icmp_error(ip: &Ip, packet: &[u8]) -> bool {
 }
 
 /// Builds the error for the sender of `packet`. `from` must be of the same address family.
-pub(crate) fn make(from: IpAddr, complaint: IcmpErrorKind, ip: &Ip, packet: &[u8]) -> Vec<u8> {
-    let (v4, v6, word) = match complaint {
+pub(crate) fn make(from: IpAddr, error_kind: IcmpErrorKind, ip: &Ip, packet: &[u8]) -> Vec<u8> {
+    let (v4, v6, word) = match error_kind {
         IcmpErrorKind::Port => ([3, 3], [1, 4], 0),
         IcmpErrorKind::Host => ([3, 1], [1, 3], 0),
         IcmpErrorKind::Expired => ([11, 0], [3, 0], 0),
@@ -99,10 +99,10 @@ impl IcmpRateLimiter {
 
     pub(crate) fn take(&mut self, now: Mono) -> bool {
         let next = self.burst_refilled_at.max(now) + ERROR_RATE_INTERVAL;
-        let may = next.since(now) <= ERROR_RATE_INTERVAL * ERROR_BURST_MAX;
-        if may {
+        let is_allowed = next.since(now) <= ERROR_RATE_INTERVAL * ERROR_BURST_MAX;
+        if is_allowed {
             self.burst_refilled_at = next;
         }
-        may
+        is_allowed
     }
 }

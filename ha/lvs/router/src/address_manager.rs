@@ -82,11 +82,11 @@ impl KernelObject {
 impl std::fmt::Display for KernelObject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            KernelObject::Macvlan { name, below, .. } => write!(f, "the interface {name} on {below}"),
+            KernelObject::Macvlan { name, below, .. } => write!(f, "interface {name} on {below}"),
             KernelObject::Address { link, address, .. } => {
                 write!(f, "{}/{} on {link}", address.ip, address.prefix)
             }
-            KernelObject::Route { route, .. } => write!(f, "the route to {}/{}", route.to, route.prefix),
+            KernelObject::Route { route, .. } => write!(f, "route to {}/{}", route.to, route.prefix),
         }
     }
 }
@@ -109,47 +109,47 @@ impl AddressManager {
     pub fn set(&mut self, instances: &[Instance]) {
         let before = std::mem::take(&mut self.known);
         for instance in instances {
-            for thing in things(instance) {
-                if !before.contains(&thing) {
-                    self.held.entry(thing.clone()).or_insert((instance.name.clone(), false));
+            for object in things(instance) {
+                if !before.contains(&object) {
+                    self.held.entry(object.clone()).or_insert((instance.name.clone(), false));
                 }
-                self.known.insert(thing);
+                self.known.insert(object);
             }
         }
     }
 
     /// Adds the static addresses and routes that are missing, and removes those that are no longer configured.
-    pub fn reconcile_statics(&mut self, setup: &VrrpConfig) {
-        let addresses = setup.static_addresses.iter().filter_map(|one| {
+    pub fn reconcile_statics(&mut self, config: &VrrpConfig) {
+        let addresses = config.static_addresses.iter().filter_map(|one| {
             Some(KernelObject::Address {
                 link: one.interface.clone()?,
                 address: one.clone(),
                 is_owners: false,
             })
         });
-        let wanted: BTreeSet<KernelObject> =
-            addresses.chain(setup.static_routes.iter().map(KernelObject::route)).collect();
+        let desired: BTreeSet<KernelObject> =
+            addresses.chain(config.static_routes.iter().map(KernelObject::route)).collect();
         let before = std::mem::take(&mut self.static_objects);
-        for thing in before.keys().rev().filter(|thing| !wanted.contains(thing)) {
-            if let Err(e) = self.remove(thing) {
-                tracing::warn!("vrrp: {thing} cannot be removed: {e}");
+        for object in before.keys().rev().filter(|object| !desired.contains(object)) {
+            if let Err(e) = self.remove(object) {
+                tracing::warn!(%object, error = %e, "vrrp: cannot remove static address or route");
             }
         }
-        for thing in wanted {
-            let failure = self.ensure_static(&thing).err();
-            if let Some(e) = failure.as_ref().filter(|_| before.get(&thing) != Some(&true)) {
-                tracing::warn!("vrrp: {thing} cannot be added, and is tried again: {e}");
+        for object in desired {
+            let failure = self.ensure_static(&object).err();
+            if let Some(e) = failure.as_ref().filter(|_| before.get(&object) != Some(&true)) {
+                tracing::warn!(%object, error = %e, "vrrp: cannot add static address or route; retrying");
             }
-            self.static_objects.insert(thing, failure.is_some());
+            self.static_objects.insert(object, failure.is_some());
         }
     }
 
-    fn ensure_static(&mut self, thing: &KernelObject) -> io::Result<()> {
-        match thing {
+    fn ensure_static(&mut self, object: &KernelObject) -> io::Result<()> {
+        match object {
             KernelObject::Address { link, address, .. } => {
                 let link = self.link(link)?.index;
-                let is_there = self.addresses.iter().any(|one| one.link == link && one.ip == address.ip);
-                if is_there { Ok(()) } else { self.lease(link, address, false, INFINITE_LIFETIME) }
+                let exists = self.addresses.iter().any(|one| one.link == link && one.ip == address.ip);
+                if exists { Ok(()) } else { self.lease(link, address, false, INFINITE_LIFETIME) }
             }
             KernelObject::Route { route, .. } => self.requests.add_route(route, self.route_link(route)?),
             KernelObject::Macvlan { .. } => Ok(()),
@@ -168,7 +168,7 @@ impl AddressManager {
 
     pub fn link(&self, name: &str) -> io::Result<&Link> {
         let found = self.links.iter().find(|link| link.name == name);
-        found.ok_or_else(|| io::Error::other(format!("there is no interface {name}")))
+        found.ok_or_else(|| io::Error::other(format!("interface {name} does not exist")))
     }
 
     /// The links, in the form that the VRRP state machine needs.
@@ -188,24 +188,24 @@ impl AddressManager {
         masters: impl Iterator<Item = &'a Instance>,
         renews: bool,
     ) -> Vec<InstanceFailure> {
-        let wanted: BTreeMap<KernelObject, &Instance> =
-            masters.flat_map(|instance| things(instance).map(move |thing| (thing, instance))).collect();
+        let desired: BTreeMap<KernelObject, &Instance> =
+            masters.flat_map(|instance| things(instance).map(move |object| (object, instance))).collect();
         let unwanted: Vec<KernelObject> =
-            self.held.keys().rev().filter(|one| !wanted.contains_key(one)).cloned().collect();
+            self.held.keys().rev().filter(|one| !desired.contains_key(one)).cloned().collect();
         let mut failures = Vec::new();
-        for thing in &unwanted {
-            let (instance, is_ours) = self.held[thing].clone();
-            match self.remove(thing) {
-                Ok(was_there) => {
-                    self.held.remove(thing);
-                    if was_there && !is_ours {
-                        tracing::info!("vrrp: {instance}: {thing} was left over, and is removed");
+        for object in &unwanted {
+            let (instance, is_ours) = self.held[object].clone();
+            match self.remove(object) {
+                Ok(existed) => {
+                    self.held.remove(object);
+                    if existed && !is_ours {
+                        tracing::info!(%instance, %object, "vrrp: removed leftover address or interface");
                     }
                 }
                 Err(e) => {
                     failures.push(InstanceFailure {
                         instance,
-                        why: format!("{thing} cannot be removed: {e}"),
+                        why: format!("cannot remove {object}: {e}"),
                         is_fault: false,
                     });
                 }
@@ -213,20 +213,20 @@ impl AddressManager {
         }
         // Removing an address can also remove other addresses in its subnet, and routes.
         let renews = renews || !unwanted.is_empty();
-        for (thing, instance) in wanted {
-            let was_ours = self.held.get(&thing).is_some_and(|(_, is_ours)| *is_ours);
-            if let Err(e) = self.put(&thing, instance, was_ours, renews) {
-                let (why, is_fault) =
-                    (format!("{thing} cannot be added: {e}"), !matches!(thing, KernelObject::Route { .. }));
+        for (object, instance) in desired {
+            let was_ours = self.held.get(&object).is_some_and(|(_, is_ours)| *is_ours);
+            if let Err(e) = self.put(&object, instance, was_ours, renews) {
+                let (reason, is_fault) =
+                    (format!("cannot add {object}: {e}"), !matches!(object, KernelObject::Route { .. }));
                 // A link that has just disappeared is a separate fault, which clears as soon as the link returns.
                 let is_gone = matches!(e.raw_os_error(), Some(libc::ENODEV | libc::ENETDOWN));
                 failures.push(InstanceFailure {
                     instance: instance.name.clone(),
-                    why,
+                    why: reason,
                     is_fault: is_fault && !is_gone,
                 });
             }
-            self.held.insert(thing, (instance.name.clone(), true));
+            self.held.insert(object, (instance.name.clone(), true));
         }
         failures
     }
@@ -236,22 +236,25 @@ impl AddressManager {
     }
 
     /// Removes an object, and returns whether it is known to have existed.
-    fn remove(&mut self, thing: &KernelObject) -> io::Result<bool> {
-        match thing {
+    fn remove(&mut self, object: &KernelObject) -> io::Result<bool> {
+        match object {
             KernelObject::Route { route, .. } => match self.route_link(route) {
                 Ok(link) => self.requests.remove_route(route, link).map(|()| false),
                 Err(_) => Ok(false),
             },
             KernelObject::Address { link, address, is_owners } => {
                 let Ok(link) = self.link(link).map(|link| link.index) else { return Ok(false) };
-                let is_it = |one: &interfaces::Address| one.link == link && one.ip == address.ip;
-                if !self.addresses.iter().any(is_it)
+                let is_match = |one: &interfaces::Address| one.link == link && one.ip == address.ip;
+                if !self.addresses.iter().any(is_match)
                     || (*is_owners && self.requests.is_permanent(link, address.ip)?)
                 {
                     return Ok(false);
                 }
-                self.addresses.iter().filter(|one| is_it(one)).try_for_each(|one| self.kernel.remove(one))?;
-                self.addresses.retain(|one| !is_it(one));
+                self.addresses
+                    .iter()
+                    .filter(|one| is_match(one))
+                    .try_for_each(|one| self.kernel.remove(one))?;
+                self.addresses.retain(|one| !is_match(one));
                 Ok(true)
             }
             KernelObject::Macvlan { name, mac, .. } => match self.link(name) {
@@ -266,12 +269,12 @@ impl AddressManager {
 
     fn put(
         &mut self,
-        thing: &KernelObject,
+        object: &KernelObject,
         instance: &Instance,
         was_ours: bool,
         renews: bool,
     ) -> io::Result<()> {
-        match thing {
+        match object {
             KernelObject::Route { .. } if was_ours && !renews => Ok(()),
             KernelObject::Route { route, .. } => self.requests.add_route(route, self.route_link(route)?),
             KernelObject::Macvlan { name, mac, .. }
@@ -291,17 +294,16 @@ impl AddressManager {
             }
             KernelObject::Address { link, address, is_owners } => {
                 let link = self.link(link)?.clone();
-                let is_there =
-                    self.addresses.iter().any(|one| one.link == link.index && one.ip == address.ip);
-                if is_there
+                let exists = self.addresses.iter().any(|one| one.link == link.index && one.ip == address.ip);
+                if exists
                     && (was_ours && !renews
                         || *is_owners && self.requests.is_permanent(link.index, address.ip)?)
                 {
                     return Ok(());
                 }
-                self.lease(link.index, address, is_there, lvs_vrrp::lease(instance).as_secs() as u32)?;
-                if was_ours && !is_there {
-                    tracing::warn!("vrrp: {}: {thing} was gone, and is put back", instance.name);
+                self.lease(link.index, address, exists, lvs_vrrp::lease(instance).as_secs() as u32)?;
+                if was_ours && !exists {
+                    tracing::warn!(instance = %instance.name, address = %object, "vrrp: restored missing address");
                     // If this send fails, the next announcement reports the error.
                     let _ = self.announcer.send(&link, address.ip);
                 }
@@ -310,7 +312,7 @@ impl AddressManager {
         }
     }
 
-    fn lease(&mut self, link: u32, address: &Address, is_there: bool, lease_s: u32) -> io::Result<()> {
+    fn lease(&mut self, link: u32, address: &Address, exists: bool, lease_s: u32) -> io::Result<()> {
         let Address { ip, prefix, broadcast, scope, .. } = *address;
         let label = address.label.clone().filter(|_| ip.is_ipv4());
         let one = interfaces::Address {
@@ -321,13 +323,13 @@ impl AddressManager {
             broadcast,
             label,
         };
-        if !is_there && ip.is_ipv4() && scope != 0 {
+        if !exists && ip.is_ipv4() && scope != 0 {
             self.requests.add_scoped(&one, scope, lease_s)?;
         }
         // The host's own connections must not use an address that can move as their source.
         let is_deprecated = address.is_deprecated || (prefix == 128 && lease_s != INFINITE_LIFETIME);
         self.kernel.put(&one, lease_s, if is_deprecated { 0 } else { INFINITE_LIFETIME })?;
-        if !is_there {
+        if !exists {
             self.addresses.push(one);
         }
         Ok(())
@@ -335,12 +337,12 @@ impl AddressManager {
 
     /// Announces each address to the neighbours once.
     pub fn announce(&mut self, instance: &Instance) -> io::Result<()> {
-        let mut done = Ok(());
+        let mut result = Ok(());
         for address in instance.addresses.iter().chain(&instance.excluded) {
             let link = self.link(link_of(instance, address)).cloned();
-            done = done.and(link.and_then(|link| self.announcer.send(&link, address.ip)));
+            result = result.and(link.and_then(|link| self.announcer.send(&link, address.ip)));
         }
-        done
+        result
     }
 }
 
@@ -358,12 +360,12 @@ fn isolate_macvlan_arp(name: &str, below: &str) -> io::Result<()> {
     ];
     for (family, link, setting, value) in settings {
         let path = format!("/proc/sys/net/{family}/conf/{link}/{setting}");
-        let done = match std::fs::read_to_string(&path) {
+        let result = match std::fs::read_to_string(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound && family == "ipv6" => Ok(()),
             Ok(now) if now.trim() == value || (link == below && now.trim() > value) => Ok(()),
             _ => std::fs::write(&path, value),
         };
-        done.map_err(|e| io::Error::other(format!("{path}: {e}")))?;
+        result.map_err(|e| io::Error::other(format!("{path}: {e}")))?;
     }
     Ok(())
 }

@@ -67,17 +67,17 @@ impl VrrpEngine {
             name: "the VRRP thread".into(),
             scope: health::FailureScope::Device(lvs_model::HEALTH_SCOPE.into()),
             stall_timeout: lvs_model::STALL_TIMEOUT,
-            remedy: "it sends no advertisements; run `systemctl restart plinthd`".into(),
+            remedy: "no VRRP adverts are being sent; run `systemctl restart plinthd`".into(),
         });
         loop {
             let in_flight = probe.begin();
             // It is not an error if there is nothing to read.
             let _ = rustix::io::read(&self.shared.wakeup_fd, &mut [0u8; 8]);
-            let orders = std::mem::take(&mut *lock(&self.shared.orders));
-            let setup = if orders.ends { Some(self.only_statics()) } else { orders.setup };
-            let is_new = setup.is_some_and(|setup| self.set(setup));
+            let commands = std::mem::take(&mut *lock(&self.shared.orders));
+            let config = if commands.ends { Some(self.only_statics()) } else { commands.setup };
+            let is_new = config.is_some_and(|config| self.set(config));
             let deadline = self.turn(is_new);
-            if orders.ends {
+            if commands.ends {
                 return self.notifier.wait(SHUTDOWN_TIMEOUT);
             }
             if self.setup.instances.is_empty() {
@@ -94,16 +94,16 @@ impl VrrpEngine {
         VrrpConfig { static_addresses, static_routes, ..VrrpConfig::default() }
     }
 
-    /// Applies `setup`, and returns whether it was accepted.
-    fn set(&mut self, setup: VrrpConfig) -> bool {
-        if let Err(why) = setup.check() {
-            tracing::error!("vrrp: nothing is changed: {why}");
+    /// Applies `config`, and returns whether it was accepted.
+    fn set(&mut self, config: VrrpConfig) -> bool {
+        if let Err(reason) = config.check() {
+            tracing::error!(error = %reason, "vrrp: invalid configuration; nothing was changed");
             return false;
         }
-        self.machine.set(&setup, now());
-        self.holder.set(&setup.instances);
-        self.trackers.set(&setup);
-        self.setup = setup;
+        self.machine.set(&config, now());
+        self.holder.set(&config.instances);
+        self.trackers.set(&config);
+        self.setup = config;
         true
     }
 
@@ -124,14 +124,14 @@ impl VrrpEngine {
         // Read the clock first, so that every packet that had arrived by then is processed before a timer counts as expired.
         let now = now();
         let renews = is_new || now >= self.renew_at;
-        let looks = self.events.take() || renews;
-        if looks {
+        let rescans = self.events.take() || renews;
+        if rescans {
             match self.holder.look() {
                 Ok(()) => {
                     self.holder.reconcile_statics(&self.setup);
                     self.machine.set_links(self.holder.facts());
                 }
-                Err(e) => tracing::warn!("vrrp: the interfaces cannot be listed: {e}"),
+                Err(e) => tracing::warn!(error = %e, "vrrp: cannot list the interfaces"),
             }
             self.listen(now);
         }
@@ -142,14 +142,14 @@ impl VrrpEngine {
         self.trackers.readings().for_each(|(what, reading)| self.machine.read(&what, reading, now));
         self.receive(now);
         let deadline = self.machine.tick(now);
-        if looks || self.have_masters_changed() {
+        if rescans || self.have_masters_changed() {
             self.reconcile_addresses(renews, now);
         }
         let actions = self.machine.actions();
-        let has_news =
+        let has_log_lines =
             actions.iter().any(|(_, action)| matches!(action, VrrpAction::Say(_) | VrrpAction::Warn(_)));
         actions.into_iter().for_each(|(name, action)| self.carry_out(&name, action, now));
-        if is_new || has_news || now >= self.next_view_update_at {
+        if is_new || has_log_lines || now >= self.next_view_update_at {
             let views = self.machine.views(now);
             (*lock(&self.shared.views), self.next_view_update_at) = (views, now + VIEW_UPDATE_INTERVAL);
         }
@@ -161,18 +161,18 @@ impl VrrpEngine {
         let mut groups = BTreeSet::new();
         for instance in &self.setup.instances {
             let others = instance.excluded.iter().map(|address| address.ip.is_ipv6());
-            let mut done = others.chain([instance.is_v6()]).try_for_each(|is_v6| self.wire.open(is_v6));
+            let mut result = others.chain([instance.is_v6()]).try_for_each(|is_v6| self.wire.open(is_v6));
             if let (Ok(link), true) = (self.holder.link(&instance.interface), instance.peers.is_empty()) {
                 groups.insert((link.index, instance.multicast_group()));
-                done = done.and(self.wire.join(link.index, instance.multicast_group()));
+                result = result.and(self.wire.join(link.index, instance.multicast_group()));
             }
-            match done {
+            match result {
                 Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
                     let hint =
-                        if e.kind() == io::ErrorKind::PermissionDenied { "; VRRP needs root" } else { "" };
+                        if e.kind() == io::ErrorKind::PermissionDenied { "; VRRP requires root" } else { "" };
                     self.machine.report_address_failure(
                         &instance.name,
-                        format!("it cannot listen: {e}{hint}"),
+                        format!("cannot listen for adverts: {e}{hint}"),
                         now,
                     );
                 }
@@ -209,12 +209,12 @@ impl VrrpEngine {
     fn reconcile_addresses(&mut self, renews: bool, now: Mono) {
         loop {
             self.masters = self.machine.masters().map(|instance| instance.name.clone()).collect();
-            for InstanceFailure { instance, why, is_fault } in
+            for InstanceFailure { instance, why: reason, is_fault } in
                 self.holder.reconcile_addresses(self.machine.masters(), renews)
             {
                 match is_fault {
-                    true => self.machine.report_address_failure(&instance, why, now),
-                    false => self.machine.complain(&instance, "kernel", why, now),
+                    true => self.machine.report_address_failure(&instance, reason, now),
+                    false => self.machine.complain(&instance, "kernel", reason, now),
                 }
             }
             if !self.have_masters_changed() {
@@ -242,24 +242,19 @@ impl VrrpEngine {
         match action {
             VrrpAction::Send(packet) => {
                 if let Err(e) = self.send(name, &packet) {
-                    let words = format!("an advert cannot be sent to {}: {e}", packet.destination);
-                    self.machine.complain(name, "send", words, now);
+                    let message = format!("cannot send an advert to {}: {e}", packet.destination);
+                    self.machine.complain(name, "send", message, now);
                 }
             }
             VrrpAction::Announce(repeat) => {
                 let Some(instance) = self.machine.masters().find(|one| one.name == name) else { return };
                 if let Err(e) = (0..repeat).try_for_each(|_| self.holder.announce(instance)) {
-                    self.machine.complain(
-                        name,
-                        "announce",
-                        format!("an address cannot be announced: {e}"),
-                        now,
-                    );
+                    self.machine.complain(name, "announce", format!("cannot announce an address: {e}"), now);
                 }
             }
             VrrpAction::Run(script) => self.notifier.run(name, script),
-            VrrpAction::Say(words) => tracing::info!("vrrp: {name}: {words}"),
-            VrrpAction::Warn(words) => tracing::warn!("vrrp: {name}: {words}"),
+            VrrpAction::Say(message) => tracing::info!("vrrp: {name}: {message}"),
+            VrrpAction::Warn(message) => tracing::warn!("vrrp: {name}: {message}"),
         }
     }
 }

@@ -44,8 +44,8 @@ impl Routers {
     }
 
     /// Sets the configuration, which is applied asynchronously. Unchanged parts are not touched.
-    pub fn set(&self, setup: &VrrpConfig) {
-        lock(&self.shared.orders).setup = Some(setup.clone());
+    pub fn set(&self, config: &VrrpConfig) {
+        lock(&self.shared.orders).setup = Some(config.clone());
         self.shared.wake();
     }
 
@@ -60,7 +60,9 @@ impl Routers {
         lock(&self.shared.orders).ends = true;
         self.shared.wake();
         if lock(&self.thread).take().is_some_and(|thread| thread.join().is_none()) {
-            tracing::error!("vrrp: its thread has failed; the addresses go with their lease");
+            tracing::error!(
+                "vrrp: the VRRP thread failed; the addresses will be removed when their lifetime expires"
+            );
         }
     }
 }

@@ -24,17 +24,15 @@ impl Notifier {
                 // Drop the oldest script, because the newest reports the current state.
                 if queue.get().len() >= QUEUED_SCRIPTS_MAX {
                     queue.get_mut().pop_front();
-                    tracing::warn!(
-                        "vrrp: {name}: {QUEUED_SCRIPTS_MAX} notify scripts wait: the oldest is not run"
-                    );
+                    tracing::warn!(%name, limit = QUEUED_SCRIPTS_MAX, "vrrp: notify script queue is full; dropping the oldest script");
                 }
                 queue.get_mut().push_back(script);
             }
-            Entry::Vacant(none) => {
-                let (queues, whose) = (self.0.clone(), name.to_owned());
-                match task::detach("vrrp-notify", move || work(&queues, &whose)) {
-                    Ok(()) => drop(none.insert([script].into())),
-                    Err(e) => tracing::warn!("vrrp: {name}: a notify script cannot be run: {e}"),
+            Entry::Vacant(entry) => {
+                let (queues, owner) = (self.0.clone(), name.to_owned());
+                match task::detach("vrrp-notify", move || work(&queues, &owner)) {
+                    Ok(()) => drop(entry.insert([script].into())),
+                    Err(e) => tracing::warn!(%name, error = %e, "vrrp: cannot run notify script"),
                 }
             }
         }

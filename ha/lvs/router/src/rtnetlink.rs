@@ -34,10 +34,10 @@ fn link_header(index: u32, flags: u32) -> Vec<u8> {
     [0, index, flags, flags].map(u32::to_ne_bytes).concat()
 }
 
-fn tolerate_errno(done: io::Result<Vec<netlink::Message>>, harmless: &[i32]) -> io::Result<()> {
-    match done {
-        Err(e) if e.raw_os_error().is_some_and(|code| harmless.contains(&code)) => Ok(()),
-        done => done.map(drop),
+fn tolerate_errno(result: io::Result<Vec<netlink::Message>>, ignored: &[i32]) -> io::Result<()> {
+    match result {
+        Err(e) if e.raw_os_error().is_some_and(|code| ignored.contains(&code)) => Ok(()),
+        result => result.map(drop),
     }
 }
 
@@ -59,18 +59,18 @@ impl RtnetlinkClient {
 
     /// Adds an IPv4 address with a scope. Renewals leave the scope unchanged.
     pub fn add_scoped(&self, address: &Address, scope: u8, lease_s: u32) -> io::Result<()> {
-        let mut more = Attributes::new()
+        let mut attributes = Attributes::new()
             .bytes(libc::IFA_LOCAL, &octets(address.ip))
             .u32(libc::IFA_FLAGS, if address.adds_prefix_route { 0 } else { libc::IFA_F_NOPREFIXROUTE })
             .bytes(libc::IFA_CACHEINFO, &[lease_s, lease_s, 0, 0].map(u32::to_ne_bytes).concat());
         if let Some(broadcast) = address.broadcast {
-            more = more.bytes(libc::IFA_BROADCAST, &broadcast.octets());
+            attributes = attributes.bytes(libc::IFA_BROADCAST, &broadcast.octets());
         }
         if let Some(label) = &address.label {
-            more = more.text(libc::IFA_LABEL, label);
+            attributes = attributes.text(libc::IFA_LABEL, label);
         }
         let header = [family(address.ip), address.prefix, 0, scope];
-        let body = [&header, &address.link.to_ne_bytes(), more.as_bytes()].concat();
+        let body = [&header, &address.link.to_ne_bytes(), attributes.as_bytes()].concat();
         tolerate_errno(self.0.ask(libc::RTM_NEWADDR, flag::CREATE, &body), &[libc::EEXIST])
     }
 
@@ -94,8 +94,9 @@ impl RtnetlinkClient {
     pub fn add_macvlan(&self, name: &str, below: u32, mac: [u8; 6]) -> io::Result<()> {
         let data = Attributes::new().u32(IFLA_MACVLAN_MODE, MACVLAN_MODE_VEPA);
         let info = Attributes::new().text(IFLA_INFO_KIND, "macvlan").nested(IFLA_INFO_DATA, &data);
-        let more = Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_LINK, below).bytes(IFLA_ADDRESS, &mac);
-        let body = [&link_header(0, 0), more.nested(IFLA_LINKINFO, &info).as_bytes()].concat();
+        let attributes =
+            Attributes::new().text(IFLA_IFNAME, name).u32(IFLA_LINK, below).bytes(IFLA_ADDRESS, &mac);
+        let body = [&link_header(0, 0), attributes.nested(IFLA_LINKINFO, &info).as_bytes()].concat();
         self.0.ask(libc::RTM_NEWLINK, flag::CREATE | flag::EXCL, &body).map(drop)
     }
 
@@ -116,17 +117,17 @@ fn route_body(route: &Route, link: Option<u32>) -> Vec<u8> {
     let is_direct = route.via.is_none() && !route.is_blackhole;
     let scope = route.scope.unwrap_or(if is_direct { libc::RT_SCOPE_LINK } else { libc::RT_SCOPE_UNIVERSE });
     let kind = if route.is_blackhole { libc::RTN_BLACKHOLE } else { libc::RTN_UNICAST };
-    let mut more =
+    let mut attributes =
         Attributes::new().bytes(libc::RTA_DST, &octets(route.to)).u32(libc::RTA_TABLE, route.table);
     for (kind, ip) in [(libc::RTA_GATEWAY, route.via), (libc::RTA_PREFSRC, route.source)] {
-        more = ip.into_iter().fold(more, |more, ip| more.bytes(kind, &octets(ip)));
+        attributes = ip.into_iter().fold(attributes, |attributes, ip| attributes.bytes(kind, &octets(ip)));
     }
     for (kind, number) in [(libc::RTA_OIF, link), (libc::RTA_PRIORITY, route.metric)] {
-        more = number.into_iter().fold(more, |more, number| more.u32(kind, number));
+        attributes = number.into_iter().fold(attributes, |attributes, number| attributes.u32(kind, number));
     }
     let header = [family(route.to), route.prefix, 0, 0, 0, ROUTE_PROTOCOL, scope, kind];
     let flags = if route.is_onlink { RTNH_F_ONLINK } else { 0 };
-    [&header[..], &flags.to_ne_bytes(), more.as_bytes()].concat()
+    [&header[..], &flags.to_ne_bytes(), attributes.as_bytes()].concat()
 }
 
 /// Becomes readable when a link or an address changes.

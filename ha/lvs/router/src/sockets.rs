@@ -134,8 +134,8 @@ fn claim(is_v6: bool, received: &ReceivedDatagram, bytes: &[u8]) -> Option<Recei
 impl VrrpSockets {
     /// Opens the sockets for an address family, if they are not open yet.
     pub fn open(&mut self, is_v6: bool) -> io::Result<()> {
-        if let std::collections::btree_map::Entry::Vacant(place) = self.families.entry(is_v6) {
-            place.insert(FamilySockets::open(is_v6)?);
+        if let std::collections::btree_map::Entry::Vacant(entry) = self.families.entry(is_v6) {
+            entry.insert(FamilySockets::open(is_v6)?);
         }
         Ok(())
     }

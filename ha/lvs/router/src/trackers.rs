@@ -45,14 +45,14 @@ pub struct Trackers {
 }
 
 /// The jobs for all objects that an instance or a group tracks.
-fn jobs(setup: &VrrpConfig) -> BTreeMap<Tracked, TrackerJob> {
-    let of_groups = setup.groups.iter().flat_map(|group| &group.tracks);
-    let tracks = setup.instances.iter().flat_map(|instance| &instance.tracks).chain(of_groups);
+fn jobs(config: &VrrpConfig) -> BTreeMap<Tracked, TrackerJob> {
+    let of_groups = config.groups.iter().flat_map(|group| &group.tracks);
+    let tracks = config.instances.iter().flat_map(|instance| &instance.tracks).chain(of_groups);
     let job = |what: &Tracked| match what {
         Tracked::Interface(_) => None,
-        Tracked::Script(name) => setup.scripts.get(name).cloned().map(TrackerJob::Script),
-        Tracked::File(name) => setup.files.get(name).cloned().map(TrackerJob::File),
-        Tracked::Process(name) => setup.processes.get(name).cloned().map(TrackerJob::Process),
+        Tracked::Script(name) => config.scripts.get(name).cloned().map(TrackerJob::Script),
+        Tracked::File(name) => config.files.get(name).cloned().map(TrackerJob::File),
+        Tracked::Process(name) => config.processes.get(name).cloned().map(TrackerJob::Process),
     };
     tracks.filter_map(|track| Some((track.what.clone(), job(&track.what)?))).collect()
 }
@@ -63,15 +63,15 @@ impl Trackers {
         Trackers { shared, running: BTreeMap::new(), started: 0, sender, readings }
     }
 
-    /// Applies `setup`. Unchanged trackers keep running.
-    pub fn set(&mut self, setup: &VrrpConfig) {
-        let jobs = jobs(setup);
+    /// Applies `config`. Unchanged trackers keep running.
+    pub fn set(&mut self, config: &VrrpConfig) {
+        let jobs = jobs(config);
         self.running.retain(|what, running| jobs.get(what) == Some(&running.job));
         for (what, job) in jobs {
             if !self.running.contains_key(&what)
                 && let Err(e) = self.start(&what, job)
             {
-                tracing::error!("vrrp: the {what} cannot be tracked until the next reload: {e}");
+                tracing::error!(object = %what, error = %e, "vrrp: cannot start tracker; the object is not tracked until the next reload");
             }
         }
     }
@@ -79,19 +79,19 @@ impl Trackers {
     fn start(&mut self, what: &Tracked, job: TrackerJob) -> io::Result<()> {
         self.started += 1;
         let polled = job.clone();
-        let (shared, sender, its, number) =
+        let (shared, sender, tracked, number) =
             (self.shared.clone(), self.sender.clone(), what.clone(), self.started);
         let worker = Worker::start("vrrp-track", move |stop| {
             let mut last = None;
             loop {
                 let began = Instant::now();
-                let (reading, pause) = polled.look(last.as_ref());
-                if sender.send((its.clone(), number, reading.clone())).is_err() {
+                let (reading, interval) = polled.look(last.as_ref());
+                if sender.send((tracked.clone(), number, reading.clone())).is_err() {
                     return;
                 }
                 shared.wake();
                 last = Some(reading);
-                if stop.wait(pause.saturating_sub(began.elapsed())) {
+                if stop.wait(interval.saturating_sub(began.elapsed())) {
                     return;
                 }
             }
@@ -121,7 +121,7 @@ impl TrackerJob {
             }
             TrackerJob::File(file) => {
                 if let (None, Err(e)) = (last, if last.is_none() { initialise(file) } else { Ok(()) }) {
-                    tracing::warn!("vrrp: the tracked file {} cannot be written: {e}", file.path);
+                    tracing::warn!(path = %file.path, error = %e, "vrrp: cannot write tracked file");
                 }
                 let reading = match number(&file.path) {
                     Ok(Some(number)) => Some(TrackerReading::Number(number)),
@@ -130,7 +130,7 @@ impl TrackerJob {
                     Ok(None) => last.cloned(),
                     Err(e) => {
                         if last.is_none() {
-                            tracing::warn!("vrrp: the tracked file {} cannot be read: {e}", file.path);
+                            tracing::warn!(path = %file.path, error = %e, "vrrp: cannot read tracked file");
                         }
                         last.cloned()
                     }
@@ -144,23 +144,24 @@ impl TrackerJob {
 
 fn initialise(file: &TrackedFile) -> io::Result<()> {
     let Some(number) = file.initial else { return Ok(()) };
-    let mut how = std::fs::File::options();
-    how.write(true).create(true).truncate(true).create_new(!file.overwrites);
-    match how.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&file.path) {
+    let mut options = std::fs::File::options();
+    options.write(true).create(true).truncate(true).create_new(!file.overwrites);
+    match options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&file.path) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         opened => opened?.write_all(format!("{number}\n").as_bytes()),
     }
 }
 
 fn number(path: &str) -> io::Result<Option<i64>> {
-    let (mut text, mut how) = (String::new(), std::fs::File::options());
-    how.read(true)
+    let (mut text, mut options) = (String::new(), std::fs::File::options());
+    options
+        .read(true)
         .custom_flags(libc::O_NONBLOCK)
         .open(path)?
         .take(NUMBER_BYTES_MAX)
         .read_to_string(&mut text)?;
     let parsed = text.split_whitespace().next().map(str::parse).transpose();
-    parsed.map_err(|_| io::Error::other("it does not begin with a whole number"))
+    parsed.map_err(|_| io::Error::other("the file does not start with an integer"))
 }
 
 fn count(process: &TrackedProcess) -> u32 {
@@ -170,17 +171,17 @@ fn count(process: &TrackedProcess) -> u32 {
     numbered.filter(|entry| is_it(process, &entry.path()) == Some(true)).count() as u32
 }
 
-/// Whether the process whose /proc directory is `folder` matches. Returns `None` if it has exited.
-fn is_it(process: &TrackedProcess, folder: &std::path::Path) -> Option<bool> {
+/// Whether the process whose /proc directory is `directory` matches. Returns `None` if it has exited.
+fn is_it(process: &TrackedProcess, directory: &std::path::Path) -> Option<bool> {
     let (name, wanted) = process.words.split_first()?;
     if !process.full_command {
         let short = &name.as_bytes()[..name.len().min(NAME_BYTES_MAX)];
-        if std::fs::read(folder.join("comm")).ok()?.strip_suffix(b"\n")? != short {
+        if std::fs::read(directory.join("comm")).ok()?.strip_suffix(b"\n")? != short {
             return Some(false);
         }
     }
     // The command line is empty once the process has died.
-    let line = std::fs::read(folder.join("cmdline")).ok().filter(|line| !line.is_empty())?;
+    let line = std::fs::read(directory.join("cmdline")).ok().filter(|line| !line.is_empty())?;
     let line = String::from_utf8_lossy(&line);
     let words: Vec<&str> = line.split_terminator('\0').collect();
     let (first, found) = words.split_first()?;

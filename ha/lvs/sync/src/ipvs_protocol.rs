@@ -95,10 +95,10 @@ impl IpvsSyncEntry {
         let service = self.service_key(protocol, services);
         let servers =
             services.by_key.get(&service).into_iter().flat_map(|own| &own.servers).map(|own| own.server);
-        let there = servers.filter(|own| own.address.ip() == self.server.ip());
+        let candidates = servers.filter(|own| own.address.ip() == self.server.ip());
         let any_port = is_template || self.flags & FORWARD_METHOD_MASK != 0;
-        let own = (there.clone().find(|own| own.address == self.server))
-            .or_else(|| there.clone().find(|own| any_port || own.address.port() == 0));
+        let own = (candidates.clone().find(|own| own.address == self.server))
+            .or_else(|| candidates.clone().find(|own| any_port || own.address.port() == 0));
         let forward = match (self.flags & FORWARD_METHOD_MASK, own.map(|own| own.forward)) {
             (0, _) => ForwardMethod::Nat,
             (1 | 3, _) => ForwardMethod::Route,

@@ -50,28 +50,34 @@ impl SyncReport {
         self.notices.push_back(Notice { is_warning, text });
     }
 
-    pub fn happened(&mut self, mishap: IncidentKind, text: String, now: Mono) {
-        let last = &mut self.mishaps[mishap as usize];
+    pub fn happened(&mut self, kind: IncidentKind, text: String, now: Mono) {
+        let last = &mut self.mishaps[kind as usize];
         if last.as_ref().is_none_or(|(old, until)| *old == text || *until <= now) {
             *last = Some((text, now + INCIDENT_REPORT_TIME));
         }
     }
 
-    pub fn refuse(&mut self, from: SocketAddr, why: DatagramError, now: Mono) {
-        let why = match why {
+    pub fn refuse(&mut self, from: SocketAddr, reason: DatagramError, now: Mono) {
+        let reason = match reason {
             // Several pairs of directors may share a group.
             DatagramError::OtherId(_) => return,
-            DatagramError::Foreign => "they are not those of a director".to_owned(),
+            DatagramError::Foreign => "they are not sync datagrams".to_owned(),
             DatagramError::Version(version) => {
-                format!("they have version {version}, and this director knows only 1")
+                format!("they use protocol version {version}, but this director supports only version 1")
             }
-            DatagramError::Unkeyed => "they prove no key, and this director has one".to_owned(),
-            DatagramError::Keyed => "they prove a key, and this director has none".to_owned(),
-            DatagramError::OtherKey => "they prove another key than this director has".to_owned(),
-            DatagramError::Malformed => "they are damaged".to_owned(),
+            DatagramError::Unkeyed => "they are not authenticated, but this director has a key".to_owned(),
+            DatagramError::Keyed => {
+                "they are authenticated with a key, but this director has none".to_owned()
+            }
+            DatagramError::OtherKey => "they are authenticated with a different key".to_owned(),
+            DatagramError::Malformed => "they are malformed".to_owned(),
         };
         self.refused += 1;
-        self.happened(IncidentKind::Refused, format!("datagrams from {} are refused: {why}", from.ip()), now);
+        self.happened(
+            IncidentKind::Refused,
+            format!("rejecting datagrams from {}: {reason}", from.ip()),
+            now,
+        );
     }
 
     pub fn mishaps(&self, now: Mono) -> impl Iterator<Item = String> {

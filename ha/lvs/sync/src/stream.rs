@@ -71,31 +71,31 @@ impl Outbound {
 
     /// Returns the next chunk to send, with its sequence number.
     pub fn transmit(&mut self, now: Mono) -> Option<(u64, &RecordChunk)> {
-        let (place, piece) =
+        let (index, piece) =
             self.pieces.iter_mut().take(WINDOW).enumerate().find(|(_, piece)| piece.due <= now)?;
-        let patience = (2 * self.round_trip).max(RETRANSMIT_TIMEOUT_MIN);
-        piece.due = now + (patience * (1 << (piece.tries / 2).min(5))).min(RETRANSMIT_TIMEOUT_MAX);
+        let timeout = (2 * self.round_trip).max(RETRANSMIT_TIMEOUT_MIN);
+        piece.due = now + (timeout * (1 << (piece.tries / 2).min(5))).min(RETRANSMIT_TIMEOUT_MAX);
         (piece.tries, piece.sent_at) = (piece.tries.saturating_add(1), now);
-        Some((self.first + place as u64, piece))
+        Some((self.first + index as u64, piece))
     }
 
     pub fn acknowledged(&mut self, next: u64, held: u128, now: Mono) {
         let sent = self.pieces.iter().take_while(|piece| piece.tries > 0).count();
         let Some(done) = next.checked_sub(self.first).filter(|done| *done <= sent as u64) else { return };
         let mut latest = None;
-        for (place, piece) in self.pieces.iter_mut().take(sent).enumerate() {
-            let has_come = place.checked_sub(done as usize).is_none_or(|bit| held >> bit & 1 != 0);
-            if has_come && std::mem::replace(&mut piece.due, Mono::NEVER) != Mono::NEVER {
-                latest = latest.max(Some((piece.sent_at, place, piece.tries)));
+        for (index, piece) in self.pieces.iter_mut().take(sent).enumerate() {
+            let is_acknowledged = index.checked_sub(done as usize).is_none_or(|bit| held >> bit & 1 != 0);
+            if is_acknowledged && std::mem::replace(&mut piece.due, Mono::NEVER) != Mono::NEVER {
+                latest = latest.max(Some((piece.sent_at, index, piece.tries)));
             }
         }
-        if let Some((sent_at, place, tries)) = latest {
+        if let Some((sent_at, index, tries)) = latest {
             if tries == 1 {
                 self.round_trip = (self.round_trip * 7 + now.since(sent_at)) / 8;
             }
             // A chunk that a later chunk has overtaken is probably lost.
             for piece in
-                self.pieces.iter_mut().take(place).filter(|p| p.due != Mono::NEVER && p.sent_at <= sent_at)
+                self.pieces.iter_mut().take(index).filter(|p| p.due != Mono::NEVER && p.sent_at <= sent_at)
             {
                 piece.due = piece.due.min(now + Duration::from_millis(1));
             }

@@ -123,8 +123,8 @@ impl IndexMut<usize> for EntryStore {
 }
 
 impl EntryStore {
-    pub fn new(room: u32, key: [u64; 2]) -> EntryStore {
-        let heads = [(); 2].map(|()| vec![0; (room as usize).next_power_of_two()]);
+    pub fn new(capacity: u32, key: [u64; 2]) -> EntryStore {
+        let heads = [(); 2].map(|()| vec![0; (capacity as usize).next_power_of_two()]);
         let wheel = vec![EntryLink::default(); WHEEL_TICKS as usize];
         EntryStore { slots: Slab::new(), end: 0, serial: 0, key, heads, wheel, by_real: Vec::new(), tick: 0 }
     }

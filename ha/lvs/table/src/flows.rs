@@ -23,22 +23,22 @@ const SOURCE_ATTEMPTS_MAX: usize = 256;
 const TIMERS_PER_CONNECTION: usize = 4;
 
 impl Flows for Table {
-    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
+    fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
         let now_ms = millis(now);
-        let is_syn = seen.flags.has(TcpFlags::SYN) && !seen.flags.has(TcpFlags::RST);
-        match self.look_up(&seen.tuple) {
+        let is_syn = packet.flags.has(TcpFlags::SYN) && !packet.flags.has(TcpFlags::RST);
+        match self.look_up(&packet.tuple) {
             Some((number, _)) if self.entries[number].is_expired_and_unused(now_ms) => self.forget(number),
             Some((number, Direction::Inbound)) if self.must_reschedule(number, is_syn) => self.finish(number),
             Some((number, _)) if self.real_server_of(number).service.is_none() => return PacketVerdict::Drop,
             Some((number, direction)) => {
-                return PacketVerdict::Forward(self.step(number, direction, seen, now_ms));
+                return PacketVerdict::Forward(self.step(number, direction, packet, now_ms));
             }
             None => {}
         }
-        let begins = is_syn || seen.tuple.protocol == Protocol::Udp;
-        let Some(service) = self.service_for(seen).filter(|_| begins) else { return PacketVerdict::Pass };
+        let begins = is_syn || packet.tuple.protocol == Protocol::Udp;
+        let Some(service) = self.service_for(packet).filter(|_| begins) else { return PacketVerdict::Pass };
         let verdict =
-            self.begin(service, seen, now_ms).map_or_else(|verdict| verdict, PacketVerdict::Forward);
+            self.begin(service, packet, now_ms).map_or_else(|verdict| verdict, PacketVerdict::Forward);
         self.expire(TIMERS_PER_CONNECTION, now_ms);
         verdict
     }
@@ -94,12 +94,12 @@ impl Table {
         inbound.or_else(|| self.entries.find_reply(tuple).map(|number| (number, Direction::Outbound)))
     }
 
-    fn service_for(&self, seen: &PacketInfo) -> Option<usize> {
-        let Tuple { protocol, destination: address, .. } = seen.tuple;
-        let marked = ServiceKey::Mark { mark: seen.mark, family: Family::of(address.ip()) };
+    fn service_for(&self, packet: &PacketInfo) -> Option<usize> {
+        let Tuple { protocol, destination: address, .. } = packet.tuple;
+        let marked = ServiceKey::Mark { mark: packet.mark, family: Family::of(address.ip()) };
         let ports =
             [address, SocketAddr::new(address.ip(), 0)].map(|address| ServiceKey::Port { protocol, address });
-        (seen.mark != 0)
+        (packet.mark != 0)
             .then_some(&marked)
             .into_iter()
             .chain(&ports)
@@ -119,17 +119,17 @@ impl Table {
         }
     }
 
-    fn step(&mut self, number: usize, direction: Direction, seen: &PacketInfo, now_ms: u64) -> FlowMatch {
+    fn step(&mut self, number: usize, direction: Direction, packet: &PacketInfo, now_ms: u64) -> FlowMatch {
         if std::mem::take(&mut self.entries[number].is_adopted) {
             self.tie(number);
         }
         let entry = &self.entries[number];
         let (found, old) = (found(entry, direction), entry.state);
-        let state = next_state(old, direction, entry.forward.translates(), seen.flags);
+        let state = next_state(old, direction, entry.forward.translates(), packet.flags);
         let real = &mut self.reals[entry.real as usize];
-        count(&mut real.figures.counters, direction, seen.bytes);
+        count(&mut real.figures.counters, direction, packet.bytes);
         if let Some(service) = real.service {
-            count(&mut self.services[service].counters, direction, seen.bytes);
+            count(&mut self.services[service].counters, direction, packet.bytes);
         }
         let entry = &mut self.entries[number];
         entry.expires_ms = now_ms + u64::from(self.timeouts.of(state)) * 1000;
@@ -157,35 +157,40 @@ impl Table {
 
     #[allow(
         clippy::result_large_err,
-        reason = "it is as large as the success, and a box would be an allocation"
+        reason = "the error is as large as the success value, and boxing it would allocate"
     )]
-    fn begin(&mut self, service: usize, seen: &PacketInfo, now_ms: u64) -> Result<FlowMatch, PacketVerdict> {
-        let (own, is_udp) = (&self.services[service].service, seen.tuple.protocol == Protocol::Udp);
-        let (key, persistence, is_kept) = (own.key, own.persistence, !(own.one_packet && is_udp));
+    fn begin(
+        &mut self,
+        service: usize,
+        packet: &PacketInfo,
+        now_ms: u64,
+    ) -> Result<FlowMatch, PacketVerdict> {
+        let (own, is_udp) = (&self.services[service].service, packet.tuple.protocol == Protocol::Udp);
+        let (key, persistence, is_retained) = (own.key, own.persistence, !(own.one_packet && is_udp));
         let lacks_template = persistence.is_some()
             && self
-                .template(service, &seen.tuple)
+                .template(service, &packet.tuple)
                 .is_none_or(|template| self.entries[template].is_expired_and_unused(now_ms));
-        if !self.has_room(usize::from(is_kept) + usize::from(lacks_template), now_ms) {
+        if !self.has_room(usize::from(is_retained) + usize::from(lacks_template), now_ms) {
             self.dropped_full += 1;
             return Err(PacketVerdict::Drop);
         }
-        let template = self.template(service, &seen.tuple);
+        let template = self.template(service, &packet.tuple);
         let held = template.filter(|template| self.holds(*template, service, now_ms));
         template.into_iter().filter(|_| held.is_none()).for_each(|stale| self.finish(stale));
         let real = match held {
             Some(template) => self.entries[template].real as usize,
             None => {
-                let VirtualService { service, list, memory, .. } = &mut self.services[service];
-                let place =
-                    memory.pick(service, ServerPool { list, reals: &self.reals }, &seen.tuple, now_ms);
-                list[place.ok_or(PacketVerdict::Refuse)?]
+                let VirtualService { service, list, memory: scheduler, .. } = &mut self.services[service];
+                let index =
+                    scheduler.pick(service, ServerPool { list, reals: &self.reals }, &packet.tuple, now_ms);
+                list[index.ok_or(PacketVerdict::Refuse)?]
             }
         };
         let server = self.reals[real].figures.server;
         let mut new = Connection {
             service: key,
-            tuple: seen.tuple,
+            tuple: packet.tuple,
             server: server.address,
             forward: server.forward,
             local: None,
@@ -199,7 +204,7 @@ impl Table {
         }
         if let Some(persistence) = persistence {
             let template = held.unwrap_or_else(|| {
-                let tuple = Connection::template_tuple(&key, seen.tuple.source.ip(), persistence.mask);
+                let tuple = Connection::template_tuple(&key, packet.tuple.source.ip(), persistence.mask);
                 let template =
                     Connection { tuple, local: None, state: FlowState::None, is_template: true, ..new };
                 self.insert(Entry::of(&template, real, now_ms))
@@ -210,10 +215,10 @@ impl Table {
         }
         self.services[service].counters.connections += 1;
         self.reals[real].figures.counters.connections += 1;
-        let number = self.insert(Entry { is_shared: is_udp && is_kept, ..Entry::of(&new, real, now_ms) });
+        let number = self.insert(Entry { is_shared: is_udp && is_retained, ..Entry::of(&new, real, now_ms) });
         self.tie(number);
-        let found = self.step(number, Direction::Inbound, seen, now_ms);
-        if !is_kept {
+        let found = self.step(number, Direction::Inbound, packet, now_ms);
+        if !is_retained {
             self.remove(number);
         }
         Ok(found)

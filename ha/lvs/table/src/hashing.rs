@@ -63,7 +63,7 @@ pub struct HashMember {
 
 /// Builds the order for a service with these servers. It is empty if the scheduler does not hash.
 pub fn hash_order(service: &Service, servers: impl Iterator<Item = HashMember>) -> Vec<u16> {
-    let (places, members): (Vec<u16>, Vec<HashMember>) =
+    let (indices, members): (Vec<u16>, Vec<HashMember>) =
         (0..).zip(servers).filter(|(_, server)| server.weight > 0 || !service.flags.third).unzip();
     let order = match service.scheduler {
         Scheduler::Dh => dh_order(members.len()),
@@ -74,13 +74,13 @@ pub fn hash_order(service: &Service, servers: impl Iterator<Item = HashMember>) 
         }
         _ => Vec::new(),
     };
-    order.into_iter().map(|member| places[usize::from(member)]).collect()
+    order.into_iter().map(|member| indices[usize::from(member)]).collect()
 }
 
 /// Each server in turn takes as many buckets as its weight, or one bucket if its weight is 0.
 pub fn sh_order(weights: &[u32]) -> Vec<u16> {
     let turns = weights.iter().enumerate().cycle();
-    turns.flat_map(|(place, weight)| (0..*weight.max(&1)).map(move |_| place as u16)).take(BUCKETS).collect()
+    turns.flat_map(|(index, weight)| (0..*weight.max(&1)).map(move |_| index as u16)).take(BUCKETS).collect()
 }
 
 /// Each server in turn takes one bucket.
@@ -92,9 +92,9 @@ pub fn dh_order(servers: usize) -> Vec<u16> {
 /// that the other servers' clients do not move while it is quiesced. `is_inet6` is the service's address family.
 pub fn mh_order(servers: &[(SocketAddr, u32)], is_inet6: bool) -> Vec<u16> {
     let weights = || servers.iter().map(|(_, weight)| *weight);
-    let Some(most) = weights().max().filter(|most| *most > 0) else { return Vec::new() };
+    let Some(max_weight) = weights().max().filter(|max_weight| *max_weight > 0) else { return Vec::new() };
     let divisor = weights().fold(0, gcd);
-    let shift = ((most / divisor).ilog2() + 1).saturating_sub(MH_TURN_BITS);
+    let shift = ((max_weight / divisor).ilog2() + 1).saturating_sub(MH_TURN_BITS);
     let mut walks: Vec<(usize, usize, u32)> = (servers.iter())
         .map(|(address, weight)| {
             let hash = |key| mh_hash(key, as_family(address.ip(), is_inet6), address.port(), 0);
@@ -105,12 +105,12 @@ pub fn mh_order(servers: &[(SocketAddr, u32)], is_inet6: bool) -> Vec<u16> {
     let mut order = vec![u16::MAX; MH_BUCKETS];
     let mut free = MH_BUCKETS as u32;
     while free > 0 {
-        for (place, (at, skip, turn)) in walks.iter_mut().enumerate() {
+        for (index, (at, skip, turn)) in walks.iter_mut().enumerate() {
             for _ in 0..free.min(*turn) {
                 while order[*at] != u16::MAX {
                     *at = (*at + *skip) % MH_BUCKETS;
                 }
-                order[*at] = place as u16;
+                order[*at] = index as u16;
                 free -= 1;
             }
         }

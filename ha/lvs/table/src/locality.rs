@@ -48,16 +48,16 @@ impl Locality {
             if set.servers.len() > 1 && now_ms > set.changed_ms + LBLC_EXPIRY_MS {
                 set.shrink(pool, now_ms);
             }
-            let open = set.places(pool).filter(|place| pool.weight(*place) > 0);
-            let least = pool.least(open, |place| pool.overhead(place));
-            if least.is_some_and(|place| !should_shed_load(pool, place)) {
+            let open = set.places(pool).filter(|index| pool.weight(*index) > 0);
+            let least = pool.least(open, |index| pool.overhead(index));
+            if least.is_some_and(|index| !should_shed_load(pool, index)) {
                 return least;
             }
         }
-        let place = pool.least_loaded()?;
+        let index = pool.least_loaded()?;
         if self.sets.len() < DESTINATIONS_MAX || self.sets.contains_key(&destination) {
             let set = self.sets.entry(destination).or_default();
-            let server = pool.at(place).server.address;
+            let server = pool.at(index).server.address;
             set.used_ms = now_ms;
             if !set.servers.contains(&server) {
                 set.servers.truncate(if replicates { SERVERS_MAX - 1 } else { 0 });
@@ -65,7 +65,7 @@ impl Locality {
                 set.changed_ms = now_ms;
             }
         }
-        Some(place)
+        Some(index)
     }
 
     pub fn tend(&mut self, now_ms: u64) {
@@ -77,23 +77,23 @@ impl Locality {
             (self.sets.len().saturating_sub(EVICTION_THRESHOLD) * 4 / 3).min(EVICTION_THRESHOLD / 2);
         self.sets.retain(|_, set| {
             let idle_ms = now_ms.saturating_sub(set.used_ms);
-            let goes = idle_ms >= if surplus > 0 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
-            surplus = surplus.saturating_sub(goes.into());
-            !goes
+            let is_evicted = idle_ms >= if surplus > 0 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
+            surplus = surplus.saturating_sub(is_evicted.into());
+            !is_evicted
         });
     }
 }
 
 impl DestinationServers {
     fn places(&self, pool: ServerPool<'_>) -> impl Iterator<Item = usize> {
-        let place = move |server| (0..pool.list.len()).find(|place| pool.at(*place).server.address == server);
-        self.servers.iter().copied().filter_map(place)
+        let index = move |server| (0..pool.list.len()).find(|index| pool.at(*index).server.address == server);
+        self.servers.iter().copied().filter_map(index)
     }
 
     /// Removes the server with the highest load relative to its weight, or the first such server on a tie.
     fn shrink(&mut self, pool: ServerPool<'_>, now_ms: u64) {
         let cross = |a, b| u128::from(pool.overhead(a)) * u128::from(pool.at(b).server.weight);
-        let weighty = self.places(pool).filter(|place| pool.at(*place).server.weight > 0);
+        let weighty = self.places(pool).filter(|index| pool.at(*index).server.weight > 0);
         if let Some(most) = weighty.min_by(|a, b| cross(*b, *a).cmp(&cross(*a, *b))) {
             self.servers.retain(|server| *server != pool.at(most).server.address);
             self.changed_ms = now_ms;
@@ -102,7 +102,7 @@ impl DestinationServers {
 }
 
 /// Whether the server has more active connections than its weight, while another server has fewer than half of its own weight.
-fn should_shed_load(pool: ServerPool<'_>, place: usize) -> bool {
-    pool.at(place).active > pool.weight(place)
+fn should_shed_load(pool: ServerPool<'_>, index: usize) -> bool {
+    pool.at(index).active > pool.weight(index)
         && pool.open().any(|other| u64::from(pool.at(other).active) * 2 < pool.weight(other).into())
 }

@@ -27,9 +27,9 @@ pub(crate) struct RealServer {
 impl RealServer {
     pub fn removed(key: ServiceKey, server: Server) -> RealServer {
         let counters = Counters::default();
-        let figures =
+        let stats =
             ServerStats { server, active: 0, inactive: 0, templates: 0, is_overloaded: false, counters };
-        RealServer { key, service: None, figures, last_weight: 0 }
+        RealServer { key, service: None, figures: stats, last_weight: 0 }
     }
 
     pub fn weigh(&mut self) {
@@ -56,33 +56,33 @@ pub(crate) struct ServerPool<'a> {
 }
 
 impl ServerPool<'_> {
-    pub fn at(&self, place: usize) -> &ServerStats {
-        &self.reals[self.list[place]].figures
+    pub fn at(&self, index: usize) -> &ServerStats {
+        &self.reals[self.list[index]].figures
     }
 
     /// The server's weight, or 0 if it accepts no new connections.
-    pub fn weight(&self, place: usize) -> u32 {
-        let f = self.at(place);
+    pub fn weight(&self, index: usize) -> u32 {
+        let f = self.at(index);
         if f.is_overloaded { 0 } else { f.server.weight }
     }
 
-    pub fn overhead(&self, place: usize) -> u64 {
-        overhead(self.at(place).active, self.at(place).inactive)
+    pub fn overhead(&self, index: usize) -> u64 {
+        overhead(self.at(index).active, self.at(index).inactive)
     }
 
     /// The servers that accept new connections.
     pub fn open(&self) -> impl Iterator<Item = usize> {
-        (0..self.list.len()).filter(|place| self.weight(*place) > 0)
+        (0..self.list.len()).filter(|index| self.weight(*index) > 0)
     }
 
-    /// The first server in `places` with the least `load` relative to its weight.
-    pub fn least(&self, places: impl Iterator<Item = usize>, load: impl Fn(usize) -> u64) -> Option<usize> {
+    /// The first server in `indices` with the least `load` relative to its weight.
+    pub fn least(&self, indices: impl Iterator<Item = usize>, load: impl Fn(usize) -> u64) -> Option<usize> {
         let cross = |a, b| u128::from(load(a)) * u128::from(self.at(b).server.weight);
-        places.min_by(|a, b| cross(*a, *b).cmp(&cross(*b, *a)))
+        indices.min_by(|a, b| cross(*a, *b).cmp(&cross(*b, *a)))
     }
 
     /// The server that wlc chooses.
     pub fn least_loaded(&self) -> Option<usize> {
-        self.least(self.open(), |place| self.overhead(place))
+        self.least(self.open(), |index| self.overhead(index))
     }
 }

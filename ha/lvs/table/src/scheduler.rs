@@ -28,8 +28,8 @@ impl SchedulerState {
         self.passed += usize::from(self.passed > 0);
     }
 
-    pub fn removed(&mut self, place: usize) {
-        self.passed -= usize::from(place < self.passed);
+    pub fn removed(&mut self, index: usize) {
+        self.passed -= usize::from(index < self.passed);
     }
 
     /// Called after any change to the servers.
@@ -56,27 +56,27 @@ impl SchedulerState {
         tuple: &Tuple,
         now_ms: u64,
     ) -> Option<usize> {
-        let delay = |place| u64::from(pool.at(place).active) + 1;
-        let heaviest = |place: &usize| Reverse(pool.weight(*place));
+        let delay = |index| u64::from(pool.at(index).active) + 1;
+        let heaviest = |index: &usize| Reverse(pool.weight(*index));
         let (servers, destination) = (pool.list.len(), tuple.destination.ip());
         match service.scheduler {
             Scheduler::Rr => {
-                let place =
-                    (self.passed..servers).chain(0..self.passed).find(|place| pool.weight(*place) > 0)?;
-                self.passed = place + 1;
-                Some(place)
+                let index =
+                    (self.passed..servers).chain(0..self.passed).find(|index| pool.weight(*index) > 0)?;
+                self.passed = index + 1;
+                Some(index)
             }
-            Scheduler::Wrr => self.wrr.pick(servers, |place| pool.weight(place)),
-            Scheduler::Lc => pool.open().min_by_key(|place| pool.overhead(*place)),
+            Scheduler::Wrr => self.wrr.pick(servers, |index| pool.weight(index)),
+            Scheduler::Lc => pool.open().min_by_key(|index| pool.overhead(*index)),
             Scheduler::Wlc => pool.least_loaded(),
             Scheduler::Sed => pool.least(pool.open(), delay),
             Scheduler::Nq => pool
                 .open()
-                .find(|place| pool.at(*place).active == 0)
+                .find(|index| pool.at(*index).active == 0)
                 .or_else(|| pool.least(pool.open(), delay)),
             Scheduler::Fo => pool.open().min_by_key(heaviest),
             Scheduler::Ovf => {
-                pool.open().filter(|place| pool.at(*place).active <= pool.weight(*place)).min_by_key(heaviest)
+                pool.open().filter(|index| pool.at(*index).active <= pool.weight(*index)).min_by_key(heaviest)
             }
             Scheduler::Lblc => self.locality.pick(pool, destination, false, now_ms),
             Scheduler::Lblcr => self.locality.pick(pool, destination, true, now_ms),
@@ -104,11 +104,11 @@ impl SchedulerState {
 }
 
 fn weights(pool: ServerPool<'_>) -> Vec<u32> {
-    (0..pool.list.len()).map(|place| pool.at(place).server.weight).collect()
+    (0..pool.list.len()).map(|index| pool.at(index).server.weight).collect()
 }
 
 fn available_server_at(order: &[u16], pool: ServerPool<'_>, bucket: usize) -> Option<usize> {
-    order.get(bucket).map(|place| usize::from(*place)).filter(|place| pool.weight(*place) > 0)
+    order.get(bucket).map(|index| usize::from(*index)).filter(|index| pool.weight(*index) > 0)
 }
 
 fn pick_by_client_hash(

@@ -8,24 +8,24 @@ use crate::table::Table;
 /// Maximum number of changes waiting to be fetched.
 pub const CHANGES_MAX: usize = 65_536;
 
-/// Whether the local entry `here` takes precedence over the entry `told` that another director sent for the same tuple.
+/// Whether the entry `local` takes precedence over the entry `remote` that another director sent for the same tuple.
 ///
 /// The director that saw the connection's packets most recently wins, and the remaining timeout shows when that was. A table that
 /// outlived its daemon, or a delayed stream, therefore cannot revive old state.
-pub fn stays(here: &Connection, told: &Connection, timeouts: &Timeouts) -> bool {
-    let is_same_server = (here.service, here.server) == (told.service, told.server);
+pub fn stays(local: &Connection, remote: &Connection, timeouts: &Timeouts) -> bool {
+    let is_same_server = (local.service, local.server) == (remote.service, remote.server);
     let idle_ms = |c: &Connection| i64::from(timeouts.of(c.state)) * 1000 - i64::from(c.expires_ms);
-    match told.expires_ms {
-        _ if told.is_adopted => true,
+    match remote.expires_ms {
+        _ if remote.is_adopted => true,
         0 => !is_same_server,
-        _ if here.is_adopted => false,
-        left_ms if here.is_template => here.expires_ms > left_ms,
+        _ if local.is_adopted => false,
+        left_ms if local.is_template => local.expires_ms > left_ms,
         // If in doubt, do not break the established connection. This includes the case that the other director has longer
         // timeouts.
-        _ if here.state == FlowState::Established && !is_same_server => {
-            !(0..idle_ms(here)).contains(&idle_ms(told))
+        _ if local.state == FlowState::Established && !is_same_server => {
+            !(0..idle_ms(local)).contains(&idle_ms(remote))
         }
-        _ => idle_ms(here) < idle_ms(told),
+        _ => idle_ms(local) < idle_ms(remote),
     }
 }
 
@@ -54,11 +54,11 @@ impl Entry {
 }
 
 impl Table {
-    pub(crate) fn set_change_tracking(&mut self, wanted: bool) {
-        if wanted {
+    pub(crate) fn set_change_tracking(&mut self, enabled: bool) {
+        if enabled {
             self.news.get_or_insert_default();
-        } else if let Some(news) = self.news.take() {
-            for handle in news.changed {
+        } else if let Some(pending) = self.news.take() {
+            for handle in pending.changed {
                 if let Some(number) = self.entries.resolve(handle) {
                     self.entries[number].is_queued = false;
                 }
@@ -68,12 +68,12 @@ impl Table {
 
     /// Queues an entry as a change, if it is synchronised to other directors.
     pub(crate) fn tell(&mut self, number: usize) {
-        let (entry, Some(news)) = (&self.entries[number], &mut self.news) else { return };
+        let (entry, Some(pending)) = (&self.entries[number], &mut self.news) else { return };
         if !entry.is_shared || entry.is_adopted || entry.is_queued {
             return;
         }
-        if news.has_room() {
-            news.changed.push(self.entries.handle(number));
+        if pending.has_room() {
+            pending.changed.push(self.entries.handle(number));
             self.entries[number].is_queued = true;
         } else {
             // A walk will announce the entry, with a lifetime that is not known here.
@@ -105,10 +105,10 @@ impl Table {
     pub(crate) fn finish(&mut self, number: usize) {
         if self.entries[number].is_shared && !self.entries[number].is_adopted {
             let ended = Connection { expires_ms: 0, ..self.connection(number, 0) };
-            if let Some(news) = &mut self.news
-                && news.has_room()
+            if let Some(pending) = &mut self.news
+                && pending.has_room()
             {
-                news.ended.push(ended);
+                pending.ended.push(ended);
             }
         }
         self.remove(number);
@@ -120,10 +120,10 @@ impl Table {
     }
 
     pub(crate) fn take_pending_events(&mut self, now_ms: u64) -> ConnectionChanges {
-        let Some(news) = &mut self.news else { return ConnectionChanges::default() };
-        let overflowed = std::mem::take(&mut news.overflowed);
+        let Some(pending) = &mut self.news else { return ConnectionChanges::default() };
+        let overflowed = std::mem::take(&mut pending.overflowed);
         let (mut connections, mut changed) =
-            (std::mem::take(&mut news.ended), std::mem::take(&mut news.changed));
+            (std::mem::take(&mut pending.ended), std::mem::take(&mut pending.changed));
         for handle in changed.drain(..) {
             let Some(number) = self.entries.resolve(handle) else { continue };
             self.entries[number].is_queued = false;
@@ -138,30 +138,30 @@ impl Table {
     }
 
     /// Adopts a connection from another director. Returns false if the table has no space for it.
-    pub(crate) fn take(&mut self, told: &Connection, now_ms: u64) -> bool {
-        let expires_ms = now_ms + u64::from(told.expires_ms);
-        if let Some(number) = self.entries.find(&told.tuple, told.is_template) {
-            let here = self.connection(number, now_ms);
-            if !self.entries[number].is_expired_and_unused(now_ms) && stays(&here, told, &self.timeouts) {
+    pub(crate) fn take(&mut self, remote: &Connection, now_ms: u64) -> bool {
+        let expires_ms = now_ms + u64::from(remote.expires_ms);
+        if let Some(number) = self.entries.find(&remote.tuple, remote.is_template) {
+            let local = self.connection(number, now_ms);
+            if !self.entries[number].is_expired_and_unused(now_ms) && stays(&local, remote, &self.timeouts) {
                 return true;
             }
-            let way = |c: &Connection| (c.service, c.server, c.forward, c.local);
-            if told.expires_ms > 0 && way(&here) == way(told) {
-                self.set_state(number, told.state);
+            let forwarding = |c: &Connection| (c.service, c.server, c.forward, c.local);
+            if remote.expires_ms > 0 && forwarding(&local) == forwarding(remote) {
+                self.set_state(number, remote.state);
                 self.entries[number].expires_ms = expires_ms;
                 self.adopted(number, now_ms);
                 return true;
             }
             self.remove(number);
         }
-        if told.expires_ms == 0 {
+        if remote.expires_ms == 0 {
             return true;
         }
         if !self.has_room(1, now_ms) {
             return false;
         }
-        let real = self.find_or_insert_real(told.service, Server::new(told.server, told.forward, 0));
-        let number = self.insert(Entry::of(told, real, now_ms));
+        let real = self.find_or_insert_real(remote.service, Server::new(remote.server, remote.forward, 0));
+        let number = self.insert(Entry::of(remote, real, now_ms));
         self.adopted(number, now_ms);
         true
     }

@@ -54,17 +54,17 @@ pub struct Table {
 }
 
 impl Table {
-    /// Creates an empty table with `room` as its capacity for connections and templates. `seed` keys its hash, so a daemon must
+    /// Creates an empty table that holds up to `capacity` connections and templates. `seed` keys its hash, so a daemon must
     /// use a secret value.
-    pub fn new(room: u32, seed: u64) -> Table {
-        let (room, mut random) = (room.min(CONNECTIONS_MAX), SeededRandom::new(seed));
+    pub fn new(capacity: u32, seed: u64) -> Table {
+        let (capacity, mut random) = (capacity.min(CONNECTIONS_MAX), SeededRandom::new(seed));
         Table {
             services: Slab::new(),
             by_key: BTreeMap::new(),
             reals: Slab::new(),
             by_address: BTreeMap::new(),
-            entries: EntryStore::new(room, [random.next_u64(), random.next_u64()]),
-            room: room as usize,
+            entries: EntryStore::new(capacity, [random.next_u64(), random.next_u64()]),
+            room: capacity as usize,
             timeouts: Timeouts::default(),
             sources: BTreeMap::new(),
             random,
@@ -102,18 +102,18 @@ impl Table {
     }
 
     fn servers_changed(&mut self, service: usize) {
-        let VirtualService { list, memory, .. } = &mut self.services[service];
-        memory.changed(ServerPool { list, reals: &self.reals });
+        let VirtualService { list, memory: scheduler, .. } = &mut self.services[service];
+        scheduler.changed(ServerPool { list, reals: &self.reals });
     }
 
     /// The counter of the entry's server that includes this entry.
     pub(crate) fn count_of(&mut self, number: usize) -> &mut u32 {
         let entry = &self.entries[number];
-        let figures = &mut self.reals[entry.real as usize].figures;
+        let stats = &mut self.reals[entry.real as usize].figures;
         match (entry.is_template, is_active(entry.state)) {
-            (true, _) => &mut figures.templates,
-            (false, true) => &mut figures.active,
-            (false, false) => &mut figures.inactive,
+            (true, _) => &mut stats.templates,
+            (false, true) => &mut stats.active,
+            (false, false) => &mut stats.inactive,
         }
     }
 
@@ -207,15 +207,16 @@ impl Table {
     }
 
     fn service(&self, key: &ServiceKey) -> Result<usize, PlaneError> {
-        self.by_key.get(key).copied().ok_or_else(|| PlaneError(format!("there is no service {key}")))
+        self.by_key.get(key).copied().ok_or_else(|| PlaneError(format!("service {key} does not exist")))
     }
 }
 
 impl Plane for Table {
     fn set_service(&mut self, service: &Service) -> Result<(), PlaneError> {
         let Some(&number) = self.by_key.get(&service.key) else {
-            let (counters, memory) = Default::default();
-            let new = VirtualService { service: service.clone(), counters, list: Vec::new(), memory };
+            let (counters, scheduler) = Default::default();
+            let new =
+                VirtualService { service: service.clone(), counters, list: Vec::new(), memory: scheduler };
             self.by_key.insert(service.key, self.services.insert(new));
             return Ok(());
         };
@@ -245,7 +246,9 @@ impl Plane for Table {
         if real.service.is_none() {
             if own.list.len() >= SERVERS_MAX {
                 self.drop_if_unused(index);
-                return Err(PlaneError(format!("{service} has {SERVERS_MAX} servers, and can have no more")));
+                return Err(PlaneError(format!(
+                    "{service} already has the maximum of {SERVERS_MAX} servers"
+                )));
             }
             (real.service, real.last_weight) = (Some(number), 0);
             own.list.insert(0, index);
@@ -264,9 +267,9 @@ impl Plane for Table {
         let Some(&real) = self.by_address.get(&(*service, server)) else { return Ok(()) };
         let Some(number) = self.reals[real].service.take() else { return Ok(()) };
         let own = &mut self.services[number];
-        if let Some(place) = own.list.iter().position(|listed| *listed == real) {
-            own.list.remove(place);
-            own.memory.removed(place);
+        if let Some(index) = own.list.iter().position(|listed| *listed == real) {
+            own.list.remove(index);
+            own.memory.removed(index);
         }
         self.servers_changed(number);
         self.drop_if_unused(real);
@@ -315,8 +318,8 @@ impl Plane for Table {
     fn walk(&mut self, from: u64, now: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
         let from = usize::try_from(from).unwrap_or(usize::MAX);
         let to = from.saturating_add(WALK_SLOTS_MAX).min(self.entries.end());
-        let there = (from..to).filter(|number| self.entries.get(*number).is_some());
-        found.extend(there.map(|number| self.connection(number, millis(now))));
+        let occupied = (from..to).filter(|number| self.entries.get(*number).is_some());
+        found.extend(occupied.map(|number| self.connection(number, millis(now))));
         Ok((to < self.entries.end()).then_some(to as u64))
     }
 
@@ -327,11 +330,11 @@ impl Plane for Table {
         now: Mono,
     ) -> Result<PredictedServer, PlaneError> {
         let (number, now_ms) = (self.service(service)?, millis(now));
-        let goes_on = |n: &usize| {
+        let continues = |n: &usize| {
             !self.entries[*n].is_expired_and_unused(now_ms)
                 && !self.must_reschedule(*n, !is_active(self.entries[*n].state))
         };
-        if let Some(connection) = self.entries.find(tuple, false).filter(goes_on) {
+        if let Some(connection) = self.entries.find(tuple, false).filter(continues) {
             return Ok(PredictedServer::Connection(self.connection(connection, now_ms)));
         }
         if let Some(template) = self.template(number, tuple).filter(|t| self.holds(*t, number, now_ms)) {
@@ -339,16 +342,16 @@ impl Plane for Table {
         }
         let own = &self.services[number];
         let pool = ServerPool { list: &own.list, reals: &self.reals };
-        let place = own.memory.part(tuple).pick(&own.service, pool, tuple, now_ms);
-        Ok(place.map_or(PredictedServer::Nobody, |place| {
-            PredictedServer::Scheduled(pool.at(place).server.address)
+        let index = own.memory.part(tuple).pick(&own.service, pool, tuple, now_ms);
+        Ok(index.map_or(PredictedServer::Nobody, |index| {
+            PredictedServer::Scheduled(pool.at(index).server.address)
         }))
     }
 
     fn path(&mut self) -> PathView {
         let problem = |(server, _)| {
             format!(
-                "full NAT has no source left towards {server}: it needs a route there, or more local addresses"
+                "full NAT has no free source address and port for {server}; add a route to it, or more local addresses"
             )
         };
         PathView {
@@ -361,8 +364,8 @@ impl Plane for Table {
         }
     }
 
-    fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
-        self.set_change_tracking(wanted);
+    fn watch(&mut self, enabled: bool) -> Result<(), PlaneError> {
+        self.set_change_tracking(enabled);
         Ok(())
     }
 
@@ -371,7 +374,7 @@ impl Plane for Table {
     }
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
-        Ok(connections.iter().filter(|told| !self.take(told, millis(now))).count())
+        Ok(connections.iter().filter(|remote| !self.take(remote, millis(now))).count())
     }
 
     fn tend(&mut self, now: Mono) -> Result<(), PlaneError> {

@@ -23,7 +23,7 @@ impl Wrr {
     pub fn changed(&mut self, weights: &[u32]) {
         self.passed = 0;
         self.step = weights.iter().copied().fold(0, gcd).max(1);
-        self.top = weights.iter().max().map_or(0, |most| most - (self.step - 1));
+        self.top = weights.iter().max().map_or(0, |max_weight| max_weight - (self.step - 1));
         if self.level == 0 || self.level > self.top {
             self.level = self.top;
         } else if self.step > 1 {
@@ -36,11 +36,11 @@ impl Wrr {
         if self.top == 0 {
             return None;
         }
-        let first = |from, level| (from..servers).find(|place| weight(*place) >= level);
+        let first = |from, level| (from..servers).find(|index| weight(*index) >= level);
         let mut found = first(self.passed, self.level);
         if found.is_none() {
-            let most = (0..servers).map(&weight).max().unwrap_or(0);
-            if most == 0 {
+            let max_weight = (0..servers).map(&weight).max().unwrap_or(0);
+            if max_weight == 0 {
                 if self.passed == 0 || self.level > self.step {
                     (self.passed, self.level) = (0, self.top);
                 }
@@ -48,7 +48,7 @@ impl Wrr {
             }
             // Skip all levels that only overloaded servers reach in one step, because there may be billions.
             let next = if self.level > self.step { self.level - self.step } else { self.top };
-            self.level = next.min((most - 1) / self.step * self.step + 1);
+            self.level = next.min((max_weight - 1) / self.step * self.step + 1);
             found = first(0, self.level);
         }
         self.passed = found? + 1;
@@ -62,8 +62,8 @@ impl Wrr {
         wrr.changed(weights);
         let length: u64 = weights.iter().map(|weight| u64::from(weight / wrr.step)).sum();
         (0..length).map_while(move |_| {
-            let place = wrr.pick(weights.len(), |place| weights[place])?;
-            Some((wrr.level, place))
+            let index = wrr.pick(weights.len(), |index| weights[index])?;
+            Some((wrr.level, index))
         })
     }
 }

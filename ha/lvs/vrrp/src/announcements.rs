@@ -28,17 +28,21 @@ pub struct AnnouncementSchedule {
 
 impl AnnouncementSchedule {
     /// Called when the addresses are new on this host, or their link has changed.
-    pub fn begin(&mut self, how: &GarpSettings, now: Mono) {
-        self.plan(now, how.repeat, how.delay_ms);
+    pub fn begin(&mut self, settings: &GarpSettings, now: Mono) {
+        self.plan(now, settings.repeat, settings.delay_ms);
     }
 
     /// Called when another master is heard and this router remains master.
-    pub fn defend_mastership(&mut self, how: &GarpSettings, now: Mono) {
+    pub fn defend_mastership(&mut self, settings: &GarpSettings, now: Mono) {
         // Rate-limit the bursts, so that many adverts cannot cause a storm.
         let at = self.answered.map_or(now, |(last, _)| now.max(last + CLAIM_REPLY_BACKOFF / 4));
         if self.first.is_none_or(|(first, _)| first > at) {
             self.answered = Some((at, CLAIM_REPLY_BACKOFF / 4));
-            self.plan(at, how.lower_repeat.unwrap_or(how.repeat), how.lower_delay_ms.unwrap_or(how.delay_ms));
+            self.plan(
+                at,
+                settings.lower_repeat.unwrap_or(settings.repeat),
+                settings.lower_delay_ms.unwrap_or(settings.delay_ms),
+            );
         }
     }
 
@@ -61,12 +65,12 @@ impl AnnouncementSchedule {
     }
 
     /// Takes the number of announcements that are due.
-    pub fn take(&mut self, how: &GarpSettings, now: Mono) -> u32 {
+    pub fn take(&mut self, settings: &GarpSettings, now: Mono) -> u32 {
         let rounds = [&mut self.first, &mut self.again, &mut self.refresh];
         let due = rounds.into_iter().filter_map(|round| round.take_if(|(at, _)| *at <= now));
         let Some(repeat) = due.map(|(_, repeat)| repeat).max() else { return 0 };
-        let pause = if how.refresh_ms == 0 { DEFAULT_REFRESH_INTERVAL } else { ms(how.refresh_ms) };
-        self.refresh = Some((now + pause, how.refresh_repeat));
+        let pause = if settings.refresh_ms == 0 { DEFAULT_REFRESH_INTERVAL } else { ms(settings.refresh_ms) };
+        self.refresh = Some((now + pause, settings.refresh_repeat));
         repeat.min(REPEAT_MAX)
     }
 

@@ -98,22 +98,22 @@ impl Router {
     }
 
     pub fn fault(&self) -> Option<&String> {
-        self.standing.faults.first().or(self.broken.as_ref().map(|(why, _)| why))
+        self.standing.faults.first().or(self.broken.as_ref().map(|(reason, _)| reason))
     }
 
     /// Records a problem. It is logged once, however often it recurs.
-    pub fn complain(&mut self, word: &'static str, words: String, now: Mono, out: &mut Outbox) {
-        if self.complaints.get(word).is_none_or(|(_, last)| now > *last + PROBLEM_EXPIRY) {
-            self.act(VrrpAction::Warn(words.clone()), out);
+    pub fn complain(&mut self, kind: &'static str, message: String, now: Mono, out: &mut Outbox) {
+        if self.complaints.get(kind).is_none_or(|(_, last)| now > *last + PROBLEM_EXPIRY) {
+            self.act(VrrpAction::Warn(message.clone()), out);
         }
-        self.complaints.insert(word, (words, now));
+        self.complaints.insert(kind, (message, now));
     }
 
     pub fn complaints(&self, now: Mono) -> impl Iterator<Item = &String> {
         self.complaints
             .values()
             .filter(move |(_, last)| now <= *last + PROBLEM_EXPIRY)
-            .map(|(words, _)| words)
+            .map(|(message, _)| message)
     }
 
     fn skew(&self) -> Duration {
@@ -125,15 +125,15 @@ impl Router {
         self.master_interval * self.instance.down_adverts.into() + self.skew()
     }
 
-    /// Enters another state. If the instance stops being master, that is counted under the reason `word`.
-    pub fn enter(&mut self, state: VrrpState, word: &str, cause: &str, now: Mono, out: &mut Outbox) {
+    /// Enters another state. If the instance stops being master, that is counted under the reason `kind`.
+    pub fn enter(&mut self, state: VrrpState, kind: &str, cause: &str, now: Mono, out: &mut Outbox) {
         let before = std::mem::replace(&mut self.state, state);
         (self.since, self.cause) = (now, cause.to_owned());
         (self.preempt_at, self.yield_reminders, self.announcement_schedule) =
             (None, None, AnnouncementSchedule::default());
         self.down_at = now + self.down_interval();
         if before == VrrpState::Master {
-            *self.counters.released.entry(word.to_owned()).or_default() += 1;
+            *self.counters.released.entry(kind.to_owned()).or_default() += 1;
             match state {
                 VrrpState::Backup => {
                     self.yield_reminders = Some((now + YIELD_REMINDER_INTERVAL, YIELD_REMINDERS_MAX));
@@ -156,9 +156,9 @@ impl Router {
             }
             _ => {}
         }
-        let words = format!("{}: {cause}", state.word());
+        let message = format!("{}: {cause}", state.word());
         self.act(
-            if state == VrrpState::Fault { VrrpAction::Warn(words) } else { VrrpAction::Say(words) },
+            if state == VrrpState::Fault { VrrpAction::Warn(message) } else { VrrpAction::Say(message) },
             out,
         );
         notify(&self.instance.notify, "INSTANCE", &self.instance.name, state, self.standing.priority, out);
@@ -204,11 +204,11 @@ impl Router {
     }
 
     pub fn deadline(&self, now: Mono) -> Mono {
-        let coming = |at: Mono| if at > now { at } else { Mono::NEVER };
+        let if_future = |at: Mono| if at > now { at } else { Mono::NEVER };
         match self.state {
-            VrrpState::Init => coming(self.starts_at),
+            VrrpState::Init => if_future(self.starts_at),
             VrrpState::Backup => {
-                coming(self.down_at).min(self.yield_reminders.map_or(Mono::NEVER, |(at, _)| at))
+                if_future(self.down_at).min(self.yield_reminders.map_or(Mono::NEVER, |(at, _)| at))
             }
             VrrpState::Master => {
                 (self.sent_at + ms(self.instance.advert_ms)).min(self.announcement_schedule.deadline())
@@ -223,9 +223,10 @@ impl Router {
     pub fn read(&mut self, packet: &VrrpPacket, now: Mono, out: &mut Outbox) -> Option<Advert> {
         let from = packet.source;
         let read = advert::read(&self.instance, packet).and_then(|advert| match self.standing.source {
-            Some(own) if own == from => {
-                Err(advert::AdvertError { word: "own", why: "that is this router's own address".into() })
-            }
+            Some(own) if own == from => Err(advert::AdvertError {
+                word: "own",
+                why: "its source is this router's own address".into(),
+            }),
             _ => Ok(advert),
         });
         match read {
@@ -237,15 +238,17 @@ impl Router {
                 // Only warn, because rejecting the advert would create two masters when the routers' files are changed one after
                 // the other.
                 if self.instance.checks_addresses && !are_same && advert.priority > 0 {
-                    let words =
-                        format!("{from} has other addresses for virtual_router_id {}", self.instance.id);
-                    self.complain("addresses", words, now, out);
+                    let message = format!(
+                        "{from} advertises different addresses for virtual_router_id {}",
+                        self.instance.id
+                    );
+                    self.complain("addresses", message, now, out);
                 }
                 Some(advert)
             }
-            Err(advert::AdvertError { word, why }) => {
-                *self.counters.refused.entry(word.to_owned()).or_default() += 1;
-                self.complain(word, format!("an advert of {from} is refused: {why}"), now, out);
+            Err(advert::AdvertError { word: kind, why: reason }) => {
+                *self.counters.refused.entry(kind.to_owned()).or_default() += 1;
+                self.complain(kind, format!("rejected an advert from {from}: {reason}"), now, out);
                 None
             }
         }
@@ -301,11 +304,13 @@ impl Router {
         if priority == 0 {
             return;
         }
-        let words = format!("{from} was master too, with the lower rank: it may not hear this router");
-        let is_news =
+        let message = format!(
+            "lower-ranked router {from} was also master; it may not be receiving this router's adverts"
+        );
+        let is_new =
             self.complaints.get("rival").is_none_or(|(_, last)| now > *last + YIELD_REMINDER_INTERVAL * 2);
-        self.complain("rival", words, now, out);
-        if let Some(script) = self.instance.notify.lower_prio_received.clone().filter(|_| is_news) {
+        self.complain("rival", message, now, out);
+        if let Some(script) = self.instance.notify.lower_prio_received.clone().filter(|_| is_new) {
             self.act(VrrpAction::Run(script), out);
         }
     }
@@ -324,11 +329,11 @@ impl Router {
             self.counters.second_owners += 1;
             self.announcement_schedule.answer(now);
             let mac = claim.mac.map(|byte| format!("{byte:02x}")).join(":");
-            let words = format!(
-                "{} has a second owner, {mac} on {interface}: see that adverts (IP protocol 112) pass both ways",
+            let message = format!(
+                "{} is also claimed by {mac} on {interface}; check that adverts (IP protocol 112) pass in both directions",
                 claim.ip
             );
-            self.complain("owner", words, now, out);
+            self.complain("owner", message, now, out);
         }
     }
 }

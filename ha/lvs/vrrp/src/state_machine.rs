@@ -59,19 +59,22 @@ fn tracks(instance: &Instance, group: Option<&SyncGroup>) -> Vec<Track> {
 impl VrrpStateMachine {
     /// Applies a setup that has passed [`VrrpConfig::check`]. An instance with the same interface, ID and address family as an earlier
     /// instance continues in that instance's state.
-    pub fn set(&mut self, setup: &VrrpConfig, now: Mono) {
+    pub fn set(&mut self, config: &VrrpConfig, now: Mono) {
         let (mut old, mut groups) = (Vec::new(), Vec::new());
-        for team in std::mem::take(&mut self.instance_groups) {
-            groups.extend(team.group.map(|group| (group, team.state)));
-            old.extend(team.routers);
+        for instance_group in std::mem::take(&mut self.instance_groups) {
+            groups.extend(instance_group.group.map(|group| (group, instance_group.state)));
+            old.extend(instance_group.routers);
         }
-        for instance in &setup.instances {
-            let group = setup.groups.iter().find(|group| group.members.contains(&instance.name));
-            let mut router = self.carry_over(&mut old, setup, instance, now);
+        for instance in &config.instances {
+            let group = config.groups.iter().find(|group| group.members.contains(&instance.name));
+            let mut router = self.carry_over(&mut old, config, instance, now);
             router.tracks = tracks(instance, group);
-            match self.instance_groups.iter_mut().find(|team| group.is_some() && team.group.as_ref() == group)
+            match self
+                .instance_groups
+                .iter_mut()
+                .find(|instance_group| group.is_some() && instance_group.group.as_ref() == group)
             {
-                Some(team) => team.routers.push(router),
+                Some(instance_group) => instance_group.routers.push(router),
                 None => {
                     let earlier = groups.iter().find(|(one, _)| Some(&one.name) == group.map(|g| &g.name));
                     let state = earlier.map_or(VrrpState::Init, |(_, state)| *state);
@@ -84,26 +87,26 @@ impl VrrpStateMachine {
             }
         }
         for mut router in old {
-            router.enter(VrrpState::Stop, "stop", "it has ended", now, &mut self.out);
+            router.enter(VrrpState::Stop, "stop", "instance stopped", now, &mut self.out);
         }
-        for (group, _) in groups.iter().filter(|(one, _)| setup.groups.iter().all(|g| g.name != one.name)) {
+        for (group, _) in groups.iter().filter(|(one, _)| config.groups.iter().all(|g| g.name != one.name)) {
             notify(&group.notify, "GROUP", &group.name, VrrpState::Stop, 0, &mut self.out);
         }
-        self.facts.set(setup);
-        (self.setup, self.is_stale) = (setup.clone(), true);
+        self.facts.set(config);
+        (self.setup, self.is_stale) = (config.clone(), true);
     }
 
     fn carry_over(
         &mut self,
         old: &mut Vec<Router>,
-        setup: &VrrpConfig,
+        config: &VrrpConfig,
         instance: &Instance,
         now: Mono,
     ) -> Router {
         let is_left =
-            |name: &str| name == instance.name || setup.instances.iter().all(|one| one.name != name);
-        let is_it = |one: &Router| is_same_router(&one.instance, instance) && is_left(&one.instance.name);
-        let Some(at) = old.iter().position(is_it) else { return Router::new(instance.clone(), now) };
+            |name: &str| name == instance.name || config.instances.iter().all(|one| one.name != name);
+        let is_match = |one: &Router| is_same_router(&one.instance, instance) && is_left(&one.instance.name);
+        let Some(at) = old.iter().position(is_match) else { return Router::new(instance.clone(), now) };
         let mut router = old.swap_remove(at);
         let before = std::mem::replace(&mut router.instance, instance.clone());
         if before != *instance {
@@ -147,51 +150,58 @@ impl VrrpStateMachine {
             true => one.peers.is_empty() && one.multicast_group() == packet.destination,
             false => one.peers.contains(&packet.source),
         };
-        let all = self.instance_groups.iter().enumerate().flat_map(|(team, one)| {
-            one.routers.iter().enumerate().map(move |(at, router)| (team, at, &router.instance))
+        let all = self.instance_groups.iter().enumerate().flat_map(|(instance_group, one)| {
+            one.routers.iter().enumerate().map(move |(at, router)| (instance_group, at, &router.instance))
         });
-        if let Some((team, at, _)) = all.filter(|one| is_meant(one.2)).min_by_key(|one| !fits(one.2)) {
-            self.instance_groups[team].hear(at, packet, self.may_take_over, now, &mut self.out);
+        if let Some((instance_group, at, _)) =
+            all.filter(|one| is_meant(one.2)).min_by_key(|one| !fits(one.2))
+        {
+            self.instance_groups[instance_group].hear(at, packet, self.may_take_over, now, &mut self.out);
         }
     }
 
     /// Reports that another host has claimed an address.
     pub fn claimed(&mut self, interface: &str, claim: AddressClaim, now: Mono) {
-        for router in self.instance_groups.iter_mut().flat_map(|team| &mut team.routers) {
+        for router in self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers) {
             router.claimed(interface, claim, now, &mut self.out);
         }
     }
 
     /// Reports that a master's addresses could not be configured. The instance enters FAULT for a while, and its pending actions
     /// are cancelled.
-    pub fn report_address_failure(&mut self, name: &str, why: String, now: Mono) {
-        let is_it = |router: &Router| router.instance.name == name;
-        let Some(team) = self.instance_groups.iter_mut().find(|team| team.routers.iter().any(is_it)) else {
+    pub fn report_address_failure(&mut self, name: &str, reason: String, now: Mono) {
+        let is_match = |router: &Router| router.instance.name == name;
+        let Some(instance_group) = self
+            .instance_groups
+            .iter_mut()
+            .find(|instance_group| instance_group.routers.iter().any(is_match))
+        else {
             return;
         };
-        let group = team.group.iter().map(|group| &group.name);
-        let names: Vec<&String> = team.routers.iter().map(|one| &one.instance.name).chain(group).collect();
-        if team.state == VrrpState::Master {
+        let group = instance_group.group.iter().map(|group| &group.name);
+        let names: Vec<&String> =
+            instance_group.routers.iter().map(|one| &one.instance.name).chain(group).collect();
+        if instance_group.state == VrrpState::Master {
             self.out
-                .retain(|(whose, action)| matches!(action, VrrpAction::Warn(_)) || !names.contains(&whose));
+                .retain(|(owner, action)| matches!(action, VrrpAction::Warn(_)) || !names.contains(&owner));
         }
-        if let Some(router) = team.routers.iter_mut().find(|router| is_it(router)) {
-            router.broken = Some((why, now + FAULT_RETRY_DELAY));
+        if let Some(router) = instance_group.routers.iter_mut().find(|router| is_match(router)) {
+            router.broken = Some((reason, now + FAULT_RETRY_DELAY));
         }
-        team.settle(self.may_take_over, now, &mut self.out);
+        instance_group.settle(self.may_take_over, now, &mut self.out);
     }
 
     /// Reports another error for an instance. Each `kind` is logged once, and is shown in the status for as long as it recurs.
-    pub fn complain(&mut self, name: &str, kind: &'static str, words: String, now: Mono) {
-        let mut all = self.instance_groups.iter_mut().flat_map(|team| &mut team.routers);
+    pub fn complain(&mut self, name: &str, kind: &'static str, message: String, now: Mono) {
+        let mut all = self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers);
         if let Some(router) = all.find(|router| router.instance.name == name) {
-            router.complain(kind, words, now, &mut self.out);
+            router.complain(kind, message, now, &mut self.out);
         }
     }
 
     fn reevaluate_tracking(&mut self, now: Mono) {
         self.is_stale = false;
-        for router in self.instance_groups.iter_mut().flat_map(|team| &mut team.routers) {
+        for router in self.instance_groups.iter_mut().flat_map(|instance_group| &mut instance_group.routers) {
             let standing = self.facts.standing(&router.instance, &router.tracks);
             router.probation.follow(&self.setup, &router.standing, &standing, now);
             let before = std::mem::replace(&mut router.standing, standing);
@@ -199,10 +209,11 @@ impl VrrpStateMachine {
                 router.announcement_schedule.begin(&router.instance.announcements, now);
             }
             if router.state != VrrpState::Init && before.priority != router.standing.priority {
-                let why = router.standing.weights.iter().flat_map(|words| ["; ", words]).collect::<String>();
-                let words =
-                    format!("its priority is {}, was {}{why}", router.standing.priority, before.priority);
-                router.act(VrrpAction::Say(words), &mut self.out);
+                let reason =
+                    router.standing.weights.iter().flat_map(|message| ["; ", message]).collect::<String>();
+                let message =
+                    format!("priority is now {} (was {}){reason}", router.standing.priority, before.priority);
+                router.act(VrrpAction::Say(message), &mut self.out);
             }
         }
     }
@@ -213,9 +224,9 @@ impl VrrpStateMachine {
             self.reevaluate_tracking(now);
         }
         let mut deadline = Mono::NEVER;
-        for team in &mut self.instance_groups {
-            team.settle(self.may_take_over, now, &mut self.out);
-            for router in &mut team.routers {
+        for instance_group in &mut self.instance_groups {
+            instance_group.settle(self.may_take_over, now, &mut self.out);
+            for router in &mut instance_group.routers {
                 router.speak(now, &mut self.out);
                 deadline = deadline.min(router.deadline(now));
             }
@@ -225,7 +236,7 @@ impl VrrpStateMachine {
 
     /// The instances whose addresses belong on this host.
     pub fn masters(&self) -> impl Iterator<Item = &Instance> {
-        let all = self.instance_groups.iter().flat_map(|team| &team.routers);
+        let all = self.instance_groups.iter().flat_map(|instance_group| &instance_group.routers);
         all.filter(|router| router.state == VrrpState::Master).map(|router| &router.instance)
     }
 
@@ -236,14 +247,15 @@ impl VrrpStateMachine {
 
     /// The status of each instance.
     pub fn views(&self, now: Mono) -> Vec<VrrpInstanceView> {
-        let of_team = |team: &InstanceGroup| -> Vec<VrrpInstanceView> {
-            let group = team.group.as_ref().map(|group| group.name.as_str());
-            team.routers
+        let of_group = |instance_group: &InstanceGroup| -> Vec<VrrpInstanceView> {
+            let group = instance_group.group.as_ref().map(|group| group.name.as_str());
+            instance_group
+                .routers
                 .iter()
-                .map(|one| view::of(one, group, &team.routers, self.may_take_over, now))
+                .map(|one| view::of(one, group, &instance_group.routers, self.may_take_over, now))
                 .collect()
         };
-        self.instance_groups.iter().flat_map(of_team).collect()
+        self.instance_groups.iter().flat_map(of_group).collect()
     }
 }
 
@@ -259,9 +271,10 @@ impl InstanceGroup {
                 router.advertise(now, out);
             }
             router.listen(from, &advert, may_take_over, now);
-            let (theirs, ours) = (advert.priority, router.standing.priority);
-            let tie = if theirs == ours { ", and the higher address" } else { "" };
-            let cause = format!("{from} has priority {theirs} against {ours}{tie}");
+            let (peer_priority, own_priority) = (advert.priority, router.standing.priority);
+            let tie =
+                if peer_priority == own_priority { " and wins the tie with its higher address" } else { "" };
+            let cause = format!("{from} has priority {peer_priority} (this router has {own_priority}){tie}");
             self.enter(VrrpState::Backup, Some(at), "outranked", &cause, now, out);
         } else {
             router.defend_mastership(from, advert.priority, now, out);
@@ -274,10 +287,10 @@ impl InstanceGroup {
 
     /// If a master's address leases have expired, it listens first, like a starting router.
     fn detect_stall(&mut self, now: Mono, out: &mut Outbox) {
-        let is_expired_and_unused =
+        let is_lease_expired =
             |one: &Router| now > one.sent_at + ms(one.instance.advert_ms) + lease(&one.instance);
-        if self.routers.iter().any(|one| one.state == VrrpState::Master && is_expired_and_unused(one)) {
-            let cause = "this daemon stood still, and another router may have taken over";
+        if self.routers.iter().any(|one| one.state == VrrpState::Master && is_lease_expired(one)) {
+            let cause = "this daemon stalled, and another router may have taken over";
             self.enter(VrrpState::Backup, None, "stalled", cause, now, out);
         }
     }
@@ -287,7 +300,9 @@ impl InstanceGroup {
         for router in &mut self.routers {
             router.broken.take_if(|(_, until)| *until <= now);
         }
-        let any = |team: &InstanceGroup, state| team.routers.iter().any(|router| router.state == state);
+        let any = |instance_group: &InstanceGroup, state| {
+            instance_group.routers.iter().any(|router| router.state == state)
+        };
         let waits = |one: &Router| {
             one.state == VrrpState::Init && (now < one.starts_at || !one.standing.unknown.is_empty())
         };
@@ -301,7 +316,7 @@ impl InstanceGroup {
         } else if any(self, VrrpState::Master) {
             self.enter(VrrpState::Master, None, "", "its sync group is master", now, out);
         } else if !self.routers.iter().any(waits) {
-            let cause = if any(self, VrrpState::Fault) { "its fault is over" } else { "it has started" };
+            let cause = if any(self, VrrpState::Fault) { "fault cleared" } else { "instance started" };
             self.enter(VrrpState::Backup, None, "", cause, now, out);
             if may_take_over && self.routers.iter().all(|router| router.down_at <= now) {
                 self.enter(
@@ -321,16 +336,16 @@ impl InstanceGroup {
         &mut self,
         state: VrrpState,
         because_of: Option<usize>,
-        word: &str,
+        kind: &str,
         cause: &str,
         now: Mono,
         out: &mut Outbox,
     ) {
         let blamed = because_of
-            .map(|at| (at, format!("{} of its sync group: {cause}", self.routers[at].instance.name)));
+            .map(|at| (at, format!("sync group member {}: {cause}", self.routers[at].instance.name)));
         for (at, router) in self.routers.iter_mut().enumerate().filter(|(_, router)| router.state != state) {
             let of_other = blamed.as_ref().filter(|(blamed, _)| *blamed != at);
-            router.enter(state, word, of_other.map_or(cause, |(_, words)| words), now, out);
+            router.enter(state, kind, of_other.map_or(cause, |(_, message)| message), now, out);
         }
         if let (Some(group), true) = (&self.group, std::mem::replace(&mut self.state, state) != state) {
             notify(&group.notify, "GROUP", &group.name, state, 0, out);

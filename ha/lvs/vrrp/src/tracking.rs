@@ -78,39 +78,39 @@ pub struct TrackingResult {
 
 impl HostFacts {
     /// Applies a setup, and keeps the verdicts of the objects that remain.
-    pub fn set(&mut self, setup: &VrrpConfig) {
+    pub fn set(&mut self, config: &VrrpConfig) {
         self.verdicts.retain(|what, _| match what {
-            Tracked::Script(name) => setup.scripts.contains_key(name),
-            Tracked::File(name) => setup.files.contains_key(name),
-            Tracked::Process(name) => setup.processes.contains_key(name),
+            Tracked::Script(name) => config.scripts.contains_key(name),
+            Tracked::File(name) => config.files.contains_key(name),
+            Tracked::Process(name) => config.processes.contains_key(name),
             Tracked::Interface(_) => false,
         });
-        for (name, _) in setup.scripts.iter().filter(|(_, script)| script.starts_failed) {
+        for (name, _) in config.scripts.iter().filter(|(_, script)| script.starts_failed) {
             let failed = TrackerVerdict::Health { failure: Some("init_fail".into()), against: None };
             self.verdicts.entry(Tracked::Script(name.clone())).or_insert(failed);
         }
-        let all = setup.instances.iter().flat_map(|one| one.addresses.iter().chain(&one.excluded));
+        let all = config.instances.iter().flat_map(|one| one.addresses.iter().chain(&one.excluded));
         self.virtual_addresses = all.map(|address| address.ip).collect();
     }
 
     /// Records a reading, and returns whether the verdict has changed.
-    pub fn read(&mut self, setup: &VrrpConfig, what: &Tracked, reading: TrackerReading, now: Mono) -> bool {
+    pub fn read(&mut self, config: &VrrpConfig, what: &Tracked, reading: TrackerReading, now: Mono) -> bool {
         let (found, times, delay_ms) = match (what, reading) {
-            (Tracked::File(name), TrackerReading::Number(number)) if setup.files.contains_key(name) => {
+            (Tracked::File(name), TrackerReading::Number(number)) if config.files.contains_key(name) => {
                 let before = self.verdicts.insert(what.clone(), TrackerVerdict::Number(number));
                 return !matches!(before, Some(TrackerVerdict::Number(before)) if before == number);
             }
-            (Tracked::Script(name), reading) => match (setup.scripts.get(name), reading) {
+            (Tracked::Script(name), reading) => match (config.scripts.get(name), reading) {
                 (Some(script), TrackerReading::Exited(0)) => (None, script.rise, 0),
                 (Some(script), TrackerReading::Exited(code)) => {
-                    (Some(format!("status {code}")), script.fall, 0)
+                    (Some(format!("exit status {code}")), script.fall, 0)
                 }
                 (Some(script), TrackerReading::ScriptFailed(reason)) => (Some(reason), script.fall, 0),
                 _ => return false,
             },
-            (Tracked::Process(name), TrackerReading::Count(count)) => match setup.processes.get(name) {
+            (Tracked::Process(name), TrackerReading::Count(count)) => match config.processes.get(name) {
                 Some(one) if (one.quorum..=one.quorum_max).contains(&count) => (None, 1, one.up_delay_ms),
-                Some(one) => (Some(format!("{count} of it run")), 1, one.down_delay_ms),
+                Some(one) => (Some(format!("{count} running")), 1, one.down_delay_ms),
                 None => return false,
             },
             _ => return false,
@@ -131,34 +131,34 @@ impl HostFacts {
     }
 
     pub fn standing(&self, instance: &Instance, tracks: &[Track]) -> TrackingResult {
-        let mut standing = TrackingResult::default();
-        self.check_links(instance, &mut standing);
-        let added: i64 = tracks.iter().map(|track| self.weigh(track, &mut standing)).sum();
-        standing.priority = match instance.priority {
+        let mut result = TrackingResult::default();
+        self.check_links(instance, &mut result);
+        let added: i64 = tracks.iter().map(|track| self.weigh(track, &mut result)).sum();
+        result.priority = match instance.priority {
             OWNER_PRIORITY => OWNER_PRIORITY,
             priority => (i64::from(priority) + added).clamp(1, 254) as u8,
         };
-        standing
+        result
     }
 
-    fn check_links(&self, instance: &Instance, standing: &mut TrackingResult) {
+    fn check_links(&self, instance: &Instance, result: &mut TrackingResult) {
         let of_addresses = instance.addresses.iter().chain(&instance.excluded).map(|one| &one.interface);
         let others = of_addresses.chain(instance.routes.iter().map(|route| &route.interface)).flatten();
         let others = others.filter(|name| Some(*name) != instance.vmac.as_ref());
         for name in others.chain([&instance.interface]).collect::<BTreeSet<_>>() {
             let Some(link) = self.links.get(name) else {
-                standing.faults.push(format!("there is no interface {name}"));
+                result.faults.push(format!("interface {name} does not exist"));
                 continue;
             };
             if !link.is_up && (instance.tracks_interface || *name != instance.interface) {
-                standing.faults.push(format!("the interface {name} is down"));
+                result.faults.push(format!("interface {name} is down"));
             }
-            standing.link_changes = standing.link_changes.wrapping_add(link.changes);
+            result.link_changes = result.link_changes.wrapping_add(link.changes);
         }
-        standing.source = self.source(instance);
-        if standing.source.is_none() && standing.faults.is_empty() {
-            standing.faults.push(match instance.source {
-                Some(source) => format!("{source}, the source of its adverts, is not on this machine"),
+        result.source = self.source(instance);
+        if result.source.is_none() && result.faults.is_empty() {
+            result.faults.push(match instance.source {
+                Some(source) => format!("advert source address {source} is not configured on this host"),
                 None => format!("{} has no address of its own to send adverts from", instance.interface),
             });
         }
@@ -177,44 +177,44 @@ impl HostFacts {
     }
 
     /// Returns the amount that the track adds to the priority.
-    fn weigh(&self, track: &Track, standing: &mut TrackingResult) -> i64 {
+    fn weigh(&self, track: &Track, result: &mut TrackingResult) -> i64 {
         let Track { what, is_reversed, .. } = track;
         let (weight, sign) = (i64::from(track.weight), if *is_reversed { -1 } else { 1 });
-        let (is_up, words) = match (what, self.verdicts.get(what)) {
+        let (is_up, description) = match (what, self.verdicts.get(what)) {
             (Tracked::Interface(name), _) => {
                 let is_up = self.links.get(name).is_some_and(|link| link.is_up);
-                (is_up, format!("the {what} is {}", if is_up { "up" } else { "down" }))
+                (is_up, format!("{what} is {}", if is_up { "up" } else { "down" }))
             }
             (_, None) => {
-                standing.unknown.push(what.clone());
+                result.unknown.push(what.clone());
                 return 0;
             }
-            (_, Some(TrackerVerdict::Health { failure: None, .. })) => (true, format!("the {what} succeeds")),
-            (_, Some(TrackerVerdict::Health { failure: Some(why), .. })) => {
-                (false, format!("the {what} fails ({why})"))
+            (_, Some(TrackerVerdict::Health { failure: None, .. })) => (true, format!("{what} is passing")),
+            (_, Some(TrackerVerdict::Health { failure: Some(reason), .. })) => {
+                (false, format!("{what} is failing ({reason})"))
             }
             (_, Some(TrackerVerdict::Number(number))) => {
-                let (words, added) =
-                    (format!("the {what} holds {number}"), number.saturating_mul(weight * sign));
+                let (description, added) =
+                    (format!("{what} contains {number}"), number.saturating_mul(weight * sign));
                 if added <= FILE_FAULT || (weight == 0 && (*number != 0) != *is_reversed) {
-                    standing.faults.push(words);
+                    result.faults.push(description);
                 } else if added != 0 {
-                    standing.weights.push(format!("{words}: {:+}", added.min(253)));
+                    result.weights.push(format!("{description}: {:+}", added.min(253)));
                 }
                 return added.clamp(FILE_FAULT, 253);
             }
         };
         let counts_against = is_up == *is_reversed;
         if counts_against && !matches!(what, Tracked::Interface(_)) {
-            standing.failing.push(what.clone());
+            result.failing.push(what.clone());
         }
         let added = if is_up == (weight > 0) { weight * sign } else { 0 };
         if weight == 0 && counts_against {
-            standing.faults.push(words);
+            result.faults.push(description);
         } else if added != 0 {
-            standing.weights.push(format!("{words}: {added:+}"));
+            result.weights.push(format!("{description}: {added:+}"));
         } else if counts_against {
-            standing.weights.push(format!("{words}: it lacks +{}", weight.abs()));
+            result.weights.push(format!("{description}: +{} not applied", weight.abs()));
         }
         added
     }
@@ -230,7 +230,13 @@ pub struct Probation {
 }
 
 impl Probation {
-    pub fn follow(&mut self, setup: &VrrpConfig, before: &TrackingResult, after: &TrackingResult, now: Mono) {
+    pub fn follow(
+        &mut self,
+        config: &VrrpConfig,
+        before: &TrackingResult,
+        after: &TrackingResult,
+        now: Mono,
+    ) {
         let is_new = |what: &Tracked| !before.failing.contains(what) && !before.unknown.contains(what);
         if now > self.last + FAILURE_EXPIRY && after.failing.iter().any(is_new) {
             self.failures = 0;
@@ -238,15 +244,16 @@ impl Probation {
         if after.failing.iter().any(is_new) {
             (self.failures, self.last) = (self.failures.saturating_add(1), now);
         }
-        for mended in before.failing.iter().filter(|what| self.failures > 0 && !after.failing.contains(what))
+        for recovered in
+            before.failing.iter().filter(|what| self.failures > 0 && !after.failing.contains(what))
         {
-            let first = match mended {
-                Tracked::Script(name) => setup.scripts.get(name).map_or(0, |script| script.interval_ms),
+            let first = match recovered {
+                Tracked::Script(name) => config.scripts.get(name).map_or(0, |script| script.interval_ms),
                 _ => 1000,
             };
             let first = ms(first) * 3;
-            let pause = (first * (1 << (self.failures - 1).min(16))).min(PROBATION_TIME_MAX.max(first));
-            self.until = self.until.max(now + pause);
+            let delay = (first * (1 << (self.failures - 1).min(16))).min(PROBATION_TIME_MAX.max(first));
+            self.until = self.until.max(now + delay);
         }
     }
 }

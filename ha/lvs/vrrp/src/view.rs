@@ -5,78 +5,89 @@ use lvs_model::vrrp::{MasterView, OWNER_PRIORITY, VrrpInstanceView, VrrpState};
 
 use crate::router::{LastAdvert, NoPreemptReason, Router};
 
-const SYNC_PENDING_MESSAGE: &str = "this director is still fetching the connections of the other";
+const SYNC_PENDING_MESSAGE: &str = "this director is still syncing connections from the other director";
 
 fn master(router: &Router, now: Mono) -> Option<LastAdvert> {
-    router.master.filter(|heard| now < heard.at + router.down_interval())
+    router.master.filter(|advert| now < advert.at + router.down_interval())
 }
 
 /// Explains why a backup whose timer has expired takes over.
 pub fn takeover_reason(router: &Router, now: Mono) -> String {
     match (master(router, now), router.master) {
         (Some(LastAdvert { address, priority, .. }), _) => {
-            format!("{address} had only priority {priority} against {}", router.standing.priority)
+            format!(
+                "{address} had a lower priority ({priority}) than this router ({})",
+                router.standing.priority
+            )
         }
-        (None, Some(heard)) => format!("{} has fallen silent", heard.address),
-        _ if router.instance.priority == OWNER_PRIORITY => "it is the owner of the addresses".into(),
-        _ if router.counters.received > 0 => "the master has given up".into(),
-        _ => "no other master was heard".into(),
+        (None, Some(advert)) => format!("{} stopped sending adverts", advert.address),
+        _ if router.instance.priority == OWNER_PRIORITY => "this router is the address owner".into(),
+        _ if router.counters.received > 0 => "the previous master stepped down".into(),
+        _ => "no other master was advertising".into(),
     }
 }
 
-fn backup_reason(router: &Router, team: &[Router], may_take_over: bool, now: Mono) -> String {
+fn backup_reason(router: &Router, members: &[Router], may_take_over: bool, now: Mono) -> String {
     let left = |until: Mono| format!("{:.1} s", until.since(now).as_secs_f64());
-    let ours = router.standing.priority;
+    let own_priority = router.standing.priority;
     let Some(LastAdvert { address, priority, .. }) = master(router, now) else {
-        return match team.iter().find(|one| one.down_at > now) {
+        return match members.iter().find(|one| one.down_at > now) {
             _ if router.down_at > now => {
-                format!("no master is heard: it listens for {} more", left(router.down_at))
+                format!("no master is advertising; listening for another {}", left(router.down_at))
             }
             Some(other) => {
-                format!("no master is heard, but it waits for {} of its sync group", other.instance.name)
+                format!(
+                    "no master is advertising, but this instance is waiting for sync group member {}",
+                    other.instance.name
+                )
             }
-            None => format!("no master is heard, but {SYNC_PENDING_MESSAGE}"),
+            None => format!("no master is advertising, but {SYNC_PENDING_MESSAGE}"),
         };
     };
-    let but = match router.patience(priority, may_take_over, now) {
+    let suffix = match router.patience(priority, may_take_over, now) {
         Some(NoPreemptReason::Outranked) => String::new(),
-        Some(NoPreemptReason::Nopreempt) => ", but nopreempt leaves the addresses there".into(),
+        Some(NoPreemptReason::Nopreempt) => ", but nopreempt prevents a takeover".into(),
         Some(NoPreemptReason::Fetching) => format!(", but {SYNC_PENDING_MESSAGE}"),
-        Some(NoPreemptReason::Delay(until)) => format!(", but preempt_delay lasts {} more", left(until)),
+        Some(NoPreemptReason::Delay(until)) => {
+            format!(", but preempt_delay runs for another {}", left(until))
+        }
         Some(NoPreemptReason::Probation(until)) => format!(
-            ", but what it tracks has failed lately (failures: {}), and must hold for {} more",
+            ", but a tracked object failed recently (failures: {}) and must stay healthy for another {}",
             router.probation.failures,
             left(until)
         ),
-        None if router.down_at > now => format!(": it takes over in {}", left(router.down_at)),
-        None => ", but it waits for the rest of its sync group".into(),
+        None if router.down_at > now => format!(" and takes over in {}", left(router.down_at)),
+        None => ", but is waiting for the rest of its sync group".into(),
     };
-    format!("{address} is master with priority {priority}; this router has {ours}{but}")
+    format!("{address} is master with priority {priority}; this router has {own_priority}{suffix}")
 }
 
-fn why(router: &Router, team: &[Router], may_take_over: bool, now: Mono) -> Vec<String> {
-    let standing = &router.standing;
+fn why(router: &Router, members: &[Router], may_take_over: bool, now: Mono) -> Vec<String> {
+    let tracking = &router.standing;
     let mut all: Vec<String> = match router.state {
-        VrrpState::Init if now < router.starts_at => vec!["vrrp_startup_delay is not over".into()],
+        VrrpState::Init if now < router.starts_at => vec!["waiting for vrrp_startup_delay to expire".into()],
         VrrpState::Init => {
-            let unknown = team.iter().flat_map(|one| &one.standing.unknown);
-            unknown.map(|what| format!("it waits for the first verdict of the {what}")).collect()
+            let unknown = members.iter().flat_map(|one| &one.standing.unknown);
+            unknown.map(|what| format!("waiting for the first result from {what}")).collect()
         }
-        VrrpState::Backup => vec![backup_reason(router, team, may_take_over, now)],
-        VrrpState::Master => vec![format!("it took the addresses because {}", router.cause)],
-        VrrpState::Fault if !standing.faults.is_empty() => standing.faults.clone(),
+        VrrpState::Backup => vec![backup_reason(router, members, may_take_over, now)],
+        VrrpState::Master => vec![format!("became master because {}", router.cause)],
+        VrrpState::Fault if !tracking.faults.is_empty() => tracking.faults.clone(),
         VrrpState::Fault | VrrpState::Stop => {
-            let words = |one: &Router| Some(format!("{}: {}", one.instance.name, one.fault()?));
-            team.iter().filter_map(words).collect()
+            let describe = |one: &Router| Some(format!("{}: {}", one.instance.name, one.fault()?));
+            members.iter().filter_map(describe).collect()
         }
     };
-    all.extend(standing.weights.iter().cloned());
-    if router.state == VrrpState::Master && !standing.failing.is_empty() {
+    all.extend(tracking.weights.iter().cloned());
+    if router.state == VrrpState::Master && !tracking.failing.is_empty() {
         all.push(match router.instance.preempts {
             true => {
-                "a weight moves the addresses only to a router that preempts, with a higher priority".into()
+                "a weight causes a failover only if another router preempts and has a higher priority".into()
             }
-            false => "with nopreempt no lower priority moves the addresses: track without a weight".into(),
+            false => {
+                "with nopreempt, a lower priority never causes a failover; track without a weight instead"
+                    .into()
+            }
         });
     }
     all
@@ -85,7 +96,7 @@ fn why(router: &Router, team: &[Router], may_take_over: bool, now: Mono) -> Vec<
 pub fn of(
     router: &Router,
     group: Option<&str>,
-    team: &[Router],
+    members: &[Router],
     may_take_over: bool,
     now: Mono,
 ) -> VrrpInstanceView {
@@ -106,6 +117,6 @@ pub fn of(
         master: master(router, now).map(shown),
         counters: router.counters.clone(),
         problems: router.fault().into_iter().chain(router.complaints(now)).cloned().collect(),
-        why: why(router, team, may_take_over, now),
+        why: why(router, members, may_take_over, now),
     }
 }

@@ -49,7 +49,7 @@ const ROUTE_KEYWORDS: [&str; 17] = [
 ];
 const RT_TABLES_PATHS: [&str; 2] = ["/etc/iproute2/rt_tables", "/usr/share/iproute2/rt_tables"];
 const USE_SCRIPT_HINT: &str =
-    "set it with `ip` in notify_master, and take it away in notify_backup, notify_fault and notify_stop";
+    "add it with `ip` in notify_master, and remove it in notify_backup, notify_fault and notify_stop";
 
 pub(super) fn addresses(into: &mut Vec<Address>, args: &mut KeywordArgs<'_>) -> Result {
     let mut last = None::<Address>;
@@ -59,17 +59,18 @@ pub(super) fn addresses(into: &mut Vec<Address>, args: &mut KeywordArgs<'_>) -> 
         }
         match (entry.one_of(&ADDRESS_KEYWORDS), &mut last) {
             (Some(word), Some(address)) => return option(word, address, entry),
-            (Some(word), None) => return Err(entry.error(format!("the address comes before {word}"))),
+            (Some(word), None) => return Err(entry.error(format!("expected an address before {word}"))),
             (None, _) => {}
         }
-        let wrong = |text: &str, error| {
+        let with_hint = |text: &str, error| {
             if text.contains(['.', ':']) {
                 error
             } else {
                 ValueError::WithHint { error: Box::new(error), hint: hint(text, ADDRESS_KEYWORDS) }
             }
         };
-        let (ip, prefix) = entry.parse(|text| value::network(text).map_err(|why| wrong(text, why)))?;
+        let (ip, prefix) =
+            entry.parse(|text| value::network(text).map_err(|error| with_hint(text, error)))?;
         into.extend(last.replace(Address { prefix, ..Address::new(ip) }));
         Ok(())
     })?;
@@ -102,15 +103,15 @@ fn option(word: &str, address: &mut Address, args: &mut KeywordArgs<'_>) -> Resu
             // it whenever it sets the address.
             address.is_deprecated = seconds != u32::MAX;
             if address.is_deprecated && seconds > 0 {
-                args.notice("a finite preferred_lft counts as 0: the address is deprecated immediately");
+                args.notice("a finite preferred_lft is treated as 0: the address is deprecated immediately");
             }
         }
         _ => {
-            let place = args.last_value_location();
+            let location = args.last_value_location();
             args.reader.notices.warn_no_effect(
-                &place,
+                &location,
                 word,
-                "a master sets its addresses in one way, and keeps them there",
+                "a master always adds its addresses in the same way, and restores them if they are removed",
             );
         }
     }
@@ -157,16 +158,16 @@ fn route(args: &mut KeywordArgs<'_>) -> Result<Route> {
         }
     }
     if route.is_onlink && (route.via.is_none() || route.interface.is_none()) {
-        return Err(args.error("onlink needs via and dev"));
+        return Err(args.error("onlink requires via and dev"));
     }
     let is_v6 = is_v6 || route.via.or(route.source).is_some_and(|ip| ip.is_ipv6());
-    match to.ok_or_else(|| args.error("a route needs a destination, or `default`"))? {
+    match to.ok_or_else(|| args.error("a route requires a destination or `default`"))? {
         Some(network) => (route.to, route.prefix) = network,
         None if is_v6 => route.to = Ipv6Addr::UNSPECIFIED.into(),
         None => {}
     }
     match route.via.into_iter().chain(route.source).find(|ip| ip.is_ipv6() != route.to.is_ipv6()) {
-        Some(ip) => Err(args.error(format!("{ip} is not of the family of {}", route.to))),
+        Some(ip) => Err(args.error(format!("{ip} is not in the same address family as {}", route.to))),
         None => Ok(route),
     }
 }
@@ -194,6 +195,10 @@ fn table(args: &mut KeywordArgs<'_>) -> Result<u32> {
     };
     let number = RT_TABLES_PATHS.iter().find_map(|path| number_in(encoding::read(path, args.files).ok()??));
     number.ok_or_else(|| {
-        args.error(format!("{} has no table {}: give its number", RT_TABLES_PATHS[0], quoted(&name)))
+        args.error(format!(
+            "{} has no table named {}; use the table's number",
+            RT_TABLES_PATHS[0],
+            quoted(&name)
+        ))
     })
 }

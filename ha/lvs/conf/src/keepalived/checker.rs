@@ -53,7 +53,7 @@ pub(super) trait HasCheckTiming: AsMut<CheckTiming> + Sized + 'static {
         ("retry nb_get_retry", Set(|t, a| a.number(0..=COUNT_MAX).map(|n| t.as_mut().retries = Some(n)))),
         ("rise", Set(|t, a| a.number(1..=COUNT_MAX).map(|n| t.as_mut().rise = Some(n)))),
         ("alpha", Set(|t, a| a.switch().map(|on| t.as_mut().alpha = Some(on)))),
-        ("warmup", Skip("a new check is made at once, and its later rounds are spread over the interval")),
+        ("warmup", Skip("a new check runs immediately, and its later runs are spread over the interval")),
         ("log_all_failures", Skip(LOG_NOTICE)),
     ];
     const HOST: Keywords<Self> =
@@ -116,7 +116,8 @@ const HTTP: Keywords<CheckerDraft> = &[
 ];
 
 const NO_PORTS: Keywords<CheckerDraft> = &[("connect_port bind_port", Skip("ICMP has no ports"))];
-const NO_TLS: Keywords<CheckerDraft> = &[("enable_sni sni_name", Skip("HTTP_GET uses no TLS; SSL_GET does"))];
+const NO_TLS: Keywords<CheckerDraft> =
+    &[("enable_sni sni_name", Skip("HTTP_GET does not use TLS; SSL_GET does"))];
 
 const SMTP: Keywords<CheckerDraft> = &[
     ("helo_name", Set(|d, a| a.text().map(|name| d.name = Some(name)))),
@@ -156,7 +157,7 @@ const UDP: Keywords<CheckerDraft> = &[
         "payload",
         Set(|d, a| match bytes(a)? {
             bytes if bytes.is_empty() || bytes.iter().any(|(_, mask)| *mask != 0xff) => {
-                Err(a.error("it takes hexadecimal digits"))
+                Err(a.error("expected hexadecimal digits"))
             }
             bytes => {
                 d.payload = Some(bytes.iter().map(|(byte, _)| *byte).collect());
@@ -173,13 +174,13 @@ const MISC: Keywords<CheckerDraft> = &[
     ("misc_path", Set(|d, a| tracked::command(a).map(|script| d.script = Some(script)))),
     ("misc_timeout", Set(|d, a| a.seconds(0).map(|ms| d.rhythm.timeout_ms = Some(ms).filter(|ms| *ms > 0)))),
     ("misc_dynamic", Set(|d, a| a.switch().map(|on| d.sets_weight = on))),
-    ("user", Set(|d, a| a.user().map(|who| d.user = Some(who)))),
+    ("user", Set(|d, a| a.user().map(|user| d.user = Some(user)))),
 ];
 
 const FILE: Keywords<CheckerDraft> = &[
     ("track_file", Set(|d, a| a.text().map(|name| d.name = Some(name)))),
     ("weight", Set(|d, a| a.weight(i32::MAX).map(|weight| d.weight = Some(weight)))),
-    ("dynamic", Skip("a file's number is added to the weight unless the weight of the track_file is 0")),
+    ("dynamic", Skip("the file's value is always added to the weight, unless the track_file has weight 0")),
 ];
 
 const ISCSI: Keywords<CheckerDraft> = &[
@@ -254,7 +255,7 @@ pub(super) const URL: KeywordTable<Url> = KeywordTable {
         ("regex_options", Set(regex_options)),
         ("regex_min_offset", Set(|u, a| a.number(0..=u32::MAX).map(|n| u.text.from = n))),
         ("regex_max_offset", Set(|u, a| a.number(0..=u32::MAX).map(|n| u.text.to = Some(n)))),
-        ("regex_stack", Skip("a search needs no stack here")),
+        ("regex_stack", Skip("the regex engine does not use a stack")),
         ("tls_compliant", Set(|_, a| a.switch().map(drop))),
     ]],
 };
@@ -263,13 +264,13 @@ fn url(draft: &mut CheckerDraft, args: &mut KeywordArgs<'_>) -> Result {
     let mut url = Url::default();
     args.block(&URL, &mut url)?;
     if url.http.path.is_empty() {
-        return Err(args.error("it needs a path"));
+        return Err(args.error("path is missing"));
     }
-    if let Some((perl, place)) = url.pattern {
-        url.text.pattern = perl_regex::translate(&perl, &url.flags).map_err(|why| place.error(why))?;
+    if let Some((perl, location)) = url.pattern {
+        url.text.pattern = perl_regex::translate(&perl, &url.flags).map_err(|error| location.error(error))?;
         url.http.text = Some(url.text);
     } else if url.text != BodyMatch::default() || !url.flags.is_empty() {
-        return Err(args.error("it has options of a regex, and no regex"));
+        return Err(args.error("regex options are set without a regex"));
     }
     draft.urls.push(url.http);
     Ok(())
@@ -358,81 +359,83 @@ pub(super) fn read(into: &mut Vec<CheckerBlock>, args: &mut KeywordArgs<'_>) -> 
     let kind = CHECKER_KINDS
         .iter()
         .find(|(table, _)| table.name == args.word.raw)
-        .ok_or_else(|| args.error("it is no checker"))?;
+        .ok_or_else(|| args.error("unknown checker"))?;
     let mut draft = CheckerDraft::default();
     if args.has_block() {
         args.block(&kind.0, &mut draft)?;
     }
     if let Some(script) = &mut draft.script {
-        if let Some(who) = draft.user.take() {
-            (script.user, script.group) = who;
+        if let Some(user) = draft.user.take() {
+            (script.user, script.group) = user;
         }
         args.validate_script(script)?;
     }
     let hosts = std::mem::take(&mut draft.hosts);
-    let is_one_itself = hosts.is_empty() || draft.ip.is_some() || draft.port.is_some();
+    let is_own_check = hosts.is_empty() || draft.ip.is_some() || draft.port.is_some();
     for host in hosts {
         let draft = CheckerDraft { rhythm: host.rhythm.or(&draft.rhythm), name: draft.name.clone(), ..host };
         into.push(CheckerBlock { kind, place: args.place(), draft });
     }
-    into.extend(is_one_itself.then(|| CheckerBlock { kind, place: args.place(), draft }));
+    into.extend(is_own_check.then(|| CheckerBlock { kind, place: args.place(), draft }));
     Ok(())
 }
 
 impl CheckerBlock {
-    pub fn checks(&self, around: &CheckerContext<'_>) -> Result<Vec<Check>> {
-        let (draft, rhythm) = (&self.draft, self.draft.rhythm.or(&around.rhythm));
+    pub fn checks(&self, context: &CheckerContext<'_>) -> Result<Vec<Check>> {
+        let (draft, timing) = (&self.draft, self.draft.rhythm.or(&context.rhythm));
         let address = SocketAddr::new(
-            draft.ip.unwrap_or(around.server.ip()),
-            draft.port.unwrap_or(around.server.port()),
+            draft.ip.unwrap_or(context.server.ip()),
+            draft.port.unwrap_or(context.server.port()),
         );
         let mut check =
             Check { source: draft.source, via: draft.via.clone(), ..Check::new(address, Probe::Tcp) };
-        check.interval_ms = rhythm.interval_ms.unwrap_or(check.interval_ms);
-        check.timeout_ms = rhythm.timeout_ms.unwrap_or(check.timeout_ms);
-        let probes = (self.kind.1)(self, around, &mut check)?;
+        check.interval_ms = timing.interval_ms.unwrap_or(check.interval_ms);
+        check.timeout_ms = timing.timeout_ms.unwrap_or(check.timeout_ms);
+        let probes = (self.kind.1)(self, context, &mut check)?;
         if !matches!(probes[..], [Probe::File { .. }]) {
-            check.retry_ms = rhythm.retry_ms.unwrap_or(check.retry_ms);
-            check.fall = rhythm.retries.map_or(check.fall, |retries| retries + 1);
-            check.rise = rhythm.rise.unwrap_or(check.rise);
+            check.retry_ms = timing.retry_ms.unwrap_or(check.retry_ms);
+            check.fall = timing.retries.map_or(check.fall, |retries| retries + 1);
+            check.rise = timing.rise.unwrap_or(check.rise);
         }
         match probes[..] {
             // Clear the port, so that services on different ports share the check.
             [Probe::Ping(_) | Probe::Script { .. } | Probe::File { .. }] => check.address.set_port(0),
             _ if address.port() == 0 => {
-                return Err(self.lacks("a connect_port, since its real_server has no port"));
+                return Err(self.lacks("a connect_port, because its real_server has no port"));
             }
             _ => {}
         }
         if draft.source.is_some_and(|source| source.is_ipv4() != address.is_ipv4()) {
-            return Err(self.lacks(&format!("a bindto of the family of {}", address.ip())));
+            return Err(
+                self.lacks(&format!("a bindto address in the same address family as {}", address.ip()))
+            );
         }
         Ok(probes.into_iter().map(|probe| Check { probe, ..check.clone() }).collect())
     }
 
     fn lacks(&self, what: &str) -> crate::Error {
-        self.place.error(format!("{} needs {what}", self.kind.0.name))
+        self.place.error(format!("{} requires {what}", self.kind.0.name))
     }
 
-    fn http(&self, around: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
+    fn http(&self, context: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         let draft = &self.draft;
         if draft.urls.is_empty() {
             return Err(self.lacks("a url"));
         }
         check.retry_ms = 3000;
         let probe = |url: &Http| {
-            let host = url.host.clone().or(draft.rhythm.or(&around.rhythm).host);
+            let host = url.host.clone().or(draft.rhythm.or(&context.rhythm).host);
             let name =
                 draft.name.clone().or(host.as_deref().and_then(value::server_name)).filter(|_| draft.has_sni);
-            let tls = (self.kind.0.name == "SSL_GET").then(|| Tls { name, ..around.tls.clone() });
+            let tls = (self.kind.0.name == "SSL_GET").then(|| Tls { name, ..context.tls.clone() });
             Probe::Http(Box::new(Http { host, tls, is_1_1: draft.is_1_1, ..url.clone() }))
         };
         Ok(draft.urls.iter().map(probe).collect())
     }
 
-    fn smtp(&self, around: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
+    fn smtp(&self, context: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
         Ok(vec![Probe::Dialogue(
-            Dialogue::Smtp(self.draft.name.as_deref().unwrap_or(around.hostname).into()),
+            Dialogue::Smtp(self.draft.name.as_deref().unwrap_or(context.hostname).into()),
             None,
         )])
     }
@@ -444,11 +447,11 @@ impl CheckerBlock {
     }
 
     fn udp(&self, _: &CheckerContext<'_>, _: &mut Check) -> Result<Vec<Probe>> {
-        let CheckerDraft { payload, reply, reply_bytes: (least, most), .. } = &self.draft;
+        let CheckerDraft { payload, reply, reply_bytes: (min, max), .. } = &self.draft;
         let known = reply.as_ref().map_or(0, Vec::len) as u16;
-        let reply_bytes = (least.unwrap_or(0), most.unwrap_or(255.max(known).max(least.unwrap_or(0))));
+        let reply_bytes = (min.unwrap_or(0), max.unwrap_or(255.max(known).max(min.unwrap_or(0))));
         if reply_bytes.0 > reply_bytes.1 {
-            return Err(self.lacks("a min_reply_length that is not above max_reply_length"));
+            return Err(self.lacks("a min_reply_length that does not exceed max_reply_length"));
         }
         let payload = payload.clone().unwrap_or_else(|| b"plinth health check\n".into());
         Ok(vec![Probe::Udp(Udp { payload, reply: reply.clone(), reply_bytes })])
@@ -460,26 +463,26 @@ impl CheckerBlock {
         Ok(vec![Probe::Script { script, sets_weight: self.draft.sets_weight }])
     }
 
-    fn file(&self, around: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
+    fn file(&self, context: &CheckerContext<'_>, check: &mut Check) -> Result<Vec<Probe>> {
         (check.fall, check.interval_ms) = (1, FILE_INTERVAL_MS);
         let name = self.draft.name.as_ref().ok_or_else(|| self.lacks("a track_file"))?;
-        let named = TrackerReference {
+        let reference = TrackerReference {
             what: Tracked::File(name.clone()),
             weight: self.draft.weight,
             place: self.place.clone(),
         };
-        let track = around.definitions.resolve(&named)?;
-        let file = around.definitions.files.get(name).ok_or_else(|| self.lacks("a track_file"))?;
+        let track = context.definitions.resolve(&reference)?;
+        let file = context.definitions.files.get(name).ok_or_else(|| self.lacks("a track_file"))?;
         if file.initial.is_some_and(|number| number != 0) || file.overwrites {
             return Err(self.lacks(
-                "a track_file without a value or `overwrite` in init_file: write the file beforehand",
+                "a track_file whose init_file has no value and no `overwrite`; write the file beforehand instead",
             ));
         }
         Ok(vec![Probe::File {
             path: file.path.clone(),
             factor: track.weight,
             reverse: track.is_reversed,
-            weight: around.weight,
+            weight: context.weight,
         }])
     }
 

@@ -13,15 +13,17 @@ use crate::diagnostics::{Result, SourceLocation};
 use crate::encoding;
 use crate::value::{self, COUNT_MAX, SECONDS_MAX};
 
-pub(super) const MAIL_NOTICE: &str = "no mail is sent; use notify scripts, or alerts on the metrics";
+pub(super) const MAIL_NOTICE: &str = "Plinth sends no email; use notify scripts, or alert on the metrics";
 pub(super) const SNMP_NOTICE: &str =
-    "there is no SNMP or D-Bus; see `plinth lvs status --json` and the metrics";
+    "Plinth has no SNMP or D-Bus interface; use `plinth lvs status --json` or the metrics";
 pub(super) const PROCESS_NOTICE: &str = "it tunes keepalived's own processes, files and sockets";
 pub(super) const GARP_PACING_NOTICE: &str =
-    "announcements go out by garp_master_* and garp_lower_prio_* alone";
-pub(super) const LINKS_NOTICE: &str = "the kernel tells of links, and interfaces may come and go";
-pub(super) const LOG_NOTICE: &str = "each change is logged, and `plinth lvs status` counts the failures";
-pub(super) const FIFO_NOTICE: &str = "notify scripts hear of changes of state only";
+    "only garp_master_* and garp_lower_prio_* control address announcements";
+pub(super) const LINKS_NOTICE: &str =
+    "link changes are reported by the kernel, and interfaces may be added or removed at any time";
+pub(super) const LOG_NOTICE: &str =
+    "every state change is logged, and `plinth lvs status` counts the failures";
+pub(super) const FIFO_NOTICE: &str = "notify scripts run only on state changes";
 
 #[derive(Default)]
 pub(super) struct GlobalDefs {
@@ -125,7 +127,7 @@ pub(super) trait HasVrrpDefaults: AsMut<VrrpDefaults> + Sized + 'static {
         ("vrrp_notify_priority_changes notify_priority_changes", Skip(FIFO_NOTICE)),
         (
             "vrrp_owner_ignore_adverts owner_ignore_adverts",
-            Skip("an owner of the addresses never gives way to a lower priority"),
+            Skip("an address owner never yields to a lower priority"),
         ),
         ("linkbeat_use_polling", Skip(LINKS_NOTICE)),
     ];
@@ -175,13 +177,15 @@ const KEYWORDS: Keywords<GlobalDefs> = &[
 const OTHER_KEYWORDS: Keywords<GlobalDefs> = &[
     (
         "startup_script shutdown_script",
-        Refuse("run it from ExecStartPre= or ExecStopPost= in a drop-in of the daemon's unit"),
+        Refuse(
+            "run the script from ExecStartPre= or ExecStopPost= in a drop-in for the daemon's systemd unit",
+        ),
     ),
     (
         "notify_fifo notify_fifo_script vrrp_notify_fifo vrrp_notify_fifo_script lvs_notify_fifo lvs_notify_fifo_script",
         Refuse("use notify, notify_up and notify_down, or read `plinth lvs watch --json`"),
     ),
-    ("reload_time_file reload_repeat", Refuse("let a timer run `plinth lvs reload`")),
+    ("reload_time_file reload_repeat", Refuse("run `plinth lvs reload` from a timer")),
     (
         "notification_email notification_email_from smtp_server smtp_helo_name smtp_connect_timeout smtp_alert smtp_alert_vrrp \
          smtp_alert_checker no_email_faults no_checker_emails",
@@ -209,24 +213,24 @@ const OTHER_KEYWORDS: Keywords<GlobalDefs> = &[
     (
         "vrrp_iptables vrrp_ipsets nftables nftables_priority nftables_counters nftables_ifindex nftables_ipvs_priority \
          nftables_ipvs_start_fwmark disable_local_igmp",
-        Skip("VRRP needs no firewall rules here"),
+        Skip("Plinth's VRRP needs no firewall rules"),
     ),
     ("vrrp_garp_interval vrrp_gna_interval", Skip(GARP_PACING_NOTICE)),
     ("dynamic_interfaces", Skip(LINKS_NOTICE)),
     ("checker_log_all_failures log_unknown_vrids", Skip(LOG_NOTICE)),
     ("fifo_write_vrrp_states_on_reload rs_init_notifies", Skip(FIFO_NOTICE)),
     ("set_supplementary_groups", Skip("scripts run without supplementary groups")),
-    ("random_seed", Skip("${_RANDOM} follows from the machine's name")),
+    ("random_seed", Skip("${_RANDOM} is seeded from the host name")),
     (
         "lvs_flush lvs_flush_on_stop lvs_flush_onstop",
-        Skip("the table outlives the daemon, and what no file wants goes at a reload"),
+        Skip("the table outlives the daemon, and a reload removes whatever is no longer in a file"),
     ),
 ];
 
 pub(super) fn group(args: &mut KeywordArgs<'_>, is_v4: bool) -> Result<IpAddr> {
     match args.ip()? {
         ip if ip.is_multicast() && ip.is_ipv4() == is_v4 => Ok(ip),
-        ip => Err(args.error(format!("{ip} is no multicast group of IPv{}", if is_v4 { 4 } else { 6 }))),
+        ip => Err(args.error(format!("{ip} is not an IPv{} multicast group", if is_v4 { 4 } else { 6 }))),
     }
 }
 
@@ -242,7 +246,7 @@ fn include_check(_: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
 fn delay_after_boot(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     global.startup_delay_ms = global.startup_delay_ms.max(args.seconds(0)?);
     args.notice(
-        "vrrp_delay_after_boot counts from the start of an instance here, as vrrp_startup_delay does",
+        "Plinth measures vrrp_delay_after_boot from the start of the instance, like vrrp_startup_delay",
     );
     Ok(())
 }
@@ -256,7 +260,7 @@ fn min_garp(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
 
 fn marks_groups(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     global.marks_groups = true;
-    args.skip("each address of a virtual_server_group is a service of its own")
+    args.skip("each address of a virtual_server_group is a separate service")
 }
 
 fn timeouts(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
@@ -276,9 +280,9 @@ fn timeouts(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
 
 impl SyncDaemonDraft {
     pub fn read(args: &mut KeywordArgs<'_>) -> Result<SyncDaemonDraft> {
-        let (place, interface) = (args.place(), args.parse(value::interface)?);
+        let (location, interface) = (args.place(), args.parse(value::interface)?);
         let mut sync = SyncDaemonDraft {
-            place,
+            place: location,
             interface,
             instance: None,
             id: None,
@@ -293,7 +297,7 @@ impl SyncDaemonDraft {
                 Some("ttl") => sync.ttl = args.number(1..=255)?,
                 Some("group") => match args.ip()? {
                     ip if ip.is_multicast() => sync.address.set_ip(ip),
-                    ip => return Err(args.error(format!("{ip} is no multicast group"))),
+                    ip => return Err(args.error(format!("{ip} is not a multicast group"))),
                 },
                 Some("inst") => sync.instance = Some(args.text()?),
                 // Old files give the instance and the ID without their keywords.
@@ -304,12 +308,12 @@ impl SyncDaemonDraft {
         Ok(sync)
     }
 
-    pub fn settings(self, setup: &vrrp::VrrpConfig) -> Result<SyncSettings> {
+    pub fn settings(self, config: &vrrp::VrrpConfig) -> Result<SyncSettings> {
         let id_of = |name: &String| {
-            let instance = setup.instances.iter().find(|instance| instance.name == *name);
+            let instance = config.instances.iter().find(|instance| instance.name == *name);
             instance
                 .map(|instance| instance.id)
-                .ok_or_else(|| self.place.error(format!("there is no vrrp_instance {name}")))
+                .ok_or_else(|| self.place.error(format!("vrrp_instance {name} is not defined")))
         };
         let id = self.id.or(self.instance.as_ref().map(id_of).transpose()?).unwrap_or(0);
         let reach = SyncTransport::Group { interface: self.interface, address: self.address, ttl: self.ttl };
@@ -323,31 +327,29 @@ pub(super) const SSL: KeywordTable<GlobalDefs> = KeywordTable {
         ("ca", Set(authority)),
         ("certificate", Set(|g, a| pem(a, "CERTIFICATE").map(|path| g.certificate = Some(path)))),
         ("key", Set(|g, a| pem(a, "PRIVATE KEY").map(|path| g.key = Some(path)))),
-        ("password", Skip("the key must be stored without one")),
+        ("password", Skip("the key must be stored without a password")),
     ]],
 };
 
 fn authority(global: &mut GlobalDefs, args: &mut KeywordArgs<'_>) -> Result {
     global.authority = Some(pem(args, "CERTIFICATE")?);
-    args.notice(
-        "SSL_GET fails for a server whose certificate this ca has not signed; keepalived does not verify it",
-    );
+    args.notice("unlike in keepalived, SSL_GET fails if the server's certificate is not signed by this ca");
     Ok(())
 }
 
 fn pem(args: &mut KeywordArgs<'_>, what: &str) -> Result<String> {
     let path = args.text()?;
-    let why = match encoding::read(&path, args.files) {
-        _ if !path.starts_with('/') => "give its whole path".into(),
+    let reason = match encoding::read(&path, args.files) {
+        _ if !path.starts_with('/') => "expected an absolute path".into(),
         Ok(Some(text)) if what != "CERTIFICATE" && text.contains("ENCRYPTED") => {
-            "it is encrypted: store it without a password (openssl pkey), readable for root alone".into()
+            "the key is encrypted; store it without a password (openssl pkey), readable only by root".into()
         }
         Ok(Some(text)) if text.contains(&format!("{what}-----")) => return Ok(path),
-        Ok(Some(_)) => format!("it has no {what} in PEM"),
-        Ok(None) => "there is no such file".into(),
+        Ok(Some(_)) => format!("no PEM-encoded {what} found"),
+        Ok(None) => "no such file".into(),
         Err(error) => error.to_string(),
     };
-    Err(args.error(format!("{path}: {why}")))
+    Err(args.error(format!("{path}: {reason}")))
 }
 
 impl GlobalDefs {

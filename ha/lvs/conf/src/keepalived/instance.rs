@@ -15,7 +15,8 @@ use crate::diagnostics::{Notices, Result, SourceLocation};
 use crate::value;
 use crate::value_error::ValueError;
 
-pub(super) const BFD_HINT: &str = "let a BFD daemon (FRR's bfdd) keep the session, and ask it from a script";
+pub(super) const BFD_HINT: &str =
+    "run a BFD daemon (such as FRR's bfdd) for the session, and query it from a script";
 
 /// Settings common to instances and sync groups.
 #[derive(Default)]
@@ -44,7 +45,7 @@ trait HasTrackAndNotify: AsMut<TrackAndNotify> + Sized + 'static {
     ];
 }
 
-const DELETED_NOTICE: &str = "an instance that leaves the file runs notify_stop";
+const DELETED_NOTICE: &str = "an instance that is removed from the file runs notify_stop";
 
 pub(super) struct InstanceDraft {
     it: Instance,
@@ -115,34 +116,36 @@ const KEYWORDS: Keywords<InstanceDraft> = &[
     ("lvs_sync_daemon_interface", Set(|d, a| SyncDaemonDraft::read(a).map(|sync| d.sync = Some(sync)))),
     // This is already the behaviour.
     ("accept native_ipv6 no_virtual_ipaddress", Set(|_, a| a.switch().map(drop))),
-    ("no_accept", Refuse("drop the packets to the addresses with a rule of nftables")),
+    ("no_accept", Refuse("use an nftables rule to drop packets to the virtual addresses")),
     (
         "virtual_rules",
-        Refuse("set them with `ip rule` in notify_master, and take them away in the other notify scripts"),
+        Refuse("add the rules with `ip rule` in notify_master, and remove them in the other notify scripts"),
     ),
     (
         "use_ipvlan use_vmac_addr",
-        Refuse("make the interface beforehand, and name it with `dev` behind the address"),
+        Refuse("create the interface beforehand, and name it with `dev` after the address"),
     ),
-    ("vrf", Refuse("name an interface of the VRF with `interface`")),
-    ("auth_hmac", Refuse("adverts are not signed; in a cluster the address needs no VRRP")),
-    ("track_src_ip", Refuse("track a script that looks for the address")),
+    ("vrf", Refuse("set `interface` to an interface in the VRF")),
+    ("auth_hmac", Refuse("adverts are not signed; in a cluster, the address does not need VRRP")),
+    ("track_src_ip", Refuse("track a script that checks for the address")),
     (
         "old_unicast_checksum",
         Set(|_, a| {
             a.one_of(&["never"])
-                .map_or_else(|| a.refuse("update the other router to keepalived 1.3.6 or later"), |_| Ok(()))
+                .map_or_else(|| a.refuse("upgrade the other router to keepalived 1.3.6 or later"), |_| Ok(()))
         }),
     ),
     (
         "unicast_ttl",
-        Set(
-            |_, a| {
-                if a.number(0..=255u8)? == 255 { Ok(()) } else { a.refuse("adverts leave with a TTL of 255") }
-            },
-        ),
+        Set(|_, a| {
+            if a.number(0..=255u8)? == 255 {
+                Ok(())
+            } else {
+                a.refuse("adverts are always sent with a TTL of 255")
+            }
+        }),
     ),
-    ("promote_secondaries", Skip("a master keeps its addresses there, also when another one is deleted")),
+    ("promote_secondaries", Skip("a master keeps its addresses even if another address is deleted")),
     ("timer_expired_backup thread_timer_expired kernel_rx_buf_size debug", Skip(PROCESS_NOTICE)),
 ];
 
@@ -154,8 +157,9 @@ pub(super) const AUTHENTICATION: KeywordTable<InstanceDraft> = KeywordTable {
             Set(|d, a| {
                 let kinds = [("PASS", Some(true)), ("NONE", Some(false)), ("AH", None)];
                 let has = if a.is_miscased(&["PASS", "AH"]) { Some(false) } else { a.choice(&kinds)? };
-                d.has_password =
-                    has.ok_or_else(|| a.error("AH is not supported: use PASS on all routers, or none"))?;
+                d.has_password = has.ok_or_else(|| {
+                    a.error("AH is not supported: use PASS on all routers, or no authentication")
+                })?;
                 Ok(())
             }),
         ),
@@ -165,7 +169,7 @@ pub(super) const AUTHENTICATION: KeywordTable<InstanceDraft> = KeywordTable {
                 let password = d.password.insert(a.text()?);
                 // Consume the remaining words, so that an error message cannot reveal the rest of the password.
                 if a.drop_rest() || password.len() > 8 {
-                    a.notice("of auth_pass only the first word counts, and of that the first 8 bytes");
+                    a.notice("only the first 8 bytes of the first word of auth_pass are used");
                 }
                 Ok(())
             }),
@@ -181,7 +185,7 @@ fn peer(peers: &mut Vec<IpAddr>, args: &mut KeywordArgs<'_>) -> Result {
     let (ip, is_network) = args.parse(|text| value::host(text).map(|ip| (ip, text.contains('/'))))?;
     if is_network {
         args.notice(format!(
-            "the prefix length of unicast_peer {ip} has no effect: only that one address is a peer"
+            "the prefix length of unicast_peer {ip} has no effect: only that single address is a peer"
         ));
     }
     peers.push(ip);
@@ -205,10 +209,10 @@ fn vmac(draft: &mut InstanceDraft, args: &mut KeywordArgs<'_>) -> Result {
             _ => match args.text()? {
                 mac if mac.contains(':') => {
                     return Err(
-                        args.error("only the standard's MAC address is supported: leave this one out")
+                        args.error("only the standard VRRP MAC address is supported; remove this address")
                     );
                 }
-                name => draft.it.vmac = Some(value::interface(&name).map_err(|why| args.error(why))?),
+                name => draft.it.vmac = Some(value::interface(&name).map_err(|reason| args.error(reason))?),
             },
         }
     }
@@ -220,9 +224,9 @@ pub(super) fn read(
     global: &mut GlobalDefs,
     definitions: &TrackerDefinitions,
 ) -> Result<Instance> {
-    let (place, name) = (args.place(), args.text()?);
+    let (location, name) = (args.place(), args.text()?);
     let mut draft = InstanceDraft {
-        it: Instance::new(name.clone(), place.short()),
+        it: Instance::new(name.clone(), location.short()),
         defaults: global.vrrp.clone(),
         common: TrackAndNotify::default(),
         is_master: None,
@@ -248,12 +252,12 @@ pub(super) fn read(
 impl TrackAndNotify {
     fn resolve(&self, definitions: &TrackerDefinitions, notices: &mut Notices) -> Result<Vec<Track>> {
         let mut tracks = std::collections::BTreeMap::new();
-        for (at, named) in self.tracks.iter().enumerate() {
-            let track = definitions.resolve(named)?;
-            if tracks.entry(&named.what).or_insert((at, track)).0 != at {
+        for (at, reference) in self.tracks.iter().enumerate() {
+            let track = definitions.resolve(reference)?;
+            if tracks.entry(&reference.what).or_insert((at, track)).0 != at {
                 notices.say(
-                    &named.place,
-                    format!("the {} is tracked twice: the first entry counts", named.what),
+                    &reference.place,
+                    format!("{} is tracked twice; using the first entry", reference.what),
                 );
             }
         }
@@ -266,23 +270,25 @@ impl TrackAndNotify {
 impl InstanceDraft {
     /// Fills in the settings that come from other keywords or other blocks.
     fn settle(&mut self, global: &GlobalDefs) {
-        let (it, defaults) = (&mut self.it, &self.defaults);
-        it.notify = std::mem::take(&mut self.common.notify);
-        it.announcements = defaults.announcements;
-        it.version = defaults.version.unwrap_or(it.version);
-        it.down_adverts = defaults.down_adverts.unwrap_or(it.down_adverts);
-        (it.checks_source, it.checks_addresses) = (defaults.checks_source, !defaults.skips_address_check);
-        (it.replies_to_lower_prio, it.replies_to_higher_prio) =
+        let (instance, defaults) = (&mut self.it, &self.defaults);
+        instance.notify = std::mem::take(&mut self.common.notify);
+        instance.announcements = defaults.announcements;
+        instance.version = defaults.version.unwrap_or(instance.version);
+        instance.down_adverts = defaults.down_adverts.unwrap_or(instance.down_adverts);
+        (instance.checks_source, instance.checks_addresses) =
+            (defaults.checks_source, !defaults.skips_address_check);
+        (instance.replies_to_lower_prio, instance.replies_to_higher_prio) =
             (!defaults.ignores_lower_priority, defaults.replies_to_higher_prio);
-        it.checksum_as_v2 = defaults.checksum_as_v2;
-        it.startup_delay_ms = global.startup_delay_ms;
-        it.starts_as_master = self.is_master.unwrap_or(it.priority == OWNER_PRIORITY);
-        it.preempts = self.nopreempt.is_none();
-        it.group = it.group.or(if it.is_v6() { global.groups.1 } else { global.groups.0 });
-        if self.has_vmac && it.vmac.is_none() {
-            it.vmac = Some(format!("{}.{}", global.vmac_prefix.as_deref().unwrap_or("vrrp"), it.id));
+        instance.checksum_as_v2 = defaults.checksum_as_v2;
+        instance.startup_delay_ms = global.startup_delay_ms;
+        instance.starts_as_master = self.is_master.unwrap_or(instance.priority == OWNER_PRIORITY);
+        instance.preempts = self.nopreempt.is_none();
+        instance.group = instance.group.or(if instance.is_v6() { global.groups.1 } else { global.groups.0 });
+        if self.has_vmac && instance.vmac.is_none() {
+            instance.vmac =
+                Some(format!("{}.{}", global.vmac_prefix.as_deref().unwrap_or("vrrp"), instance.id));
         }
-        it.password = self.password.as_ref().filter(|_| self.has_password).map(|text| {
+        instance.password = self.password.as_ref().filter(|_| self.has_password).map(|text| {
             let mut bytes = [0; 8];
             bytes.iter_mut().zip(text.bytes()).for_each(|(byte, own)| *byte = own);
             bytes
@@ -291,49 +297,52 @@ impl InstanceDraft {
 
     /// Adjusts the settings as keepalived does, because the other router may run keepalived with the same file.
     fn normalize_like_keepalived(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let it = &mut self.it;
-        if self.needs_peers && it.peers.is_empty() {
-            return Err(args.error("it has unicast_fault_no_peer and no unicast_peer"));
+        let instance = &mut self.it;
+        if self.needs_peers && instance.peers.is_empty() {
+            return Err(args.error("unicast_fault_no_peer is set, but there is no unicast_peer"));
         }
         if self.has_password != self.password.is_some() {
-            args.notice("adverts have no password: that takes both auth_type PASS and auth_pass");
+            args.notice(
+                "adverts have no password: authentication requires both auth_type PASS and auth_pass",
+            );
         }
-        if it.advert_version() == 3 && it.password.take().is_some() {
-            args.notice("authentication has no effect in version 3 of VRRP");
+        if instance.advert_version() == 3 && instance.password.take().is_some() {
+            args.notice("authentication has no effect in VRRP version 3");
         }
-        let step = if it.advert_version() == 2 { 1000 } else { 10 };
-        if !it.advert_ms.is_multiple_of(step) {
-            it.advert_ms = ((it.advert_ms + step / 2) / step * step).max(step);
-            let (seconds, version) = (f64::from(it.advert_ms) / 1000.0, it.advert_version());
+        let step = if instance.advert_version() == 2 { 1000 } else { 10 };
+        if !instance.advert_ms.is_multiple_of(step) {
+            instance.advert_ms = ((instance.advert_ms + step / 2) / step * step).max(step);
+            let (seconds, version) = (f64::from(instance.advert_ms) / 1000.0, instance.advert_version());
             args.notice(format!(
-                "advert_int is rounded to {seconds}, which version {version} of VRRP can say"
+                "advert_int is rounded to {seconds}, the nearest value that VRRP version {version} can encode"
             ));
         }
         if self.defaults.is_strict {
-            if !it.peers.is_empty() {
-                return Err(args.error("vrrp_strict allows no unicast_peer: take one of them out"));
+            if !instance.peers.is_empty() {
+                return Err(args.error("vrrp_strict does not allow unicast_peer; remove one of them"));
             }
-            (it.password, it.preempt_delay_ms, it.replies_to_higher_prio) = (None, 0, false);
-            it.starts_as_master = it.priority == OWNER_PRIORITY;
+            (instance.password, instance.preempt_delay_ms, instance.replies_to_higher_prio) =
+                (None, 0, false);
+            instance.starts_as_master = instance.priority == OWNER_PRIORITY;
             args.notice(
-                "with vrrp_strict, authentication and preempt_delay are off and only priority 255 starts as MASTER; \
-                 packets to the addresses are accepted here, where keepalived drops them",
+                "with vrrp_strict, authentication and preempt_delay are disabled and only priority 255 starts as MASTER; unlike \
+                 keepalived, Plinth accepts packets to the virtual addresses",
             );
         }
         Ok(())
     }
 
     fn warn(&self, args: &mut KeywordArgs<'_>) {
-        let (name, place) = (&self.it.name, self.nopreempt.as_ref().unwrap_or(&args.word.place));
+        let (name, location) = (&self.it.name, self.nopreempt.as_ref().unwrap_or(&args.word.place));
         if self.it.starts_as_master && (!self.it.preempts || self.it.preempt_delay_ms > 0) {
             let word = if self.it.preempts { "preempt_delay" } else { "nopreempt" };
             args.reader
                 .notices
-                .say(place, format!("{name}: {word} has no effect beside state MASTER: write state BACKUP"));
+                .say(location, format!("{name}: {word} has no effect with state MASTER; use state BACKUP"));
         }
         if self.it.checks_source && self.it.peers.is_empty() {
             let text = format!(
-                "{name}: check_unicast_src has no effect without unicast_peer: adverts of any host are accepted"
+                "{name}: check_unicast_src has no effect without unicast_peer: adverts from any host are accepted"
             );
             args.reader.notices.say(&args.word.place, text);
         }
@@ -346,14 +355,14 @@ impl InstanceDraft {
             let text = format!("{name} has no virtual_ipaddress, route or notify script");
             args.reader.notices.say(&args.word.place, text);
         }
-        warn_about_track_weights(&self.it, &self.it.tracks, place, &mut args.reader.notices);
+        warn_about_track_weights(&self.it, &self.it.tracks, location, &mut args.reader.notices);
     }
 }
 
 fn warn_about_track_weights(
     instance: &Instance,
     tracks: &[Track],
-    place: &SourceLocation,
+    location: &SourceLocation,
     notices: &mut Notices,
 ) {
     let name = &instance.name;
@@ -364,8 +373,9 @@ fn warn_about_track_weights(
         return;
     };
     if !instance.preempts && !instance.starts_as_master {
-        let why = "a backup with nopreempt takes over from no master, however low its priority; with weight 0 the address moves";
-        notices.say(place, format!("{name}: nopreempt beside the weight of the {what}: {why}"));
+        let reason = "a backup with nopreempt takes over only if there is no master, however low the master's priority; use weight 0 to \
+                 trigger a failover";
+        notices.say(location, format!("{name}: nopreempt conflicts with the weight of {what}: {reason}"));
     }
 }
 
@@ -401,37 +411,37 @@ pub(super) const GROUP: KeywordTable<GroupDraft> = KeywordTable {
 /// Parses a sync group. Must be called after all instances have been parsed.
 pub(super) fn read_group(
     args: &mut KeywordArgs<'_>,
-    setup: &VrrpConfig,
+    config: &VrrpConfig,
     definitions: &TrackerDefinitions,
 ) -> Result<SyncGroup> {
-    let (place, name, mut draft) = (args.place(), args.text()?, GroupDraft::default());
+    let (location, name, mut draft) = (args.place(), args.text()?, GroupDraft::default());
     // The oldest files list the members without `group`.
-    let is_member = |word: &str| setup.instances.iter().any(|instance| instance.name == word);
+    let is_member = |word: &str| config.instances.iter().any(|instance| instance.name == word);
     let members = args.block_with_names(&GROUP, &mut draft, is_member)?;
     let (mut group, notices) =
-        (SyncGroup { name, place: place.short(), ..draft.it }, &mut args.reader.notices);
+        (SyncGroup { name, place: location.short(), ..draft.it }, &mut args.reader.notices);
     group.members.extend(members);
     group.tracks = draft.common.resolve(definitions, notices)?;
     group.notify = draft.common.notify;
     if group.members.is_empty() {
-        return Err(args.error("it needs a group of instances"));
+        return Err(args.error("no instances are listed in group"));
     }
-    for instance in setup.instances.iter().filter(|instance| group.members.contains(&instance.name)) {
+    for instance in config.instances.iter().filter(|instance| group.members.contains(&instance.name)) {
         let mut weighted = instance.tracks.iter().chain(&group.tracks).filter(|track| track.weight != 0);
         match weighted.next().filter(|_| group.members.len() > 1 && !group.tracks_weights) {
             Some(Track { what, .. }) => {
                 let effect = if matches!(what, Tracked::Interface(_)) {
-                    "counts as with weight 0"
+                    "is treated as having weight 0"
                 } else {
                     "is not tracked"
                 };
-                let way = "write weight 0, or sync_group_tracking_weight";
+                let remedy = "use weight 0 or sync_group_tracking_weight";
                 notices.say(
-                    &place,
-                    format!("{}: the {what} has a weight, and so {effect} in a group: {way}", group.name),
+                    &location,
+                    format!("{}: {what} has a weight, so it {effect} in a sync group; {remedy}", group.name),
                 );
             }
-            None => warn_about_track_weights(instance, &group.tracks, &place, notices),
+            None => warn_about_track_weights(instance, &group.tracks, &location, notices),
         }
     }
     Ok(group)

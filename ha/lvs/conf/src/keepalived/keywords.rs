@@ -67,8 +67,7 @@ impl<T> KeywordTable<T> {
                 args.apply(action, into)?;
                 match args.rest.first() {
                     Some(next) if is_word(&next.raw) => {
-                        let text =
-                            "keepalived reads only the first statement of a line; here all of them count";
+                        let text = "keepalived reads only the first statement on a line, but Plinth applies all of them";
                         args.reader.notices.say(&next.place, text);
                     }
                     Some(next) if next.starts_slash_comment() && args.block.is_none() => break,
@@ -82,11 +81,14 @@ impl<T> KeywordTable<T> {
 
     fn unknown(&self, word: &ConfigToken, reader: &ParserState) -> Error {
         word.place.error(match (reader.home_of)(&word.raw) {
-            Some(home) => {
-                format!("{} belongs in {home}, not in {}: look at the braces before it", word.raw, self.name)
+            Some(valid_block) => {
+                format!(
+                    "{} belongs in {valid_block}, not in {}; check the preceding braces",
+                    word.raw, self.name
+                )
             }
             None => format!(
-                "unknown word {} in {}{}",
+                "unknown keyword {} in {}{}",
                 quoted(&word.raw),
                 self.name,
                 hint(&word.raw, self.words())
@@ -121,26 +123,26 @@ impl<'a> KeywordArgs<'a> {
     fn apply<T>(&mut self, action: &KeywordAction<T>, into: &mut T) -> Result {
         match action {
             KeywordAction::Set(set) => set(into, self),
-            KeywordAction::Skip(why) => self.skip(why),
-            KeywordAction::Refuse(way) => self.refuse(way),
+            KeywordAction::Skip(reason) => self.skip(reason),
+            KeywordAction::Refuse(workaround) => self.refuse(workaround),
         }
     }
 
     fn end(&self) -> Result {
         match (self.rest.first(), self.block) {
             (Some(more), _) => Err(more.place.error(format!(
-                "{}: {} is one word too many",
+                "{}: unexpected extra value {}",
                 self.word.raw,
                 quoted(&more.raw)
             ))),
-            (None, Some(_)) => Err(self.word.place.error(format!("{} takes no block", self.word.raw))),
+            (None, Some(_)) => Err(self.word.place.error(format!("{} does not take a block", self.word.raw))),
             (None, None) => Ok(()),
         }
     }
 
     /// Skips the statement, with a notice that it has no effect.
-    pub fn skip(&mut self, why: &str) -> Result {
-        self.reader.notices.warn_no_effect(&self.word.place, &self.word.raw, why);
+    pub fn skip(&mut self, reason: &str) -> Result {
+        self.reader.notices.warn_no_effect(&self.word.place, &self.word.raw, reason);
         self.drop_rest();
         // A missing `}` must not cause the rest of the file to be skipped.
         let mut inside = self
@@ -156,10 +158,10 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// Rejects an unsupported statement. An empty block is accepted, because it requests nothing.
-    pub fn refuse(&mut self, way: &str) -> Result {
+    pub fn refuse(&mut self, workaround: &str) -> Result {
         match self.block.take_if(|lines| lines.is_empty() && self.rest.is_empty()) {
             Some(_) => Ok(()),
-            None => Err(self.word.place.error(format!("{} is not supported: {way}", self.word.raw))),
+            None => Err(self.word.place.error(format!("{} is not supported: {workaround}", self.word.raw))),
         }
     }
 
@@ -169,8 +171,8 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// Builds an error located at the most recently consumed value.
-    pub fn error(&self, why: impl Display) -> Error {
-        self.last.place.error(format!("{}: {why}", self.word.raw))
+    pub fn error(&self, reason: impl Display) -> Error {
+        self.last.place.error(format!("{}: {reason}", self.word.raw))
     }
 
     pub fn notice(&mut self, text: impl Into<String>) {
@@ -182,7 +184,7 @@ impl<'a> KeywordArgs<'a> {
     }
 
     fn take(&mut self) -> Result<&'a ConfigToken> {
-        let (word, rest) = self.rest.split_first().ok_or_else(|| self.error("a value is missing"))?;
+        let (word, rest) = self.rest.split_first().ok_or_else(|| self.error("missing value"))?;
         (self.last, self.rest) = (word, rest);
         Ok(word)
     }
@@ -213,7 +215,7 @@ impl<'a> KeywordArgs<'a> {
     }
 
     pub fn parse<T>(&mut self, parse: impl FnOnce(&str) -> ValueResult<T>) -> Result<T> {
-        parse(&self.text()?).map_err(|why| self.error(why))
+        parse(&self.text()?).map_err(|reason| self.error(reason))
     }
 
     pub fn number<T: FromStr + PartialOrd + Display>(&mut self, range: RangeInclusive<T>) -> Result<T> {
@@ -221,8 +223,8 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// Parses seconds and returns milliseconds.
-    pub fn seconds(&mut self, least_ms: u32) -> Result<u32> {
-        self.parse(|text| value::seconds(text, least_ms))
+    pub fn seconds(&mut self, min_ms: u32) -> Result<u32> {
+        self.parse(|text| value::seconds(text, min_ms))
     }
 
     pub fn choice<T: Copy>(&mut self, choices: &[(&str, T)]) -> Result<T> {
@@ -235,7 +237,7 @@ impl<'a> KeywordArgs<'a> {
         let of = |text: &str| names.iter().find(|name| name.eq_ignore_ascii_case(text) && **name != text);
         let Some(name) = self.maybe(of) else { return false };
         let statement = format!("{} {}", self.word.raw, self.last.raw);
-        self.notice(format!("{statement} has no effect, as in keepalived: write {name} if that is meant"));
+        self.notice(format!("{statement} has no effect, as in keepalived; did you mean {name}?"));
         self.drop_rest();
         true
     }
@@ -260,16 +262,16 @@ impl<'a> KeywordArgs<'a> {
     }
 
     /// Parses `WEIGHT [reverse|noreverse]`.
-    pub fn weight(&mut self, most: i32) -> Result<(i32, Option<bool>)> {
-        Ok((self.number(-most..=most)?, self.one_of(&["reverse", "noreverse"]).map(|word| word == "reverse")))
+    pub fn weight(&mut self, max: i32) -> Result<(i32, Option<bool>)> {
+        Ok((self.number(-max..=max)?, self.one_of(&["reverse", "noreverse"]).map(|word| word == "reverse")))
     }
 
     /// Parses one value as a program and its arguments.
     pub fn command(&mut self) -> Result<Script> {
         let command =
             syntax_tree::split(&self.take()?.raw).and_then(|words| syntax_tree::split(&words.join(" ")));
-        match command.ok_or_else(|| self.error("a quote is not closed"))? {
-            words if words.is_empty() => Err(self.error("it names no program")),
+        match command.ok_or_else(|| self.error("unclosed quote"))? {
+            words if words.is_empty() => Err(self.error("no program specified")),
             words => Ok(Script { words, ..self.reader.script.clone() }),
         }
     }
@@ -301,24 +303,32 @@ impl<'a> KeywordArgs<'a> {
                 || word.starts_with("2>")
         };
         let wants_shell = script.words.iter().any(is_operator);
-        let way = "no shell reads the command: put it into a file, or write \"/bin/bash -c '...'\"";
+        let workaround =
+            "the command is not run by a shell, so put it in a script file or use \"/bin/bash -c '...'\"";
         match self.files.unfit(script) {
-            Some(ScriptProblem::Refused(why)) => return Err(self.error(format!("{program}: {why}"))),
+            Some(ScriptProblem::Refused(reason)) => return Err(self.error(format!("{program}: {reason}"))),
             Some(ScriptProblem::Missing) if wants_shell => {
-                return Err(self.error(format!("{program} is no program, and {way}")));
+                return Err(self.error(format!("{program} is not an executable program; {workaround}")));
             }
             Some(ScriptProblem::Missing) => {
-                self.notice(format!("{program} is missing or not executable: it fails until that is mended"));
+                self.notice(format!(
+                    "{program} is missing or not executable, and will fail until that is fixed"
+                ));
             }
-            Some(ScriptProblem::Exposed(why)) => self.notice(format!("{program} runs as root, and {why}")),
+            Some(ScriptProblem::Exposed(reason)) => {
+                self.notice(format!("{program} runs as root, and {reason}"))
+            }
             None if wants_shell => {
-                self.notice(format!("{program} gets |, && and > as arguments, as from keepalived 2; {way}"));
+                self.notice(format!(
+                    "{program} receives |, && and > as literal arguments, as in keepalived 2; {workaround}"
+                ));
             }
             None => {}
         }
         if self.reader.scripts.stops_keepalived(script, self.files) {
             self.notice(format!(
-                "{program} seems to stop keepalived, which moves no address here: let a vrrp_script without weight exit with 1 instead"
+                "{program} appears to stop keepalived, which does not trigger a failover in Plinth; make an unweighted vrrp_script \
+                 exit with status 1 instead"
             ));
         }
         Ok(())
@@ -330,7 +340,7 @@ impl<'a> KeywordArgs<'a> {
             None => self
                 .block
                 .take()
-                .ok_or_else(|| self.word.place.error(format!("{} needs a block in {{ }}", self.word.raw))),
+                .ok_or_else(|| self.word.place.error(format!("{} requires a block in {{ }}", self.word.raw))),
         }
     }
 
@@ -374,7 +384,7 @@ impl<'a> KeywordArgs<'a> {
                 entry(&mut args)?;
             }
             if args.block.is_some() {
-                return Err(args.error("an entry takes no block: look at the braces before it"));
+                return Err(args.error("a list entry does not take a block; check the preceding braces"));
             }
         }
         Ok(())

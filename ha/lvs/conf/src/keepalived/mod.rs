@@ -54,16 +54,14 @@ const TOP_LEVEL: KeywordTable<KeepalivedFile> = KeywordTable {
         ("virtual_server", Set(KeepalivedFile::service)),
         ("static_ipaddress", Set(|f, a| addresses::addresses(&mut f.setup.static_addresses, a))),
         ("static_routes", Set(|f, a| addresses::routes(&mut f.setup.static_routes, a))),
-        ("static_rules", Refuse("put them into the machine's network configuration")),
+        ("static_rules", Refuse("add the rules to the host's network configuration")),
         ("bfd_instance", Refuse(instance::BFD_HINT)),
         ("net_namespace net_namespace_ipvs", Refuse("start the daemon in that namespace")),
         (
             "interface_up_down_delays",
-            Refuse(
-                "write dont_track_primary, and track a script with `fall` and `rise` that looks at the link",
-            ),
+            Refuse("set dont_track_primary, and track a script with `fall` and `rise` that checks the link"),
         ),
-        ("track_group", Refuse("track a script that looks for the address")),
+        ("track_group", Refuse("track a script that checks for the address")),
         ("instance use_pid_dir child_wait_time namespace_with_ipsets", Skip(PROCESS_NOTICE)),
         ("linkbeat_use_polling linkbeat_interfaces", Skip(LINKS_NOTICE)),
         ("garp_group", Skip(GARP_PACING_NOTICE)),
@@ -81,7 +79,7 @@ fn rank(line: &syntax_tree::ConfigLine) -> u8 {
 }
 
 fn home_of(word: &str) -> Option<&'static str> {
-    let homes = [
+    let blocks = [
         TOP_LEVEL.home_of(word),
         virtual_server::TABLE.home_of(word),
         virtual_server::REAL_SERVER.home_of(word),
@@ -92,7 +90,7 @@ fn home_of(word: &str) -> Option<&'static str> {
         tracked::SCRIPT.home_of(word),
         checker::URL.home_of(word),
     ];
-    homes
+    blocks
         .into_iter()
         .flatten()
         .next()
@@ -131,24 +129,24 @@ fn locate(path: &str, error: VrrpConfigError) -> Error {
 impl KeepalivedFile {
     fn instance(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         if self.setup.instances.len() >= INSTANCES_MAX {
-            return Err(args.error(format!("there is room for {INSTANCES_MAX} instances")));
+            return Err(args.error(format!("too many instances (the limit is {INSTANCES_MAX})")));
         }
         instance::read(args, &mut self.global, &self.definitions).map(|one| self.setup.instances.push(one))
     }
 
     fn group(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         if self.setup.groups.len() >= INSTANCES_MAX {
-            return Err(args.error(format!("there is room for {INSTANCES_MAX} groups")));
+            return Err(args.error(format!("too many sync groups (the limit is {INSTANCES_MAX})")));
         }
         instance::read_group(args, &self.setup, &self.definitions).map(|one| self.setup.groups.push(one))
     }
 
     fn service(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let rest = VirtualServerContext {
+        let context = VirtualServerContext {
             global: &self.global,
             groups: &self.groups,
             definitions: &self.definitions,
         };
-        virtual_server::read(args, &rest, &mut self.services)
+        virtual_server::read(args, &context, &mut self.services)
     }
 }

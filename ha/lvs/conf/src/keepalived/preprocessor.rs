@@ -64,12 +64,12 @@ impl Preprocessor<'_> {
             out,
         };
         lines.file(path, text, 0)?;
-        if let Some((place, false)) = &lines.conditions {
+        if let Some((location, false)) = &lines.conditions {
             let host = lines.variables.get("_INSTANCE").unwrap_or(&lines.host);
             lines.notices.say(
-                place,
+                location,
                 format!(
-                    "no @ names this machine, {host}: for keepalived's -i NAME write $_INSTANCE=NAME first"
+                    "no @ condition names this host ({host}); to replace keepalived's -i NAME, set $_INSTANCE=NAME first"
                 ),
             );
         }
@@ -79,83 +79,83 @@ impl Preprocessor<'_> {
     fn file(&mut self, path: &str, text: &str, depth: usize) -> Result {
         self.open.push(path.into());
         self.notices.warn_if_non_root_writable(path, self.files);
-        let (whole, wanted_matches) = (SourceLocation::whole(path), self.requires_wildcard_match);
-        self.spend(text.len(), &whole)?;
+        let (file_location, wanted_matches) = (SourceLocation::whole(path), self.requires_wildcard_match);
+        self.spend(text.len(), &file_location)?;
         let mut lines = text.lines().zip(1..);
         while let Some((first, number)) = lines.next() {
-            let place = whole.at(number, 1);
+            let location = file_location.at(number, 1);
             let mut line = without_comment(first);
-            encoding::check(&line, &place)?;
+            encoding::check(&line, &location)?;
             let is_definition = line.split_whitespace().any(|word| definition(word).is_some());
             while line.ends_with('\\') {
                 line.pop();
                 let Some((next, number)) = lines.next() else { break };
                 let next = without_comment(next);
-                encoding::check(&next, &whole.at(number, 1))?;
+                encoding::check(&next, &file_location.at(number, 1))?;
                 line.extend([if is_definition { "\n" } else { " " }, next.trim_start()]);
             }
-            self.line(&line, place, depth)?;
+            self.line(&line, location, depth)?;
         }
         self.open.pop();
         self.requires_wildcard_match = wanted_matches;
         Ok(())
     }
 
-    fn spend(&mut self, bytes: usize, place: &SourceLocation) -> Result {
+    fn spend(&mut self, bytes: usize, location: &SourceLocation) -> Result {
         self.work += bytes + LINE_COST;
         if self.work > PROCESSED_BYTES_MAX {
-            return Err(place.error(format!(
-                "includes, loops and variables make more than {} MiB of text",
+            return Err(location.error(format!(
+                "includes, loops and variables expand to more than {} MiB of text",
                 PROCESSED_BYTES_MAX >> 20
             )));
         }
         Ok(())
     }
 
-    fn line(&mut self, text: &str, mut place: SourceLocation, depth: usize) -> Result {
+    fn line(&mut self, text: &str, mut location: SourceLocation, depth: usize) -> Result {
         if depth > DEPTH_MAX {
-            return Err(place.error(format!(
-                "includes, loops and variables are more than {DEPTH_MAX} deep in each other"
+            return Err(location.error(format!(
+                "includes, loops and variables are nested more than {DEPTH_MAX} levels deep"
             )));
         }
         let mut text = text.to_owned();
         for _ in 0..SUBSTITUTIONS_MAX {
-            self.spend(text.len(), &place)?;
+            self.spend(text.len(), &location)?;
             let line = text.trim_start();
-            place = place.after(&text[..text.len() - line.len()]);
+            location = location.after(&text[..text.len() - line.len()]);
             let (first, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
             if let Some(name) = first.strip_prefix('@').filter(|name| !name.contains('$')) {
-                if !self.holds(name, &place) {
+                if !self.holds(name, &location) {
                     return Ok(());
                 }
-                place = place.after(&line[..line.len() - rest.len()]);
+                location = location.after(&line[..line.len() - rest.len()]);
                 text = rest.into();
             } else if let Some((name, value)) = definition(line) {
                 self.variables.insert(name.into(), value.trim().into());
                 return Ok(());
             } else if line.starts_with('~') {
-                return self.repeat(line, &place, depth);
+                return self.repeat(line, &location, depth);
             } else if line.len() > encoding::LINE_BYTES_MAX {
-                return encoding::check(line, &place);
-            } else if let Some(replaced) = self.replace_one(line, &place)? {
+                return encoding::check(line, &location);
+            } else if let Some(replaced) = self.replace_one(line, &location)? {
                 if replaced.contains('\n') {
                     return replaced
                         .split('\n')
-                        .try_for_each(|part| self.line(part, place.clone(), depth + 1));
+                        .try_for_each(|part| self.line(part, location.clone(), depth + 1));
                 }
                 text = replaced;
             } else {
-                return self.statement(first, rest.trim(), line, place, depth);
+                return self.statement(first, rest.trim(), line, location, depth);
             }
         }
-        Err(place.error("a variable has itself in its value"))
+        Err(location.error("recursive variable definition"))
     }
 
     /// Evaluates `@NAME` or `@^NAME`.
-    fn holds(&mut self, condition: &str, place: &SourceLocation) -> bool {
+    fn holds(&mut self, condition: &str, location: &SourceLocation) -> bool {
         let name = condition.trim_start_matches('^');
         let is_own = name == self.variables.get("_INSTANCE").unwrap_or(&self.host);
-        self.conditions.get_or_insert_with(|| (place.clone(), false)).1 |= is_own;
+        self.conditions.get_or_insert_with(|| (location.clone(), false)).1 |= is_own;
         is_own == (name == condition)
     }
 
@@ -164,18 +164,18 @@ impl Preprocessor<'_> {
         first: &str,
         rest: &str,
         line: &str,
-        place: SourceLocation,
+        location: SourceLocation,
         depth: usize,
     ) -> Result {
-        encoding::check(line, &place)?;
+        encoding::check(line, &location)?;
         if first == "include_check" && (rest.is_empty() || rest.contains("wildcard_match")) {
             self.requires_wildcard_match = !rest.contains("-wildcard_match");
         }
         if let Some(kind @ ("" | "r" | "m" | "w" | "b" | "a")) = first.strip_prefix("include") {
-            return self.include(kind, rest.trim_matches('"'), &place, depth);
+            return self.include(kind, rest.trim_matches('"'), &location, depth);
         }
         if !line.is_empty() {
-            self.out.push((line.into(), place));
+            self.out.push((line.into(), location));
         }
         Ok(())
     }
@@ -184,11 +184,11 @@ impl Preprocessor<'_> {
         self.open.last().and_then(|path| path.rsplit_once('/')).map_or(".", |(folder, _)| folder)
     }
 
-    fn include(&mut self, kind: &str, name: &str, place: &SourceLocation, depth: usize) -> Result {
-        let refuse = |why: String| place.error(format!("include {}: {why}", quoted(name)));
+    fn include(&mut self, kind: &str, name: &str, location: &SourceLocation, depth: usize) -> Result {
+        let refuse = |reason: String| location.error(format!("include {}: {reason}", quoted(name)));
         let glob_failed = |error: glob::GlobError| refuse(error.to_string());
         if name.is_empty() {
-            return Err(place.error("include needs the name of a file"));
+            return Err(location.error("include requires a file name"));
         }
         let (patterns, mut found) = (glob::alternatives(name).map_err(glob_failed)?, 0);
         for pattern in &patterns {
@@ -203,7 +203,7 @@ impl Preprocessor<'_> {
                 if is_pattern { glob::find(&path, self.files).map_err(glob_failed)? } else { vec![path] };
             self.asked += paths.len() + 1;
             if self.asked > FILES_MAX {
-                return Err(refuse(format!("more than {FILES_MAX} files are asked for")));
+                return Err(refuse(format!("more than {FILES_MAX} files are included")));
             }
             let before = found;
             for path in paths {
@@ -211,57 +211,57 @@ impl Preprocessor<'_> {
                     return Err(refuse(format!("{path} includes itself")));
                 }
                 if let Some(text) =
-                    encoding::read(&path, self.files).map_err(|why| refuse(format!("{path}: {why}")))?
+                    encoding::read(&path, self.files).map_err(|reason| refuse(format!("{path}: {reason}")))?
                 {
                     found += 1;
                     self.file(&path, &text, depth + 1)?;
                 }
             }
             if found == before && matches!(kind, "b" | "a") {
-                return Err(refuse(format!("no file is called {pattern}")));
+                return Err(refuse(format!("no file matches {pattern}")));
             }
         }
         if found == 0 {
-            let may_lack = kind == "r" || (kind != "w" && (patterns.len() > 1 || glob::is_pattern(name)));
-            if self.requires_wildcard_match || !may_lack {
-                return Err(refuse("there is no such file (includer takes one that may be missing)".into()));
+            let is_optional = kind == "r" || (kind != "w" && (patterns.len() > 1 || glob::is_pattern(name)));
+            if self.requires_wildcard_match || !is_optional {
+                return Err(refuse("no such file (use includer for an optional file)".into()));
             }
-            self.notices.say(place, format!("include {} finds no file", quoted(name)));
+            self.notices.say(location, format!("include {} matches no file", quoted(name)));
         }
         Ok(())
     }
 
     /// Returns the line with its first known variable substituted.
-    fn replace_one(&mut self, line: &str, place: &SourceLocation) -> Result<Option<String>> {
+    fn replace_one(&mut self, line: &str, location: &SourceLocation) -> Result<Option<String>> {
         for (at, _) in line.match_indices('$') {
             let after = &line[at + 1..];
             let (name, rest) = match after.strip_prefix('{') {
                 Some(inside) => inside.split_once('}').unwrap_or(("", "")),
                 None => after.split_at(after.find(char::is_whitespace).unwrap_or(after.len())),
             };
-            self.spend(name.len(), place)?;
-            if let Some(value) = self.value(name, place)? {
+            self.spend(name.len(), location)?;
+            if let Some(value) = self.value(name, location)? {
                 return Ok(Some(format!("{}{value}{rest}", &line[..at])));
             }
         }
         Ok(None)
     }
 
-    fn value(&mut self, name: &str, place: &SourceLocation) -> Result<Option<String>> {
+    fn value(&mut self, name: &str, location: &SourceLocation) -> Result<Option<String>> {
         if let Some(value) = self.variables.get(name) {
             return Ok(Some(value.clone()));
         }
-        let mut random = |least: &str, most: &str| match (least.parse::<u32>(), most.parse::<u32>()) {
-            (Ok(least), Ok(most)) if least <= most => {
-                Ok((u64::from(least) + self.random.below(u64::from(most - least) + 1)).to_string())
+        let mut random = |min: &str, max: &str| match (min.parse::<u32>(), max.parse::<u32>()) {
+            (Ok(min), Ok(max)) if min <= max => {
+                Ok((u64::from(min) + self.random.below(u64::from(max - min) + 1)).to_string())
             }
-            _ => Err(place.error("write ${_RANDOM MIN MAX}")),
+            _ => Err(location.error("invalid range: expected ${_RANDOM MIN MAX}")),
         };
         Ok(Some(match name.split_whitespace().collect::<Vec<_>>()[..] {
             _ if name.contains('$') => return Ok(None),
             ["_RANDOM"] => random("0", "32767")?,
-            ["_RANDOM", least] => random(least, "32767")?,
-            ["_RANDOM", least, most] => random(least, most)?,
+            ["_RANDOM", min] => random(min, "32767")?,
+            ["_RANDOM", min, max] => random(min, max)?,
             ["_PWD"] => self.folder().into(),
             ["_INSTANCE"] => self.host.clone(),
             ["_HASH"] => "#".into(),
@@ -269,22 +269,22 @@ impl Preprocessor<'_> {
             ["_ENV", name] => self
                 .files
                 .variable(name)
-                .ok_or_else(|| place.error(format!("the environment has no {name}")))?,
+                .ok_or_else(|| location.error(format!("environment variable {name} is not set")))?,
             _ => return Ok(None),
         }))
     }
 
     /// Expands `~SEQ(..) LINE`, `~SEQx(..) LINE` or `~LST(..) LINE`.
-    fn repeat(&mut self, line: &str, place: &SourceLocation, depth: usize) -> Result {
-        let wrong = || {
-            place
-                .error("write ~SEQ(NAME, [FIRST, [STEP,]] LAST) or ~LST(NAME, VALUE, ...), and then the line")
+    fn repeat(&mut self, line: &str, location: &SourceLocation, depth: usize) -> Result {
+        let syntax_error = || {
+            location
+                .error("invalid loop: expected ~SEQ(NAME, [FIRST, [STEP,]] LAST) or ~LST(NAME, VALUE, ...), followed by the line to repeat")
         };
-        let (head, rest) = line.split_once(')').ok_or_else(wrong)?;
-        let (kind, inside) = head.split_once('(').ok_or_else(wrong)?;
+        let (head, rest) = line.split_once(')').ok_or_else(syntax_error)?;
+        let (kind, inside) = head.split_once('(').ok_or_else(syntax_error)?;
         let mut inside = inside.to_owned();
-        while let Some(replaced) = self.replace_one(&inside, place)? {
-            self.spend(replaced.len(), place)?;
+        while let Some(replaced) = self.replace_one(&inside, location)? {
+            self.spend(replaced.len(), location)?;
             inside = replaced;
         }
         let rows = match kind {
@@ -294,15 +294,16 @@ impl Preprocessor<'_> {
         };
         let rows = rows
             .filter(|rows| rows.len() > 1 && rows.iter().all(|row| row.len() <= rows[0].len()))
-            .ok_or_else(wrong)?;
-        let names = rows.first().filter(|names| names.iter().all(|name| is_name(name))).ok_or_else(wrong)?;
+            .ok_or_else(syntax_error)?;
+        let names =
+            rows.first().filter(|names| names.iter().all(|name| is_name(name))).ok_or_else(syntax_error)?;
         let before: Vec<_> = names.iter().map(|name| self.variables.remove(name)).collect();
         for row in &rows[1..] {
-            self.spend(names.len() * LINE_COST, place)?;
+            self.spend(names.len() * LINE_COST, location)?;
             for (at, name) in names.iter().enumerate() {
                 self.variables.insert(name.clone(), row.get(at).cloned().unwrap_or_default());
             }
-            self.line(rest, place.after(&line[..=head.len()]), depth + 1)?;
+            self.line(rest, location.after(&line[..=head.len()]), depth + 1)?;
         }
         for (name, value) in names.iter().zip(before) {
             self.variables.remove(name);

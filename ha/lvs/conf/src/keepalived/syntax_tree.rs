@@ -12,7 +12,7 @@ pub(super) struct ConfigToken {
 }
 
 impl ConfigToken {
-    /// Whether it begins a `//` remark. keepalived has no such comments, but ignores the words after a statement's values.
+    /// Whether it begins a `//` comment. keepalived has no such comments, but ignores the words after a statement's values.
     pub fn starts_slash_comment(&self) -> bool {
         self.raw.starts_with("//")
     }
@@ -50,13 +50,13 @@ struct SyntaxTreeBuilder {
 
 pub(super) fn build(lines: &[(String, SourceLocation)]) -> Result<Vec<ConfigLine>> {
     let mut tree = SyntaxTreeBuilder::default();
-    for (text, place) in lines {
+    for (text, location) in lines {
         let mut begins = true;
-        for word in words(text, place)? {
+        for word in words(text, location)? {
             let is_brace = matches!(&*word.raw, "{" | "}");
             match (&*word.raw, tree.lines.last_mut()) {
-                ("{", _) => tree.open(word.place, place.column)?,
-                ("}", _) => tree.close(word.place, place.column)?,
+                ("{", _) => tree.open(word.place, location.column)?,
+                ("}", _) => tree.close(word.place, location.column)?,
                 (_, Some(line)) if !begins => line.words.push(word),
                 _ => tree.lines.push(ConfigLine { words: vec![word], block: None }),
             }
@@ -64,39 +64,39 @@ pub(super) fn build(lines: &[(String, SourceLocation)]) -> Result<Vec<ConfigLine
         }
     }
     match tree.outer.pop() {
-        Some((_, last, _)) => Err(tree.unclosed.unwrap_or(last).error("this { has no }")),
+        Some((_, last, _)) => Err(tree.unclosed.unwrap_or(last).error("this { has no matching }")),
         None => Ok(tree.lines),
     }
 }
 
 impl SyntaxTreeBuilder {
-    fn open(&mut self, place: SourceLocation, indent: usize) -> Result {
+    fn open(&mut self, location: SourceLocation, indent: usize) -> Result {
         if self.lines.last().is_none_or(|line| line.block.is_some()) {
-            return Err(place.error("this { follows no word"));
+            return Err(location.error("expected a keyword before this {"));
         }
         if self.outer.len() >= DEPTH_MAX {
             return Err(self
                 .unclosed
                 .take()
-                .unwrap_or(place)
-                .error("this { has no }, or blocks are too deep in each other"));
+                .unwrap_or(location)
+                .error("this { has no matching }, or blocks are nested too deeply"));
         }
-        self.outer.push((std::mem::take(&mut self.lines), place, indent));
+        self.outer.push((std::mem::take(&mut self.lines), location, indent));
         Ok(())
     }
 
-    fn close(&mut self, place: SourceLocation, indent: usize) -> Result {
-        let Some((outer, opened, wanted)) = self.outer.pop() else {
+    fn close(&mut self, location: SourceLocation, indent: usize) -> Result {
+        let Some((outer, opened, opening_indent)) = self.outer.pop() else {
             let earlier = self
                 .surplus
                 .as_ref()
-                .map(|at| format!("; by its indentation, the one at {} is one too many", at.short()));
-            return Err(place.error(format!("this }} closes nothing{}", earlier.unwrap_or_default())));
+                .map(|at| format!("; judging by its indentation, the extra one is at {}", at.short()));
+            return Err(location.error(format!("unmatched }}{}", earlier.unwrap_or_default())));
         };
-        if indent < wanted {
+        if indent < opening_indent {
             self.unclosed.get_or_insert(opened);
-        } else if indent > wanted {
-            self.surplus.get_or_insert(place);
+        } else if indent > opening_indent {
+            self.surplus.get_or_insert(location);
         }
         let inner = std::mem::replace(&mut self.lines, outer);
         if let Some(line) = self.lines.last_mut() {
@@ -107,16 +107,16 @@ impl SyntaxTreeBuilder {
 }
 
 fn words(line: &str, start: &SourceLocation) -> Result<Vec<ConfigToken>> {
-    let (mut words, mut rest, mut place) = (Vec::new(), line, start.clone());
+    let (mut words, mut rest, mut location) = (Vec::new(), line, start.clone());
     loop {
         let text = rest.trim_start();
-        place = place.after(&rest[..rest.len() - text.len()]);
+        location = location.after(&rest[..rest.len() - text.len()]);
         if text.is_empty() {
             return Ok(words);
         }
-        let length = word_length(text).ok_or_else(|| place.error("a quote is not closed"))?;
-        words.push(ConfigToken { raw: text[..length].into(), place: place.clone() });
-        (place, rest) = (place.after(&text[..length]), &text[length..]);
+        let length = word_length(text).ok_or_else(|| location.error("unclosed quote"))?;
+        words.push(ConfigToken { raw: text[..length].into(), place: location.clone() });
+        (location, rest) = (location.after(&text[..length]), &text[length..]);
     }
 }
 

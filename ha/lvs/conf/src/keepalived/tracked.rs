@@ -43,7 +43,7 @@ pub(super) const SCRIPT: KeywordTable<TrackerDraft<TrackedScript>> = KeywordTabl
         ("weight", Set(|d, a| a.weight(WEIGHT_MAX - 1).map(|weight| d.weight = weight))),
         ("rise", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.it.rise = n))),
         ("fall", Set(|d, a| a.number(1..=COUNT_MAX).map(|n| d.it.fall = n))),
-        ("user", Set(|d, a| a.user().map(|who| d.user = Some(who)))),
+        ("user", Set(|d, a| a.user().map(|user| d.user = Some(user)))),
         ("init_fail", Set(|d, a| a.switch().map(|on| d.it.starts_failed = on))),
     ]],
 };
@@ -52,7 +52,9 @@ pub(super) const SCRIPT: KeywordTable<TrackerDraft<TrackedScript>> = KeywordTabl
 pub(super) fn command(args: &mut KeywordArgs<'_>) -> Result<Script> {
     let script = args.command()?;
     match args.optional() {
-        Some(_) => Err(args.error("put the program and its arguments in quotes, or it runs without them")),
+        Some(_) => {
+            Err(args.error("quote the program together with its arguments, or it would run without them"))
+        }
         None => Ok(script),
     }
 }
@@ -108,15 +110,18 @@ impl TrackerDefinitions {
         args: &mut KeywordArgs<'_>,
         kind: fn(String) -> Tracked,
         table: &KeywordTable<TrackerDraft<T>>,
-        it: T,
+        definition: T,
     ) -> Result<(String, TrackerDraft<T>)> {
         let name = args.text()?;
         let what = kind(name.clone());
         if self.weights.contains_key(&what) {
-            return Err(args.error(format!("the {what} is defined already")));
+            return Err(args.error(format!("{what} is already defined")));
         }
-        let mut draft =
-            TrackerDraft { it, weight: (matches!(what, Tracked::File(_)).into(), None), user: None };
+        let mut draft = TrackerDraft {
+            it: definition,
+            weight: (matches!(what, Tracked::File(_)).into(), None),
+            user: None,
+        };
         args.block(table, &mut draft)?;
         self.places.insert(what.clone(), args.place());
         self.weights.insert(what, (draft.weight.0, draft.weight.1.unwrap_or(false)));
@@ -124,88 +129,89 @@ impl TrackerDefinitions {
     }
 
     pub fn script(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let (name, TrackerDraft { mut it, user, .. }) =
+        let (name, TrackerDraft { it: mut definition, user, .. }) =
             self.draft(args, Tracked::Script, &SCRIPT, TrackedScript::new(Script::default()))?;
-        if it.script.words.is_empty() {
-            return Err(args.error("it needs a script"));
+        if definition.script.words.is_empty() {
+            return Err(args.error("script is missing"));
         }
         if let Some(who) = user {
-            (it.script.user, it.script.group) = who;
+            (definition.script.user, definition.script.group) = who;
         }
-        if let Err(error) = args.validate_script(&it.script) {
+        if let Err(error) = args.validate_script(&definition.script) {
             self.unusable.insert(Tracked::Script(name.clone()), error);
         }
-        self.scripts.insert(name, it);
+        self.scripts.insert(name, definition);
         Ok(())
     }
 
     pub fn file(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let (name, TrackerDraft { it, .. }) =
+        let (name, TrackerDraft { it: definition, .. }) =
             self.draft(args, Tracked::File, &FILE, TrackedFile::default())?;
-        if !it.path.starts_with('/') {
-            return Err(args.error("it needs a file, with its whole path"));
+        if !definition.path.starts_with('/') {
+            return Err(args.error("requires a file with an absolute path"));
         }
-        self.files.insert(name, it);
+        self.files.insert(name, definition);
         Ok(())
     }
 
     pub fn process(&mut self, args: &mut KeywordArgs<'_>) -> Result {
-        let (name, TrackerDraft { mut it, .. }) =
+        let (name, TrackerDraft { it: mut definition, .. }) =
             self.draft(args, Tracked::Process, &PROCESS, TrackedProcess::new(Vec::new()))?;
         // `quorum_max 0` means that no such process may run.
-        it.quorum = if it.quorum_max == 0 && it.quorum == 1 { 0 } else { it.quorum };
-        if it.words.is_empty() || it.quorum > it.quorum_max {
-            return Err(args.error("it needs a process, and a quorum that is not above quorum_max"));
+        definition.quorum =
+            if definition.quorum_max == 0 && definition.quorum == 1 { 0 } else { definition.quorum };
+        if definition.words.is_empty() || definition.quorum > definition.quorum_max {
+            return Err(args.error("requires a process, and a quorum that does not exceed quorum_max"));
         }
-        if it.words.len() > 1 {
-            it.arguments.get_or_insert(ArgumentMatch::Exact);
+        if definition.words.len() > 1 {
+            definition.arguments.get_or_insert(ArgumentMatch::Exact);
         }
-        it.full_command |= it.arguments.is_some();
-        self.processes.insert(name, it);
+        definition.full_command |= definition.arguments.is_some();
+        self.processes.insert(name, definition);
         Ok(())
     }
 
     /// Resolves a reference to a definition. If the reference has no weight, the definition's weight applies.
-    pub fn resolve(&self, named: &TrackerReference) -> Result<Track> {
-        if let Some(error) = self.unusable.get(&named.what) {
+    pub fn resolve(&self, reference: &TrackerReference) -> Result<Track> {
+        if let Some(error) = self.unusable.get(&reference.what) {
             return Err(error.clone());
         }
-        let (kind, name) = (std::mem::discriminant(&named.what), name_of(&named.what));
-        let (weight, is_reversed) = match self.weights.get(&named.what) {
+        let (kind, name) = (std::mem::discriminant(&reference.what), name_of(&reference.what));
+        let (weight, is_reversed) = match self.weights.get(&reference.what) {
             Some(weight) => *weight,
-            None if matches!(named.what, Tracked::Interface(_)) => (0, false),
+            None if matches!(reference.what, Tracked::Interface(_)) => (0, false),
             None => {
                 let known =
                     self.weights.keys().filter(|other| std::mem::discriminant(*other) == kind).map(name_of);
-                return Err(named.place.error(format!(
-                    "the {} is not defined{}",
-                    named.what,
+                return Err(reference.place.error(format!(
+                    "{} is not defined{}",
+                    reference.what,
                     hint(name, known)
                 )));
             }
         };
-        let (weight, reverse) = named.weight.unwrap_or((weight, None));
-        Ok(Track { what: named.what.clone(), weight, is_reversed: reverse.unwrap_or(is_reversed) })
+        let (weight, reverse) = reference.weight.unwrap_or((weight, None));
+        Ok(Track { what: reference.what.clone(), weight, is_reversed: reverse.unwrap_or(is_reversed) })
     }
 
-    /// Moves the definitions that its instances and groups track into `setup`.
-    pub fn hand_over(mut self, setup: &mut VrrpConfig, notices: &mut Notices) {
-        let tracks = setup
+    /// Moves the definitions that its instances and groups track into `config`.
+    pub fn hand_over(mut self, config: &mut VrrpConfig, notices: &mut Notices) {
+        let tracks = config
             .instances
             .iter()
             .flat_map(|one| &one.tracks)
-            .chain(setup.groups.iter().flat_map(|one| &one.tracks));
+            .chain(config.groups.iter().flat_map(|one| &one.tracks));
         for track in tracks {
             self.places.remove(&track.what);
             match &track.what {
                 Tracked::Interface(_) => {}
-                Tracked::Script(name) => setup.scripts.extend(self.scripts.remove_entry(name)),
-                Tracked::File(name) => setup.files.extend(self.files.remove_entry(name)),
-                Tracked::Process(name) => setup.processes.extend(self.processes.remove_entry(name)),
+                Tracked::Script(name) => config.scripts.extend(self.scripts.remove_entry(name)),
+                Tracked::File(name) => config.files.extend(self.files.remove_entry(name)),
+                Tracked::Process(name) => config.processes.extend(self.processes.remove_entry(name)),
             }
         }
-        for (what, place) in self.places.iter().filter(|(what, _)| !matches!(what, Tracked::File(_))) {
-            notices.say(place, format!("the {what} is not used: no instance or group tracks it"));
+        for (what, location) in self.places.iter().filter(|(what, _)| !matches!(what, Tracked::File(_))) {
+            notices.say(location, format!("{what} is unused: no instance or group tracks it"));
         }
     }
 }
@@ -232,9 +238,9 @@ pub(super) fn list(into: &mut Vec<TrackerReference>, args: &mut KeywordArgs<'_>)
             "track_file" => Tracked::File(entry.text()?),
             _ => Tracked::Process(entry.text()?),
         };
-        let place = entry.last_value_location();
+        let location = entry.last_value_location();
         let weight = entry.one_of(&["weight"]).map(|_| entry.weight(WEIGHT_MAX)).transpose()?;
-        into.push(TrackerReference { what, weight, place });
+        into.push(TrackerReference { what, weight, place: location });
         Ok(())
     })
 }

@@ -56,18 +56,22 @@ impl VirtualServerGroups {
             Ok(())
         })?;
         if entries.is_empty() || self.entries.values().map(Vec::len).sum::<usize>() > 4 * SERVICES_MAX {
-            return Err(
-                args.error(format!("a group needs an entry, and there is room for {SERVICES_MAX} services"))
-            );
+            return Err(args.error(format!(
+                "the group is empty, or there are too many services (the limit is {SERVICES_MAX})"
+            )));
         }
-        self.entries.insert(name, entries).map_or(Ok(()), |_| Err(args.error("that name is taken")))
+        self.entries
+            .insert(name, entries)
+            .map_or(Ok(()), |_| Err(args.error("a group with this name is already defined")))
     }
 
     /// Parses a `local_address_group` block, as in the keepalived variants that support full NAT.
     pub fn parse_local_address_group(&mut self, args: &mut KeywordArgs<'_>) -> Result {
         let (name, mut all) = (args.text()?, Vec::new());
         args.list(|entry| local_addresses(&mut all, entry))?;
-        self.local.insert(name, all).map_or(Ok(()), |_| Err(args.error("that name is taken")))
+        self.local
+            .insert(name, all)
+            .map_or(Ok(()), |_| Err(args.error("a group with this name is already defined")))
     }
 }
 
@@ -79,7 +83,7 @@ fn local_addresses(into: &mut Vec<IpAddr>, args: &mut KeywordArgs<'_>) -> Result
             }
         }
         if into.len() > LOCAL_ADDRESSES_MAX {
-            return Err(args.error(format!("there is room for {LOCAL_ADDRESSES_MAX} local addresses")));
+            return Err(args.error(format!("too many local addresses (the limit is {LOCAL_ADDRESSES_MAX})")));
         }
         if !args.has_more() {
             return Ok(());
@@ -91,10 +95,10 @@ fn named<'a, T>(
     all: &'a BTreeMap<String, T>,
     name: &str,
     what: &str,
-    place: &SourceLocation,
+    location: &SourceLocation,
 ) -> Result<&'a T> {
     all.get(name).ok_or_else(|| {
-        place.error(format!("there is no {what} {name}{}", hint(name, all.keys().map(String::as_str))))
+        location.error(format!("{what} {name} is not defined{}", hint(name, all.keys().map(String::as_str))))
     })
 }
 
@@ -111,7 +115,7 @@ trait HasInheritedSettings: Sized + 'static {
     fn own(&mut self) -> &mut InheritedSettings;
 
     const INHERITED: Keywords<Self> = &[
-        ("lvs_method lb_kind", Set(|t, a| forward(a).map(|way| t.own().forward = way))),
+        ("lvs_method lb_kind", Set(|t, a| forward(a).map(|method| t.own().forward = method))),
         ("weight", Set(|t, a| a.number(0..=WEIGHT_MAX).map(|n| t.own().weight = Some(n)))),
         ("inhibit_on_failure", Set(|t, a| a.switch().map(|on| t.own().inhibit = Some(on)))),
         ("smtp_alert", Skip(MAIL_NOTICE)),
@@ -217,7 +221,7 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ("quorum_down", Set(|v, a| a.script().map(|script| v.quorum_down = script))),
     ("sorry_server", Set(sorry_server)),
     ("sorry_server_inhibit", Set(|v, a| a.switch().map(|on| v.lists_idle_sorry_server = on))),
-    ("sorry_server_lvs_method", Set(|v, a| forward(a).map(|way| v.sorry_forward = way))),
+    ("sorry_server_lvs_method", Set(|v, a| forward(a).map(|method| v.sorry_forward = method))),
     ("slow_start", Set(|v, a| a.seconds(0).map(|ms| v.slow_start_ms = ms))),
     ("drain_timeout", Set(|v, a| a.seconds(0).map(|ms| v.drain_ms = Some(ms)))),
     ("local_address", Set(|v, a| local_addresses(&mut v.local, a))),
@@ -227,10 +231,13 @@ const KEYWORDS: Keywords<VirtualServerDraft> = &[
     ),
     (
         "persistence_engine",
-        Refuse("persistence goes by the client's address; for SIP's Call-ID put a SIP proxy in front"),
+        Refuse("persistence is by client address; for persistence by SIP Call-ID, put a SIP proxy in front"),
     ),
-    ("ha_suspend", Skip("a backup checks, too, so that it knows its servers when it takes over")),
-    ("nat_mask hashed", Skip("it has none in keepalived 2 either")),
+    (
+        "ha_suspend",
+        Skip("a backup also runs the checks, so that it knows the state of the servers when it takes over"),
+    ),
+    ("nat_mask hashed", Skip("keepalived 2 also ignores it")),
 ];
 
 pub(super) const REAL_SERVER: KeywordTable<RealServerDraft> = KeywordTable {
@@ -264,7 +271,7 @@ fn address(args: &mut KeywordArgs<'_>) -> Result<SocketAddr> {
 fn sorry_server(into: &mut VirtualServerDraft, args: &mut KeywordArgs<'_>) -> Result {
     if let Some((first, _)) = into.sorry.replace((address(args)?, args.place())) {
         args.notice(format!(
-            "sorry_server {first} has no effect: a service has only one, and the last one counts"
+            "sorry_server {first} has no effect: a service has only one sorry server, and the last one is used"
         ));
     }
     Ok(())
@@ -284,16 +291,16 @@ fn forward(args: &mut KeywordArgs<'_>) -> Result<Option<ForwardMethod>> {
         return Ok(None);
     }
     let tunnel = ForwardMethod::Tunnel(Tunnel::Ipip);
-    let ways = [
+    let methods = [
         ("NAT", ForwardMethod::Nat),
         ("DR", ForwardMethod::Route),
         ("TUN", tunnel),
         ("FNAT", ForwardMethod::FullNat),
         ("FULLNAT", ForwardMethod::FullNat),
     ];
-    match args.choice(&ways)? {
+    match args.choice(&methods)? {
         ForwardMethod::Tunnel(_) => {}
-        way => return Ok(Some(way)),
+        method => return Ok(Some(method)),
     }
     let (mut kind, mut port, mut checksum) = ("ipip", None, TunnelChecksum::None);
     while let Some(word) = args.one_of(&["type", "port", "nocsum", "csum", "remcsum"]) {
@@ -312,9 +319,9 @@ fn forward(args: &mut KeywordArgs<'_>) -> Result<Option<ForwardMethod>> {
             Tunnel::Gre { checksum: checksum == TunnelChecksum::Outer }
         }
         _ => {
-            return Err(
-                args.error("a tunnel is `type ipip`, `type gre [csum]` or `type gue port N [csum|remcsum]`")
-            );
+            return Err(args.error(
+                "invalid tunnel: expected `type ipip`, `type gre [csum]` or `type gue port N [csum|remcsum]`",
+            ));
         }
     })))
 }
@@ -328,81 +335,101 @@ pub(super) struct VirtualServerContext<'a> {
 
 pub(super) fn read(
     args: &mut KeywordArgs<'_>,
-    rest: &VirtualServerContext<'_>,
+    context: &VirtualServerContext<'_>,
     services: &mut ServiceCollector,
 ) -> Result {
-    let (place, mut draft) = (args.place(), VirtualServerDraft::default());
+    let (location, mut draft) = (args.place(), VirtualServerDraft::default());
     let entries = match args.one_of(&["fwmark", "group"]) {
         Some("fwmark") => vec![VirtualAddressOrMark::Mark(args.number(1..=u32::MAX)?, None)],
-        Some(_) => {
-            named(&rest.groups.entries, &args.text()?, "virtual_server_group", &args.last_value_location())?
-                .clone()
-        }
+        Some(_) => named(
+            &context.groups.entries,
+            &args.text()?,
+            "virtual_server_group",
+            &args.last_value_location(),
+        )?
+        .clone(),
         None => vec![VirtualAddressOrMark::Address(address(args)?)],
     };
     args.block(&TABLE, &mut draft)?;
     let (hostname, notices) = (args.files.hostname(), &mut args.reader.notices);
     if draft.servers.is_empty() {
         notices.say(
-            &place,
-            format!("the virtual_server of line {} has no real_server, and is left out", place.line),
+            &location,
+            format!("ignoring the virtual_server on line {} because it has no real_server", location.line),
         );
         return Ok(());
     }
-    if let Some((name, place)) = &draft.local_group {
-        draft.local.extend(named(&rest.groups.local, name, "local_address_group", place)?);
+    if let Some((name, location)) = &draft.local_group {
+        draft.local.extend(named(&context.groups.local, name, "local_address_group", location)?);
     }
-    if rest.global.marks_groups && entries.len() > 1 && draft.persistence_s.is_some_and(|seconds| seconds > 0)
+    if context.global.marks_groups
+        && entries.len() > 1
+        && draft.persistence_s.is_some_and(|seconds| seconds > 0)
     {
-        return Err(place.error(
-            "persistence over a whole group (nftables_ipvs) is not supported: mark its packets with nftables, and write `virtual_server fwmark`",
+        return Err(location.error(
+            "persistence across a group (nftables_ipvs) is not supported: mark the group's packets with nftables, and use \
+             `virtual_server fwmark`",
         ));
     }
     for entry in entries {
-        let key = draft.key(entry, &place, notices);
-        let mut wanted = draft.service(key, &place, notices)?;
-        for (address, place, real) in &draft.servers {
-            let server = draft.server(key, (*address, place, real), (rest, &hostname), notices)?;
-            services::is_new(&wanted, &server.server, place)?;
-            wanted.servers.push(server);
+        let key = draft.key(entry, &location, notices);
+        let mut desired = draft.service(key, &location, notices)?;
+        for (address, location, real) in &draft.servers {
+            let server = draft.server(key, (*address, location, real), (context, &hostname), notices)?;
+            services::is_new(&desired, &server.server, location)?;
+            desired.servers.push(server);
         }
-        clamp_quorum(&mut wanted, &place, notices);
-        services.add(wanted, &place, notices)?;
+        clamp_quorum(&mut desired, &location, notices);
+        services.add(desired, &location, notices)?;
     }
     Ok(())
 }
 
-fn clamp_quorum(wanted: &mut DesiredService, place: &SourceLocation, notices: &mut Notices) {
-    let all = wanted.servers.iter().fold(0u32, |all, one| all.saturating_add(one.server.weight)).max(1);
-    if wanted.quorum > all {
-        notices.say(
-            place,
-            format!("quorum {} is more than all weights together, and counts as {all}", wanted.quorum),
-        );
-        wanted.quorum = all;
+fn clamp_quorum(desired: &mut DesiredService, location: &SourceLocation, notices: &mut Notices) {
+    let all = desired.servers.iter().fold(0u32, |all, one| all.saturating_add(one.server.weight)).max(1);
+    if desired.quorum > all {
+        notices
+            .say(location, format!("quorum {} exceeds the sum of all weights; using {all}", desired.quorum));
+        desired.quorum = all;
     }
-    if wanted.hysteresis >= wanted.quorum {
+    if desired.hysteresis >= desired.quorum {
         notices.say(
-            place,
+            location,
             format!(
-                "hysteresis {} is not below the quorum, and counts as {}",
-                wanted.hysteresis,
-                wanted.quorum - 1
+                "hysteresis {} is not below the quorum; using {}",
+                desired.hysteresis,
+                desired.quorum - 1
             ),
         );
-        wanted.hysteresis = wanted.quorum - 1;
+        desired.hysteresis = desired.quorum - 1;
     }
 }
 
 impl VirtualServerDraft {
-    fn key(&self, entry: VirtualAddressOrMark, place: &SourceLocation, notices: &mut Notices) -> ServiceKey {
+    fn key(
+        &self,
+        entry: VirtualAddressOrMark,
+        location: &SourceLocation,
+        notices: &mut Notices,
+    ) -> ServiceKey {
         match entry {
             VirtualAddressOrMark::Address(address) => {
                 if self.protocol.is_none() {
-                    notices.say(place, format!("the virtual_server of line {} names no protocol, and so is for UDP, as in keepalived", place.line));
+                    notices.say(
+                        location,
+                        format!(
+                            "the virtual_server on line {} has no protocol, \
+                             so it defaults to UDP, as in keepalived",
+                            location.line
+                        ),
+                    );
                 }
                 if self.family.is_some_and(|family| family != Family::of(address.ip())) {
-                    notices.warn_no_effect(place, "ip_family", "the virtual address decides the family");
+                    notices.warn_no_effect(
+                        location,
+                        "ip_family",
+                        "the virtual address determines the address family",
+                    );
                 }
                 ServiceKey::Port { protocol: self.protocol.unwrap_or(Protocol::Udp), address }
             }
@@ -421,45 +448,51 @@ impl VirtualServerDraft {
     fn service(
         &self,
         key: ServiceKey,
-        place: &SourceLocation,
+        location: &SourceLocation,
         notices: &mut Notices,
     ) -> Result<DesiredService> {
         let mut timeout_s =
             self.persistence_s.or(self.mask.map(|_| DEFAULT_PERSISTENCE_S)).filter(|seconds| *seconds > 0);
         if timeout_s.is_none() && matches!(key, ServiceKey::Port { address, .. } if address.port() == 0) {
-            notices.say(place, format!("a service for all ports is persistent: for {DEFAULT_PERSISTENCE_S} s, unless persistence_timeout says otherwise"));
+            notices.say(
+                location,
+                format!(
+                    "a service for all ports is always persistent, for {DEFAULT_PERSISTENCE_S} s \
+                     unless persistence_timeout is set"
+                ),
+            );
             timeout_s = Some(DEFAULT_PERSISTENCE_S);
         }
         if timeout_s.is_none() && self.mask.is_some() {
-            notices.warn_no_effect(place, "persistence_granularity", "the service is not persistent");
+            notices.warn_no_effect(location, "persistence_granularity", "the service is not persistent");
         }
         let service = Service {
             flags: self.flags,
             persistence: timeout_s
-                .map(|seconds| services::persistence(key, seconds, self.mask, place))
+                .map(|seconds| services::persistence(key, seconds, self.mask, location))
                 .transpose()?,
             one_packet: self.one_packet,
             local_addresses: self.local.clone(),
             ..Service::new(key, self.scheduler.unwrap_or(Scheduler::Wlc))
         };
-        let mut wanted = DesiredService::new(service, place.short());
-        if let Some((address, place)) = &self.sorry {
+        let mut desired = DesiredService::new(service, location.short());
+        if let Some((address, location)) = &self.sorry {
             let forward = self.sorry_forward.or(self.own.forward).unwrap_or(ForwardMethod::Nat);
-            wanted.sorry = Some(fit(Server::new(*address, forward, 1), key, place, notices)?);
+            desired.sorry = Some(fit(Server::new(*address, forward, 1), key, location, notices)?);
         }
-        (wanted.lists_idle_sorry_server, wanted.omega) = (self.lists_idle_sorry_server, self.omega);
-        (wanted.quorum, wanted.hysteresis) = (self.quorum.unwrap_or(1), self.hysteresis);
-        (wanted.quorum_up, wanted.quorum_down) = (self.quorum_up.clone(), self.quorum_down.clone());
-        (wanted.slow_start_ms, wanted.drain_ms) =
-            (self.slow_start_ms, self.drain_ms.unwrap_or(wanted.drain_ms));
-        Ok(wanted)
+        (desired.lists_idle_sorry_server, desired.omega) = (self.lists_idle_sorry_server, self.omega);
+        (desired.quorum, desired.hysteresis) = (self.quorum.unwrap_or(1), self.hysteresis);
+        (desired.quorum_up, desired.quorum_down) = (self.quorum_up.clone(), self.quorum_down.clone());
+        (desired.slow_start_ms, desired.drain_ms) =
+            (self.slow_start_ms, self.drain_ms.unwrap_or(desired.drain_ms));
+        Ok(desired)
     }
 
     fn server(
         &self,
         key: ServiceKey,
-        (address, place, real): (SocketAddr, &SourceLocation, &RealServerDraft),
-        (rest, hostname): (&VirtualServerContext<'_>, &str),
+        (address, location, real): (SocketAddr, &SourceLocation, &RealServerDraft),
+        (context, hostname): (&VirtualServerContext<'_>, &str),
         notices: &mut Notices,
     ) -> Result<DesiredServer> {
         let forward = real.own.forward.or(self.own.forward).unwrap_or(ForwardMethod::Nat);
@@ -467,30 +500,42 @@ impl VirtualServerDraft {
         let server = fit(
             Server { address, forward, weight, upper: real.upper, lower: real.lower },
             key,
-            place,
+            location,
             notices,
         )?;
         // Checks use the configured port, even if packets go to a different port.
         let checked = if address.port() == 0 { server.address } else { address };
-        let (rhythm, tls) = (real.own.rhythm.or(&self.own.rhythm), &rest.global.tls());
-        let around =
-            CheckerContext { server: checked, weight, rhythm, tls, hostname, definitions: rest.definitions };
-        let mut wanted = DesiredServer::new(server);
+        let (timing, tls) = (real.own.rhythm.or(&self.own.rhythm), &context.global.tls());
+        let checker_context = CheckerContext {
+            server: checked,
+            weight,
+            rhythm: timing,
+            tls,
+            hostname,
+            definitions: context.definitions,
+        };
+        let mut desired = DesiredServer::new(server);
         for checker in &real.checkers {
-            wanted.checks.extend(checker.checks(&around)?);
-            wanted.alpha |= checker.draft.rhythm.alpha.or(around.rhythm.alpha).unwrap_or(false);
-            if wanted.checks.len() > CHECKS_MAX {
-                return Err(place.error(format!("there is room for {CHECKS_MAX} checks of a real server")));
+            desired.checks.extend(checker.checks(&checker_context)?);
+            desired.alpha |= checker.draft.rhythm.alpha.or(checker_context.rhythm.alpha).unwrap_or(false);
+            if desired.checks.len() > CHECKS_MAX {
+                return Err(location
+                    .error(format!("too many checks for one real server (the limit is {CHECKS_MAX})")));
             }
         }
-        wanted.inhibit = real.own.inhibit.or(self.own.inhibit).unwrap_or(false);
-        (wanted.notify_up, wanted.notify_down) = (real.notify_up.clone(), real.notify_down.clone());
-        Ok(wanted)
+        desired.inhibit = real.own.inhibit.or(self.own.inhibit).unwrap_or(false);
+        (desired.notify_up, desired.notify_down) = (real.notify_up.clone(), real.notify_down.clone());
+        Ok(desired)
     }
 }
 
-fn fit(mut server: Server, key: ServiceKey, place: &SourceLocation, notices: &mut Notices) -> Result<Server> {
-    services::fit(&mut server, key, place, notices)?;
+fn fit(
+    mut server: Server,
+    key: ServiceKey,
+    location: &SourceLocation,
+    notices: &mut Notices,
+) -> Result<Server> {
+    services::fit(&mut server, key, location, notices)?;
     if matches!(key, ServiceKey::Mark { .. }) && !server.forward.translates() {
         server.address.set_port(0);
     }

@@ -69,15 +69,15 @@ impl<'a> CheckBuilder<'a> {
         top: &'a LdirectordSettings,
         own: &'a LdirectordSettings,
         key: ServiceKey,
-        place: &'a SourceLocation,
+        location: &'a SourceLocation,
         hostname: String,
     ) -> Result<CheckBuilder<'a>> {
         let service = match &own.service {
             Some(name) => value::choice(&name.text, &SERVICES.map(|one| (one.0, one)))
-                .map_err(|why| name.place.error(format!("service: {why}")))?,
+                .map_err(|error| name.place.error(format!("service: {error}")))?,
             None => SERVICES.into_iter().find(|(_, port)| *port == key.port()).unwrap_or(("none", 0)),
         };
-        Ok(CheckBuilder { top, own, key, place, service, hostname })
+        Ok(CheckBuilder { top, own, key, place: location, service, hostname })
     }
 
     fn is_udp(&self) -> bool {
@@ -89,7 +89,7 @@ impl<'a> CheckBuilder<'a> {
         &self,
         server: SocketAddr,
         pair: Option<(&(String, String), &SourceLocation)>,
-        names: &mut CachingResolver<'_>,
+        resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result<Vec<Check>> {
         let (top, own) = (self.top, self.own);
@@ -118,7 +118,9 @@ impl<'a> CheckBuilder<'a> {
             ..Check::new(address, Probe::Tcp)
         };
         let mut all = Vec::from_iter(
-            top.maintenance.as_ref().map(|folder| maintenance(&folder.text, server, interval_ms, names)),
+            top.maintenance
+                .as_ref()
+                .map(|directory| maintenance(&directory.text, server, interval_ms, resolver)),
         );
         let kind = own.check_type.unwrap_or(CheckType::Negotiate);
         check.probe = match kind {
@@ -129,10 +131,10 @@ impl<'a> CheckBuilder<'a> {
                 check.timeout_ms = timeout_ms.saturating_mul(tries);
                 Probe::Ping(tries)
             }
-            CheckType::External | CheckType::Perl => self.external(kind, server, names, notices),
+            CheckType::External | CheckType::Perl => self.external(kind, server, resolver, notices),
             CheckType::Negotiate if self.service.0 == "none" => {
                 let text = format!(
-                    "the servers of {} are not checked: write checktype=connect, or name a service",
+                    "the servers of {} are not checked; set checktype=connect, or specify a service",
                     self.key
                 );
                 notices.say(self.place, text);
@@ -146,7 +148,7 @@ impl<'a> CheckBuilder<'a> {
                     .or(top.negotiate_timeout_ms)
                     .or(top.check_timeout_ms);
                 check.timeout_ms = timeouts.unwrap_or(30_000);
-                match (self.negotiation(&self.pair(pair), &mut check.address, names)?, kind) {
+                match (self.negotiation(&self.pair(pair), &mut check.address, resolver)?, kind) {
                     (probe, CheckType::Combined(between @ 1..)) if !self.is_udp() => {
                         Probe::Seldom(Box::new(probe), between)
                     }
@@ -157,9 +159,7 @@ impl<'a> CheckBuilder<'a> {
         match check.probe {
             Probe::Ping(_) | Probe::Script { .. } => check.address.set_port(0),
             _ if check.address.port() == 0 => {
-                return Err(self
-                    .place
-                    .error(format!("{} has no port to check: write checkport", server.ip())));
+                return Err(self.place.error(format!("{} has no port to check; set checkport", server.ip())));
             }
             _ => {}
         }
@@ -172,9 +172,11 @@ impl<'a> CheckBuilder<'a> {
             value.as_ref().map_or(("", self.place), |value| (&*value.text, &value.place))
         };
         match own {
-            Some(((request, receive), place)) => {
-                RequestAndResponse { request: (request, place), receive: (receive, place), is_own: true }
-            }
+            Some(((request, receive), location)) => RequestAndResponse {
+                request: (request, location),
+                receive: (receive, location),
+                is_own: true,
+            },
             None => RequestAndResponse {
                 request: of(&self.own.request),
                 receive: of(&self.own.receive),
@@ -187,10 +189,10 @@ impl<'a> CheckBuilder<'a> {
         &self,
         kind: CheckType,
         server: SocketAddr,
-        names: &mut CachingResolver<'_>,
+        resolver: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Probe {
-        let (program, place) =
+        let (program, location) =
             self.own.command.as_ref().map_or(("/bin/true", self.place), |value| (&value.text, &value.place));
         let words = [
             program.into(),
@@ -202,11 +204,13 @@ impl<'a> CheckBuilder<'a> {
         let perl = (kind == CheckType::Perl).then(|| "perl".to_owned());
         let script = Script { words: perl.into_iter().chain(words).collect(), ..Script::default() };
         let program = &script.words[0];
-        match names.files.unfit(&script) {
-            Some(ScriptProblem::Missing) => notices
-                .say(place, format!("{program} is missing or not executable: it fails until that is mended")),
-            Some(ScriptProblem::Exposed(why) | ScriptProblem::Refused(why)) => {
-                notices.say(place, format!("{program} runs as root, and {why}"));
+        match resolver.files.unfit(&script) {
+            Some(ScriptProblem::Missing) => notices.say(
+                location,
+                format!("{program} is missing or not executable, and will fail until that is fixed"),
+            ),
+            Some(ScriptProblem::Exposed(error) | ScriptProblem::Refused(error)) => {
+                notices.say(location, format!("{program} runs as root, and {error}"));
             }
             None => {}
         }
@@ -224,41 +228,81 @@ impl<'a> CheckBuilder<'a> {
         &self,
         pair: &RequestAndResponse<'_>,
         address: &mut SocketAddr,
-        names: &mut CachingResolver<'_>,
+        resolver: &mut CachingResolver<'_>,
     ) -> Result<Probe> {
         let (service, request) = (self.service.0, pair.request.0.strip_prefix('/').unwrap_or(pair.request.0));
-        let expect = || perl_regex::translate(pair.receive.0, "").map_err(|why| pair.receive.1.error(why));
-        let (login, me) = (self.login("", ""), format!("ldirectord@{}", self.hostname));
-        let place = self.own.service.as_ref().map_or(self.place, |value| &value.place);
+        let expect =
+            || perl_regex::translate(pair.receive.0, "").map_err(|error| pair.receive.1.error(error));
+        let (login, default_address) = (self.login("", ""), format!("ldirectord@{}", self.hostname));
+        let location = self.own.service.as_ref().map_or(self.place, |value| &value.place);
         let dialogue = match service {
-            "http" | "https" | "http_proxy" => return self.http(pair, expect()?, address, names),
-            "dns" => return dns(request, expect()?, !self.is_udp() && self.key.port() != 0).map_err(|why| pair.request.1.error(why)),
-            "sip" => return Ok(Probe::Sip { user: self.login(&me, "").user, over_tcp: !self.is_udp() }),
-            "radius" if login.user.is_empty() || login.user.len() > 253 || login.password.text.len() > 128 => {
-                return Err(place.error("a check of RADIUS needs a login of up to 253 bytes, and a passwd of up to 128"));
+            "http" | "https" | "http_proxy" => return self.http(pair, expect()?, address, resolver),
+            "dns" => {
+                return dns(request, expect()?, !self.is_udp() && self.key.port() != 0)
+                    .map_err(|error| pair.request.1.error(error));
             }
-            "radius" => return Ok(Probe::Radius { login, secret: Secret { text: text(&self.own.secret).into() } }),
+            "sip" => {
+                return Ok(Probe::Sip {
+                    user: self.login(&default_address, "").user,
+                    over_tcp: !self.is_udp(),
+                });
+            }
+            "radius"
+                if login.user.is_empty() || login.user.len() > 253 || login.password.text.len() > 128 =>
+            {
+                return Err(location.error(
+                    "a RADIUS check requires a login of at most 253 bytes and a passwd of at most 128 bytes",
+                ));
+            }
+            "radius" => {
+                return Ok(Probe::Radius { login, secret: Secret { text: text(&self.own.secret).into() } });
+            }
             "smtp" | "submission" => Dialogue::Smtp(self.hostname.clone()),
             "pop" | "pops" => Dialogue::Pop(login),
             "imap" | "imaps" => Dialogue::Imap(login),
             "nntp" => Dialogue::Nntp,
             "ldap" | "ldaps" => Dialogue::Ldap { login, base: request.into(), expect: expect()? },
-            "ftp" if request.is_empty() && !pair.receive.0.is_empty() => return Err(pair.receive.1.error("receive needs a request: the file")),
-            "ftp" => Dialogue::Ftp { login: self.login("anonymous", &me), path: (!request.is_empty()).then(|| format!("/{request}")), expect: expect()? },
-            "simpletcp" if self.is_udp() => return Err(place.error("simpletcp over UDP is not supported: write checktype=external")),
-            "simpletcp" => Dialogue::Plain { send: Secret { text: request.replace("\\n", "\n") }, expect: expect()? },
+            "ftp" if request.is_empty() && !pair.receive.0.is_empty() => {
+                return Err(pair.receive.1.error("receive requires a request that names the file"));
+            }
+            "ftp" => Dialogue::Ftp {
+                login: self.login("anonymous", &default_address),
+                path: (!request.is_empty()).then(|| format!("/{request}")),
+                expect: expect()?,
+            },
+            "simpletcp" if self.is_udp() => {
+                return Err(location.error("simpletcp over UDP is not supported: use checktype=external"));
+            }
+            "simpletcp" => {
+                Dialogue::Plain { send: Secret { text: request.replace("\\n", "\n") }, expect: expect()? }
+            }
             "mysql" | "pgsql" if login.user.is_empty() || request.is_empty() => {
-                return Err(place.error(format!("a check of {service} needs a login and a request; checktype=connect needs neither")));
+                return Err(location.error(format!(
+                    "a {service} check requires a login and a request; checktype=connect requires neither"
+                )));
             }
             "mysql" | "pgsql" => {
-                let query = SqlQuery { login, database: text(&self.own.database).into(), text: request.into() };
+                let query =
+                    SqlQuery { login, database: text(&self.own.database).into(), text: request.into() };
                 if service == "mysql" { Dialogue::Mysql(query) } else { Dialogue::Pgsql(query) }
             }
             "iscsi" => {
-                let target = (!request.is_empty()).then(|| value::iscsi_name(request)).transpose().map_err(|why| pair.request.1.error(why))?;
-                Dialogue::Iscsi { initiator: value::iscsi_name(&self.login(DEFAULT_INITIATOR_NAME, "").user).map_err(|why| place.error(why))?, target }
+                let target = (!request.is_empty())
+                    .then(|| value::iscsi_name(request))
+                    .transpose()
+                    .map_err(|error| pair.request.1.error(error))?;
+                Dialogue::Iscsi {
+                    initiator: value::iscsi_name(&self.login(DEFAULT_INITIATOR_NAME, "").user)
+                        .map_err(|error| location.error(error))?,
+                    target,
+                }
             }
-            _ => return Err(place.error(format!("a check of {service} is not supported: write checktype=connect, or checktype=external with its client"))),
+            _ => {
+                return Err(location.error(format!(
+                    "checking {service} is not supported: use checktype=connect, \
+                     or checktype=external with its client program"
+                )));
+            }
         };
         Ok(Probe::Dialogue(dialogue, matches!(service, "pops" | "imaps" | "ldaps").then(Tls::default)))
     }
@@ -268,9 +312,9 @@ impl<'a> CheckBuilder<'a> {
         pair: &RequestAndResponse<'_>,
         pattern: String,
         address: &mut SocketAddr,
-        names: &mut CachingResolver<'_>,
+        resolver: &mut CachingResolver<'_>,
     ) -> Result<Probe> {
-        let (service, (request, place)) = (self.service.0, pair.request);
+        let (service, (request, location)) = (self.service.0, pair.request);
         let request = request.trim_start_matches('/');
         let url = request.strip_prefix(if service == "https" { "https://" } else { "http://" });
         let url = url.map(|rest| rest.split_once('/').unwrap_or((rest, "")));
@@ -281,14 +325,15 @@ impl<'a> CheckBuilder<'a> {
                 request.into()
             }
             ("http_proxy", None) => {
-                return Err(place.error("the request to a proxy is a URL that begins with http://"));
+                return Err(location.error("the request for a proxy must be a URL that starts with http://"));
             }
             (_, Some((authority, path))) if pair.is_own => {
                 let (name, port) = split(authority);
-                let port = port.map_or(Ok(self.service.1), |port| names.port(port));
-                let both =
-                    names.host(name, Family::of(address.ip())).and_then(|ip| Ok(SocketAddr::new(ip, port?)));
-                *address = both.map_err(|why| place.error(why))?;
+                let port = port.map_or(Ok(self.service.1), |port| resolver.port(port));
+                let both = resolver
+                    .host(name, Family::of(address.ip()))
+                    .and_then(|ip| Ok(SocketAddr::new(ip, port?)));
+                *address = both.map_err(|error| location.error(error))?;
                 host.get_or_insert(authority.into());
                 format!("/{path}")
             }
@@ -298,7 +343,7 @@ impl<'a> CheckBuilder<'a> {
             return Err(pair
                 .receive
                 .1
-                .error("receive finds nothing with httpmethod=HEAD: take one of them out"));
+                .error("receive cannot match with httpmethod=HEAD; remove one of them"));
         }
         Ok(Probe::Http(Box::new(Http {
             path: value::target(&path),
@@ -341,14 +386,19 @@ fn dns(request: &str, expect: String, over_tcp: bool) -> value::ValueResult<Prob
     Ok(Probe::Dns(Dns { name, kind, expect: Some(expect), over_tcp }))
 }
 
-fn maintenance(folder: &str, server: SocketAddr, interval_ms: u32, names: &mut CachingResolver<'_>) -> Check {
+fn maintenance(
+    directory: &str,
+    server: SocketAddr,
+    interval_ms: u32,
+    resolver: &mut CachingResolver<'_>,
+) -> Check {
     // The name comes from a name server, and must not escape the directory.
-    let name = names.name_of(server.ip()).as_deref().and_then(value::server_name);
+    let name = resolver.name_of(server.ip()).as_deref().and_then(value::server_name);
     let short = name.as_ref().and_then(|name| name.split_once('.')).map(|(short, _)| short.to_owned());
-    let folder = folder.trim_end_matches('/');
+    let directory = directory.trim_end_matches('/');
     let all = [Some(bracketed(server.ip())), name, short].into_iter().flatten();
     let paths = all
-        .flat_map(|name| [format!("{folder}/{name}:{}", server.port()), format!("{folder}/{name}")])
+        .flat_map(|name| [format!("{directory}/{name}:{}", server.port()), format!("{directory}/{name}")])
         .collect();
     Check {
         interval_ms: interval_ms.min(MAINTENANCE_POLL_MS),

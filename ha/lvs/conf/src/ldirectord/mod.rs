@@ -41,20 +41,20 @@ struct LdirectordFile {
 }
 
 pub(crate) fn read(path: &str, text: &str, files: &mut dyn HostAccess) -> Result<DesiredConfig> {
-    let (whole, mut file) = (SourceLocation::whole(path), LdirectordFile::default());
+    let (file_location, mut file) = (SourceLocation::whole(path), LdirectordFile::default());
     file.notices.warn_if_non_root_writable(path, files);
     for (line, number) in text.lines().zip(1..) {
-        let (line, place) = (without_comment(line).trim_end(), whole.at(number, 1));
-        encoding::check(line, &place)?;
+        let (line, location) = (without_comment(line).trim_end(), file_location.at(number, 1));
+        encoding::check(line, &location)?;
         if !line.is_empty() {
-            file.line(line, &place)?;
+            file.line(line, &location)?;
         }
     }
     let (mut names, mut services) = (CachingResolver::new(files), ServiceCollector::default());
     let LdirectordFile { top, sections, mut notices, .. } = file;
     for section in &sections {
-        let wanted = section.service(&top, &mut names, &mut notices)?;
-        services.add(wanted, &section.value.place, &mut notices)?;
+        let desired = section.service(&top, &mut names, &mut notices)?;
+        services.add(desired, &section.value.place, &mut notices)?;
     }
     Ok(DesiredConfig {
         services: services.all,
@@ -74,8 +74,8 @@ fn without_comment(line: &str) -> &str {
             let (before, text) = (&line[..at], line[..at].trim_end());
             let is_closed =
                 quotes.is_multiple_of(2) || (quotes > 1 && text.ends_with('"') && text.len() < before.len());
-            let goes_on = before.ends_with('"') && line[at..].contains('"');
-            if is_closed && !goes_on {
+            let continues = before.ends_with('"') && line[at..].contains('"');
+            if is_closed && !continues {
                 return before;
             }
         }
@@ -86,14 +86,14 @@ fn without_comment(line: &str) -> &str {
 impl LdirectordFile {
     fn line(&mut self, line: &str, start: &SourceLocation) -> Result {
         let statement = line.trim_start();
-        let place = start.after(&line[..line.len() - statement.len()]);
+        let location = start.after(&line[..line.len() - statement.len()]);
         let (word, text) = match statement.split_once('=') {
             Some((word, text)) => (word.trim_end(), text.trim_start()),
             None if statement == "supervised" => (statement, "yes"),
             // Quote only the first word, because a password may follow.
             None => {
-                return Err(place.error(format!(
-                    "{} is not followed by = and a value",
+                return Err(location.error(format!(
+                    "expected = and a value after {}",
                     quoted(statement.split([' ', '\t', '"']).next().unwrap_or_default())
                 )));
             }
@@ -106,7 +106,7 @@ impl LdirectordFile {
             [("virtual", Family::Inet), ("virtual6", Family::Inet6)].iter().find(|(name, _)| *name == word)
         {
             if self.sections.len() >= SERVICES_MAX {
-                return Err(place.error(format!("there is room for {SERVICES_MAX} services")));
+                return Err(location.error(format!("too many services (the limit is {SERVICES_MAX})")));
             }
             self.sections.push(VirtualSection {
                 family: family.1,
@@ -118,41 +118,39 @@ impl LdirectordFile {
         }
         let is_indented = statement.len() < line.len();
         if is_indented && !self.is_in_section && !self.sections.is_empty() {
-            return Err(place.error(format!(
-                "{} is indented, but a line before it that is not has ended the section",
+            return Err(location.error(format!(
+                "{} is indented, but an earlier unindented line ended the section",
                 quoted(word)
             )));
         }
         self.is_in_section &= is_indented;
-        self.set(word, &place, &value)
+        self.set(word, &location, &value)
     }
 
-    fn set(&mut self, word: &str, place: &SourceLocation, value: &DeferredValue) -> Result {
-        let Some((_, home, action)) =
+    fn set(&mut self, word: &str, location: &SourceLocation, value: &DeferredValue) -> Result {
+        let Some((_, valid_scope, action)) =
             KEYWORDS.iter().find(|(names, ..)| names.split(' ').any(|name| name == word))
         else {
             let known =
                 KEYWORDS.iter().flat_map(|(names, ..)| names.split(' ')).chain(["virtual", "virtual6"]);
-            return Err(place.error(format!("unknown word {}{}", quoted(word), hint(word, known))));
+            return Err(location.error(format!("unknown keyword {}{}", quoted(word), hint(word, known))));
         };
         let scope = self.is_in_section.then_some(self.sections.len());
-        let into = match (self.sections.last_mut().filter(|_| self.is_in_section), home) {
+        let into = match (self.sections.last_mut().filter(|_| self.is_in_section), valid_scope) {
             (Some(_), KeywordScope::Top) => {
-                return Err(
-                    place.error(format!("{word} is for the whole file: write it without indentation"))
-                );
+                return Err(location.error(format!("{word} is a global setting; remove its indentation")));
             }
             (None, KeywordScope::Section) => {
-                return Err(
-                    place.error(format!("{word} belongs to a virtual=: write it below one, indented"))
-                );
+                return Err(location.error(format!(
+                    "{word} is a setting of a virtual service; indent it below a virtual= line"
+                )));
             }
             (Some(section), _) => {
                 if word.starts_with("fallback")
                     && word != "fallbackcommand"
                     && word.ends_with('6') != (section.family == Family::Inet6)
                 {
-                    return Err(place.error("fallback goes with virtual, and fallback6 with virtual6"));
+                    return Err(location.error("use fallback with virtual, and fallback6 with virtual6"));
                 }
                 &mut section.own
             }
@@ -160,20 +158,23 @@ impl LdirectordFile {
         };
         match action {
             SettingAction::Set(_) if value.text.is_empty() => {
-                return Err(value.place.error(format!("{word}: a value is missing")));
+                return Err(value.place.error(format!("{word}: missing value")));
             }
             SettingAction::Set(set) => {
-                set(into, value).map_err(|why| value.place.error(format!("{word}: {why}")))?;
+                set(into, value).map_err(|reason| value.place.error(format!("{word}: {reason}")))?;
             }
-            SettingAction::Skip(why) => self.notices.warn_no_effect(place, word, why),
-            SettingAction::Refuse(way) => return Err(place.error(format!("{word} is not supported: {way}"))),
+            SettingAction::Skip(reason) => self.notices.warn_no_effect(location, word, reason),
+            SettingAction::Refuse(workaround) => {
+                return Err(location.error(format!("{word} is not supported: {workaround}")));
+            }
         }
         if let Some(line) = self
             .said
-            .insert((scope, word.into()), place.line)
+            .insert((scope, word.into()), location.line)
             .filter(|_| !REPEATABLE_KEYWORDS.contains(&word))
         {
-            self.notices.say(place, format!("{word} stands in line {line} already: the later one counts"));
+            self.notices
+                .say(location, format!("{word} is already set on line {line}; using the later value"));
         }
         Ok(())
     }
@@ -182,29 +183,32 @@ impl LdirectordFile {
 impl VirtualSection {
     fn key(&self, names: &mut CachingResolver<'_>) -> Result<ServiceKey> {
         let (text, family) = (self.value.plain(), self.family);
-        let wrong = |why| self.value.place.error(format!("virtual: {why}"));
+        let invalid = |reason| self.value.place.error(format!("virtual: {reason}"));
         let address = match resolver::split(text) {
-            (host, Some(port)) => {
-                SocketAddr::new(names.host(host, family).map_err(wrong)?, names.port(port).map_err(wrong)?)
-            }
+            (host, Some(port)) => SocketAddr::new(
+                names.host(host, family).map_err(invalid)?,
+                names.port(port).map_err(invalid)?,
+            ),
             (mark, None) => {
                 let mark = value::number(mark, 1..=u32::MAX)
-                    .map_err(|_| wrong(ValueError::VirtualService(text.into())))?;
+                    .map_err(|_| invalid(ValueError::VirtualService(text.into())))?;
                 return match &self.own.protocol {
-                    Some((Some(_), place)) => Err(place.error("the protocol of a mark is fwm")),
+                    Some((Some(_), location)) => {
+                        Err(location.error("the protocol of a firewall mark service must be fwm"))
+                    }
                     _ => Ok(ServiceKey::Mark { mark, family }),
                 };
             }
         };
         let protocol = match &self.own.protocol {
-            Some((protocol, place)) => {
-                protocol.ok_or_else(|| place.error("the protocol of an address is tcp or udp"))?
-            }
+            Some((protocol, location)) => protocol.ok_or_else(|| {
+                location.error("the protocol of a service with an address must be tcp or udp")
+            })?,
             None if address.port() == 53 => Protocol::Udp,
             None => Protocol::Tcp,
         };
         if address.port() == 0 && self.own.persistence_s.is_none() {
-            return Err(wrong(ValueError::PortZeroNotPersistent));
+            return Err(invalid(ValueError::PortZeroNotPersistent));
         }
         Ok(ServiceKey::Port { protocol, address })
     }
@@ -215,56 +219,56 @@ impl VirtualSection {
         names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result<DesiredService> {
-        let (own, place, key) = (&self.own, &self.value.place, self.key(names)?);
+        let (own, location, key) = (&self.own, &self.value.place, self.key(names)?);
         let service = Service {
             flags: own.flags,
             persistence: own
                 .persistence_s
-                .map(|seconds| services::persistence(key, seconds, own.mask, place))
+                .map(|seconds| services::persistence(key, seconds, own.mask, location))
                 .transpose()?,
             one_packet: own.one_packet,
             local_addresses: own.local.clone(),
             ..Service::new(key, own.scheduler.unwrap_or(Scheduler::Wrr))
         };
         if own.mask.is_some() && own.persistence_s.is_none() {
-            notices.warn_no_effect(place, "netmask", "the service is not persistent");
+            notices.warn_no_effect(location, "netmask", "the service is not persistent");
         }
-        let mut wanted = DesiredService::new(service, place.short());
-        wanted.lists_idle_sorry_server = own.is_quiescent.or(top.is_quiescent).unwrap_or(true);
-        wanted.slow_start_ms = own.slow_start_ms.or(top.slow_start_ms).unwrap_or(0);
-        wanted.drain_ms = own.drain_ms.or(top.drain_ms).unwrap_or(wanted.drain_ms);
-        self.servers(&mut wanted, top, names, notices)?;
+        let mut desired = DesiredService::new(service, location.short());
+        desired.lists_idle_sorry_server = own.is_quiescent.or(top.is_quiescent).unwrap_or(true);
+        desired.slow_start_ms = own.slow_start_ms.or(top.slow_start_ms).unwrap_or(0);
+        desired.drain_ms = own.drain_ms.or(top.drain_ms).unwrap_or(desired.drain_ms);
+        self.servers(&mut desired, top, names, notices)?;
         if own.check_type == Some(CheckType::Off) {
-            notices.say(place, format!("with checktype=off no server of {key} gets connections"));
-            wanted.servers.iter_mut().for_each(|one| one.server.weight = 0);
+            notices.say(location, format!("with checktype=off, no server of {key} receives connections"));
+            desired.servers.iter_mut().for_each(|one| one.server.weight = 0);
         } else {
-            self.fallback(&mut wanted, top, names, notices)?;
+            self.fallback(&mut desired, top, names, notices)?;
         }
-        Ok(wanted)
+        Ok(desired)
     }
 
     fn servers(
         &self,
-        wanted: &mut DesiredService,
+        desired: &mut DesiredService,
         top: &LdirectordSettings,
         names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result {
-        let (key, inhibit) = (wanted.service.key, wanted.lists_idle_sorry_server);
+        let (key, inhibit) = (desired.service.key, desired.lists_idle_sorry_server);
         let checks = CheckBuilder::new(top, &self.own, key, &self.value.place, names.files.hostname())?;
-        for DeferredValue { text, place } in &self.own.servers {
+        for DeferredValue { text, place: location } in &self.own.servers {
             let real = real_server::real(text, self.family, names)
-                .map_err(|why| place.error(format!("real: {why}")))?;
+                .map_err(|reason| location.error(format!("real: {reason}")))?;
             for mut server in real.servers {
                 let checks = checks.of(
                     server.address,
-                    real.pair.as_ref().map(|pair| (pair, place)),
+                    real.pair.as_ref().map(|pair| (pair, location)),
                     names,
                     notices,
                 )?;
-                services::fit(&mut server, key, place, notices)?;
-                services::is_new(wanted, &server, place)?;
-                wanted.servers.push(DesiredServer {
+                services::fit(&mut server, key, location, notices)?;
+                services::is_new(desired, &server, location)?;
+                desired.servers.push(DesiredServer {
                     alpha: !checks.is_empty(),
                     checks,
                     inhibit,
@@ -277,20 +281,20 @@ impl VirtualSection {
 
     fn fallback(
         &self,
-        wanted: &mut DesiredService,
+        desired: &mut DesiredService,
         top: &LdirectordSettings,
         names: &mut CachingResolver<'_>,
         notices: &mut Notices,
     ) -> Result {
-        let key = wanted.service.key;
+        let key = desired.service.key;
         let of_family = |all: &LdirectordSettings| {
             if self.family == Family::Inet { all.fallback.clone() } else { all.fallback6.clone() }
         };
-        if let Some(DeferredValue { text, place }) = of_family(&self.own).or(of_family(top)) {
+        if let Some(DeferredValue { text, place: location }) = of_family(&self.own).or(of_family(top)) {
             let mut server = real_server::fallback(&text, self.family, names)
-                .map_err(|why| place.error(format!("fallback: {why}")))?;
-            services::fit(&mut server, key, &place, notices)?;
-            wanted.sorry = Some(server);
+                .map_err(|reason| location.error(format!("fallback: {reason}")))?;
+            services::fit(&mut server, key, &location, notices)?;
+            desired.sorry = Some(server);
         }
         if let Some(command) = self.own.fallback_command.as_ref().or(top.fallback_command.as_ref()) {
             let protocol = match key {
@@ -302,8 +306,8 @@ impl VirtualSection {
                     format!("{} {what} '{}:{}' {protocol}", command.text, service_name(key), key.port());
                 Some(Script { words: vec!["/bin/sh".into(), "-c".into(), line], ..Script::default() })
             };
-            (wanted.quorum_down, wanted.quorum_up) = (script("start"), script("stop"));
-            wanted.notifies_at_start = true;
+            (desired.quorum_down, desired.quorum_up) = (script("start"), script("stop"));
+            desired.notifies_at_start = true;
         }
         Ok(())
     }

@@ -30,16 +30,16 @@ fn word<'a>(rest: &mut &'a str) -> &'a str {
     word
 }
 
-/// Parses `HOST[->HOST][:PORT] WAY [WEIGHT] ["REQUEST", "RECEIVE"] [l:N] [u:N]`.
+/// Parses `HOST[->HOST][:PORT] METHOD [WEIGHT] ["REQUEST", "RECEIVE"] [l:N] [u:N]`.
 pub(super) fn real(
     mut rest: &str,
     family: Family,
-    names: &mut CachingResolver<'_>,
+    resolver: &mut CachingResolver<'_>,
 ) -> ValueResult<RealServerLine> {
     let (hosts, port) = split(word(&mut rest));
     let (first, last) = hosts.split_once("->").unwrap_or((hosts, hosts));
-    let all = value::between(names.host(first, family)?, names.host(last, family)?, SERVERS_MAX)?;
-    let port = port.map_or(Ok(0), |port| names.port(port))?;
+    let all = value::between(resolver.host(first, family)?, resolver.host(last, family)?, SERVERS_MAX)?;
+    let port = port.map_or(Ok(0), |port| resolver.port(port))?;
     if rest.is_empty() {
         return Err(ValueError::MissingForwardMethod);
     }
@@ -64,8 +64,8 @@ pub(super) fn real(
         }
         rest = before.trim_end();
     }
-    let wrong = || ValueError::RealServerOptions(rest.into());
-    let pair = if rest.is_empty() { None } else { Some(pair(rest).ok_or_else(wrong)?) };
+    let invalid = || ValueError::RealServerOptions(rest.into());
+    let pair = if rest.is_empty() { None } else { Some(pair(rest).ok_or_else(invalid)?) };
     Ok(RealServerLine {
         servers: all.into_iter().map(|ip| Server { address: SocketAddr::new(ip, port), ..server }).collect(),
         pair,
@@ -78,14 +78,15 @@ fn pair(text: &str) -> Option<(String, String)> {
     Some((request.into(), receive.into()))
 }
 
-/// Parses `HOST[:PORT] [WAY]`.
+/// Parses `HOST[:PORT] [METHOD]`.
 pub(super) fn fallback(
     mut rest: &str,
     family: Family,
-    names: &mut CachingResolver<'_>,
+    resolver: &mut CachingResolver<'_>,
 ) -> ValueResult<Server> {
     let (host, port) = split(word(&mut rest));
-    let address = SocketAddr::new(names.host(host, family)?, port.map_or(Ok(0), |port| names.port(port))?);
+    let address =
+        SocketAddr::new(resolver.host(host, family)?, port.map_or(Ok(0), |port| resolver.port(port))?);
     Ok(Server::new(
         address,
         if rest.is_empty() { ForwardMethod::Route } else { value::choice(rest, &FORWARDING_METHODS)? },

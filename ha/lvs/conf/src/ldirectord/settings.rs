@@ -178,20 +178,16 @@ pub(super) const KEYWORDS: &[(&str, KeywordScope, SettingAction)] = &[
     (
         "emailalert emailalertfrom emailalertfreq emailalertstatus smtp",
         Both,
-        Skip("no mail is sent; use alerts on the metrics"),
+        Skip("Plinth sends no email; alert on the metrics instead"),
     ),
-    ("logfile monitorfile", Both, Skip("changes go to the daemon's log")),
-    ("fork supervised", Top, Skip("the node daemon makes all checks side by side")),
-    (
-        "cleanstop",
-        Both,
-        Skip("the table outlives the daemon; `plinth lvs forget` takes a file's services away"),
-    ),
-    ("readdquiescent", Top, Skip("a server that was deleted by hand stays out until the file changes")),
-    ("callback", Top, Skip("it is not run; copy the file to the other director yourself")),
-    ("load", Section, Skip("it has none in ldirectord either")),
-    ("execute", Top, Refuse("load that file, too, with `plinth lvs use`")),
-    ("timeout connecttimeout", Both, Refuse("write checktimeout or negotiatetimeout")),
+    ("logfile monitorfile", Both, Skip("changes are written to the daemon's log")),
+    ("fork supervised", Top, Skip("the node daemon runs all checks concurrently")),
+    ("cleanstop", Both, Skip("the table outlives the daemon; `plinth lvs forget` removes a file's services")),
+    ("readdquiescent", Top, Skip("a manually deleted server stays deleted until the file changes")),
+    ("callback", Top, Skip("the callback is not run; copy the file to the other director yourself")),
+    ("load", Section, Skip("ldirectord also ignores it")),
+    ("execute", Top, Refuse("load that file as well with `plinth lvs use`")),
+    ("timeout connecttimeout", Both, Refuse("use checktimeout or negotiatetimeout")),
 ];
 
 const PROTOCOLS: [(&str, Option<Protocol>); 3] =

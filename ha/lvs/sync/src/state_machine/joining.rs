@@ -22,11 +22,11 @@ impl SyncStateMachine {
     /// The peers, excluding those that have left and earlier runs of current peers.
     fn present(&self) -> impl Iterator<Item = &Peer> {
         let rank = |peer: &Peer| (peer.session.is_proven, peer.last_received_at);
-        let is_outlived = move |peer: &Peer| {
+        let is_superseded = move |peer: &Peer| {
             let mut others = self.peers.values().filter(|other| other.address == peer.address);
             others.any(|other| rank(other) > rank(peer))
         };
-        self.peers.values().filter(move |peer| !peer.has_left && !is_outlived(peer))
+        self.peers.values().filter(move |peer| !peer.has_left && !is_superseded(peer))
     }
 
     pub(super) fn join(&mut self, now: Mono) {
@@ -34,35 +34,35 @@ impl SyncStateMachine {
             peer.is_ahead &= peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT;
         }
         let Some(since) = self.joining_since else { return };
-        let lacking = || self.present().filter(|peer| !peer.session.is_complete);
-        let comes = |peer: &Peer| {
+        let incomplete = || self.present().filter(|peer| !peer.session.is_complete);
+        let is_progressing = |peer: &Peer| {
             peer.session.inbound.deadline() != Mono::NEVER
                 || peer.is_alive(now) && now.since(peer.stream_progress_at) < JOIN_STALL_TIMEOUT
         };
-        let has_asked_all = match &self.settings.reach {
+        let is_discovery_done = match &self.settings.reach {
             _ if now.since(self.started_at) >= DISCOVERY_TIME => true,
             SyncTransport::Peers { others, .. } => {
                 others.iter().all(|to| self.present().any(|peer| peer.address == *to))
             }
             SyncTransport::Group { .. } => false,
         };
-        if now.since(since) < JOIN_TIMEOUT && (!has_asked_all || lacking().any(comes)) {
+        if now.since(since) < JOIN_TIMEOUT && (!is_discovery_done || incomplete().any(is_progressing)) {
             return;
         }
-        let (is_warning, text) = match lacking().next() {
+        let (is_warning, text) = match incomplete().next() {
             Some(Peer { address, session, entries, .. }) => {
                 let (got, from) = (session.received, address.ip());
                 (
                     true,
                     format!(
-                        "going on with {got} of the {entries} entries of the director at {from}: no more came in time"
+                        "initial sync from the director at {from} timed out; continuing with {got} of its {entries} entries"
                     ),
                 )
             }
             None if self.has_joined => {
-                (false, format!("the table is whole: {} entries came", self.report.received))
+                (false, format!("initial sync complete: received {} entries", self.report.received))
             }
-            None => (false, "no other director answers: going on with the table as it is".to_owned()),
+            None => (false, "no other director responded; continuing with the current table".to_owned()),
         };
         self.report.say(is_warning, text);
         self.joining_since = None;
@@ -75,26 +75,26 @@ impl SyncStateMachine {
             let ip = peer.address.ip();
             if !peer.is_alive(now) {
                 problems.push(format!(
-                    "the director at {ip} is silent: it is down, or its datagrams do not get here"
+                    "the director at {ip} is not responding: it is down, or its datagrams do not reach this host"
                 ));
             } else if !peer.hears_us(now) && now.since(peer.peer_handshake_at) >= JOIN_STALL_TIMEOUT {
                 problems.push(format!(
-                    "the director at {ip} does not hear this one: no connections pass between them"
+                    "the director at {ip} does not receive this director's datagrams, so no connections are synced between them"
                 ));
             }
         }
         if let Some((from, _)) = self.last_ipvs_peer.filter(|(_, at)| now.since(*at) < IPVS_PEER_EXPIRY) {
             let ip = from.ip();
             problems.push(format!(
-                "the director at {ip} is a stock ip_vs: its connections are adopted, but it gets none"
+                "the director at {ip} runs stock ip_vs: its connections are adopted, but none are synced to it"
             ));
         } else if self.present().next().is_none() && now.since(self.peer_last_seen_at) >= JOIN_STALL_TIMEOUT {
-            let place = match &self.settings.reach {
+            let endpoint = match &self.settings.reach {
                 SyncTransport::Group { interface, address, .. } => format!("{address} on {interface}"),
                 SyncTransport::Peers { own, .. } => own.to_string(),
             };
             let id = self.settings.id;
-            problems.push(format!("no other director is heard (UDP {place}, sync id {id}): a failover would break all connections"));
+            problems.push(format!("no other director found (UDP {endpoint}, sync id {id}): a failover would break all connections"));
         }
         problems
     }

@@ -155,11 +155,15 @@ impl SyncStateMachine {
         let from = match &self.settings.reach {
             SyncTransport::Group { .. } => SocketAddr::new(from.ip(), from.port()),
             SyncTransport::Peers { others, .. } => {
-                let mut there = others.iter().filter(|other| other.ip() == from.ip());
-                let Some(other) = there.clone().find(|other| other.port() == from.port()).or(there.next())
+                let mut candidates = others.iter().filter(|other| other.ip() == from.ip());
+                let Some(other) =
+                    candidates.clone().find(|other| other.port() == from.port()).or(candidates.next())
                 else {
                     self.report.refused += 1;
-                    let text = format!("datagrams from {} are refused: it is not among the peers", from.ip());
+                    let text = format!(
+                        "rejecting datagrams from {}: the sender is not a configured peer",
+                        from.ip()
+                    );
                     return self.report.happened(IncidentKind::Refused, text, now);
                 };
                 *other
@@ -170,7 +174,7 @@ impl SyncStateMachine {
             Ok(Some((ends, DatagramBody::Data(data)))) => self.data(ends, data, now),
             Ok(None) => {}
             Err(DatagramError::Foreign) => self.foreign(from, bytes, now),
-            Err(why) => self.report.refuse(from, why, now),
+            Err(error) => self.report.refuse(from, error, now),
         }
     }
 
@@ -194,7 +198,7 @@ impl SyncStateMachine {
 
     fn status(&mut self, from: SocketAddr, ends: DatagramEndpoints, status: &Status, now: Mono) {
         if !self.peers.contains_key(&ends.sender) && !self.make_room(now) {
-            let text = format!("more than {PEERS_MAX} directors speak: further ones are not heard");
+            let text = format!("too many directors (the limit is {PEERS_MAX}); ignoring additional ones");
             return self.report.happened(IncidentKind::Crowd, text, now);
         }
         let new = || Peer::new(from, self.random.next_u64().max(1), now);
@@ -203,7 +207,7 @@ impl SyncStateMachine {
             return;
         }
         if peer.session.is_proven && !peer.is_alive(now) {
-            self.report.say(false, format!("the director at {} is heard again", from.ip()));
+            self.report.say(false, format!("the director at {} is reachable again", from.ip()));
             peer.session.outbound.expedite();
             (peer.is_ahead, peer.stream_progress_at) = (true, now);
         }
@@ -252,7 +256,7 @@ impl SyncStateMachine {
         self.next_change_poll_at = now;
         self.report.say(
             false,
-            format!("the director at {} answers; it has {} entries", peer.address.ip(), peer.entries),
+            format!("connected to the director at {}, which has {} entries", peer.address.ip(), peer.entries),
         );
         // This director may have found no peer only because its network was not up yet, so resume waiting for the table.
         if !self.has_joined && peer.is_whole && peer.entries > 0 {
@@ -336,11 +340,11 @@ impl SyncStateMachine {
     }
 
     fn record_bytes_max(&self) -> usize {
-        let asked = usize::from(self.settings.bytes_max);
-        (if asked == 0 {
+        let configured = usize::from(self.settings.bytes_max);
+        (if configured == 0 {
             DATAGRAM_BYTES_DEFAULT
         } else {
-            asked.clamp(DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX)
+            configured.clamp(DATAGRAM_BYTES_MIN, DATAGRAM_BYTES_MAX)
         }) - DATA_OVERHEAD_BYTES
     }
 }

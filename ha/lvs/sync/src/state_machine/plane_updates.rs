@@ -24,12 +24,12 @@ const ADOPT_MAX: usize = 2048;
 
 fn adopt(
     plane: &mut dyn Plane,
-    told: &[Connection],
+    connections: &[Connection],
     report: &mut SyncReport,
     now: Mono,
 ) -> Result<(), PlaneError> {
-    if !told.is_empty() && plane.adopt(told, now)? > 0 {
-        let text = "the table has no room for all connections of the other directors: these would break in a failover";
+    if !connections.is_empty() && plane.adopt(connections, now)? > 0 {
+        let text = "the table is too full to hold all of the other directors' connections; the missing ones would break in a failover";
         report.happened(IncidentKind::Full, text.to_owned(), now);
     }
     Ok(())
@@ -42,9 +42,9 @@ impl SyncStateMachine {
             return;
         }
         if now >= self.backoff_until
-            && let Err(fault) = self.exchange(plane, now)
+            && let Err(error) = self.exchange(plane, now)
         {
-            self.report.happened(IncidentKind::Plane, format!("connections are not exchanged: {fault}"), now);
+            self.report.happened(IncidentKind::Plane, format!("cannot sync connections: {error}"), now);
             self.backoff_until = now + PLANE_RETRY_DELAY;
         }
         for peer in self.peers.values_mut().filter(|peer| !peer.is_alive(now)) {
@@ -58,8 +58,8 @@ impl SyncStateMachine {
             let waits = |peer: &Peer| peer.session.walk.is_some() || !peer.session.outbound.is_empty();
             if now >= until || !self.peers.values().any(|peer| peer.is_alive(now) && waits(peer)) {
                 (self.life, self.next_hello_at) = (RunPhase::Left, now);
-                if let Err(fault) = plane.watch(false) {
-                    self.report.say(true, format!("changes are still gathered: {fault}"));
+                if let Err(error) = plane.watch(false) {
+                    self.report.say(true, format!("cannot stop tracking connection changes: {error}"));
                 }
             }
         }
@@ -76,18 +76,18 @@ impl SyncStateMachine {
             self.is_tracking_changes = true;
         }
         if now >= self.next_change_poll_at {
-            let has_company = self.peers.values().any(Peer::accepts_sync_data);
+            let has_peers = self.peers.values().any(Peer::accepts_sync_data);
             self.next_change_poll_at =
-                now + if has_company { CHANGE_POLL_INTERVAL } else { IDLE_CHANGE_POLL_INTERVAL };
+                now + if has_peers { CHANGE_POLL_INTERVAL } else { IDLE_CHANGE_POLL_INTERVAL };
             self.send_changes(plane, now)?;
         }
         self.adopt_streams(plane, now)?;
         if !self.stock.is_empty() {
             self.services.refresh(plane, now)?;
-            let told: Vec<_> =
+            let connections: Vec<_> =
                 self.stock.drain(..).filter_map(|entry| entry.connection(&self.services)).collect();
-            self.report.received += told.len() as u64;
-            adopt(plane, &told, &mut self.report, now)?;
+            self.report.received += connections.len() as u64;
+            adopt(plane, &connections, &mut self.report, now)?;
         }
         if now >= self.next_walk_step_at {
             self.next_walk_step_at = now + WALK_INTERVAL;
@@ -103,20 +103,20 @@ impl SyncStateMachine {
         let pieces = changes
             .as_ref()
             .map_or(Vec::new(), |changes| pack(&changes.connections, self.record_bytes_max()));
-        let mut is_told = false;
+        let mut is_queued = false;
         for peer in self.peers.values_mut().filter(|peer| peer.accepts_sync_data()) {
             let fits = peer.session.outbound.has_room(pieces.len());
             if fits {
                 pieces
                     .iter()
                     .for_each(|(records, _)| peer.session.outbound.push(records.clone(), false, now));
-                is_told = true;
+                is_queued = true;
             }
             if is_partial || !fits && !pieces.is_empty() {
                 peer.missed();
             }
         }
-        if is_told {
+        if is_queued {
             self.report.sent += pieces.iter().map(|(_, count)| *count as u64).sum::<u64>();
         }
         changes.map(drop)
@@ -126,32 +126,34 @@ impl SyncStateMachine {
         for peer in self.peers.values_mut() {
             let mut count = 0;
             while let Some(data) = peer.session.inbound.ready(now).filter(|_| count < ADOPT_MAX) {
-                let (number, mut told) = (data.number, data.connections.clone());
+                let (number, mut connections) = (data.number, data.connections.clone());
                 // The director that forwarded these connections may be dead without the peer knowing it yet.
-                for hearsay in told.iter_mut().filter(|c| c.is_adopted) {
+                for relayed in connections.iter_mut().filter(|c| c.is_adopted) {
                     self.services.refresh(plane, now)?;
-                    self.services.extend_expiry(hearsay);
+                    self.services.extend_expiry(relayed);
                 }
-                let came = told.len();
-                if told.iter().any(ends_udp_or_template) {
+                let received_count = connections.len();
+                if connections.iter().any(ends_udp_or_template) {
                     self.services.refresh(plane, now)?;
-                    told.retain(|c| !self.services.is_premature_expiry(c));
+                    connections.retain(|c| !self.services.is_premature_expiry(c));
                 }
-                adopt(plane, &told, &mut self.report, now)?;
-                peer.has_forwarded |= told.iter().any(|c| !c.is_adopted);
-                count += came.max(1);
+                adopt(plane, &connections, &mut self.report, now)?;
+                peer.has_forwarded |= connections.iter().any(|c| !c.is_adopted);
+                count += received_count.max(1);
                 let Some(data) = peer.session.inbound.used(number) else { continue };
                 peer.is_owed = true;
-                peer.session.received += came as u64;
-                self.report.received += came as u64;
+                peer.session.received += received_count as u64;
+                self.report.received += received_count as u64;
                 if data.is_end_of_table && !std::mem::replace(&mut peer.session.is_complete, true) {
                     let (entries, from, ms) = (
                         peer.session.received,
                         peer.address.ip(),
                         now.since(peer.peer_handshake_at).as_millis(),
                     );
-                    self.report
-                        .say(false, format!("{entries} entries came from the director at {from} in {ms} ms"));
+                    self.report.say(
+                        false,
+                        format!("received {entries} entries from the director at {from} in {ms} ms"),
+                    );
                     self.has_joined = true;
                 }
             }
