@@ -50,25 +50,30 @@ pub struct Accelerator {
 #[allow(clippy::needless_pass_by_value, reason = "for map_err")]
 fn fault(e: io::Error) -> PlaneError {
     PlaneError(if e.raw_os_error().is_some() {
-        format!("the kernel refuses work on its table: {e}")
+        format!("cannot access the BPF connection table: {e}")
     } else {
         e.to_string()
     })
 }
 
 /// Returns the table left by an earlier daemon, if it is compatible.
-fn take_over(hooks: &Hooks, room: u32) -> io::Result<Option<(Maps, ServiceIndex)>> {
+fn take_over(hooks: &Hooks, capacity: u32) -> io::Result<Option<(Maps, ServiceIndex)>> {
     let Some(program) = attachments::left(hooks)?.into_iter().next() else { return Ok(None) };
-    match Maps::of_program(&program, room).and_then(|maps| Ok((ServiceIndex::find(&maps)?, maps))) {
+    match Maps::of_program(&program, capacity).and_then(|maps| Ok((ServiceIndex::find(&maps)?, maps))) {
         Ok((services, maps)) => {
             let (count, entries) = (services.all.len(), maps.board.load(0, GLOBAL_STATE.entries()));
             tracing::info!(
-                "lvs: the kernel's table is taken over, with {count} services and {entries} connections"
+                services = count,
+                connections = entries,
+                "lvs: took over the connection table in the kernel"
             );
             Ok(Some((maps, services)))
         }
-        Err(why) => {
-            tracing::warn!("lvs: the table that was in the kernel is replaced by an empty one: {why}");
+        Err(error) => {
+            tracing::warn!(
+                %error,
+                "lvs: cannot take over the connection table in the kernel; replacing it with an empty one"
+            );
             Ok(None)
         }
     }
@@ -108,11 +113,11 @@ impl Accelerator {
     /// The first [`Plane::tend`] attaches the programs, so that no packet sees a partially loaded table. Until then, the earlier
     /// daemon's programs keep running.
     pub fn open(settings: &AcceleratorOptions) -> io::Result<Accelerator> {
-        let (hooks, room) = (Hooks::open()?, settings.room.min(CONNECTIONS_MAX));
-        let (maps, services) = if let Some(found) = take_over(&hooks, room)? {
+        let (hooks, capacity) = (Hooks::open()?, settings.room.min(CONNECTIONS_MAX));
+        let (maps, services) = if let Some(found) = take_over(&hooks, capacity)? {
             found
         } else {
-            let maps = Maps::new(room)?;
+            let maps = Maps::new(capacity)?;
             set_timeouts(&maps, Timeouts::default());
             let services = ServiceIndex::find(&maps)?;
             (maps, services)
@@ -120,7 +125,7 @@ impl Accelerator {
         maps.finish_reclaim()?;
         maps.board.put(0, GLOBAL_STATE.steps(), &steps());
         set_clock(&maps);
-        let (desk, places, ways) = (
+        let (control, attachments, next_hops) = (
             ControlProgram::new(&maps)?,
             ProgramAttachments::new(hooks, settings, &maps)?,
             NextHopTracker::open(&maps)?,
@@ -128,10 +133,10 @@ impl Accelerator {
         let sweep = SweepProgress::default();
         let mut new = Accelerator {
             maps,
-            desk,
+            desk: control,
             services,
-            places,
-            ways,
+            places: attachments,
+            ways: next_hops,
             sweep,
             endings: None,
             problem: None,
@@ -139,7 +144,7 @@ impl Accelerator {
         };
         new.set_change_tracking(false);
         new.look_around(false)?;
-        for slot in new.services.all.values().flat_map(|own| &own.list) {
+        for slot in new.services.all.values().flat_map(|indexed| &indexed.list) {
             new.ways.follow(&new.maps, *slot, new.services.servers[*slot].1.ip());
         }
         new.ways.tend(&new.maps, &new.services)?;
@@ -199,10 +204,8 @@ impl Accelerator {
     }
 
     /// Unwraps the result of a per-packet request. On failure, records the error for the status output and returns `None`.
-    fn noted<T>(&mut self, answer: io::Result<T>, now: Mono) -> Option<T> {
-        answer
-            .map_err(|e| self.problem = Some((format!("a packet was lost: {}", fault(e)), millis(now))))
-            .ok()
+    fn noted<T>(&mut self, result: io::Result<T>, now: Mono) -> Option<T> {
+        result.map_err(|e| self.problem = Some((format!("dropped a packet: {}", fault(e)), millis(now)))).ok()
     }
 }
 
@@ -247,33 +250,33 @@ impl Plane for Accelerator {
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
-        which: ExpireScope,
+        scope: ExpireScope,
     ) -> Result<(), PlaneError> {
         let Some(&slot) = self.services.slots.get(&(*service, server)) else { return Ok(()) };
         if let Some(rows) = &mut self.endings {
             if rows.get(&slot) != Some(&ExpireScope::All) {
-                rows.insert(slot, which);
+                rows.insert(slot, scope);
             }
             return Ok(());
         }
         self.endings = Some(BTreeMap::new());
-        self.at(reactor::clock::now()).end(&self.services, &[(slot, which)].into()).map_err(fault)
+        self.at(reactor::clock::now()).end(&self.services, &[(slot, scope)].into()).map_err(fault)
     }
 
     fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
         self.settle().map_err(fault)?;
-        Ok(self.services.all.values().map(|own| own.figures(&self.maps)).collect())
+        Ok(self.services.all.values().map(|indexed| indexed.figures(&self.maps)).collect())
     }
 
     fn stats_for_service(&mut self, service: &ServiceKey) -> Result<Option<ServiceStats>, PlaneError> {
         self.settle().map_err(fault)?;
-        Ok(self.services.all.get(service).map(|own| own.figures(&self.maps)))
+        Ok(self.services.all.get(service).map(|indexed| indexed.figures(&self.maps)))
     }
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
         match service {
             Some(key) => self.services.get(key).map_err(fault)?.zero(&self.maps),
-            None => self.services.all.values().for_each(|own| own.zero(&self.maps)),
+            None => self.services.all.values().for_each(|indexed| indexed.zero(&self.maps)),
         }
         Ok(())
     }
@@ -294,16 +297,17 @@ impl Plane for Accelerator {
     }
 
     fn path(&mut self) -> PathView {
-        let unsettled = self.settle().err().map(|e| fault(e).0);
-        let [entries, room, dropped_full] =
+        let expiry_error = self.settle().err().map(|e| fault(e).0);
+        let [entries, capacity, dropped_full] =
             [GLOBAL_STATE.entries(), GLOBAL_STATE.room(), GLOBAL_STATE.dropped_full()]
                 .map(|field| self.maps.board.load(0, field));
-        let each = if self.services.had[Family::Inet6 as usize] { INET6_BYTES } else { 0 };
+        let entry_bytes = if self.services.had[Family::Inet6 as usize] { INET6_BYTES } else { 0 };
         let mut problems = self.places.problems();
         problems.extend(self.ways.problems().chain(self.problem.iter().map(|(problem, _)| problem.clone())));
-        problems.extend(unsettled);
-        let (interfaces, memory_bytes) = (self.places.views(), self.maps.fixed_bytes() + entries * each);
-        PathView { interfaces, entries, room, dropped_full, memory_bytes, problems }
+        problems.extend(expiry_error);
+        let (interfaces, memory_bytes) =
+            (self.places.views(), self.maps.fixed_bytes() + entries * entry_bytes);
+        PathView { interfaces, entries, room: capacity, dropped_full, memory_bytes, problems }
     }
 
     fn watch(&mut self, wanted: bool) -> Result<(), PlaneError> {
@@ -318,8 +322,8 @@ impl Plane for Accelerator {
 
     fn adopt(&mut self, connections: &[Connection], now: Mono) -> Result<usize, PlaneError> {
         self.settle().map_err(fault)?;
-        let at = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
-        at.adopt(&mut self.services, connections).map_err(fault)
+        let access = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
+        access.adopt(&mut self.services, connections).map_err(fault)
     }
 
     fn tend(&mut self, now: Mono) -> Result<(), PlaneError> {
@@ -331,20 +335,21 @@ impl Plane for Accelerator {
         let sourceless = self.maps.board.word(0, GLOBAL_STATE.sourceless()).swap(0, AcqRel) as usize;
         if let Some((_, server)) = self.services.servers.get(sourceless.wrapping_sub(1)) {
             let problem = format!(
-                "full NAT has no source left towards {server}: it needs a route there, or more local addresses"
+                "full NAT has no free source address and port for {server}: add a route to the server, or more local addresses"
             );
             self.problem = Some((problem, millis(now)));
         }
         let settled = self.settle();
-        let at = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
+        let access = ConnectionAccess { maps: &self.maps, desk: &self.desk, now_ms: millis(now) };
         // Run every step, even if an earlier step fails.
-        let done = [
+        let results = [
             settled,
-            at.sweep(&self.services, &mut self.sweep),
+            access.sweep(&self.services, &mut self.sweep),
             self.services.tend(&self.maps),
             self.look_around(true),
         ];
-        done.into_iter()
+        results
+            .into_iter()
             .chain([self.ways.tend(&self.maps, &self.services)])
             .collect::<io::Result<()>>()
             .map_err(fault)
@@ -361,14 +366,14 @@ impl Plane for Accelerator {
 }
 
 impl Flows for Accelerator {
-    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
-        let answer = self.settle().and_then(|()| self.at(now).packet(&self.services, seen));
-        self.noted(answer, now).unwrap_or(PacketVerdict::Drop)
+    fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
+        let result = self.settle().and_then(|()| self.at(now).packet(&self.services, packet));
+        self.noted(result, now).unwrap_or(PacketVerdict::Drop)
     }
 
     fn find(&mut self, tuple: &Tuple, now: Mono) -> Option<FlowMatch> {
-        let answer = self.settle().and_then(|()| self.at(now).find(&self.services, tuple));
-        self.noted(answer, now)?
+        let result = self.settle().and_then(|()| self.at(now).find(&self.services, tuple));
+        self.noted(result, now)?
     }
 }
 

@@ -93,7 +93,7 @@ macro_rules! record {
         #[repr(C)]
         pub(crate) struct $name { $($(#[$doc])* pub $field: $type,)* }
 
-        #[allow(dead_code, reason = "some fields are the daemon's alone")]
+        #[allow(dead_code, reason = "only the daemon uses some fields")]
         impl $crate::asm::MemOperand<$name> {$(
             pub(crate) const fn $field(self) -> $crate::asm::MemOperand<$type> {
                 self.part(std::mem::offset_of!($name, $field))
@@ -237,7 +237,7 @@ pub struct Label(usize);
 
 /// Kernel helper functions that a program under any licence may call.
 #[derive(Clone, Copy, Debug)]
-#[allow(missing_docs, reason = "bpf-helpers(7) has them")]
+#[allow(missing_docs, reason = "documented in bpf-helpers(7)")]
 pub enum BpfHelper {
     MapLookup = 1,
     MapUpdate = 2,
@@ -318,8 +318,8 @@ impl Asm {
         self
     }
 
-    fn refuse(&mut self, why: &'static str) -> &mut Asm {
-        self.fault.get_or_insert(why);
+    fn refuse(&mut self, reason: &'static str) -> &mut Asm {
+        self.fault.get_or_insert(reason);
         self
     }
 
@@ -327,7 +327,7 @@ impl Asm {
     fn direct(&mut self, value: OperandValue, other: OperandValue) -> OperandValue {
         let OperandValue::Memory(..) = value else { return value };
         if matches!(other, OperandValue::Reg(R0) | OperandValue::Memory(R0, ..)) {
-            self.refuse("R0 is needed twice");
+            self.refuse("R0 is both an operand and the scratch register");
         }
         self.set(R0, value);
         OperandValue::Reg(R0)
@@ -350,7 +350,7 @@ impl Asm {
                 let from = self.direct(from, to);
                 self.set(to, from)
             }
-            (OperandValue::Number(_), _) => self.refuse("a number is set"),
+            (OperandValue::Number(_), _) => self.refuse("cannot assign to an immediate"),
         }
     }
 
@@ -365,10 +365,10 @@ impl Asm {
                 self.emit_alu(code, to, with)
             }
             (OperandValue::Memory(base, ..), _) if base != R0 => {
-                let own = self.direct(to, with);
-                self.emit_alu(code, own, with).set(to, own)
+                let scratch = self.direct(to, with);
+                self.emit_alu(code, scratch, with).set(to, scratch)
             }
-            _ => self.refuse("a result has no place"),
+            _ => self.refuse("invalid destination operand"),
         }
     }
 
@@ -411,20 +411,20 @@ impl Asm {
         self.emit(LD_IMM64, to, R2, 0, map.fd()).emit(0, R0, R0, 0, offset as i32)
     }
 
-    /// `to = &place`
-    pub fn point<T>(&mut self, to: Reg, place: MemOperand<T>) -> &mut Asm {
-        if to != place.base {
-            self.set(to, place.base);
+    /// `to = &operand`
+    pub fn point<T>(&mut self, to: Reg, operand: MemOperand<T>) -> &mut Asm {
+        if to != operand.base {
+            self.set(to, operand.base);
         }
-        if place.offset == 0 { self } else { self.add(to, i32::from(place.offset)) }
+        if operand.offset == 0 { self } else { self.add(to, i32::from(operand.offset)) }
     }
 
     /// Splits the first `bytes` bytes of a `T` into the largest possible aligned pieces.
-    fn pieces<T>(place: MemOperand<T>, bytes: usize) -> impl Iterator<Item = OperandValue> {
+    fn pieces<T>(operand: MemOperand<T>, bytes: usize) -> impl Iterator<Item = OperandValue> {
         let each = align_of::<T>().min(8);
         (0..bytes as i16)
             .step_by(each)
-            .map(move |at| OperandValue::Memory(place.base, place.offset + at, each))
+            .map(move |at| OperandValue::Memory(operand.base, operand.offset + at, each))
     }
 
     /// `to = from`, piece by piece.
@@ -449,32 +449,32 @@ impl Asm {
         pairs.fold(self, |a, (one, other)| a.set(R5, one).jump_if(R5.not(other), label))
     }
 
-    /// Fills `place` with zeros.
-    pub fn clear<T>(&mut self, place: MemOperand<T>) -> &mut Asm {
-        Asm::pieces(place, size_of::<T>()).fold(self, |a, piece| a.set(piece, 0))
+    /// Fills `operand` with zeros.
+    pub fn clear<T>(&mut self, operand: MemOperand<T>) -> &mut Asm {
+        Asm::pieces(operand, size_of::<T>()).fold(self, |a, piece| a.set(piece, 0))
     }
 
-    fn atomic<T>(&mut self, operation: i32, place: MemOperand<T>, with: Reg) -> &mut Asm {
-        self.emit(ATOMIC | size(size_of::<T>()), place.base, with, place.offset, operation)
+    fn atomic<T>(&mut self, operation: i32, operand: MemOperand<T>, with: Reg) -> &mut Asm {
+        self.emit(ATOMIC | size(size_of::<T>()), operand.base, with, operand.offset, operation)
     }
 
-    /// Atomic `place += with`.
-    pub fn atomic_add<T>(&mut self, place: MemOperand<T>, with: impl Operand) -> &mut Asm {
+    /// Atomic `operand += with`.
+    pub fn atomic_add<T>(&mut self, operand: MemOperand<T>, with: impl Operand) -> &mut Asm {
         match with.value() {
-            OperandValue::Reg(with) => self.atomic(0, place, with),
-            _ if place.base == R0 => self.refuse("R0 is needed twice"),
-            with => self.set(R0, with).atomic(0, place, R0),
+            OperandValue::Reg(with) => self.atomic(0, operand, with),
+            _ if operand.base == R0 => self.refuse("R0 is both an operand and the scratch register"),
+            with => self.set(R0, with).atomic(0, operand, R0),
         }
     }
 
-    /// Atomic `place += with`. `with` receives the old value.
-    pub fn fetch_add<T>(&mut self, place: MemOperand<T>, with: Reg) -> &mut Asm {
-        self.atomic(0x01, place, with)
+    /// Atomic `operand += with`. `with` receives the old value.
+    pub fn fetch_add<T>(&mut self, operand: MemOperand<T>, with: Reg) -> &mut Asm {
+        self.atomic(0x01, operand, with)
     }
 
-    /// Atomically sets `place = new` if `place` equals R0. R0 receives the old value.
-    pub fn compare_exchange<T>(&mut self, place: MemOperand<T>, new: Reg) -> &mut Asm {
-        self.atomic(0xf1, place, new)
+    /// Atomically sets `operand = new` if `operand` equals R0. R0 receives the old value.
+    pub fn compare_exchange<T>(&mut self, operand: MemOperand<T>, new: Reg) -> &mut Asm {
+        self.atomic(0xf1, operand, new)
     }
 
     /// Calls a kernel helper.
@@ -532,7 +532,7 @@ impl Asm {
         body: impl FnOnce(&mut Asm) -> &mut Asm,
     ) -> &mut Asm {
         if !self.is_dead {
-            self.refuse("code runs into a function");
+            self.refuse("code falls through into a function");
         }
         if !self.place(label).is_dead {
             self.functions.push((name, self.code.len(), bytes.to_vec()));
@@ -563,7 +563,7 @@ impl Asm {
             (OperandValue::Reg(left), OperandValue::Number(n)) => {
                 self.record_label_use(label).emit(JUMP | code, left, R0, 0, n)
             }
-            _ => self.refuse("a comparison begins with a number"),
+            _ => self.refuse("the left operand of a comparison is an immediate"),
         }
     }
 
@@ -633,16 +633,18 @@ impl Asm {
 
     /// Resolves the labels and returns the finished code.
     pub fn finish(mut self) -> io::Result<Bytecode> {
-        let wrong = |why: &str| io::Error::other(format!("a program cannot be assembled: {why}"));
-        if let Some(why) = self.fault {
-            return Err(wrong(why));
+        let asm_error = |reason: &str| io::Error::other(format!("cannot assemble the BPF program: {reason}"));
+        if let Some(reason) = self.fault {
+            return Err(asm_error(reason));
         }
         for (at, label) in self.uses {
-            let place = self.labels[label.0].ok_or_else(|| wrong("a label has no place"))?;
-            let distance = place as i32 - at as i32 - 1;
+            let target = self.labels[label.0].ok_or_else(|| asm_error("unbound label"))?;
+            let distance = target as i32 - at as i32 - 1;
             match &mut self.code[at] {
                 insn if insn.code == CALL => insn.immediate = distance,
-                insn => insn.offset = distance.try_into().map_err(|_| wrong("a jump is too long"))?,
+                insn => {
+                    insn.offset = distance.try_into().map_err(|_| asm_error("jump offset out of range"))?
+                }
             }
         }
         let (types, functions) = declare(&self.functions);

@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum AttachError {
-    #[error("tc does not take the program: {0}")]
+    #[error("cannot attach the tc program: {0}")]
     TcRejected(Arc<io::Error>),
-    #[error("program {0} has our place at tc")]
+    #[error("Plinth's tc filter slot is in use by program {0}")]
     TcOccupied(String),
-    #[error("tc was asked for")]
+    #[error("tc was requested")]
     TcRequested,
-    #[error("a veth: XDP would cut large packets, and needs a peer that is set up for it")]
+    #[error("veth device: XDP would truncate large packets, and needs a peer that is configured for it")]
     Veth,
-    #[error("a {0} device: XDP is for cards")]
+    #[error("{0} device: XDP is selected automatically only for physical NICs")]
     VirtualDevice(String),
-    #[error("a card on {}: XDP may lose what it offloads", .0.as_deref().unwrap_or("no bus"))]
+    #[error("non-PCI NIC ({}): XDP may lose its offloads", .0.as_deref().unwrap_or("no bus"))]
     NotPci(Option<String>),
-    #[error("XDP is taken by program {0}")]
+    #[error("the XDP hook is in use by program {0}")]
     XdpOccupied(String),
-    #[error("its driver has no XDP")]
+    #[error("the driver does not support XDP")]
     XdpUnsupported,
-    #[error("its driver refuses XDP, with an MTU of {mtu}: {error}")]
+    #[error("the driver rejected the XDP program at MTU {mtu}: {error}")]
     XdpRejected { mtu: u32, error: Arc<io::Error> },
-    #[error("{reason}; an earlier program stays at XDP: {error}")]
+    #[error("{reason}; cannot detach the previous XDP program: {error}")]
     StaleXdpProgram { reason: Box<AttachError>, error: Arc<io::Error> },
 }

@@ -97,10 +97,10 @@ pub(crate) fn left(hooks: &Hooks) -> io::Result<Vec<Program>> {
     Ok(ids.into_iter().rev().filter_map(ours).collect())
 }
 
-/// Detaches those of our programs whose ID matches `goes`.
-fn detach(hooks: &Hooks, device: &InterfaceInfo, goes: impl Fn(u32) -> bool) -> io::Result<()> {
+/// Detaches those of our programs whose ID matches `should_detach`.
+fn detach(hooks: &Hooks, device: &InterfaceInfo, should_detach: impl Fn(u32) -> bool) -> io::Result<()> {
     let ours = |id: Option<u32>| {
-        if let HookOwner::Plinth(program) = HookOwner::of(id.filter(|id| goes(*id))) {
+        if let HookOwner::Plinth(program) = HookOwner::of(id.filter(|id| should_detach(*id))) {
             Some(program)
         } else {
             None
@@ -110,14 +110,15 @@ fn detach(hooks: &Hooks, device: &InterfaceInfo, goes: impl Fn(u32) -> bool) -> 
     let tc = hooks.tc(device.index).and_then(|id| ours(id).map_or(Ok(()), |_| hooks.clear_tc(device.index)));
     match xdp.and(tc) {
         Err(e) if e.raw_os_error() == Some(libc::ENODEV) => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
-fn detach_all(hooks: &Hooks, goes: impl Fn(u32) -> bool) -> io::Result<()> {
+fn detach_all(hooks: &Hooks, should_detach: impl Fn(u32) -> bool) -> io::Result<()> {
     // A failure on one interface does not stop the others from being detached.
-    let done: Vec<_> = hooks.devices()?.iter().map(|device| detach(hooks, device, &goes)).collect();
-    done.into_iter().collect()
+    let results: Vec<_> =
+        hooks.devices()?.iter().map(|device| detach(hooks, device, &should_detach)).collect();
+    results.into_iter().collect()
 }
 
 /// Detaches the programs of any daemon from all interfaces, which also frees their table. For use by a daemon that forwards by
@@ -149,7 +150,7 @@ impl ProgramAttachments {
             .collect();
         let (hook, scheduling, names) = (settings.hook, settings.scheduling, settings.interfaces.clone());
         let tc = load(maps, ProgramType::Tc, scheduling)?;
-        let (places, flags, seen) = Default::default();
+        let (interfaces, flags, seen) = Default::default();
         let inherited = left(&hooks)?.iter().map(|program| program.id).collect();
         Ok(ProgramAttachments {
             hooks,
@@ -159,7 +160,7 @@ impl ProgramAttachments {
             names,
             tc,
             xdp: None,
-            places,
+            places: interfaces,
             flags,
             rows,
             seen,
@@ -229,21 +230,25 @@ impl ProgramAttachments {
                 detach(&self.hooks, device, |_| true)?;
                 continue;
             }
-            let was = old.as_ref().map(ServedInterface::view);
-            let mut place = ServedInterface { name: link.name.clone(), ..old.unwrap_or_default() };
+            let old_view = old.as_ref().map(ServedInterface::view);
+            let mut interface = ServedInterface { name: link.name.clone(), ..old.unwrap_or_default() };
             if with_row.iter().any(|other| other.index == link.index) {
-                self.serve(maps, &mut place, link, device);
+                self.serve(maps, &mut interface, link, device);
             } else {
-                place.why = Some(format!("another interface has the same index, modulo {LINK_ROWS}"));
+                interface.why = Some(format!(
+                    "its interface index collides with another interface's, modulo {LINK_ROWS}"
+                ));
             }
-            if was != Some(place.view()) {
-                let (name, way, why) = place.view();
+            if old_view != Some(interface.view()) {
+                let (name, data_path, reason) = interface.view();
                 tracing::info!(
-                    "lvs: {name} forwards by {way}{}",
-                    why.map_or(String::new(), |why| format!(": {why}"))
+                    interface = %name,
+                    path = %data_path,
+                    reason = reason.as_deref(),
+                    "lvs: selected the interface's data path"
                 );
             }
-            self.places.insert(link.index, place);
+            self.places.insert(link.index, interface);
         }
         self.flags.clear();
         if self.xdp.is_some() {
@@ -260,21 +265,24 @@ impl ProgramAttachments {
 
     /// A NIC has XDP transmit queues while it has a program. A veth has them while its peer has a program or has GRO enabled.
     fn flags_of(&self, device: &InterfaceInfo, senders: Option<&[u32]>) -> u16 {
-        let has_xdp = self.places.get(&device.index).is_some_and(|place| place.has_xdp);
-        let says_so = senders.map_or(has_xdp && self.hook == Hook::Xdp, |all| all.contains(&device.index));
+        let has_xdp = self.places.get(&device.index).is_some_and(|interface| interface.has_xdp);
+        let can_transmit =
+            senders.map_or(has_xdp && self.hook == Hook::Xdp, |all| all.contains(&device.index));
         let (returns, sends) = if device.kind.as_deref() == Some("veth") {
-            (says_so, says_so)
+            (can_transmit, can_transmit)
         } else {
-            (has_xdp, has_xdp && says_so)
+            (has_xdp, has_xdp && can_transmit)
         };
         (if returns { link::RETURNS } else { 0 }) | if sends { link::SENDS } else { 0 }
     }
 
-    fn serve(&mut self, maps: &Maps, place: &mut ServedInterface, link: &Link, device: &InterfaceInfo) {
+    fn serve(&mut self, maps: &Maps, interface: &mut ServedInterface, link: &Link, device: &InterfaceInfo) {
         let tc = self.ensure_tc_attached(link.index);
-        let xdp = self.ensure_xdp_attached(maps, place, link, device);
-        (place.has_tc, place.has_xdp) = (tc.is_ok(), xdp.is_ok());
-        place.why = xdp.err().map(|why| tc.err().map_or(why.to_string(), |too| format!("{why}; {too}")));
+        let xdp = self.ensure_xdp_attached(maps, interface, link, device);
+        (interface.has_tc, interface.has_xdp) = (tc.is_ok(), xdp.is_ok());
+        interface.why = xdp
+            .err()
+            .map(|reason| tc.err().map_or(reason.to_string(), |tc_error| format!("{reason}; {tc_error}")));
     }
 
     fn ensure_tc_attached(&self, link: u32) -> Result<(), AttachError> {
@@ -292,7 +300,7 @@ impl ProgramAttachments {
     fn ensure_xdp_attached(
         &mut self,
         maps: &Maps,
-        place: &mut ServedInterface,
+        interface: &mut ServedInterface,
         link: &Link,
         device: &InterfaceInfo,
     ) -> Result<(), AttachError> {
@@ -301,24 +309,27 @@ impl ProgramAttachments {
         }
         let holder = HookOwner::of(device.xdp);
         let old = if let HookOwner::Plinth(program) = &holder { Some(program) } else { None };
-        let refusal = place.refusal.clone().filter(|(mtu, _)| *mtu == link.mtu).map(|(_, why)| why);
-        let why = match (objection(self.hook, device).or(refusal), &holder) {
-            (Some(why), _) => why,
+        let refusal = interface.refusal.clone().filter(|(mtu, _)| *mtu == link.mtu).map(|(_, reason)| reason);
+        let reason = match (objection(self.hook, device).or(refusal), &holder) {
+            (Some(reason), _) => reason,
             (None, HookOwner::Other(other)) => AttachError::XdpOccupied(other.clone()),
             (None, _) => {
                 let loaded = self.program(maps, ProgramType::Xdp).map(drop);
-                let why = match loaded.and_then(|()| self.hooks.set_xdp(link.index, old, self.xdp.as_ref())) {
-                    Ok(()) => return Ok(()),
-                    Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => AttachError::XdpUnsupported,
-                    Err(e) => AttachError::XdpRejected { mtu: link.mtu, error: Arc::new(e) },
-                };
-                place.refusal.insert((link.mtu, why)).1.clone()
+                let reason =
+                    match loaded.and_then(|()| self.hooks.set_xdp(link.index, old, self.xdp.as_ref())) {
+                        Ok(()) => return Ok(()),
+                        Err(e) if e.raw_os_error() == Some(libc::EOPNOTSUPP) => AttachError::XdpUnsupported,
+                        Err(e) => AttachError::XdpRejected { mtu: link.mtu, error: Arc::new(e) },
+                    };
+                interface.refusal.insert((link.mtu, reason)).1.clone()
             }
         };
         // Otherwise the old program would keep forwarding with a table that no daemon maintains.
         match old.map(|old| self.hooks.set_xdp(link.index, Some(old), None)) {
-            Some(Err(e)) => Err(AttachError::StaleXdpProgram { reason: Box::new(why), error: Arc::new(e) }),
-            _ => Err(why),
+            Some(Err(e)) => {
+                Err(AttachError::StaleXdpProgram { reason: Box::new(reason), error: Arc::new(e) })
+            }
+            _ => Err(reason),
         }
     }
 
@@ -335,17 +346,16 @@ impl ProgramAttachments {
     }
 
     pub fn problems(&self) -> Vec<String> {
-        let lacking = self
-            .names
-            .iter()
-            .filter(|name| !self.seen.is_empty() && self.places.values().all(|place| place.name != **name));
+        let missing = self.names.iter().filter(|name| {
+            !self.seen.is_empty() && self.places.values().all(|interface| interface.name != **name)
+        });
         let mut problems: Vec<_> =
-            lacking.map(|name| format!("there is no Ethernet interface {name}")).collect();
-        for (index, place) in &self.places {
-            if place.has_xdp && self.flags.get(index).is_none_or(|flags| *flags == 0) {
+            missing.map(|name| format!("Ethernet interface {name} not found")).collect();
+        for (index, interface) in &self.places {
+            if interface.has_xdp && self.flags.get(index).is_none_or(|flags| *flags == 0) {
                 problems.push(format!(
-                    "{} sends nothing by XDP, so tc does that: its peer needs `ethtool -K PEER gro on`",
-                    place.name
+                    "{} cannot transmit with XDP and falls back to tc: run `ethtool -K PEER gro on` for its peer",
+                    interface.name
                 ));
             }
         }
@@ -355,13 +365,13 @@ impl ProgramAttachments {
 
 impl ServedInterface {
     fn view(&self) -> (String, String, Option<String>) {
-        let way = if self.has_xdp {
+        let data_path = if self.has_xdp {
             "xdp"
         } else if self.has_tc {
             "tc"
         } else {
             "packet"
         };
-        (self.name.clone(), way.to_owned(), self.why.clone())
+        (self.name.clone(), data_path.to_owned(), self.why.clone())
     }
 }

@@ -60,10 +60,10 @@ impl ControlProgram {
 
     /// Runs all requests and fills in their results.
     fn run_request_batch(&self, works: &mut [Work]) -> io::Result<()> {
-        let (next, count, places) =
+        let (next, count, slots) =
             (&self.memory.words()[0], &self.memory.words()[1], &self.memory.words()[2..]);
         for works in works.chunks_mut(CONTROL_REQUESTS_MAX) {
-            works.iter().zip(places.chunks(WORK_WORDS)).for_each(|(work, place)| write(place, work));
+            works.iter().zip(slots.chunks(WORK_WORDS)).for_each(|(work, slot)| write(slot, work));
             next.store(0, Release);
             count.store(works.len() as u64, Release);
             while let left @ 1.. = works.len() as u64 - next.load(Acquire) {
@@ -72,7 +72,7 @@ impl ControlProgram {
                     _ => {}
                 }
             }
-            works.iter_mut().zip(places.chunks(WORK_WORDS)).for_each(|(work, place)| *work = read(place));
+            works.iter_mut().zip(slots.chunks(WORK_WORDS)).for_each(|(work, slot)| *work = read(slot));
         }
         Ok(())
     }
@@ -111,14 +111,14 @@ fn work(request: u8, flow: Flow) -> Work {
 }
 
 /// Whether the program itself could have created this connection.
-fn is_self_consistent(told: &Connection) -> bool {
-    let family = Family::of(told.tuple.source.ip());
-    let is_udp = told.tuple.protocol == Protocol::Udp && !told.is_template;
-    let has_local = told.forward == ForwardMethod::FullNat && !told.is_template;
-    told.service.family() == family
-        && (!told.forward.translates() || Family::of(told.server.ip()) == family)
-        && told.local.map(|local| Family::of(local.ip())) == has_local.then_some(family)
-        && (told.state == FlowState::Udp) == is_udp
+fn is_self_consistent(remote: &Connection) -> bool {
+    let family = Family::of(remote.tuple.source.ip());
+    let is_udp = remote.tuple.protocol == Protocol::Udp && !remote.is_template;
+    let has_local = remote.forward == ForwardMethod::FullNat && !remote.is_template;
+    remote.service.family() == family
+        && (!remote.forward.translates() || Family::of(remote.server.ip()) == family)
+        && remote.local.map(|local| Family::of(local.ip())) == has_local.then_some(family)
+        && (remote.state == FlowState::Udp) == is_udp
 }
 
 impl ConnectionAccess<'_> {
@@ -167,8 +167,8 @@ impl ConnectionAccess<'_> {
                 found.extend(Some(self.flow(padded(key), padded(entry))).filter(Flow::is_or_was_entry));
             })?;
         }
-        let behind = (family + 1 < FAMILIES.len()).then_some((family as u64 + 1) << 32);
-        Ok(next.map(|bucket| (family as u64) << 32 | u64::from(bucket)).or(behind))
+        let next_family = (family + 1 < FAMILIES.len()).then_some((family as u64 + 1) << 32);
+        Ok(next.map(|bucket| (family as u64) << 32 | u64::from(bucket)).or(next_family))
     }
 
     pub fn walk(
@@ -186,27 +186,27 @@ impl ConnectionAccess<'_> {
         Ok(next)
     }
 
-    pub fn packet(self, services: &ServiceIndex, seen: &PacketInfo) -> io::Result<PacketVerdict> {
-        let Some(key) = Key::of(&seen.tuple, false) else { return Ok(PacketVerdict::Pass) };
-        let flags = if seen.tuple.protocol == Protocol::Tcp { seen.flags.0 } else { 0 };
-        let asked = work(request::PACKET, self.flow(key, Entry::new_zeroed()));
-        let asked = Work { bytes: seen.bytes, mark: seen.mark, flags, ..asked };
-        let mut done = self.desk.ask(asked)?;
+    pub fn packet(self, services: &ServiceIndex, packet: &PacketInfo) -> io::Result<PacketVerdict> {
+        let Some(key) = Key::of(&packet.tuple, false) else { return Ok(PacketVerdict::Pass) };
+        let flags = if packet.tuple.protocol == Protocol::Tcp { packet.flags.0 } else { 0 };
+        let request = work(request::PACKET, self.flow(key, Entry::new_zeroed()));
+        let request = Work { bytes: packet.bytes, mark: packet.mark, flags, ..request };
+        let mut reply = self.desk.ask(request)?;
         for _ in 0..RACE_ATTEMPTS_MAX {
-            let removal = match done.verdict {
+            let removal = match reply.verdict {
                 verdict::EXPIRED => request::REMOVE,
                 verdict::REPLACED => request::FINISH,
                 _ => break,
             };
-            self.delete(&mut [work(removal, done.flow)])?;
-            done = self.desk.ask(asked)?;
+            self.delete(&mut [work(removal, reply.flow)])?;
+            reply = self.desk.ask(request)?;
         }
-        if done.verdict == verdict::DONE && done.flow.entry.has(word::ONCE) {
-            self.delete(&mut [work(request::FINISH, done.flow)])?;
+        if reply.verdict == verdict::DONE && reply.flow.entry.has(word::ONCE) {
+            self.delete(&mut [work(request::FINISH, reply.flow)])?;
         }
-        Ok(match done.verdict {
+        Ok(match reply.verdict {
             verdict::DONE => services
-                .found(&done.flow, done.is_outbound != 0)
+                .found(&reply.flow, reply.is_outbound != 0)
                 .map_or(PacketVerdict::Drop, PacketVerdict::Forward),
             verdict::PASS => PacketVerdict::Pass,
             verdict::REFUSE => PacketVerdict::Refuse,
@@ -244,7 +244,7 @@ impl ConnectionAccess<'_> {
         key: &ServiceKey,
         tuple: &Tuple,
     ) -> io::Result<PredictedServer> {
-        let own = services.get(key)?;
+        let indexed = services.get(key)?;
         let alive = |flow: Option<Flow>| match flow {
             Some(flow) => Ok(self.left_ms(&flow)?.and_then(|left_ms| services.connection(&flow, left_ms))),
             None => io::Result::Ok(None),
@@ -252,10 +252,10 @@ impl ConnectionAccess<'_> {
         if let Some(connection) = alive(self.entry(tuple, false)?.filter(|flow| self.goes_on(&flow.entry)))? {
             return Ok(PredictedServer::Connection(connection));
         }
-        if let Some(persistence) = own.service.persistence {
+        if let Some(persistence) = indexed.service.persistence {
             let holds = |flow: &Flow| {
                 let row = self.maps.servers.get(flow.entry.slot());
-                row.service == own.row as u64 + 1 && (row.weight > 0 || row.load >> 32 > 0)
+                row.service == indexed.row as u64 + 1 && (row.weight > 0 || row.load >> 32 > 0)
             };
             let template = Connection::template_tuple(key, tuple.source.ip(), persistence.mask);
             if let Some(template) = alive(self.entry(&template, true)?.filter(holds))? {
@@ -263,8 +263,8 @@ impl ConnectionAccess<'_> {
             }
         }
         let Some(key) = Key::of(tuple, false) else { return Ok(PredictedServer::Nobody) };
-        let asked = work(request::PREDICT, self.flow(key, Entry::new_zeroed()));
-        let best = self.desk.ask(Work { service: own.row as u32 + 1, ..asked })?.scan.best;
+        let request = work(request::PREDICT, self.flow(key, Entry::new_zeroed()));
+        let best = self.desk.ask(Work { service: indexed.row as u32 + 1, ..request })?.scan.best;
         Ok(services
             .servers
             .get(best as usize)
@@ -281,7 +281,7 @@ impl ConnectionAccess<'_> {
         };
         let ends = |flow: &Flow| {
             let is_unbound = flow.key.is_template() || flow.entry.state() == FlowState::Udp;
-            rows.get(&flow.entry.slot()).is_some_and(|which| *which == ExpireScope::All || is_unbound)
+            rows.get(&flow.entry.slot()).is_some_and(|scope| *scope == ExpireScope::All || is_unbound)
         };
         for family in FAMILIES {
             let mut left: Vec<usize> =
@@ -305,73 +305,74 @@ impl ConnectionAccess<'_> {
         Ok(())
     }
 
-    /// Whether the local entry takes precedence over the received entry, `told`.
-    fn stays(self, services: &ServiceIndex, here: &Flow, told: &Connection) -> io::Result<bool> {
+    /// Whether the local entry takes precedence over the received entry, `remote`.
+    fn stays(self, services: &ServiceIndex, existing: &Flow, remote: &Connection) -> io::Result<bool> {
         let [tcp, tcp_fin, udp] = [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(|state| {
             (self.maps.board.load(0, GLOBAL_STATE.timeouts().nth(state as usize)) / 1000) as u32
         });
-        let here = self.left_ms(here)?.and_then(|left_ms| services.connection(here, left_ms));
-        Ok(here.is_some_and(|here| lvs_table::stays(&here, told, &Timeouts { tcp, tcp_fin, udp })))
+        let existing = self.left_ms(existing)?.and_then(|left_ms| services.connection(existing, left_ms));
+        Ok(existing
+            .is_some_and(|existing| lvs_table::stays(&existing, remote, &Timeouts { tcp, tcp_fin, udp })))
     }
 
     /// Makes one attempt to adopt a connection received from another director.
-    fn take(self, services: &mut ServiceIndex, key: Key, told: &Connection) -> io::Result<u8> {
-        let whose = (told.service, told.server);
-        if let Some(here) = self.record(key)?.filter(Flow::is_entry) {
-            let old = services.connection(&here, 0).filter(|old| (old.service, old.server) == whose);
-            if self.stays(services, &here, told)? {
+    fn take(self, services: &mut ServiceIndex, key: Key, remote: &Connection) -> io::Result<u8> {
+        let server_key = (remote.service, remote.server);
+        if let Some(existing) = self.record(key)?.filter(Flow::is_entry) {
+            let old = services.connection(&existing, 0).filter(|old| (old.service, old.server) == server_key);
+            if self.stays(services, &existing, remote)? {
                 return Ok(verdict::DONE);
             }
-            if told.expires_ms > 0
-                && old.is_some_and(|old| (old.forward, old.local) == (told.forward, told.local))
+            if remote.expires_ms > 0
+                && old.is_some_and(|old| (old.forward, old.local) == (remote.forward, remote.local))
             {
-                let mut asked = work(
+                let mut request = work(
                     request::REPLACE,
-                    self.flow(key, Entry::adopted(told, here.entry.slot(), self.now_ms)),
+                    self.flow(key, Entry::adopted(remote, existing.entry.slot(), self.now_ms)),
                 );
-                asked.scan.load = here.entry.word;
-                return Ok(self.desk.ask(asked)?.verdict);
+                request.scan.load = existing.entry.word;
+                return Ok(self.desk.ask(request)?.verdict);
             }
-            let mut removal = [work(request::REMOVE, here)];
+            let mut removal = [work(request::REMOVE, existing)];
             self.delete(&mut removal)?;
             if removal[0].verdict != verdict::DONE {
                 return Ok(verdict::AGAIN);
             }
         }
-        if told.expires_ms == 0 {
+        if remote.expires_ms == 0 {
             return Ok(verdict::DONE);
         }
-        let has_room =
+        let has_capacity =
             self.maps.board.load(0, GLOBAL_STATE.entries()) < self.maps.board.load(0, GLOBAL_STATE.room());
-        let Some(slot) = services.slot(self.maps, whose).filter(|_| has_room) else {
+        let Some(slot) = services.slot(self.maps, server_key).filter(|_| has_capacity) else {
             return Ok(verdict::DROP);
         };
         Ok(self
             .desk
-            .ask(work(request::INSERT, self.flow(key, Entry::adopted(told, slot, self.now_ms))))?
+            .ask(work(request::INSERT, self.flow(key, Entry::adopted(remote, slot, self.now_ms))))?
             .verdict)
     }
 
     /// Returns the number of connections that did not fit. An entry that packets keep changing is in use locally, and is kept.
     pub fn adopt(self, services: &mut ServiceIndex, connections: &[Connection]) -> io::Result<usize> {
-        let mut without_room = 0;
-        for told in connections.iter().filter(|told| is_self_consistent(told)) {
-            let Some(key) = Key::of(&told.tuple, told.is_template) else { continue };
+        let mut dropped = 0;
+        for remote in connections.iter().filter(|remote| is_self_consistent(remote)) {
+            let Some(key) = Key::of(&remote.tuple, remote.is_template) else { continue };
             for _ in 0..RACE_ATTEMPTS_MAX {
-                match self.take(services, key, told)? {
+                match self.take(services, key, remote)? {
                     verdict::DONE => {}
-                    verdict::DROP => without_room += 1,
+                    verdict::DROP => dropped += 1,
                     _ => continue,
                 }
                 break;
             }
         }
-        Ok(without_room)
+        Ok(dropped)
     }
 
     pub fn changes(self, services: &ServiceIndex) -> ConnectionChanges {
         let overflowed = self.maps.board.word(0, GLOBAL_STATE.has_overflowed()).swap(0, AcqRel) != 0;
-        let (mut connections, mut places) = (Vec::new(), BTreeMap::new());
+        let (mut connections, mut positions) = (Vec::new(), BTreeMap::new());
         for flow in self.maps.take_pending_events() {
             let is_ended = flow.entry.expires_ms() == 0;
             let left_ms =
@@ -379,42 +380,42 @@ impl ConnectionAccess<'_> {
             let Some(connection) = services.connection(&flow, left_ms) else { continue };
             // Only the last update in each lifetime of a connection is reported.
             let name = (connection.tuple, connection.is_template, connection.server);
-            let place = *places.entry(name).or_insert(connections.len());
-            match connections.get_mut(place) {
+            let position = *positions.entry(name).or_insert(connections.len());
+            match connections.get_mut(position) {
                 Some(earlier) => *earlier = connection,
                 None => connections.push(connection),
             }
             if is_ended {
-                places.remove(&name);
+                positions.remove(&name);
             }
         }
         ConnectionChanges { connections, overflowed }
     }
 
     fn is_due(self, entry: &Entry) -> bool {
-        let is_untold =
+        let needs_sync =
             entry.word & (word::SHARED | word::ADOPTED | word::PROLONGED) == word::SHARED | word::PROLONGED;
         let is_watched = || self.maps.board.load(0, GLOBAL_STATE.is_watched()) != 0;
         entry.expires_ms() <= self.now_ms
-            || is_untold && u64::from(entry.tell_at) <= self.now_ms >> SYNC_TIME_SHIFT && is_watched()
+            || needs_sync && u64::from(entry.tell_at) <= self.now_ms >> SYNC_TIME_SHIFT && is_watched()
     }
 
     pub fn sweep(self, services: &ServiceIndex, sweep: &mut SweepProgress) -> io::Result<()> {
-        let (entries, room) =
+        let (entries, capacity) =
             (self.maps.board.load(0, GLOBAL_STATE.entries()), self.maps.board.load(0, GLOBAL_STATE.room()));
-        let mut is_urgent = entries >= room - room / 16;
-        if sweep.at.is_none() && (self.now_ms >= sweep.next_ms || entries >= room) {
+        let mut is_urgent = entries >= capacity - capacity / 16;
+        if sweep.at.is_none() && (self.now_ms >= sweep.next_ms || entries >= capacity) {
             let timeout = |state| self.maps.board.load(0, GLOBAL_STATE.timeouts().nth(state as usize));
             let shortest_ms =
                 [FlowState::Established, FlowState::FinWait, FlowState::Udp].map(timeout).into_iter().min();
             let rounds = (shortest_ms.unwrap_or(0) / SWEEP_INTERVAL_MS / 8).clamp(1, SWEEP_BACKOFF_MAX);
-            let round_ms = SWEEP_INTERVAL_MS * (room >> 20).max(1);
+            let round_ms = SWEEP_INTERVAL_MS * (capacity >> 20).max(1);
             sweep.at = Some(0);
             (sweep.earliest_ms, sweep.next_ms) = (self.now_ms + round_ms, self.now_ms + rounds * round_ms);
             sweep.dying = [Vec::new(), std::mem::take(&mut sweep.dying[0])];
         }
-        for pieces in 0..SWEEP_BATCHES_MAX {
-            let Some(from) = sweep.at.filter(|_| pieces < SWEEP_BATCHES || is_urgent) else { break };
+        for batches in 0..SWEEP_BATCHES_MAX {
+            let Some(from) = sweep.at.filter(|_| batches < SWEEP_BATCHES || is_urgent) else { break };
             let mut flows = Vec::new();
             sweep.at = self.piece(services, from, &mut flows)?;
             for flow in flows.extract_if(.., |flow| !flow.is_entry()) {
@@ -427,9 +428,9 @@ impl ConnectionAccess<'_> {
                     sweep.dying[0].push(flow.key);
                 }
             }
-            let coming =
+            let expiries =
                 flows.iter().map(|flow| flow.entry.expires_ms()).filter(|at_ms| *at_ms > self.now_ms);
-            sweep.next_ms = coming.fold(sweep.next_ms, u64::min).max(sweep.earliest_ms);
+            sweep.next_ms = expiries.fold(sweep.next_ms, u64::min).max(sweep.earliest_ms);
             flows.retain(|flow| self.is_due(&flow.entry));
             flows.sort_by_key(|flow| flow.entry.expires_ms());
             is_urgent |= flows.len() > BATCH_RECORDS as usize / 16;
@@ -445,20 +446,19 @@ impl ConnectionAccess<'_> {
                 (Some(0), self.now_ms + MINUTE_MS, [0, sweep.sets[0]]);
         }
         let Some(from) = sweep.set_cursor else { return Ok(()) };
-        let memories = services.all.values().map(|own| self.maps.services.load(own.row, SERVICE.memory()));
+        let memories =
+            services.all.values().map(|indexed| self.maps.services.load(indexed.row, SERVICE.memory()));
         let (memories, mut stale): (BTreeSet<u64>, Vec<Place>) = (memories.collect(), Vec::new());
         let idle_ms = if sweep.sets[1] > SETS_MAX / 3 * 2 { 6 * MINUTE_MS } else { LBLC_EXPIRY_MS };
-        sweep.set_cursor = self.maps.sets.batch(from, BATCH_RECORDS / 8, |place, set| {
-            let place: Place = padded(place);
-            if memories.contains(&place.memory) && padded::<Set>(set).used + idle_ms > self.now_ms {
+        sweep.set_cursor = self.maps.sets.batch(from, BATCH_RECORDS / 8, |key, set| {
+            let key: Place = padded(key);
+            if memories.contains(&key.memory) && padded::<Set>(set).used + idle_ms > self.now_ms {
                 sweep.sets[0] += 1;
             } else {
-                stale.push(place);
+                stale.push(key);
             }
         })?;
-        stale
-            .iter()
-            .try_for_each(|place| self.maps.reclaim(|| self.maps.sets.delete(place.as_bytes())).map(drop))
+        stale.iter().try_for_each(|key| self.maps.reclaim(|| self.maps.sets.delete(key.as_bytes())).map(drop))
     }
 }
 

@@ -115,15 +115,15 @@ impl Key {
 
 impl Entry {
     /// Builds the entry for a connection received from another director, with the server in `slot`.
-    pub fn adopted(told: &Connection, slot: usize, now_ms: u64) -> Entry {
-        let (way, port) = way(told.forward);
+    pub fn adopted(remote: &Connection, slot: usize, now_ms: u64) -> Entry {
+        let (way, port) = way(remote.forward);
         Entry {
-            word: (now_ms + u64::from(told.expires_ms)) << word::EXPIRY_AT
+            word: (now_ms + u64::from(remote.expires_ms)) << word::EXPIRY_AT
                 | (slot as u64) << word::SLOT_AT
-                | (word::ADOPTED | word::SHARED | told.state as u64),
+                | (word::ADOPTED | word::SHARED | remote.state as u64),
             way,
-            port: told.local.map_or(port, |local| local.port().to_be()),
-            local: told.local.map_or([0; 4], |local| address(local.ip())),
+            port: remote.local.map_or(port, |local| local.port().to_be()),
+            local: remote.local.map_or([0; 4], |local| address(local.ip())),
             ..Entry::new_zeroed()
         }
     }

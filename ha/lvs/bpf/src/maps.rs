@@ -142,7 +142,7 @@ pub(crate) struct Maps {
 
 fn hint(e: &io::Error) -> &'static str {
     if e.kind() == io::ErrorKind::PermissionDenied {
-        " (it takes CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN)"
+        " (requires CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN)"
     } else {
         ""
     }
@@ -155,7 +155,7 @@ fn processors() -> Option<usize> {
 }
 
 impl Maps {
-    fn of(room: u32, get: impl Fn(MapDefinition) -> io::Result<Map>) -> io::Result<Maps> {
+    fn of(capacity: u32, get: impl Fn(MapDefinition) -> io::Result<Map>) -> io::Result<Maps> {
         let map = |name: &str, kind, [key_bytes, value_bytes]: [usize; 2], entries, flags| {
             let (key_bytes, value_bytes) = (key_bytes as u32, value_bytes as u32);
             get(MapDefinition {
@@ -174,7 +174,7 @@ impl Maps {
             |name, sizes, entries| map(name, MapDefinition::HASH, sizes, entries, MapDefinition::NO_PREALLOC);
         // A connection also needs a reply record, and a template needs a reference count. The slack is dropped if it would double
         // the number of buckets.
-        let records = (2 * room + SPARE_RECORDS).min((2 * room).next_power_of_two());
+        let records = (2 * capacity + SPARE_RECORDS).min((2 * capacity).next_power_of_two());
         // Preallocation halves the time to create a connection. For IPv6 it would take twice as much memory, which would often go
         // unused.
         let flows = |name, family| {
@@ -192,7 +192,7 @@ impl Maps {
         };
         let processors = processors().unwrap_or(usize::MAX);
         let stripes = processors.min(STRIPES_MAX);
-        let news = map("news", MapDefinition::RING, [0, 0], CHANGE_RING_BYTES, 0)?;
+        let events = map("news", MapDefinition::RING, [0, 0], CHANGE_RING_BYTES, 0)?;
         let page = page_size();
         Ok(Maps {
             board: MappedArray::new(array("board", size_of::<Board>(), 1)?)?,
@@ -210,43 +210,46 @@ impl Maps {
             names: hash("names", [size_of::<Name>(), 4], SERVICES_MAX as u32)?,
             plans: hash("plans", [4, size_of::<Plan>()], (SERVICES_MAX + OLD_PLANS_MAX + 1) as u32)?,
             sets: hash("sets", [size_of::<Place>(), size_of::<Set>()], SETS_MAX)?,
-            ring: [news.share(0, page, true)?, news.share(page, page + CHANGE_RING_BYTES as usize, false)?],
-            news,
+            ring: [
+                events.share(0, page, true)?,
+                events.share(page, page + CHANGE_RING_BYTES as usize, false)?,
+            ],
+            news: events,
             stripes,
             has_per_cpu_stripes: processors <= STRIPES_MAX,
         })
     }
 
     /// Creates empty maps.
-    pub fn new(room: u32) -> io::Result<Maps> {
-        let maps = Maps::of(room, |shape| {
+    pub fn new(capacity: u32) -> io::Result<Maps> {
+        let maps = Maps::of(capacity, |shape| {
             let name = shape.name.clone();
             Map::create(shape).map_err(|e| {
-                io::Error::new(e.kind(), format!("cannot make the BPF map {name}: {e}{}", hint(&e)))
+                io::Error::new(e.kind(), format!("cannot create BPF map {name}: {e}{}", hint(&e)))
             })
         })?;
         maps.board.store(0, GLOBAL_STATE.version(), LAYOUT_VERSION);
-        maps.board.store(0, GLOBAL_STATE.room(), room.into());
+        maps.board.store(0, GLOBAL_STATE.room(), capacity.into());
         Ok(maps)
     }
 
     /// Opens the maps of `program`. An error explains why they are incompatible.
-    pub fn of_program(program: &Program, room: u32) -> io::Result<Maps> {
-        let unfit = |why: &str| io::Error::other(why.to_owned());
-        let maps = Maps::of(room, |shape| {
+    pub fn of_program(program: &Program, capacity: u32) -> io::Result<Maps> {
+        let incompatible = |reason: &str| io::Error::other(reason.to_owned());
+        let maps = Maps::of(capacity, |shape| {
             let mut all = program.maps.iter().filter_map(|id| Map::by_id(*id).ok());
             match all.find(|map| map.shape().name == shape.name) {
                 Some(map) if *map.shape() == shape => Ok(map),
                 Some(map) if MapDefinition { entries: shape.entries, ..map.shape().clone() } == shape => {
-                    Err(unfit("it has another size"))
+                    Err(incompatible("the map sizes differ"))
                 }
-                _ => Err(unfit("it has another layout")),
+                _ => Err(incompatible("the map layout differs")),
             }
         })?;
         if maps.board.load(0, GLOBAL_STATE.version()) == LAYOUT_VERSION {
             Ok(maps)
         } else {
-            Err(unfit("it has another layout"))
+            Err(incompatible("the map layout differs"))
         }
     }
 
@@ -289,7 +292,7 @@ impl Maps {
         const IS_BUSY: u32 = 1 << 31;
         let (taken, written) = (&self.ring[0].words()[0], self.ring[1].words());
         let data = &written[page_size() / 8..];
-        let (mut at, end, mut news) = (taken.load(Acquire), written[0].load(Ordering::Relaxed), Vec::new());
+        let (mut at, end, mut events) = (taken.load(Acquire), written[0].load(Ordering::Relaxed), Vec::new());
         while at < end {
             fence(Acquire);
             let first = (at / 8) as usize % data.len();
@@ -297,10 +300,10 @@ impl Maps {
                 break;
             }
             fence(Acquire);
-            news.push(read(data[first + 1..].iter().chain(data)));
+            events.push(read(data[first + 1..].iter().chain(data)));
             at += 8 + size_of::<Flow>() as u64;
         }
         taken.store(at, Release);
-        news
+        events
     }
 }

@@ -92,21 +92,22 @@ impl ServerHost {
 
     /// Looks up the host's route and has the kernel confirm the neighbour. The kernel would otherwise forget the neighbour,
     /// because it sends nothing there itself.
-    fn ask(&mut self, kernel: &RtnetlinkSocket, near: &mut LinksAndNeighbours, ip: IpAddr) {
+    fn ask(&mut self, kernel: &RtnetlinkSocket, neighbourhood: &mut LinksAndNeighbours, ip: IpAddr) {
         self.route = kernel.route(ip).ok();
         let Some((link, next)) = self.next().map(|next| (next.link, next.gateway.unwrap_or(ip))) else {
             return;
         };
-        if !near.is_confirmed(link, next) && near.links.contains_key(&link) {
+        if !neighbourhood.is_confirmed(link, next) && neighbourhood.links.contains_key(&link) {
             // If the neighbour does not reply, packets for it go to the daemon.
             let _ = kernel.solicit(link, next);
-            near.neighbours
+            neighbourhood
+                .neighbours
                 .extend(kernel.neighbour(link, next).ok().flatten().map(|known| ((link, next), known)));
         }
     }
 
-    fn write(&self, maps: &Maps, near: &LinksAndNeighbours, ip: IpAddr) {
-        let (hop, mtu) = near.hop(self.next(), ip);
+    fn write(&self, maps: &Maps, neighbourhood: &LinksAndNeighbours, ip: IpAddr) {
+        let (hop, mtu) = neighbourhood.hop(self.next(), ip);
         let source = self.route.and_then(|route| route.source).map(address);
         for &slot in &self.slots {
             let row = maps.servers.get(slot);
@@ -171,9 +172,9 @@ impl NextHopTracker {
         let links = links.into_iter().map(|link| (link.index, link)).collect();
         let neighbours = self.kernel.neighbours()?.into_iter().map(|one| ((one.link, one.ip), one)).collect();
         let old = std::mem::replace(&mut self.near, LinksAndNeighbours { links, neighbours });
-        for (ip, machine) in &self.machines {
-            if old.hop(machine.next(), *ip) != self.near.hop(machine.next(), *ip) {
-                machine.write(maps, &self.near, *ip);
+        for (ip, host) in &self.machines {
+            if old.hop(host.next(), *ip) != self.near.hop(host.next(), *ip) {
+                host.write(maps, &self.near, *ip);
             }
         }
         Ok(())
@@ -181,21 +182,17 @@ impl NextHopTracker {
 
     /// Starts keeping the next hop in a server's row up to date.
     pub fn follow(&mut self, maps: &Maps, slot: usize, ip: IpAddr) {
-        let machine = self.machines.entry(ip).or_default();
-        if machine.slots.is_empty() {
-            machine.ask(&self.kernel, &mut self.near, ip);
+        let host = self.machines.entry(ip).or_default();
+        if host.slots.is_empty() {
+            host.ask(&self.kernel, &mut self.near, ip);
         }
-        if machine.slots.insert(slot) {
-            ServerHost { route: machine.route, slots: [slot].into() }.write(maps, &self.near, ip);
+        if host.slots.insert(slot) {
+            ServerHost { route: host.route, slots: [slot].into() }.write(maps, &self.near, ip);
         }
     }
 
     pub fn leave(&mut self, slot: usize, ip: IpAddr) {
-        if self
-            .machines
-            .get_mut(&ip)
-            .is_some_and(|machine| machine.slots.remove(&slot) && machine.slots.is_empty())
-        {
+        if self.machines.get_mut(&ip).is_some_and(|host| host.slots.remove(&slot) && host.slots.is_empty()) {
             self.machines.remove(&ip);
         }
     }
@@ -203,7 +200,7 @@ impl NextHopTracker {
     pub fn problems(&self) -> impl Iterator<Item = String> {
         let problem = |(mirror, name): (&RouteMirror, &str)| {
             Some(format!(
-                "{name} replies of NAT take the slow way through the daemon: {}",
+                "{name} NAT replies take the slow path through the daemon: {}",
                 mirror.problem.as_ref()?
             ))
         };
@@ -212,20 +209,19 @@ impl NextHopTracker {
 
     pub fn tend(&mut self, maps: &Maps, services: &ServiceIndex) -> io::Result<()> {
         let from = self.asked.take().map_or(Unbounded, Excluded);
-        for (count, (ip, machine)) in
-            (1..=QUERIES_PER_CALL_MAX).zip(self.machines.range_mut((from, Unbounded)))
+        for (count, (ip, host)) in (1..=QUERIES_PER_CALL_MAX).zip(self.machines.range_mut((from, Unbounded)))
         {
-            machine.ask(&self.kernel, &mut self.near, *ip);
-            machine.write(maps, &self.near, *ip);
+            host.ask(&self.kernel, &mut self.near, *ip);
+            host.write(maps, &self.near, *ip);
             // Processors that start and end connections concurrently may leave the overload flag wrong.
-            machine.slots.iter().for_each(|slot| weigh(maps, *slot));
+            host.slots.iter().for_each(|slot| weigh(maps, *slot));
             self.asked = (count == QUERIES_PER_CALL_MAX).then_some(*ip);
         }
         FAMILIES.into_iter().try_for_each(|family| self.mirror(maps, family, &services.addresses(family)))
     }
 
     fn mirror(&mut self, maps: &Maps, family: Family, sources: &BTreeSet<IpAddr>) -> io::Result<()> {
-        let (mirror, near) = (&mut self.mirrors[family as usize], &self.near);
+        let (mirror, neighbourhood) = (&mut self.mirrors[family as usize], &self.near);
         mirror.pause = mirror.pause.saturating_sub(1);
         if mirror.pause > 0 {
             return Ok(());
@@ -235,16 +231,19 @@ impl NextHopTracker {
         } else {
             ClientRoutes::read(&self.socket, family, sources)?
         };
-        let mut nexts = routes.all.clone();
+        let mut next_hops = routes.all.clone();
         // Replace each route without a gateway with host routes to its known neighbours.
-        nexts.values_mut().for_each(|next| *next = next.filter(|next| next.gateway.is_some()));
+        next_hops.values_mut().for_each(|next| *next = next.filter(|next| next.gateway.is_some()));
         let neighbours =
-            near.neighbours.keys().filter(|(_, ip)| Family::of(*ip) == family).filter_map(|&(link, ip)| {
-                let next = routes.to(ip).filter(|next| next.link == link && next.gateway.is_none())?;
-                Some(((ip, bits(ip)), Some(next)))
-            });
-        nexts.extend(neighbours.take(PREFIXES_MAX as usize / 4));
-        let wanted = nexts.iter().map(|(prefix, next)| (*prefix, near.hop(*next, prefix.0))).collect();
+            neighbourhood.neighbours.keys().filter(|(_, ip)| Family::of(*ip) == family).filter_map(
+                |&(link, ip)| {
+                    let next = routes.to(ip).filter(|next| next.link == link && next.gateway.is_none())?;
+                    Some(((ip, bits(ip)), Some(next)))
+                },
+            );
+        next_hops.extend(neighbours.take(PREFIXES_MAX as usize / 4));
+        let wanted =
+            next_hops.iter().map(|(prefix, next)| (*prefix, neighbourhood.hop(*next, prefix.0))).collect();
         mirror.write(maps, family, &wanted)?;
         mirror.pause = if routes.is_large {
             LARGE_TABLE_READ_PERIOD
@@ -253,13 +252,15 @@ impl NextHopTracker {
         };
         mirror.problem = routes.problem;
 
-        let hops = nexts.iter().filter_map(|(prefix, next)| {
+        let hops = next_hops.iter().filter_map(|(prefix, next)| {
             next.map(|next| (prefix, next.link, next.gateway.unwrap_or(prefix.0)))
         });
-        let unsure: Vec<_> = hops.filter(|(_, link, ip)| !near.is_confirmed(*link, *ip)).collect();
-        mirror.asked =
-            Some(mirror.asked + QUERIES_PER_CALL_MAX).filter(|asked| *asked < unsure.len()).unwrap_or(0);
-        for (prefix, link, ip) in unsure.into_iter().skip(mirror.asked).take(QUERIES_PER_CALL_MAX) {
+        let unconfirmed: Vec<_> =
+            hops.filter(|(_, link, ip)| !neighbourhood.is_confirmed(*link, *ip)).collect();
+        mirror.asked = Some(mirror.asked + QUERIES_PER_CALL_MAX)
+            .filter(|position| *position < unconfirmed.len())
+            .unwrap_or(0);
+        for (prefix, link, ip) in unconfirmed.into_iter().skip(mirror.asked).take(QUERIES_PER_CALL_MAX) {
             let (trie, key, mut route) =
                 (&maps.routes[family as usize], key(family, *prefix), Route::new_zeroed());
             // The kernel does not see the program's traffic, so it would never revalidate the neighbour.

@@ -42,7 +42,8 @@ impl Maps {
             let seen = runs();
             while seen as u32 != 0 && runs() == seen {
                 if began.elapsed() > READER_TIMEOUT {
-                    let text = format!("the packet program on CPU {processor} has not finished within 10 s");
+                    let text =
+                        format!("timed out after 10 s waiting for the packet program on CPU {processor}");
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
                 std::thread::yield_now();

@@ -105,9 +105,9 @@ impl RouteOrRule<'_> {
         let mut hops = self.fields.get(RTA_MULTIPATH).unwrap_or_default();
         while let Some(&[a, b, flags, _, c, d, e, f]) = hops.first_chunk() {
             let bytes = usize::from(u16::from_ne_bytes([a, b]));
-            let own = ReceivedAttributes::new(hops.get(HOP_BYTES..bytes)?);
+            let hop_fields = ReceivedAttributes::new(hops.get(HOP_BYTES..bytes)?);
             if flags & NEXT_HOP_DOWN_FLAGS == 0 {
-                (link, fields) = (Some(u32::from_ne_bytes([c, d, e, f])), own);
+                (link, fields) = (Some(u32::from_ne_bytes([c, d, e, f])), hop_fields);
                 break;
             }
             hops = hops.get(bytes.next_multiple_of(4)..)?;
@@ -147,7 +147,8 @@ impl ClientRoutes {
         // Skip cached per-destination routes learned from routers, because any ICMP message can change them.
         routes.retain(|route| route.flags() & libc::RTM_F_CLONED == 0);
         if routes.len() > ROUTES_MAX {
-            let problem = format!("there are {} routes, more than {ROUTES_MAX}", routes.len());
+            let problem =
+                format!("the host has {} routes, more than the limit of {ROUTES_MAX}", routes.len());
             return Ok(ClientRoutes { problem: Some(problem), is_large: true, ..ClientRoutes::default() });
         }
         routes.sort_by_key(|route| route.fields.u32(RTA_PRIORITY));
@@ -189,7 +190,7 @@ impl ClientRoutes {
         within.for_each(|(_, next)| *next = None);
         self.all.insert(prefix, None);
         if prefix.1 == 0 {
-            self.problem = Some("a routing rule may apply to them (`ip rule`)".to_owned());
+            self.problem = Some("a policy routing rule may apply to them (see `ip rule`)".to_owned());
         }
     }
 

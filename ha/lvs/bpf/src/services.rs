@@ -49,8 +49,8 @@ pub(crate) struct ServiceIndex {
     old_plans: VecDeque<(u32, Instant)>,
 }
 
-fn refusal(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, why)
+fn refusal(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
 /// Returns a unique number whose low 32 bits are nonzero.
@@ -135,9 +135,9 @@ impl IndexedService {
         let order = hash_order(&self.service, self.list.iter().map(|slot| member(maps.servers.get(*slot))));
         (plan.step, plan.top, plan.buckets, plan.list.count) =
             (wrr.step, wrr.top, order.len() as u32, weights.len() as u64);
-        for (bucket, place) in order.into_iter().enumerate() {
-            plan.order[bucket] = place as u8;
-            plan.order_high[bucket / 4] |= ((place >> 8) as u8) << (bucket % 4 * 2);
+        for (bucket, index) in order.into_iter().enumerate() {
+            plan.order[bucket] = index as u8;
+            plan.order_high[bucket / 4] |= ((index >> 8) as u8) << (bucket % 4 * 2);
         }
         plan.list.slots.iter_mut().zip(&self.list).for_each(|(to, slot)| *to = *slot as u16);
         plan
@@ -202,16 +202,16 @@ impl ServiceIndex {
         }
         let keys = maps.plans.keys()?.into_iter().map(|key| padded::<u32>(&key));
         found.old_plans = keys.filter(|key| !plans.contains(key)).map(|key| (key, Instant::now())).collect();
-        let rows: BTreeSet<usize> = found.all.values().map(|own| own.row).collect();
+        let rows: BTreeSet<usize> = found.all.values().map(|indexed| indexed.row).collect();
         found.free_rows = (0..SERVICES_MAX).filter(|row| !rows.contains(row)).collect();
-        let listed: BTreeSet<usize> = found.all.values().flat_map(|own| &own.list).copied().collect();
+        let listed: BTreeSet<usize> = found.all.values().flat_map(|indexed| &indexed.list).copied().collect();
         (0..found.servers.len()).filter(|slot| !listed.contains(slot)).for_each(|slot| take_out(maps, slot));
         found.update_fwmark_counts(maps);
         Ok(found)
     }
 
     pub fn get(&self, key: &ServiceKey) -> io::Result<&IndexedService> {
-        self.all.get(key).ok_or_else(|| refusal(format!("there is no service {key}")))
+        self.all.get(key).ok_or_else(|| refusal(format!("service {key} not found")))
     }
 
     /// Returns the source addresses of replies to clients of `family`. An unspecified address matches any source.
@@ -254,76 +254,82 @@ impl ServiceIndex {
         self.old_plans.extend((old != 0).then(|| (old, Instant::now())));
     }
 
-    /// Atomically makes `own` visible to packets.
-    fn publish(&mut self, maps: &Maps, own: &IndexedService) -> io::Result<()> {
+    /// Atomically makes `indexed` visible to packets.
+    fn publish(&mut self, maps: &Maps, indexed: &IndexedService) -> io::Result<()> {
         self.tend(maps)?;
         let key = serial(maps) as u32;
-        maps.plans.put(key.as_bytes(), own.plan(maps).as_bytes())?;
-        self.swap_plan_key(maps, own.row, key);
-        self.all.insert(own.service.key, own.clone());
+        maps.plans.put(key.as_bytes(), indexed.plan(maps).as_bytes())?;
+        self.swap_plan_key(maps, indexed.row, key);
+        self.all.insert(indexed.service.key, indexed.clone());
         Ok(())
     }
 
     pub fn set_service(&mut self, maps: &Maps, service: &Service) -> io::Result<()> {
         let (key, mask) = (service.key, service.persistence.map(|persistence| persistence.mask));
         if service.local_addresses.len() > LOCAL_ADDRESSES_MAX {
-            return Err(refusal(format!("{key} can have {LOCAL_ADDRESSES_MAX} local addresses at most")));
+            return Err(refusal(format!("{key} can have at most {LOCAL_ADDRESSES_MAX} local addresses")));
         }
         if let Some(other) =
             service.local_addresses.iter().chain(&mask).find(|ip| Family::of(**ip) != key.family())
         {
-            return Err(refusal(format!("{other} is not of the family of {key}")));
+            return Err(refusal(format!("{other} is not in the address family of {key}")));
         }
         if let Some(old) = self.all.get(&key) {
-            let (own, was) =
+            let (indexed, old_scheduler) =
                 (IndexedService { service: service.clone(), ..old.clone() }, old.service.scheduler);
-            self.publish(maps, &own)?;
-            if was != service.scheduler {
-                maps.services.store(own.row, SERVICE.cursor(), 0);
-                maps.services.store(own.row, SERVICE.memory(), serial(maps));
-                own.move_cursor(maps, |_| 0);
+            self.publish(maps, &indexed)?;
+            if old_scheduler != service.scheduler {
+                maps.services.store(indexed.row, SERVICE.cursor(), 0);
+                maps.services.store(indexed.row, SERVICE.memory(), serial(maps));
+                indexed.move_cursor(maps, |_| 0);
             }
             return Ok(());
         }
-        let full = || refusal(format!("there are {SERVICES_MAX} services, and can be no more"));
-        let own = IndexedService {
+        let full = || {
+            refusal(format!("cannot add the service: the limit of {SERVICES_MAX} services has been reached"))
+        };
+        let indexed = IndexedService {
             service: service.clone(),
             row: self.free_rows.pop_front().ok_or_else(full)?,
             list: Vec::new(),
         };
-        maps.services.put(own.row, SERVICE, &ServiceRow { memory: serial(maps), ..ServiceRow::new_zeroed() });
-        let number = own.row as u32 + 1;
-        let done = self
-            .publish(maps, &own)
+        maps.services.put(
+            indexed.row,
+            SERVICE,
+            &ServiceRow { memory: serial(maps), ..ServiceRow::new_zeroed() },
+        );
+        let number = indexed.row as u32 + 1;
+        let result = self
+            .publish(maps, &indexed)
             .and_then(|()| maps.names.put(Name::of(&key).as_bytes(), number.as_bytes()));
-        if done.is_err() {
-            self.forget(maps, &own);
+        if result.is_err() {
+            self.forget(maps, &indexed);
         }
         self.update_fwmark_counts(maps);
-        done
+        result
     }
 
-    fn forget(&mut self, maps: &Maps, own: &IndexedService) {
-        self.swap_plan_key(maps, own.row, 0);
-        self.all.remove(&own.service.key);
-        self.free_rows.push_back(own.row);
+    fn forget(&mut self, maps: &Maps, indexed: &IndexedService) {
+        self.swap_plan_key(maps, indexed.row, 0);
+        self.all.remove(&indexed.service.key);
+        self.free_rows.push_back(indexed.row);
     }
 
     /// Returns the rows of the removed service's servers.
     pub fn remove_service(&mut self, maps: &Maps, key: &ServiceKey) -> io::Result<Vec<usize>> {
-        let Some(own) = self.all.get(key).cloned() else { return Ok(Vec::new()) };
+        let Some(indexed) = self.all.get(key).cloned() else { return Ok(Vec::new()) };
         maps.reclaim(|| maps.names.delete(Name::of(key).as_bytes()))?;
-        self.forget(maps, &own);
+        self.forget(maps, &indexed);
         self.update_fwmark_counts(maps);
-        own.list.iter().for_each(|slot| take_out(maps, *slot));
-        own.zero(maps);
-        Ok(own.list)
+        indexed.list.iter().for_each(|slot| take_out(maps, *slot));
+        indexed.zero(maps);
+        Ok(indexed.list)
     }
 
     /// Finds or allocates the row of a server, which may be a removed server. Returns `None` if all rows are in use.
-    pub fn slot(&mut self, maps: &Maps, whose: RealServerKey) -> Option<usize> {
+    pub fn slot(&mut self, maps: &Maps, server_key: RealServerKey) -> Option<usize> {
         let is_unused = |slot: &usize| is_removed(maps, *slot) && is_idle(maps, *slot);
-        if let Some(slot) = self.slots.get(&whose).copied() {
+        if let Some(slot) = self.slots.get(&server_key).copied() {
             if is_unused(&slot) {
                 zero_server(maps, slot);
                 maps.servers.store(slot, SERVER.is_overloaded(), 0);
@@ -331,7 +337,7 @@ impl ServiceIndex {
             return Some(slot);
         }
         let slot = if self.servers.len() < SERVER_ROWS {
-            self.servers.push(whose);
+            self.servers.push(server_key);
             self.servers.len() - 1
         } else {
             self.free_slots.retain(is_unused);
@@ -340,10 +346,10 @@ impl ServiceIndex {
                 self.has_no_slots = self.free_slots.is_empty();
             }
             let slot = self.free_slots.pop()?;
-            self.slots.remove(&std::mem::replace(&mut self.servers[slot], whose));
+            self.slots.remove(&std::mem::replace(&mut self.servers[slot], server_key));
             slot
         };
-        let (key, server) = whose;
+        let (key, server) = server_key;
         let row = ServerRow {
             address: address(server.ip()),
             port: server.port().to_be(),
@@ -355,7 +361,7 @@ impl ServiceIndex {
         };
         maps.servers.put(slot, SERVER, &row);
         self.had[key.family() as usize] = true;
-        self.slots.insert(whose, slot);
+        self.slots.insert(server_key, slot);
         Some(slot)
     }
 
@@ -367,20 +373,25 @@ impl ServiceIndex {
         server: &Server,
         prepare: impl FnOnce(usize),
     ) -> io::Result<()> {
-        let mut own = self.get(key)?.clone();
+        let mut indexed = self.get(key)?.clone();
         if server.forward.translates() && Family::of(server.address.ip()) != key.family() {
             return Err(refusal(format!(
-                "NAT does not lead from {key} to {}, in another family",
+                "cannot use NAT from {key} to {}: the address families differ",
                 server.address
             )));
         }
         let full = || {
-            refusal(format!("there are {SERVER_ROWS} servers, with removed ones that still have connections"))
+            refusal(format!(
+                "cannot add the real server: the limit of {SERVER_ROWS} servers has been reached, counting removed ones that still \
+                     have connections"
+            ))
         };
         let slot = self.slot(maps, (*key, server.address)).ok_or_else(full)?;
-        let is_new = !own.list.contains(&slot);
-        if is_new && own.list.len() >= SERVERS_MAX {
-            return Err(refusal(format!("{key} has {SERVERS_MAX} servers, and can have no more")));
+        let is_new = !indexed.list.contains(&slot);
+        if is_new && indexed.list.len() >= SERVERS_MAX {
+            return Err(refusal(format!(
+                "cannot add the real server: {key} has reached the limit of {SERVERS_MAX} servers"
+            )));
         }
         prepare(slot);
         let ((way, port), store) = (conversions::way(server.forward), |field, value: u32| {
@@ -399,32 +410,34 @@ impl ServiceIndex {
             store(SERVER.last_weight(), server.weight);
         }
         if is_new {
-            own.list.insert(0, slot);
-            own.carry(maps, slot, u64::wrapping_sub);
-            store(SERVER.service(), own.row as u32 + 1);
+            indexed.list.insert(0, slot);
+            indexed.carry(maps, slot, u64::wrapping_sub);
+            store(SERVER.service(), indexed.row as u32 + 1);
         }
-        if let Err(e) = self.publish(maps, &own) {
+        if let Err(e) = self.publish(maps, &indexed) {
             if is_new {
                 take_out(maps, slot);
-                own.carry(maps, slot, u64::wrapping_add);
+                indexed.carry(maps, slot, u64::wrapping_add);
             }
             return Err(e);
         }
-        own.move_cursor(maps, |passed| passed + usize::from(is_new && passed > 0));
+        indexed.move_cursor(maps, |passed| passed + usize::from(is_new && passed > 0));
         Ok(())
     }
 
     /// Returns the server's row, if the server existed.
-    pub fn remove_server(&mut self, maps: &Maps, whose: RealServerKey) -> io::Result<Option<usize>> {
-        let Some((mut own, &slot)) = self.all.get(&whose.0).cloned().zip(self.slots.get(&whose)) else {
+    pub fn remove_server(&mut self, maps: &Maps, server_key: RealServerKey) -> io::Result<Option<usize>> {
+        let Some((mut indexed, &slot)) =
+            self.all.get(&server_key.0).cloned().zip(self.slots.get(&server_key))
+        else {
             return Ok(None);
         };
-        let Some(place) = own.list.iter().position(|listed| *listed == slot) else { return Ok(None) };
-        own.list.remove(place);
-        self.publish(maps, &own)?;
+        let Some(index) = indexed.list.iter().position(|listed| *listed == slot) else { return Ok(None) };
+        indexed.list.remove(index);
+        self.publish(maps, &indexed)?;
         take_out(maps, slot);
-        own.carry(maps, slot, u64::wrapping_add);
-        own.move_cursor(maps, |passed| passed - usize::from(place < passed));
+        indexed.carry(maps, slot, u64::wrapping_add);
+        indexed.move_cursor(maps, |passed| passed - usize::from(index < passed));
         Ok(Some(slot))
     }
 }

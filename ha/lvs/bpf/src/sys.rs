@@ -69,9 +69,9 @@ impl BpfAttr {
     /// Each pointer in the attributes must be valid for as much memory as `command` reads or writes through it.
     unsafe fn call(&mut self, command: u32) -> io::Result<i32> {
         // SAFETY: the attributes are valid for this size, and the caller guarantees the pointers in them.
-        let done =
+        let result =
             unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), size_of::<BpfAttr>()) };
-        if done < 0 { Err(io::Error::last_os_error()) } else { Ok(done as i32) }
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
     }
 
     /// # Safety
@@ -94,10 +94,10 @@ impl BpfAttr {
 }
 
 /// Maps success to `true` and the error number `expected` to `false`.
-fn tolerate_errno(expected: i32, done: io::Result<i32>) -> io::Result<bool> {
-    match done {
+fn tolerate_errno(expected: i32, result: io::Result<i32>) -> io::Result<bool> {
+    match result {
         Err(e) if e.raw_os_error() == Some(expected) => Ok(false),
-        done => done.map(|_| true),
+        result => result.map(|_| true),
     }
 }
 
@@ -176,11 +176,13 @@ impl Map {
     /// sizes.
     fn attr(&self, key_bytes: usize, value_bytes: usize) -> io::Result<BpfAttr> {
         let MapDefinition { kind, name, .. } = &self.shape;
-        let own = (self.shape.key_bytes as usize, self.shape.value_bytes as usize);
-        if own != (key_bytes, value_bytes)
+        let sizes = (self.shape.key_bytes as usize, self.shape.value_bytes as usize);
+        if sizes != (key_bytes, value_bytes)
             || ![MapDefinition::HASH, MapDefinition::ARRAY, MapDefinition::TRIE].contains(kind)
         {
-            return Err(io::Error::other(format!("the map {name} has other entries")));
+            return Err(io::Error::other(format!(
+                "BPF map {name} has an unexpected type, key size or value size"
+            )));
         }
         Ok(BpfAttr::new().with(0, &self.fd()))
     }
@@ -327,14 +329,14 @@ impl Program {
         }
         let mut log = vec![0u8; LOG_BYTES];
         // SAFETY: as above, and `log` has the declared length.
-        let again =
+        let retried =
             unsafe { attr().with(24, &[1, LOG_BYTES as u32]).pointer(32, log.as_mut_ptr()).open(PROG_LOAD) };
-        again.and_then(Program::of).map_err(|e| {
+        retried.and_then(Program::of).map_err(|e| {
             let log = String::from_utf8_lossy(log.split(|b| *b == 0).next().unwrap_or_default());
             let lines: Vec<&str> = log.lines().collect();
             let last: String =
                 lines[lines.len().saturating_sub(LOG_LINES)..].iter().flat_map(|l| ["\n", l]).collect();
-            io::Error::new(e.kind(), format!("the kernel does not take the program {name}: {e}{last}"))
+            io::Error::new(e.kind(), format!("the kernel rejected BPF program {name}: {e}{last}"))
         })
     }
 

@@ -38,12 +38,12 @@ struct CheckerShared {
 impl Checker {
     /// Starts the checker thread, which calls `wake` whenever a verdict or a weight changes.
     pub fn start(wake: Box<dyn Fn() + Send + Sync>) -> io::Result<Checker> {
-        let (rhythm, news, ends, last_warning_at) = Default::default();
-        let shared = Arc::new(CheckerShared { rhythm, news, ends, wake, last_warning_at });
-        let (runtime, theirs) = (runtime()?, shared.clone());
+        let (schedule, changed, ends, last_warning_at) = Default::default();
+        let shared = Arc::new(CheckerShared { rhythm: schedule, news: changed, ends, wake, last_warning_at });
+        let (runtime, thread_shared) = (runtime()?, shared.clone());
         let thread = task::spawn("lvs-checks", move || {
             service::panics::isolate_thread();
-            runtime.block_on(serve(theirs));
+            runtime.block_on(serve(thread_shared));
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         })?;
         Ok(Checker { shared, thread: Some(thread) })
@@ -97,19 +97,19 @@ async fn serve(shared: Arc<CheckerShared>) {
     });
     while !shared.ends.load(Ordering::SeqCst) {
         let due = {
-            let mut rhythm = shared.rhythm();
+            let mut schedule = shared.rhythm();
             tasks.retain(|id, task| {
-                let is_wanted = rhythm.is_run_in_flight(*id);
+                let is_wanted = schedule.is_run_in_flight(*id);
                 if !is_wanted {
                     task.abort();
                 }
                 is_wanted
             });
             let now = now();
-            while let Some(run) = rhythm.take(now) {
+            while let Some(run) = schedule.take(now) {
                 tasks.insert(run.id, tokio::spawn(make(shared.clone(), run)).abort_handle());
             }
-            rhythm.due()
+            schedule.due()
         };
         // The loop is late if any task blocks this thread beyond the next deadline.
         probe.set_oldest(due.and_then(|due| std::time::Instant::now().checked_add(due.since(now()))));
@@ -122,8 +122,8 @@ async fn serve(shared: Arc<CheckerShared>) {
 
 async fn make(shared: Arc<CheckerShared>, run: DueCheck) {
     let outcome = probe::run(&run.check, run.successes).await;
-    if let CheckOutcome::Untried(why) = &outcome {
-        shared.complain(&run.check, why);
+    if let CheckOutcome::Untried(reason) = &outcome {
+        shared.complain(&run.check, reason);
     }
     let has_changed = shared.rhythm().done(run.id, outcome, now());
     shared.news.notify_one();
@@ -137,13 +137,14 @@ impl CheckerShared {
         self.rhythm.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn complain(&self, check: &Check, why: &str) {
+    fn complain(&self, check: &Check, reason: &str) {
         let mut last = self.last_warning_at.lock().unwrap_or_else(PoisonError::into_inner);
         if last.is_none_or(|last| now().since(last) >= ERROR_LOG_INTERVAL) {
             *last = Some(now());
             tracing::warn!(
-                "lvs: cannot make the check {}, so its server stays as it is: {why}",
-                check.words()
+                check = %check.words(),
+                error = %reason,
+                "lvs: cannot run health check; the real server keeps its current state"
             );
         }
     }

@@ -17,8 +17,8 @@ pub(crate) enum ProbeFailure {
 
 pub(crate) type ProbeResult<T = ()> = Result<T, ProbeFailure>;
 
-pub(crate) fn fail<T>(why: impl Into<String>) -> ProbeResult<T> {
-    Err(ProbeFailure::Server(why.into()))
+pub(crate) fn fail<T>(message: impl Into<String>) -> ProbeResult<T> {
+    Err(ProbeFailure::Server(message.into()))
 }
 
 pub(crate) fn said<T>(what: &str, text: &[u8]) -> ProbeResult<T> {

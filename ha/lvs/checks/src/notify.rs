@@ -12,27 +12,34 @@ const NEXT_SCRIPT_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The limit is generous, because a script that promotes a database must not be killed halfway.
 const NOTIFY_SCRIPT_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Runs the script, and returns when the next script may start. Failures are logged with `name` as the prefix.
+/// Runs the script, and returns when the next script may start. Failures are logged with `name` as their source.
 pub fn notify(name: &str, script: Script) {
     begin(name, script, NEXT_SCRIPT_DELAY_MAX);
 }
 
-/// Returns when the script has ended, or after `patience`.
-fn begin(name: &str, script: Script, patience: Duration) {
-    let what = format!("{name}: the notify script {}", script.words.first().map_or("", String::as_str));
-    let ((runs, ended), own) = (sync_channel::<()>(0), what.clone());
+/// Returns when the script has ended, or after `wait_limit`.
+fn begin(name: &str, script: Script, wait_limit: Duration) {
+    let program = script.words.first().cloned().unwrap_or_default();
+    let (running, ended) = sync_channel::<()>(0);
+    let labels = (name.to_owned(), program.clone());
     let thread = task::detach("lvs-notify", move || {
+        let (source, program) = labels;
         match run_script(&script, NOTIFY_SCRIPT_TIMEOUT) {
             Ok(0) => {}
-            Ok(code) => tracing::warn!("{own} ended with status {code}"),
-            Err(why) => tracing::warn!("{own} failed: {why}"),
+            Ok(exit_code) => tracing::warn!(%source, %program, exit_code, "notify script failed"),
+            Err(error) => tracing::warn!(%source, %error, "notify script failed"),
         }
-        drop(runs);
+        drop(running);
     });
-    if let Err(e) = thread {
-        tracing::warn!("{what} cannot be run: {e}");
-    } else if ended.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
-        tracing::warn!("{what} still runs after {} s: later ones no longer wait for it", patience.as_secs());
+    if let Err(error) = thread {
+        tracing::warn!(source = %name, %program, %error, "cannot run the notify script");
+    } else if ended.recv_timeout(wait_limit) == Err(RecvTimeoutError::Timeout) {
+        tracing::warn!(
+            source = %name,
+            %program,
+            elapsed_s = wait_limit.as_secs(),
+            "notify script is still running; later scripts no longer wait for it"
+        );
     }
 }
 
@@ -42,13 +49,14 @@ mod tests {
 
     #[test]
     fn slow_notify_script_is_not_killed() {
-        let folder = tempfile::tempdir().unwrap();
-        let run = |text: &str, patience| {
-            let words = ["/bin/sh", "-c", &format!("cd \"$0\" && {text}"), folder.path().to_str().unwrap()];
-            begin("V", Script { words: words.map(str::to_owned).into(), ..Script::default() }, patience);
+        let directory = tempfile::tempdir().unwrap();
+        let run = |text: &str, wait_limit| {
+            let words =
+                ["/bin/sh", "-c", &format!("cd \"$0\" && {text}"), directory.path().to_str().unwrap()];
+            begin("V", Script { words: words.map(str::to_owned).into(), ..Script::default() }, wait_limit);
         };
         run("until [ -e next ]; do sleep 0.02; done; touch slow", Duration::from_millis(1));
         run("touch next; until [ -e slow ]; do sleep 0.02; done", NEXT_SCRIPT_DELAY_MAX);
-        assert!(folder.path().join("slow").exists());
+        assert!(directory.path().join("slow").exists());
     }
 }

@@ -118,10 +118,10 @@ impl CheckSchedule {
             return false;
         };
         let before = (entry.health.is_up, entry.health.weight);
-        let is_open = entry.count(outcome, now);
+        let should_retry = entry.count(outcome, now);
         let round = entry.next_round(id, now);
         let retry = now + Duration::from_millis(entry.check.retry_ms.into()).max(INTERVAL_MIN);
-        self.waiting.insert((if is_open { retry } else { round }, id));
+        self.waiting.insert((if should_retry { retry } else { round }, id));
         before != (entry.health.is_up, entry.health.weight)
     }
 
@@ -140,16 +140,16 @@ impl ScheduledCheck {
     fn count(&mut self, outcome: CheckOutcome, now: Mono) -> bool {
         self.forget(now);
         match outcome {
-            CheckOutcome::Untried(why) => {
-                self.health.why = Some(format!("not checked: {why}"));
+            CheckOutcome::Untried(reason) => {
+                self.health.why = Some(format!("not checked: {reason}"));
                 true
             }
             CheckOutcome::Passed(weight) => {
                 self.passed(weight, now);
                 false
             }
-            CheckOutcome::Failed(why) => {
-                self.failed(why, now);
+            CheckOutcome::Failed(reason) => {
+                self.failed(reason, now);
                 self.health.is_up == Some(true)
             }
         }
@@ -162,24 +162,24 @@ impl ScheduledCheck {
         (self.successes, self.failures) = (self.successes.saturating_add(1), 0);
         self.health.runs += 1;
         self.health.weight = weight;
-        let (has, wanted) = (self.successes, self.check.rise.saturating_add(self.penalty()));
-        if self.health.is_up != Some(false) || has >= wanted {
+        let (successes, wanted) = (self.successes, self.check.rise.saturating_add(self.penalty()));
+        if self.health.is_up != Some(false) || successes >= wanted {
             self.judge(true);
             self.health.why = None;
         } else {
-            let flaps = if self.penalty() > 0 { "it flaps: " } else { "" };
-            self.health.why = Some(format!("{flaps}{has} of {wanted} successes in a row so far"));
+            let flaps = if self.penalty() > 0 { "flapping: " } else { "" };
+            self.health.why = Some(format!("{flaps}{successes} of {wanted} consecutive successes so far"));
         }
     }
 
-    fn failed(&mut self, why: String, now: Mono) {
+    fn failed(&mut self, reason: String, now: Mono) {
         if self.successes > 0 {
             self.flap_decay_since = now;
         }
         (self.successes, self.failures) = (0, self.failures.saturating_add(1));
         self.health.runs += 1;
         self.health.failures += 1;
-        self.health.why = Some(why);
+        self.health.why = Some(reason);
         if self.health.is_up != Some(true) {
             self.judge(false);
         } else if self.failures >= self.check.fall {
@@ -202,10 +202,10 @@ impl ScheduledCheck {
     }
 
     fn forget(&mut self, now: Mono) {
-        let calm = FLAP_DECAY_TIME.max(self.interval() * FLAP_DECAY_INTERVALS);
-        while self.falls > 0 && now.since(self.flap_decay_since) >= calm {
+        let decay_time = FLAP_DECAY_TIME.max(self.interval() * FLAP_DECAY_INTERVALS);
+        while self.falls > 0 && now.since(self.flap_decay_since) >= decay_time {
             self.falls -= 1;
-            self.flap_decay_since = self.flap_decay_since + calm;
+            self.flap_decay_since = self.flap_decay_since + decay_time;
         }
     }
 

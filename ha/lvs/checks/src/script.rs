@@ -27,23 +27,23 @@ pub struct ScriptError {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ScriptFailure {
-    #[error("it names no program")]
+    #[error("the command is empty")]
     EmptyCommand,
-    #[error("there is no such program")]
+    #[error("program not found")]
     ProgramNotFound,
-    #[error("there is no user {}", base::text::shown(.0))]
+    #[error("unknown user {}", base::text::shown(.0))]
     UnknownUser(String),
-    #[error("there is no group {}", base::text::shown(.0))]
+    #[error("unknown group {}", base::text::shown(.0))]
     UnknownGroup(String),
-    #[error("{database}: {}", reason(error))]
+    #[error("cannot look up {database}: {}", reason(error))]
     Lookup { database: &'static str, error: io::Error },
-    #[error("{0}, and enable_script_security is on")]
+    #[error("{0}, and enable_script_security is set")]
     Insecure(InsecurePath),
     #[error("{}", reason(.0))]
     Spawn(io::Error),
-    #[error("ended by signal {0}")]
+    #[error("killed by signal {0}")]
     Signal(i32),
-    #[error("no end within {} s", .0.as_secs_f32())]
+    #[error("timed out after {} s", .0.as_secs_f32())]
     Timeout(Duration),
 }
 
@@ -62,9 +62,9 @@ impl From<ScriptFailure> for ProbeFailure {
 pub(crate) enum InsecurePath {
     #[error("{name}: {}", reason(error))]
     Inaccessible { name: String, error: io::Error },
-    #[error("others than root may change {0}")]
+    #[error("{0} is writable by non-root users")]
     Writable(String),
-    #[error("its path has more than {SYMLINKS_MAX} links")]
+    #[error("its path has more than {SYMLINKS_MAX} symbolic links")]
     TooManyLinks,
 }
 
@@ -83,8 +83,8 @@ pub(crate) fn run(
     let (name, arguments) = script.words.split_first().ok_or(ScriptFailure::EmptyCommand)?;
     let program = locate(name).ok_or(ScriptFailure::ProgramNotFound)?;
     let (user, group) = identity(script)?;
-    if let Some(why) = danger(&program).filter(|_| script.is_guarded && user == 0) {
-        return Err(ScriptFailure::Insecure(why));
+    if let Some(problem) = danger(&program).filter(|_| script.is_guarded && user == 0) {
+        return Err(ScriptFailure::Insecure(problem));
     }
     let home = script.user.as_ref().and_then(|name| sys::home(name).ok()?);
     let start = |mut command: Command| {
@@ -98,16 +98,16 @@ pub(crate) fn run(
         }
         service::program::run_while(&mut command, Instant::now() + limit, &is_wanted)
     };
-    let ended = match start(Command::new(&program)) {
+    let result = match start(Command::new(&program)) {
         // A script without `#!` is run by the shell, as with execvp(3).
         Err(error) if error.raw_os_error() == Some(libc::ENOEXEC) => {
             let mut shell = Command::new("/bin/sh");
             shell.arg(&program);
             start(shell)
         }
-        ended => ended,
+        result => result,
     };
-    match ended.map_err(ScriptFailure::Spawn)?.map(|status| (status.code(), status.signal())) {
+    match result.map_err(ScriptFailure::Spawn)?.map(|status| (status.code(), status.signal())) {
         Some((Some(code), _)) => Ok(code),
         Some((None, signal)) => Err(ScriptFailure::Signal(signal.unwrap_or_default())),
         None => Err(ScriptFailure::Timeout(limit)),
@@ -124,11 +124,11 @@ pub(crate) fn locate(name: &str) -> Option<PathBuf> {
         // If the path cannot be checked, the error is reported when the program is started.
         return Some(Path::new("/").join(name)).filter(|path| path.try_exists().unwrap_or(true));
     }
-    let folders =
-        std::env::split_paths(&search_path()).filter(|folder| folder.is_absolute()).collect::<Vec<_>>();
+    let directories =
+        std::env::split_paths(&search_path()).filter(|directory| directory.is_absolute()).collect::<Vec<_>>();
     let is_program =
         |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
-    folders.iter().map(|folder| folder.join(name)).find(is_program)
+    directories.iter().map(|directory| directory.join(name)).find(is_program)
 }
 
 /// Returns the UID and GID that the script runs as.
@@ -172,8 +172,8 @@ pub(crate) fn danger(program: &Path) -> Option<InsecurePath> {
             if file.uid() != 0 || (is_open(&file) && !is_sticky && !file.is_symlink()) {
                 return Some(InsecurePath::Writable(name));
             }
-            if let (Ok(target), Some(folder)) = (part.read_link(), part.parent()) {
-                paths.push(folder.join(target));
+            if let (Ok(target), Some(directory)) = (part.read_link(), part.parent()) {
+                paths.push(directory.join(target));
             }
         }
     }

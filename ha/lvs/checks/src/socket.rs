@@ -27,7 +27,7 @@ pub(crate) fn open(
         SocketAddr::V6(_) => (AddressFamily::INET6, Ipv6Addr::UNSPECIFIED.into()),
     };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = socket_with(family, kind, flags, protocol).map_err(|e| own("no socket", e))?;
+    let socket = socket_with(family, kind, flags, protocol).map_err(|e| own("cannot create a socket", e))?;
     if let Some(name) = &check.via.interface {
         sys::set_option(socket.as_fd(), (libc::SOL_SOCKET, libc::SO_BINDTODEVICE), name.as_bytes())
             .map_err(|e| own("bind_if", e))?;
@@ -44,7 +44,7 @@ pub(crate) fn open(
     }
     if check.source.is_some() || port != 0 {
         let from = SocketAddr::new(check.source.unwrap_or(any), port);
-        bind(&socket, &from).map_err(|e| own(&format!("cannot send from {from}"), e))?;
+        bind(&socket, &from).map_err(|e| own(&format!("cannot bind to {from}"), e))?;
     }
     Ok(socket)
 }
@@ -73,13 +73,14 @@ impl DatagramSocket {
 
     pub(crate) async fn connect(socket: OwnedFd, to: SocketAddr) -> ProbeResult<DatagramSocket> {
         // Without this option, only a closed port is reported, not an unreachable host.
-        let told = if to.is_ipv4() {
+        let recverr_option = if to.is_ipv4() {
             (libc::IPPROTO_IP, libc::IP_RECVERR)
         } else {
             (libc::IPPROTO_IPV6, libc::IPV6_RECVERR)
         };
-        sys::set_option(socket.as_fd(), told, &1i32.to_ne_bytes()).map_err(|e| own("no socket", e))?;
-        let socket = UdpSocket::from_std(socket.into()).map_err(|e| own("no socket", e))?;
+        sys::set_option(socket.as_fd(), recverr_option, &1i32.to_ne_bytes())
+            .map_err(|e| own("cannot set up the socket", e))?;
+        let socket = UdpSocket::from_std(socket.into()).map_err(|e| own("cannot set up the socket", e))?;
         socket.connect(to).await?;
         Ok(DatagramSocket(socket))
     }

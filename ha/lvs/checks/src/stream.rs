@@ -41,13 +41,13 @@ impl ProbeStream {
     /// Starts TLS on the connection.
     pub(crate) async fn secure(&mut self, settings: &Tls) -> ProbeResult {
         if self.at < self.bytes.len() {
-            return fail("it says something where TLS should begin");
+            return fail("unexpected data before the TLS handshake");
         }
         self.tls = Some(Box::new(tls::client(settings, self.tcp.peer_addr()?.ip()).await?));
         while self.tls.as_ref().is_some_and(|tls| tls.is_handshaking()) {
             self.flush().await?;
             if !self.receive().await? {
-                return fail("TLS: it closed the connection");
+                return fail("the server closed the connection during the TLS handshake");
             }
         }
         self.flush().await
@@ -90,19 +90,19 @@ impl ProbeStream {
         // Yield, so that a flood can neither delay other checks nor outlast the timeout.
         tokio::task::yield_now().await;
         self.bytes.drain(..std::mem::take(&mut self.at));
-        let mut step = vec![0; CHUNK_BYTES];
+        let mut chunk = vec![0; CHUNK_BYTES];
         let length = loop {
             self.tcp.readable().await?;
-            match self.tcp.try_read(&mut step) {
+            match self.tcp.try_read(&mut chunk) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => break result?,
             }
         };
         self.received += length;
         if self.received > TOTAL_BYTES_MAX {
-            return fail(format!("it says more than {} MiB", TOTAL_BYTES_MAX >> 20));
+            return fail(format!("the server sent more than {} MiB", TOTAL_BYTES_MAX >> 20));
         }
-        let mut new = &step[..length];
+        let mut new = &chunk[..length];
         let Some(tls) = &mut self.tls else {
             self.bytes.extend_from_slice(new);
             return Ok(length > 0);
@@ -118,8 +118,8 @@ impl ProbeStream {
 
     /// Waits until more data is buffered. Returns false at the end of the stream.
     async fn more(&mut self) -> ProbeResult<bool> {
-        let had = self.bytes.len() - self.at;
-        while self.bytes.len() - self.at == had {
+        let buffered = self.bytes.len() - self.at;
+        while self.bytes.len() - self.at == buffered {
             let is_closed = |tls: &mut Box<ClientConnection>| matches!(tls.reader().read(&mut [0]), Ok(0));
             if self.tls.as_mut().is_some_and(is_closed) || !self.receive().await? {
                 return Ok(false);
@@ -137,21 +137,23 @@ impl ProbeStream {
         taken
     }
 
-    /// Reads up to `most` bytes. The result is empty at the end of the stream.
-    pub(crate) async fn some(&mut self, most: usize) -> ProbeResult<Vec<u8>> {
+    /// Reads up to `max_bytes` bytes. The result is empty at the end of the stream.
+    pub(crate) async fn some(&mut self, max_bytes: usize) -> ProbeResult<Vec<u8>> {
         if self.at == self.bytes.len() {
             self.more().await?;
         }
-        Ok(self.take(most.min(self.bytes.len() - self.at)))
+        Ok(self.take(max_bytes.min(self.bytes.len() - self.at)))
     }
 
     pub(crate) async fn exactly(&mut self, length: usize) -> ProbeResult<Vec<u8>> {
         if length > RECORD_BYTES_MAX {
-            return fail(format!("it announces {length} bytes: that is another protocol, or too much"));
+            return fail(format!(
+                "the server announced a record of {length} bytes: wrong protocol, or the record is too large"
+            ));
         }
         while self.bytes.len() - self.at < length {
             if !self.more().await? {
-                return fail("it closed the connection");
+                return fail("the server closed the connection");
             }
         }
         Ok(self.take(length))
@@ -173,7 +175,7 @@ impl ProbeStream {
             }
             seen = rest.len();
             if seen > LINE_BYTES_MAX {
-                return fail(format!("it says a line of more than {LINE_BYTES_MAX} bytes"));
+                return fail(format!("the server sent a line longer than {LINE_BYTES_MAX} bytes"));
             }
             if !self.more().await? {
                 break seen;
@@ -186,7 +188,7 @@ impl ProbeStream {
     }
 
     pub(crate) async fn line(&mut self) -> ProbeResult<Vec<u8>> {
-        self.next_line().await?.map_or_else(|| fail("it closed the connection"), Ok)
+        self.next_line().await?.map_or_else(|| fail("the server closed the connection"), Ok)
     }
 }
 

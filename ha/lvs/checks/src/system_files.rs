@@ -27,7 +27,7 @@ pub struct SystemFiles {
 pub(crate) fn read_file_prefix(path: &str, bytes_max: usize) -> io::Result<Vec<u8>> {
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path)?;
     if !file.metadata()?.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
+        return Err(io::Error::other("not a regular file"));
     }
     let mut bytes = Vec::new();
     file.take(bytes_max as u64).read_to_end(&mut bytes)?;
@@ -44,9 +44,9 @@ impl HostAccess for SystemFiles {
         }
     }
 
-    fn list(&mut self, folder: &str) -> Result<Vec<(String, bool)>, FileError> {
-        self.seen.push(folder.into());
-        let entries = match fs::read_dir(folder) {
+    fn list(&mut self, directory: &str) -> Result<Vec<(String, bool)>, FileError> {
+        self.seen.push(directory.into());
+        let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => {
                 return Ok(Vec::new());
@@ -93,11 +93,11 @@ impl HostAccess for SystemFiles {
         let is_program =
             |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
         let Some(program) = program.filter(is_program) else { return Some(ScriptProblem::Missing) };
-        let why = script::danger(&program).filter(|_| user == 0)?;
+        let problem = script::danger(&program).filter(|_| user == 0)?;
         Some(if script.is_guarded {
-            ScriptProblem::Refused(ScriptFailure::Insecure(why).to_string())
+            ScriptProblem::Refused(ScriptFailure::Insecure(problem).to_string())
         } else {
-            ScriptProblem::Exposed(why.to_string())
+            ScriptProblem::Exposed(problem.to_string())
         })
     }
 

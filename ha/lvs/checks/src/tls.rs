@@ -32,15 +32,15 @@ pub(crate) async fn client(settings: &Tls, server: IpAddr) -> ProbeResult<Client
     ClientConnection::new(Arc::new(config), name).map_err(|e| unusable("TLS", e))
 }
 
-fn unusable(what: &str, why: impl std::fmt::Display) -> ProbeFailure {
-    ProbeFailure::Own(format!("{what}: {why}"))
+fn unusable(what: &str, error: impl std::fmt::Display) -> ProbeFailure {
+    ProbeFailure::Own(format!("{what}: {error}"))
 }
 
 fn certificates(path: &str) -> ProbeResult<Vec<CertificateDer<'static>>> {
     let text = read_file_prefix(path, FILE_BYTES_MAX).map_err(|e| own(path, e))?;
     match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
-        _ => Err(unusable(path, "it has no certificates in PEM")),
+        _ => Err(unusable(path, "no PEM certificates found")),
     }
 }
 
@@ -48,17 +48,17 @@ fn config(settings: &Tls) -> ProbeResult<ClientConfig> {
     #[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
     let provider = Arc::new(ring::default_provider());
     let trusted = settings.authority.as_deref().map(certificates).transpose()?;
-    let judge = CertificateVerifier { trusted, algorithms: provider.signature_verification_algorithms };
+    let verifier = CertificateVerifier { trusted, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder
         .map_err(|e| unusable("TLS", e))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(judge));
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match &settings.identity {
         Some((chain, key)) => {
             let text = read_file_prefix(key, FILE_BYTES_MAX).map_err(|e| own(key, e))?;
-            let secret =
-                PrivateKeyDer::from_pem_slice(&text).map_err(|_| unusable(key, "it has no key in PEM"))?;
+            let secret = PrivateKeyDer::from_pem_slice(&text)
+                .map_err(|_| unusable(key, "no PEM private key found"))?;
             builder.with_client_auth_cert(certificates(chain)?, secret).map_err(|e| unusable(key, e))?
         }
         None => builder.with_no_client_auth(),
@@ -78,7 +78,7 @@ impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
@@ -88,7 +88,13 @@ impl ServerCertVerifier for CertificateVerifier {
         if !trusted.iter().any(|one| one == certificate) {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(trusted.iter().cloned());
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, between, now, self.algorithms.all)?;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &roots,
+                intermediates,
+                now,
+                self.algorithms.all,
+            )?;
         }
         // A real server's certificate contains the service's name, not the server's address.
         if matches!(name, ServerName::DnsName(_)) {

@@ -11,13 +11,13 @@ pub fn gather<O: Operation, S: DeserializeOwned>(
     request: &O::Request,
     services: fn(&mut O::Reply) -> &mut Vec<S>,
 ) -> Result<O::Reply, CallError> {
-    let mut pieces = Vec::new();
-    let piece = |piece| pieces.push(serde_json::from_value::<Vec<S>>(piece));
-    let mut whole =
-        ControlClient::connect_read_only(root)?.request_with::<O>(request, LONG_REQUEST_TIMEOUT, piece)?;
-    for piece in pieces {
-        services(&mut whole)
-            .extend(piece.map_err(|e| CallError::Broken { op: O::NAME.into(), source: e.into() })?);
+    let mut chunks = Vec::new();
+    let on_chunk = |chunk| chunks.push(serde_json::from_value::<Vec<S>>(chunk));
+    let mut reply =
+        ControlClient::connect_read_only(root)?.request_with::<O>(request, LONG_REQUEST_TIMEOUT, on_chunk)?;
+    for chunk in chunks {
+        services(&mut reply)
+            .extend(chunk.map_err(|e| CallError::Broken { op: O::NAME.into(), source: e.into() })?);
     }
-    Ok(whole)
+    Ok(reply)
 }

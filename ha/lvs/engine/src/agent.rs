@@ -25,8 +25,8 @@ impl LvsAgent {
         let (began, limit) = (Instant::now(), Duration::from_millis(call.timeout_ms));
         while began.elapsed() < limit {
             if let Some(engine) = (self.engine)() {
-                if let Some(why) = engine.unfit() {
-                    return Err(AgentOutcome::because(OcfCode::Error, &why));
+                if let Some(reason) = engine.unfit() {
+                    return Err(AgentOutcome::because(OcfCode::Error, &reason));
                 }
                 if !until_ready || engine.is_ready() {
                     return Ok(());
@@ -36,7 +36,7 @@ impl LvsAgent {
         }
         Err(AgentOutcome::because(
             OcfCode::Error,
-            "the connections of the other directors have not come in time",
+            "timed out waiting for the initial connection sync from the other directors",
         ))
     }
 }
@@ -48,16 +48,16 @@ impl BuiltInAgent for LvsAgent {
 
     fn run(&self, call: &AgentCall) -> AgentOutcome {
         let started = StartMarker::of(&self.root, call);
-        let done = match call.operation {
+        let result = match call.operation {
             Operation::Start => self.wait(call, true).and_then(|()| started.set(true)),
             Operation::Stop => started.set(false),
             Operation::Monitor if started.is() => self.wait(call, false),
             Operation::Monitor => Err(AgentOutcome::of(OcfCode::NotRunning)),
             _ => Err(AgentOutcome::because(
                 OcfCode::Unimplemented,
-                "it is started, watched and stopped, and no more",
+                "only start, monitor and stop are supported",
             )),
         };
-        done.err().unwrap_or(AgentOutcome::of(OcfCode::Ok))
+        result.err().unwrap_or(AgentOutcome::of(OcfCode::Ok))
     }
 }

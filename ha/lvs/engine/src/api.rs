@@ -184,7 +184,7 @@ pub struct ExplainClientRequest {
     pub destination: SocketAddr,
 }
 
-/// The reply to a `ExplainClientRequest` request.
+/// The reply to an [`ExplainClientRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClientExplanation {
     /// What will happen to the client's next packet.

@@ -135,14 +135,15 @@ pub fn link(root: &Root, path: &str) -> Result<Option<PathBuf>, ConfigError> {
     let stem =
         to.file_stem().filter(|_| to.is_absolute()).ok_or_else(|| ConfigError::InvalidPath(path.into()))?;
     let stem = stem.to_string_lossy();
-    let (stem, ending) = (stem.trim_start_matches('.'), if path.ends_with(".cf") { "cf" } else { "conf" });
+    let (stem, extension) = (stem.trim_start_matches('.'), if path.ends_with(".cf") { "cf" } else { "conf" });
     let name = |n: usize| {
-        directory.join(if n == 1 { format!("{stem}.{ending}") } else { format!("{stem}-{n}.{ending}") })
+        directory.join(if n == 1 { format!("{stem}.{extension}") } else { format!("{stem}-{n}.{extension}") })
     };
     let link = (1..=FILES_MAX).map(name).find(|link| link.symlink_metadata().is_err());
     let link = link.ok_or_else(|| ConfigError::DirectoryFull(directory.clone()))?;
-    let made = state::make_dir(&directory).and_then(|()| std::os::unix::fs::symlink(to, &link));
-    made.and_then(|()| std::fs::File::open(&directory)?.sync_all())
+    let created = state::make_dir(&directory).and_then(|()| std::os::unix::fs::symlink(to, &link));
+    created
+        .and_then(|()| std::fs::File::open(&directory)?.sync_all())
         .map_err(|e| ConfigError::Io(link.clone(), e))?;
     Ok(Some(link))
 }
@@ -171,12 +172,12 @@ pub fn check(paths: &[String]) -> Result<LoadedFilesSummary, ConfigError> {
 
 /// Like [`read`], but leaves out the files that cannot be read, such as one with a host name that does not resolve yet.
 pub fn read_at_start(paths: &[String], watched: &mut WatchedFiles) -> Result<CombinedConfig, ConfigError> {
-    read(paths, watched).or_else(|why| {
+    read(paths, watched).or_else(|error| {
         let (readable, unread): (Vec<_>, Vec<_>) =
             paths.iter().cloned().partition(|path| lvs_conf::read(path, &mut SystemFiles::default()).is_ok());
-        tracing::error!("lvs: {why}");
+        tracing::error!(%error, "lvs: cannot load all configuration files; skipping the unreadable ones");
         let read = read(&readable, watched);
-        let first_error = (!unread.is_empty()).then_some(why);
+        let first_error = (!unread.is_empty()).then_some(error);
         watched.unread = unread;
         read.map(|read| CombinedConfig { first_error, ..read })
     })

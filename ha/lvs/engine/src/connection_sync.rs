@@ -57,12 +57,12 @@ impl ConnectionSync {
     pub fn set(
         &mut self,
         chosen: Option<&sync::SyncSettings>,
-        others: &SyncPeers,
+        node: &SyncPeers,
         plane: &SharedPlane,
     ) -> Result<(), SyncError> {
         let wanted = || -> Result<_, SharedHostError> {
-            let settings = chosen.map_or_else(|| others.peers.clone(), |chosen| Ok(Some(chosen.clone())))?;
-            settings.map(|settings| Ok((settings, others.key.clone()?))).transpose()
+            let settings = chosen.map_or_else(|| node.peers.clone(), |chosen| Ok(Some(chosen.clone())))?;
+            settings.map(|settings| Ok((settings, node.key.clone()?))).transpose()
         };
         let wanted = wanted();
         if self.running.as_ref().map(|(_, s, key)| (s.clone(), key.clone())) == wanted.clone().unwrap_or(None)
@@ -72,7 +72,7 @@ impl ConnectionSync {
         let had_key = self.running.take().is_some_and(|(.., key)| key.is_some());
         if had_key && matches!(wanted, Ok(Some((_, None)))) {
             tracing::warn!(
-                "lvs: the key is gone: whoever is on the directors' network can put connections into the table"
+                "lvs: the cluster key was removed; any host on the directors' network can now add connections to the table"
             );
         }
         let Some((settings, key)) = wanted.map_err(SyncError::Host)? else { return Ok(()) };
@@ -97,9 +97,11 @@ impl ConnectionSync {
         };
         if !self.has_given_up && self.since.get_or_insert_with(Instant::now).elapsed() > TAKEOVER_SYNC_TIMEOUT
         {
-            let (limit, got) = (TAKEOVER_SYNC_TIMEOUT.as_secs(), view.received);
+            let (timeout_s, received) = (TAKEOVER_SYNC_TIMEOUT.as_secs(), view.received);
             tracing::warn!(
-                "lvs: the other directors' connections have not all come in {limit} s; going on with {got}"
+                timeout_s,
+                %received,
+                "lvs: initial connection sync timed out; continuing with an incomplete table"
             );
             self.has_given_up = true;
         }

@@ -39,9 +39,9 @@ impl DataPath {
             return DataPath::open(settings);
         }
         let trial = Trap::start(Arc::new(Mutex::new(Table::new(1, 0))), settings.scheduling)?;
-        DataPath::open(settings).map_err(|why| match trial.close() {
-            Ok(()) => why,
-            Err(e) => DataPathError::CloseTrialTrap(Box::new(why), e),
+        DataPath::open(settings).map_err(|error| match trial.close() {
+            Ok(()) => error,
+            Err(e) => DataPathError::CloseTrialTrap(Box::new(error), e),
         })
     }
 
@@ -58,7 +58,7 @@ impl DataPath {
             why: None,
             trap: None,
         };
-        let own = |why| {
+        let in_daemon = |why| {
             let table =
                 Arc::new(Mutex::new(Table::new(settings.connections, RandomState::new().hash_one(0))));
             DataPath { table: Some(Arc::clone(&table)), why, ..of(table, DataPathKind::Packet) }
@@ -67,7 +67,7 @@ impl DataPath {
             DataPathKind::Auto => Hook::Auto,
             DataPathKind::Xdp => Hook::Xdp,
             DataPathKind::Tc => Hook::Tc,
-            DataPathKind::Packet => return Ok(own(None)),
+            DataPathKind::Packet => return Ok(in_daemon(None)),
             DataPathKind::Kernel => {
                 let kernel = Arc::new(Mutex::new(Ipvs::open().map_err(DataPathError::OpenIpvs)?));
                 return Ok(DataPath {
@@ -85,8 +85,11 @@ impl DataPath {
         match Accelerator::open(&wanted) {
             Ok(accelerator) => Ok(of(Arc::new(Mutex::new(accelerator)), settings.way)),
             Err(e) if settings.way == DataPathKind::Auto => {
-                tracing::warn!("lvs: the daemon forwards all packets itself, which is slower: {e}");
-                Ok(own(Some(e.to_string())))
+                tracing::warn!(
+                    error = %e,
+                    "lvs: cannot use BPF; the daemon forwards all packets itself, which is slower"
+                );
+                Ok(in_daemon(Some(e.to_string())))
             }
             Err(e) => Err(DataPathError::OpenAccelerator(settings.way, e)),
         }
@@ -178,7 +181,7 @@ impl DataPath {
     /// Loads connections into the plane, and returns how many did not fit.
     pub fn adopt(&self, connections: &[Connection]) -> Result<usize, DataPathError> {
         let adopt =
-            |piece| lock(&self.plane).adopt(piece, reactor::clock::now()).map_err(DataPathError::Plane);
+            |chunk| lock(&self.plane).adopt(chunk, reactor::clock::now()).map_err(DataPathError::Plane);
         connections.chunks(CONNECTIONS_PER_BATCH).map(adopt).sum()
     }
 
@@ -190,16 +193,16 @@ impl DataPath {
             let removed = owned.iter().try_for_each(|key| plane.remove_service(key));
             return removed.and(plane.close()).map_err(DataPathError::Plane);
         }
-        let mut untrapped = Ok(());
+        let mut trap_result = Ok(());
         if !trap_stays {
             // This also removes an earlier daemon's trap.
             let trap =
                 self.trap.take().map_or_else(|| Trap::start(Arc::clone(&self.plane), self.scheduling), Ok);
-            untrapped = trap.and_then(|trap| trap.close()).map_err(DataPathError::Io);
+            trap_result = trap.and_then(|trap| trap.close()).map_err(DataPathError::Io);
         }
         drop(self.trap.take());
         let closed = lock(&self.plane).close().map_err(DataPathError::Plane);
-        closed.and(untrapped).and(if self.table.is_some() { detach_stale_programs() } else { Ok(()) })
+        closed.and(trap_result).and(if self.table.is_some() { detach_stale_programs() } else { Ok(()) })
     }
 }
 
@@ -209,7 +212,7 @@ fn detach_stale_programs() -> Result<(), DataPathError> {
 
 pub fn connections(plane: &SharedPlane) -> Result<Vec<Connection>, DataPathError> {
     let mut all = Vec::new();
-    walk(plane, &mut |piece| all.extend_from_slice(piece))?;
+    walk(plane, &mut |chunk| all.extend_from_slice(chunk))?;
     Ok(all)
 }
 
@@ -225,14 +228,14 @@ fn sources(services: &[(Service, Vec<Server>)]) -> Result<BTreeMap<IpAddr, IpAdd
     Ok(servers.into_iter().filter_map(|ip| Some((ip, kernel.route(ip).ok()?.source?))).collect())
 }
 
-/// Passes all connections to `piece` in chunks, without holding the plane's lock during the callback.
-pub fn walk(plane: &SharedPlane, piece: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
+/// Passes all connections to `on_chunk` in chunks, without holding the plane's lock during the callback.
+pub fn walk(plane: &SharedPlane, on_chunk: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
     let (mut from, mut found) = (Some(0), Vec::new());
     while let Some(at) = from {
         found.clear();
         from = lock(plane).walk(at, reactor::clock::now(), &mut found)?;
         if !found.is_empty() {
-            piece(&found);
+            on_chunk(&found);
         }
     }
     Ok(())

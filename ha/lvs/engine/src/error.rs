@@ -24,22 +24,22 @@ pub enum ConfigError {
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
     /// The directory has too many files.
-    #[error("{} has more than {FILES_MAX} files; let one include the others", .0.display())]
+    #[error("{} has more than {FILES_MAX} files; use one file that includes the others", .0.display())]
     TooManyFiles(PathBuf),
     /// The directory has no free name for another link.
-    #[error("{} is full", .0.display())]
+    #[error("no free link name in {}", .0.display())]
     DirectoryFull(PathBuf),
     /// The path is relative, or has no file name.
-    #[error("{0} is no whole path of a file")]
+    #[error("{0} is not an absolute file path")]
     InvalidPath(String),
     /// The directory entry is a file, which the director does not delete.
-    #[error("{} is no link; move it elsewhere, then `plinth lvs reload`", .0.display())]
+    #[error("{} is not a symbolic link; move it elsewhere, then run `plinth lvs reload`", .0.display())]
     NotALink(PathBuf),
     /// The director does not use this file.
-    #[error("{0} is none of the director's files; `plinth lvs status` lists them")]
+    #[error("{0} is not one of the director's configuration files; run `plinth lvs status` to list them")]
     UnknownFile(String),
     /// This file's sync settings differ from those of an earlier file.
-    #[error("{0}: another file has another lvs_sync_daemon; a director has one")]
+    #[error("{0}: lvs_sync_daemon differs from the one in another file; a director can have only one")]
     ConflictingSyncDaemon(String),
     /// A file is invalid.
     #[error(transparent)]
@@ -58,16 +58,16 @@ pub enum LoadError {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Services(#[from] ServiceConfigError),
-    #[error("the daemon is ending")]
+    #[error("the daemon is shutting down")]
     ShuttingDown,
-    #[error("no health check can be made: {0}")]
+    #[error("cannot start health checks: {0}")]
     StartChecker(io::Error),
-    #[error("VRRP cannot be spoken: {0}")]
+    #[error("cannot start VRRP: {0}")]
     StartVrrp(io::Error),
     /// The files were loaded, but the director's status has this problem.
-    #[error("the files are read, and {0}")]
+    #[error("the configuration was loaded but not fully applied: {0}")]
     NotApplied(String),
-    #[error("it is forgotten, and its services stay: {0}")]
+    #[error("the file was removed from the configuration, but its services remain: {0}")]
     AfterRemoval(Box<LoadError>),
 }
 
@@ -81,7 +81,7 @@ pub enum DataPathError {
     #[error(transparent)]
     Plane(#[from] PlaneError),
     /// ip_vs is not available.
-    #[error("the kernel's ip_vs: {0}")]
+    #[error("cannot open the kernel's ip_vs: {0}")]
     OpenIpvs(io::Error),
     /// The BPF programs cannot be loaded.
     #[error("{}: {}", .0.word(), .1)]
@@ -90,23 +90,23 @@ pub enum DataPathError {
     #[error("{0}; {1}")]
     CloseTrialTrap(Box<DataPathError>, io::Error),
     /// An earlier daemon's programs cannot be detached.
-    #[error("the programs of an earlier daemon: {0}")]
+    #[error("cannot detach the BPF programs of a previous daemon: {0}")]
     DetachStalePrograms(io::Error),
     /// The routes to the virtual addresses cannot be read.
     #[error("cannot look up the virtual addresses: {0}")]
     AddressLookup(io::Error),
     /// The routes to the real servers cannot be read.
-    #[error("the routes to real servers: {0}")]
+    #[error("cannot look up the routes to the real servers: {0}")]
     RouteLookup(io::Error),
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum SwitchPathError {
-    #[error("room for {CONNECTIONS_MIN} to {CONNECTIONS_MAX} connections is right")]
+    #[error("invalid capacity: expected {CONNECTIONS_MIN} to {CONNECTIONS_MAX} connections")]
     InvalidCapacity,
-    #[error("the table has {entries} entries now, which is more than {capacity}")]
+    #[error("cannot set the capacity to {capacity}: the table currently has {entries} entries")]
     CapacityTooSmall { entries: u64, capacity: u32 },
-    #[error("there is no interface {}", base::text::shown(.0))]
+    #[error("interface {} not found", base::text::shown(.0))]
     UnknownInterface(String),
     /// The first problem that the director recorded on the new data path.
     #[error("{0}")]
@@ -119,9 +119,9 @@ pub enum SwitchPathError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
-    #[error("{0} is no real server here; `plinth lvs status` lists them")]
+    #[error("{0} is not a real server on this director; run `plinth lvs status` to list them")]
     UnknownServer(DrainedServer),
-    #[error("all ports of {0} are drained: `plinth lvs undrain {0}` ends that")]
+    #[error("all ports of {0} are drained: run `plinth lvs undrain {0}` to undrain them")]
     AllPortsDrained(DrainedServer),
     #[error("{0} is not drained")]
     NotDrained(DrainedServer),
@@ -134,9 +134,9 @@ pub enum DrainError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ExplainError {
-    #[error("there is no service {0}")]
+    #[error("service {0} not found")]
     UnknownService(ServiceKey),
-    #[error("{client} is of another family than {service}")]
+    #[error("{client} is not in the address family of {service}")]
     FamilyMismatch { client: IpAddr, service: ServiceKey },
     #[error(transparent)]
     Plane(#[from] PlaneError),

@@ -31,82 +31,94 @@ pub fn explain(
         lock(plane).predict(&key, &tuple, reactor::clock::now())?
     };
     let mut connections = Vec::new();
-    data_path::walk(plane, &mut |piece| {
-        let is_its =
+    data_path::walk(plane, &mut |chunk| {
+        let is_from_client =
             |c: &&Connection| c.service == key && !c.is_template && c.tuple.source.ip() == client.ip();
-        connections.extend(piece.iter().filter(is_its).take(CONNECTIONS_SHOWN_MAX - connections.len()));
+        connections
+            .extend(chunk.iter().filter(is_from_client).take(CONNECTIONS_SHOWN_MAX - connections.len()));
     })?;
-    let mut why: Vec<String> = report.remark.iter().map(|remark| format!("{key}: {remark}.")).collect();
-    why.extend(chosen(report, &choice, client));
-    why.extend(
+    let mut reasons: Vec<String> = report.remark.iter().map(|remark| format!("{key}: {remark}.")).collect();
+    reasons.extend(chosen(report, &choice, client));
+    reasons.extend(
         report.servers.iter().map(|server| format!("{}: {}.", server.view.server.address, stands(server))),
     );
-    Ok(ClientExplanation { choice, why, connections })
+    Ok(ClientExplanation { choice, why: reasons, connections })
 }
 
 fn chosen(report: &ServiceReport, choice: &PredictedServer, client: SocketAddr) -> Vec<String> {
     let (service, ip) = (&report.service, client.ip());
     let weight =
         |at| report.servers.iter().find(|s| s.view.server.address == at).map(|s| s.view.server.weight);
-    let mut why = Vec::new();
+    let mut reasons = Vec::new();
     match choice {
         PredictedServer::Connection(c) => {
-            let told = if c.is_adopted { ", of which another director has told" } else { "" };
-            why.push(format!("{client} goes to {}: it has a connection there ({}){told}.", c.server, c.state.name()));
+            let origin = if c.is_adopted { ", synced from another director" } else { "" };
+            reasons.push(format!(
+                "{client} goes to {}: it has an existing connection to that server ({}){origin}.",
+                c.server,
+                c.state.name()
+            ));
         }
         PredictedServer::Template(c) => {
-            let (masked, left) = (c.tuple.source.ip(), c.expires_ms.div_ceil(1000));
-            why.push(format!("{ip} goes to {} by persistence: {masked} has a template there, for {left} s more.", c.server));
+            let (masked, remaining_s) = (c.tuple.source.ip(), c.expires_ms.div_ceil(1000));
+            reasons.push(format!(
+                "{ip} goes to {} because of persistence: {masked} has a template for that server, \
+                 which expires in {remaining_s} s.",
+                c.server
+            ));
             if weight(c.server) == Some(0) {
-                why.push("That server is quiesced: the template ends with its last active connection.".into());
+                reasons.push("That server is quiesced: the template expires with its last active connection.".into());
             }
         }
         PredictedServer::Scheduled(server) => {
             let (name, rule) = (service.scheduler.name(), rule(service.scheduler));
-            why.push(format!("A new connection of {ip} goes to {server}: {name} takes {rule}."));
+            reasons.push(format!("A new connection from {ip} goes to {server}: {name} selects {rule}."));
             if service.flags.port && client.port() == 0 {
-                why.push("The client's port is hashed, too: give it, as ADDRESS:PORT.".into());
+                reasons.push("The hash also includes the client's port: specify the client as ADDRESS:PORT.".into());
             }
-            why.extend(service.persistence.map(|persistence| {
-                format!("It has no template that holds; the new one lasts {} s.", persistence.timeout_s)
+            reasons.extend(service.persistence.map(|persistence| {
+                format!("The client has no valid persistence template; the new one will last {} s.", persistence.timeout_s)
             }));
         }
-        PredictedServer::Nobody if report.is_served() => why.push(format!(
-            "{ip} is refused: {} takes {}, and that one takes nothing now. With sh and mh, `--sched-flags flag-1` tries others.",
+        PredictedServer::Nobody if report.is_served() => reasons.push(format!(
+            "{ip} is refused: {} selects {}, and that server is not accepting connections. With sh and mh, `--sched-flags flag-1` \
+             falls back to other servers.",
             service.scheduler.name(),
             rule(service.scheduler)
         )),
-        PredictedServer::Nobody => why.push(format!("{ip} is refused: no real server takes new connections.")),
-        PredictedServer::Unknown => why.push(format!(
-            "ip_vs does not tell where its schedulers stand; {} takes {}.",
+        PredictedServer::Nobody => reasons.push(format!("{ip} is refused: no real server accepts new connections.")),
+        PredictedServer::Unknown => reasons.push(format!(
+            "ip_vs does not expose its scheduler state; {} selects {}.",
             service.scheduler.name(),
             rule(service.scheduler)
         )),
     }
-    why
+    reasons
 }
 
 fn rule(scheduler: Scheduler) -> &'static str {
     match scheduler {
-        Scheduler::Rr => "each server in its turn, whatever its weight above 0",
-        Scheduler::Wrr => "each server in its turn, as often as its weight says",
-        Scheduler::Lc => "the server with the fewest connections, where an active one counts some 256 times",
+        Scheduler::Rr => "each server with a nonzero weight in turn",
+        Scheduler::Wrr => "each server in turn, in proportion to its weight",
+        Scheduler::Lc => "the server with the fewest connections, counting each active one about 256 times",
         Scheduler::Wlc => {
-            "the server with the fewest connections for its weight, where an active one counts some 256 times"
+            "the server with the fewest connections relative to its weight, counting each active one about 256 times"
         }
         Scheduler::Lblc => {
-            "the server that the destination had, until that has more active connections than weight"
+            "the server last used for the destination, until its active connections exceed its weight"
         }
         Scheduler::Lblcr => {
-            "the least busy of the servers that the destination had, and one more where these are full"
+            "the least loaded of the servers already used for the destination, adding another if they are all overloaded"
         }
-        Scheduler::Dh => "the server at the hash of the destination",
-        Scheduler::Sh => "the server at the hash of the client's address",
-        Scheduler::Sed => "the server with the least (active connections + 1) / weight",
-        Scheduler::Nq => "an idle server, or else that with the least (active connections + 1) / weight",
+        Scheduler::Dh => "a server by hashing the destination address",
+        Scheduler::Sh => "a server by hashing the client's address",
+        Scheduler::Sed => "the server with the lowest (active connections + 1) / weight",
+        Scheduler::Nq => {
+            "an idle server, or otherwise the one with the lowest (active connections + 1) / weight"
+        }
         Scheduler::Fo => "the server with the highest weight",
-        Scheduler::Ovf => "the server with the highest weight that has no more active connections than that",
-        Scheduler::Mh => "the server at the client's place in the Maglev table",
+        Scheduler::Ovf => "the highest-weight server whose active connections do not exceed its weight",
+        Scheduler::Mh => "the server in the client's slot of the Maglev table",
     }
 }
 
@@ -119,21 +131,29 @@ fn stands(server: &ServerReport) -> String {
     );
     let failing = server.checks.iter().filter(|(_, health)| health.is_up == Some(false));
     let failing: Vec<String> =
-        failing.map(|(check, h)| format!("{check}: {}", h.why.as_deref().unwrap_or("fails"))).collect();
+        failing.map(|(check, h)| format!("{check}: {}", h.why.as_deref().unwrap_or("failed"))).collect();
     match server.standing {
         RealServerState::Up | RealServerState::Starting if server.is_overloaded => {
             format!("at its upper threshold of {}; {load}", view.server.upper)
         }
         RealServerState::Up => load,
-        RealServerState::Starting => format!("it has come back, and its weight grows; {load}"),
-        RealServerState::Quiesced => format!("quiesced, and takes nothing new; {load}"),
-        RealServerState::Unchecked => "it waits for its first check".into(),
+        RealServerState::Starting => format!("recovered, and its weight is ramping up; {load}"),
+        RealServerState::Quiesced => format!("quiesced, accepts no new connections; {load}"),
+        RealServerState::Unchecked => "waiting for its first health check".into(),
         RealServerState::Down => format!("down: {}", failing.join("; ")),
-        RealServerState::Drained => format!("drained, until `plinth lvs undrain`; {load}"),
-        RealServerState::Leaving => format!("it left its file, and goes with its last connection; {load}"),
-        RealServerState::NoQuorum => "up, but too few others are: the sorry server takes its place".into(),
-        RealServerState::Sorry => format!("the sorry server, in use since too few others are up; {load}"),
-        RealServerState::Spare => "the sorry server, not needed now".into(),
-        RealServerState::Deleted => "deleted by hand, until its file changes or `ipvsadm -a` adds it".into(),
+        RealServerState::Drained => format!("drained until you run `plinth lvs undrain`; {load}"),
+        RealServerState::Leaving => format!(
+            "no longer in its configuration file, and will be removed when its last connection ends; {load}"
+        ),
+        RealServerState::NoQuorum => {
+            "up, but replaced by the sorry server because too few other servers are up".into()
+        }
+        RealServerState::Sorry => {
+            format!("sorry server, in use because too few other servers are up; {load}")
+        }
+        RealServerState::Spare => "sorry server, not currently in use".into(),
+        RealServerState::Deleted => {
+            "deleted manually; it returns when its file changes or `ipvsadm -a` adds it".into()
+        }
     }
 }

@@ -42,15 +42,15 @@ pub fn remove(root: &Root) -> io::Result<()> {
 
 /// What the last daemon left, with its journal applied, and the number of entries in that journal.
 pub fn read(root: &Root) -> io::Result<(RestartState, usize)> {
-    let mut left = state::read::<RestartState>(&root.join(RESTART_STATE_PATH))?.unwrap_or_default();
+    let mut restart_state = state::read::<RestartState>(&root.join(RESTART_STATE_PATH))?.unwrap_or_default();
     let bytes = match std::fs::read(root.join(JOURNAL_PATH)) {
         Err(e) if e.kind() == ErrorKind::NotFound => Vec::new(),
         read => read.map_err(|e| io::Error::new(e.kind(), format!("cannot read {JOURNAL_PATH}: {e}")))?,
     };
     let parsed = bytes.split(|byte| *byte == 0).skip(1).map(state::from_bytes::<JournalEntry>);
     let entries: Vec<Result<JournalEntry, DecodeError>> = parsed.collect();
-    let (count, generation) = (entries.len(), left.generation);
+    let (count, generation) = (entries.len(), restart_state.generation);
     let current = entries.into_iter().flatten().filter(|entry| entry.generation == generation);
-    left.director.apply(current.flat_map(|entry| entry.services));
-    Ok((left, count))
+    restart_state.director.apply(current.flat_map(|entry| entry.services));
+    Ok((restart_state, count))
 }

@@ -50,7 +50,7 @@ use crate::shared_flags::SharedFlags;
 
 /// The interval between housekeeping steps of the data path.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
-/// How long `glance` waits for the director's lock.
+/// How long `quick_status` waits for the director's lock.
 const STATUS_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between checks of the files.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ pub struct Engine {
     /// Held here until the threads start.
     woken: Mutex<Option<Receiver<()>>>,
     signs: Arc<SharedFlags>,
-    /// The result of the last `glance`.
+    /// The result of the last `quick_status`.
     seen: Mutex<Arc<DirectorStatus>>,
 }
 
@@ -86,26 +86,31 @@ impl Engine {
     /// Starts from the previous daemon's state and from the files. Problems with either appear in the status.
     pub fn start(root: &Root, node: Arc<dyn DirectorHost>) -> Arc<Engine> {
         let (wake, woken) = sync_channel(1);
-        let signs = Arc::new(SharedFlags::new(wake));
-        let running = DirectorRuntime::new(root, Arc::clone(&node), Arc::clone(&signs));
+        let flags = Arc::new(SharedFlags::new(wake));
+        let running = DirectorRuntime::new(root, Arc::clone(&node), Arc::clone(&flags));
         let engine = Arc::new(Engine {
             root: root.clone(),
             node,
             running: Mutex::new(running),
             watched: Mutex::default(),
             woken: Mutex::new(Some(woken)),
-            signs,
+            signs: flags,
             seen: Mutex::default(),
         });
         match Trap::remove_stale_rules() {
             Ok(false) => {}
-            Ok(true) => tracing::info!("lvs: removed the tables plinth_lvs that came from a saved ruleset"),
-            Err(e) => tracing::warn!("lvs: cannot remove the tables plinth_lvs of a saved ruleset: {e}"),
+            Ok(true) => {
+                tracing::info!("lvs: removed stale plinth_lvs tables that were loaded from a saved ruleset")
+            }
+            Err(e) => tracing::warn!(
+                error = %e,
+                "lvs: cannot remove stale plinth_lvs tables that were loaded from a saved ruleset"
+            ),
         }
         let read = config_files::listed(root)
             .and_then(|paths| config_files::read_at_start(&paths, &mut lock(&engine.watched)));
-        if let Err(why) = engine.with(|running| running.load(read)) {
-            tracing::error!("lvs: {why}");
+        if let Err(error) = engine.with(|running| running.load(read)) {
+            tracing::error!(%error, "lvs: cannot apply the configuration");
             engine.with(DirectorRuntime::round);
         }
         engine
@@ -114,8 +119,8 @@ impl Engine {
     /// Runs `work` under the lock, then starts or wakes the threads if they have something to do.
     fn with<T>(self: &Arc<Self>, work: impl FnOnce(&mut DirectorRuntime) -> T) -> T {
         let mut running = lock(&self.running);
-        let was_at_work = running.is_at_work();
-        let done = work(&mut running);
+        let was_active = running.is_at_work();
+        let result = work(&mut running);
         if running.is_at_work() {
             if let Some(woken) = lock(&self.woken).take() {
                 let (one, other) = (Arc::downgrade(self), Arc::downgrade(self));
@@ -123,17 +128,17 @@ impl Engine {
                 if let Err(e) = spawned.and_then(|()| task::detach("lvs-files", move || look(&other))) {
                     running.complain(
                         "threads",
-                        Some(format!("no thread for the director: {e}; restart plinthd")),
+                        Some(format!("cannot start the director's threads: {e}; restart plinthd")),
                     );
                 }
             }
             // An active thread wakes up on each tick anyway. Waking it for every change would make the cost of a change grow with
             // the table.
-            if !was_at_work {
+            if !was_active {
                 self.signs.wake();
             }
         }
-        done
+        result
     }
 
     /// Whether this director is ready to take the virtual addresses: it has its table and the other directors' connections.
@@ -161,9 +166,9 @@ impl Engine {
     }
 
     /// Streams the connections for `ipvsadm -L -c`, in chunks.
-    fn connections(&self, piece: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
+    fn connections(&self, on_chunk: &mut dyn FnMut(&[Connection])) -> Result<(), PlaneError> {
         let plane = lock(&self.running).plane();
-        plane.map_or(Ok(()), |plane| data_path::walk(&plane, piece))
+        plane.map_or(Ok(()), |plane| data_path::walk(&plane, on_chunk))
     }
 
     /// Returns the full status.
@@ -188,7 +193,7 @@ impl Engine {
             return Arc::clone(&lock(&self.seen));
         }
         let mut old = DirectorStatus::clone(&lock(&self.seen));
-        old.problems.insert(0, "the director is busy: what is said of it is not of this moment".into());
+        old.problems.insert(0, "the director is busy: this status may be out of date".into());
         Arc::new(old)
     }
 
@@ -209,7 +214,7 @@ impl Engine {
     /// Reloads the files after SIGHUP, and logs any error.
     pub fn reload_or_log(self: &Arc<Self>) {
         if let Err(error) = self.reload() {
-            tracing::error!("lvs: {error}");
+            tracing::error!(%error, "lvs: cannot reload the configuration");
         }
     }
 
@@ -222,8 +227,8 @@ impl Engine {
     /// Looks up the cluster's nodes and key, once there is a plane that needs them.
     fn search(&self) {
         let has_plane = lock(&self.running).plane().is_some();
-        let others = has_plane.then(|| connection_sync::SyncPeers::of(self.node.as_ref()));
-        lock(&self.running).set_peer_nodes(others);
+        let peers = has_plane.then(|| connection_sync::SyncPeers::of(self.node.as_ref()));
+        lock(&self.running).set_peer_nodes(peers);
     }
 
     /// Adds a file to the director's configuration.
@@ -233,7 +238,9 @@ impl Engine {
         let read = config_files::listed(&self.root)
             .and_then(|paths| config_files::read(&paths, &mut WatchedFiles::default()));
         match (read, link) {
-            (Err(why), Some(link)) => config_files::unlink(&link).and(Err(why)).map_err(LoadError::Config),
+            (Err(error), Some(link)) => {
+                config_files::unlink(&link).and(Err(error)).map_err(LoadError::Config)
+            }
             _ => self.load(&mut watched),
         }
     }
@@ -269,12 +276,12 @@ impl Engine {
 /// Removes the kernel state that a stopped daemon left behind, and discards ipvsadm's changes. Returns whether there was anything
 /// to remove.
 pub fn withdraw(root: &Root) -> Result<bool, WithdrawError> {
-    let (left, _) = journal::read(root)?;
-    if !left.is_open {
+    let (restart_state, _) = journal::read(root)?;
+    if !restart_state.is_open {
         return Ok(Trap::remove_stale_rules()?);
     }
     let settings = state::read::<state_files::PersistedSettings>(&root.join(state_files::SETTINGS_PATH))?;
-    let owned: Vec<_> = lvs_director::Director::new(left.director).owned().copied().collect();
+    let owned: Vec<_> = lvs_director::Director::new(restart_state.director).owned().copied().collect();
     data_path::DataPath::open(&settings.unwrap_or_default().path)?.close(&owned, false)?;
     for path in [state_files::CONNECTIONS_PATH, state_files::JOURNAL_PATH, state_files::RESTART_STATE_PATH]
         .map(|path| root.join(path))
@@ -297,9 +304,9 @@ fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
         let _in_flight = probe.begin();
         lock(&engine.running).tend()
     };
-    while let Some(is_at_work) = engine.upgrade().map(tend) {
-        let patience = if is_at_work { HOUSEKEEPING_INTERVAL } else { Duration::MAX };
-        if woken.recv_timeout(patience) == Err(RecvTimeoutError::Disconnected) {
+    while let Some(is_active) = engine.upgrade().map(tend) {
+        let timeout = if is_active { HOUSEKEEPING_INTERVAL } else { Duration::MAX };
+        if woken.recv_timeout(timeout) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
     }
@@ -307,7 +314,7 @@ fn tend(engine: &Weak<Engine>, woken: &Receiver<()>) {
 
 /// The thread for work that may block on a disk or the name service.
 fn look(engine: &Weak<Engine>) {
-    let (mut searched, mut was_edited) = (Instant::now(), false);
+    let (mut last_peer_lookup, mut was_edited) = (Instant::now(), false);
     let probe = Probe::new(ProbeSubject {
         name: "the thread that reads the load balancer's files".into(),
         scope: FailureScope::Report,
@@ -316,20 +323,20 @@ fn look(engine: &Weak<Engine>) {
     });
     // Without the watcher, the director's thread notices a flush on its next tick.
     let flushes =
-        FlushWatcher::open().inspect_err(|e| tracing::debug!("lvs: cannot watch nftables: {e}")).ok();
+        FlushWatcher::open().inspect_err(|e| tracing::debug!(error = %e, "lvs: cannot watch nftables")).ok();
     loop {
         let wake = || engine.upgrade().iter().for_each(|engine| engine.signs.wake());
         if flushes.as_ref().is_none_or(|flushes| flushes.watch(FILE_POLL_INTERVAL, wake).is_err()) {
             std::thread::sleep(FILE_POLL_INTERVAL);
         }
         let Some(engine) = engine.upgrade() else { return };
-        let (_in_flight, is_search_due) =
-            (probe.begin(), searched.elapsed() >= FILE_POLL_INTERVAL * POLLS_PER_PEER_LOOKUP);
+        let (_in_flight, is_peer_lookup_due) =
+            (probe.begin(), last_peer_lookup.elapsed() >= FILE_POLL_INTERVAL * POLLS_PER_PEER_LOOKUP);
         let mut watched = lock(&engine.watched);
-        if (watched.has_changed() || (is_search_due && watched.has_become_readable()))
-            && let Err(why) = engine.load(&mut watched)
+        if (watched.has_changed() || (is_peer_lookup_due && watched.has_become_readable()))
+            && let Err(error) = engine.load(&mut watched)
         {
-            tracing::error!("lvs: {why}");
+            tracing::error!(%error, "lvs: cannot reload the configuration");
         }
         let edited =
             |path| format!("{path} has changed since it was read: run `plinth lvs reload` to apply it");
@@ -338,9 +345,9 @@ fn look(engine: &Weak<Engine>) {
             lock(&engine.running).complain(TOPIC_FILE_EDITED, edited);
         }
         drop(watched);
-        if is_search_due {
+        if is_peer_lookup_due {
             engine.search();
-            searched = Instant::now();
+            last_peer_lookup = Instant::now();
         }
     }
 }

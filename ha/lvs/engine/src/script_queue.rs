@@ -25,21 +25,31 @@ impl ScriptQueue {
             let (sender, jobs) = sync_channel::<Job>(QUEUED_JOBS_MAX);
             match task::detach("lvs-scripts", || jobs.into_iter().for_each(|job| job())) {
                 Ok(()) => self.0 = Some(sender),
-                Err(e) => return tracing::error!("lvs: {name} is left out: no thread for it: {e}"),
+                Err(e) => {
+                    return tracing::error!(
+                        job = %name,
+                        error = %e,
+                        "lvs: cannot start the script thread; skipping the job"
+                    );
+                }
             }
         }
         if self.0.as_ref().is_some_and(|sender| sender.try_send(Box::new(job)).is_err()) {
-            tracing::error!("lvs: {name} is left out: {QUEUED_JOBS_MAX} scripts wait already");
+            tracing::error!(
+                job = %name,
+                queued = QUEUED_JOBS_MAX,
+                "lvs: the script queue is full; skipping the job"
+            );
         }
     }
 
     /// Waits up to `limit` for the queued jobs to finish.
     pub fn finish(&mut self, limit: Duration) {
         if self.0.is_some() {
-            let (tell, told) = sync_channel(1);
-            self.later("the last script", move || tell.send(()).unwrap_or_default());
-            if told.recv_timeout(limit).is_err() {
-                tracing::warn!("lvs: scripts are still at work, and those behind them are left out");
+            let (done_sender, done_receiver) = sync_channel(1);
+            self.later("wait for queued scripts", move || done_sender.send(()).unwrap_or_default());
+            if done_receiver.recv_timeout(limit).is_err() {
+                tracing::warn!("lvs: timed out waiting for running scripts; skipping the queued ones");
             }
         }
     }

@@ -53,27 +53,27 @@ impl Handover {
         let machine = SyncStateMachine::new(settings, key.as_deref(), SystemEntropy.next_u64(), now());
         if key.is_none() {
             tracing::info!(
-                "lvs: sync is not authenticated: without a key, whoever reaches its port can add connections"
+                "lvs: connection sync is not authenticated: without a key, any host that can reach the sync port can add connections"
             );
         }
-        let between = Arc::new(HandoverShared {
+        let shared = Arc::new(HandoverShared {
             view: Mutex::new(machine.view(now())),
             timeouts: Mutex::default(),
             ends: AtomicBool::new(false),
             wake: rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
         });
         let reach = settings.reach.clone();
-        let runner = HandoverWorker {
+        let worker = HandoverWorker {
             machine,
             socket,
             reach,
             plane,
-            between: between.clone(),
+            between: shared.clone(),
             failed: None,
             problem: None,
         };
-        let thread = task::spawn("lvs-sync", move || runner.run())?;
-        Ok(Handover { between, thread: Some(thread) })
+        let thread = task::spawn("lvs-sync", move || worker.run())?;
+        Ok(Handover { between: shared, thread: Some(thread) })
     }
 
     /// The current sync status.
@@ -93,7 +93,7 @@ impl Drop for Handover {
         // If this fails, the thread wakes for its next hello.
         let _ = rustix::io::write(&self.between.wake, &1u64.to_ne_bytes());
         if self.thread.take().is_some_and(|thread| thread.join().is_none()) {
-            tracing::error!("lvs: sync has ended by a fault");
+            tracing::error!("lvs: the connection sync thread panicked");
         }
     }
 }
@@ -112,7 +112,7 @@ struct HandoverWorker {
 
 impl HandoverWorker {
     fn run(mut self) {
-        let (mut buffer, mut look_at) = (vec![0; 1 << 16], now() + INTERFACE_POLL_INTERVAL);
+        let (mut buffer, mut next_interface_check) = (vec![0; 1 << 16], now() + INTERFACE_POLL_INTERVAL);
         let probe = health::Probe::new(health::ProbeSubject {
             name: "the load balancer's sync thread".into(),
             scope: health::FailureScope::Device(lvs_model::HEALTH_SCOPE.into()),
@@ -132,21 +132,21 @@ impl HandoverWorker {
             self.machine.set_timeouts(*lock(&self.between.timeouts));
             // Take the time before waiting for the plane's lock, so that peers are not considered silent while this thread was
             // not listening.
-            let listened = now();
-            self.machine.work(&mut *lock(&self.plane), listened);
-            while let Some((to, bytes)) = self.machine.transmit(listened) {
+            let received_at = now();
+            self.machine.work(&mut *lock(&self.plane), received_at);
+            while let Some((to, bytes)) = self.machine.transmit(received_at) {
                 match self.socket.send(to, &bytes) {
                     Err(e) if e.kind() != io::ErrorKind::WouldBlock => {
-                        self.failed.get_or_insert_with(|| format!("datagrams to {to} do not leave: {e}"));
+                        self.failed.get_or_insert_with(|| format!("cannot send datagrams to {to}: {e}"));
                     }
                     _ => {}
                 }
             }
-            if listened >= look_at {
-                look_at = listened + INTERFACE_POLL_INTERVAL;
+            if received_at >= next_interface_check {
+                next_interface_check = received_at + INTERFACE_POLL_INTERVAL;
                 self.look();
             }
-            self.publish(listened);
+            self.publish(received_at);
         }
     }
 
@@ -172,7 +172,7 @@ impl HandoverWorker {
         let failed = self.failed.take();
         let problem = renewed.err().map(|e| e.to_string()).or(failed);
         if let (Some(problem), None) = (&problem, &self.problem) {
-            tracing::warn!("lvs: sync: {problem}");
+            tracing::warn!(error = %problem, "lvs: connection sync error");
         }
         self.problem = problem;
     }

@@ -21,19 +21,19 @@ fn invalid(text: String) -> io::Error {
 }
 
 /// Returns the interface's current index, or 0 for unicast peers.
-pub(crate) fn link_of(reach: &SyncTransport) -> io::Result<u32> {
-    let SyncTransport::Group { interface, .. } = reach else { return Ok(0) };
+pub(crate) fn link_of(transport: &SyncTransport) -> io::Result<u32> {
+    let SyncTransport::Group { interface, .. } = transport else { return Ok(0) };
     let link = RtnetlinkSocket::open()?.links()?.into_iter().find(|link| link.name == *interface);
-    let missing = || io::Error::new(io::ErrorKind::NotFound, format!("there is no interface {interface}"));
+    let missing = || io::Error::new(io::ErrorKind::NotFound, format!("interface {interface} not found"));
     link.map(|link| link.index).ok_or_else(missing)
 }
 
 impl SyncSocket {
-    pub fn open(reach: &SyncTransport) -> io::Result<SyncSocket> {
-        let address = match reach {
+    pub fn open(transport: &SyncTransport) -> io::Result<SyncSocket> {
+        let address = match transport {
             SyncTransport::Group { address, .. } if !address.ip().is_multicast() => {
                 return Err(invalid(format!(
-                    "{} is no multicast group, as 224.0.0.81 or ff02::81 are",
+                    "{} is not a multicast group address, such as 224.0.0.81 or ff02::81",
                     address.ip()
                 )));
             }
@@ -42,16 +42,16 @@ impl SyncSocket {
                 match others.iter().find(|other| other.is_ipv4() != own.is_ipv4()) {
                     Some(other) => {
                         return Err(invalid(format!(
-                            "{other} cannot be reached from {own}: their families differ"
+                            "cannot reach {other} from {own}: the address families differ"
                         )));
                     }
                     None => *own,
                 }
             }
         };
-        let link = link_of(reach)?;
-        let udp = bind(reach, address, link)
-            .map_err(|e| io::Error::new(e.kind(), format!("UDP {address}: {e}")))?;
+        let link = link_of(transport)?;
+        let udp = bind(transport, address, link)
+            .map_err(|e| io::Error::new(e.kind(), format!("cannot bind to UDP {address}: {e}")))?;
         Ok(SyncSocket { udp, link })
     }
 
@@ -67,7 +67,7 @@ fn scoped(address: SocketAddr, link: u32) -> SocketAddr {
     }
 }
 
-fn bind(reach: &SyncTransport, address: SocketAddr, link: u32) -> io::Result<UdpSocket> {
+fn bind(transport: &SyncTransport, address: SocketAddr, link: u32) -> io::Result<UdpSocket> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let fd = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
@@ -76,7 +76,7 @@ fn bind(reach: &SyncTransport, address: SocketAddr, link: u32) -> io::Result<Udp
         .or_else(|_| sockopt::set_socket_recv_buffer_size(&fd, BUFFER_BYTES))?;
     sockopt::set_socket_send_buffer_size_force(&fd, BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_send_buffer_size(&fd, BUFFER_BYTES))?;
-    match (reach, address.ip()) {
+    match (transport, address.ip()) {
         // The local address may be configured after the daemon starts.
         (SyncTransport::Peers { .. }, IpAddr::V4(_)) => sockopt::set_ip_freebind(&fd, true)?,
         (SyncTransport::Peers { .. }, IpAddr::V6(_)) => sockopt::set_ipv6_freebind(&fd, true)?,

@@ -38,19 +38,19 @@ impl ServersByService {
             protocol: tuple.protocol,
             address: (tuple.destination.ip(), port).into(),
         };
-        let (own, family) = (by_port(tuple.destination.port()), Family::of(tuple.source.ip()));
+        let (exact_key, family) = (by_port(tuple.destination.port()), Family::of(tuple.source.ip()));
         let marks = self.0.range(ServiceKey::Mark { mark: 0, family }..).map(|(key, _)| *key);
-        let mut all = [own, by_port(0)].into_iter().chain(marks.filter(|key| key.family() == family));
-        all.find(|key| self.server(key, destination).is_some()).unwrap_or(own)
+        let mut all = [exact_key, by_port(0)].into_iter().chain(marks.filter(|key| key.family() == family));
+        all.find(|key| self.server(key, destination).is_some()).unwrap_or(exact_key)
     }
 
     /// Parses a line of the list. Returns `None` for the header line and for SCTP.
     pub fn connection(&self, line: &str) -> Option<Connection> {
-        let words: Vec<&str> = line.split_ascii_whitespace().collect();
-        let [protocol, from, from_port, to, to_port, at, at_port, state, origin, seconds] = words[..] else {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [protocol, from, from_port, to, to_port, at, at_port, state, origin, seconds] = fields[..] else {
             return None;
         };
-        let is_of_mark = protocol == "IP";
+        let is_mark_template = protocol == "IP";
         let protocol = match protocol {
             "TCP" | "IP" => Protocol::Tcp,
             "UDP" => Protocol::Udp,
@@ -59,8 +59,10 @@ impl ServersByService {
         let tuple = Tuple { protocol, source: address(from, from_port)?, destination: address(to, to_port)? };
         let destination = address(at, at_port)?;
         let service = match tuple.destination.ip() {
-            IpAddr::V4(ip) if is_of_mark => ServiceKey::Mark { mark: ip.to_bits(), family: Family::Inet },
-            IpAddr::V6(ip) if is_of_mark => {
+            IpAddr::V4(ip) if is_mark_template => {
+                ServiceKey::Mark { mark: ip.to_bits(), family: Family::Inet }
+            }
+            IpAddr::V6(ip) if is_mark_template => {
                 ServiceKey::Mark { mark: (ip.to_bits() >> 96) as u32, family: Family::Inet6 }
             }
             _ => self.service(&tuple, destination),

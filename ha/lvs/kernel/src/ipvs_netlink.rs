@@ -124,7 +124,7 @@ pub(crate) fn key(key: &ServiceKey) -> Attributes {
 }
 
 fn full_nat_unsupported() -> PlaneError {
-    PlaneError("the kernel's ip_vs has no full NAT; `plinth lvs path --auto` has".into())
+    PlaneError("the kernel's ip_vs does not support full NAT; use `plinth lvs path --auto`".into())
 }
 
 /// Encodes all attributes of a service.
@@ -195,8 +195,7 @@ pub(crate) fn daemon(
     let mut fields = Attributes::new().u32(daemon::STATE, if role == SyncDaemonRole::Master { 1 } else { 2 });
     if let Some(settings) = settings {
         let sync::SyncTransport::Group { interface, address, ttl } = &settings.reach else {
-            let text =
-                "the kernel's ip_vs shares connections only by multicast: see `ipvsadm --start-daemon`";
+            let text = "the kernel's ip_vs syncs connections only by multicast: see `ipvsadm --start-daemon`";
             return Err(PlaneError(text.into()));
         };
         fields = match address.ip() {
@@ -224,8 +223,8 @@ fn counters(fields: ReceivedAttributes<'_>) -> Option<Counters> {
 
 /// Decodes a service from a dump, without its servers. Returns `None` if the model cannot represent its protocol, scheduler or
 /// persistence engine.
-pub(crate) fn read_service(answer: ReceivedAttributes<'_>) -> Option<ServiceStats> {
-    let fields = answer.nested(SERVICE).filter(|fields| fields.get(svc::PE_NAME).is_none())?;
+pub(crate) fn read_service(reply: ReceivedAttributes<'_>) -> Option<ServiceStats> {
+    let fields = reply.nested(SERVICE).filter(|fields| fields.get(svc::PE_NAME).is_none())?;
     let family = family(fields.u16(svc::AF)?)?;
     let key = match fields.u32(svc::FWMARK) {
         Some(mark) => ServiceKey::Mark { mark, family },
@@ -253,8 +252,8 @@ pub(crate) fn read_service(answer: ReceivedAttributes<'_>) -> Option<ServiceStat
 }
 
 /// Decodes a server from a dump.
-pub(crate) fn read_server(answer: ReceivedAttributes<'_>) -> Option<ServerStats> {
-    let fields = answer.nested(DEST)?;
+pub(crate) fn read_server(reply: ReceivedAttributes<'_>) -> Option<ServerStats> {
+    let fields = reply.nested(DEST)?;
     let ip = ip(family(fields.u16(dest::ADDR_FAMILY)?)?, fields.get(dest::ADDR)?)?;
     let checksum = *CHECKSUMS.get(usize::from(fields.u16(dest::TUN_FLAGS).unwrap_or(0)))?;
     let forward = match (fields.u32(dest::FWD_METHOD)?, fields.get(dest::TUN_TYPE)) {

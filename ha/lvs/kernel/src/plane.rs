@@ -46,8 +46,9 @@ fn failed(what: impl Display) -> impl FnOnce(io::Error) -> PlaneError {
     move |e| PlaneError(format!("ip_vs: {what}: {e}"))
 }
 
-fn without(codes: &[i32], done: io::Result<()>) -> io::Result<()> {
-    done.or_else(|e| if e.raw_os_error().is_some_and(|code| codes.contains(&code)) { Ok(()) } else { Err(e) })
+fn without(codes: &[i32], result: io::Result<()>) -> io::Result<()> {
+    result
+        .or_else(|e| if e.raw_os_error().is_some_and(|code| codes.contains(&code)) { Ok(()) } else { Err(e) })
 }
 
 fn switch(path: &str, value: &str) -> io::Result<String> {
@@ -65,17 +66,18 @@ fn load() -> io::Result<()> {
         limit: Duration::from_secs(30),
         output_bytes_max: 1 << 16,
     };
-    let why = match modprobe.run() {
-        Ok(ended) if ended.status.success() => return Ok(()),
-        Ok(ended) => ended.first(200),
+    let reason = match modprobe.run() {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => output.first(200),
         Err(e) => e.to_string(),
     };
-    Err(io::Error::new(io::ErrorKind::NotFound, format!("this kernel has no ip_vs ({})", why.trim())))
+    Err(io::Error::new(io::ErrorKind::NotFound, format!("this kernel has no ip_vs ({})", reason.trim())))
 }
 
 fn handover_unsupported() -> PlaneError {
     PlaneError(
-        "the kernel's ip_vs shares connections by its own sync daemon: see `ipvsadm --start-daemon`".into(),
+        "the kernel's ip_vs syncs connections through its own sync daemon: see `ipvsadm --start-daemon`"
+            .into(),
     )
 }
 
@@ -106,10 +108,10 @@ impl Ipvs {
             }
             let new = ipvs_netlink::daemon(role, settings)?;
             let stopped = self.tell(command::DEL_DAEMON, &ipvs_netlink::daemon(role, None)?);
-            without(&[libc::ESRCH], stopped).map_err(failed("cannot stop its sync daemon"))?;
+            without(&[libc::ESRCH], stopped).map_err(failed("cannot stop the sync daemon"))?;
             self.daemons.remove(&role);
             if let Some(settings) = settings {
-                self.tell(command::NEW_DAEMON, &new).map_err(failed("cannot start its sync daemon"))?;
+                self.tell(command::NEW_DAEMON, &new).map_err(failed("cannot start the sync daemon"))?;
                 self.daemons.insert(role, settings.clone());
             }
         }
@@ -124,7 +126,7 @@ impl Ipvs {
     fn put(&self, new: u8, set: u8, attributes: &Attributes) -> io::Result<()> {
         match self.tell(new, attributes) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => self.tell(set, attributes),
-            done => done,
+            result => result,
         }
     }
 
@@ -132,16 +134,16 @@ impl Ipvs {
         let all =
             self.family.dump(command::GET_DEST, &ipvs_netlink::key(service)).map_err(failed(service))?;
         let all =
-            all.iter().map(|answer| ipvs_netlink::read_server(Family::fields(answer))).collect::<Option<_>>();
-        all.ok_or_else(|| PlaneError(format!("ip_vs: {service} has a server that is not understood")))
+            all.iter().map(|reply| ipvs_netlink::read_server(Family::fields(reply))).collect::<Option<_>>();
+        all.ok_or_else(|| PlaneError(format!("ip_vs: cannot decode a real server of {service}")))
     }
 
     fn begin(&mut self) -> Result<ConnectionListWalk, PlaneError> {
-        ConnectionListWalk::begin(&self.figures()?).map_err(failed("its connections"))
+        ConnectionListWalk::begin(&self.figures()?).map_err(failed("cannot list connections"))
     }
 
     fn find(&mut self, wanted: impl Fn(&Connection) -> bool) -> Result<Option<Connection>, PlaneError> {
-        self.begin()?.find(wanted).map_err(failed("its connections"))
+        self.begin()?.find(wanted).map_err(failed("cannot list connections"))
     }
 
     /// Removes a server, and waits until no connection that matches `ends` is left.
@@ -168,7 +170,7 @@ impl Plane for Ipvs {
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => {
                 Err(PlaneError(format!("this kernel's ip_vs has no scheduler {}", service.scheduler.name())))
             }
-            done => done.map_err(failed(service.key)),
+            result => result.map_err(failed(service.key)),
         }
     }
 
@@ -178,17 +180,18 @@ impl Plane for Ipvs {
     }
 
     fn set_server(&mut self, service: &ServiceKey, server: &Server) -> Result<(), PlaneError> {
-        let done = self.put(command::NEW_DEST, command::SET_DEST, &ipvs_netlink::server(service, server)?);
-        done.map_err(failed(format_args!("{} of {service}", server.address)))
+        let result = self.put(command::NEW_DEST, command::SET_DEST, &ipvs_netlink::server(service, server)?);
+        result.map_err(failed(format_args!("{} of {service}", server.address)))
     }
 
     fn remove_server(&mut self, service: &ServiceKey, server: SocketAddr) -> Result<(), PlaneError> {
-        let done = self.tell(command::DEL_DEST, &ipvs_netlink::server_key(service, server));
-        without(&[libc::ESRCH, libc::ENOENT], done).map_err(failed(format_args!("{server} of {service}")))
+        let result = self.tell(command::DEL_DEST, &ipvs_netlink::server_key(service, server));
+        without(&[libc::ESRCH, libc::ENOENT], result).map_err(failed(format_args!("{server} of {service}")))
     }
 
     fn set_timeouts(&mut self, timeouts: Timeouts) -> Result<(), PlaneError> {
-        self.tell(command::SET_CONFIG, &ipvs_netlink::timeouts(timeouts)).map_err(failed("timeouts"))
+        self.tell(command::SET_CONFIG, &ipvs_netlink::timeouts(timeouts))
+            .map_err(failed("cannot set timeouts"))
     }
 
     /// ip_vs can only drop all connections of removed servers, so the server is removed briefly.
@@ -196,21 +199,21 @@ impl Plane for Ipvs {
         &mut self,
         service: &ServiceKey,
         server: SocketAddr,
-        which: ExpireScope,
+        scope: ExpireScope,
     ) -> Result<(), PlaneError> {
         let protocol = if let ServiceKey::Port { protocol, .. } = service { Some(*protocol) } else { None };
         let ends = |c: &Connection| {
-            let is_meant = which == ExpireScope::All || c.tuple.protocol == Protocol::Udp;
-            c.service == *service && c.server == server && !c.is_template && is_meant
+            let is_in_scope = scope == ExpireScope::All || c.tuple.protocol == Protocol::Udp;
+            c.service == *service && c.server == server && !c.is_template && is_in_scope
         };
-        if (which, protocol) == (ExpireScope::Unbound, Some(Protocol::Tcp)) {
+        if (scope, protocol) == (ExpireScope::Unbound, Some(Protocol::Tcp)) {
             return Ok(());
         }
         let present = self.servers(service)?.into_iter().map(|s| s.server).find(|s| s.address == server);
         if present.is_some() && self.find(ends)?.is_none() {
             return Ok(());
         }
-        if (which, protocol) == (ExpireScope::Unbound, None) {
+        if (scope, protocol) == (ExpireScope::Unbound, None) {
             return Err(PlaneError(format!(
                 "ip_vs keeps the UDP connections of {server} in {service} until they expire"
             )));
@@ -225,27 +228,30 @@ impl Plane for Ipvs {
     }
 
     fn figures(&mut self) -> Result<Vec<ServiceStats>, PlaneError> {
-        let all =
-            self.family.dump(command::GET_SERVICE, &Attributes::new()).map_err(failed("its services"))?;
+        let all = self
+            .family
+            .dump(command::GET_SERVICE, &Attributes::new())
+            .map_err(failed("cannot list services"))?;
         let mut table: Vec<_> =
-            all.iter().filter_map(|answer| ipvs_netlink::read_service(Family::fields(answer))).collect();
+            all.iter().filter_map(|reply| ipvs_netlink::read_service(Family::fields(reply))).collect();
         self.foreign = all.len() - table.len();
-        for figures in &mut table {
-            figures.servers = self.servers(&figures.service.key)?;
+        for stats in &mut table {
+            stats.servers = self.servers(&stats.service.key)?;
         }
         Ok(table)
     }
 
     fn zero(&mut self, service: Option<&ServiceKey>) -> Result<(), PlaneError> {
         self.tell(command::ZERO, &service.map(ipvs_netlink::key).unwrap_or_default())
-            .map_err(failed("counters"))
+            .map_err(failed("cannot zero counters"))
     }
 
     fn walk(&mut self, from: u64, _: Mono, found: &mut Vec<Connection>) -> Result<Option<u64>, PlaneError> {
-        let too_many = || PlaneError(format!("more than {WALKS_MAX} are listing the connections of ip_vs"));
+        let too_many =
+            || PlaneError(format!("more than {WALKS_MAX} listings of ip_vs connections are in progress"));
         let mut walk =
             if from == 0 { self.begin()? } else { self.walks.remove(&from).ok_or_else(too_many)? };
-        if !walk.piece(found).map_err(failed("its connections"))? {
+        if !walk.piece(found).map_err(failed("cannot list connections"))? {
             return Ok(None);
         }
         if self.walks.len() >= WALKS_MAX {
@@ -268,15 +274,15 @@ impl Plane for Ipvs {
         let Some(own) = self.figures()?.into_iter().find(|s| s.service.key == *service) else {
             return Ok(PredictedServer::Nobody);
         };
-        let takers: Vec<SocketAddr> =
+        let available: Vec<SocketAddr> =
             own.servers.iter().filter(|s| s.server.weight > 0).map(|s| s.server.address).collect();
         if let Some(persistence) = own.service.persistence {
             let template = Connection::template_tuple(service, tuple.source.ip(), persistence.mask);
-            if let Some(found) = self.find(|c| c.tuple == template && takers.contains(&c.server))? {
+            if let Some(found) = self.find(|c| c.tuple == template && available.contains(&c.server))? {
                 return Ok(PredictedServer::Template(found));
             }
         }
-        Ok(if takers.is_empty() { PredictedServer::Nobody } else { PredictedServer::Unknown })
+        Ok(if available.is_empty() { PredictedServer::Nobody } else { PredictedServer::Unknown })
     }
 
     fn path(&mut self) -> PathView {
@@ -292,7 +298,7 @@ impl Plane for Ipvs {
         if self.foreign > 0 {
             let foreign = self.foreign;
             view.problems.push(format!(
-                "{foreign} services of ip_vs are left alone: they have SCTP, a persistence engine or an unknown scheduler"
+                "ignoring {foreign} ip_vs services that use SCTP, a persistence engine or an unknown scheduler"
             ));
         }
         view
@@ -321,6 +327,8 @@ impl Plane for Ipvs {
     /// Services are left in place, because another program may own them.
     fn close(&mut self) -> Result<(), PlaneError> {
         self.set_daemons(&[])?;
-        switch(EXPIRE_QUIESCENT_PATH, &self.quiescent).map(drop).map_err(failed("cannot leave it"))
+        switch(EXPIRE_QUIESCENT_PATH, &self.quiescent)
+            .map(drop)
+            .map_err(failed("cannot restore the original setting"))
     }
 }

@@ -178,7 +178,7 @@ impl BlockedService {
                 .to_owned(),
         };
         let message = format!(
-            "{service}: new connections of the last {CHECKPOINT_EXPIRY_S} s were not forwarded, because {cause}"
+            "{service}: new connections in the last {CHECKPOINT_EXPIRY_S} s were not forwarded, because {cause}"
         );
         BlockedService { service, obstacle, message }
     }

@@ -127,20 +127,20 @@ pub fn chains(socket: &Socket, purpose: BaseChainKind) -> io::Result<Vec<String>
 /// Whether the filter table's INPUT chain has any rule or a drop policy. `entry_bytes` is the offset of the target in an entry.
 fn is_legacy_used(domain: AddressFamily, level: i32, entry_bytes: usize) -> Option<bool> {
     let socket = socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, None).ok()?;
-    let ask = |name, bytes: usize, size: u32| {
+    let query = |name, bytes: usize, size: u32| {
         let mut buffer = vec![0; bytes];
         buffer[..6].copy_from_slice(b"filter");
         buffer[32..36].copy_from_slice(&size.to_ne_bytes());
         sys::get_option(&socket, level, name, &mut buffer).ok().map(|()| buffer)
     };
     // struct ipt_getinfo
-    let info = ask(IPT_SO_GET_INFO, 84, 0)?;
+    let info = query(IPT_SO_GET_INFO, 84, 0)?;
     let (first, last, size) = (ne32(&info, 40)?, ne32(&info, 60)?, ne32(&info, 80)?);
     if first != last || size as usize > LEGACY_BYTES_MAX {
         return Some(true);
     }
     // In the `struct ipt_get_entries`, the verdict follows a `struct xt_entry_target`, and is -1 for DROP.
-    let entries = ask(IPT_SO_GET_ENTRIES, 40 + size as usize, size)?;
+    let entries = query(IPT_SO_GET_ENTRIES, 40 + size as usize, size)?;
     Some(ne32(&entries, 40 + last as usize + entry_bytes + 32)? == u32::MAX)
 }
 

@@ -60,13 +60,14 @@ const REJECTION_REPORT_TIME: Duration = Duration::from_secs(10);
 /// How long rules that appear intact are not rewritten, even though another program has changed the ruleset.
 const RULE_REWRITE_INTERVAL: Duration = Duration::from_secs(30);
 const OUTPUT_BLOCKED_MESSAGE: &str = "the firewall's output chain drops the director's packets: begin it with `ct state untracked accept` (iptables: `-m conntrack --ctstate UNTRACKED -j ACCEPT`)";
-const CAPABILITIES_HINT: &str = "; a director's plinthd runs as root, with CAP_NET_ADMIN and CAP_NET_RAW";
+const CAPABILITIES_HINT: &str =
+    "; on a director, plinthd must run as root, with CAP_NET_ADMIN and CAP_NET_RAW";
 
 /// Adds context to an error.
-fn about(what: &str) -> impl Fn(io::Error) -> io::Error {
+fn about(context: &str) -> impl Fn(io::Error) -> io::Error {
     move |e| {
         let hint = if e.raw_os_error() == Some(libc::EPERM) { CAPABILITIES_HINT } else { "" };
-        io::Error::new(e.kind(), format!("{what}: {e}{hint}"))
+        io::Error::new(e.kind(), format!("{context}: {e}{hint}"))
     }
 }
 
@@ -213,14 +214,12 @@ impl Trap {
     }
 
     fn mend(&mut self) -> io::Result<()> {
-        if !self
-            .open
-            .as_ref()
-            .map_or(Ok(false), |(pump, device)| device.tend().map(|is| is && pump.is_running()))?
-        {
+        if !self.open.as_ref().map_or(Ok(false), |(packet_thread, device)| {
+            device.tend().map(|is| is && packet_thread.is_running())
+        })? {
             self.reopen()?;
             self.repairs += 1;
-            tracing::warn!("lvs: the device {DEVICE} was gone or changed, and is made again");
+            tracing::warn!(device = %DEVICE, "lvs: recreated the TAP device, which was removed or changed");
         }
         let (Some((_, device)), Some(CaptureTracker { catch, .. })) = (&self.open, &self.capture_tracker)
         else {
@@ -242,9 +241,7 @@ impl Trap {
         {
             if self.generation.take().is_some() && !self.nft.has_table() {
                 self.repairs += 1;
-                tracing::warn!(
-                    "lvs: somebody has flushed the director's rules of nftables; they are written again"
-                );
+                tracing::warn!("lvs: the director's nftables rules were flushed; restoring them");
             }
             let text = rules::text(catch, device.mac, &self.bridges, self.scheduling);
             // Tables from another version, or for another device, cannot be updated in place.
@@ -263,7 +260,7 @@ impl Trap {
             .is_some_and(|capture_tracker| !capture_tracker.catch.servers.is_empty());
         let mut find = |is_relevant: bool, purpose| {
             if is_relevant {
-                self.nft.bypassed(purpose).map_err(about("the firewall's chains"))
+                self.nft.bypassed(purpose).map_err(about("cannot inspect the firewall's chains"))
             } else {
                 Ok(Vec::new())
             }
@@ -272,7 +269,8 @@ impl Trap {
         self.source_nat_chains = find(translates, BaseChainKind::SourceNat)?;
         for chain in chains.iter().filter(|chain| !self.passed_chains.contains(chain)) {
             tracing::warn!(
-                "lvs: the firewall's chain `{chain}` does not see the packets of services, and guards none of them"
+                %chain,
+                "lvs: service traffic bypasses this firewall chain, so it protects no service"
             );
         }
         self.passed_chains = chains;
@@ -312,19 +310,19 @@ impl Trap {
     /// The trap's counters and problems.
     pub fn view(&self) -> TrapView {
         let mut problems = Vec::from_iter(self.problem.clone());
-        let Some((pump, _)) = &self.open else {
+        let Some((packet_thread, _)) = &self.open else {
             return TrapView { repairs: self.repairs, problems, ..TrapView::default() };
         };
-        let tally = pump.tally();
-        let lately =
-            tally.failure.as_ref().filter(|(_, when)| clock::now().since(*when) < REJECTION_REPORT_TIME);
-        if problems.is_empty() && lately.is_some_and(|(e, _)| e.raw_os_error() == Some(libc::EPERM)) {
+        let counters = packet_thread.tally();
+        let recent_failure =
+            counters.failure.as_ref().filter(|(_, when)| clock::now().since(*when) < REJECTION_REPORT_TIME);
+        if problems.is_empty() && recent_failure.is_some_and(|(e, _)| e.raw_os_error() == Some(libc::EPERM)) {
             problems.push(OUTPUT_BLOCKED_MESSAGE.to_owned());
         }
         TrapView {
-            received: tally.received,
-            counts: tally.counts,
-            unsent: tally.unsent,
+            received: counters.received,
+            counts: counters.counts,
+            unsent: counters.unsent,
             repairs: self.repairs,
             passed_chains: self.passed_chains.clone(),
             source_nat_chains: self.source_nat_chains.clone(),
@@ -335,8 +333,8 @@ impl Trap {
     /// Removes the rules and the device from the kernel, including those of an earlier daemon.
     pub fn close(self) -> io::Result<()> {
         self.nft.run(&rules::removal())?;
-        let Some((pump, device)) = self.open else { return Ok(()) };
-        drop(pump);
+        let Some((packet_thread, device)) = self.open else { return Ok(()) };
+        drop(packet_thread);
         device.remove()
     }
 }

@@ -37,14 +37,16 @@ pub struct Nft {
 
 impl Nft {
     pub fn open() -> io::Result<Nft> {
-        let program =
-            NFT_SEARCH_DIRS.iter().map(|folder| Path::new(folder).join("nft")).find(|path| path.is_file());
-        let lack = || {
-            let words = format!("there is no nft in {}: install nftables", NFT_SEARCH_DIRS.join(", "));
-            io::Error::new(io::ErrorKind::NotFound, words)
+        let program = NFT_SEARCH_DIRS
+            .iter()
+            .map(|directory| Path::new(directory).join("nft"))
+            .find(|path| path.is_file());
+        let not_found = || {
+            let message = format!("nft not found in {}: install nftables", NFT_SEARCH_DIRS.join(", "));
+            io::Error::new(io::ErrorKind::NotFound, message)
         };
         Ok(Nft {
-            program: program.ok_or_else(lack)?,
+            program: program.ok_or_else(not_found)?,
             socket: Socket::open(Protocol::Netfilter)?,
             bypassed: HashMap::new(),
         })
@@ -61,22 +63,24 @@ impl Nft {
             limit,
             output_bytes_max,
         };
-        let ended = program.run().map_err(io::Error::other)?;
-        if ended.status.success() {
+        let result = program.run().map_err(io::Error::other)?;
+        if result.status.success() {
             return Ok(());
         }
-        let said = ended.first(400);
-        let said = said.lines().take(2).collect::<Vec<_>>().join(": ");
+        let output = result.first(400);
+        let output = output.lines().take(2).collect::<Vec<_>>().join(": ");
         Err(io::Error::other(format!(
-            "nft refuses the director's rules (Linux 6.1 with nftables 1.0.6 takes them): {said}"
+            "nft rejected the director's rules (they work on Linux 6.1 with nftables 1.0.6): {output}"
         )))
     }
 
     /// The ruleset generation, which increases by one with each change by any program.
     pub fn generation(&self) -> io::Result<u32> {
-        let answers = self.socket.ask(NFT_MSG_GETGEN, 0, &[0; HEADER_BYTES])?;
-        let generation = answers.iter().find_map(|answer| answer.attributes(HEADER_BYTES).u32(NFTA_GEN_ID));
-        generation.map(u32::from_be).ok_or_else(|| io::Error::other("nftables tells no generation"))
+        let replies = self.socket.ask(NFT_MSG_GETGEN, 0, &[0; HEADER_BYTES])?;
+        let generation = replies.iter().find_map(|reply| reply.attributes(HEADER_BYTES).u32(NFTA_GEN_ID));
+        generation
+            .map(u32::from_be)
+            .ok_or_else(|| io::Error::other("nftables did not report the ruleset generation"))
     }
 
     /// The handles that distinguish our rules from any written before or after them.
@@ -131,7 +135,7 @@ impl Nft {
     /// Whether our netdev table exists. It is the only table that is always created.
     pub fn has_table(&self) -> bool {
         let name = Attributes::new().text(NFTA_TABLE_NAME, TABLE_NAME);
-        let question = [&[libc::NFPROTO_NETDEV as u8, 0, 0, 0], name.as_bytes()].concat();
-        self.socket.ask(NFT_MSG_GETTABLE, 0, &question).is_ok()
+        let request = [&[libc::NFPROTO_NETDEV as u8, 0, 0, 0], name.as_bytes()].concat();
+        self.socket.ask(NFT_MSG_GETTABLE, 0, &request).is_ok()
     }
 }

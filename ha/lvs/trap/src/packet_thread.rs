@@ -39,13 +39,13 @@ pub type ClosedServices = Arc<Mutex<BTreeSet<ServiceKey>>>;
 struct FlowsWithClosed<'a>(&'a mut dyn Flows, &'a BTreeSet<ServiceKey>);
 
 impl Flows for FlowsWithClosed<'_> {
-    fn packet(&mut self, seen: &PacketInfo, now: Mono) -> PacketVerdict {
-        let Tuple { protocol, destination, .. } = seen.tuple;
+    fn packet(&mut self, packet: &PacketInfo, now: Mono) -> PacketVerdict {
+        let Tuple { protocol, destination, .. } = packet.tuple;
         let by_port = |port| ServiceKey::Port { protocol, address: SocketAddr::new(destination.ip(), port) };
-        let by_mark = ServiceKey::Mark { mark: seen.mark, family: Family::of(destination.ip()) };
+        let by_mark = ServiceKey::Mark { mark: packet.mark, family: Family::of(destination.ip()) };
         let is_closed =
             || [by_mark, by_port(destination.port()), by_port(0)].iter().any(|key| self.1.contains(key));
-        match self.0.packet(seen, now) {
+        match self.0.packet(packet, now) {
             PacketVerdict::Refuse if is_closed() => PacketVerdict::Pass,
             verdict => verdict,
         }
@@ -56,7 +56,7 @@ impl Flows for FlowsWithClosed<'_> {
     }
 }
 
-/// A pump's counters.
+/// The packet thread's counters.
 #[derive(Debug, Default)]
 pub struct PacketThreadCounters {
     pub received: u64,
@@ -94,7 +94,7 @@ impl PacketThread {
         });
         let mut seed = [0; 4];
         rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::empty())?;
-        let work = PacketWorker {
+        let worker = PacketWorker {
             common: Arc::clone(&common),
             tap: Arc::clone(&device.tap),
             plane,
@@ -108,7 +108,7 @@ impl PacketThread {
             output: OutputPackets::default(),
             stamps: Vec::new(),
         };
-        let thread = task::spawn("lvs-packets", move || work.run())?;
+        let thread = task::spawn("lvs-packets", move || worker.run())?;
         Ok(PacketThread { common, thread: Some(thread) })
     }
 
@@ -148,7 +148,7 @@ struct PacketWorker {
 
 impl PacketWorker {
     fn run(mut self) {
-        let mut tended = clock::now();
+        let mut last_expiry = clock::now();
         let probe = health::Probe::new(health::ProbeSubject {
             name: "the load balancer's packet thread".into(),
             scope: health::FailureScope::Device(lvs_model::HEALTH_SCOPE.into()),
@@ -158,21 +158,25 @@ impl PacketWorker {
         probe.set_oldest(Some(Instant::now()));
         while !self.common.has_ended.load(Ordering::Relaxed) {
             if let Err(e) = self.read() {
-                tracing::warn!("lvs: no more packets come from {}: {e}", crate::DEVICE);
+                tracing::warn!(
+                    device = %crate::DEVICE,
+                    error = %e,
+                    "lvs: cannot read from the TAP device; stopping the packet thread"
+                );
                 return;
             }
             let now = clock::now();
-            if now.since(tended) >= ROUTE_CACHE_EXPIRY {
-                tended = now;
+            if now.since(last_expiry) >= ROUTE_CACHE_EXPIRY {
+                last_expiry = now;
                 probe.set_oldest(Some(Instant::now()));
                 self.routes.forget();
                 self.forwarder.tend(now);
             }
             let received = if self.frames.is_empty() { 0 } else { self.forward(now) };
             // Count before sending, so that any packet that has been seen to arrive is already counted.
-            let mut tally = self.common.tally();
-            (tally.received, tally.counts) = (tally.received + received, self.forwarder.counts());
-            drop(tally);
+            let mut counters = self.common.tally();
+            (counters.received, counters.counts) = (counters.received + received, self.forwarder.counts());
+            drop(counters);
             self.send(now);
         }
     }
@@ -226,16 +230,16 @@ impl PacketWorker {
 
     fn send(&mut self, now: Mono) {
         let failed = &mut |e: io::Error| {
-            let mut tally = self.common.tally();
-            tally.unsent += 1;
-            tally.failure = Some((e, now));
+            let mut counters = self.common.tally();
+            counters.unsent += 1;
+            counters.failure = Some((e, now));
         };
-        let mut leaving: Vec<OutgoingPacket<'_>> = Vec::with_capacity(self.stamps.len());
+        let mut outgoing: Vec<OutgoingPacket<'_>> = Vec::with_capacity(self.stamps.len());
         for (((exit, packet), from), stamp) in self.output.iter().zip(self.output.sources()).zip(&self.stamps)
         {
             match (exit, stamp.link) {
                 (PacketEgress::Pass, _) if stamp.is_copy => {}
-                (PacketEgress::To(to), _) => leaving.push(OutgoingPacket {
+                (PacketEgress::To(to), _) => outgoing.push(OutgoingPacket {
                     from,
                     to,
                     packet,
@@ -245,7 +249,7 @@ impl PacketWorker {
                     let may_begin = exit == PacketEgress::Pass && stamp.is_reply;
                     self.back.give(link, packet, may_begin, now).unwrap_or_else(&mut *failed);
                 }
-                (_, None) => leaving.extend(Ip::quoted(packet).map(|ip| OutgoingPacket {
+                (_, None) => outgoing.extend(Ip::quoted(packet).map(|ip| OutgoingPacket {
                     from: Some(ip.source),
                     to: ip.destination,
                     packet,
@@ -253,7 +257,7 @@ impl PacketWorker {
                 })),
             }
         }
-        self.out.send(&leaving, failed);
+        self.out.send(&outgoing, failed);
         self.output.clear();
         self.stamps.clear();
     }

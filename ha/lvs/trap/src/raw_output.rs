@@ -65,9 +65,9 @@ impl RawSockets {
     pub fn open() -> io::Result<RawSockets> {
         let v6 = match raw(Family::Inet6) {
             Err(e) if e.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
-            socket => Some(socket.map_err(about("a raw socket of IPv6"))?),
+            socket => Some(socket.map_err(about("cannot open a raw IPv6 socket"))?),
         };
-        Ok(RawSockets { v4: raw(Family::Inet).map_err(about("a raw socket"))?, v6 })
+        Ok(RawSockets { v4: raw(Family::Inet).map_err(about("cannot open a raw IPv4 socket"))?, v6 })
     }
 
     /// Sends each packet along the route to its address, and calls `failed` for each packet that the kernel rejects.
@@ -114,18 +114,18 @@ impl RouteCache {
 
     fn remembered(
         &mut self,
-        ends: (Option<(IpAddr, u32)>, IpAddr),
-        ask: impl FnOnce(&RtnetlinkSocket) -> Option<RouteInfo>,
+        key: (Option<(IpAddr, u32)>, IpAddr),
+        look_up: impl FnOnce(&RtnetlinkSocket) -> Option<RouteInfo>,
     ) -> Option<RouteInfo> {
-        if let Some(way) = self.known.get(&ends) {
-            return Some(*way);
+        if let Some(route) = self.known.get(&key) {
+            return Some(*route);
         }
-        let way = ask(&self.kernel)?;
+        let route = look_up(&self.kernel)?;
         if self.known.len() >= CACHED_ROUTES_MAX {
             self.forget();
         }
-        self.known.insert(ends, way);
-        Some(way)
+        self.known.insert(key, route);
+        Some(route)
     }
 }
 
@@ -140,10 +140,10 @@ impl RouteLookup for RouteCache {
     fn back(&mut self, source: IpAddr, ip: IpAddr) -> Option<RouteInfo> {
         // A client on this host is reached like any other client.
         let mark = self.mark;
-        let ask = |_: &RtnetlinkSocket| {
+        let look_up = |_: &RtnetlinkSocket| {
             Some(RouteInfo { source, mtu: mtu_between(source, ip, mark).ok()? as usize, is_local: false })
         };
-        self.remembered((Some((source, mark)), ip), ask)
+        self.remembered((Some((source, mark)), ip), look_up)
     }
 
     fn set_mark(&mut self, mark: u32) {

@@ -38,7 +38,7 @@ pub struct Reinjector {
 impl Reinjector {
     pub fn open(device: &TapDevice) -> io::Result<Reinjector> {
         let (tap, socket) = (Arc::clone(&device.tap), Socket::open(Protocol::Route)?);
-        let mut back = Reinjector {
+        let mut reinjector = Reinjector {
             tap,
             index: device.index,
             mac: device.mac,
@@ -47,9 +47,11 @@ impl Reinjector {
             until: Mono::ZERO,
         };
         // Detect a kernel without the required features now.
-        back.prepare(device.index, Mono::ZERO).map_err(about("tc's ingress, u32 and mirred"))?;
-        back.until = Mono::ZERO;
-        Ok(back)
+        reinjector
+            .prepare(device.index, Mono::ZERO)
+            .map_err(about("cannot set up tc ingress, u32 and mirred"))?;
+        reinjector.until = Mono::ZERO;
+        Ok(reinjector)
     }
 
     /// Sends a request with a `struct tcmsg` that holds a handle, its parent and the info field.
@@ -82,8 +84,8 @@ impl Reinjector {
             return Ok(());
         }
         let filter = redirect(LINK_INDEX_OFFSET, u32::MAX, link, TCA_INGRESS_REDIR, link);
-        let first_of_all = 1 << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
-        self.ask(libc::RTM_NEWTFILTER, new, [0, INGRESS, first_of_all], &filter)?;
+        let top_priority = 1 << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+        self.ask(libc::RTM_NEWTFILTER, new, [0, INGRESS, top_priority], &filter)?;
         self.filters.insert(link);
         Ok(())
     }

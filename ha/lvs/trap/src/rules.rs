@@ -109,24 +109,24 @@ pub fn removal() -> String {
     ["ip", "ip6", "netdev"].map(table_removal_commands).concat()
 }
 
-/// The commands that set up the tables for `catch`. Frames addressed to `mac` are those that the daemon reinjects.
-pub fn text(catch: &CaptureSet, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
+/// The commands that set up the tables for `capture`. Frames addressed to `mac` are those that the daemon reinjects.
+pub fn text(capture: &CaptureSet, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) -> String {
     let of = |family| {
-        if catch.families.contains(&family) {
+        if capture.families.contains(&family) {
             FamilyRules::new(family).text(mac, bridges, scheduling)
         } else {
             table_removal_commands(word(family))
         }
     };
-    stamp_rules() + &of(Family::Inet) + &of(Family::Inet6) + &elements(catch)
+    stamp_rules() + &of(Family::Inet) + &of(Family::Inet6) + &elements(capture)
 }
 
-/// Adds the members of `catch` to the sets of existing tables.
-pub fn elements(catch: &CaptureSet) -> String {
+/// Adds the members of `capture` to the sets of existing tables.
+pub fn elements(capture: &CaptureSet) -> String {
     let mut sets = BTreeMap::<(Family, String), BTreeSet<String>>::new();
     let mut add =
         |family, set: &str, element| sets.entry((family, set.to_owned())).or_default().insert(element);
-    for (set, ends) in [("services", &catch.services), ("servers", &catch.servers)] {
+    for (set, ends) in [("services", &capture.services), ("servers", &capture.servers)] {
         for (protocol, end) in ends {
             let (family, host) = (Family::of(end.ip()), format!("{} . {}", end.ip(), protocol.number()));
             match end.port() {
@@ -135,14 +135,14 @@ pub fn elements(catch: &CaptureSet) -> String {
             };
         }
     }
-    for (_, end) in &catch.servers {
+    for (_, end) in &capture.servers {
         let number = match end.ip() {
             IpAddr::V4(ip) => u128::from(ip.to_bits()),
             IpAddr::V6(ip) => ip.to_bits(),
         };
         add(Family::of(end.ip()), "server_hosts", format!("{number:#x}"));
     }
-    for (family, mark) in &catch.marks {
+    for (family, mark) in &capture.marks {
         add(*family, "marks", mark.to_string());
     }
     let line = |((family, set), members): ((Family, String), BTreeSet<String>)| {
@@ -250,10 +250,10 @@ impl FamilyRules {
         self.of_family("@th,192,32", "@th,256,128")
     }
 
-    /// Rules that apply `what` if the source (`s`) or destination (`d`) is in `set`.
-    fn among(&self, side: char, set: &str, what: &str) -> [String; 2] {
+    /// Rules that apply `action` if the source (`s`) or destination (`d`) is in `set`.
+    fn among(&self, side: char, set: &str, action: &str) -> [String; 2] {
         let host = format!("{} {side}addr . meta l4proto", self.ip);
-        [format!("{host} . th {side}port @{set} {what}"), format!("{host} @{set}_all_ports {what}")]
+        [format!("{host} . th {side}port @{set} {action}"), format!("{host} @{set}_all_ports {action}")]
     }
 
     /// A flow's key in the `direct` set. `side` is the server's side.
@@ -262,15 +262,15 @@ impl FamilyRules {
         format!("{ip} {side}addr . meta l4proto . th {side}port . {ip} {other}addr . th {other}port")
     }
 
-    /// Rules that apply `what` to a server's replies, except those to a client that connected to it directly.
-    fn replies(&self, what: &str) -> Vec<String> {
-        [&[format!("{} @direct accept", self.flow('s'))], &self.among('s', "servers", what)[..]].concat()
+    /// Rules that apply `action` to a server's replies, except those to a client that connected to it directly.
+    fn replies(&self, action: &str) -> Vec<String> {
+        [&[format!("{} @direct accept", self.flow('s'))], &self.among('s', "servers", action)[..]].concat()
     }
 
-    /// Rules that apply `what` to packets for a service, by address or by mark.
-    fn requests(&self, what: &str) -> Vec<String> {
-        let rules = ["meta l4proto != { 6, 17 } accept".into(), format!("meta mark @marks {what}")];
-        [rules, self.among('d', "services", what)].concat()
+    /// Rules that apply `action` to packets for a service, by address or by mark.
+    fn requests(&self, action: &str) -> Vec<String> {
+        let rules = ["meta l4proto != { 6, 17 } accept".into(), format!("meta mark @marks {action}")];
+        [rules, self.among('d', "services", action)].concat()
     }
 
     /// An ICMP error about a packet to a server must not continue unchanged, so it is captured. Any other error is copied,
@@ -289,7 +289,7 @@ impl FamilyRules {
     /// and replies are captured untracked at the end of `prerouting`, because they belong to connections that the firewall has
     /// admitted.
     fn inbound_hooks(&mut self, mac: [u8; 6], bridges: &Bridges, scheduling: Scheduling) {
-        let given_back = format!("@ll,0,48 {}", hex(&mac));
+        let reinjected = format!("@ll,0,48 {}", hex(&mac));
         let mut others = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
         others.extend(only_bridged(bridges));
         let mut first_packets = vec!["meta l4proto != { 6, 17 } accept".to_owned()];
@@ -300,14 +300,14 @@ impl FamilyRules {
             }
         }
         // Only routing knows whether a marked packet is for this host, so the first one always goes on to `input`.
-        let established = |what: &str| {
-            let marked = format!("meta mark @marks tcp flags & syn == 0 fib daddr type local {what}");
-            [&first_packets[..], &self.among('d', "services", what), &[marked]].concat()
+        let established = |action: &str| {
+            let marked = format!("meta mark @marks tcp flags & syn == 0 fib daddr type local {action}");
+            [&first_packets[..], &self.among('d', "services", action), &[marked]].concat()
         };
         let untrack = "notrack accept";
         let early = [
             others.clone(),
-            vec![format!("{given_back} accept"), note(Checkpoint::Arrived)],
+            vec![format!("{reinjected} accept"), note(Checkpoint::Arrived)],
             established(untrack),
             self.replies(untrack),
         ];
@@ -320,14 +320,14 @@ impl FamilyRules {
         let late = [
             leftovers.to_vec(),
             others,
-            vec![format!("{given_back} goto forwarded"), note(Checkpoint::Prerouted)],
+            vec![format!("{reinjected} goto forwarded"), note(Checkpoint::Prerouted)],
             self.errors("take_in", "copy_in"),
             established("goto take_in"),
             self.replies("goto take_reply"),
             self.direct_flow_rules(),
         ];
         let mut input = vec!["iif lo accept".to_owned(), "meta pkttype != host accept".into()];
-        input.push(format!("{given_back} @ll,80,16 0 accept"));
+        input.push(format!("{reinjected} @ll,80,16 0 accept"));
         let routed = [&input[..], &[note(Checkpoint::Routed)]].concat();
         self.table.chain("routed", &format!("type filter hook input priority {PRIORITY_FIRST}"), &routed);
         input.push(note(Checkpoint::Admitted));

@@ -19,9 +19,9 @@ pub fn attach_tap(tun: &OwnedFd, name: &str) -> io::Result<()> {
     request[16..18].copy_from_slice(&((libc::IFF_TAP | libc::IFF_NO_PI) as u16).to_ne_bytes());
     // SAFETY: the request has the size of an ifreq, and is valid until the call returns.
     checked(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) })?;
-    for (question, value) in [(libc::TUNSETOFFLOAD, 0 as libc::c_ulong), (libc::TUNSETPERSIST, 1)] {
+    for (command, value) in [(libc::TUNSETOFFLOAD, 0 as libc::c_ulong), (libc::TUNSETPERSIST, 1)] {
         // SAFETY: both ioctls take an integer, not a pointer.
-        checked(unsafe { libc::ioctl(tun.as_raw_fd(), question, value) })?;
+        checked(unsafe { libc::ioctl(tun.as_raw_fd(), command, value) })?;
     }
     Ok(())
 }
@@ -100,12 +100,12 @@ fn socket_address(ip: IpAddr) -> [u8; 28] {
 
 /// Sends packets on a raw socket in batches, and calls `failed` for each packet that the kernel rejects.
 pub fn send_all(socket: &OwnedFd, packets: &[OutgoingPacket<'_>], failed: &mut dyn FnMut(io::Error)) {
-    let part = |leaving: &OutgoingPacket<'_>| {
+    let part = |outgoing: &OutgoingPacket<'_>| {
         let data = libc::iovec {
-            iov_base: leaving.packet.as_ptr().cast_mut().cast(),
-            iov_len: leaving.packet.len(),
+            iov_base: outgoing.packet.as_ptr().cast_mut().cast(),
+            iov_len: outgoing.packet.len(),
         };
-        (socket_address(leaving.to), data, leaving.from.map(|from| SourceCmsgs::new(from, leaving.mark)))
+        (socket_address(outgoing.to), data, outgoing.from.map(|from| SourceCmsgs::new(from, outgoing.mark)))
     };
     let mut parts: Vec<_> = packets.iter().map(part).collect();
     let message = |(to, data, source): &mut ([u8; 28], libc::iovec, Option<SourceCmsgs>)| {

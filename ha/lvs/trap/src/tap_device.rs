@@ -54,7 +54,7 @@ pub fn gateway(family: Family) -> IpAddr {
 fn set_sysctl(family: &str, name: &str, value: &str) -> io::Result<()> {
     let path = format!("/proc/sys/net/{family}/conf/{NAME}/{name}");
     match fs::read_to_string(&path) {
-        Ok(is) if is.trim() == value => Ok(()),
+        Ok(current) if current.trim() == value => Ok(()),
         _ => fs::write(&path, value).map_err(about(&path)),
     }
 }
@@ -62,17 +62,18 @@ fn set_sysctl(family: &str, name: &str, value: &str) -> io::Result<()> {
 fn attach() -> io::Result<OwnedFd> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let tun = rustix::fs::open("/dev/net/tun", flags, Mode::empty()).map_err(|e| {
-        let way = "as root, `modprobe tun` makes it, and a container must be given it";
-        io::Error::new(e.kind(), format!("a director needs /dev/net/tun: {e}; {way}"))
+        let hint = "run `modprobe tun` as root, and pass the device in if this is a container";
+        io::Error::new(e.kind(), format!("cannot open /dev/net/tun, which a director needs: {e}; {hint}"))
     })?;
     for _ in 0..ATTACH_ATTEMPTS_MAX {
         match sys::attach_tap(&tun, NAME) {
             Err(e) if e.raw_os_error() == Some(libc::EBUSY) => thread::sleep(ATTACH_RETRY_DELAY),
-            done => return done.map(|()| tun).map_err(about(&format!("the TAP device {NAME}"))),
+            done => return done.map(|()| tun).map_err(about(&format!("cannot attach to TAP device {NAME}"))),
         }
     }
-    let words = format!("another process has the device {NAME}: a network namespace has one director");
-    Err(io::Error::new(io::ErrorKind::ResourceBusy, words))
+    let message =
+        format!("another process is using the device {NAME}: a network namespace can have only one director");
+    Err(io::Error::new(io::ErrorKind::ResourceBusy, message))
 }
 
 pub struct TapDevice {
@@ -91,7 +92,7 @@ impl TapDevice {
         let find = || io::Result::Ok(kernel.links()?.into_iter().find(|link| link.name == NAME));
         let is_new = find()?.is_none();
         let tap = Arc::new(attach()?);
-        let link = find()?.ok_or_else(|| io::Error::other(format!("the device {NAME} was taken away")))?;
+        let link = find()?.ok_or_else(|| io::Error::other(format!("device {NAME} disappeared")))?;
         let device = TapDevice { tap, index: link.index, mac: link.mac.unwrap_or_default(), kernel, socket };
         // Set the MAC address explicitly, because udev replaces an address that was not set.
         device.raise(if is_new {
@@ -99,7 +100,7 @@ impl TapDevice {
         } else {
             Attributes::new()
         })?;
-        divert::install(&device.socket, device.index).map_err(about("a tc filter on lo"))?;
+        divert::install(&device.socket, device.index).map_err(about("cannot install the tc filter on lo"))?;
         Ok(device)
     }
 
@@ -119,7 +120,7 @@ impl TapDevice {
             Err(e) if e.raw_os_error() == Some(libc::ENODEV) => return Ok(false),
             link => link?,
         };
-        divert::install(&self.socket, self.index).map_err(about("a tc filter on lo"))?;
+        divert::install(&self.socket, self.index).map_err(about("cannot install the tc filter on lo"))?;
         if !link.carries || link.mtu != MTU {
             self.raise(Attributes::new())?;
         }
@@ -131,21 +132,22 @@ impl TapDevice {
         Bridges::find(&self.socket)
     }
 
-    /// Sets up the routes and routing rules that `catch` needs.
-    pub fn route(&self, catch: &CaptureSet) -> io::Result<()> {
-        if catch.families.contains(&Family::Inet6) {
+    /// Sets up the routes and routing rules that `capture` needs.
+    pub fn route(&self, capture: &CaptureSet) -> io::Result<()> {
+        if capture.families.contains(&Family::Inet6) {
             set_sysctl("ipv6", "disable_ipv6", "0")?;
             self.add_route(libc::AF_INET6, &octets(gateway(Family::Inet6)), libc::RT_TABLE_MAIN.into())?;
         }
         // The kernel routes nothing from 127.0.0.1 to a client, except through a device that allows it.
         let ends =
-            catch.servers.iter().map(|(_, end)| end).filter(|end| end.is_ipv4() && end.ip().is_loopback());
+            capture.servers.iter().map(|(_, end)| end).filter(|end| end.is_ipv4() && end.ip().is_loopback());
         let sources: BTreeSet<_> = ends.map(|end| (octets(end.ip()), end.port() % u16::MAX)).collect();
         if !sources.is_empty() {
             set_sysctl("ipv4", "route_localnet", "1")?;
             self.add_route(libc::AF_INET, &[], LOOPBACK_ROUTE_TABLE)?;
         }
-        self.set_rules(&sources).map_err(about("a routing rule for a real server on a loopback address"))
+        self.set_rules(&sources)
+            .map_err(about("cannot set the routing rules for real servers on loopback addresses"))
     }
 
     fn add_route(&self, family: i32, to: &[u8], table: u32) -> io::Result<()> {
@@ -163,7 +165,7 @@ impl TapDevice {
             flag::CREATE | flag::EXCL,
             &[&header, all.as_bytes()].concat(),
         );
-        tolerate_errno(libc::EEXIST, added).map_err(about(&format!("a route into {NAME}")))
+        tolerate_errno(libc::EEXIST, added).map_err(about(&format!("cannot add a route through {NAME}")))
     }
 
     fn set_rules(&self, sources: &BTreeSet<(Vec<u8>, u16)>) -> io::Result<()> {
@@ -195,10 +197,10 @@ impl TapDevice {
                 .u32(FRA_PRIORITY, LOOPBACK_ROUTE_TABLE);
             let all =
                 if *port == 0 { all } else { all.bytes(FRA_SPORT_RANGE, &port.to_ne_bytes().repeat(2)) };
-            let question = [&header, all.as_bytes()].concat();
+            let request = [&header, all.as_bytes()].concat();
             tolerate_errno(
                 libc::EEXIST,
-                self.socket.ask(libc::RTM_NEWRULE, flag::CREATE | flag::EXCL, &question),
+                self.socket.ask(libc::RTM_NEWRULE, flag::CREATE | flag::EXCL, &request),
             )?;
         }
         Ok(())
@@ -207,7 +209,7 @@ impl TapDevice {
     /// Removes the device, and the rules and filter that lead to it.
     pub fn remove(&self) -> io::Result<()> {
         self.set_rules(&BTreeSet::new())?;
-        divert::remove(&self.socket).map_err(about("the tc filter on lo"))?;
+        divert::remove(&self.socket).map_err(about("cannot remove the tc filter from lo"))?;
         tolerate_errno(libc::ENODEV, self.change(libc::RTM_DELLINK, 0, &Attributes::new()))
             .map_err(about(NAME))
     }

@@ -16,27 +16,27 @@ use crate::sys::Map;
 const ENTRY: MemOperand<Entry> = R7.to();
 
 /// The request buffer holds the index of the next request, the number of requests, and then the requests.
-pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], desk: &Map) {
-    let (idle, answer) = (a.label(), a.label());
-    a.inside(R6, desk, 0)
+pub(super) fn write(a: &mut Asm, emitters: [CodeEmitter<'_>; 2], request_buffer: &Map) {
+    let (idle, reply) = (a.label(), a.label());
+    a.inside(R6, request_buffer, 0)
         .set(R1, R6.u64(0))
         .jump_if(R1.ge(R6.u64(8)), idle)
         .jump_if(R1.ge(CONTROL_REQUESTS_MAX), idle);
     a.add(R6.u64(0), 1).mul(R1, size_of::<Work>()).add(R6, R1).add(R6, 16).copy(MAIN_CONTEXT, R6.to());
     a.either(
         MAIN_CONTEXT.flow().key().kind().has(kind::INET6),
-        |a| writers[1].serve(a, answer),
-        |a| writers[0].serve(a, answer),
+        |a| emitters[1].serve(a, reply),
+        |a| emitters[0].serve(a, reply),
     );
-    a.place(answer).set(MAIN_CONTEXT.verdict(), R0).copy(R6.to(), MAIN_CONTEXT).place(idle).exit(0);
+    a.place(reply).set(MAIN_CONTEXT.verdict(), R0).copy(R6.to(), MAIN_CONTEXT).place(idle).exit(0);
 }
 
 impl CodeEmitter<'_> {
-    /// Jumps to `answer` with a verdict in R0.
-    fn serve(self, a: &mut Asm, answer: Label) -> &mut Asm {
-        let (flow, exits, again) = (MAIN_CONTEXT.flow(), ExitLabels::new(a), a.label());
+    /// Jumps to `reply` with a verdict in R0.
+    fn serve(self, a: &mut Asm, reply: Label) -> &mut Asm {
+        let (flow, exits, retry) = (MAIN_CONTEXT.flow(), ExitLabels::new(a), a.label());
         let case = |a: &mut Asm, request: u8, body: &dyn Fn(&mut Asm) -> &mut Asm| {
-            a.when(MAIN_CONTEXT.request().is(request), |a| body(a).go(answer));
+            a.when(MAIN_CONTEXT.request().is(request), |a| body(a).go(reply));
         };
         case(a, request::PACKET, &|a| {
             // The daemon's packets have already passed the firewall.
@@ -58,32 +58,32 @@ impl CodeEmitter<'_> {
             .set(R9, ENTRY.word())
             .jump_if(R9.le(word::DEAD), exits.pass);
         self.server(a, R9, R8, exits.pass);
-        case(a, request::REPLACE, &|a| self.replace(a, again));
+        case(a, request::REPLACE, &|a| self.replace(a, retry));
         case(a, request::FINISH, &|a| {
             a.set(R1, R9).xor(R1, flow.entry().word()).jump_if(R1.has(word::SLOT), exits.pass);
             self.finish(a.set(flow.entry().word(), R9), flow)
         });
-        case(a, request::SWEEP, &|a| self.sweep(a, answer, again));
+        case(a, request::SWEEP, &|a| self.sweep(a, reply, retry));
         let verdicts =
             [(exits.pass, verdict::PASS), (exits.drop, verdict::DROP), (exits.refuse, verdict::REFUSE)];
         let repeated =
-            [(again, verdict::AGAIN), (exits.expired, verdict::EXPIRED), (exits.replaced, verdict::REPLACED)];
+            [(retry, verdict::AGAIN), (exits.expired, verdict::EXPIRED), (exits.replaced, verdict::REPLACED)];
         a.each(verdicts.into_iter().chain(repeated), |a, (label, verdict)| {
-            a.place(label).set(R0, verdict).go(answer)
+            a.place(label).set(R0, verdict).go(reply)
         })
     }
 
     /// Atomically replaces the entry's word, expected in R9, with the word in [`MAIN_CONTEXT`].
-    fn exchange(a: &mut Asm, again: Label) -> &mut Asm {
+    fn exchange(a: &mut Asm, retry: Label) -> &mut Asm {
         a.set(R1, MAIN_CONTEXT.flow().entry().word())
             .set(R0, R9)
             .compare_exchange(ENTRY.word(), R1)
-            .jump_if(R0.not(R9), again)
+            .jump_if(R0.not(R9), retry)
     }
 
-    fn replace(self, a: &mut Asm, again: Label) -> &mut Asm {
+    fn replace(self, a: &mut Asm, retry: Label) -> &mut Asm {
         let (flow, entry) = (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry());
-        Self::exchange(a.jump_if(R9.not(MAIN_CONTEXT.scan().load()), again), again);
+        Self::exchange(a.jump_if(R9.not(MAIN_CONTEXT.scan().load()), retry), retry);
         stamp(a, flow, ENTRY).when(flow.key().kind().lacks(kind::TEMPLATE), |a| {
             share(a, R1, entry.word());
             share(a, R2, R9).sub(R1, R2).atomic_add(SERVER.load(), R1).set(entry.serial(), ENTRY.serial());
@@ -94,31 +94,31 @@ impl CodeEmitter<'_> {
 
     /// Ends an expired entry, extends a template that still has connections, and announces an entry that will outlive the other
     /// directors' copies.
-    fn sweep(self, a: &mut Asm, answer: Label, again: Label) -> &mut Asm {
+    fn sweep(self, a: &mut Asm, reply: Label, retry: Label) -> &mut Asm {
         let (flow, entry, key) =
             (MAIN_CONTEXT.flow(), MAIN_CONTEXT.flow().entry(), MAIN_CONTEXT.scan().part(0));
         self.copy_entry(a, entry, ENTRY).set(entry.word(), R9);
         a.set(R1, R9).shr(R1, word::EXPIRY_AT).when(R1.le(flow.now()), |a| {
-            a.block(|a, held| {
-                a.block(|a, lapsed| {
-                    a.jump_if(flow.key().kind().lacks(kind::TEMPLATE), lapsed);
-                    self.users(a, key, entry.serial(), lapsed).jump_if(R1.u64(0).not(0), held)
+            a.block(|a, referenced| {
+                a.block(|a, expired| {
+                    a.jump_if(flow.key().kind().lacks(kind::TEMPLATE), expired);
+                    self.users(a, key, entry.serial(), expired).jump_if(R1.u64(0).not(0), referenced)
                 });
-                run(a, self.own.end, flow).go(answer)
+                run(a, self.own.end, flow).go(reply)
             });
             a.set(R1, flow.now())
                 .add(R1, TEMPLATE_EXTENSION_MS)
                 .shl(R1, word::EXPIRY_AT)
                 .or(R1, word::PROLONGED);
             a.set(R2, R9).and(R2, (1 << word::EXPIRY_AT) - 1).or(R1, R2).set(entry.word(), R1);
-            Self::exchange(a, again).set(R9, R1)
+            Self::exchange(a, retry).set(R9, R1)
         });
         a.set(R1, R9)
             .and(R1, word::SHARED | word::ADOPTED | word::PROLONGED)
             .set(R2, flow.now())
             .shr(R2, SYNC_TIME_SHIFT);
         a.all(&[R1.is(word::SHARED | word::PROLONGED), R2.ge(entry.tell_at())], |a| {
-            Self::exchange(a.xor(entry.word(), word::PROLONGED), again);
+            Self::exchange(a.xor(entry.word(), word::PROLONGED), retry);
             self.tell(stamp(a, flow, ENTRY), flow)
         });
         a.set(R0, verdict::DONE)

@@ -115,8 +115,8 @@ impl CodeEmitter<'_> {
     }
 
     /// Stores [`VALUE`] under [`KEY`]. R0 receives 0 or a 32-bit error number.
-    fn store(self, a: &mut Asm, how: u32) -> &mut Asm {
-        self.flows(a).point(R2, KEY).point(R3, VALUE).set(R4, how).call(BpfHelper::MapUpdate).set32(R0, R0)
+    fn store(self, a: &mut Asm, flags: u32) -> &mut Asm {
+        self.flows(a).point(R2, KEY).point(R3, VALUE).set(R4, flags).call(BpfHelper::MapUpdate).set32(R0, R0)
     }
 
     fn delete(self, a: &mut Asm) -> &mut Asm {
@@ -124,10 +124,15 @@ impl CodeEmitter<'_> {
     }
 
     /// Stores a reply record that points to [`FLOW`]. Sets R0 like [`Self::store`].
-    pub(super) fn store_reply_record(self, a: &mut Asm, server: MemOperand<ServerRow>, how: u32) -> &mut Asm {
+    pub(super) fn store_reply_record(
+        self,
+        a: &mut Asm,
+        server: MemOperand<ServerRow>,
+        flags: u32,
+    ) -> &mut Asm {
         self.reply_key(a, server).set(REPLY.word(), word::REPLY);
         self.copy_key(a, REPLY.key(), FLOW.key());
-        self.store(a, how)
+        self.store(a, flags)
     }
 
     /// Runs `remove` if a reply record points to [`FLOW`]. In `remove`, [`KEY`] is the reply tuple and R1 points to the record.
@@ -213,7 +218,7 @@ impl CodeEmitter<'_> {
                 self.copy_entry(a, VALUE, FLOW.entry());
                 self.store(a, BPF_NOEXIST).when(R0.is(0), |a| weigh(a, server).exit(verdict::DONE))
             });
-            // `untie` may safely delete the new template's reference count, because no other program knows its serial.
+            // `release_binding` may safely delete the new template's reference count, because no other program knows its serial.
             a.set(R7, R0).add32(R7, libc::EEXIST);
             self.account(a, server, -1);
             self.release_binding(a).when(R7.is(0), |a| a.exit(verdict::AGAIN));

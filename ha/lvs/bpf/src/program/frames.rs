@@ -59,12 +59,12 @@ pub(super) fn sum_header(a: &mut Asm, at: i16) -> &mut Asm {
 pub(super) fn write(a: &mut Asm, writers: [CodeEmitter<'_>; 2], hook: ProgramType, scheduling: Scheduling) {
     let exits = ExitLabels::new(a);
     let [four, six] = writers.map(|writer| FrameEmitter { writer, hook, exits });
-    let own: MemOperand<Link> = R7.to();
+    let in_link: MemOperand<Link> = R7.to();
     a.set(R6, R1)
         .only(hook == ProgramType::Tc, |a| four.make_linear(a.jump_if(SKB_HAS_VLAN.not(0), exits.pass)));
     row(a.set(R1, four.arrival()).and(R1, LINK_ROWS - 1), &writers[0].maps.links.map, R1, R7, exits.pass);
-    a.set(R1, own.index()).jump_if(R1.not(four.arrival()), exits.pass);
-    four.reach(a, ETHERNET_BYTES, exits.pass).jump_unless_equal(R2.to(), own.mac(), 6, exits.pass);
+    a.set(R1, in_link.index()).jump_if(R1.not(four.arrival()), exits.pass);
+    four.reach(a, ETHERNET_BYTES, exits.pass).jump_unless_equal(R2.to(), in_link.mac(), 6, exits.pass);
     for (frames, ether_type) in [four, six].into_iter().zip(ETHER_TYPES) {
         a.when(R2.u16(12).is(be(ether_type)), |a| frames.forward(a, scheduling));
     }

@@ -191,7 +191,7 @@ pub(crate) fn forwarding_program(
     write(maps, |a, writers| frames::write(a, writers, hook, scheduling))
 }
 
-/// The program that takes the next request from `desk`.
-pub(crate) fn control_program(maps: &Maps, desk: &Map) -> io::Result<Bytecode> {
-    write(maps, |a, writers| control::write(a, writers, desk))
+/// The program that takes the next request from `request_buffer`.
+pub(crate) fn control_program(maps: &Maps, request_buffer: &Map) -> io::Result<Bytecode> {
+    write(maps, |a, writers| control::write(a, writers, request_buffer))
 }

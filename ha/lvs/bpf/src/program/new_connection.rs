@@ -45,7 +45,7 @@ impl CodeEmitter<'_> {
     fn lookup_service(self, a: &mut Asm, pass: Label) -> &mut Asm {
         const NAME: MemOperand<Name> = STACK.at(-32);
         let (key, found) = (FLOW.key(), a.label());
-        let ask = |a: &mut Asm| {
+        let look_up_name = |a: &mut Asm| {
             a.map(R1, &self.maps.names).point(R2, NAME).call(BpfHelper::MapLookup).jump_if(R0.not(0), found);
         };
         // The firewall runs after this program, and a mark that it sets would take precedence over any address.
@@ -53,12 +53,12 @@ impl CodeEmitter<'_> {
         a.all(&[R1.u64(0).not(0), CONTEXT.request().is(0)], |a| a.go(pass));
         a.clear(NAME).set(NAME.is_inet6(), u8::from(self.is_inet6()));
         a.set(R1, CONTEXT.mark()).when(R1.not(0), |a| {
-            ask(a.swap(R1, 32).set(NAME.address().nth(0), R1));
+            look_up_name(a.swap(R1, 32).set(NAME.address().nth(0), R1));
             a
         });
         self.copy_address(a, NAME.address(), self.destination(key)).set(NAME.protocol(), key.kind());
-        ask(a.set(NAME.port(), key.ports().nth(1)));
-        ask(a.set(NAME.port(), 0));
+        look_up_name(a.set(NAME.port(), key.ports().nth(1)));
+        look_up_name(a.set(NAME.port(), 0));
         a.go(pass).place(found).set(R1, R0.u32(0)).set(CONTEXT.service(), R1)
     }
 
@@ -116,38 +116,41 @@ impl CodeEmitter<'_> {
         const TEMPLATE: MemOperand<Flow> = STACK.at(-104);
         let (key, entry, best): (MemOperand<Key>, _, _) =
             (TEMPLATE.key(), TEMPLATE.entry(), CONTEXT.scan().best());
-        let board: MemOperand<Board> = R1.to();
+        let state: MemOperand<Board> = R1.to();
         // R9: the number of entries that the connection needs.
         a.clear(TEMPLATE).set(TEMPLATE.now(), FLOW.now()).set(best, NO_SERVER).set(R9, 1);
         if_udp(a, |a| a.when(PLAN.flags().has(plan::ONE_PACKET), |a| a.set(R9, 0)));
         a.when(PLAN.flags().has(plan::PERSISTENT), |a| {
-            a.block(|a, looked| {
-                a.block(|a, lacks| {
+            a.block(|a, lookup_done| {
+                a.block(|a, no_template| {
                     self.template_key(a, key, FLOW.key(), PLAN);
-                    self.look_up(a, key, R8, lacks);
+                    self.look_up(a, key, R8, no_template);
                     self.copy_entry(a, entry, R8.to());
                     a.set(R1, entry.word()).shr(R1, word::EXPIRY_AT).when(R1.le(FLOW.now()), |a| {
-                        self.users(a.jump_if(R1.is(0), lacks), key, entry.serial(), lacks)
-                            .jump_if(R1.u64(0).is(0), lacks)
+                        self.users(a.jump_if(R1.is(0), no_template), key, entry.serial(), no_template)
+                            .jump_if(R1.u64(0).is(0), no_template)
                     });
-                    self.server(a, entry.word(), R8, looked);
-                    a.set(R1, SERVER.service()).jump_if(R1.not(CONTEXT.service()), looked);
-                    a.set(R1, SERVER.load()).shr(R1, 32).or(R1, SERVER.weight()).jump_if(R1.is(0), looked);
+                    self.server(a, entry.word(), R8, lookup_done);
+                    a.set(R1, SERVER.service()).jump_if(R1.not(CONTEXT.service()), lookup_done);
+                    a.set(R1, SERVER.load())
+                        .shr(R1, 32)
+                        .or(R1, SERVER.weight())
+                        .jump_if(R1.is(0), lookup_done);
                     a.set(R1, entry.word())
                         .and(R1, word::SLOT)
                         .shr(R1, word::SLOT_AT)
                         .set(best, R1)
-                        .go(looked)
+                        .go(lookup_done)
                 });
                 a.add(R9, 1)
             });
             self.template_key(a, key, FLOW.key(), PLAN)
         });
-        self.board(a, R1, GLOBAL_STATE).add(R9, board.entries());
-        a.when(R9.gt(board.room()), |a| a.atomic_add(board.dropped_full(), 1).exit(verdict::DROP));
-        let again = a.label();
+        self.board(a, R1, GLOBAL_STATE).add(R9, state.entries());
+        a.when(R9.gt(state.room()), |a| a.atomic_add(state.dropped_full(), 1).exit(verdict::DROP));
+        let retry = a.label();
         a.when(best.not(NO_SERVER), |a| {
-            self.look_up(a, key, R8, again).set(R9, entry.word());
+            self.look_up(a, key, R8, retry).set(R9, entry.word());
             a.set(R2, PLAN.timeout_ms())
                 .set(R3, R9)
                 .and(R3, word::STATE)
@@ -155,20 +158,20 @@ impl CodeEmitter<'_> {
             build_state_word(a, entry)
                 .set(R0, R9)
                 .compare_exchange(R8.to::<Entry>().word(), R2)
-                .jump_if(R0.is(word::DEAD), again);
+                .jump_if(R0.is(word::DEAD), retry);
             a.exit(verdict::DONE)
         });
         a.when(entry.word().gt(word::DEAD), |a| a.copy(FLOW, TEMPLATE).exit(verdict::REPLACED));
         self.prepare_scan(a);
         run_with(a, self.all.schedule, CONTEXT, PLAN).when(best.is(NO_SERVER), |a| a.exit(verdict::REFUSE));
         a.when(PLAN.flags().lacks(plan::PERSISTENT), |a| a.exit(verdict::DONE));
-        copy_forward_method(row(a, &self.maps.servers.map, best, R8, again), entry);
+        copy_forward_method(row(a, &self.maps.servers.map, best, R8, retry), entry);
         a.set(R2, PLAN.timeout_ms()).set(R3, FlowState::None as u64 | word::SHARED);
         stamp(build_state_word(a, entry), TEMPLATE, entry);
         // A client's first two connections may arrive concurrently. The connection that loses the race to insert its template
         // uses the other's template.
         run(a, self.own.insert, TEMPLATE).when(R0.not(verdict::DONE), |a| a.exit(R0));
-        self.tell(a, TEMPLATE).exit(verdict::DONE).place(again).exit(verdict::AGAIN)
+        self.tell(a, TEMPLATE).exit(verdict::DONE).place(retry).exit(verdict::AGAIN)
     }
 
     /// Tries several sources for a full NAT connection, and reserves the reply tuple of the first free source.

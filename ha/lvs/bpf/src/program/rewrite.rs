@@ -30,13 +30,13 @@ const KEEP_ZERO: i32 = 0x20;
 const PSEUDO_HEADER_DELTA: Reg = R7;
 const REMAINDER_DELTA: Reg = R9;
 
-/// Sets `place = new` and adds the checksum delta to `sum`. Clobbers R4.
-fn replace<T>(a: &mut Asm, sum: Reg, place: MemOperand<T>, new: impl Operand) -> &mut Asm
+/// Sets `field = new` and adds the checksum delta to `sum`. Clobbers R4.
+fn replace<T>(a: &mut Asm, sum: Reg, field: MemOperand<T>, new: impl Operand) -> &mut Asm
 where
     MemOperand<T>: Operand,
 {
-    a.set(R4, place).xor32(R4, if size_of::<T>() == 2 { 0xffff } else { -1 }).add(sum, R4);
-    a.set(R4, new).set(place, R4).add(sum, R4)
+    a.set(R4, field).xor32(R4, if size_of::<T>() == 2 { 0xffff } else { -1 }).add(sum, R4);
+    a.set(R4, new).set(field, R4).add(sum, R4)
 }
 
 /// R4 = `checksum`, updated for the delta `sum` (RFC 1624 section 3).
@@ -56,18 +56,18 @@ pub(super) fn emit_tcp_option_check(a: &mut Asm, label: Label) {
     let (length, at): (MemOperand<u32>, MemOperand<u32>) =
         (CONTEXT.scan().part(BYTES), CONTEXT.scan().part(BYTES + 4));
     a.function("options", label, &[size_of::<Work>()], |a| {
-        let (good, odd) = (a.label(), a.label());
+        let (valid, invalid) = (a.label(), a.label());
         a.set(at, 0).times(R9, BYTES, |a, _| {
             a.set(R2, at)
-                .jump_if(R2.ge(length), good)
-                .jump_if(R2.ge(BYTES), good)
+                .jump_if(R2.ge(length), valid)
+                .jump_if(R2.ge(BYTES), valid)
                 .point(R1, CONTEXT.scan())
                 .add(R1, R2);
-            a.set(R3, R1.u8(0)).jump_if(R3.is(0), good).jump_if(R3.is(CLIENT_OPTION), odd);
-            a.when(R3.not(1), |a| a.set(R3, R1.u8(1)).jump_if(R3.lt(2), odd));
-            a.add(R2, R3).jump_if(R2.gt(length), odd).set(at, R2)
+            a.set(R3, R1.u8(0)).jump_if(R3.is(0), valid).jump_if(R3.is(CLIENT_OPTION), invalid);
+            a.when(R3.not(1), |a| a.set(R3, R1.u8(1)).jump_if(R3.lt(2), invalid));
+            a.add(R2, R3).jump_if(R2.gt(length), invalid).set(at, R2)
         });
-        a.place(good).exit(0).place(odd).exit(1)
+        a.place(valid).exit(0).place(invalid).exit(1)
     });
 }
 
@@ -113,8 +113,8 @@ impl FrameEmitter<'_> {
         a.jump_if(way.gt(way::GUE), pass).jump_if(SERVER.source().is(0), pass);
         let [four, six] = OUTER_HEADERS.map(|(bytes, flag)| (i32::from(bytes), flag | FIXED_GSO));
         a.set(R2, four.0).set(R4, four.1).when(SERVER.is_inet6().not(0), |a| a.set(R2, six.0).set(R4, six.1));
-        a.each(&TUNNELS[1..], |a, (its, bytes, flag)| {
-            a.when(way.is(*its), |a| a.add(R2, i32::from(*bytes)).or(R4, *flag))
+        a.each(&TUNNELS[1..], |a, (method, bytes, flag)| {
+            a.when(way.is(*method), |a| a.add(R2, i32::from(*bytes)).or(R4, *flag))
         });
         a.set(ADDED_BYTES, R2).set(R1, LARGEST_PACKET_BYTES).add(R1, R2).jump_if(R1.gt(MTU), pass);
         a.set(R1, MAIN_CONTEXT.bytes()).add(R1, R2).jump_if(R1.gt(0xffff), pass).set(R1, R6);
@@ -134,9 +134,9 @@ impl FrameEmitter<'_> {
             a.when(way.le(way::FULL_NAT), |a| self.translate(a).go(done)).set(PSEUDO_HEADER_DELTA, 0);
             a.when(way.is(way::ROUTE), |a| self.decrement_ttl(a, ETHERNET_BYTES).go(done));
             a.each([false, true], |a, is_inet6| {
-                a.each(TUNNELS, |a, (its, between, _)| {
-                    let is_it = [way.is(its), SERVER.is_inet6().is(u8::from(is_inet6))];
-                    a.all(&is_it, |a| self.wrap(a, is_inet6, its, between).go(done))
+                a.each(TUNNELS, |a, (method, encap_bytes, _)| {
+                    let conditions = [way.is(method), SERVER.is_inet6().is(u8::from(is_inet6))];
+                    a.all(&conditions, |a| self.wrap(a, is_inet6, method, encap_bytes).go(done))
                 })
             })
             .go(drop)
@@ -242,10 +242,10 @@ impl FrameEmitter<'_> {
     }
 
     /// Writes the tunnel headers into the space before the packet.
-    fn wrap(self, a: &mut Asm, is_inet6: bool, way: u8, between: i16) -> &mut Asm {
+    fn wrap(self, a: &mut Asm, is_inet6: bool, way: u8, encap_bytes: i16) -> &mut Asm {
         let (at, is_inner6) = (ETHERNET_BYTES, self.writer.is_inet6());
-        let behind = at + OUTER_HEADERS[usize::from(is_inet6)].0;
-        let inner = behind + between;
+        let encap_offset = at + OUTER_HEADERS[usize::from(is_inet6)].0;
+        let inner = encap_offset + encap_bytes;
         let inner_protocol: u8 = if is_inner6 { 41 } else { 4 };
         let protocol = [inner_protocol, 47, UDP as u8][usize::from(way - way::IPIP)];
         a.only(!is_inet6, |a| a.call(BpfHelper::Random).set(R9, R0));
@@ -264,7 +264,7 @@ impl FrameEmitter<'_> {
         };
         let (addresses, bytes) = if is_inet6 {
             a.or(R1, 0x600).shl(R1, 20).swap(R1, 32).set(R2.u32(at), R1);
-            length(a.set(R2.u8(at + 6), protocol).set(R2.u8(at + 7), ttl), R2.u16(at + 4), between);
+            length(a.set(R2.u8(at + 6), protocol).set(R2.u8(at + 7), ttl), R2.u16(at + 4), encap_bytes);
             (at + 8, 16)
         } else {
             a.set(R2.u8(at), 0x45).set(R2.u8(at + 1), R1).set(R2.u16(at + 4), R9).set(R2.u16(at + 10), 0);
@@ -279,7 +279,8 @@ impl FrameEmitter<'_> {
             sum_header(a.and(R2.u16(at + 6), be(0x4000)), at).xor(R4, 0xffff).set(R2.u16(at + 10), R4)
         });
         a.only(way == way::GRE, |a| {
-            a.set(R2.u16(behind), 0).set(R2.u16(behind + 2), be(ETHER_TYPES[usize::from(is_inner6)]))
+            a.set(R2.u16(encap_offset), 0)
+                .set(R2.u16(encap_offset + 2), be(ETHER_TYPES[usize::from(is_inner6)]))
         });
         a.only(way == way::GUE, |a| {
             // The same source port for all packets of a connection.
@@ -287,9 +288,11 @@ impl FrameEmitter<'_> {
             a.set(R4, key.ports().part::<u32>(0))
                 .each(self.writer.words(), |a, n| a.add(R4, self.writer.source(key).nth(n)));
             fold(a).swap(R4, 16).mul(R4, 40503).and(R4, 0xffff).shr(R4, 2).or(R4, 0xc000).swap(R4, 16);
-            a.set(R2.u16(behind), R4).set(R2.u16(behind + 2), MAIN_CONTEXT.flow().entry().port());
-            length(a, R2.u16(behind + 4), between);
-            a.set(R2.u16(behind + 6), 0).set(R2.u32(behind + 8), 0).set(R2.u8(behind + 9), inner_protocol)
+            a.set(R2.u16(encap_offset), R4).set(R2.u16(encap_offset + 2), MAIN_CONTEXT.flow().entry().port());
+            length(a, R2.u16(encap_offset + 4), encap_bytes);
+            a.set(R2.u16(encap_offset + 6), 0)
+                .set(R2.u32(encap_offset + 8), 0)
+                .set(R2.u8(encap_offset + 9), inner_protocol)
         })
     }
 }

@@ -43,9 +43,9 @@ fn scan(a: &mut Asm, function: Label, list: MemOperand<List>) -> &mut Asm {
     continue_scan(a.set(SCAN.place(), 0), function, list)
 }
 
-/// Points `to` at `list`, shifted so that its first slot is the slot at index `place`. The index must be below [`SERVERS_MAX`].
-fn shifted(a: &mut Asm, to: Reg, list: MemOperand<List>, place: Reg) -> &mut Asm {
-    a.point(to, list).add(to, place).add(to, place)
+/// Points `to` at `list`, shifted so that its first slot is the slot at `index`. The index must be below [`SERVERS_MAX`].
+fn shifted(a: &mut Asm, to: Reg, list: MemOperand<List>, index: Reg) -> &mut Asm {
+    a.point(to, list).add(to, index).add(to, index)
 }
 
 /// Records the scan's current server as the best so far, with the load in [`ACTIVE`].
@@ -143,12 +143,12 @@ impl CodeEmitter<'_> {
     ) {
         let takes_all = label == self.all.crowded;
         a.function(name, label, &[size_of::<Work>(), size_of::<List>()], |a| {
-            let over = a.label();
+            let finished = a.label();
             a.times(R9, SERVERS_PER_CALL, |a, _| {
                 a.block(|a, next| {
                     a.set(R8, SCAN.place())
-                        .jump_if(R8.ge(LIST.count()), over)
-                        .jump_if(R8.ge(SERVERS_MAX), over);
+                        .jump_if(R8.ge(LIST.count()), finished)
+                        .jump_if(R8.ge(SERVERS_MAX), finished);
                     shifted(a.add(SCAN.place(), 1), R1, LIST, R8).set(R1, R1.to::<List>().slots().nth(0));
                     row(a.jump_if(R1.is(SCAN.left_out()), next), &self.maps.servers.map, R1, R1, next);
                     a.set(R2, SERVER.service()).jump_if(R2.not(CONTEXT.service()), next);
@@ -157,7 +157,7 @@ impl CodeEmitter<'_> {
                     body(a.set(ACTIVE, SERVER.load()).set32(INACTIVE, ACTIVE).shr(ACTIVE, 32), next)
                 })
             });
-            a.exit(0).place(over).exit(SCAN_DONE)
+            a.exit(0).place(finished).exit(SCAN_DONE)
         });
     }
 
@@ -201,8 +201,8 @@ impl CodeEmitter<'_> {
         use Scheduler::{Dh, Fo, Lblc, Lblcr, Lc, Mh, Nq, Ovf, Rr, Sed, Sh, Wlc, Wrr};
         let all = self.all;
         let case = |a: &mut Asm, schedulers: &[Scheduler], body: &dyn Fn(&mut Asm) -> &mut Asm| {
-            let these = schedulers.iter().fold(0u32, |these, scheduler| these | 1 << *scheduler as u32);
-            a.when(R8.has(these), |a| body(a).exit(0));
+            let mask = schedulers.iter().fold(0u32, |mask, scheduler| mask | 1 << *scheduler as u32);
+            a.when(R8.has(mask), |a| body(a).exit(0));
         };
         a.set(SCAN.best(), NO_SERVER).set(SCAN.left_out(), NO_SERVER).set(R8, 1).shl(R8, PLAN.scheduler());
         case(a, &[Rr, Wrr], &|a| {
@@ -260,30 +260,30 @@ impl CodeEmitter<'_> {
     /// Implements rr and wrr. Returns [`SCAN_DONE`] unless another processor moved the cursor concurrently.
     fn turn(self, a: &mut Asm) -> &mut Asm {
         const OLD: MemOperand<u64> = STACK.at(-16);
-        let (service, all, level, over): (MemOperand<ServiceRow>, _, _, _) =
+        let (service, all, level, finished): (MemOperand<ServiceRow>, _, _, _) =
             (R8.to(), self.all, SCAN.level(), a.label());
-        row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R8, over);
+        row(a.set(R1, CONTEXT.service()).sub(R1, 1), &self.maps.services.map, R1, R8, finished);
         a.set(R1, service.cursor()).set(OLD, R1).set(level, R1).shr(R1, 32).set(SCAN.place(), R1);
         a.when(PLAN.scheduler().is(Scheduler::Rr as u8), |a| a.set(level, 0));
         a.block(|a, moved| {
             continue_scan(a, all.first, PLAN.list()).when(SCAN.best().is(NO_SERVER), |a| {
                 a.when(PLAN.scheduler().is(Scheduler::Wrr as u8), |a| {
-                    scan(a.jump_if(PLAN.top().is(0), over), all.fo, PLAN.list());
+                    scan(a.jump_if(PLAN.top().is(0), finished), all.fo, PLAN.list());
                     a.set(R1, level).set(R2, PLAN.step()).when(SCAN.best().is(NO_SERVER), |a| {
-                        a.set(R3, OLD).shr(R3, 32).all(&[R3.not(0), R1.le(R2)], |a| a.go(over));
+                        a.set(R3, OLD).shr(R3, 32).all(&[R3.not(0), R1.le(R2)], |a| a.go(finished));
                         a.set(R1, PLAN.top()).go(moved)
                     });
                     a.either(R1.gt(R2), |a| a.sub(R1, R2), |a| a.set(R1, PLAN.top()));
                     a.set(R3, SCAN.weight()).sub(R3, 1).div(R3, R2).mul(R3, R2).add(R3, 1);
                     a.when(R3.lt(R1), |a| a.set(R1, R3)).set(level, R1)
                 });
-                scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), over)
+                scan(a, all.first, PLAN.list()).jump_if(SCAN.best().is(NO_SERVER), finished)
             });
             a.set(R1, SCAN.best_place()).add(R1, 1).shl(R1, 32).or(R1, level)
         });
-        a.jump_if(CONTEXT.request().is(request::PREDICT), over);
+        a.jump_if(CONTEXT.request().is(request::PREDICT), finished);
         a.set(R2, OLD).set(R0, R2).compare_exchange(service.cursor(), R1).when(R0.not(R2), |a| a.exit(0));
-        a.place(over).exit(SCAN_DONE)
+        a.place(finished).exit(SCAN_DONE)
     }
 
     /// Removes the server at [`Scan::place`] from `set`.

@@ -19,24 +19,24 @@ use crate::stream::ProbeStream;
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
 const PASSWORD_BYTES_MAX: usize = 128;
 
-/// Sends `question`, and resends it after each `pause`, until `judge` accepts a datagram as the reply.
+/// Sends `query`, and resends it after each `interval`, until `validate` accepts a datagram as the reply.
 pub(super) async fn exchange<T>(
     socket: &DatagramSocket,
-    question: &[u8],
-    pause: Option<Duration>,
-    judge: impl Fn(Vec<u8>) -> Option<ProbeResult<T>>,
+    query: &[u8],
+    interval: Option<Duration>,
+    validate: impl Fn(Vec<u8>) -> Option<ProbeResult<T>>,
 ) -> ProbeResult<T> {
     loop {
-        socket.send(question).await?;
+        socket.send(query).await?;
         let listen = async {
             loop {
-                if let Some(answer) = judge(socket.receive().await?) {
-                    return answer;
+                if let Some(response) = validate(socket.receive().await?) {
+                    return response;
                 }
             }
         };
-        if let Ok(answer) = timeout(pause.unwrap_or(RETRANSMIT_INTERVAL), listen).await {
-            return answer;
+        if let Ok(response) = timeout(interval.unwrap_or(RETRANSMIT_INTERVAL), listen).await {
+            return response;
         }
     }
 }
@@ -52,16 +52,16 @@ pub(super) async fn ping(check: &Check, tries: u32, limit: Duration) -> ProbeRes
     };
     let socket = DatagramSocket::connect(socket, SocketAddr::new(check.address.ip(), 0)).await?;
     let token: [u8; 16] = random()?;
-    let mut question = [&[request, 0, 0, 0, token[0], token[1], 0, 1], &token[..]].concat();
-    let sum: u32 = question.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
+    let mut query = [&[request, 0, 0, 0, token[0], token[1], 0, 1], &token[..]].concat();
+    let sum: u32 = query.chunks(2).map(|pair| u32::from(pair[0]) << 8 | u32::from(pair[1])).sum();
     let sum = (sum & 0xffff) + (sum >> 16);
-    question[2..4].copy_from_slice(&(!(((sum & 0xffff) + (sum >> 16)) as u16)).to_be_bytes());
-    let judge = |packet: Vec<u8>| {
+    query[2..4].copy_from_slice(&(!(((sum & 0xffff) + (sum >> 16)) as u16)).to_be_bytes());
+    let validate = |packet: Vec<u8>| {
         let header = if is_raw && is_v4 { usize::from(packet.first()? & 15) * 4 } else { 0 };
         let message = packet.get(header..)?;
         (message.first() == Some(&reply) && message.get(8..) == Some(&token[..])).then_some(Ok(()))
     };
-    exchange(&socket, &question, Some(limit / tries.max(1)), judge).await
+    exchange(&socket, &query, Some(limit / tries.max(1)), validate).await
 }
 
 pub(super) async fn udp(check: &Check, udp: &Udp, limit: Duration) -> ProbeResult {
@@ -71,22 +71,22 @@ pub(super) async fn udp(check: &Check, udp: &Udp, limit: Duration) -> ProbeResul
         (Ok(reply), Some(wanted)) => (reply?, wanted),
         (Ok(reply), None) => return reply.map(drop),
         (Err(_), None) => return Ok(()),
-        (Err(_), Some(_)) => return fail(format!("no answer within {} s", limit.as_secs_f32())),
+        (Err(_), Some(_)) => return fail(format!("no reply within {} s", limit.as_secs_f32())),
     };
-    let (least, most) = udp.reply_bytes;
-    if !(least.into()..=most.into()).contains(&reply.len()) {
-        return fail(format!("its reply has {} bytes, not {least} to {most}", reply.len()));
+    let (min_bytes, max_bytes) = udp.reply_bytes;
+    if !(min_bytes.into()..=max_bytes.into()).contains(&reply.len()) {
+        return fail(format!("the reply has {} bytes, expected {min_bytes} to {max_bytes}", reply.len()));
     }
     match reply.iter().zip(wanted).position(|(byte, (value, mask))| (byte ^ value) & mask != 0) {
-        Some(at) => fail(format!("its reply differs at byte {at}")),
+        Some(at) => fail(format!("the reply differs from the expected one at byte {at}")),
         None => Ok(()),
     }
 }
 
 /// RFC 3261 11.1.
-fn options(user: &str, transport: &str, own: SocketAddr, call: &str) -> String {
+fn options(user: &str, transport: &str, local: SocketAddr, call: &str) -> String {
     format!(
-        "OPTIONS sip:{user} SIP/2.0\r\nVia: SIP/2.0/{transport} {own};branch=z9hG4bK{call};rport\r\n\
+        "OPTIONS sip:{user} SIP/2.0\r\nVia: SIP/2.0/{transport} {local};branch=z9hG4bK{call};rport\r\n\
          From: <sip:{user}>;tag={call}\r\nTo: <sip:{user}>\r\nCall-ID: {call}\r\nCSeq: 1 OPTIONS\r\n\
          Max-Forwards: 70\r\nContent-Length: 0\r\n\r\n"
     )
@@ -107,15 +107,15 @@ pub(super) async fn sip(check: &Check, user: &str, over_tcp: bool) -> ProbeResul
         let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
         stream.send(options(user, "TCP", stream.own_address()?, &call)).await?;
         loop {
-            if let Some(answer) = sip_status(&stream.line().await?) {
-                return answer;
+            if let Some(response) = sip_status(&stream.line().await?) {
+                return response;
             }
         }
     }
     let socket = DatagramSocket::udp(check).await?;
-    let question = options(user, "UDP", socket.own_address()?, &call);
-    exchange(&socket, question.as_bytes(), None, |answer| {
-        sip_status(answer.split(|byte| *byte == b'\r').next()?)
+    let query = options(user, "UDP", socket.own_address()?, &call);
+    exchange(&socket, query.as_bytes(), None, |response| {
+        sip_status(response.split(|byte| *byte == b'\r').next()?)
     })
     .await
 }
@@ -125,7 +125,7 @@ pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> ProbeR
     let (nonce, secret) = (random::<16>()?, secret.as_bytes());
     let mut password = login.password.text.clone().into_bytes();
     if password.len() > PASSWORD_BYTES_MAX || login.user.len() > 253 {
-        return Err(ProbeFailure::Own("the login or its password is too long for RADIUS".into()));
+        return Err(ProbeFailure::Own("the user name or password is too long for RADIUS".into()));
     }
     password.resize(password.len().max(1).next_multiple_of(16), 0);
     let mut hidden = nonce.to_vec();
@@ -133,29 +133,29 @@ pub(super) async fn radius(check: &Check, login: &Login, secret: &str) -> ProbeR
         let pad = Md5::digest([secret, &hidden[hidden.len() - 16..]].concat());
         hidden.extend(xor(block, &pad));
     }
-    let mut question = [&[1, nonce[0], 0, 0], &nonce[..]].concat();
+    let mut query = [&[1, nonce[0], 0, 0], &nonce[..]].concat();
     for (kind, value) in [(80, &[0; 16][..]), (1, login.user.as_bytes()), (2, &hidden[16..]), (32, b"plinth")]
     {
-        question.extend([kind, value.len() as u8 + 2]);
-        question.extend(value);
+        query.extend([kind, value.len() as u8 + 2]);
+        query.extend(value);
     }
-    let length = question.len() as u16;
-    question[2..4].copy_from_slice(&length.to_be_bytes());
-    let mut proof =
+    let length = query.len() as u16;
+    query[2..4].copy_from_slice(&length.to_be_bytes());
+    let mut mac =
         Hmac::<Md5>::new_from_slice(secret).map_err(|error| ProbeFailure::Own(error.to_string()))?;
-    proof.update(&question);
-    question[22..38].copy_from_slice(&proof.finalize().into_bytes());
-    let judge = |answer: Vec<u8>| {
-        let (head, _) = answer.split_first_chunk::<4>().filter(|(head, _)| head[1] == nonce[0])?;
-        let attributes = answer.get(20..usize::from(u16::from_be_bytes([head[2], head[3]])))?;
+    mac.update(&query);
+    query[22..38].copy_from_slice(&mac.finalize().into_bytes());
+    let validate = |response: Vec<u8>| {
+        let (head, _) = response.split_first_chunk::<4>().filter(|(head, _)| head[1] == nonce[0])?;
+        let attributes = response.get(20..usize::from(u16::from_be_bytes([head[2], head[3]])))?;
         Some(match head[0] {
-            _ if Md5::digest([&head[..], &nonce, attributes, secret].concat())[..] != answer[4..20] => {
-                fail("its answer does not prove the secret")
+            _ if Md5::digest([&head[..], &nonce, attributes, secret].concat())[..] != response[4..20] => {
+                fail("the reply's authenticator does not match the shared secret")
             }
             2 => Ok(()),
             3 => fail("Access-Reject"),
-            code => fail(format!("it answers with code {code}, not Access-Accept")),
+            code => fail(format!("unexpected reply code {code}, expected Access-Accept")),
         })
     };
-    exchange(&DatagramSocket::udp(check).await?, &question, None, judge).await
+    exchange(&DatagramSocket::udp(check).await?, &query, None, validate).await
 }

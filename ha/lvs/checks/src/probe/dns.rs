@@ -18,28 +18,30 @@ const RCODE_NAMES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "N
 
 pub(super) async fn ask(check: &Check, dns: &Dns) -> ProbeResult {
     let id: [u8; 2] = random()?;
-    let mut question = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
+    let mut query = [&id[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0]].concat();
     for label in dns.name.split('.').filter(|label| !label.is_empty()) {
         if label.len() > LABEL_BYTES_MAX {
-            return Err(ProbeFailure::Own(format!("{} is no name of the DNS", dns.name)));
+            return Err(ProbeFailure::Own(format!("invalid DNS name {}", dns.name)));
         }
-        question.push(label.len() as u8);
-        question.extend(label.bytes());
+        query.push(label.len() as u8);
+        query.extend(label.bytes());
     }
-    question.push(0);
-    question.extend([dns.kind, 1].iter().flat_map(|field| field.to_be_bytes()));
-    let is_answer = |answer: &[u8]| answer.len() >= 12 && answer[..2] == id && answer[2] & 0x80 != 0;
+    query.push(0);
+    query.extend([dns.kind, 1].iter().flat_map(|field| field.to_be_bytes()));
+    let is_response =
+        |response: &[u8]| response.len() >= 12 && response[..2] == id && response[2] & 0x80 != 0;
     if !dns.over_tcp {
         let socket = DatagramSocket::udp(check).await?;
-        let answer =
-            exchange(&socket, &question, None, |answer| is_answer(&answer).then_some(Ok(answer))).await?;
-        let is_truncated = answer[2] & 2 != 0;
+        let response =
+            exchange(&socket, &query, None, |response| is_response(&response).then_some(Ok(response)))
+                .await?;
+        let is_truncated = response[2] & 2 != 0;
         if !is_truncated || dns.expect.is_none() {
-            return judge(dns, &answer);
+            return judge(dns, &response);
         }
     }
     let mut stream = ProbeStream::connect(check, check.address.port(), None).await?;
-    stream.send([&(question.len() as u16).to_be_bytes(), &question[..]].concat()).await?;
+    stream.send([&(query.len() as u16).to_be_bytes(), &query[..]].concat()).await?;
     let length = u16::from_be_bytes(stream.array().await?);
     judge(dns, &stream.exactly(length.into()).await?)
 }
@@ -50,12 +52,12 @@ fn judge(dns: &Dns, message: &[u8]) -> ProbeResult {
         (rest.bytes(2)?, rest.number(2)?, rest.number(2)?, rest.number(2)?);
     rest.bytes(4)?;
     match flags & 15 {
-        _ if flags & 0x8000 == 0 => return fail("it sends no answer of the DNS"),
+        _ if flags & 0x8000 == 0 => return fail("the reply is not a DNS response"),
         0 => {}
         code => return fail(RCODE_NAMES.get(code).map_or(format!("RCODE {code}"), |name| (*name).into())),
     }
     let Some(expect) = &dns.expect else { return Ok(()) };
-    let (expect, mut others) = (compile(expect)?, Vec::new());
+    let (expect, mut mismatches) = (compile(expect)?, Vec::new());
     for _ in 0..questions.min(RECORDS_MAX) {
         name(message, &mut rest)?;
         rest.bytes(4)?;
@@ -73,28 +75,28 @@ fn judge(dns: &Dns, message: &[u8]) -> ProbeResult {
         if expect.is_match(&value) {
             return Ok(());
         }
-        others.push(value);
+        mismatches.push(value);
     }
-    if others.is_empty() {
-        fail("its answer has no address or name")
+    if mismatches.is_empty() {
+        fail("the response contains no address or name")
     } else {
-        said("another answer", others.join(" ").as_bytes())
+        said("unexpected answer", mismatches.join(" ").as_bytes())
     }
 }
 
 /// Reads a name, following compression pointers to other parts of the message.
 fn name<'a>(message: &'a [u8], rest: &mut ReplyReader<'a>) -> ProbeResult<String> {
-    let (mut labels, mut elsewhere) = (Vec::new(), None);
+    let (mut labels, mut pointer_target) = (Vec::new(), None);
     for _ in 0..NAME_PARTS_MAX {
-        let from = elsewhere.as_mut().unwrap_or(&mut *rest);
+        let from = pointer_target.as_mut().unwrap_or(&mut *rest);
         match from.number(1)? {
             0 => return Ok(labels.join(".")),
             high @ 0xc0.. => {
                 let at = (high & 0x3f) << 8 | from.number(1)?;
-                elsewhere = Some(ReplyReader(message.get(at..).unwrap_or_default()));
+                pointer_target = Some(ReplyReader(message.get(at..).unwrap_or_default()));
             }
             length => labels.push(String::from_utf8_lossy(from.bytes(length)?)),
         }
     }
-    fail("its answer has a name without an end")
+    fail("the response contains an unterminated name")
 }

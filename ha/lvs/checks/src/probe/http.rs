@@ -57,20 +57,20 @@ pub(super) async fn ask(check: &Check, http: &Http) -> ProbeResult {
             _ => return judge(http, &head, &mut stream).await,
         }
     }
-    fail(format!("more than {REDIRECTIONS_MAX} redirections"))
+    fail(format!("more than {REDIRECTIONS_MAX} redirects"))
 }
 
 async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
     let first = stream.line().await?;
     if !first.starts_with(b"HTTP/") {
-        return said("no HTTP", &first);
+        return said("not an HTTP response", &first);
     }
     let mut bytes = [&first[..], b"\r\n"].concat();
     while !bytes.ends_with(b"\r\n\r\n") {
         bytes.extend(stream.line().await?);
         bytes.extend(b"\r\n");
         if bytes.len() > HEAD_BYTES_MAX {
-            return fail(format!("its headers have more than {HEAD_BYTES_MAX} bytes"));
+            return fail(format!("the response headers exceed {HEAD_BYTES_MAX} bytes"));
         }
     }
     let mut headers = vec![httparse::EMPTY_HEADER; HEADERS_MAX];
@@ -90,14 +90,14 @@ async fn head(stream: &mut ProbeStream) -> ProbeResult<ResponseHead> {
         status: response.code.unwrap_or_default(),
         length: value("content-length").and_then(|length| length.parse().ok()),
         is_chunked: value("transfer-encoding")
-            .is_some_and(|how| how.to_ascii_lowercase().ends_with("chunked")),
+            .is_some_and(|encoding| encoding.to_ascii_lowercase().ends_with("chunked")),
         location: value("location"),
     })
 }
 
 async fn judge(http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> ProbeResult {
-    let good = if http.statuses.is_empty() { &[(200, 299)] } else { &http.statuses[..] };
-    if !good.iter().any(|(low, high)| (low..=high).contains(&&head.status)) {
+    let accepted = if http.statuses.is_empty() { &[(200, 299)] } else { &http.statuses[..] };
+    if !accepted.iter().any(|(low, high)| (low..=high).contains(&&head.status)) {
         return fail(format!("status {}", head.status));
     }
     let mut body = ResponseBody::default();
@@ -110,7 +110,7 @@ async fn judge(http: &Http, head: &ResponseHead, stream: &mut ProbeStream) -> Pr
     if let (Some(wanted), Some(framed)) = (http.digest, stream.tap.take()) {
         let digest = std::mem::take(&mut body.digest).finalize();
         if digest[..] != wanted && framed.finalize()[..] != wanted {
-            return fail(format!("its digest is {}", hex::encode(&digest)));
+            return fail(format!("digest mismatch: got {}", hex::encode(&digest)));
         }
     }
     match &http.text {
@@ -124,9 +124,9 @@ async fn search(text: &BodyMatch, body: ResponseBody) -> ProbeResult {
     let found = find(&text.pattern, body.start, text.from as usize).await?;
     match (found.is_some_and(|at| text.to.is_none_or(|to| at <= to as usize)), text.is_unwanted) {
         (true, false) => Ok(()),
-        (true, true) => fail("the page has the unwanted text"),
-        (false, _) if !is_whole => fail("the page is longer than the 1 MiB that is searched"),
-        (false, false) => fail("the page lacks the text"),
+        (true, true) => fail("the page contains the unwanted text"),
+        (false, _) if !is_whole => fail("the page exceeds the search limit of 1 MiB"),
+        (false, false) => fail("the page does not contain the expected text"),
         (false, true) => Ok(()),
     }
 }
@@ -143,7 +143,7 @@ impl ResponseBody {
             match usize::from_str_radix(digits.trim(), 16) {
                 Ok(0) => break,
                 Ok(length) if self.take(http, stream, length).await? && stream.line().await?.is_empty() => {}
-                _ => return fail("its chunks are broken"),
+                _ => return fail("invalid chunked encoding"),
             }
         }
         while stream.next_line().await?.is_some_and(|trailer| !trailer.is_empty()) {}
@@ -182,9 +182,9 @@ impl HttpTarget {
     /// Follows a redirect. A check never connects to another server, whatever the redirect says.
     fn follow(&mut self, check: &Check, location: &str) -> ProbeResult {
         let location = location.split('#').next().unwrap_or_default();
-        let refuse = |why| said(why, location.split('?').next().unwrap_or_default().as_bytes());
+        let refuse = |reason| said(reason, location.split('?').next().unwrap_or_default().as_bytes());
         if location.bytes().any(|byte| byte <= b' ') {
-            return refuse("a redirection to no URL");
+            return refuse("redirect to an invalid URL");
         }
         let url = match location.split_once("//") {
             Some(("", rest)) => Some((self.tls.is_some(), rest)),
@@ -203,20 +203,20 @@ impl HttpTarget {
                     self.path = format!("http://{}{location}", self.host);
                     Ok(())
                 }
-                _ => refuse("a redirection that is not followed through a proxy"),
+                _ => refuse("cannot follow this redirect through a proxy"),
             };
         }
         let Some((is_secure, rest)) = url else {
             let page = self.path.split('?').next().unwrap_or_default();
-            let folder = page.rsplit_once('/').map_or("", |(folder, _)| folder);
+            let directory = page.rsplit_once('/').map_or("", |(directory, _)| directory);
             self.path =
-                if location.starts_with('/') { location.into() } else { format!("{folder}/{location}") };
+                if location.starts_with('/') { location.into() } else { format!("{directory}/{location}") };
             return Ok(());
         };
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let ((name, port), own) = (authority(host), check.address.to_string());
-        if ![&self.host, &own].iter().any(|known| authority(known).0.eq_ignore_ascii_case(name)) {
-            return refuse("a redirection to another host");
+        let ((name, port), server) = (authority(host), check.address.to_string());
+        if ![&self.host, &server].iter().any(|known| authority(known).0.eq_ignore_ascii_case(name)) {
+            return refuse("redirect to another host");
         }
         if port.is_some() || is_secure != self.tls.is_some() {
             self.port = port.unwrap_or(if is_secure { 443 } else { 80 });

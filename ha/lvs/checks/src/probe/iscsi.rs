@@ -39,48 +39,49 @@ pub(super) async fn ask(stream: &mut ProbeStream, initiator: &str, target: Optio
         exp_stat_sn: Serial(0),
         data_len: 0,
     };
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     for _ in 0..PDUS_MAX {
         request.data_len = text.as_bytes().len() as u32;
         send(stream, &RequestPdu::Login(request), std::mem::take(&mut text).as_bytes()).await?;
-        let (ResponsePdu::Login(answer), data) = receive(stream).await? else {
-            return fail("it does not answer the login");
+        let (ResponsePdu::Login(response), data) = receive(stream).await? else {
+            return fail("unexpected response to the login request");
         };
-        if answer.status != LoginStatus::Success {
-            return refused(&answer, target.is_some());
+        if response.status != LoginStatus::Success {
+            return refused(&response, target.is_some());
         }
-        request.exp_stat_sn = Serial(answer.sn.stat_sn.0.wrapping_add(1));
-        heard.extend(data);
-        if answer.continues {
+        request.exp_stat_sn = Serial(response.sn.stat_sn.0.wrapping_add(1));
+        received.extend(data);
+        if response.continues {
             request.transit = None;
             continue;
         }
         let keys =
-            Text::parse(std::mem::take(&mut heard), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
-        let keys =
-            keys.map_err(|error| ProbeFailure::Said("its login text".into(), error.to_string().into()))?;
+            Text::parse(std::mem::take(&mut received), TextLimits::NEGOTIATION, DuplicateKeyPolicy::Refused);
+        let keys = keys.map_err(|error| {
+            ProbeFailure::Said("invalid text in the login response".into(), error.to_string().into())
+        })?;
         if keys.get("AuthMethod") == Some("CHAP") {
             return Ok(());
         }
-        request.stage = answer.transit.unwrap_or(request.stage);
+        request.stage = response.transit.unwrap_or(request.stage);
         request.transit = Some(match request.stage {
             LoginStage::Security => LoginStage::Operational,
             LoginStage::Operational => LoginStage::FullFeature,
             LoginStage::FullFeature => return log_out(stream, &request).await,
         });
     }
-    fail("the login does not come to an end")
+    fail("the login did not complete")
 }
 
-fn refused(answer: &LoginResponse, has_name: bool) -> ProbeResult {
-    match answer.status {
+fn refused(response: &LoginResponse, has_name: bool) -> ProbeResult {
+    match response.status {
         LoginStatus::AuthenticationFailure | LoginStatus::MovedTemporarily => Ok(()),
         // Without a target name, the check only tests that the portal responds, and it did.
         LoginStatus::AuthorizationFailure | LoginStatus::SessionTypeNotSupported if !has_name => Ok(()),
         status @ (LoginStatus::NotFound | LoginStatus::AuthorizationFailure) => {
-            fail(format!("login: {}; the target must admit the check's initiator", status.text()))
+            fail(format!("login failed: {}; the target must allow the check's initiator", status.text()))
         }
-        status => fail(format!("login: {} ({:#06x})", status.text(), status.code())),
+        status => fail(format!("login failed: {} ({:#06x})", status.text(), status.code())),
     }
 }
 
@@ -100,7 +101,7 @@ async fn log_out(stream: &mut ProbeStream, login: &LoginRequest) -> ProbeResult 
             return Ok(());
         }
     }
-    fail("it does not answer the logout")
+    fail("no response to the logout request")
 }
 
 async fn send(stream: &mut ProbeStream, request: &RequestPdu, data: &[u8]) -> ProbeResult {
@@ -111,11 +112,11 @@ async fn send(stream: &mut ProbeStream, request: &RequestPdu, data: &[u8]) -> Pr
 
 async fn receive(stream: &mut ProbeStream) -> ProbeResult<(ResponsePdu, Vec<u8>)> {
     let header = stream.array().await?;
-    let response =
-        ResponsePdu::parse(&header).map_err(|error| ProbeFailure::Server(format!("no iSCSI: {error}")))?;
+    let response = ResponsePdu::parse(&header)
+        .map_err(|error| ProbeFailure::Server(format!("not an iSCSI response: {error}")))?;
     let frame = SegmentLengths::of(&header);
     if frame.data_len as usize > TextLimits::NEGOTIATION.bytes {
-        return fail(format!("it announces {} bytes in a login", frame.data_len));
+        return fail(format!("the login response announces {} bytes, which is too large", frame.data_len));
     }
     stream.exactly(frame.ahs_len).await?;
     let data = stream.exactly(frame.data_len as usize).await?;

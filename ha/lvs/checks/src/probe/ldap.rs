@@ -26,12 +26,12 @@ pub(super) async fn ask(stream: &mut ProbeStream, login: &Login, base: &str, exp
     send(stream, 1, BIND_REQUEST, &bind.concat()).await?;
     match receive(stream).await? {
         (BIND_RESPONSE, result) => succeeded("bind", &result)?,
-        _ => return fail("it does not answer the bind"),
+        _ => return fail("unexpected response to the bind request"),
     }
     // Base scope, no alias dereferencing, no limits, with values. Match any object class and request no attributes.
-    let how = [10, 1, 0, 10, 1, 0, 2, 1, 0, 2, 1, 0, 1, 1, 0].to_vec();
-    let nothing = element(SEQUENCE, &element(STRING, b"1.1"));
-    let search = [element(STRING, base.as_bytes()), how, element(0x87, b"objectClass"), nothing];
+    let options = [10, 1, 0, 10, 1, 0, 2, 1, 0, 2, 1, 0, 1, 1, 0].to_vec();
+    let no_attributes = element(SEQUENCE, &element(STRING, b"1.1"));
+    let search = [element(STRING, base.as_bytes()), options, element(0x87, b"objectClass"), no_attributes];
     send(stream, 2, SEARCH_REQUEST, &search.concat()).await?;
     let mut names = Vec::new();
     for _ in 0..MESSAGES_MAX {
@@ -43,21 +43,25 @@ pub(super) async fn ask(stream: &mut ProbeStream, login: &Login, base: &str, exp
             (SEARCH_RESULT_DONE, result) => {
                 let _ = send(stream, 3, UNBIND_REQUEST, &[]).await;
                 succeeded("search", &result)?;
-                let Some(name) = names.pop() else { return fail("it finds no entry") };
+                let Some(name) = names.pop() else { return fail("the search returned no entry") };
                 return find(expect, name.clone(), 0)
                     .await?
-                    .map_or_else(|| said("another entry", &name), |_| Ok(()));
+                    .map_or_else(|| said("unexpected entry", &name), |_| Ok(()));
             }
             _ => break,
         }
     }
-    fail("it does not answer the search with one entry")
+    fail("the search did not return exactly one entry")
 }
 
-fn succeeded(what: &str, result: &[u8]) -> ProbeResult {
+fn succeeded(operation: &str, result: &[u8]) -> ProbeResult {
     let mut rest = ReplyReader(result);
     let ((_, code), _matched, (_, text)) = (next(&mut rest)?, next(&mut rest)?, next(&mut rest)?);
-    if code == [0] { Ok(()) } else { said(&format!("{what}: result {}", code.last().unwrap_or(&0)), text) }
+    if code == [0] {
+        Ok(())
+    } else {
+        said(&format!("{operation} failed with result {}", code.last().unwrap_or(&0)), text)
+    }
 }
 
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
@@ -72,7 +76,7 @@ fn length_bytes(first: usize) -> ProbeResult<usize> {
     match first {
         0..=0x7f => Ok(0),
         0x81..=0x84 => Ok(first - 0x80),
-        _ => fail("its answer is not LDAP"),
+        _ => fail("not an LDAP response"),
     }
 }
 
@@ -87,7 +91,7 @@ async fn send(stream: &mut ProbeStream, id: u8, operation: u8, content: &[u8]) -
 }
 
 async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
-    let [SEQUENCE, first] = stream.array().await? else { return fail("its answer is not LDAP") };
+    let [SEQUENCE, first] = stream.array().await? else { return fail("not an LDAP response") };
     let more = stream.exactly(length_bytes(first.into())?).await?;
     let length = if more.is_empty() { first.into() } else { ReplyReader(&more).number(more.len())? };
     let message = stream.exactly(length).await?;

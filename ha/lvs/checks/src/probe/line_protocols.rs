@@ -21,7 +21,7 @@ async fn reply(stream: &mut ProbeStream) -> ProbeResult<Vec<u8>> {
             return Ok(line);
         }
     }
-    fail(format!("its reply has more than {LINES_MAX} lines"))
+    fail(format!("the reply exceeds {LINES_MAX} lines"))
 }
 
 async fn command(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
@@ -29,8 +29,8 @@ async fn command(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
     reply(stream).await
 }
 
-fn begins(what: &str, reply: &[u8], good: &str) -> ProbeResult {
-    if reply.starts_with(good.as_bytes()) { Ok(()) } else { said(what, reply) }
+fn begins(context: &str, reply: &[u8], prefix: &str) -> ProbeResult {
+    if reply.starts_with(prefix.as_bytes()) { Ok(()) } else { said(context, reply) }
 }
 
 /// Sends QUIT. The server's response does not affect the verdict.
@@ -40,25 +40,25 @@ async fn quit(stream: &mut ProbeStream) -> ProbeResult {
 }
 
 pub(super) async fn smtp(stream: &mut ProbeStream, name: &str) -> ProbeResult {
-    begins("its greeting", &reply(stream).await?, "220")?;
+    begins("unexpected greeting", &reply(stream).await?, "220")?;
     begins("HELO", &command(stream, &format!("HELO {name}")).await?, "250")?;
     quit(stream).await
 }
 
 /// RFC 3977 5.1.
 pub(super) async fn nntp(stream: &mut ProbeStream) -> ProbeResult {
-    begins("its greeting", &stream.line().await?, "2")?;
+    begins("unexpected greeting", &stream.line().await?, "2")?;
     let _ = stream.send("QUIT\r\n").await;
     Ok(())
 }
 
 /// RFC 1939 7.
 pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
-    begins("its greeting", &stream.line().await?, "+OK")?;
+    begins("unexpected greeting", &stream.line().await?, "+OK")?;
     if !login.user.is_empty() {
-        for (word, value) in [("USER", &login.user), ("PASS", &login.password.text)] {
-            stream.send(format!("{word} {value}\r\n")).await?;
-            begins(word, &stream.line().await?, "+OK")?;
+        for (verb, value) in [("USER", &login.user), ("PASS", &login.password.text)] {
+            stream.send(format!("{verb} {value}\r\n")).await?;
+            begins(verb, &stream.line().await?, "+OK")?;
         }
     }
     quit(stream).await
@@ -68,13 +68,13 @@ pub(super) async fn pop(stream: &mut ProbeStream, login: &Login) -> ProbeResult 
 pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
     let greeting = stream.line().await?;
     if !greeting.starts_with(b"* PREAUTH") {
-        begins("its greeting", &greeting, "* OK")?;
+        begins("unexpected greeting", &greeting, "* OK")?;
         if !login.user.is_empty() {
             let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
             let line = format!("LOGIN \"{}\" \"{}\"", quoted(&login.user), quoted(&login.password.text));
-            let answer = tagged(stream, &line).await?;
+            let response = tagged(stream, &line).await?;
             // Quote only the status, because the server may echo the password in its escaped form.
-            begins("LOGIN", answer.split(|byte| *byte == b'"').next().unwrap_or_default(), "OK")?;
+            begins("LOGIN", response.split(|byte| *byte == b'"').next().unwrap_or_default(), "OK")?;
         }
     }
     let _ = tagged(stream, "LOGOUT").await;
@@ -84,11 +84,11 @@ pub(super) async fn imap(stream: &mut ProbeStream, login: &Login) -> ProbeResult
 async fn tagged(stream: &mut ProbeStream, line: &str) -> ProbeResult<Vec<u8>> {
     stream.send(format!("a {line}\r\n")).await?;
     for _ in 0..LINES_MAX {
-        if let Some(answer) = stream.line().await?.strip_prefix(b"a ") {
-            return Ok(answer.into());
+        if let Some(response) = stream.line().await?.strip_prefix(b"a ") {
+            return Ok(response.into());
         }
     }
-    fail(format!("its reply has more than {LINES_MAX} lines"))
+    fail(format!("the reply exceeds {LINES_MAX} lines"))
 }
 
 pub(super) async fn ftp(
@@ -98,17 +98,17 @@ pub(super) async fn ftp(
     path: Option<&str>,
     expect: &str,
 ) -> ProbeResult {
-    begins("its greeting", &reply(stream).await?, "220")?;
-    let mut answer = command(stream, &format!("USER {}", login.user)).await?;
-    if answer.starts_with(b"331") {
-        answer = command(stream, &format!("PASS {}", login.password.text)).await?;
+    begins("unexpected greeting", &reply(stream).await?, "220")?;
+    let mut response = command(stream, &format!("USER {}", login.user)).await?;
+    if response.starts_with(b"331") {
+        response = command(stream, &format!("PASS {}", login.password.text)).await?;
     }
-    begins("the login", &answer, "2")?;
+    begins("login failed", &response, "2")?;
     let Some(path) = path else { return quit(stream).await };
     begins("TYPE", &command(stream, "TYPE I").await?, "2")?;
-    let answer = command(stream, if check.address.is_ipv4() { "PASV" } else { "EPSV" }).await?;
-    let Some(port) = data_port(&String::from_utf8_lossy(&answer)) else {
-        return said("passive mode", &answer);
+    let response = command(stream, if check.address.is_ipv4() { "PASV" } else { "EPSV" }).await?;
+    let Some(port) = data_port(&String::from_utf8_lossy(&response)) else {
+        return said("cannot enter passive mode", &response);
     };
     // Connect to the real server and ignore the address in its reply, which is usually the virtual address.
     let mut data = ProbeStream::connect(check, port, None).await?;
@@ -124,12 +124,14 @@ pub(super) async fn ftp(
     drop(data);
     begins("RETR", &reply(stream).await?, "2")?;
     quit(stream).await?;
-    find(expect, file, 0).await?.map_or_else(|| fail("the file lacks the text"), |_| Ok(()))
+    find(expect, file, 0)
+        .await?
+        .map_or_else(|| fail("the file does not contain the expected text"), |_| Ok(()))
 }
 
 /// RFC 959 4.1.2, RFC 2428 3.
-fn data_port(answer: &str) -> Option<u16> {
-    let mut numbers = answer.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
+fn data_port(response: &str) -> Option<u16> {
+    let mut numbers = response.split(|c: char| !c.is_ascii_digit()).filter(|digits| !digits.is_empty());
     match numbers.next()? {
         "229" => numbers.next()?.parse().ok(),
         "227" => Some(u16::from_be_bytes([numbers.nth(4)?.parse().ok()?, numbers.next()?.parse().ok()?])),
@@ -147,5 +149,5 @@ pub(super) async fn plain(stream: &mut ProbeStream, send: &str, expect: &str) ->
         }
         bytes += line.len() + 1;
     }
-    fail("its answer lacks the text")
+    fail("the reply does not contain the expected text")
 }

@@ -17,8 +17,8 @@ const NUMBER_BYTES_MAX: usize = 128;
 pub(super) async fn script(script: &Script, sets_weight: bool, limit: Duration) -> ProbeResult<Option<u32>> {
     // If the check is cancelled, this is dropped and the script is killed.
     let wanted = Arc::new(());
-    let (script, witness) = (script.clone(), Arc::downgrade(&wanted));
-    match aside(move || Ok(crate::script::run(&script, limit, || witness.strong_count() > 0)?)).await? {
+    let (script, wanted_weak) = (script.clone(), Arc::downgrade(&wanted));
+    match aside(move || Ok(crate::script::run(&script, limit, || wanted_weak.strong_count() > 0)?)).await? {
         0 => Ok(None),
         code @ 2.. if sets_weight => Ok(Some(code.unsigned_abs() - 2)),
         code => fail(format!("exit code {code}")),
@@ -29,16 +29,17 @@ pub(super) async fn file(path: &str, factor: i32, reverse: bool, weight: u32) ->
     let path = path.to_owned();
     let number = aside(move || match read_file_prefix(&path, NUMBER_BYTES_MAX) {
         Ok(text) => number(&String::from_utf8_lossy(&text))
-            .ok_or(ProbeFailure::Own(format!("{path} has no number in it"))),
+            .ok_or(ProbeFailure::Own(format!("{path} does not contain a number"))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
         Err(error) => Err(own(&path, error)),
     });
     let number = number.await?;
-    let more = number.saturating_mul(i64::from(factor) * if reverse { -1 } else { 1 });
-    if (factor == 0 && (number != 0) != reverse) || more <= i32::MIN.into() {
-        return fail(format!("it says {number}"));
+    let weight_delta = number.saturating_mul(i64::from(factor) * if reverse { -1 } else { 1 });
+    if (factor == 0 && (number != 0) != reverse) || weight_delta <= i32::MIN.into() {
+        return fail(format!("the file's value is {number}"));
     }
-    Ok((more != 0).then(|| more.saturating_add(weight.into()).clamp(0, WEIGHT_MAX.into()) as u32))
+    Ok((weight_delta != 0)
+        .then(|| weight_delta.saturating_add(weight.into()).clamp(0, WEIGHT_MAX.into()) as u32))
 }
 
 fn number(text: &str) -> Option<i64> {
@@ -49,7 +50,7 @@ fn number(text: &str) -> Option<i64> {
 pub(super) async fn maintenance(paths: &[String]) -> ProbeResult {
     let paths = paths.to_vec();
     aside(move || match paths.iter().find(|path| Path::new(path).exists()) {
-        Some(path) => fail(format!("in maintenance: {} is there", base::text::shown(path))),
+        Some(path) => fail(format!("in maintenance: {} exists", base::text::shown(path))),
         None => Ok(()),
     })
     .await

@@ -34,11 +34,11 @@ pub(crate) async fn run(check: &Check, successes: u32) -> CheckOutcome {
     };
     match ask(check, probe).await {
         Ok(weight) => CheckOutcome::Passed(weight),
-        Err(ProbeFailure::Server(why)) => CheckOutcome::Failed(why),
-        Err(ProbeFailure::Said(what, text)) => {
-            CheckOutcome::Failed(format!("{what}: {}", quote(&text, &secrets(probe))))
+        Err(ProbeFailure::Server(message)) => CheckOutcome::Failed(message),
+        Err(ProbeFailure::Said(context, text)) => {
+            CheckOutcome::Failed(format!("{context}: {}", quote(&text, &secrets(probe))))
         }
-        Err(ProbeFailure::Own(why)) => CheckOutcome::Untried(base::text::shown(&why).into_owned()),
+        Err(ProbeFailure::Own(message)) => CheckOutcome::Untried(base::text::shown(&message).into_owned()),
     }
 }
 
@@ -103,8 +103,8 @@ fn secrets(probe: &Probe) -> Vec<&str> {
 }
 
 async fn within<T>(limit: Duration, work: impl Future<Output = ProbeResult<T>>) -> ProbeResult<T> {
-    let late = |_| fail(format!("no answer within {} s", limit.as_secs_f32()));
-    tokio::time::timeout(limit, work).await.unwrap_or_else(late)
+    let timed_out = |_| fail(format!("no reply within {} s", limit.as_secs_f32()));
+    tokio::time::timeout(limit, work).await.unwrap_or_else(timed_out)
 }
 
 /// Runs blocking or CPU-intensive work on another thread.
@@ -112,8 +112,9 @@ pub(crate) async fn aside<T: Send + 'static>(
     work: impl FnOnce() -> ProbeResult<T> + Send + 'static,
 ) -> ProbeResult<T> {
     // tokio panics if the system cannot create a thread.
-    let begun = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| tokio::task::spawn_blocking(work)));
-    let task = begun.map_err(|_| ProbeFailure::Own("no thread".into()))?;
+    let spawned =
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| tokio::task::spawn_blocking(work)));
+    let task = spawned.map_err(|_| ProbeFailure::Own("cannot start a thread".into()))?;
     task.await.map_err(|error| ProbeFailure::Own(error.to_string()))?
 }
 
@@ -133,7 +134,8 @@ async fn find(pattern: &str, text: Vec<u8>, from: usize) -> ProbeResult<Option<u
 
 fn random<const N: usize>() -> ProbeResult<[u8; N]> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|error| ProbeFailure::Own(format!("no random bytes: {error}")))?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| ProbeFailure::Own(format!("cannot get random bytes: {error}")))?;
     Ok(bytes)
 }
 
@@ -147,7 +149,7 @@ struct ReplyReader<'a>(&'a [u8]);
 impl<'a> ReplyReader<'a> {
     fn bytes(&mut self, length: usize) -> ProbeResult<&'a [u8]> {
         let Some((first, rest)) = self.0.split_at_checked(length) else {
-            return fail("its answer is cut short");
+            return fail("truncated reply");
         };
         self.0 = rest;
         Ok(first)

@@ -58,14 +58,14 @@ pub(super) async fn ask(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResu
     let has_rows = match &packets.receive().await?[..] {
         // There is no result set, only the number of affected rows.
         [0, changed, ..] => *changed != 0,
-        [0xfb, ..] => return fail("it asks for a file"),
+        [0xfb, ..] => return fail("the server requested a local file"),
         _ => {
             let _columns = count(&mut packets).await?;
             count(&mut packets).await? > 0
         }
     };
     let _ = packets.command(1, "").await;
-    if has_rows { Ok(()) } else { fail("the query gives no row") }
+    if has_rows { Ok(()) } else { fail("the query returned no rows") }
 }
 
 /// Counts the packets before the next EOF packet.
@@ -83,7 +83,7 @@ async fn count(packets: &mut MysqlPacketStream<'_>) -> ProbeResult<usize> {
 fn greeting(packet: &[u8]) -> ProbeResult<(u32, Vec<u8>, &[u8])> {
     let mut rest = ReplyReader(packet);
     if rest.number(1)? != 10 {
-        return fail("its greeting is not MySQL's");
+        return fail("not a MySQL greeting");
     }
     let (_version, _id, first, _) = (rest.string(), rest.bytes(4)?, rest.bytes(8)?, rest.bytes(1)?);
     let (low, _, high, length) = (rest.bytes(2)?, rest.bytes(3)?, rest.bytes(2)?, rest.number(1)?);
@@ -103,7 +103,7 @@ fn proof(method: &[u8], password: &str, nonce: &[u8]) -> ProbeResult<Vec<u8>> {
             let once = Sha256::digest(password);
             Ok(xor(&once, &Sha256::digest([&Sha256::digest(once), nonce].concat())))
         }
-        _ => said("it wants a kind of login that only checktype=external can do", method),
+        _ => said("unsupported authentication method (use checktype=external)", method),
     }
 }
 
@@ -141,9 +141,9 @@ async fn log_in(packets: &mut MysqlPacketStream<'_>, query: &SqlQuery) -> ProbeR
             // caching_sha2_password either found the password in its cache or requests the full password.
             [1, 3] => {}
             [1, 4] if flags & SSL != 0 => packets.send(&[password.as_bytes(), &[0]].concat()).await?,
-            [1, 4] => return fail("it wants the password itself, and offers no TLS for that"),
+            [1, 4] => return fail("the server requires the cleartext password, but does not offer TLS"),
             _ => break,
         }
     }
-    fail("the login does not come to an end")
+    fail("the login did not complete")
 }

@@ -22,7 +22,7 @@ pub(super) async fn ask(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResu
     match &stream.array().await? {
         b"S" => stream.secure(&Tls::default()).await?,
         b"N" => {}
-        _ => return fail("its answer is not PostgreSQL's"),
+        _ => return fail("not a PostgreSQL response"),
     }
     let (user, database) = (&query.login.user, &query.database);
     let start = format!("\0\x03\0\0user\0{user}\0database\0{database}\0application_name\0plinth\0\0");
@@ -45,7 +45,7 @@ pub(super) async fn ask(stream: &mut ProbeStream, query: &SqlQuery) -> ProbeResu
         }
     }
     let _ = send(stream, b"X", &[]).await;
-    if has_rows { Ok(()) } else { fail("the query gives no row") }
+    if has_rows { Ok(()) } else { fail("the query returned no rows") }
 }
 
 async fn send(stream: &mut ProbeStream, kind: &[u8], content: &[u8]) -> ProbeResult {
@@ -64,7 +64,7 @@ async fn receive(stream: &mut ProbeStream) -> ProbeResult<(u8, Vec<u8>)> {
 
 /// Reads the server's next authentication request and its data.
 async fn request(stream: &mut ProbeStream) -> ProbeResult<(usize, Vec<u8>)> {
-    let (b'R', content) = receive(stream).await? else { return fail("it does not answer the login") };
+    let (b'R', content) = receive(stream).await? else { return fail("unexpected response to the login") };
     let mut rest = ReplyReader(&content);
     Ok((rest.number(4)?, rest.0.into()))
 }
@@ -83,10 +83,10 @@ async fn log_in(stream: &mut ProbeStream, login: &Login) -> ProbeResult {
             scram(stream, password).await?;
         }
         (kind, _) => {
-            return fail(format!("it wants a kind of login ({kind}) that only checktype=external can do"));
+            return fail(format!("unsupported authentication method {kind} (use checktype=external)"));
         }
     }
-    if request(stream).await?.0 == 0 { Ok(()) } else { fail("the login does not come to an end") }
+    if request(stream).await?.0 == 0 { Ok(()) } else { fail("the login did not complete") }
 }
 
 fn hmac(key: &[u8], text: &[u8]) -> ProbeResult<Vec<u8>> {
@@ -102,8 +102,8 @@ fn decode_salt(text: &str) -> Option<Vec<u8>> {
 
 /// RFC 5802 3, RFC 7677.
 async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
-    let ours = hex::encode(&random::<16>()?);
-    let first = format!("n=,r={ours}");
+    let client_nonce = hex::encode(&random::<16>()?);
+    let first = format!("n=,r={client_nonce}");
     send(
         stream,
         b"p",
@@ -113,11 +113,11 @@ async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
     let challenge = String::from_utf8_lossy(&request(stream).await?.1).into_owned();
     let field = |name: &str| challenge.split(',').find_map(|field| field.strip_prefix(name));
     let (Some(nonce), Some(salt), Some(iterations @ 1..=ITERATIONS_MAX)) = (
-        field("r=").filter(|nonce| nonce.starts_with(&ours)),
+        field("r=").filter(|nonce| nonce.starts_with(&client_nonce)),
         field("s=").and_then(decode_salt),
         field("i=").and_then(|count| count.parse().ok()),
     ) else {
-        return fail("its challenge of SCRAM is malformed, or wants too much work");
+        return fail("the SCRAM challenge is malformed or requires too many iterations");
     };
     let password = password.to_owned();
     let salted = aside(move || {
@@ -129,14 +129,16 @@ async fn scram(stream: &mut ProbeStream, password: &str) -> ProbeResult {
         Ok(all)
     });
     let (salted, last) = (salted.await?, format!("c=biws,r={nonce}"));
-    let (key, said) = (hmac(&salted, b"Client Key")?, format!("{first},{challenge},{last}"));
-    let proof = xor(&key, &hmac(&Sha256::digest(&key), said.as_bytes())?);
+    let (key, auth_message) = (hmac(&salted, b"Client Key")?, format!("{first},{challenge},{last}"));
+    let proof = xor(&key, &hmac(&Sha256::digest(&key), auth_message.as_bytes())?);
     send(stream, b"p", format!("{last},p={}", Base64::encode_string(&proof)).as_bytes()).await?;
-    let theirs =
-        format!("v={}", Base64::encode_string(&hmac(&hmac(&salted, b"Server Key")?, said.as_bytes())?));
-    if request(stream).await?.1.starts_with(theirs.as_bytes()) {
+    let server_signature = format!(
+        "v={}",
+        Base64::encode_string(&hmac(&hmac(&salted, b"Server Key")?, auth_message.as_bytes())?)
+    );
+    if request(stream).await?.1.starts_with(server_signature.as_bytes()) {
         Ok(())
     } else {
-        fail("it does not prove the password")
+        fail("the server's SCRAM signature does not match the password")
     }
 }

@@ -46,8 +46,8 @@ pub enum ListingKind {
 
 /// Parses the arguments that follow the program name.
 pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, CommandLineError> {
-    let mut words = ArgTokenizer::new(line);
-    let Some(Ok(first)) = words.next() else { return Err(CommandLineError::NoCommand) };
+    let mut tokens = ArgTokenizer::new(line);
+    let Some(Ok(first)) = tokens.next() else { return Err(CommandLineError::NoCommand) };
     let TokenKind::Command(command) = first.known.meaning else { return Err(CommandLineError::NoCommand) };
     let role = match (command, first.value) {
         (IpvsadmCommand::Help, _) => return Ok(IpvsadmAction::Help),
@@ -58,10 +58,10 @@ pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, Comman
         _ => return Err("illegal start_daemon specified".into()),
     };
     let mut options = IpvsadmOptions::new();
-    for word in words.by_ref() {
-        options.take(word?, names)?;
+    for token in tokens.by_ref() {
+        options.take(token?, names)?;
     }
-    let (timeouts, rest) = match (command, words.operands.as_slice()) {
+    let (timeouts, rest) = match (command, tokens.operands.as_slice()) {
         (IpvsadmCommand::Set, [tcp, tcp_fin, udp, rest @ ..]) => {
             (Timeouts { tcp: timeout(tcp, 0)?, tcp_fin: timeout(tcp_fin, 0)?, udp: timeout(udp, 0)? }, rest)
         }
@@ -75,7 +75,7 @@ pub fn read(line: &[&str], names: &NameResolver) -> Result<IpvsadmAction, Comman
     options.check(command)?;
     if options.is_sctp {
         return Err(CommandLineError::Refused(
-            "SCTP is not supported: services are TCP (-t), UDP (-u) or a mark (-f)".into(),
+            "SCTP is not supported: use a TCP (-t), UDP (-u) or firewall mark (-f) service".into(),
         ));
     }
     let show = |subject| Ok(IpvsadmAction::Show(subject, layout(&options)));
@@ -120,7 +120,7 @@ fn flags(text: &str, scheduler: &str) -> Result<SchedulerFlags, CommandLineError
             "flag-3" => flags.third = true,
             _ => return Err(format!("invalid scheduler flag `{flag}'").into()),
         }
-        if flag.split_once('-').is_some_and(|(whose, _)| whose != "flag" && whose != scheduler) {
+        if flag.split_once('-').is_some_and(|(prefix, _)| prefix != "flag" && prefix != scheduler) {
             return Err(format!("incompatible scheduler flag `{flag}'").into());
         }
     }
@@ -142,7 +142,8 @@ fn service(
         }
     }
     if options.engine == "sip" {
-        let text = "The persistence engine sip is not supported: clients are known by their address (-p, -M)";
+        let text =
+            "The sip persistence engine is not supported: persistence is by client address only (-p, -M)";
         return Err(CommandLineError::Refused(text.into()));
     }
     let Some(scheduler) = Scheduler::named(options.scheduler).filter(|_| options.engine.is_empty()) else {
@@ -194,8 +195,8 @@ fn daemon(options: &IpvsadmOptions<'_>) -> sync::SyncSettings {
 
 fn subject(options: &IpvsadmOptions<'_>) -> Result<ListingKind, CommandLineError> {
     let is_setting = options.has_any(&[OptionKind::Timeout, OptionKind::Daemon]);
-    let has_figures = options.has_any(&[OptionKind::Stats, OptionKind::Rate, OptionKind::Thresholds]);
-    if (has_figures && (is_setting || options.has(OptionKind::Connection)))
+    let has_stats = options.has_any(&[OptionKind::Stats, OptionKind::Rate, OptionKind::Thresholds]);
+    if (has_stats && (is_setting || options.has(OptionKind::Connection)))
         || (is_setting && options.has(OptionKind::PersistentConn))
     {
         return Err("options conflicts in the list command".into());
@@ -207,7 +208,7 @@ fn subject(options: &IpvsadmOptions<'_>) -> Result<ListingKind, CommandLineError
     ];
     Ok(all
         .iter()
-        .find(|(topic, _)| options.has(*topic))
+        .find(|(kind, _)| options.has(*kind))
         .map_or(ListingKind::Services(options.key), |found| found.1))
 }
 
@@ -220,7 +221,7 @@ fn layout(options: &IpvsadmOptions<'_>) -> ListingOptions {
         (OptionKind::TunnelInfo, Columns::Tunnels),
     ];
     ListingOptions {
-        columns: all.iter().find(|(topic, _)| options.has(*topic)).map_or(Columns::Usual, |found| found.1),
+        columns: all.iter().find(|(kind, _)| options.has(*kind)).map_or(Columns::Usual, |found| found.1),
         is_numeric: options.has(OptionKind::Numeric),
         is_exact: options.has(OptionKind::Exact),
         is_unsorted: options.has(OptionKind::NoSort),

@@ -50,7 +50,7 @@ pub struct ListingOptions {
 
 /// Sorts services and their servers in ipvsadm's order.
 pub(super) fn sort(services: &mut Vec<ServiceView>) {
-    let place = |address: SocketAddr| {
+    let sort_key = |address: SocketAddr| {
         let bits = match address.ip() {
             IpAddr::V4(ip) => u128::from(ip.to_bits()) << 96,
             IpAddr::V6(ip) => ip.to_bits(),
@@ -60,12 +60,12 @@ pub(super) fn sort(services: &mut Vec<ServiceView>) {
     sort_wrapping(services, |view| match view.service.key {
         ServiceKey::Port { protocol, address } => [0, address.is_ipv6().into(), protocol.number().into()]
             .into_iter()
-            .chain(place(address))
+            .chain(sort_key(address))
             .collect(),
         ServiceKey::Mark { mark, family } => vec![mark, (family == Family::Inet6).into()],
     });
     for view in services {
-        sort_wrapping(&mut view.servers, |view| place(view.server.address).collect());
+        sort_wrapping(&mut view.servers, |view| sort_key(view.server.address).collect());
     }
 }
 
@@ -163,11 +163,11 @@ pub(super) fn mask(persistence: Persistence) -> Option<String> {
 
 fn row(view: &ServerView, layout: ListingOptions) -> String {
     let ServerView { server, active, inactive, templates, counters, rates } = view;
-    let (way, weight, connections) =
+    let (method, weight, connections) =
         (server.forward.word(), server.weight, format!("{active:<10} {inactive:<10}"));
     match layout.columns {
-        Columns::Usual => format!(" {way:<7} {weight:<6} {connections}"),
-        Columns::Tunnels => format!(" {way:<7} {:<13} {weight:<6} {connections}", tunnel(server.forward)),
+        Columns::Usual => format!(" {method:<7} {weight:<6} {connections}"),
+        Columns::Tunnels => format!(" {method:<7} {:<13} {weight:<6} {connections}", tunnel(server.forward)),
         Columns::Thresholds => format!(" {:<10} {:<10} {connections}", server.upper, server.lower),
         Columns::Templates => format!(" {weight:<9} {templates:<11} {connections}"),
         Columns::Stats => figures(*counters, layout),
@@ -220,8 +220,8 @@ pub(super) fn connections_title(columns: Columns) -> String {
 
 /// Formats a connection or a template.
 pub(super) fn connection(c: &Connection, names: &NameResolver) -> String {
-    let is_of_any = c.is_template && matches!(c.service, ServiceKey::Mark { .. });
-    let protocol = Some(c.tuple.protocol).filter(|_| !is_of_any);
+    let is_any_protocol = c.is_template && matches!(c.service, ServiceKey::Mark { .. });
+    let protocol = Some(c.tuple.protocol).filter(|_| !is_any_protocol);
     let [source, service, server] =
         [c.tuple.source, c.tuple.destination, c.destination()].map(|a| names.shown(a, protocol));
     let (protocol, seconds) = (protocol.map_or("IP".into(), |p| p.to_string()), c.expires_ms / 1000);
@@ -235,8 +235,8 @@ pub(super) fn daemon(role: SyncDaemonRole, settings: &sync::SyncSettings) -> Str
     let id = settings.id;
     match &settings.reach {
         sync::SyncTransport::Group { interface, address, ttl } => {
-            let fitting = if address.is_ipv4() { 1472 } else { 1452 };
-            let bytes = if settings.bytes_max == 0 { fitting } else { settings.bytes_max };
+            let default_bytes = if address.is_ipv4() { 1472 } else { 1452 };
+            let bytes = if settings.bytes_max == 0 { default_bytes } else { settings.bytes_max };
             let (group, port) = (address.ip(), address.port());
             format!(
                 "{role} sync daemon (mcast={interface}, syncid={id}, maxlen={bytes}, group={group}, port={port}, ttl={ttl})\n"

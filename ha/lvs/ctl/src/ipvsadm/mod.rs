@@ -37,15 +37,15 @@ const LINE_BYTES_MAX: u64 = 4096;
 
 const SAVE_HELP: &str = "Usage: ipvsadm-save [-n]
 
-Prints the lines from which ipvsadm-restore makes the table again.
+Print the table as rules that ipvsadm-restore can load.
 
 Options:
-  -n    numbers in the place of names
+  -n    Print numeric addresses and ports instead of names
 ";
 
 const RESTORE_HELP: &str = "Usage: ipvsadm-restore < FILE
 
-Clears the table, and does the lines of the standard input, as ipvsadm-save prints them. Those that begin with # are left out.
+Clear the table, then load rules in ipvsadm-save format from standard input. Lines that begin with # are ignored.
 ";
 
 /// The entry point of `ipvsadm`.
@@ -93,13 +93,13 @@ pub fn run_restore(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn help(text: &str, argument: &str, t: &mut Terminal<'_>) -> i32 {
-    let is_asked = ["-h", "--help"].contains(&argument);
-    if is_asked {
+    let is_requested = ["-h", "--help"].contains(&argument);
+    if is_requested {
         t.print(text);
     } else {
         t.complain(text);
     }
-    i32::from(!is_asked)
+    i32::from(!is_requested)
 }
 
 /// Executes command lines in order, and sends consecutive changes to the daemon in one request.
@@ -120,21 +120,21 @@ impl CommandBatch<'_, '_> {
             CommandBatch { t, names: NameResolver::from_host_settings(), changes: Vec::new(), code: 0 };
         match work(&mut batch).and_then(|()| batch.send()) {
             Ok(()) => batch.code,
-            Err(stop) => {
-                batch.t.complain(&format!("{}\n", stop.message));
-                stop.code
+            Err(error) => {
+                batch.t.complain(&format!("{}\n", error.message));
+                error.code
             }
         }
     }
 
     fn line(&mut self, line: &[&str], is_restored: bool) -> Result<(), ExitError> {
-        let order = read(line, &self.names);
-        if !matches!(order, Ok(IpvsadmAction::Change(_))) || self.changes.len() >= CHANGES_MAX {
+        let action = read(line, &self.names);
+        if !matches!(action, Ok(IpvsadmAction::Change(_))) || self.changes.len() >= CHANGES_MAX {
             self.send()?;
         }
         self.code = 0;
         let version = concat!("ipvsadm v1.31 (Plinth ", env!("CARGO_PKG_VERSION"), ", as IPVS v1.2.1)\n");
-        match order {
+        match action {
             Ok(IpvsadmAction::Change(change)) => self.changes.push(change),
             Ok(IpvsadmAction::Show(subject, layout)) => show::show(subject, layout, self.t)?,
             Ok(IpvsadmAction::Help) => self.t.print(include_str!("help.txt")),
@@ -161,13 +161,13 @@ impl CommandBatch<'_, '_> {
         loop {
             let mut line = Vec::new();
             let read = Read::take(&mut *self.t.input, LINE_BYTES_MAX).read_until(b'\n', &mut line);
-            match read.map_err(|e| format!("cannot read the standard input: {e}"))? as u64 {
+            match read.map_err(|e| format!("cannot read standard input: {e}"))? as u64 {
                 0 => return Ok(()),
                 LINE_BYTES_MAX if !line.ends_with(b"\n") => {
                     self.send()?;
                     return Err(ExitError::new(
                         EXIT_USAGE,
-                        format!("a line has more than {LINE_BYTES_MAX} bytes"),
+                        format!("input line exceeds {LINE_BYTES_MAX} bytes"),
                     ));
                 }
                 _ => {}
@@ -186,15 +186,19 @@ impl CommandBatch<'_, '_> {
         if changes.is_empty() {
             return Ok(());
         }
-        let answers = tool::request::<op::Change>(&self.t.root, &changes, LONG_REQUEST_TIMEOUT)
+        let results = tool::request::<op::Change>(&self.t.root, &changes, LONG_REQUEST_TIMEOUT)
             .map_err(|e| unanswered(&e))?;
-        if answers.len() != changes.len() {
-            let text = format!("the node daemon has answered {} of {} changes", answers.len(), changes.len());
+        if results.len() != changes.len() {
+            let text = format!(
+                "the node daemon returned results for {} of {} changes",
+                results.len(),
+                changes.len()
+            );
             return Err(ExitError::new(EXIT_REJECTED, text));
         }
-        for (change, answer) in changes.iter().zip(answers) {
+        for (change, result) in changes.iter().zip(results) {
             self.code = 0;
-            if let Some(refusal) = answer {
+            if let Some(refusal) = result {
                 self.refused(ipvsadm_error_text(change, &refusal));
             }
         }

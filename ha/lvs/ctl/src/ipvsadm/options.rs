@@ -89,32 +89,31 @@ fn company(command: IpvsadmCommand) -> AllowedOptions {
 }
 
 impl AllowedOptions {
-    fn check(&self, given: &BTreeSet<OptionKind>, whose: &str) -> Result<(), CommandLineError> {
+    fn check(&self, given: &BTreeSet<OptionKind>, context: &str) -> Result<(), CommandLineError> {
         let AllowedOptions(needs, takes, one_of) = self;
         let mut first: Option<&str> = None;
-        for topic in given.iter().chain(*needs).collect::<BTreeSet<_>>() {
-            let name = topic.name();
-            if !given.contains(topic) {
-                return Err(format!("You need to supply the '{name}' option for the {whose}").into());
-            } else if one_of.contains(topic) {
+        for kind in given.iter().chain(*needs).collect::<BTreeSet<_>>() {
+            let name = kind.name();
+            if !given.contains(kind) {
+                return Err(format!("You need to supply the '{name}' option for the {context}").into());
+            } else if one_of.contains(kind) {
                 if let Some(first) = first.replace(name) {
                     return Err(format!(
-                        "The option '{name}' conflicts with the '{first}' option in the {whose}"
+                        "The option '{name}' conflicts with the '{first}' option in the {context}"
                     )
                     .into());
                 }
-            } else if !needs.contains(topic) && !takes.contains(topic) {
-                return Err(format!("Illegal '{name}' option with the {whose}").into());
+            } else if !needs.contains(kind) && !takes.contains(kind) {
+                return Err(format!("Illegal '{name}' option with the {context}").into());
             }
         }
         Ok(())
     }
 }
 
-/// Parses a timeout of at least `least` seconds.
-pub(super) fn timeout(text: &str, least: u32) -> Result<u32, CommandLineError> {
-    number(text, least, TIMEOUT_S_MAX)
-        .ok_or_else(|| format!("invalid timeout value `{text}' specified").into())
+/// Parses a timeout of at least `min` seconds.
+pub(super) fn timeout(text: &str, min: u32) -> Result<u32, CommandLineError> {
+    number(text, min, TIMEOUT_S_MAX).ok_or_else(|| format!("invalid timeout value `{text}' specified").into())
 }
 
 fn illegal(what: &str) -> CommandLineError {
@@ -148,45 +147,45 @@ impl<'a> IpvsadmOptions<'a> {
         }
     }
 
-    pub(super) fn has(&self, topic: OptionKind) -> bool {
-        self.given.contains(&topic)
+    pub(super) fn has(&self, kind: OptionKind) -> bool {
+        self.given.contains(&kind)
     }
 
-    pub(super) fn has_any(&self, topics: &[OptionKind]) -> bool {
-        topics.iter().any(|topic| self.has(*topic))
+    pub(super) fn has_any(&self, kinds: &[OptionKind]) -> bool {
+        kinds.iter().any(|kind| self.has(*kind))
     }
 
     /// Applies the next option. Its meaning may depend on a service given earlier on the line.
-    pub(super) fn take(&mut self, word: ArgToken<'a>, names: &NameResolver) -> Result<(), CommandLineError> {
-        match (word.known.meaning, &mut self.key) {
-            (TokenKind::Command(_), _) => Err(format!("invalid option `{}'", word.typed).into()),
+    pub(super) fn take(&mut self, token: ArgToken<'a>, names: &NameResolver) -> Result<(), CommandLineError> {
+        match (token.known.meaning, &mut self.key) {
+            (TokenKind::Command(_), _) => Err(format!("invalid option `{}'", token.typed).into()),
             (TokenKind::Sort, _) => Ok(()),
             (TokenKind::Ipv6, Some(ServiceKey::Mark { family, .. })) => {
                 (*family, self.mask) = (Family::Inet6, None);
                 Ok(())
             }
             (TokenKind::Ipv6, _) => Err("-6 used before -f\n".into()),
-            (TokenKind::Topic(topic), _) if self.given.insert(topic) => self.value(topic, word, names),
-            (TokenKind::Topic(topic), _) => {
-                Err(format!("multiple '{}' options specified", topic.name()).into())
+            (TokenKind::Topic(kind), _) if self.given.insert(kind) => self.value(kind, token, names),
+            (TokenKind::Topic(kind), _) => {
+                Err(format!("multiple '{}' options specified", kind.name()).into())
             }
         }
     }
 
     fn value(
         &mut self,
-        topic: OptionKind,
-        word: ArgToken<'a>,
+        kind: OptionKind,
+        token: ArgToken<'a>,
         names: &NameResolver,
     ) -> Result<(), CommandLineError> {
-        let text = word.value.unwrap_or_default();
+        let text = token.value.unwrap_or_default();
         let count = |what| number(text, 0, WEIGHT_MAX).ok_or_else(|| illegal(what));
-        let short = |what, most| number(text, 1, most).ok_or_else(|| illegal(what));
-        match topic {
-            OptionKind::Service => self.service(word.known.name, text, names)?,
+        let short = |what, max| number(text, 1, max).ok_or_else(|| illegal(what));
+        match kind {
+            OptionKind::Service => self.service(token.known.name, text, names)?,
             OptionKind::Scheduler if !text.is_empty() => self.scheduler = text,
             OptionKind::Persistent => {
-                self.persistence_s = Some(word.value.map_or(Ok(DEFAULT_PERSISTENCE_S), |t| timeout(t, 1))?);
+                self.persistence_s = Some(token.value.map_or(Ok(DEFAULT_PERSISTENCE_S), |t| timeout(t, 1))?);
             }
             OptionKind::Netmask if self.key.is_some_and(|key| key.family() == Family::Inet6) => {
                 self.mask =
@@ -202,7 +201,7 @@ impl<'a> IpvsadmOptions<'a> {
                 self.server = Some(SocketAddr::new(ip, port.or(self.key.map(|key| key.port())).unwrap_or(0)));
             }
             OptionKind::Forward => {
-                self.forward = match word.known.name {
+                self.forward = match token.known.name {
                     "masquerading" => ForwardMethod::Nat,
                     "ipip" => ForwardMethod::Tunnel(Tunnel::Ipip),
                     "fullnat" => ForwardMethod::FullNat,
@@ -233,7 +232,7 @@ impl<'a> IpvsadmOptions<'a> {
             }
             // An empty value selects the default, as in ipvsadm.
             OptionKind::Scheduler | OptionKind::Interface => {}
-            // These have no value. `order` reads them from `given`.
+            // These have no value. `read` takes them from `given`.
             OptionKind::Numeric
             | OptionKind::Connection
             | OptionKind::Timeout

@@ -53,20 +53,20 @@ impl NameResolver {
     }
 
     fn port(&self, text: &str, protocol: Protocol) -> Option<u16> {
-        let is_it = |port: &&EtcServicesEntry| {
+        let is_match = |port: &&EtcServicesEntry| {
             port.protocol == protocol && port.names.iter().any(|name| name == text)
         };
-        number(text, 0, u16::MAX).or_else(|| Some(self.ports().iter().find(is_it)?.number))
+        number(text, 0, u16::MAX).or_else(|| Some(self.ports().iter().find(is_match)?.number))
     }
 
     /// Parses or resolves `text` as an address of `family`.
     pub(super) fn address(&self, text: &str, family: Family) -> Option<IpAddr> {
-        let written = match family {
+        let literal = match family {
             Family::Inet => parse_inet_aton(text).map(IpAddr::V4),
             Family::Inet6 => text.parse().ok().map(IpAddr::V6),
         };
-        if written.is_some() || !self.uses_system_resolver || text.contains(':') {
-            return written;
+        if literal.is_some() || !self.uses_system_resolver || text.contains(':') {
+            return literal;
         }
         (text, 0).to_socket_addrs().ok()?.map(|found| found.ip()).find(|ip| Family::of(*ip) == family)
     }
@@ -112,15 +112,15 @@ impl NameResolver {
     /// Formats an address for saving. Uses names only if they resolve back to the same address.
     pub(super) fn saved(&self, address: SocketAddr, protocol: Protocol) -> String {
         let shown = self.shown(address, Some(protocol));
-        let leads_back = self.endpoint(&shown, protocol) == Some((address.ip(), Some(address.port())));
-        if leads_back { shown } else { NameResolver::none().shown(address, None) }
+        let round_trips = self.endpoint(&shown, protocol) == Some((address.ip(), Some(address.port())));
+        if round_trips { shown } else { NameResolver::none().shown(address, None) }
     }
 }
 
-/// Parses a decimal number from `least` to `most`.
-pub(super) fn number<T: TryFrom<i64> + PartialOrd + Copy>(text: &str, least: T, most: T) -> Option<T> {
+/// Parses a decimal number from `min` to `max`.
+pub(super) fn number<T: TryFrom<i64> + PartialOrd + Copy>(text: &str, min: T, max: T) -> Option<T> {
     let read = T::try_from(text.trim_start().parse::<i64>().ok()?).ok()?;
-    (least..=most).contains(&read).then_some(read)
+    (min..=max).contains(&read).then_some(read)
 }
 
 /// Parses an address like inet_aton(3): up to four numbers in C syntax, of which the last fills the remaining bytes.

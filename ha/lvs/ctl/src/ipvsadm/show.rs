@@ -78,13 +78,15 @@ fn services(
 
 /// Passes each chunk of connections to `each` as it arrives, because there may be millions.
 fn walk(client: &mut ControlClient, mut each: impl FnMut(Vec<Connection>)) -> Result<(), ExitError> {
-    let mut unread = Ok(());
-    let take = |piece| match serde_json::from_value(piece) {
-        Ok(piece) => each(piece),
-        Err(e) => unread = Err(format!("the node daemon's list of connections: {e}").into()),
+    let mut parse_result = Ok(());
+    let take = |chunk| match serde_json::from_value(chunk) {
+        Ok(chunk) => each(chunk),
+        Err(e) => {
+            parse_result = Err(format!("cannot parse the connection list from the node daemon: {e}").into())
+        }
     };
     client.request_with::<op::Connections>(&(), LONG_REQUEST_TIMEOUT, take).map_err(|e| unanswered(&e))?;
-    unread
+    parse_result
 }
 
 fn connections(layout: ListingOptions, names: &NameResolver, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -92,14 +94,14 @@ fn connections(layout: ListingOptions, names: &NameResolver, t: &mut Terminal<'_
     if !layout.is_json {
         t.print(&listing::connections_title(layout.columns));
         let rows =
-            |piece: Vec<Connection>| piece.iter().map(|c| listing::connection(c, names)).collect::<String>();
-        return walk(&mut client, |piece| t.print(&rows(piece)));
+            |chunk: Vec<Connection>| chunk.iter().map(|c| listing::connection(c, names)).collect::<String>();
+        return walk(&mut client, |chunk| t.print(&rows(chunk)));
     }
-    let mut between = "";
+    let mut separator = "";
     t.print("[");
-    walk(&mut client, |piece| {
-        let row = |c| format!("{}\n  {}", std::mem::replace(&mut between, ","), json!(c));
-        t.print(&piece.iter().map(row).collect::<String>());
+    walk(&mut client, |chunk| {
+        let row = |c| format!("{}\n  {}", std::mem::replace(&mut separator, ","), json!(c));
+        t.print(&chunk.iter().map(row).collect::<String>());
     })?;
     t.print("\n]\n");
     Ok(())
@@ -112,8 +114,8 @@ fn local_addresses(
 ) -> Result<(), ExitError> {
     let mut counts = BTreeMap::<(ServiceKey, IpAddr), u64>::new();
     if services.iter().any(|view| !view.service.local_addresses.is_empty()) {
-        walk(&mut ControlClient::connect_read_only(&t.root).map_err(|e| unanswered(&e))?, |piece| {
-            for key in piece.iter().filter_map(|c| Some((c.service, c.local?.ip()))) {
+        walk(&mut ControlClient::connect_read_only(&t.root).map_err(|e| unanswered(&e))?, |chunk| {
+            for key in chunk.iter().filter_map(|c| Some((c.service, c.local?.ip()))) {
                 *counts.entry(key).or_default() += 1;
             }
         })?;

@@ -111,9 +111,9 @@ const fn option(
     name: &'static str,
     letters: &'static str,
     takes: ArgumentRule,
-    topic: OptionKind,
+    kind: OptionKind,
 ) -> OptionSpec {
-    OptionSpec { name, letters, takes, meaning: TokenKind::Topic(topic) }
+    OptionSpec { name, letters, takes, meaning: TokenKind::Topic(kind) }
 }
 
 static OPTION_SPECS: &[OptionSpec] = &[
@@ -309,14 +309,14 @@ mod tests {
     #[test]
     fn every_accepted_option_changes_the_request_or_is_documented() {
         let manual = include_str!("../../../../../docs/reference/ipvsadm.md");
-        let harmless =
+        let no_effect =
             manual.split("\n## ").find(|section| section.starts_with("Options without effect")).unwrap();
         let parse =
             |line: &str| read(&line.split_whitespace().collect::<Vec<_>>(), &NameResolver::none()).ok();
         let mut ignored = Vec::new();
         for known in OPTION_SPECS.iter().filter(|known| !matches!(known.meaning, TokenKind::Command(_))) {
             let values = if known.takes == Argument { &VALUES[..] } else { &[""] };
-            let row = harmless.lines().find(|row| row.starts_with(&format!("| `--{}` |", known.name)));
+            let row = no_effect.lines().find(|row| row.starts_with(&format!("| `--{}` |", known.name)));
             for line in LINES {
                 let plain = parse(line).unwrap();
                 let accepted: Vec<_> =
@@ -324,7 +324,7 @@ mod tests {
                 let command = line.split(' ').next().unwrap();
                 let is_documented =
                     row.is_some_and(|row| row.contains(command) || row.contains("| always |"));
-                if !accepted.is_empty() && accepted.iter().all(|order| *order == plain) && !is_documented {
+                if !accepted.is_empty() && accepted.iter().all(|action| *action == plain) && !is_documented {
                     ignored.push(format!("{line} --{}", known.name));
                 }
             }

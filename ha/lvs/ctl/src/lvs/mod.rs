@@ -20,82 +20,84 @@ pub use self::text::summary;
 /// The exit code when no daemon is running; see [`ExitError::exit_code_for`].
 const EXIT_NO_DAEMON: i32 = 20;
 
-/// The load balancer: its files, its real servers, and why a client goes where. ipvsadm changes its table by hand.
+/// Manage the load balancer's configuration files and real servers, and explain its scheduling; use ipvsadm to edit the table
+/// manually
 ///
-/// `plinth lvs COMMAND` is the same; without one of these commands it lists logical volumes.
+/// `plinth lvs COMMAND` is equivalent. Without one of these commands, `plinth lvs` lists logical volumes.
 #[derive(Debug, Parser)]
 #[command(name = "plinth balancer", version)]
 struct LvsArgs {
     #[command(subcommand)]
     command: Option<LvsCommand>,
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum LvsCommand {
-    /// services, real servers and their checks, the data path, other directors, virtual routers
+    /// Show services, real servers and their health checks, the data path, peer directors and virtual routers
     Status,
-    /// the same, again and again
+    /// Show the status repeatedly
     Watch {
-        /// seconds between two
+        /// Seconds between updates
         #[arg(long, short = 'n', default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
         interval: u64,
-        /// end after so many
+        /// Exit after this many updates
         #[arg(long)]
         count: Option<u64>,
     },
-    /// where a client goes, and why; without one, why this machine has a virtual router's addresses or not
+    /// Explain which real server a client is sent to or, without a client, why this host does or does not hold a virtual router's
+    /// addresses
     Explain {
         /// ADDRESS:PORT, tcp:ADDRESS:PORT, udp:ADDRESS:PORT, fwm:MARK, or the name of a vrrp_instance
         service: String,
-        /// ADDRESS or ADDRESS:PORT
+        /// Client, as ADDRESS or ADDRESS:PORT
         #[arg(value_parser = names::endpoint)]
         client: Option<DrainedServer>,
-        /// what the client sends to, where the service has a mark or all ports
+        /// Destination that the client connects to, for a firewall mark or all-ports service
         #[arg(long, value_name = "ADDRESS:PORT")]
         to: Option<SocketAddr>,
     },
-    /// follow a keepalived.conf, or an ldirectord.cf if its name ends in .cf, from now on
+    /// Add a keepalived.conf to the configuration, or an ldirectord.cf if its name ends in .cf
     Use {
-        /// it stays where it is
+        /// Configuration file; it is used in place
         file: PathBuf,
     },
-    /// follow it no more: its services go with their last connections
+    /// Remove a file from the configuration; its services are removed when their last connections end
     Forget {
-        /// as given to `use`
+        /// Configuration file, as given to `use`
         file: PathBuf,
     },
-    /// read files and say what is wrong with them; needs no daemon, and changes nothing
+    /// Validate configuration files without applying them; does not need the daemon
     Check {
-        /// keepalived.conf, ldirectord.cf
+        /// Files in keepalived.conf or ldirectord.cf format
         #[arg(required = true)]
         files: Vec<PathBuf>,
     },
-    /// read the files again, and change what has changed
+    /// Reload the configuration files and apply the changes
     Reload,
-    /// give a real server no new connections, and wait until its active ones have ended
+    /// Stop sending new connections to a real server, and wait for its active connections to end
     Drain {
-        /// ADDRESS for all of its ports, or ADDRESS:PORT
+        /// Real server, as ADDRESS for all of its ports or as ADDRESS:PORT
         #[arg(value_parser = names::endpoint)]
         server: DrainedServer,
-        /// end with 1 after so many seconds; it stays drained
+        /// Exit with status 1 after this many seconds; the server stays drained
         #[arg(long, value_name = "SECONDS", conflicts_with = "no_wait")]
         timeout: Option<u64>,
-        /// do not wait
+        /// Do not wait for active connections to end
         #[arg(long)]
         no_wait: bool,
     },
-    /// give it connections again
+    /// Resume sending new connections to a drained real server
     Undrain {
-        /// as given to `drain`
+        /// Real server, as given to `drain`
         #[arg(value_parser = names::endpoint)]
         server: DrainedServer,
     },
-    /// show or choose who forwards; connections are taken along
+    /// Show or switch the data path; existing connections are carried over
     Path(DataPathArgs),
-    /// after the daemon has ended: take what it left for the next one out of the kernel, with all connections
+    /// Remove the data path and all connections that a stopped daemon left in the kernel for the next one
     Withdraw,
 }
 
@@ -103,41 +105,41 @@ enum LvsCommand {
 struct DataPathArgs {
     #[command(flatten)]
     way: DataPathKindArgs,
-    /// put the program on this interface, and on no other one; `all`: on all that need it
+    /// Attach the BPF program only to this interface; `all` selects every interface that needs it
     #[arg(long, value_name = "NAME")]
     interface: Vec<String>,
-    /// room for so many connections and templates
+    /// Table capacity, in connections and templates
     #[arg(long, value_name = "COUNT")]
     connections: Option<u32>,
-    /// when a new connection is assigned to a real server
+    /// When to assign a new connection to a real server
     #[arg(long, value_name = "WHEN")]
     schedule: Option<SchedulingArg>,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum SchedulingArg {
-    /// after its first packet has passed PREROUTING, routing and INPUT, as with ip_vs (the default)
+    /// After its first packet has passed PREROUTING, routing and INPUT, as with ip_vs (the default)
     AfterFirewall,
-    /// in the XDP or tc program: faster, but the host's firewall does not protect services
+    /// In the XDP or tc program: faster, but the host's firewall does not protect services
     BeforeFirewall,
 }
 
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 struct DataPathKindArgs {
-    /// for each interface the fastest that works (the default)
+    /// Use the fastest path that works on each interface (the default)
     #[arg(long)]
     auto: bool,
-    /// a program in the interface's driver
+    /// Forward with a BPF program in the interface's driver (XDP)
     #[arg(long)]
     xdp: bool,
-    /// the same program at traffic control
+    /// Forward with a BPF program at the traffic control (tc) hook
     #[arg(long)]
     tc: bool,
-    /// the daemon itself: slow, and needs no BPF
+    /// Forward in the daemon: slow, but does not need BPF
     #[arg(long)]
     packet: bool,
-    /// the ip_vs of a kernel that has it
+    /// Forward with the kernel's ip_vs, if the kernel has it
     #[arg(long)]
     kernel: bool,
 }
@@ -152,8 +154,8 @@ pub fn is_meant(args: &[OsString]) -> bool {
 pub fn lvs(args: &[OsString]) -> i32 {
     Terminal::run("plinth lvs", args, |args, t| match arguments::<LvsArgs>(args, t) {
         Ok(arguments) => {
-            let done = run(arguments, t);
-            t.end("plinth lvs", done.map(|()| 0))
+            let result = run(arguments, t);
+            t.end("plinth lvs", result.map(|()| 0))
         }
         Err(code) => code,
     })
@@ -211,7 +213,9 @@ fn run(LvsArgs { command, json }: LvsArgs, t: &mut Terminal<'_>) -> Result<(), E
 
 fn absolute_path(file: &Path) -> Result<String, ExitError> {
     let path = std::path::absolute(file).map_err(|e| format!("{}: {e}", file.display()))?;
-    path.into_os_string().into_string().map_err(|_| format!("the path {} is no UTF-8", file.display()).into())
+    path.into_os_string()
+        .into_string()
+        .map_err(|_| format!("path {} is not valid UTF-8", file.display()).into())
 }
 
 fn fetch_status(t: &Terminal<'_>) -> Result<DirectorStatus, control::CallError> {
@@ -263,7 +267,7 @@ fn explain(
         (None, Some(router)) => show(router, json, text::why, t),
         (None, None) => {
             let key = names::service(name, &status, None)?;
-            Err(ExitError::new(2, format!("{key} is a service: give a client's address, too")))
+            Err(ExitError::new(2, format!("{key} is a service: specify a client address as well")))
         }
         (Some(client), _) => {
             let explanation = control::ControlClient::connect_read_only(&t.root)?.request::<op::Explain>(
@@ -282,17 +286,17 @@ fn drained(
     json: bool,
     t: &mut Terminal<'_>,
 ) -> Result<(), ExitError> {
-    let (began, progress, mut most) = (Instant::now(), Progress::steps("connections have ended", json), 0);
+    let (began, progress, mut peak) = (Instant::now(), Progress::steps("connections ended", json), 0);
     let active = loop {
         let status = fetch_status(t)?;
         if !status.drains.contains(&server) {
-            return Err(format!("somebody has ended the drain of {server}").into());
+            return Err(format!("{server} was undrained while waiting for its connections to end").into());
         }
         let all = status.services.iter().flat_map(|service| &service.servers).map(|server| &server.view);
         let active: u64 = all.filter(|v| server.covers(v.server.address)).map(|v| u64::from(v.active)).sum();
-        most = most.max(active);
-        progress.of(most);
-        progress.at(most - active);
+        peak = peak.max(active);
+        progress.of(peak);
+        progress.at(peak - active);
         if active == 0 || limit.is_none_or(|limit| began.elapsed() >= limit) {
             break active;
         }
@@ -302,26 +306,30 @@ fn drained(
     if json {
         t.json(&json!({ "server": server.to_string(), "drained": true, "active": active }))?;
     }
-    let words = format!("{server} takes no new connections, and has {active} active ones");
+    let summary = format!("{server} accepts no new connections; active connections: {active}");
     if active > 0 && limit.is_some() {
-        return Err(format!("{words} still; it stays drained").into());
+        return Err(format!("timed out: {summary}; the server stays drained").into());
     }
     if !json {
-        t.print(&format!("{words}\n"));
+        t.print(&format!("{summary}\n"));
     }
     Ok(())
 }
 
 fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     match control::ControlClient::connect(&t.root).map_err(ExitError::from) {
-        Ok(_) => return Err("plinthd runs: `ipvsadm -C` and `plinth lvs forget FILE` empty its table".into()),
-        Err(stop) if stop.code != EXIT_NO_DAEMON => return Err(stop),
+        Ok(_) => {
+            return Err("cannot withdraw while plinthd is running: use `ipvsadm -C` and \
+                `plinth lvs forget FILE` to empty its table"
+                .into());
+        }
+        Err(error) if error.code != EXIT_NO_DAEMON => return Err(error),
         Err(_) => {}
     }
-    let was_there = lvs_engine::withdraw(&t.root).map_err(|error| ExitError::new(1, error.to_string()))?;
-    let text = if was_there { "The data path is taken away.\n" } else { "No daemon has left a data path.\n" };
+    let withdrawn = lvs_engine::withdraw(&t.root).map_err(|error| ExitError::new(1, error.to_string()))?;
+    let text = if withdrawn { "Removed the data path.\n" } else { "No data path to remove.\n" };
     if json {
-        return Ok(t.json(&json!({ "withdrawn": was_there }))?);
+        return Ok(t.json(&json!({ "withdrawn": withdrawn }))?);
     }
     t.print(text);
     Ok(())
@@ -329,18 +337,18 @@ fn withdraw(json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn path(args: DataPathArgs, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let DataPathKindArgs { auto, xdp, tc, packet, kernel } = args.way;
-    let ways = [
+    let kinds = [
         (auto, DataPathKind::Auto),
         (xdp, DataPathKind::Xdp),
         (tc, DataPathKind::Tc),
         (packet, DataPathKind::Packet),
         (kernel, DataPathKind::Kernel),
     ];
-    let way = ways.into_iter().find_map(|(is_chosen, way)| is_chosen.then_some(way));
+    let kind = kinds.into_iter().find_map(|(is_chosen, kind)| is_chosen.then_some(kind));
     let mut status = fetch_status(t)?;
-    if way.is_some() || args.connections.is_some() || args.schedule.is_some() || !args.interface.is_empty() {
+    if kind.is_some() || args.connections.is_some() || args.schedule.is_some() || !args.interface.is_empty() {
         let mut settings = status.settings;
-        settings.way = way.unwrap_or(settings.way);
+        settings.way = kind.unwrap_or(settings.way);
         settings.connections = args.connections.unwrap_or(settings.connections);
         settings.scheduling = match args.schedule {
             Some(SchedulingArg::AfterFirewall) => Scheduling::AfterFirewall,

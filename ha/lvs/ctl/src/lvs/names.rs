@@ -12,19 +12,20 @@ pub fn endpoint(text: &str) -> anyhow::Result<DrainedServer> {
     let with_port = text.parse().map(|at: SocketAddr| DrainedServer { ip: at.ip(), port: Some(at.port()) });
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     let found = with_port.or_else(|_| bare.parse().map(|ip| DrainedServer { ip, port: None }));
-    found.map_err(|_| anyhow!("an address is right, as 10.0.0.1, 10.0.0.1:80 or [fd00::1]:80"))
+    found.map_err(|_| anyhow!("expected an address such as 10.0.0.1, 10.0.0.1:80 or [fd00::1]:80"))
 }
 
 /// Finds the service in `status` that `name` refers to. A firewall mark may exist in both address families.
 pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> Result<ServiceKey, ExitError> {
-    let small = name.to_lowercase();
-    let behind = |kind: &str| small.strip_prefix(kind).map(|rest| rest.trim_start_matches([':', ' ']));
-    let (protocol, rest) = match (behind("tcp"), behind("udp"), behind("fwm")) {
+    let lowercase = name.to_lowercase();
+    let after_prefix =
+        |kind: &str| lowercase.strip_prefix(kind).map(|rest| rest.trim_start_matches([':', ' ']));
+    let (protocol, rest) = match (after_prefix("tcp"), after_prefix("udp"), after_prefix("fwm")) {
         (Some(rest), ..) => (Some(Protocol::Tcp), rest),
         (_, Some(rest), _) => (Some(Protocol::Udp), rest),
-        (.., rest) => (None, rest.unwrap_or(&small)),
+        (.., rest) => (None, rest.unwrap_or(&lowercase)),
     };
-    let is_meant = |key: &ServiceKey| match *key {
+    let is_match = |key: &ServiceKey| match *key {
         ServiceKey::Port { protocol: own, address } => {
             protocol.is_none_or(|p| p == own) && rest.parse() == Ok(address)
         }
@@ -32,16 +33,16 @@ pub fn service(name: &str, status: &DirectorStatus, family: Option<Family>) -> R
             protocol.is_none() && rest.parse() == Ok(mark) && family.is_none_or(|family| family == own)
         }
     };
-    let meant: Vec<ServiceKey> =
-        status.services.iter().map(|report| report.service.key).filter(is_meant).collect();
-    match meant.as_slice() {
+    let matching: Vec<ServiceKey> =
+        status.services.iter().map(|report| report.service.key).filter(is_match).collect();
+    match matching.as_slice() {
         [] => Err(format!(
-            "'{}' is no service and no virtual router here; `plinth lvs status` lists them",
+            "no service or virtual router '{}' on this host; run `plinth lvs status` to list them",
             base::text::shown(name)
         )
         .into()),
         [ServiceKey::Port { .. }, _] => {
-            Err(format!("{rest} has TCP and UDP: say tcp:{rest} or udp:{rest}").into())
+            Err(format!("{rest} is both a TCP and a UDP service: specify tcp:{rest} or udp:{rest}").into())
         }
         [first, ..] => Ok(*first),
     }

@@ -31,9 +31,9 @@ pub fn loaded(loaded: &LoadedFilesSummary) -> String {
 pub fn summary(status: &DirectorStatus) -> Vec<String> {
     let servers = || status.services.iter().flat_map(|service| &service.servers);
     let services = status.path.iter().map(|path| {
-        let (taking, all) = (servers().filter(|s| s.view.server.weight > 0).count(), servers().count());
+        let (accepting, all) = (servers().filter(|s| s.view.server.weight > 0).count(), servers().count());
         let (services, entries) = (counted(status.services.len(), "service"), path.view.entries);
-        format!("{services}; {taking} of {all} real servers take connections; entries: {entries}")
+        format!("{services}; {accepting} of {all} real servers accept connections; entries: {entries}")
     });
     services.chain(status.routers.iter().map(router)).chain(admission_notes(status)).collect()
 }
@@ -67,7 +67,7 @@ pub fn status(status: &DirectorStatus) -> String {
     }
     text.extend(status.services.iter().map(service));
     if status.services.is_empty() {
-        text += "No services: `plinth lvs use FILE` or ipvsadm adds some.\n";
+        text += "No services: add some with `plinth lvs use FILE` or ipvsadm.\n";
     }
     if !status.problems.is_empty() {
         text += "\nProblems:\n";
@@ -85,7 +85,7 @@ pub fn path(status: &DirectorStatus) -> String {
     };
     let chosen = format!("Path: {}{only}", settings.way.word());
     let Some(path) = &status.path else {
-        return format!("{chosen}, with room for {} connections; not in use\n", settings.connections);
+        return format!("{chosen}, capacity {} connections; not in use\n", settings.connections);
     };
     let view = &path.view;
     if path.way == DataPathKind::Kernel {
@@ -93,18 +93,24 @@ pub fn path(status: &DirectorStatus) -> String {
     }
     let mut text =
         format!("{chosen}; {} of {} entries, {}\n", view.entries, view.room, size::text(view.memory_bytes));
-    text.extend(path.why.iter().map(|why| format!("  the daemon forwards all packets itself: {why}\n")));
-    for (name, way, why) in &view.interfaces {
-        text +=
-            &format!("  {name}: {way}{}\n", why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default());
+    text.extend(
+        path.why.iter().map(|reason| format!("  the daemon forwards all packets itself: {reason}\n")),
+    );
+    for (name, kind, reason) in &view.interfaces {
+        text += &format!(
+            "  {name}: {kind}{}\n",
+            reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default()
+        );
     }
     if settings.scheduling == Scheduling::BeforeFirewall {
-        text += "  new connections bypass the firewall; `plinth lvs path --schedule after-firewall` changes that\n";
+        text += "  new connections bypass the firewall; to change that, run `plinth lvs path --schedule after-firewall`\n";
     }
     if !status.absent_addresses.is_empty() {
         let addresses: Vec<String> = status.absent_addresses.iter().map(ToString::to_string).collect();
-        text +=
-            &format!("  not local, so they get no new connections on this host: {}\n", addresses.join(", "));
+        text += &format!(
+            "  virtual addresses that are not local and get no new connections on this host: {}\n",
+            addresses.join(", ")
+        );
     }
     text.extend(status.blocked.iter().map(|message| format!("  {}\n", base::text::shown(message))));
     for chain in path.daemon.iter().flat_map(|daemon| &daemon.source_nat_chains) {
@@ -113,11 +119,11 @@ pub fn path(status: &DirectorStatus) -> String {
         );
     }
     for chain in path.daemon.iter().flat_map(|daemon| &daemon.passed_chains) {
-        text += &format!("  the firewall's chain `{chain}` does not see the packets of services\n");
+        text += &format!("  service traffic bypasses the firewall chain `{chain}`\n");
     }
     if view.dropped_full > 0 {
         text += &format!(
-            "  {} connections found no room: `plinth lvs path --connections N` makes more\n",
+            "  {} connections were dropped because the table was full: enlarge it with `plinth lvs path --connections N`\n",
             view.dropped_full
         );
     }
@@ -125,19 +131,25 @@ pub fn path(status: &DirectorStatus) -> String {
 }
 
 fn others(sync: &sync::SyncView) -> String {
-    let whole = if sync.is_whole { "whole" } else { "fetching" };
-    let keyed = if sync.is_keyed { "with the cluster's key" } else { "not authenticated" };
-    let mut text = format!("Sync: {whole}, {keyed}; {} sent, {} received\n", sync.sent, sync.received);
+    let progress = if sync.is_whole { "complete" } else { "fetching" };
+    let authentication =
+        if sync.is_keyed { "authenticated with the cluster key" } else { "not authenticated" };
+    let mut text =
+        format!("Sync: {progress}, {authentication}; {} sent, {} received\n", sync.sent, sync.received);
     for peer in &sync.peers {
-        let deaf = if peer.hears_us { "" } else { ", does not hear this one" };
+        let one_way = if peer.hears_us { "" } else { ", not receiving from this director" };
         let age = peer.age_ms as f64 / 1000.0;
-        text += &format!("  {}: {} entries, heard {age:.1} s ago{deaf}\n", peer.address.ip(), peer.entries);
+        text += &format!(
+            "  {}: {} entries, last seen {age:.1} s ago{one_way}\n",
+            peer.address.ip(),
+            peer.entries
+        );
     }
     text
 }
 
 pub fn why(view: &vrrp::VrrpInstanceView) -> String {
-    view.why.iter().fold(router(view) + "\n", |text, why| text + "  " + why + "\n")
+    view.why.iter().fold(router(view) + "\n", |text, reason| text + "  " + reason + "\n")
 }
 
 fn router(router: &vrrp::VrrpInstanceView) -> String {
@@ -156,9 +168,9 @@ fn service(report: &ServiceReport) -> String {
     let service = &report.service;
     let persistent = service.persistence.map(|p| format!(" persistent {}", p.timeout_s)).unwrap_or_default();
     let owner = match (&report.place, report.is_by_hand) {
-        (Some(place), true) => Some(format!("of {place}, changed by hand")),
-        (Some(place), false) => Some(format!("of {place}")),
-        (None, by_hand) => by_hand.then(|| "by hand".to_owned()),
+        (Some(location), true) => Some(format!("from {location}, changed manually")),
+        (Some(location), false) => Some(format!("from {location}")),
+        (None, is_manual) => is_manual.then(|| "added manually".to_owned()),
     };
     let notes =
         [owner, report.remark.clone(), (!report.has_quorum).then(|| "too few real servers".to_owned())];
@@ -174,7 +186,7 @@ fn service(report: &ServiceReport) -> String {
         }
         .to_owned();
         if server.is_by_hand && report.place.is_some() {
-            state += " (by hand)";
+            state += " (manual)";
         }
         table.row([
             view.server.address.to_string(),
@@ -192,13 +204,13 @@ fn service(report: &ServiceReport) -> String {
 }
 
 fn checks(server: &ServerReport) -> String {
-    let words = server.checks.iter().map(|(check, health)| match (health.is_up, &health.why) {
-        (Some(false), Some(why)) => format!("{check}: {why}"),
-        (None, _) => format!("{check}: not yet"),
+    let results = server.checks.iter().map(|(check, health)| match (health.is_up, &health.why) {
+        (Some(false), Some(reason)) => format!("{check}: {reason}"),
+        (None, _) => format!("{check}: pending"),
         _ if health.failures > 0 => format!("{check} ({} of {} failed)", health.failures, health.runs),
         _ => check.clone(),
     });
-    if server.checks.is_empty() { "-".into() } else { words.collect::<Vec<_>>().join("; ") }
+    if server.checks.is_empty() { "-".into() } else { results.collect::<Vec<_>>().join("; ") }
 }
 
 pub fn explanation(explanation: &ClientExplanation) -> String {

@@ -35,57 +35,62 @@ impl DirectorRuntime {
     /// Applies a batch of changes. A refused change leaves no trace. Every other change is in the kernel and recorded for the
     /// next daemon.
     pub fn change(&mut self, changes: &[TableChange]) -> Vec<Option<TableChangeError>> {
-        let all = |why: String| vec![Some(TableChangeError::Failed(why)); changes.len()];
+        let fail_all = |error: String| vec![Some(TableChangeError::Failed(error)); changes.len()];
         if self.has_ended || changes.len() > CHANGES_MAX {
-            return all(format!("the daemon is ending, or these are more than {CHANGES_MAX} changes"));
+            return fail_all(format!(
+                "the daemon is shutting down, or the request has more than {CHANGES_MAX} changes"
+            ));
         }
         // None if a change concerns the whole table, or if there is no table yet.
         let keys: Option<BTreeSet<ServiceKey>> = changes.iter().map(TableChange::service).collect();
         let keys = keys.filter(|_| self.path.is_some());
         // ip_vs may have the services of another program.
         let is_kernel = self.settings.path.way == DataPathKind::Kernel;
-        let looked = match &keys {
+        let refreshed = match &keys {
             Some(keys) if !is_kernel => keys.iter().try_for_each(|key| self.look_at(key)),
             _ if is_kernel || self.needs_path() || changes.iter().any(Director::needs_plane) => {
                 self.open().and_then(|()| self.look())
             }
             _ => Ok(()),
         };
-        if let Err(why) = looked {
-            return all(why.to_string());
+        if let Err(error) = refreshed {
+            return fail_all(error.to_string());
         }
         let undo = keys.as_ref().map_or_else(
             || UndoRecord::Table(self.director.kept()),
             |keys| UndoRecord::Services(self.records(keys)),
         );
         let plane = self.plane();
-        let mut one = |change: &TableChange| {
+        let mut apply_one = |change: &TableChange| {
             switch_path::check_daemon(change)?;
             let mut plane = plane.as_ref().map(|plane| lock(plane));
             self.director.change(change, plane.as_mut().map(|plane| &mut **plane as &mut dyn Plane), now())
         };
         let refusals: Vec<Option<TableChangeError>> =
-            changes.iter().map(|change| one(change).err()).collect();
+            changes.iter().map(|change| apply_one(change).err()).collect();
         self.carry_out();
-        let done = match &keys {
+        let committed = match &keys {
             Some(keys) => self.commit_services(keys),
             None => self.commit_table(changes),
         };
         self.judge();
-        let Err(why) = done else { return refusals };
+        let Err(error) = committed else { return refusals };
         let adds = |change: &TableChange| {
             !matches!(
                 change,
                 TableChange::Clear | TableChange::DeleteService(_) | TableChange::DeleteServer(..)
             )
         };
-        let why = if changes.iter().any(adds) {
+        let error = if changes.iter().any(adds) {
             self.undo(undo);
-            why.to_string()
+            error.to_string()
         } else {
-            format!("it is gone, but may be back with the next daemon: {why}")
+            format!("deleted, but the entry may reappear when the daemon restarts: {error}")
         };
-        refusals.into_iter().map(|own| own.or_else(|| Some(TableChangeError::Failed(why.clone())))).collect()
+        refusals
+            .into_iter()
+            .map(|refusal| refusal.or_else(|| Some(TableChangeError::Failed(error.clone()))))
+            .collect()
     }
 
     /// Attempts every step even if one fails, and returns the first error.
@@ -107,7 +112,7 @@ impl DirectorRuntime {
     fn undo(&mut self, undo: UndoRecord) {
         match undo {
             UndoRecord::Services(records) => self.director.restore_services(records),
-            UndoRecord::Table(kept) => self.director.restore(kept),
+            UndoRecord::Table(retained) => self.director.restore(retained),
         }
         // The first round sets the weight of the new servers to 0, and the second removes them.
         self.round();
@@ -115,8 +120,8 @@ impl DirectorRuntime {
     }
 
     pub(super) fn look_at(&mut self, key: &ServiceKey) -> Result<(), DataPathError> {
-        let figures = self.plane().map_or(Ok(None), |plane| lock(&plane).stats_for_service(key));
-        self.director.look_at(key, figures?);
+        let stats = self.plane().map_or(Ok(None), |plane| lock(&plane).stats_for_service(key));
+        self.director.look_at(key, stats?);
         Ok(())
     }
 

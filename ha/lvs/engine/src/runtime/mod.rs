@@ -79,25 +79,25 @@ pub struct DirectorRuntime {
 fn stored<T: state::Stored + Default>(root: &Root, path: &str) -> (T, Option<String>) {
     match state::read(&root.join(path)) {
         Ok(found) => (found.unwrap_or_default(), None),
-        Err(e) => (T::default(), Some(format!("{e}; what it said is lost"))),
+        Err(e) => (T::default(), Some(format!("{e}; the saved settings are lost"))),
     }
 }
 
 impl DirectorRuntime {
-    pub fn new(root: &Root, node: Arc<dyn DirectorHost>, signs: Arc<SharedFlags>) -> DirectorRuntime {
-        let (settings, unset) = stored::<PersistedSettings>(root, SETTINGS_PATH);
-        let ((left, journal_entries), lost) = match journal::read(root) {
+    pub fn new(root: &Root, node: Arc<dyn DirectorHost>, flags: Arc<SharedFlags>) -> DirectorRuntime {
+        let (settings, settings_error) = stored::<PersistedSettings>(root, SETTINGS_PATH);
+        let ((restart_state, journal_entries), journal_error) = match journal::read(root) {
             Ok(found) => (found, None),
-            Err(e) => (Default::default(), Some(format!("{e}; what it said is lost"))),
+            Err(e) => (Default::default(), Some(format!("{e}; the previous daemon's saved state is lost"))),
         };
-        let mut director = Director::new(left.director.clone());
+        let mut director = Director::new(restart_state.director.clone());
         director.set_drains(&settings.drains);
         let mut running = DirectorRuntime {
             root: root.clone(),
             node,
-            signs,
+            signs: flags,
             settings,
-            left,
+            left: restart_state,
             journal_entries,
             director,
             loaded: LoadedFilesSummary::default(),
@@ -117,18 +117,18 @@ impl DirectorRuntime {
             complaints: BTreeMap::new(),
             has_ended: false,
         };
-        running.complain("settings", unset);
-        running.complain("left", lost);
+        running.complain("settings", settings_error);
+        running.complain("left", journal_error);
         running
     }
 
     /// Records an error under `topic` and logs it once. `None` clears the error.
-    pub fn complain(&mut self, topic: &'static str, words: Option<String>) {
-        match words {
-            Some(words) if self.complaints.get(topic) == Some(&words) => {}
-            Some(words) => {
-                tracing::error!("lvs: {words}");
-                self.complaints.insert(topic, words);
+    pub fn complain(&mut self, topic: &'static str, text: Option<String>) {
+        match text {
+            Some(text) if self.complaints.get(topic) == Some(&text) => {}
+            Some(text) => {
+                tracing::error!("lvs: {text}");
+                self.complaints.insert(topic, text);
             }
             None => drop(self.complaints.remove(topic)),
         }
@@ -147,8 +147,8 @@ impl DirectorRuntime {
         self.path.as_ref().map(|path| Arc::clone(&path.plane))
     }
 
-    pub fn set_peer_nodes(&mut self, others: Option<SyncPeers>) {
-        self.others = others.map(|others| others.or(self.others.take()));
+    pub fn set_peer_nodes(&mut self, peers: Option<SyncPeers>) {
+        self.others = peers.map(|peers| peers.or(self.others.take()));
     }
 
     pub fn load(
@@ -162,9 +162,9 @@ impl DirectorRuntime {
         }
         match loaded.as_ref().err().map(ToString::to_string).or(unread) {
             None => self.complaints.remove("files"),
-            Some(why) => {
-                self.complaints.insert("files", format!("the table is not what its files say: {why}"))
-            }
+            Some(error) => self
+                .complaints
+                .insert("files", format!("the table does not match the configuration files: {error}")),
         };
         self.judge();
         let loaded = loaded?;
@@ -177,13 +177,13 @@ impl DirectorRuntime {
             return Err(LoadError::ShuttingDown);
         }
         if self.checker.is_none() && read.loaded.checks > 0 {
-            let signs = Arc::clone(&self.signs);
-            let checker = Checker::start(Box::new(move || signs.notify_check_result()));
+            let flags = Arc::clone(&self.signs);
+            let checker = Checker::start(Box::new(move || flags.notify_check_result()));
             self.checker = Some(checker.map_err(LoadError::StartChecker)?);
         }
         if self.routers.is_none() && read.vrrp != lvs_model::vrrp::VrrpConfig::default() {
-            let signs = Arc::clone(&self.signs);
-            let routers = Routers::start(Arc::new(move || signs.is_ready.load(Ordering::Acquire)));
+            let flags = Arc::clone(&self.signs);
+            let routers = Routers::start(Arc::new(move || flags.is_ready.load(Ordering::Acquire)));
             self.routers = Some(routers.map_err(LoadError::StartVrrp)?);
         }
         if read.first_error.is_some() {
@@ -197,7 +197,11 @@ impl DirectorRuntime {
         if !(read.files.is_empty() && self.loaded.files.is_empty()) {
             let LoadedFilesSummary { services, servers, checks, routers, .. } = read.loaded;
             tracing::info!(
-                "lvs: the files are read; services: {services}, real servers: {servers}, checks: {checks}, virtual routers: {routers}"
+                services,
+                real_servers = servers,
+                checks,
+                virtual_routers = routers,
+                "lvs: loaded the configuration"
             );
         }
         (self.loaded, self.configured_sync) = (read.loaded, read.sync);
@@ -211,24 +215,25 @@ impl DirectorRuntime {
         let (mut settings, server) = (self.settings.clone(), request.server);
         if request.is_drained {
             let servers = self.director.services().into_iter().flat_map(|(_, servers)| servers);
-            if !servers.into_iter().any(|own| server.covers(own.address))
+            if !servers.into_iter().any(|entry| server.covers(entry.address))
                 || settings.drains.len() >= ALL_SERVERS_MAX
             {
                 return Err(DrainError::UnknownServer(server));
             }
             settings.drains.extend((!settings.drains.contains(&server)).then_some(server));
         } else {
-            settings
-                .drains
-                .retain(|own| own.ip != server.ip || server.port.is_some_and(|port| own.port != Some(port)));
-            if let Some(whole) = settings.drains.iter().find(|own| own.ip == server.ip && own.port.is_none())
+            settings.drains.retain(|entry| {
+                entry.ip != server.ip || server.port.is_some_and(|port| entry.port != Some(port))
+            });
+            if let Some(all_ports) =
+                settings.drains.iter().find(|entry| entry.ip == server.ip && entry.port.is_none())
             {
-                return Err(DrainError::AllPortsDrained(*whole));
+                return Err(DrainError::AllPortsDrained(*all_ports));
             }
             if settings == self.settings {
                 return Err(DrainError::NotDrained(server));
             }
-            tracing::info!("lvs: {server} is not drained any more");
+            tracing::info!(%server, "lvs: undrained real server");
         }
         self.store(settings)?;
         self.director.set_drains(&self.settings.drains);
@@ -257,10 +262,11 @@ impl DirectorRuntime {
             self.warn_if_table_full();
             self.last_reconciled_at = Instant::now();
         }
-        let (passed, took) = (self.last_round.0.elapsed(), self.last_round.1);
+        let (elapsed, took) = (self.last_round.0.elapsed(), self.last_round.1);
         let is_urgent =
             || self.initial_sync_since.is_some() || self.signs.has_verdict.swap(false, Ordering::AcqRel);
-        if passed >= RECONCILE_INTERVAL.max(took * RECONCILE_TIME_DIVISOR) || (passed >= took && is_urgent())
+        if elapsed >= RECONCILE_INTERVAL.max(took * RECONCILE_TIME_DIVISOR)
+            || (elapsed >= took && is_urgent())
         {
             self.round();
         }
@@ -275,25 +281,28 @@ impl DirectorRuntime {
             let shared = self.share();
             self.complain(
                 "sync",
-                shared.err().map(|why| format!("no other director hears of connections: {why}")),
+                shared.err().map(|error| format!("cannot sync connections with other directors: {error}")),
             );
             forwards = forwards.and_then(|()| self.catch());
             self.carry_out();
             self.close_if_empty();
         }
-        self.complain(TOPIC_DATA_PATH, forwards.err().map(|why| format!("packets are not forwarded: {why}")));
+        self.complain(
+            TOPIC_DATA_PATH,
+            forwards.err().map(|error| format!("packets are not forwarded: {error}")),
+        );
         let saved = self.save();
         self.complain(
             "save",
-            saved.err().map(|why| format!("the next daemon will not know the table: {why}")),
+            saved.err().map(|error| format!("cannot save the table for the next daemon: {error}")),
         );
         self.judge();
         self.last_round = (Instant::now(), began.elapsed());
     }
 
     fn look(&mut self) -> Result<(), DataPathError> {
-        let figures = self.plane().map_or(Ok(Vec::new()), |plane| lock(&plane).figures());
-        self.director.look(figures?, now());
+        let stats = self.plane().map_or(Ok(Vec::new()), |plane| lock(&plane).figures());
+        self.director.look(stats?, now());
         Ok(())
     }
 
@@ -323,10 +332,10 @@ impl DirectorRuntime {
 
     fn share(&mut self) -> Result<(), SyncError> {
         let Some(path) = &self.path else { return Ok(()) };
-        let by_hand = self.director.daemons();
+        let manual_daemons = self.director.daemons();
         if let Some(kernel) = &path.kernel {
             let mut wanted: Vec<_> =
-                by_hand.iter().map(|(role, settings)| (*role, settings.clone())).collect();
+                manual_daemons.iter().map(|(role, settings)| (*role, settings.clone())).collect();
             if let Some(settings) = self.configured_sync.as_ref().filter(|_| wanted.is_empty()) {
                 wanted = vec![
                     (SyncDaemonRole::Master, settings.clone()),
@@ -339,8 +348,12 @@ impl DirectorRuntime {
             }
             return Ok(());
         }
-        let others = self.others.get_or_insert_with(|| SyncPeers::of(self.node.as_ref()));
-        self.conn_sync.set(by_hand.values().next().or(self.configured_sync.as_ref()), others, &path.plane)?;
+        let peers = self.others.get_or_insert_with(|| SyncPeers::of(self.node.as_ref()));
+        self.conn_sync.set(
+            manual_daemons.values().next().or(self.configured_sync.as_ref()),
+            peers,
+            &path.plane,
+        )?;
         self.conn_sync.set_timeouts(self.director.timeouts());
         Ok(())
     }
@@ -357,14 +370,14 @@ impl DirectorRuntime {
     }
 
     fn leave(&mut self, is_open: bool) -> io::Result<()> {
-        let mut left =
+        let mut restart_state =
             RestartState { is_open, director: self.director.kept(), generation: self.left.generation };
-        if left != self.left || self.journal_entries > 0 {
-            left.generation += 1;
-            state::write_reserved(&self.root.join(RESTART_STATE_PATH), &left, STATE_FILE_MODE)?;
-            (self.left, self.journal_entries) = (left, 0);
+        if restart_state != self.left || self.journal_entries > 0 {
+            restart_state.generation += 1;
+            state::write_reserved(&self.root.join(RESTART_STATE_PATH), &restart_state, STATE_FILE_MODE)?;
+            (self.left, self.journal_entries) = (restart_state, 0);
             if let Err(e) = journal::remove(&self.root) {
-                tracing::warn!("lvs: cannot remove the obsolete journal: {e}");
+                tracing::warn!(error = %e, "lvs: cannot remove the obsolete journal");
             }
             self.complain("left", None);
         }
@@ -386,7 +399,7 @@ impl DirectorRuntime {
             let closed = self.close(false);
             self.complain(
                 "close",
-                closed.err().map(|why| format!("the data path is not taken away whole: {why}")),
+                closed.err().map(|error| format!("cannot fully remove the data path: {error}")),
             );
         }
     }
@@ -394,14 +407,19 @@ impl DirectorRuntime {
     fn carry_out(&mut self) {
         for effect in self.director.take_effects() {
             match effect {
-                DirectorEffect::Note(words) => tracing::info!("lvs: {words}"),
-                DirectorEffect::Warning(words) => tracing::warn!("lvs: {words}"),
+                DirectorEffect::Note(text) => tracing::info!("lvs: {text}"),
+                DirectorEffect::Warning(text) => tracing::warn!("lvs: {text}"),
                 DirectorEffect::Run(script) => self.scripts.run(script),
                 DirectorEffect::AskAway(service, server) => {
                     let (Some(plane), node) = (self.plane(), Arc::clone(&self.node)) else { continue };
-                    self.scripts.later("a request to log out", move || {
-                        if let Err(why) = ask_away(&plane, node.as_ref(), service, server) {
-                            tracing::warn!("lvs: {service}: the iSCSI sessions of {server} are not asked to log out: {why}");
+                    self.scripts.later("iSCSI logout request", move || {
+                        if let Err(error) = ask_away(&plane, node.as_ref(), service, server) {
+                            tracing::warn!(
+                                %service,
+                                %server,
+                                %error,
+                                "lvs: cannot ask the real server's iSCSI sessions to log out"
+                            );
                         }
                     });
                 }
@@ -428,8 +446,8 @@ impl DirectorRuntime {
             self.director.end();
             self.carry_out();
             self.close_if_empty();
-            if let Err(why) = self.save().map_err(DataPathError::Io).and(self.save_connections()) {
-                tracing::error!("lvs: {why}");
+            if let Err(error) = self.save().map_err(DataPathError::Io).and(self.save_connections()) {
+                tracing::error!(%error, "lvs: cannot save the state for the next daemon");
             }
         }
         self.path = None;
@@ -443,22 +461,24 @@ fn ask_away(
     service: ServiceKey,
     server: SocketAddr,
 ) -> Result<(), HostError> {
-    let mut ends = Vec::new();
-    data_path::walk(plane, &mut |piece| {
-        let theirs = piece
+    let mut endpoints = Vec::new();
+    data_path::walk(plane, &mut |chunk| {
+        let established = chunk
             .iter()
             .filter(|c| (c.service, c.server, c.state) == (service, server, FlowState::Established));
-        ends.extend(
-            theirs.map(|c| {
+        endpoints.extend(
+            established.map(|c| {
                 c.reply().map_or((c.tuple.destination, c.tuple.source), |r| (r.source, r.destination))
             }),
         );
     })?;
-    if !ends.is_empty() {
-        node.ask_away(&ends)?;
+    if !endpoints.is_empty() {
+        node.ask_away(&endpoints)?;
         tracing::info!(
-            "lvs: {service}: the cluster's targets are told to send away the {} iSCSI connections of {server}",
-            ends.len()
+            %service,
+            %server,
+            connections = endpoints.len(),
+            "lvs: asked the cluster's targets to request a logout on the real server's iSCSI connections"
         );
     }
     Ok(())

@@ -27,9 +27,9 @@ impl DirectorRuntime {
             Some(_) => Some("full, and new connections are dropped"),
             None => (view.room > 0 && view.entries * 100 >= view.room * percent).then_some("nearly full"),
         };
-        let room = self.settings.path.connections;
-        let advice = format!("`plinth lvs path --connections N` makes room for more than {room}");
-        self.complain("room", state.map(|state| format!("the table is {state}: {advice}")));
+        let capacity = self.settings.path.connections;
+        let advice = format!("run `plinth lvs path --connections N` to raise its capacity above {capacity}");
+        self.complain("room", state.map(|state| format!("the connection table is {state}: {advice}")));
     }
 
     pub fn table(&mut self, only: Option<ServiceKey>) -> Result<TableView, DataPathError> {
@@ -40,9 +40,9 @@ impl DirectorRuntime {
         if self.path.is_none() && self.settings.path.way == crate::api::DataPathKind::Kernel {
             // ip_vs may have the services of another program.
             let path = DataPath::open(&self.settings.path)?;
-            let figures = crate::lock(&path.plane).figures();
+            let stats = crate::lock(&path.plane).figures();
             path.close(&[], true)?;
-            self.director.look(figures?, reactor::clock::now());
+            self.director.look(stats?, reactor::clock::now());
             return Ok(self.director.table());
         }
         self.look()?;
@@ -51,14 +51,14 @@ impl DirectorRuntime {
 
     pub(super) fn unfit(&self) -> Option<String> {
         let empty =
-            || "this director has no service: `plinth lvs use FILE` or ipvsadm gives it some".to_owned();
+            || "this director has no services: add some with `plinth lvs use FILE` or ipvsadm".to_owned();
         let is_empty = self.director.is_table_empty();
-        let wrong_file = self.complaints.get("files").filter(|_| is_empty);
-        self.complaints.get(TOPIC_DATA_PATH).or(wrong_file).cloned().or_else(|| is_empty.then(empty))
+        let config_error = self.complaints.get("files").filter(|_| is_empty);
+        self.complaints.get(TOPIC_DATA_PATH).or(config_error).cloned().or_else(|| is_empty.then(empty))
     }
 
     pub fn status(&mut self) -> DirectorStatus {
-        let unseen = self.look().err().map(|error| error.to_string());
+        let refresh_error = self.look().err().map(|error| error.to_string());
         let mut status = DirectorStatus {
             settings: self.settings.path.clone(),
             path: self.path.as_ref().map(DataPath::status),
@@ -71,7 +71,13 @@ impl DirectorRuntime {
             absent_addresses: Vec::new(),
             blocked: Vec::new(),
             routers: self.routers.as_ref().map(lvs_router::Routers::views).unwrap_or_default(),
-            problems: self.complaints.values().chain(self.director.faults()).cloned().chain(unseen).collect(),
+            problems: self
+                .complaints
+                .values()
+                .chain(self.director.faults())
+                .cloned()
+                .chain(refresh_error)
+                .collect(),
         };
         let keys = status.services.iter().map(|report| report.service.key);
         match self.path.as_ref().map_or(Ok(Vec::new()), |path| path.absent_addresses(keys)) {
@@ -134,5 +140,5 @@ fn trouble(report: &ServiceReport) -> Option<String> {
     let down = report.servers.iter().filter(|server| server.standing == RealServerState::Down);
     let down: Vec<String> = down.map(|server| server.view.server.address.to_string()).collect();
     let quorum = if report.has_quorum { "" } else { " has too few real servers" };
-    (!down.is_empty()).then(|| format!("{key}{quorum}: down: {}", down.join(", ")))
+    (!down.is_empty()).then(|| format!("{key}{quorum}: servers down: {}", down.join(", ")))
 }

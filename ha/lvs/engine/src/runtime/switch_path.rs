@@ -55,9 +55,9 @@ impl DirectorRuntime {
         // A table that survived the daemon is more current than the connections that the daemon saved.
         let is_lost = was_open && path.kernel.is_none() && path.status().view.entries == 0;
         self.initial_sync_since = is_lost.then(Instant::now);
-        let begun = self.begin(path, &if is_lost { self.load_saved_connections() } else { Vec::new() });
+        let started = self.begin(path, &if is_lost { self.load_saved_connections() } else { Vec::new() });
         self.remove_saved_connections();
-        begun
+        started
     }
 
     /// Loads the connections before attaching the program, because their clients would otherwise be rescheduled.
@@ -68,9 +68,9 @@ impl DirectorRuntime {
         let Some(path) = &self.path else { return Ok(()) };
         if !connections.is_empty() {
             let lost = if path.kernel.is_some() { connections.len() } else { path.adopt(connections)? };
-            tracing::info!("lvs: {} connections are taken over", connections.len() - lost);
+            tracing::info!(connections = connections.len() - lost, "lvs: took over connections");
             if lost > 0 {
-                tracing::warn!("lvs: {lost} connections are lost: the new table does not take them");
+                tracing::warn!(connections = lost, "lvs: lost connections that the new table did not accept");
             }
         }
         path.attach()
@@ -113,19 +113,27 @@ impl DirectorRuntime {
         }
         // During the switch, only the rules keep the kernel from resetting connections, and only the file survives a crash.
         self.path.iter_mut().for_each(DataPath::maintain_trap);
-        if let Err(why) = self.save_connections() {
-            tracing::warn!("lvs: a crash during this change would lose all connections: {why}");
+        if let Err(error) = self.save_connections() {
+            tracing::warn!(
+                %error,
+                "lvs: cannot save the connections; a crash during this data path switch would lose all of them"
+            );
         }
         let mut connections = Vec::new();
-        let done = self.switch(&new.path, &mut connections).and_then(|()| Ok(self.store(new)?));
-        if done.is_err()
-            && let Err(why) = self.switch(&old, &mut connections)
+        let result = self.switch(&new.path, &mut connections).and_then(|()| Ok(self.store(new)?));
+        if result.is_err()
+            && let Err(error) = self.switch(&old, &mut connections)
         {
-            tracing::error!("lvs: the data path of before is not back: {why}");
+            tracing::error!(%error, "lvs: cannot restore the previous data path");
         }
         self.remove_saved_connections();
         self.round();
-        done.inspect(|()| tracing::info!("lvs: the data path is {} now", self.settings.path.way.word()))
+        result.inspect(|()| {
+            tracing::info!(
+                path = %self.settings.path.way.word(),
+                "lvs: switched the data path"
+            )
+        })
     }
 
     /// If `connections` is empty, it is filled from the old path.
@@ -163,30 +171,31 @@ impl DirectorRuntime {
         connections.sort_by_key(|connection| std::cmp::Reverse(connection.expires_ms));
         if connections.len() > SAVED_CONNECTIONS_MAX {
             tracing::warn!(
-                "lvs: of {} connections {SAVED_CONNECTIONS_MAX} are left to the next daemon",
-                connections.len()
+                connections = connections.len(),
+                limit = SAVED_CONNECTIONS_MAX,
+                "lvs: too many connections; saving only those within the limit for the next daemon"
             );
             connections.truncate(SAVED_CONNECTIONS_MAX);
         }
-        let left = SavedConnections { at_ns: now().as_nanos(), connections };
-        state::write(&self.root.join(CONNECTIONS_PATH), &left, STATE_FILE_MODE)
+        let saved = SavedConnections { at_ns: now().as_nanos(), connections };
+        state::write(&self.root.join(CONNECTIONS_PATH), &saved, STATE_FILE_MODE)
             .map_err(|error| DataPathError::Io(error.into()))
     }
 
     fn remove_saved_connections(&self) {
         let path = self.root.join(CONNECTIONS_PATH);
         if let Some(e) = std::fs::remove_file(&path).err().filter(|e| e.kind() != ErrorKind::NotFound) {
-            tracing::warn!("lvs: {}: {e}", path.display());
+            tracing::warn!(path = %path.display(), error = %e, "lvs: cannot remove the saved connections");
         }
     }
 
     fn load_saved_connections(&self) -> Vec<Connection> {
-        let left = state::read::<SavedConnections>(&self.root.join(CONNECTIONS_PATH))
-            .inspect_err(|e| tracing::warn!("lvs: {e}"));
-        let Ok(Some(SavedConnections { at_ns, mut connections })) = left else { return Vec::new() };
-        let passed_ms = u32::try_from(now().since(Mono::from_nanos(at_ns)).as_millis()).unwrap_or(u32::MAX);
+        let saved = state::read::<SavedConnections>(&self.root.join(CONNECTIONS_PATH))
+            .inspect_err(|e| tracing::warn!(error = %e, "lvs: cannot load the saved connections"));
+        let Ok(Some(SavedConnections { at_ns, mut connections })) = saved else { return Vec::new() };
+        let elapsed_ms = u32::try_from(now().since(Mono::from_nanos(at_ns)).as_millis()).unwrap_or(u32::MAX);
         connections.retain_mut(|connection| {
-            connection.expires_ms = connection.expires_ms.saturating_sub(passed_ms);
+            connection.expires_ms = connection.expires_ms.saturating_sub(elapsed_ms);
             connection.expires_ms > 0
         });
         connections
