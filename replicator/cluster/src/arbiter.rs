@@ -48,16 +48,16 @@ impl ReplicaArbiter {
 
     /// Registers a resource whose peer is the node `peer`.
     pub fn know(&mut self, now: Mono, resource: &str, peer: NodeId) -> Vec<ArbiterAction> {
-        let acts = self.rules.know(resource, peer);
+        let actions = self.rules.know(resource, peer);
         self.count(now);
-        acts
+        actions
     }
 
     /// Handles a group event and returns the resulting actions.
-    pub fn hear(&mut self, now: Mono, news: &GroupEvent) -> Vec<ArbiterAction> {
-        let acts = self.rules.hear(news);
+    pub fn hear(&mut self, now: Mono, event: &GroupEvent) -> Vec<ArbiterAction> {
+        let actions = self.rules.hear(event);
         self.count(now);
-        acts
+        actions
     }
 
     /// Reports that a resource is waiting for a verdict.
@@ -70,8 +70,8 @@ impl ReplicaArbiter {
     }
 
     /// Demotes all resources because this node is stopping. Other nodes may continue without it.
-    pub fn give_up(&self, why: &str) -> Vec<ArbiterAction> {
-        self.rules.give_up(why)
+    pub fn give_up(&self, reason: &str) -> Vec<ArbiterAction> {
+        self.rules.give_up(reason)
     }
 
     fn count(&mut self, now: Mono) {
@@ -84,17 +84,17 @@ impl ReplicaArbiter {
 
     /// When to call [`ReplicaArbiter::tick`].
     pub fn due(&self) -> Mono {
-        let waits = !self.apart.is_empty() || self.demotion_pending_since().is_some();
-        if waits { self.looked + RESEND_DELAY } else { Mono::NEVER }
+        let is_waiting = !self.apart.is_empty() || self.demotion_pending_since().is_some();
+        if is_waiting { self.looked + RESEND_DELAY } else { Mono::NEVER }
     }
 
     /// Repeats the messages for resources that are still waiting. Demotes if quorum has been missing for too long.
-    pub fn tick(&mut self, now: Mono, waits: impl Fn(&str) -> bool) -> Vec<ArbiterAction> {
+    pub fn tick(&mut self, now: Mono, is_waiting: impl Fn(&str) -> bool) -> Vec<ArbiterAction> {
         self.looked = now;
-        self.apart.retain(|resource| waits(resource));
+        self.apart.retain(|resource| is_waiting(resource));
         if self.demotion_pending_since().is_some_and(|since| now.since(since) > NO_QUORUM_TIMEOUT) {
             self.gave_up = true;
-            return self.rules.withdraw("this node may not act: its side of the cluster has no quorum");
+            return self.rules.withdraw("this node holds no valid lease: its partition has no quorum");
         }
         self.apart.iter().flat_map(|resource| self.rules.report_peer_lost(resource)).collect()
     }
@@ -113,53 +113,56 @@ mod tests {
 
     #[test]
     fn prolonged_suspension_withdraws_the_node_once() {
-        let mut referee = ReplicaArbiter::default();
-        assert_eq!((referee.due(), referee.know(at(0), "r0", NodeId(2))), (Mono::NEVER, Vec::new()));
-        assert_eq!((referee.due(), referee.tick(at(3), |_| true)), (at(1), Vec::new()));
-        let acts = referee.tick(at(4), |_| true);
-        assert!(matches!(&acts[..], [ArbiterAction::Tell(_, ClusterVerdict::Withdraw(_))]), "{acts:?}");
-        assert_eq!(referee.due(), Mono::NEVER);
-        let life = NodeIncarnation {
+        let mut arbiter = ReplicaArbiter::default();
+        assert_eq!((arbiter.due(), arbiter.know(at(0), "r0", NodeId(2))), (Mono::NEVER, Vec::new()));
+        assert_eq!((arbiter.due(), arbiter.tick(at(3), |_| true)), (at(1), Vec::new()));
+        let actions = arbiter.tick(at(4), |_| true);
+        assert!(matches!(&actions[..], [ArbiterAction::Tell(_, ClusterVerdict::Withdraw(_))]), "{actions:?}");
+        assert_eq!(arbiter.due(), Mono::NEVER);
+        let incarnation = NodeIncarnation {
             cluster: "c".into(),
             node: NodeId(1),
             incarnation: Incarnation(1),
             epoch: Epoch(1),
         };
-        referee.hear(at(5), &GroupEvent::Active { life, epoch: Epoch(1) });
-        referee.hear(at(6), &GroupEvent::Suspended);
-        assert_eq!(referee.due(), at(7));
+        arbiter.hear(at(5), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
+        arbiter.hear(at(6), &GroupEvent::Suspended);
+        assert_eq!(arbiter.due(), at(7));
     }
 
     #[test]
     fn two_node_member_keeps_its_devices_while_fencing_its_peer() {
-        let mut referee = ReplicaArbiter::default();
-        referee.know(at(0), "r0", NodeId(2));
-        referee.set_two_node(true);
-        referee.hear(at(1), &GroupEvent::Suspended);
-        assert_eq!((referee.due(), referee.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
-        let acts = referee.hear(at(101), &GroupEvent::Evicted { why: "fenced".into() });
+        let mut arbiter = ReplicaArbiter::default();
+        arbiter.know(at(0), "r0", NodeId(2));
+        arbiter.set_two_node(true);
+        arbiter.hear(at(1), &GroupEvent::Suspended);
+        assert_eq!((arbiter.due(), arbiter.tick(at(100), |_| true)), (Mono::NEVER, Vec::new()));
+        let actions = arbiter.hear(at(101), &GroupEvent::Evicted { why: "fenced".into() });
         assert!(
-            matches!(&acts[..], [ArbiterAction::Tell(_, ClusterVerdict::GiveUp(_)), ArbiterAction::Release]),
-            "{acts:?}"
+            matches!(
+                &actions[..],
+                [ArbiterAction::Tell(_, ClusterVerdict::GiveUp(_)), ArbiterAction::Release]
+            ),
+            "{actions:?}"
         );
     }
 
     #[test]
     fn waiting_resource_is_polled_until_it_stops_waiting() {
-        let mut referee = ReplicaArbiter::default();
-        referee.know(at(0), "r0", NodeId(2));
-        let life = NodeIncarnation {
+        let mut arbiter = ReplicaArbiter::default();
+        arbiter.know(at(0), "r0", NodeId(2));
+        let incarnation = NodeIncarnation {
             cluster: "c".into(),
             node: NodeId(1),
             incarnation: Incarnation(1),
             epoch: Epoch(1),
         };
-        referee.hear(at(0), &GroupEvent::Active { life, epoch: Epoch(1) });
+        arbiter.hear(at(0), &GroupEvent::Active { life: incarnation, epoch: Epoch(1) });
         assert_eq!(
-            referee.report_peer_lost(at(1), "r0"),
+            arbiter.report_peer_lost(at(1), "r0"),
             [ArbiterAction::Tell("r0".into(), ClusterVerdict::Harmless)]
         );
-        assert_eq!((referee.due(), referee.tick(at(2), |_| true).len()), (at(2), 1));
-        assert_eq!((referee.tick(at(3), |_| false), referee.due()), (Vec::new(), Mono::NEVER));
+        assert_eq!((arbiter.due(), arbiter.tick(at(2), |_| true).len()), (at(2), 1));
+        assert_eq!((arbiter.tick(at(3), |_| false), arbiter.due()), (Vec::new(), Mono::NEVER));
     }
 }

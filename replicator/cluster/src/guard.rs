@@ -60,27 +60,27 @@ impl ResourceGuard {
     }
 
     /// Records a verdict. Steps are queued only if the resource `is_guarded` already.
-    pub fn heed(&mut self, word: ClusterVerdict, is_guarded: bool) {
+    pub fn heed(&mut self, verdict: ClusterVerdict, is_guarded: bool) {
         // This also applies to a connection that is being established.
-        self.may_connect = word == ClusterVerdict::Together;
-        self.is_harmless = word == ClusterVerdict::Harmless;
-        self.withdrawn = match word {
+        self.may_connect = verdict == ClusterVerdict::Together;
+        self.is_harmless = verdict == ClusterVerdict::Harmless;
+        self.withdrawn = match verdict {
             ClusterVerdict::Withdraw(_) => self.withdrawn.or(Some(false)),
             ClusterVerdict::Apart | ClusterVerdict::Harmless => self.withdrawn,
             ClusterVerdict::Together | ClusterVerdict::GiveUp(_) => None,
         };
-        let steps = match word {
+        let steps = match verdict {
             ClusterVerdict::Apart => {
-                vec![GuardStep::Separate("the peer is no member of the cluster".to_owned())]
+                vec![GuardStep::Separate("the peer is not a cluster member".to_owned())]
             }
             ClusterVerdict::Harmless => {
                 vec![
-                    GuardStep::Separate("the peer was fenced, or has left the cluster".to_owned()),
+                    GuardStep::Separate("the peer was fenced or has left the cluster".to_owned()),
                     GuardStep::GoOn,
                 ]
             }
-            ClusterVerdict::GiveUp(why) | ClusterVerdict::Withdraw(why) => {
-                vec![GuardStep::Separate(why.clone()), GuardStep::GiveUp(why)]
+            ClusterVerdict::GiveUp(reason) | ClusterVerdict::Withdraw(reason) => {
+                vec![GuardStep::Separate(reason.clone()), GuardStep::GiveUp(reason)]
             }
             ClusterVerdict::Together => Vec::new(),
         };
@@ -97,8 +97,8 @@ impl ResourceGuard {
                 return self.step(states);
             }
             GuardStep::GiveUp(_) => {
-                let whole = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
-                self.withdrawn = self.withdrawn.map(|before| before || whole);
+                let all_up_to_date = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
+                self.withdrawn = self.withdrawn.map(|before| before || all_up_to_date);
                 let primaries = states.iter().filter(|(_, state)| state.role == Role::Primary);
                 self.returns.extend(primaries.map(|(number, _)| *number));
             }
@@ -112,9 +112,9 @@ impl ResourceGuard {
         &mut self,
         request: Request,
         result: Result<(), IoError>,
-        may_act: bool,
+        has_lease: bool,
     ) -> Option<HeldReply> {
-        if result.is_err() || self.held.is_empty() && may_act {
+        if result.is_err() || self.held.is_empty() && has_lease {
             return Some((request, result));
         }
         self.held.push_back((request, result));
@@ -139,12 +139,12 @@ impl ResourceGuard {
     pub fn returning(&mut self, states: &[(u16, ReplicaState)]) -> Vec<u16> {
         self.returns.retain(|number| !states.iter().any(|(n, s)| n == number && s.role == Role::Primary));
         let ready = states.iter().filter(|(number, state)| {
-            let both = (state.disk, state.peer_disk);
-            let together =
-                state.connection == Conn::Connected && both == (DiskState::UpToDate, DiskState::UpToDate);
-            let alone =
-                state.connection < Conn::Connected && both == (DiskState::UpToDate, DiskState::Outdated);
-            self.returns.contains(number) && (together || alone)
+            let disks = (state.disk, state.peer_disk);
+            let is_in_sync =
+                state.connection == Conn::Connected && disks == (DiskState::UpToDate, DiskState::UpToDate);
+            let is_peer_outdated =
+                state.connection < Conn::Connected && disks == (DiskState::UpToDate, DiskState::Outdated);
+            self.returns.contains(number) && (is_in_sync || is_peer_outdated)
         });
         ready.map(|(number, _)| *number).collect()
     }
@@ -165,9 +165,9 @@ impl Drop for ResourceGuard {
 /// Whether this node continues once its peer is fenced. If its data is up to date, no newer data exists, because the absent peer
 /// has demoted.
 fn goes_on(states: &[(u16, ReplicaState)]) -> bool {
-    let whole = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
+    let all_up_to_date = states.iter().all(|(_, state)| state.disk == DiskState::UpToDate);
     // The verdict can be repeated.
-    whole && states.iter().any(|(_, s)| s.suspended_fencing || s.peer_disk > DiskState::Outdated)
+    all_up_to_date && states.iter().any(|(_, s)| s.suspended_fencing || s.peer_disk > DiskState::Outdated)
 }
 
 /// Whether a resource is waiting for a verdict and all its volumes are UpToDate.
@@ -214,13 +214,14 @@ mod tests {
         assert!(matches!(guard.step(&[(0, APART)]), Some(GuardStep::Separate(_))));
         assert!(matches!(guard.step(&[(0, APART)]), Some(GuardStep::GiveUp(_))));
         assert_eq!((guard.step(&[(0, APART)]), guard.waits()), (None, true));
-        let alone = ReplicaState { role: Secondary, disk: DiskState::Consistent, ..APART };
-        assert!(guard.returning(&[(0, alone)]).is_empty());
+        let disconnected = ReplicaState { role: Secondary, disk: DiskState::Consistent, ..APART };
+        assert!(guard.returning(&[(0, disconnected)]).is_empty());
         let (connection, peer_disk) = (Conn::Connected, DiskState::UpToDate);
-        let both = ReplicaState { role: Secondary, connection, peer_disk, suspended_fencing: false, ..APART };
-        assert_eq!(guard.returning(&[(0, both)]), [0]);
+        let in_sync =
+            ReplicaState { role: Secondary, connection, peer_disk, suspended_fencing: false, ..APART };
+        assert_eq!(guard.returning(&[(0, in_sync)]), [0]);
         assert_eq!(
-            (guard.returning(&[(0, ReplicaState { role: Primary, ..both })]), guard.waits()),
+            (guard.returning(&[(0, ReplicaState { role: Primary, ..in_sync })]), guard.waits()),
             (vec![], false)
         );
     }
@@ -238,26 +239,26 @@ mod tests {
 
     #[test]
     fn node_that_only_lost_quorum_resumes_once_peer_is_fenced() {
-        let doubted =
+        let consistent =
             ReplicaState { role: Secondary, disk: DiskState::Consistent, suspended_fencing: false, ..APART };
         for (before, between, goes_on) in [
             (APART, ClusterVerdict::Apart, true),
-            (doubted, ClusterVerdict::Apart, false),
+            (consistent, ClusterVerdict::Apart, false),
             (APART, ClusterVerdict::GiveUp("evicted".into()), false),
             (APART, ClusterVerdict::Together, false),
         ] {
             let mut guard = ResourceGuard::default();
-            let mut steps = |word: ClusterVerdict, state: ReplicaState| {
-                guard.heed(word, true);
+            let mut steps = |verdict: ClusterVerdict, state: ReplicaState| {
+                guard.heed(verdict, true);
                 std::iter::from_fn(|| guard.step(&[(0, state)])).collect::<Vec<_>>()
             };
             assert!(matches!(
                 steps(ClusterVerdict::Withdraw("no quorum".into()), before)[..],
                 [_, GuardStep::GiveUp(_)]
             ));
-            steps(between.clone(), doubted);
+            steps(between.clone(), consistent);
             assert_eq!(
-                steps(ClusterVerdict::Harmless, doubted).contains(&GuardStep::GoOn),
+                steps(ClusterVerdict::Harmless, consistent).contains(&GuardStep::GoOn),
                 goes_on,
                 "{between:?}"
             );

@@ -69,50 +69,51 @@ impl ArbitrationRules {
     }
 
     fn word(&self, resource: &str, peer: NodeId) -> ArbiterAction {
-        let word = match (self.members.contains(&peer), self.feared.contains(&peer)) {
+        let verdict = match (self.members.contains(&peer), self.feared.contains(&peer)) {
             (true, _) => ClusterVerdict::Together,
             (false, true) => ClusterVerdict::Apart,
             (false, false) => ClusterVerdict::Harmless,
         };
-        ArbiterAction::Tell(resource.to_owned(), word)
+        ArbiterAction::Tell(resource.to_owned(), verdict)
     }
 
     /// Returns no verdicts while this node has no lease. All of them are delivered once it has one.
-    fn words(&self, whom: impl Fn(NodeId) -> bool) -> Vec<ArbiterAction> {
-        let about = self.resources.iter().filter(|(_, resource)| self.acts && whom(resource.peer));
-        about.map(|(name, resource)| self.word(name, resource.peer)).collect()
+    fn words(&self, peer_filter: impl Fn(NodeId) -> bool) -> Vec<ArbiterAction> {
+        let affected = self.resources.iter().filter(|(_, resource)| self.acts && peer_filter(resource.peer));
+        affected.map(|(name, resource)| self.word(name, resource.peer)).collect()
     }
 
     /// Handles a resource that is waiting for a verdict. If its peer is still a member, only the replication link has failed.
     pub fn report_peer_lost(&self, resource: &str) -> Vec<ArbiterAction> {
         match self.resources.get(resource) {
-            Some(known) if self.acts && self.members.contains(&known.peer) => {
+            Some(entry) if self.acts && self.members.contains(&entry.peer) => {
                 vec![ArbiterAction::Say(message(MSG_PEER_LOST, resource))]
             }
-            Some(known) if self.acts => vec![self.word(resource, known.peer)],
+            Some(entry) if self.acts => vec![self.word(resource, entry.peer)],
             _ => Vec::new(),
         }
     }
 
     /// Demotes all resources, because others may continue without this node.
-    pub fn give_up(&self, why: &str) -> Vec<ArbiterAction> {
-        let tell = |name: &String| ArbiterAction::Tell(name.clone(), ClusterVerdict::GiveUp(why.to_owned()));
-        self.resources.keys().map(tell).collect()
+    pub fn give_up(&self, reason: &str) -> Vec<ArbiterAction> {
+        let deliver =
+            |name: &String| ArbiterAction::Tell(name.clone(), ClusterVerdict::GiveUp(reason.to_owned()));
+        self.resources.keys().map(deliver).collect()
     }
 
     /// Demotes all resources, because this node has no lease. It has not learned that others continued.
-    pub fn withdraw(&self, why: &str) -> Vec<ArbiterAction> {
+    pub fn withdraw(&self, reason: &str) -> Vec<ArbiterAction> {
         self.resources
             .keys()
-            .map(|name| ArbiterAction::Tell(name.clone(), ClusterVerdict::Withdraw(why.to_owned())))
+            .map(|name| ArbiterAction::Tell(name.clone(), ClusterVerdict::Withdraw(reason.to_owned())))
             .collect()
     }
 
     /// Handles a group event and returns the resulting actions.
-    pub fn hear(&mut self, news: &GroupEvent) -> Vec<ArbiterAction> {
-        match news {
-            GroupEvent::Active { life, .. } => {
-                self.me = Some(life.node);
+    pub fn hear(&mut self, event: &GroupEvent) -> Vec<ArbiterAction> {
+        match event {
+            GroupEvent::Active { life: incarnation, .. } => {
+                self.me = Some(incarnation.node);
                 // This event repeats with each view. A decision in progress continues.
                 if std::mem::replace(&mut self.acts, true) { Vec::new() } else { self.words(|_| true) }
             }
@@ -123,31 +124,31 @@ impl ArbitrationRules {
             GroupEvent::Members(members) => {
                 let before = std::mem::take(&mut self.members);
                 self.members = members.all.iter().copied().collect();
-                self.feared = members.feared.iter().map(|life| life.node).collect();
+                self.feared = members.feared.iter().map(|incarnation| incarnation.node).collect();
                 // A node that left may still write until it is reported as fenced.
                 self.feared.extend(members.left.iter().filter(|id| !self.members.contains(id)));
-                let joined: Vec<NodeId> = members.joined.iter().map(|life| life.node).collect();
-                let moved =
+                let joined: Vec<NodeId> = members.joined.iter().map(|incarnation| incarnation.node).collect();
+                let has_changed =
                     |id: NodeId| joined.contains(&id) || before.contains(&id) != self.members.contains(&id);
-                for resource in self.resources.values_mut().filter(|r| moved(r.peer)) {
+                for resource in self.resources.values_mut().filter(|r| has_changed(r.peer)) {
                     resource.claim = None;
                 }
-                self.words(moved)
+                self.words(has_changed)
             }
-            GroupEvent::Harmless(life) => {
-                self.feared.remove(&life.node);
-                let is_back = self.members.contains(&life.node);
-                self.words(|id| id == life.node && !is_back)
+            GroupEvent::Harmless(incarnation) => {
+                self.feared.remove(&incarnation.node);
+                let is_back = self.members.contains(&incarnation.node);
+                self.words(|id| id == incarnation.node && !is_back)
             }
-            GroupEvent::Evicted { why } => {
+            GroupEvent::Evicted { why: reason } => {
                 (self.acts, self.members) = (false, BTreeSet::new());
-                let mut acts = self.give_up(why);
-                acts.push(ArbiterAction::Release);
-                acts
+                let mut actions = self.give_up(reason);
+                actions.push(ArbiterAction::Release);
+                actions
             }
-            GroupEvent::Ended { why } => {
+            GroupEvent::Ended { why: reason } => {
                 (self.acts, self.members) = (false, BTreeSet::new());
-                self.give_up(why)
+                self.give_up(reason)
             }
             GroupEvent::Message { from, bytes } => self.said(*from, bytes),
         }
@@ -156,26 +157,26 @@ impl ArbitrationRules {
     fn said(&mut self, from: NodeId, bytes: &[u8]) -> Vec<ArbiterAction> {
         let Some((&kind, name)) = bytes.split_first() else { return Vec::new() };
         let Ok(name) = std::str::from_utf8(name) else { return Vec::new() };
-        let is_mine = self.me == Some(from);
-        let Some(resource) = self.resources.get_mut(name).filter(|r| is_mine || r.peer == from) else {
+        let is_local = self.me == Some(from);
+        let Some(resource) = self.resources.get_mut(name).filter(|r| is_local || r.peer == from) else {
             return Vec::new();
         };
-        let tell = |word| ArbiterAction::Tell(name.to_owned(), word);
+        let deliver = |verdict| ArbiterAction::Tell(name.to_owned(), verdict);
         match kind {
             MSG_PEER_LOST if resource.claim.is_none() => {
                 resource.claim = Some(from);
-                if is_mine {
+                if is_local {
                     return Vec::new();
                 }
-                let why = "the connection is lost, and the peer goes on";
+                let reason = "the replication link failed, and the peer continues alone";
                 vec![
-                    tell(ClusterVerdict::GiveUp(why.to_owned())),
+                    deliver(ClusterVerdict::GiveUp(reason.to_owned())),
                     ArbiterAction::Say(message(MSG_YIELDED, name)),
                 ]
             }
             MSG_YIELDED if resource.claim.take().is_some_and(|claim| claim != from) => {
-                let goes_on = (!is_mine).then(|| tell(ClusterVerdict::Harmless));
-                goes_on.into_iter().chain([tell(ClusterVerdict::Together)]).collect()
+                let peer_fenced = (!is_local).then(|| deliver(ClusterVerdict::Harmless));
+                peer_fenced.into_iter().chain([deliver(ClusterVerdict::Together)]).collect()
             }
             _ => Vec::new(),
         }
@@ -197,29 +198,29 @@ mod tests {
     }
 
     fn members(all: &[NodeId], joined: &[NodeId], left: &[NodeId], feared: &[NodeId]) -> GroupEvent {
-        let lives = |ids: &[NodeId]| ids.iter().map(|&id| life(id)).collect();
+        let incarnations = |ids: &[NodeId]| ids.iter().map(|&id| life(id)).collect();
         GroupEvent::Members(GroupMembers {
             place: 1,
             all: all.to_vec(),
-            joined: lives(joined),
+            joined: incarnations(joined),
             left: left.to_vec(),
-            feared: lives(feared),
+            feared: incarnations(feared),
         })
     }
 
-    fn tell(word: ClusterVerdict) -> ArbiterAction {
-        ArbiterAction::Tell("r0".into(), word)
+    fn tell(verdict: ClusterVerdict) -> ArbiterAction {
+        ArbiterAction::Tell("r0".into(), verdict)
     }
 
     /// Both nodes are connected members.
     fn together() -> [ArbitrationRules; 2] {
         [(ALICE, BOB), (BOB, ALICE)].map(|(me, peer)| {
-            let mut referee = ArbitrationRules::default();
-            assert_eq!(referee.know("r0", peer), []);
-            referee.hear(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
-            let acts = referee.hear(&GroupEvent::Active { life: life(me), epoch: Epoch(1) });
-            assert_eq!(acts, [tell(ClusterVerdict::Together)]);
-            referee
+            let mut arbiter = ArbitrationRules::default();
+            assert_eq!(arbiter.know("r0", peer), []);
+            arbiter.hear(&members(&[ALICE, BOB], &[ALICE, BOB], &[], &[]));
+            let actions = arbiter.hear(&GroupEvent::Active { life: life(me), epoch: Epoch(1) });
+            assert_eq!(actions, [tell(ClusterVerdict::Together)]);
+            arbiter
         })
     }
 
@@ -231,41 +232,44 @@ mod tests {
         assert_eq!(alice.hear(&GroupEvent::Harmless(life(BOB))), [tell(ClusterVerdict::Harmless)]);
         assert_eq!(alice.hear(&members(&[ALICE, BOB], &[BOB], &[], &[])), [tell(ClusterVerdict::Together)]);
         assert_eq!(alice.hear(&GroupEvent::Suspended), []);
-        assert_eq!(alice.report_peer_lost("r0"), [], "who may not act says nothing");
+        assert_eq!(alice.report_peer_lost("r0"), [], "a node without a lease must send nothing");
     }
 
     #[test]
     fn evicted_node_demotes_before_releasing_the_group() {
         let [_, mut bob] = together();
-        let acts = bob.hear(&GroupEvent::Evicted { why: "others went on".into() });
-        assert_eq!(acts, [tell(ClusterVerdict::GiveUp("others went on".into())), ArbiterAction::Release]);
+        let actions = bob.hear(&GroupEvent::Evicted { why: "others went on".into() });
+        assert_eq!(actions, [tell(ClusterVerdict::GiveUp("others went on".into())), ArbiterAction::Release]);
         assert!(!bob.acts());
     }
 
     #[test]
     fn exactly_one_member_continues_after_replication_link_fails() {
         let mut both = together();
-        let said = both.each_ref().map(|referee| referee.report_peer_lost("r0"));
-        let (mut queue, mut told) = (Vec::new(), [Vec::new(), Vec::new()]);
+        let reports = both.each_ref().map(|arbiter| arbiter.report_peer_lost("r0"));
+        let (mut queue, mut verdicts) = (Vec::new(), [Vec::new(), Vec::new()]);
         // Both nodes report the failure, Bob first.
-        for (from, acts) in [(BOB, said[1].clone()), (ALICE, said[0].clone())] {
-            queue.extend(acts.into_iter().map(|act| (from, act)));
+        for (from, actions) in [(BOB, reports[1].clone()), (ALICE, reports[0].clone())] {
+            queue.extend(actions.into_iter().map(|action| (from, action)));
         }
         let mut at = 0;
         while let Some((from, ArbiterAction::Say(bytes))) = queue.get(at).cloned() {
             at += 1;
-            for (who, referee) in both.iter_mut().enumerate() {
-                for act in referee.hear(&GroupEvent::Message { from, bytes: bytes.clone().into() }) {
-                    match act {
-                        ArbiterAction::Tell(_, word) => told[who].push(word),
-                        say => queue.push(([ALICE, BOB][who], say)),
+            for (index, arbiter) in both.iter_mut().enumerate() {
+                for action in arbiter.hear(&GroupEvent::Message { from, bytes: bytes.clone().into() }) {
+                    match action {
+                        ArbiterAction::Tell(_, verdict) => verdicts[index].push(verdict),
+                        broadcast => queue.push(([ALICE, BOB][index], broadcast)),
                     }
                 }
             }
         }
-        assert!(matches!(told[0][..], [ClusterVerdict::GiveUp(_), ClusterVerdict::Together]), "{told:?}");
-        assert_eq!(told[1], [ClusterVerdict::Harmless, ClusterVerdict::Together]);
-        assert!(both.iter().all(|referee| referee.resources["r0"].claim.is_none()));
+        assert!(
+            matches!(verdicts[0][..], [ClusterVerdict::GiveUp(_), ClusterVerdict::Together]),
+            "{verdicts:?}"
+        );
+        assert_eq!(verdicts[1], [ClusterVerdict::Harmless, ClusterVerdict::Together]);
+        assert!(both.iter().all(|arbiter| arbiter.resources["r0"].claim.is_none()));
     }
 
     #[test]

@@ -24,10 +24,15 @@ impl<T: PartialEq + Send + 'static> Backlog<T> {
     pub fn start(name: &str, mut handle: impl FnMut(T) + Send + 'static) -> std::io::Result<Self> {
         let shared =
             Arc::new((Mutex::new(Queue { items: VecDeque::new(), is_closed: false }), Condvar::new()));
-        let own = Arc::clone(&shared);
+        let worker_shared = Arc::clone(&shared);
         let next = move || {
             let is_idle = |queue: &mut Queue<T>| queue.items.is_empty() && !queue.is_closed;
-            own.1.wait_while(lock(&own.0), is_idle).unwrap_or_else(PoisonError::into_inner).items.pop_front()
+            worker_shared
+                .1
+                .wait_while(lock(&worker_shared.0), is_idle)
+                .unwrap_or_else(PoisonError::into_inner)
+                .items
+                .pop_front()
         };
         let body = move || std::iter::from_fn(next).for_each(&mut handle);
         Ok(Backlog { shared, thread: Some(task::spawn(name, body)?) })

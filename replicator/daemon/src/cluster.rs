@@ -102,9 +102,9 @@ impl ClusterInterface for ReplicaClusterLink {
         peer: &HostAddress,
     ) -> Result<EncryptionMode, ClusterError> {
         let Some(node) = self.find(resource, peer)? else { return Ok(EncryptionMode::Plain) };
-        let terms = self.peers.terms(resource, local, node)?;
-        let allowed = self.peers.allows_plaintext(&terms.peer.1);
-        Ok(if allowed { EncryptionMode::PlainUntil(terms) } else { EncryptionMode::Encrypted(terms) })
+        let params = self.peers.terms(resource, local, node)?;
+        let allowed = self.peers.allows_plaintext(&params.peer.1);
+        Ok(if allowed { EncryptionMode::PlainUntil(params) } else { EncryptionMode::Encrypted(params) })
     }
 
     fn ended(&self, node: NodeId) -> Option<NodeIncarnation> {
@@ -221,7 +221,7 @@ impl ClusterWorker {
                 }
                 Err(RecvTimeoutError::Timeout) => Vec::new(),
                 Ok(WorkerInput::Stop) | Err(RecvTimeoutError::Disconnected) => {
-                    let actions = self.arbiter.give_up("the daemon ends");
+                    let actions = self.arbiter.give_up("the daemon is stopping");
                     self.execute(group.as_deref(), actions);
                     return self.link.set_group(None);
                 }
@@ -251,7 +251,7 @@ impl ClusterWorker {
                 (ArbiterAction::Tell(resource, verdict), _) => self.replicator.heed(&resource, &verdict),
                 (ArbiterAction::Say(message), Some(group)) => {
                     if let Err(e) = group.send(&message, SEND_TIMEOUT) {
-                        tracing::warn!("replicated devices: {e}; it is said again");
+                        tracing::warn!(error = %e, "cannot send a replica arbitration message to the cluster; retrying");
                     }
                 }
                 (ArbiterAction::Release, Some(group)) => group.released(),

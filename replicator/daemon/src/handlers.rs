@@ -27,26 +27,20 @@ pub fn run_handler(root: &Root, name: &str, minor: u32) -> Option<i32> {
         output_bytes_max: 1 << 20,
     };
     match program.run() {
-        Ok(done) => {
-            let output = done.last(HANDLER_OUTPUT_BYTES_MAX);
-            if done.status.code() == Some(handler::EXIT_HANDLER_NOT_RUN) {
-                tracing::warn!(
-                    "block drbd{minor}: no {name} handler is run: {}",
-                    ha_conf::fence_agent::plain(output.trim())
-                );
+        Ok(finished) => {
+            let output = finished.last(HANDLER_OUTPUT_BYTES_MAX);
+            if finished.status.code() == Some(handler::EXIT_HANDLER_NOT_RUN) {
+                tracing::warn!(minor, handler = name, output = %ha_conf::fence_agent::plain(output.trim()), "handler was not run");
                 // A handler that could not run does not veto a resync, but has not fenced or unfenced anything either.
                 return Some(i32::from(!name.starts_with("before-resync")));
             }
-            if !done.status.success() && !output.trim().is_empty() {
-                tracing::info!(
-                    "block drbd{minor}: {name} helper said: {}",
-                    ha_conf::fence_agent::plain(output.trim())
-                );
+            if !finished.status.success() && !output.trim().is_empty() {
+                tracing::info!(minor, handler = name, output = %ha_conf::fence_agent::plain(output.trim()), "handler failed");
             }
-            done.status.code()
+            finished.status.code()
         }
         Err(e) => {
-            tracing::error!("block drbd{minor}: helper command {name}: {e}");
+            tracing::error!(minor, handler = name, error = %e, "cannot run the handler");
             None
         }
     }

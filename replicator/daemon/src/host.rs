@@ -15,7 +15,7 @@ pub type HostError = Box<dyn std::error::Error + Send + Sync>;
 
 /// This node was evicted from its cluster and has not rejoined.
 #[derive(Debug, thiserror::Error)]
-#[error("this node was evicted from its cluster, and connects again once it is back")]
+#[error("this node was evicted from its cluster; it reconnects after it has rejoined")]
 pub struct Evicted;
 
 /// Returns the incarnation that a new connection must present, or `None` if this node is not in a cluster.

@@ -33,12 +33,16 @@ impl RunningReplicator {
         let Some(replicator) = &self.replicator else { return };
         let mut change = replicator.with_persisted_config(|config| self.journal.changes_since_save(config));
         if let Err(e) = self.journal.save(root, &mut change) {
-            tracing::error!("{e}: a daemon that follows this one will not know of the replicated devices");
+            tracing::error!(
+                error = %e,
+                "cannot save the replicator's configuration; the next daemon will not restore the replicated devices"
+            );
         }
         for (minor, disk, bytes) in self.journal.disks_of(&change) {
             if let Err(e) = replicator_ctl::save_last_known_size(root, minor, disk, bytes) {
                 tracing::error!(
-                    "{e}: after {disk} has grown and this machine has crashed, its metadata will not be found"
+                    %disk, error = %e,
+                    "cannot record the disk's size; its metadata will not be found if the disk grows and this host crashes"
                 );
             }
         }
@@ -96,19 +100,23 @@ impl ReplicaManager {
         lock(&self.0).save(root);
     }
 
-    /// Stops the replicator. `limit` bounds the wait for its peers.
-    pub fn stop(&self, root: &Root, limit: Duration) {
+    /// Stops the replicator. `timeout` bounds the wait for its peers.
+    pub fn stop(&self, root: &Root, timeout: Duration) {
         let (cluster_worker, replicator) = {
             let mut running = lock(&self.0);
             if let Err(e) = running.journal.close(root) {
-                tracing::error!("{e}: a daemon of an older release will not know of all replicated devices");
+                tracing::error!(
+                    error = %e,
+                    "cannot merge the replicator's configuration journal; a daemon of an older release will not restore all \
+                     replicated devices"
+                );
             }
             (running.cluster_worker.take(), running.replicator.take())
         };
         // Stop the cluster worker first, because it needs the replicator to demote the clustered devices.
         cluster_worker.into_iter().for_each(ClusterWorkerHandle::stop);
         if let Some(replicator) = replicator {
-            replicator.stand_down(limit / 2);
+            replicator.stand_down(timeout / 2);
         }
     }
 }
@@ -136,8 +144,8 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
     let root = host.root().clone();
     let handler = Arc::new(move |name: &str, minor: u32| run_handler(&root, name, minor));
     let replicator = Replicator::start(host.reactor(), host.registry(), handler, link);
-    let replicator = Arc::new(replicator.context("the replicator cannot be started")?);
-    cluster_worker.start(host, &replicator).context("nobody listens to the cluster")?;
+    let replicator = Arc::new(replicator.context("cannot start the replicator")?);
+    cluster_worker.start(host, &replicator).context("cannot start the replicator's cluster worker")?;
     running.cluster_worker = Some(cluster_worker);
     replicator.set_snapshot_dir(host.root().join(DIVERGENCE_SNAPSHOT_DIR));
     replicator
@@ -145,13 +153,22 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
         .context("cannot start the thread that records revisions")?;
     match PersistedConfig::load(host.root()) {
         Ok(None) => {}
-        Ok(Some(found)) => {
-            running.problems = replicator.restore(&found);
-            minors = found.requests.iter().filter_map(attached_minor).collect();
+        Ok(Some(config)) => {
+            running.problems = replicator.restore(&config);
+            minors = config.requests.iter().filter_map(attached_minor).collect();
         }
-        Err(e) => running.problems = vec![format!("{e}: `drbdadm up all` makes the devices again")],
+        Err(e) => {
+            running.problems = vec![format!(
+                "cannot restore the replicated devices: {e}; run `drbdadm up all` to recreate them"
+            )]
+        }
     }
-    running.problems.iter().for_each(|problem| tracing::error!("replicator: {problem}"));
+    running.problems.iter().for_each(|problem| {
+        tracing::error!(
+            error = %problem,
+            "replicator configuration was not fully restored"
+        )
+    });
     let weak_host = Arc::downgrade(host);
     let save = move || {
         if let Some(host) = weak_host.upgrade() {
@@ -159,10 +176,13 @@ pub fn start(host: &Arc<dyn ReplicaHost>) -> anyhow::Result<()> {
         }
     };
     if let Err(e) = replicator.follow_peer_resizes(save) {
-        tracing::error!("{e}: a device whose peer grows needs `drbdadm resize` on this node, too");
+        tracing::error!(error = %e, "cannot follow peer resizes; if a peer's disk grows, run `drbdadm resize` on this node too");
     }
     if let Err(e) = proc::publish(host.root(), &replicator) {
-        tracing::error!("{}: {e}: programs that read /proc/drbd find nothing", proc::FILE);
+        tracing::error!(
+            path = %proc::FILE, error = %e,
+            "cannot publish the replacement for /proc/drbd; programs that read it will find no devices"
+        );
     }
     running.replicator = Some(Arc::clone(&replicator));
     // The disks may have grown since the last save.

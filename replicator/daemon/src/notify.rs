@@ -47,7 +47,7 @@ pub fn start(
 /// Notifies the users that are waiting for a device that now has its disk, or for that disk's divergence snapshots.
 pub fn disk_appeared(host: &dyn ReplicaHost, replicator: &Replicator, minor: u32) {
     let snapshots = replicator.list_divergence_snapshots().map(|list| list.versions).unwrap_or_else(|e| {
-        tracing::warn!("block drbd{minor}: cannot notify the users of its divergence snapshots: {e}");
+        tracing::warn!(minor, error = %e, "cannot notify the users of the device's divergence snapshots");
         Vec::new()
     });
     let is_readable = |snapshot: &api::DivergenceSnapshot| snapshot.disk.is_some() || snapshot.is_cut_off;

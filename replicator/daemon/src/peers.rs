@@ -29,12 +29,14 @@ pub enum PeerError {
     #[error(transparent)]
     Evicted(#[from] Evicted),
     /// No node of cluster.conf has the resource's local address.
-    #[error("{0}: cluster.conf names the peer, and no node with this address: add this node to it")]
+    #[error(
+        "cluster.conf lists the peer, but no node with the local address {0}; add this node to cluster.conf"
+    )]
     UnknownLocalAddress(HostAddress),
     /// A node's name does not resolve, so that node may have the address.
     #[error(
-        "whether {address} is a node of the cluster cannot be known ({name}: {cause}): name the peer behind `on` in drbd.conf as \
-         cluster.conf does, or put that name into /etc/hosts"
+        "cannot determine whether {address} is a cluster node: cannot resolve {name}: {cause}; use the peer's name from cluster.conf \
+         after `on` in drbd.conf, or add that name to /etc/hosts"
     )]
     Unresolved {
         /// The address in drbd.conf.
@@ -77,12 +79,12 @@ impl PeerResolver {
             return Ok(None);
         }
         let conf = ha_engine::configured(&self.root)?;
-        let before =
+        let cached =
             lock(&self.known).get(resource).filter(|(address, _)| address == peer).map(|(_, id)| *id);
         let found = match self.find_node_by_name(&conf, resource, peer) {
             Some(node) => Some(node),
             // Keep an earlier result as long as the files do not contradict it.
-            None => match before.filter(|id| conf.nodes.iter().any(|node| node.id == *id)) {
+            None => match cached.filter(|id| conf.nodes.iter().any(|node| node.id == *id)) {
                 Some(node) => Some(node),
                 None => find_node_by_address(&conf, peer)?,
             },
@@ -94,7 +96,7 @@ impl PeerResolver {
         };
         lock(&self.foreign_peers).remove(resource);
         lock(&self.known).insert(resource.to_owned(), (peer.clone(), node));
-        Ok(Some((node, before != Some(node))))
+        Ok(Some((node, cached != Some(node))))
     }
 
     /// Whether [`PeerResolver::find`] has found a node at this address.
@@ -114,15 +116,20 @@ impl PeerResolver {
         }
         let [names, _] = replicator_ctl::host_names(&self.root, resource, peer);
         tracing::warn!(
-            "drbd {resource}: its peer {peer} ({}) is no node of cluster.conf, by name or address: their connection is not encrypted, and the \
-             cluster does not say who goes on when it breaks",
-            names.join(", ")
+            %resource, %peer, host_names = %names.join(", "),
+            "the peer matches no node in cluster.conf by name or address; replication is not encrypted, and the cluster does not \
+             decide which node continues if the connection fails"
         );
     }
 
     /// Finds the node whose name in cluster.conf matches the host name in drbd.conf, with or without its domain.
-    fn find_node_by_name(&self, conf: &ClusterConf, resource: &str, at: &HostAddress) -> Option<NodeId> {
-        let [names, others] = replicator_ctl::host_names(&self.root, resource, at);
+    fn find_node_by_name(
+        &self,
+        conf: &ClusterConf,
+        resource: &str,
+        host_address: &HostAddress,
+    ) -> Option<NodeId> {
+        let [names, others] = replicator_ctl::host_names(&self.root, resource, host_address);
         let node = names.iter().find_map(|name| conf.node_of_host(name))?;
         // Reject an ambiguous match: `db` may be this cluster's db.north, while its replica is on db.south.
         let is_exact = names.iter().any(|name| conf.node_named(name) == Some(node));
@@ -188,9 +195,16 @@ impl PeerResolver {
             return;
         };
         match std::fs::remove_file(&file) {
-            Ok(()) => tracing::info!("{} is removed: that node encrypts now", file.display()),
+            Ok(()) => tracing::info!(
+                path = %file.display(),
+                "removed the permission for unencrypted replication, because the node now encrypts"
+            ),
             Err(e) => {
-                tracing::error!("{}: {e}: remove it, or that node may be met in the clear", file.display());
+                tracing::error!(
+                    path = %file.display(), error = %e,
+                    "cannot remove the permission for unencrypted replication; remove the file, or connections to that node may be \
+                     unencrypted"
+                );
             }
         }
     }
@@ -224,9 +238,9 @@ impl PeerResolver {
 }
 
 /// Finds the node with a name that resolves to this address.
-fn find_node_by_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<NodeId>, PeerError> {
-    let Ok(ip) = at.ip.parse::<IpAddr>() else { return Ok(None) };
-    let mut unknown = None;
+fn find_node_by_address(conf: &ClusterConf, host_address: &HostAddress) -> Result<Option<NodeId>, PeerError> {
+    let Ok(ip) = host_address.ip.parse::<IpAddr>() else { return Ok(None) };
+    let mut unresolved = None;
     for node in &conf.nodes {
         for name in std::iter::once(&node.name).chain(&node.alternatives) {
             match (name.as_str(), 0).to_socket_addrs() {
@@ -235,11 +249,13 @@ fn find_node_by_address(conf: &ClusterConf, at: &HostAddress) -> Result<Option<N
                         return Ok(Some(node.id));
                     }
                 }
-                Err(e) => unknown = Some((name.clone(), e)),
+                Err(e) => unresolved = Some((name.clone(), e)),
             }
         }
     }
-    unknown.map_or(Ok(None), |(name, cause)| Err(PeerError::Unresolved { address: at.clone(), name, cause }))
+    unresolved.map_or(Ok(None), |(name, cause)| {
+        Err(PeerError::Unresolved { address: host_address.clone(), name, cause })
+    })
 }
 
 #[cfg(test)]
@@ -258,14 +274,14 @@ mod tests {
     }
 
     fn resolver(root: &Root) -> (PeerResolver, Arc<Mutex<Standing>>) {
-        let standing = Arc::new(Mutex::new(Standing::Outside));
-        let current = Arc::clone(&standing);
+        let membership = Arc::new(Mutex::new(Standing::Outside));
+        let current = Arc::clone(&membership);
         let incarnation = move || match *lock(&current) {
             Standing::Outside => Ok(None),
             Standing::Evicted => Err(Evicted),
             Standing::Member(text) => Ok(Some(text.parse().unwrap())),
         };
-        (PeerResolver::new(root, Box::new(incarnation)), standing)
+        (PeerResolver::new(root, Box::new(incarnation)), membership)
     }
 
     fn address(ip: &str) -> HostAddress {
@@ -296,20 +312,20 @@ mod tests {
     fn peer_handshake_uses_the_current_config_files() {
         let directory = tempfile::tempdir().unwrap();
         let root = Root::new(directory.path());
-        let ((peers, standing), [local, peer]) = (resolver(&root), ["10.1.0.1", "10.1.0.2"].map(address));
+        let ((peers, membership), [local, peer]) = (resolver(&root), ["10.1.0.1", "10.1.0.2"].map(address));
         write(&root, "/etc/drbd.conf", DRBD_CONF.as_bytes());
         assert_eq!(peers.find("r0", &peer).unwrap(), None, "no cluster");
         configure(&root, ["127.0.0.8", "127.0.0.9"]);
         assert_eq!(peers.find("r0", &peer).unwrap(), None, "a cluster.conf without a key");
         write(&root, ha_engine::KEY_PATH, &[7; 32]);
-        assert_eq!(peers.find("r0", &peer).unwrap(), None, "a peer outside");
+        assert_eq!(peers.find("r0", &peer).unwrap(), None, "a peer outside the cluster");
         configure(&root, ["alice.north", "Bob.example.com"]);
         assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), true)), "the same name with a domain");
         configure(&root, ["alice", "bob"]);
         assert_eq!(peers.find("r0", &peer).unwrap(), Some((NodeId(2), false)));
-        let terms = peers.terms("r0", &local, NodeId(2)).unwrap();
-        assert_eq!((terms.own.to_string(), terms.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
-        assert_eq!((terms.key.0, terms.ended), ([7; 32], None));
+        let params = peers.terms("r0", &local, NodeId(2)).unwrap();
+        assert_eq!((params.own.to_string(), params.peer.1.as_str()), ("alice (c/1/0/0)".into(), "bob"));
+        assert_eq!((params.key.0, params.ended), ([7; 32], None));
         write(&root, ha_engine::KEY_PATH, &[8; 32]);
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().key.0, [8; 32]);
         // The administrator's permission applies to one node, until that node encrypts.
@@ -323,9 +339,11 @@ mod tests {
         assert!(peers.allows_plaintext("bob"));
         peers.revoke_plaintext(NodeId(2));
         assert!(!peers.allows_plaintext("bob"));
-        *lock(&standing) = Standing::Evicted;
-        assert!(peers.terms("r0", &local, NodeId(2)).is_err_and(|why| why.to_string().contains("evicted")));
-        *lock(&standing) = Standing::Member("c/1/4/12");
+        *lock(&membership) = Standing::Evicted;
+        assert!(
+            peers.terms("r0", &local, NodeId(2)).is_err_and(|error| error.to_string().contains("evicted"))
+        );
+        *lock(&membership) = Standing::Member("c/1/4/12");
         assert_eq!(peers.terms("r0", &local, NodeId(2)).unwrap().own.to_string(), "alice (c/1/4/12)");
         // A broken file must not result in an unencrypted connection.
         write(&root, ha_engine::KEY_PATH, &[8; 31]);
@@ -338,10 +356,10 @@ mod tests {
     fn incarnations_end_on_fence_and_membership_events() {
         let directory = tempfile::tempdir().unwrap();
         let (peers, _) = resolver(&Root::new(directory.path()));
-        let over =
+        let has_ended =
             |text: &str| lock(&peers.ended).get(&NodeId(2)).map(ToString::to_string).as_deref() == Some(text);
         peers.handle_group_event(&GroupEvent::Harmless("c/2/4/9".parse().unwrap()));
-        assert!(over("c/2/4/9"));
+        assert!(has_ended("c/2/4/9"));
         let joined = vec!["c/2/5/12".parse().unwrap()];
         peers.handle_group_event(&GroupEvent::Members(GroupMembers {
             place: 1,
@@ -350,8 +368,8 @@ mod tests {
             left: vec![],
             feared: vec![],
         }));
-        assert!(over(&format!("c/2/4/{}", u64::MAX)));
+        assert!(has_ended(&format!("c/2/4/{}", u64::MAX)));
         peers.handle_group_event(&GroupEvent::Harmless("c/2/4/11".parse().unwrap()));
-        assert!(!over("c/2/4/11"), "an earlier one changes nothing");
+        assert!(!has_ended("c/2/4/11"), "an earlier incarnation must be ignored");
     }
 }

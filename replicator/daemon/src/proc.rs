@@ -28,18 +28,20 @@ pub fn publish(root: &Root, replicator: &Arc<Replicator>) -> io::Result<()> {
         loop {
             let next = events.next();
             let Some(text) = text(&replicator) else { break };
-            let limit = if text == last { IDLE_REFRESH_INTERVAL } else { BUSY_REFRESH_INTERVAL };
+            let refresh_interval = if text == last { IDLE_REFRESH_INTERVAL } else { BUSY_REFRESH_INTERVAL };
             if text != last {
                 match write(&path, &text) {
                     Ok(()) => last = text,
-                    Err(e) => tracing::error!("{}: {e}", path.display()),
+                    Err(e) => {
+                        tracing::error!(path = %path.display(), error = %e, "cannot update the replacement for /proc/drbd")
+                    }
                 }
             }
             // The cost of an update grows with the number of devices, so updates must become less frequent.
             std::thread::sleep(
                 BUSY_REFRESH_INTERVAL.min(PAUSE_PER_BYTE * u32::try_from(last.len()).unwrap_or(u32::MAX)),
             );
-            events.read(next, limit);
+            events.read(next, refresh_interval);
         }
         // The file may already be gone.
         let _ = fs::remove_file(&path);

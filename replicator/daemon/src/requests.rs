@@ -36,7 +36,7 @@ fn failure(message: impl std::fmt::Display) -> Failure {
 }
 
 fn timeout() -> Failure {
-    failure("the replicator does not answer in time")
+    failure("timed out waiting for the replicator")
 }
 
 /// Handles one of [`OPERATIONS`]. A node without a replicator has no resources.
@@ -72,7 +72,7 @@ pub fn call(
 ) -> Result<ReplicatorReply, Failure> {
     // Start the replicator on demand, even if there is no configuration file yet.
     start(host).map_err(|e| failure(format!("{e:#}")))?;
-    let replicator = host.replicas().replicator().ok_or_else(|| failure("the replicator has ended"))?;
+    let replicator = host.replicas().replicator().ok_or_else(|| failure("the replicator has stopped"))?;
     // The state is not locked here, so other requests are served in the meantime.
     let reply = reject_demotion_if_open(&**host, &replicator, request).unwrap_or_else(|| {
         detach_before_down(&**host, &replicator, request);
@@ -108,28 +108,28 @@ fn reject_demotion_if_open(
         ReplicatorRequest::Down { resource } => minors_of(replicator, resource),
         _ => return None,
     };
-    let all = replicator.view()?;
+    let resources = replicator.view()?;
     let is_primary = |minor: u32| {
-        let mut volumes = all.iter().flat_map(|resource| &resource.volumes);
+        let mut volumes = resources.iter().flat_map(|resource| &resource.volumes);
         volumes.any(|volume| volume.minor == minor && volume.state.role == Role::Primary)
     };
     let holder = |minor: &u32| {
         let name = format!("/dev/drbd{minor}");
         let user = host.device_user(&name);
         let attached = host.attachment_in_use(&name);
-        let by = attached.or_else(|| user.map(|user| format!("is used by {user}")))?;
-        Some((*minor, format!("{name} {by}")))
+        let usage = attached.or_else(|| user.map(|user| format!("is in use by {user}")))?;
+        Some((*minor, format!("{name} {usage}")))
     };
-    let end = Instant::now() + DEMOTE_CLOSE_TIMEOUT;
+    let deadline = Instant::now() + DEMOTE_CLOSE_TIMEOUT;
     loop {
-        let (minor, by) = minors.iter().filter(|minor| is_primary(**minor)).find_map(holder)?;
-        if Instant::now() >= end {
-            let complaint =
-                format!("{minor}: State change failed: (-12) Device is held open by someone\n{by}\n");
+        let (minor, usage) = minors.iter().filter(|minor| is_primary(**minor)).find_map(holder)?;
+        if Instant::now() >= deadline {
+            let message =
+                format!("{minor}: State change failed: (-12) Device is held open by someone\n{usage}\n");
             return Some(ReplicatorReply {
                 code: 11,
                 said: String::new(),
-                complaint,
+                complaint: message,
                 absent: false,
                 cause: None,
             });
@@ -146,14 +146,14 @@ fn detach_before_down(host: &dyn ReplicaHost, replicator: &Replicator, request: 
         if host.is_attached(&name)
             && let Err(e) = host.detach(&name)
         {
-            tracing::warn!("{name} stays attached: {e}");
+            tracing::warn!(device = %name, error = %e, "cannot detach the device from the kernel");
         }
     }
 }
 
 fn diff(replicator: Option<Arc<Replicator>>, request: &DiffRequest) -> Result<Vec<DivergedWrites>, Failure> {
-    let replicator =
-        replicator.ok_or_else(|| failure("this node has no resources; `drbdadm up all` makes them"))?;
+    let replicator = replicator
+        .ok_or_else(|| failure("this node has no resources; run `drbdadm up all` to create them"))?;
     replicator.written(request).map_err(failure)
 }
 
@@ -164,11 +164,11 @@ fn events(replicator: Option<Arc<Replicator>>, request: EventsRequest) -> Result
     };
     // Keep only the event log, so that a waiting listener does not delay the replicator's shutdown.
     let log = replicator.map(|r| r.news());
-    let limit = Duration::from_millis(request.wait_ms).min(api::EVENTS_POLL_TIMEOUT);
+    let poll_timeout = Duration::from_millis(request.wait_ms).min(api::EVENTS_POLL_TIMEOUT);
     match log {
-        Some(log) => Ok(log.read(next, limit)),
+        Some(log) => Ok(log.read(next, poll_timeout)),
         None => {
-            std::thread::sleep(limit.min(Duration::from_secs(1)));
+            std::thread::sleep(poll_timeout.min(Duration::from_secs(1)));
             Ok(EventBatch { next: 0, anew: next > 0, events: Vec::new() })
         }
     }
@@ -183,11 +183,11 @@ fn delete_divergence_snapshot(host: &dyn ReplicaHost, id: u32) -> Result<(), Fai
         if host.is_attached(name) {
             return Err(Failure::new(
                 Failure::BUSY,
-                format!("{name} is attached; `plinth detach {name}` comes first"),
+                format!("{name} is attached; run `plinth detach {name}` first"),
             ));
         }
         if let Some(user) = host.device_user(name) {
-            return Err(Failure::new(Failure::BUSY, format!("{name} is used by {user}")));
+            return Err(Failure::new(Failure::BUSY, format!("{name} is in use by {user}")));
         }
     }
     replicator.delete_divergence_snapshot(id).map_err(failure)

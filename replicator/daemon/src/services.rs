@@ -21,7 +21,7 @@ pub const DEFAULT_DRBD_CONF: &str = "/etc/drbd.conf";
 pub(crate) enum PromotionError {
     #[error("cannot promote {resource}: it is a cluster service, and its peer is unknown: {cause}")]
     UnknownPeer { resource: String, cause: Box<PeerError> },
-    #[error("the replicator does not answer in time")]
+    #[error("timed out waiting for the replicator")]
     Timeout,
 }
 

@@ -16,15 +16,15 @@ pub fn problem(resource: &ResourceStatus) -> String {
     let name = &resource.name;
     let any = |is: fn(&api::VolumeStatus) -> bool| resource.volumes.iter().any(is);
     let advice = if any(|volume| volume.disk_stalled_seconds.is_some()) {
-        format!("has a disk that does not answer: check the disk, or run `drbdadm detach --force {name}`")
+        format!("has an unresponsive disk: check the disk, or run `drbdadm detach --force {name}`")
     } else if any(|volume| volume.state.disk == DiskState::Diskless) {
-        format!("has no disk on this node: once the disk works, run `drbdadm attach {name}`")
+        format!("is diskless on this node: once the disk works, run `drbdadm attach {name}`")
     } else if resource.connection_state() == ConnectionState::StandAlone {
         format!("is not connected: unless it has a split brain, run `drbdadm connect {name}`")
     } else {
         return format!(
-            "{name} is not the same on both nodes, or not connected: `plinth replica explain {name}`"
+            "{name} is out of sync or not connected; run `plinth replica explain {name}` for details"
         );
     };
-    format!("{name} {advice}; `plinth replica explain {name}` has the details")
+    format!("{name} {advice}; run `plinth replica explain {name}` for details")
 }

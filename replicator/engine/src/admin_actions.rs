@@ -46,28 +46,28 @@ impl ReplicationEngine {
         key: u32,
         awaited: AwaitedResult,
     ) -> (SyncSender<DeferredReply>, Receiver<DeferredReply>) {
-        let (tell, told) = sync_channel(1);
+        let (sender, receiver) = sync_channel(1);
         if let Some(resource) = self.resources.get_mut(key as usize) {
-            resource.waiters.push((awaited, tell.clone()));
+            resource.waiters.push((awaited, sender.clone()));
         }
-        (tell, told)
+        (sender, receiver)
     }
 
-    pub fn is_awaited(&self, key: u32, what: AwaitedResult) -> bool {
+    pub fn is_awaited(&self, key: u32, wanted: AwaitedResult) -> bool {
         self.resources
             .get(key as usize)
-            .is_some_and(|r| r.waiters.iter().any(|(awaited, _)| *awaited == what))
+            .is_some_and(|r| r.waiters.iter().any(|(awaited, _)| *awaited == wanted))
     }
 
-    /// Replies to all callers that are waiting for `what`.
-    pub fn answer(&mut self, key: u32, what: AwaitedResult, reply: &DeferredReply) {
+    /// Replies to all callers that are waiting for `completed`.
+    pub fn answer(&mut self, key: u32, completed: AwaitedResult, reply: &DeferredReply) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         resource.waiters.retain(|(awaited, waiter)| {
-            if *awaited == what {
+            if *awaited == completed {
                 // A caller that has timed out needs no reply.
                 let _ = waiter.try_send(reply.clone());
             }
-            *awaited != what
+            *awaited != completed
         });
     }
 
@@ -100,29 +100,29 @@ impl ReplicationEngine {
         &mut self,
         key: u32,
         (number, minor): (u16, u32),
-        answer: Result<(), StateChangeReply>,
+        result: Result<(), StateChangeReply>,
     ) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let state = resource.machine.state(number);
-        let alone = state.is_some_and(|s| s.connection < ConnectionState::Connected);
+        let is_disconnected = state.is_some_and(|s| s.connection < ConnectionState::Connected);
         let consistent = state.is_some_and(|s| s.disk == DiskState::Consistent);
-        let unknown = match answer {
-            Err(StateChangeReply::PRIMARY_NOP) => alone,
-            Err(StateChangeReply::NO_UP_TO_DATE_DISK) => alone && consistent,
+        let is_peer_unknown = match result {
+            Err(StateChangeReply::PRIMARY_NOP) => is_disconnected,
+            Err(StateChangeReply::NO_UP_TO_DATE_DISK) => is_disconnected && consistent,
             _ => false,
         };
         let guarded = resource.is_guarded();
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let (may_fence, forces) = (std::mem::take(&mut volume.may_fence), volume.forces && !guarded);
-        if answer.is_err() && !self.is_awaited(key, AwaitedResult::Wish(number)) {
+        if result.is_err() && !self.is_awaited(key, AwaitedResult::Wish(number)) {
             // A detach was refused, because the data needs this disk.
-            return self.complete_admin_action(key, AwaitedResult::Detached(number), minor, answer);
+            return self.complete_admin_action(key, AwaitedResult::Detached(number), minor, result);
         }
-        if !unknown || !may_fence {
-            return self.complete_admin_action(key, AwaitedResult::Wish(number), minor, answer);
+        if !is_peer_unknown || !may_fence {
+            return self.complete_admin_action(key, AwaitedResult::Wish(number), minor, result);
         }
-        self.outdate_peer(key, minor, move |engine, is_harmless| {
-            if is_harmless {
+        self.outdate_peer(key, minor, move |engine, is_fenced| {
+            if is_fenced {
                 return engine.machine(key, |m, cx| m.promote(cx, number, forces));
             }
             if forces {
@@ -135,7 +135,7 @@ impl ReplicationEngine {
                 // The refusal follows once the metadata records that the disk is outdated.
                 return engine.machine(key, |m, cx| m.promote(cx, number, false));
             }
-            engine.complete_admin_action(key, AwaitedResult::Wish(number), minor, answer);
+            engine.complete_admin_action(key, AwaitedResult::Wish(number), minor, result);
         });
     }
 
@@ -143,18 +143,18 @@ impl ReplicationEngine {
     pub fn complete_admin_action(
         &mut self,
         key: u32,
-        what: AwaitedResult,
+        completed: AwaitedResult,
         minor: u32,
-        answer: Result<(), StateChangeReply>,
+        result: Result<(), StateChangeReply>,
     ) {
-        let reply = match answer {
+        let reply = match result {
             Ok(()) => DeferredReply::Over(ok(String::new())),
             Err(StateChangeReply::IN_TRANSIENT_STATE | StateChangeReply::CONCURRENT_CHANGE) => {
                 DeferredReply::Again
             }
-            Err(why) => DeferredReply::Over(state_refused(minor, why).answer()),
+            Err(refusal) => DeferredReply::Over(state_refused(minor, refusal).answer()),
         };
-        self.answer(key, what, &reply);
+        self.answer(key, completed, &reply);
     }
 
     /// Whether a promotion must still wait for the peer, which gets a few seconds to connect. A node that has just started could
@@ -169,8 +169,8 @@ impl ReplicationEngine {
         let Some(due) = due.filter(|_| state.peer_disk > DiskState::Outdated) else { return false };
         if due <= self.now && state.disk == DiskState::UpToDate {
             tracing::warn!(
-                "drbd {}: primary without the peer, which did not come: if that one has newer data, there will be two versions",
-                resource.name
+                resource = %resource.name,
+                "promoting without the peer, which did not connect in time; if it has newer data, this causes a split brain"
             );
         }
         due > self.now
@@ -183,17 +183,17 @@ impl ReplicationEngine {
         }
         let resource = self.resources.get(key as usize).ok_or_else(RequestRefusal::minor)?;
         let state = state_of(resource, number);
-        let nothing = Ok(RequestOutcome::Done(ok(String::new())));
-        let wish = match *action {
+        let no_change = Ok(RequestOutcome::Done(ok(String::new())));
+        let admin_action = match *action {
             DeviceAction::WaitConnect { .. } => {
-                let (tell, told) = self.later(key, AwaitedResult::Connected);
+                let (sender, receiver) = self.later(key, AwaitedResult::Connected);
                 if state.connection >= ConnectionState::Connected {
                     // Already connected.
-                    let _ = tell.try_send(DeferredReply::Over(ok(String::new())));
+                    let _ = sender.try_send(DeferredReply::Over(ok(String::new())));
                 }
-                return Ok(RequestOutcome::Later(told));
+                return Ok(RequestOutcome::Later(receiver));
             }
-            DeviceAction::Primary { .. } if state.role == Role::Primary => return nothing,
+            DeviceAction::Primary { .. } if state.role == Role::Primary => return no_change,
             DeviceAction::Primary { .. }
                 if state.peer == Role::Primary && resource.is_grant_in_grace_period() =>
             {
@@ -201,7 +201,7 @@ impl ReplicationEngine {
             }
             DeviceAction::Secondary if state.role == Role::Secondary => {
                 self.set_deferred_promotion(key, number, false);
-                return nothing;
+                return no_change;
             }
             DeviceAction::Primary { force: false } if self.is_early(key, number) => {
                 return Ok(RequestOutcome::Again);
@@ -233,14 +233,14 @@ impl ReplicationEngine {
                     _ => return Err(RequestRefusal::new(151, "Need to be StandAlone".into()).at(minor)),
                 }
             }
-            DeviceAction::CheckResize => return nothing,
+            DeviceAction::CheckResize => return no_change,
             // Read-only requests are handled elsewhere.
             _ => return Err(RequestRefusal::new(162, "Invalid configuration request".into()).at(minor)),
         };
         if self.is_awaited(key, AwaitedResult::Wish(number)) {
             return Ok(RequestOutcome::Again);
         }
-        let (_, told) = self.later(key, AwaitedResult::Wish(number));
+        let (_, receiver) = self.later(key, AwaitedResult::Wish(number));
         let force = matches!(action, DeviceAction::Primary { force: true });
         let promotes = matches!(action, DeviceAction::Primary { .. });
         if let Some(volume) = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&number)) {
@@ -252,16 +252,16 @@ impl ReplicationEngine {
         if force {
             self.force(key);
         }
-        self.machine(key, |m, cx| match wish {
-            Some(wish) => m.wish(cx, number, wish),
+        self.machine(key, |m, cx| match admin_action {
+            Some(admin_action) => m.wish(cx, number, admin_action),
             None if promotes => m.promote(cx, number, force),
             None => m.demote(cx, number),
         });
-        Ok(RequestOutcome::Later(told))
+        Ok(RequestOutcome::Later(receiver))
     }
 }
 
 /// Wraps a final reply for a waiting caller.
-pub(crate) fn over(answer: ReplicatorReply) -> DeferredReply {
-    DeferredReply::Over(answer)
+pub(crate) fn over(reply: ReplicatorReply) -> DeferredReply {
+    DeferredReply::Over(reply)
 }

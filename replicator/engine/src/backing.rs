@@ -50,10 +50,10 @@ impl OpenedDisk {
             local_disk::reset_errors(&*self.device, self.file.as_ref(), &blocking).map_err(broken(path))?;
         } else if let Some(error) = self.device.lost() {
             // Resetting a logical volume would hide the loss from the other volumes on its disks.
-            let words = format!(
-                "{path}: a physical volume below it lost writes ({error}). Check the other volumes on it, then restart plinthd"
+            let message = format!(
+                "{path}: an underlying physical volume lost writes ({error}); check the other volumes on it, then restart plinthd"
             );
-            return Err(RequestRefusal::new(118, words));
+            return Err(RequestRefusal::new(118, message));
         }
         Ok(blocking)
     }
@@ -69,10 +69,10 @@ pub(crate) fn is_volume(path: &str) -> bool {
         && std::fs::canonicalize(path).ok().is_none_or(|to| is_attached(&to))
 }
 
-fn open(registry: &Registry, path: &str, place: MetadataLocation) -> Result<OpenedDisk, RequestRefusal> {
+fn open(registry: &Registry, path: &str, location: MetadataLocation) -> Result<OpenedDisk, RequestRefusal> {
     if remote::is_name(path) {
         return Ok(OpenedDisk {
-            device: remote::open(path).map_err(|why| RequestRefusal::new(104, why))?,
+            device: remote::open(path).map_err(|reason| RequestRefusal::new(104, reason))?,
             file: None,
         });
     }
@@ -84,7 +84,7 @@ fn open(registry: &Registry, path: &str, place: MetadataLocation) -> Result<Open
         return Err(RequestRefusal::new(104, format!("{path}: this node has no active volume of that name")));
     }
     // After a detach or a daemon exit, an io_uring may still hold the disk briefly.
-    let file = local_disk::open(Path::new(path), place, DiskAccess::Write, TAKEOVER_TIMEOUT);
+    let file = local_disk::open(Path::new(path), location, DiskAccess::Write, TAKEOVER_TIMEOUT);
     let file = file.map_err(|e| RequestRefusal::new(104, format!("{e}")))?;
     Ok(OpenedDisk { device: Arc::new(file.clone()), file: Some(file) })
 }
@@ -103,9 +103,9 @@ pub(crate) fn prepare(
     let disk = Arc::clone(&data.device);
     let features = disk.features();
     if features.read_only {
-        return Err(RequestRefusal::new(104, format!("{path}: it is read-only")));
+        return Err(RequestRefusal::new(104, format!("{path} is read-only")));
     }
-    let (meta_path, place) = match meta {
+    let (meta_path, location) = match meta {
         MetaDisk::Internal => (path, MetadataLocation::Internal),
         MetaDisk::Whole(path) => (path.as_str(), MetadataLocation::Flexible),
         MetaDisk::Indexed(path, index) => (path.as_str(), MetadataLocation::Indexed(*index)),
@@ -114,31 +114,32 @@ pub(crate) fn prepare(
         data.clone()
     } else {
         data.reset(path)?;
-        open(registry, meta_path, place)?
+        open(registry, meta_path, location)?
     };
-    let wrong = broken(meta_path);
+    let io_failure = broken(meta_path);
     let (blocking, metadata) = (metadata.reset(meta_path)?, metadata.device);
     let device_bytes = blocking.geometry().size_bytes;
     let data_bytes = disk.geometry().size_bytes;
-    let superblock = || read_superblock(&blocking, meta_path, place, device_bytes);
+    let superblock = || read_superblock(&blocking, meta_path, location, device_bytes);
     let (found, layout) = superblock()?;
-    let log = blocking.read(layout.log, layout.log_bytes() as usize).map_err(&wrong)?;
+    let log = blocking.read(layout.log, layout.log_bytes() as usize).map_err(&io_failure)?;
     let recovery = change::recover(&found, &layout, &replay(log.chunks(BLOCK_BYTES as usize)));
     let recovery = recovery.map_err(|e| RequestRefusal::new(119, format!("{meta_path}: {e}")))?;
     if !recovery.marked.is_empty() {
         let kib = recovery.marked.len() as u64 * 4096;
         tracing::info!("{path}: Marked additional {kib} KB as out-of-sync based on AL.");
     }
-    recovery.steps.into_iter().try_for_each(|step| carry_out(&blocking, step)).map_err(&wrong)?;
+    recovery.steps.into_iter().try_for_each(|step| carry_out(&blocking, step)).map_err(&io_failure)?;
     let (superblock, layout) = superblock()?;
-    let data_sectors = match place {
+    let data_sectors = match location {
         MetadataLocation::Internal => layout.data_sectors_max(),
         // A larger bitmap would overwrite the metadata of the next index.
         _ => layout.data_sectors_max().min(data_bytes / 512),
     };
-    if place != MetadataLocation::Internal && data_sectors < data_bytes / 512 {
+    if location != MetadataLocation::Internal && data_sectors < data_bytes / 512 {
         tracing::warn!(
-            "{path}: only {data_sectors} sectors are used, because the metadata on {meta_path} cover no more"
+            disk = %path, meta_disk = %meta_path, usable_sectors = data_sectors,
+            "using only part of the disk, because its metadata is too small to cover more"
         );
     }
     let attachment = DiskAttachment {
@@ -157,19 +158,19 @@ pub(crate) fn prepare(
 fn read_superblock(
     device: &BlockingDevice,
     path: &str,
-    place: MetadataLocation,
+    location: MetadataLocation,
     device_bytes: u64,
 ) -> Result<(Superblock, MetadataLayout), RequestRefusal> {
     // The superblock's offset does not depend on the size of the log.
-    let found = MetadataLayout::new(place, device_bytes, LogStripes::default());
-    let at = found.map_err(|e| no_metadata(path, &e.to_string()))?.superblock;
-    let block = device.read(at, BLOCK_BYTES as usize).map_err(broken(path))?;
-    Superblock::decode(&block, place, device_bytes).map_err(|e| no_metadata(path, &e.to_string()))
+    let found = MetadataLayout::new(location, device_bytes, LogStripes::default());
+    let offset = found.map_err(|e| no_metadata(path, &e.to_string()))?.superblock;
+    let block = device.read(offset, BLOCK_BYTES as usize).map_err(broken(path))?;
+    Superblock::decode(&block, location, device_bytes).map_err(|e| no_metadata(path, &e.to_string()))
 }
 
-/// Whether a disk is now larger than `before`.
-pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<bool, RequestRefusal> {
-    let now = match registry.get(path) {
+/// Whether a disk is now larger than `old_bytes`.
+pub(crate) fn has_grown(registry: &Registry, path: &str, old_bytes: u64) -> Result<bool, RequestRefusal> {
+    let current_bytes = match registry.get(path) {
         Some(device) => device.geometry().size_bytes,
         None if remote::is_name(path) => {
             open(registry, path, MetadataLocation::Internal)?.device.geometry().size_bytes
@@ -179,7 +180,7 @@ pub(crate) fn has_grown(registry: &Registry, path: &str, before: u64) -> Result<
             .and_then(|mut file| file.seek(SeekFrom::End(0)))
             .map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))?,
     };
-    Ok(now > before)
+    Ok(current_bytes > old_bytes)
 }
 
 /// Moves the metadata of a disk that has grown to its new end. The disk must not be in use.
@@ -187,25 +188,25 @@ pub(crate) fn move_to_end(
     registry: &Registry,
     path: &str,
     meta: &MetaDisk,
-    before: u64,
+    old_bytes: u64,
 ) -> Result<(), RequestRefusal> {
     if *meta != MetaDisk::Internal {
         return Ok(());
     }
-    let wrong = broken(path);
+    let io_failure = broken(path);
     let device = BlockingDevice::open(open(registry, path, MetadataLocation::Internal)?.device);
     let device = device.map_err(|e| RequestRefusal::new(104, format!("{path}: {e}")))?;
-    let (found, layout) = read_superblock(&device, path, MetadataLocation::Internal, before)?;
+    let (found, layout) = read_superblock(&device, path, MetadataLocation::Internal, old_bytes)?;
     let moved = relocate(&found, &layout, device.geometry().size_bytes);
     let (_, steps) = moved.map_err(|e| RequestRefusal::new(111, format!("{path}: {e}")))?;
-    steps.into_iter().try_for_each(|step| carry_out(&device, step)).map_err(&wrong)
+    steps.into_iter().try_for_each(|step| carry_out(&device, step)).map_err(&io_failure)
 }
 
-fn no_metadata(path: &str, why: &str) -> RequestRefusal {
+fn no_metadata(path: &str, reason: &str) -> RequestRefusal {
     RequestRefusal::new(
         119,
         format!(
-            "No valid meta-data signature found on {path} ({why}). ==> Use 'drbdadm create-md res' to initialize meta-data area. <=="
+            "No valid meta-data signature found on {path} ({reason}). ==> Use 'drbdadm create-md res' to initialize meta-data area. <=="
         ),
     )
 }

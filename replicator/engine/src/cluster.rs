@@ -7,7 +7,6 @@
 //! ```
 //!
 //! Each resource has a `ResourceGuard` from `replicator/cluster`, which decides what a verdict requires. This module carries that out.
-//! A volume's `door` is its I/O gate.
 
 use std::time::Duration;
 
@@ -52,7 +51,7 @@ pub trait ClusterInterface: Send + Sync {
     /// not block.
     fn may_act(&self) -> bool;
     /// Reports an event to the cluster. Does not block.
-    fn hear(&self, happened: ReplicaEvent);
+    fn hear(&self, event: ReplicaEvent);
 }
 
 /// Whether a connection is encrypted.
@@ -206,9 +205,9 @@ impl ReplicationEngine {
             && resource.volumes.values().any(|v| v.options.fencing != Fencing::ResourceAndStonith)
         {
             tracing::info!(
-                "drbd {}: when the peer is lost, requests wait until the cluster has fenced it, whatever `fencing` says in drbd.conf: \
-                 the resource is a service or allows two primaries",
-                resource.name
+                resource = %resource.name,
+                "overriding `fencing` in drbd.conf, because the resource is a service or allows two primaries; if the peer is lost, \
+                 I/O is suspended until the cluster has fenced it"
             );
         }
         if resource.is_guarded() && !primary {
@@ -225,15 +224,15 @@ impl ReplicationEngine {
         for volume in resource.volumes.values() {
             let open = resource.may_open_gate(volume.number);
             // Without a connection, the device keeps its identity for initiators.
-            let common = resource.common(volume.number).or_else(|| volume.door.common());
+            let identity = resource.common(volume.number).or_else(|| volume.door.common());
             volume.shortcut.set_guarded(guarded);
-            let is_new = volume.door.set_cluster_identity(common, guarded);
-            let is_moved = volume.door.set_open(open);
+            let identity_changed = volume.door.set_cluster_identity(identity, guarded);
+            let gate_changed = volume.door.set_open(open);
             let device = volume.device.name().to_owned();
-            match (is_moved, open) {
+            match (gate_changed, open) {
                 (true, true) => self.cluster.hear(ReplicaEvent::Opened { device }),
                 (true, false) => self.cluster.hear(ReplicaEvent::Closed { device }),
-                (false, _) if is_new => self.cluster.hear(ReplicaEvent::Changed { device }),
+                (false, _) if identity_changed => self.cluster.hear(ReplicaEvent::Changed { device }),
                 (false, _) => {}
             }
         }
@@ -255,41 +254,41 @@ impl ReplicationEngine {
 
     /// Completes an application request, or holds it until its result may be reported.
     pub fn complete_user_request(&mut self, key: u32, request: Request, result: Result<(), IoError>) {
-        let answer = match self.resources.get_mut(key as usize).filter(|r| r.is_guarded()) {
+        let reply = match self.resources.get_mut(key as usize).filter(|r| r.is_guarded()) {
             Some(resource) => resource.guard.answer(request, result, self.cluster.may_act()),
             None => Some((request, result)),
         };
-        match answer {
+        match reply {
             Some((request, result)) => self.ring.completions().push(request, result),
             None => self.due = self.now,
         }
     }
 
     /// Fails all held replies.
-    pub fn fail_held_replies(&mut self, key: u32, why: IoErrorKind) {
+    pub fn fail_held_replies(&mut self, key: u32, reason: IoErrorKind) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         for (request, _) in resource.guard.take_held_replies() {
-            self.ring.completions().push(request, Err(why.into()));
+            self.ring.completions().push(request, Err(reason.into()));
         }
     }
 
     /// Applies a verdict of the cluster.
-    pub fn heed(&mut self, key: u32, word: ClusterVerdict) {
+    pub fn heed(&mut self, key: u32, verdict: ClusterVerdict) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let is_guarded = resource.is_guarded();
-        resource.guard.heed(word, is_guarded);
+        resource.guard.heed(verdict, is_guarded);
         self.due = self.now;
         while let Some(resource) = self.resources.get_mut(key as usize) {
             let states = resource.states();
             match resource.guard.step(&states) {
-                Some(GuardStep::Separate(why)) => self.disconnect_until_allowed(key, &why),
+                Some(GuardStep::Separate(reason)) => self.disconnect_until_allowed(key, &reason),
                 Some(GuardStep::GoOn) => {
-                    tracing::warn!("drbd {}: goes on without the peer, as the cluster says", resource.name);
+                    tracing::warn!(resource = %resource.name, "continuing without the peer, as decided by the cluster");
                     self.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
-                Some(GuardStep::GiveUp(why)) => {
+                Some(GuardStep::GiveUp(reason)) => {
                     if states.iter().any(|(_, state)| state.role == Role::Primary) {
-                        tracing::warn!("drbd {}: given up for now: {why}", resource.name);
+                        tracing::warn!(resource = %resource.name, %reason, "demoting temporarily");
                     }
                     self.fail_held_replies(key, IoErrorKind::Fenced);
                     self.machine(key, replicator_peer::ReplicatedResource::give_up);
@@ -301,10 +300,10 @@ impl ReplicationEngine {
     }
 
     /// Closes the connection or aborts the attempt. The next attempt waits for the cluster's permission.
-    fn disconnect_until_allowed(&mut self, key: u32, why: &str) {
+    fn disconnect_until_allowed(&mut self, key: u32, reason: &str) {
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
         self.close_auth_handshakes(key);
-        self.close_peer_link(key, why, false);
+        self.close_peer_link(key, reason, false);
         let now = self.now;
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         if let Some(connection) = connection.filter(|c| c.listener.is_some()) {
@@ -396,10 +395,10 @@ impl ReplicationEngine {
 
     /// Releases held replies, opens gates and promotes volumes as far as allowed. Returns the next deadline.
     pub fn poll_guard(&mut self, key: u32) -> Mono {
-        let (now, may_act) = (self.now, self.cluster.may_act());
+        let (now, has_lease) = (self.now, self.cluster.may_act());
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let mut ready = Vec::new();
-        if may_act {
+        if has_lease {
             for (request, result) in resource.guard.take_held_replies() {
                 self.ring.completions().push(request, result);
             }
@@ -407,14 +406,14 @@ impl ReplicationEngine {
             ready = resource.guard.returning(&states);
         }
         let opens = resource.has_gate_to_open();
-        let waits = resource.guard.waits() || opens;
+        let is_pending = resource.guard.waits() || opens;
         if opens {
             self.update_io_gates(key);
         }
         for number in ready {
             self.machine(key, |m, cx| m.promote(cx, number, false));
         }
-        if waits { now + CLUSTER_POLL_INTERVAL } else { Mono::NEVER }
+        if is_pending { now + CLUSTER_POLL_INTERVAL } else { Mono::NEVER }
     }
 
     /// Whether a resource is waiting for a verdict and all its volumes are UpToDate.

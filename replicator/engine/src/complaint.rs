@@ -14,7 +14,7 @@ pub(crate) struct Complaint {
 impl Complaint {
     /// An administrator requested the disconnect.
     pub fn requested() -> Complaint {
-        Complaint { kind: ComplaintKind::Requested, text: "asked for".to_owned() }
+        Complaint { kind: ComplaintKind::Requested, text: "disconnect requested".to_owned() }
     }
 
     /// The connection closed or timed out.

@@ -56,41 +56,42 @@ impl ConfigDelta {
         }
         let (old, new) = (&old.requests, &new.requests);
         if old.len() == new.len() {
-            let differing: Vec<usize> = (0..new.len()).filter(|&at| old[at] != new[at]).collect();
+            let differing: Vec<usize> = (0..new.len()).filter(|&index| old[index] != new[index]).collect();
             if differing.len() <= REPLACED_MAX {
-                change.replaced = differing.into_iter().map(|at| (at, new[at].clone())).collect();
+                change.replaced = differing.into_iter().map(|index| (index, new[index].clone())).collect();
                 return change;
             }
         }
         let mut rest = new.iter().peekable();
-        change.removed = (0..old.len()).filter(|&at| rest.next_if_eq(&&old[at]).is_none()).collect();
+        change.removed = (0..old.len()).filter(|&index| rest.next_if_eq(&&old[index]).is_none()).collect();
         change.appended = rest.cloned().collect();
         change
     }
 
-    fn apply(&self, kept: &mut PersistedConfig) {
-        for (at, request) in &self.replaced {
-            kept.requests.get_mut(*at).into_iter().for_each(|old| old.clone_from(request));
+    fn apply(&self, config: &mut PersistedConfig) {
+        for (index, request) in &self.replaced {
+            config.requests.get_mut(*index).into_iter().for_each(|old| old.clone_from(request));
         }
         if !self.removed.is_empty() {
             let mut indexes = 0..;
-            kept.requests
-                .retain(|_| indexes.next().is_some_and(|at| self.removed.binary_search(&at).is_err()));
+            config
+                .requests
+                .retain(|_| indexes.next().is_some_and(|index| self.removed.binary_search(&index).is_err()));
         }
-        kept.requests.extend_from_slice(&self.appended);
-        kept.disk_bytes.extend(self.disk_bytes.iter().copied());
+        config.requests.extend_from_slice(&self.appended);
+        config.disk_bytes.extend(self.disk_bytes.iter().copied());
         if let Some(suspensions) = &self.suspensions {
-            kept.suspensions = suspensions.iter().cloned().collect();
+            config.suspensions = suspensions.iter().cloned().collect();
         }
         if let Some(loans) = &self.loans {
-            kept.loans.clone_from(loans);
+            config.loans.clone_from(loans);
         }
     }
 }
 
-/// Applies the journal to `kept`, which was read from the main file. An entry that a crash truncated is ignored, because it was
+/// Applies the journal to `config`, which was read from the main file. An entry that a crash truncated is ignored, because it was
 /// never acknowledged.
-pub(crate) fn replay(root: &Root, kept: &mut PersistedConfig) -> Result<(), StateError> {
+pub(crate) fn replay(root: &Root, config: &mut PersistedConfig) -> Result<(), StateError> {
     let journal = match std::fs::read(root.join(JOURNAL_PATH)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         read => read.map_err(failed(&root.join(JOURNAL_PATH), "read"))?,
@@ -100,7 +101,7 @@ pub(crate) fn replay(root: &Root, kept: &mut PersistedConfig) -> Result<(), Stat
     let lines: Vec<&[u8]> = journal.split_inclusive(|byte| *byte == b'\n').collect();
     let changes =
         lines.chunks_exact(2).map_while(|entry| state::from_bytes::<ConfigDelta>(&entry.concat()).ok());
-    changes.take_while(|change| change.extends == main).for_each(|change| change.apply(kept));
+    changes.take_while(|change| change.extends == main).for_each(|change| change.apply(config));
     Ok(())
 }
 
@@ -153,9 +154,9 @@ impl ConfigJournal {
             return Ok(());
         }
         change.apply(&mut self.saved);
-        let has_room =
+        let can_append =
             |(_, bytes): &(String, usize)| *bytes >= JOURNAL_FROM_BYTES && self.journal_bytes < *bytes;
-        let Some(main) = self.main.take().filter(has_room) else { return self.merge(root) };
+        let Some(main) = self.main.take().filter(can_append) else { return self.merge(root) };
         change.extends.clone_from(&main.0);
         let path = root.join(JOURNAL_PATH);
         let entry = state::to_bytes(change).map_err(io::Error::from).map_err(failed(&path, "write"))?;
@@ -217,14 +218,15 @@ mod tests {
             ReplicatorRequest::DiskOptions { minor: 7, changes },
             ReplicatorRequest::Down { resource: name(3) },
         ];
-        let (mut kept, mut journal, mut rewrites) = (PersistedConfig::default(), ConfigJournal::default(), 0);
+        let (mut config, mut journal, mut rewrites) =
+            (PersistedConfig::default(), ConfigJournal::default(), 0);
         for (step, request) in up.chain(later).enumerate() {
-            kept.note(&request);
-            kept.disk_bytes.insert(step as u32 / 3, step as u64);
-            journal.save(&root, &mut journal.changes_since_save(&kept)).unwrap();
+            config.note(&request);
+            config.disk_bytes.insert(step as u32 / 3, step as u64);
+            journal.save(&root, &mut journal.changes_since_save(&config)).unwrap();
             rewrites += usize::from(step >= 120 && journal.journal_bytes == 0);
             if step % 20 == 0 || step >= 240 {
-                assert_eq!(PersistedConfig::load(&root).unwrap().as_ref(), Some(&kept), "step {step}");
+                assert_eq!(PersistedConfig::load(&root).unwrap().as_ref(), Some(&config), "step {step}");
             }
         }
         assert!(rewrites <= 2, "{rewrites} rewrites");
@@ -232,6 +234,6 @@ mod tests {
         journal.close(&root).unwrap();
         assert!(!root.join(JOURNAL_PATH).exists());
         std::fs::write(root.join(JOURNAL_PATH), stale).unwrap();
-        assert_eq!(PersistedConfig::load(&root).unwrap(), Some(kept));
+        assert_eq!(PersistedConfig::load(&root).unwrap(), Some(config));
     }
 }

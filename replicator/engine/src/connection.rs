@@ -145,7 +145,7 @@ impl PeerConnection {
     }
 
     pub fn line(&self) -> Option<&EstablishedLink> {
-        if let ConnectionStage::Talking(line) = &self.stage { Some(line) } else { None }
+        if let ConnectionStage::Talking(link) = &self.stage { Some(link) } else { None }
     }
 
     /// The DRBD connection state for the current stage.
@@ -161,12 +161,12 @@ impl PeerConnection {
 
     pub fn config(&self) -> Result<HandshakeConfig, RequestRefusal> {
         let net = &self.options;
-        let wrong = |what: &str, why: String| RequestRefusal::new(162, format!("{what}: {why}"));
+        let invalid = |what: &str, reason: String| RequestRefusal::new(162, format!("{what}: {reason}"));
         let secret = match (net.cram_hmac_alg.as_str(), net.shared_secret.as_str()) {
             ("", _) => None,
             (algorithm, secret) => {
-                let made = SharedSecret::new(algorithm, secret);
-                Some(made.map_err(|e| wrong("cram-hmac-alg", e.to_string()))?)
+                let shared_secret = SharedSecret::new(algorithm, secret);
+                Some(shared_secret.map_err(|e| invalid("cram-hmac-alg", e.to_string()))?)
             }
         };
         let ping_timeout = self.ping_timeout();
@@ -295,7 +295,7 @@ impl ReplicationEngine {
             return;
         }
         if !may_connect {
-            connection.complaint = Some("the cluster has not let the peer in yet".into());
+            connection.complaint = Some("the cluster has not admitted the peer yet".into());
             connection.stage = ConnectionStage::Waiting(now + Duration::from_millis(200));
             return;
         }
@@ -312,18 +312,18 @@ impl ReplicationEngine {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        let mut callers = Vec::new();
+        let mut incoming = Vec::new();
         match connection.config() {
             Ok(config) => {
-                callers = std::mem::take(&mut connection.callers);
+                incoming = std::mem::take(&mut connection.callers);
                 connection.stage = ConnectionStage::Greeting(Box::new(Handshake::new(now, config)));
             }
-            Err(why) => {
-                tracing::error!("drbd {}: {why}", resource.name);
+            Err(reason) => {
+                tracing::error!(resource = %resource.name, error = %reason, "cannot start the handshake; going StandAlone");
                 connection.stage = ConnectionStage::StandAlone;
             }
         }
-        for conn in callers {
+        for conn in incoming {
             // The connection may have closed in the meantime.
             if self.socket(conn).is_some() {
                 self.welcome(key, conn);
@@ -394,9 +394,9 @@ impl ReplicationEngine {
         }
     }
 
-    pub fn handle_attempt_failed(&mut self, key: u32, why: impl Into<Complaint>, next: AfterFailure) {
+    pub fn handle_attempt_failed(&mut self, key: u32, reason: impl Into<Complaint>, next: AfterFailure) {
         let now = self.now;
-        self.complain(key, why);
+        self.complain(key, reason);
         self.close_auth_handshakes(key);
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
@@ -413,7 +413,7 @@ impl ReplicationEngine {
         self.close_auth_handshakes(key);
         let seal = self.socket(*data).and_then(|socket| socket.seal.as_ref());
         let (cipher, node) = (seal.map(|seal| seal.cipher), seal.map(|seal| seal.peer.life.node));
-        let sealed =
+        let encryption_note =
             seal.map_or(String::new(), |s| format!(", encrypted with {}, peer {}", s.cipher, s.peer));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
@@ -421,18 +421,18 @@ impl ReplicationEngine {
         connection.said.clear();
         connection.unanswered = 0;
         let both_have = |feature| agreed.plinth.is_some_and(|offer| offer.features.has(feature));
-        let lends = both_have(PlinthFeatures::LENDS);
-        let line = EstablishedLink {
+        let expires_grants = both_have(PlinthFeatures::LENDS);
+        let link = EstablishedLink {
             data: *data,
             meta: *meta,
             sends: *sends,
-            lends,
+            lends: expires_grants,
             cipher,
             asked: None,
             heard: now,
             pinged: None,
         };
-        (connection.stage, connection.waiting_for_peer_since) = (ConnectionStage::Talking(line), None);
+        (connection.stage, connection.waiting_for_peer_since) = (ConnectionStage::Talking(link), None);
         let algorithm = |name: &str| Algorithm::from_name(name);
         let survivor_has_all = peer.protocol == Protocol::C;
         let knows_why = both_have(PlinthFeatures::KNOWS_WHY);
@@ -455,19 +455,18 @@ impl ReplicationEngine {
             verify: algorithm(&connection.options.verify_alg),
         };
         tracing::info!(
-            "drbd {}: Handshake successful: Agreed network protocol version {}{sealed}",
+            "drbd {}: Handshake successful: Agreed network protocol version {}{encryption_note}",
             resource.name,
             agreed.version
         );
         if connection.allows_plain_drbd {
             tracing::warn!(
-                "drbd {}: the connection is not encrypted, though the peer is a node of this cluster: an admin allows that until it \
-                 encrypts",
-                resource.name
+                resource = %resource.name,
+                "the connection to a cluster node is not encrypted; an administrator allows this until the peer can encrypt"
             );
         }
         let param = connection.sync_param();
-        let is_forgotten = connection.loan.is_some() && !peer.two_primaries;
+        let peer_dropped_grant = connection.loan.is_some() && !peer.two_primaries;
         if let Some(peer) = node {
             self.cluster.hear(ReplicaEvent::Encrypted { peer });
         }
@@ -476,8 +475,8 @@ impl ReplicationEngine {
         if let Ok(param) = param {
             self.say(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
         }
-        if is_forgotten {
-            self.end_dual_primary_grant(key, "the peer does not have it any more");
+        if peer_dropped_grant {
+            self.end_dual_primary_grant(key, "the peer no longer allows two primaries");
         }
         self.machine(key, |machine, cx| machine.connected(cx, agreement));
         // Later packets from the peer may already be buffered.
@@ -488,31 +487,31 @@ impl ReplicationEngine {
     }
 
     /// Handles a lost connection or a protocol error.
-    pub fn handle_link_lost(&mut self, key: u32, why: impl Into<Complaint>) {
-        self.close_peer_link(key, why, false);
+    pub fn handle_link_lost(&mut self, key: u32, reason: impl Into<Complaint>) {
+        self.close_peer_link(key, reason, false);
     }
 
-    /// Closes both sockets. If `stays` is set, no new attempt is made until a command requests one.
-    pub fn close_peer_link(&mut self, key: u32, why: impl Into<Complaint>, stays: bool) {
+    /// Closes both sockets. If `stay_standalone` is set, no new attempt is made until a command requests one.
+    pub fn close_peer_link(&mut self, key: u32, reason: impl Into<Complaint>, stay_standalone: bool) {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        let pause = connection.pause();
-        let ConnectionStage::Talking(line) = &connection.stage else { return };
-        let (data, meta) = (line.data, line.meta);
-        let why = why.into();
-        tracing::info!("drbd {}: Connection closed: {}", resource.name, why.text);
+        let retry_delay = connection.pause();
+        let ConnectionStage::Talking(link) = &connection.stage else { return };
+        let (data, meta) = (link.data, link.meta);
+        let reason = reason.into();
+        tracing::info!("drbd {}: Connection closed: {}", resource.name, reason.text);
         connection.discard_my_data = false;
-        connection.complaint = Some(why);
+        connection.complaint = Some(reason);
         // Retry promptly after a loss. A peer that refuses is retried later.
-        connection.stage = if stays {
+        connection.stage = if stay_standalone {
             ConnectionStage::StandAlone
         } else {
-            ConnectionStage::Waiting(now + pause.min(Duration::from_millis(500)))
+            ConnectionStage::Waiting(now + retry_delay.min(Duration::from_millis(500)))
         };
         self.close(data);
         self.close(meta);
-        let state = if stays { State::StandAlone } else { State::WFConnection };
+        let state = if stay_standalone { State::StandAlone } else { State::WFConnection };
         self.machine(key, |machine, cx| machine.disconnected(cx, state));
         self.due = now;
         if self.is_awaited(key, AwaitedResult::Parted) {
@@ -527,24 +526,24 @@ impl ReplicationEngine {
     }
 
     /// Closes the connection at the state machine's request.
-    pub fn hang_up(&mut self, key: u32, why: &DisconnectReason) {
-        let (complaint, stays) = match why {
+    pub fn hang_up(&mut self, key: u32, reason: &DisconnectReason) {
+        let (complaint, stay_standalone) = match reason {
             DisconnectReason::Refused(refusal @ ConnectRefusal::SplitBrain) => {
                 (Complaint { kind: ComplaintKind::SplitBrain, text: refusal.to_string() }, true)
             }
             DisconnectReason::Refused(refusal) => (refusal.to_string().into(), true),
-            DisconnectReason::TooSmall(words) => (words.as_str().into(), true),
+            DisconnectReason::TooSmall(message) => (message.as_str().into(), true),
             DisconnectReason::TwoPrimaries => ("Multiple primaries not allowed by config".into(), true),
-            DisconnectReason::Broken(words) => (words.as_str().into(), false),
+            DisconnectReason::Broken(message) => (message.as_str().into(), false),
             DisconnectReason::Congested => {
-                ("more is written than the link takes (on-congestion disconnect)".into(), true)
+                ("writes exceed the link's bandwidth (on-congestion disconnect)".into(), true)
             }
             DisconnectReason::Asked => (Complaint::requested(), true),
             // The node that requested the dry run closes the connection.
             DisconnectReason::Tentative if !self.is_tentative(key) => return,
-            DisconnectReason::Tentative => ("it was a dry run".into(), true),
+            DisconnectReason::Tentative => ("dry run finished".into(), true),
         };
-        self.close_peer_link(key, complaint, stays);
+        self.close_peer_link(key, complaint, stay_standalone);
     }
 
     /// Applies a change that the peer's administrator made for both nodes.
@@ -580,13 +579,13 @@ impl ReplicationEngine {
                     });
                 }
                 Ok(Some((volume, Packet::Data(packet, payload)))) => {
-                    self.count(key, volume, |done| done.received_bytes += bytes(&payload));
+                    self.count(key, volume, |counters| counters.received_bytes += bytes(&payload));
                     self.machine(key, |machine, cx| machine.received(cx, volume, &packet, payload));
                 }
                 Ok(Some((volume, Packet::Meta(packet)))) => self.answered(key, volume, &packet),
-                Err(why) => {
-                    tracing::error!("drbd: {why}");
-                    return self.handle_link_lost(key, why.to_string());
+                Err(reason) => {
+                    tracing::error!(error = %reason, "invalid data received from the DRBD peer");
+                    return self.handle_link_lost(key, reason.to_string());
                 }
             }
         }
@@ -594,9 +593,9 @@ impl ReplicationEngine {
 
     fn answered(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
         let now = self.now;
-        if let Some(line) = self.established_link_mut(key) {
-            line.heard = now;
-            line.pinged = None;
+        if let Some(link) = self.established_link_mut(key) {
+            link.heard = now;
+            link.pinged = None;
         }
         match packet {
             MetaPacket::Ping => self.reply(key, 0, &MetaPacket::PingAck),
@@ -606,27 +605,27 @@ impl ReplicationEngine {
 
     fn established_link_mut(&mut self, key: u32) -> Option<&mut EstablishedLink> {
         let connection = self.resources.get_mut(key as usize)?.connection.as_mut()?;
-        if let ConnectionStage::Talking(line) = &mut connection.stage { Some(line) } else { None }
+        if let ConnectionStage::Talking(link) = &mut connection.stage { Some(link) } else { None }
     }
 
     /// Sends a packet on the data socket.
     pub fn say(&mut self, key: u32, volume: u16, packet: &DataPacket, payload: block::Bufs) {
-        let Some(line) = self.established_link_mut(key) else { return };
-        let (conn, dialect) = (line.data, line.sends);
+        let Some(link) = self.established_link_mut(key) else { return };
+        let (conn, format) = (link.data, link.sends);
         let Some(socket) = self.socket(conn) else { return };
-        if let Err(why) = socket.writer.put(&dialect, volume, packet, payload) {
-            return self.handle_link_lost(key, why.to_string());
+        if let Err(reason) = socket.writer.put(&format, volume, packet, payload) {
+            return self.handle_link_lost(key, reason.to_string());
         }
         self.unsent.push(conn);
     }
 
     /// Sends a packet on the meta socket.
     pub fn reply(&mut self, key: u32, volume: u16, packet: &MetaPacket) {
-        let Some(line) = self.established_link_mut(key) else { return };
-        let (conn, dialect) = (line.meta, line.sends);
+        let Some(link) = self.established_link_mut(key) else { return };
+        let (conn, format) = (link.meta, link.sends);
         let Some(socket) = self.socket(conn) else { return };
-        if let Err(why) = socket.writer.queue_meta_packet(&dialect, volume, packet) {
-            return self.handle_link_lost(key, why.to_string());
+        if let Err(reason) = socket.writer.queue_meta_packet(&format, volume, packet) {
+            return self.handle_link_lost(key, reason.to_string());
         }
         self.unsent.push(conn);
     }
@@ -634,13 +633,13 @@ impl ReplicationEngine {
     /// Whether the peer has responded since this check started. A host that lost power looks connected until a timeout expires.
     pub fn has_peer_responded(&mut self, key: u32) -> bool {
         let now = self.now;
-        let Some(line) = self.established_link_mut(key) else { return true };
-        if let Some(asked) = line.asked.filter(|asked| now < *asked + LIVENESS_CHECK_TIMEOUT) {
-            let is_heard = line.heard > asked;
-            line.asked = line.asked.filter(|_| !is_heard);
-            return is_heard;
+        let Some(link) = self.established_link_mut(key) else { return true };
+        if let Some(started) = link.asked.filter(|started| now < *started + LIVENESS_CHECK_TIMEOUT) {
+            let has_responded = link.heard > started;
+            link.asked = link.asked.filter(|_| !has_responded);
+            return has_responded;
         }
-        line.asked = Some(now);
+        link.asked = Some(now);
         self.ping(key);
         false
     }
@@ -648,8 +647,8 @@ impl ReplicationEngine {
     /// Pings the peer, unless a ping is outstanding.
     pub fn ping(&mut self, key: u32) {
         let now = self.now;
-        if let Some(line) = self.established_link_mut(key).filter(|line| line.pinged.is_none()) {
-            line.pinged = Some(now);
+        if let Some(link) = self.established_link_mut(key).filter(|link| link.pinged.is_none()) {
+            link.pinged = Some(now);
             self.reply(key, 0, &MetaPacket::Ping);
             self.due = now;
         }
@@ -679,17 +678,17 @@ impl ReplicationEngine {
                 self.greeting(key, |handshake, now, entropy| handshake.handle_deadline(now, entropy));
                 now + Duration::from_millis(1)
             }
-            ConnectionStage::Talking(line) => match line.pinged {
+            ConnectionStage::Talking(link) => match link.pinged {
                 Some(since) if now >= since + ping_timeout => {
                     self.handle_link_lost(key, Complaint::inconclusive("PingAck did not arrive in time."));
                     now + Duration::from_millis(1)
                 }
                 Some(since) => since + ping_timeout,
-                None if now >= line.heard + ping_int => {
+                None if now >= link.heard + ping_int => {
                     self.ping(key);
                     now + ping_timeout
                 }
-                None => line.heard + ping_int,
+                None => link.heard + ping_int,
             },
         }
     }

@@ -74,7 +74,7 @@ impl DiskProgress {
             scope: FailureScope::Device(format!("/dev/drbd{minor}")),
             stall_timeout: DISK_WATCH_INTERVAL * STALL_ROUNDS as u32,
             remedy: format!(
-                "check the disk and its connection; `plinth replica explain {resource}` says how to go on without it"
+                "check the disk and its connection; run `plinth replica explain {resource}` to see how to continue without it"
             ),
         });
         DiskProgress { probe, waited: 0, read_wait_rounds: 0, timed_out_round: None, first_write_round: None }
@@ -144,7 +144,9 @@ impl ReplicationEngine {
             waited.extend(attached.map(|volume| ((key as u32, volume.number), 0)));
         }
         for (_, io) in &self.ios {
-            waited.entry((io.resource, io.volume)).and_modify(|most| *most = (round - io.round).max(*most));
+            waited
+                .entry((io.resource, io.volume))
+                .and_modify(|longest| *longest = (round - io.round).max(*longest));
         }
         self.watch.round += 1;
         self.watch.due = if waited.is_empty() { Mono::NEVER } else { self.now + DISK_WATCH_INTERVAL };
@@ -165,7 +167,7 @@ impl ReplicationEngine {
         progress.read_wait_rounds =
             if volume.shortcut.has_old_reads() { progress.read_wait_rounds + 1 } else { 0 };
         progress.waited = waited.max(progress.read_wait_rounds);
-        progress.timed_out_round.take_if(|asked| round - *asked > AGREEMENT_ROUNDS);
+        progress.timed_out_round.take_if(|requested_round| round - *requested_round > AGREEMENT_ROUNDS);
         let age = Some(Duration::from_secs(progress.waited)).filter(|age| !age.is_zero());
         progress.probe.set_oldest(age.and_then(|age| Instant::now().checked_sub(age)));
         let peer_has_data =
@@ -180,9 +182,8 @@ impl ReplicationEngine {
         } else if peer_has_data {
             if progress.timed_out_round.replace(round).is_none() {
                 tracing::error!(
-                    "block drbd{minor}: {} has not answered for {} s (disk-timeout): detaching it, because the peer is up to date",
-                    disk.path,
-                    progress.waited
+                    minor, disk = %disk.path, waited_seconds = progress.waited,
+                    "disk-timeout expired; detaching the unresponsive disk, because the peer is up to date"
                 );
             }
             self.machine(key, |m, cx| m.detach(cx, number, false));
@@ -248,7 +249,7 @@ impl OpenPath {
                 remedy: String::new(),
             });
             probe.set_failure(Some(format!(
-                "it no longer leads to the disk that was attached, so the next attach will not find these data. Restore the path, or run \
+                "the path no longer refers to the attached disk, so the next attach will not find this data; restore the path, or run \
                  `drbdadm detach minor-{minor}` while the peer is up to date and attach another disk"
             )));
             *problem = Some(probe);

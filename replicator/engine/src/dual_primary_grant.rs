@@ -64,9 +64,11 @@ impl DualPrimaryGrant {
             PairRoles::Other if self.is_used => {
                 let since = *self.over.get_or_insert(now);
                 return (now >= since + RESTART_GRACE_PERIOD)
-                    .then_some("both nodes were primary, and one of them is not any more");
+                    .then_some("both nodes were primary, and one has been demoted");
             }
-            PairRoles::Other => return (now.as_nanos() >= self.until).then_some("nobody used it in time"),
+            PairRoles::Other => {
+                return (now.as_nanos() >= self.until).then_some("the allowance expired unused");
+            }
         }
         None
     }
@@ -86,12 +88,12 @@ impl DualPrimaryGrant {
     }
 }
 
-/// Whether an option change allows two primaries only temporarily. `stands` is whether drbd.conf or `connect` already allows
+/// Whether an option change allows two primaries only temporarily. `is_permanent` is whether drbd.conf or `connect` already allows
 /// them.
-pub(crate) fn lends(changes: &OptionChanges, stands: bool, allowed: bool) -> bool {
+pub(crate) fn lends(changes: &OptionChanges, is_permanent: bool, allowed: bool) -> bool {
     let is_named = changes.settings.iter().any(|(name, _)| name == TWO_PRIMARIES_OPTION);
     // With --set-defaults, the change is the file's complete configuration.
-    allowed && !stands && is_named && !changes.set_defaults
+    allowed && !is_permanent && is_named && !changes.set_defaults
 }
 
 impl PeerConnection {
@@ -107,11 +109,11 @@ impl PeerConnection {
 
     /// Updates the allowance after the peer's administrator changed the options.
     pub fn apply_peer_grant(&mut self, now: Mono, settings: &ProtocolSettings) {
-        let knows = self.line().is_some_and(|line| line.lends);
-        let is_lent = settings.flags.has(ConnectFlags::LENT);
-        if !settings.two_primaries || knows && !is_lent {
+        let peer_expires_grants = self.line().is_some_and(|link| link.lends);
+        let is_temporary = settings.flags.has(ConnectFlags::LENT);
+        if !settings.two_primaries || peer_expires_grants && !is_temporary {
             self.loan = None;
-        } else if is_lent && !self.allows_two_primaries {
+        } else if is_temporary && !self.allows_two_primaries {
             self.loan = Some(DualPrimaryGrant::new(now));
         }
     }
@@ -131,8 +133,8 @@ impl EngineResource {
     /// Whether the allowance is in its grace period: a second promotion is refused, but a restarting node may still return as
     /// primary.
     pub fn is_grant_in_grace_period(&self) -> bool {
-        let loan = self.connection.as_ref().and_then(|connection| connection.loan.as_ref());
-        loan.is_some_and(|loan| loan.over.is_some())
+        let grant = self.connection.as_ref().and_then(|connection| connection.loan.as_ref());
+        grant.is_some_and(|grant| grant.over.is_some())
     }
 }
 
@@ -142,14 +144,14 @@ impl ReplicationEngine {
         let now = self.now;
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let roles = resource.roles();
-        let Some(loan) = resource.connection.as_mut().and_then(|c| c.loan.as_mut()) else {
+        let Some(grant) = resource.connection.as_mut().and_then(|c| c.loan.as_mut()) else {
             return Mono::NEVER;
         };
-        let before = loan.clone();
-        let why = loan.look(now, roles);
-        let (due, is_changed) = (loan.due(), *loan != before);
-        if let Some(why) = why {
-            self.end_dual_primary_grant(key, why);
+        let before = grant.clone();
+        let reason = grant.look(now, roles);
+        let (due, is_changed) = (grant.due(), *grant != before);
+        if let Some(reason) = reason {
+            self.end_dual_primary_grant(key, reason);
             return Mono::NEVER;
         }
         if is_changed {
@@ -160,17 +162,14 @@ impl ReplicationEngine {
     }
 
     /// Ends the allowance, so that at most one node may be primary.
-    pub fn end_dual_primary_grant(&mut self, key: u32, why: &str) {
+    pub fn end_dual_primary_grant(&mut self, key: u32, reason: &str) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
         (connection.loan, connection.options.allow_two_primaries) = (None, false);
-        let tells = connection.line().is_some_and(|line| !line.lends);
-        let settings = connection.settings().ok().filter(|_| tells);
+        let must_notify_peer = connection.line().is_some_and(|link| !link.lends);
+        let settings = connection.settings().ok().filter(|_| must_notify_peer);
         resource.configure();
-        tracing::info!(
-            "drbd {}: two primaries, which were allowed by net-options, are refused again: {why}",
-            resource.name
-        );
+        tracing::info!(resource = %resource.name, %reason, "the temporary allowance for two primaries from net-options has ended");
         self.update_negotiated_params(key);
         self.update_io_gates(key);
         if let Some(settings) = settings {
@@ -182,10 +181,10 @@ impl ReplicationEngine {
     /// Persists the allowance for the next process.
     pub fn persist_dual_primary_grant(&self, key: u32) {
         let Some(resource) = self.resources.get(key as usize) else { return };
-        let loan = resource.connection.as_ref().and_then(|connection| connection.loan.clone());
+        let grant = resource.connection.as_ref().and_then(|connection| connection.loan.clone());
         let all = &mut self.kept().loans;
-        match loan {
-            Some(loan) => drop(all.insert(resource.name.clone(), loan)),
+        match grant {
+            Some(grant) => drop(all.insert(resource.name.clone(), grant)),
             None => drop(all.remove(&resource.name)),
         }
     }
@@ -201,28 +200,28 @@ mod tests {
 
     #[test]
     fn grant_ends_after_one_of_two_primaries_is_demoted() {
-        let mut loan = DualPrimaryGrant::new(at(0));
-        assert_eq!((loan.look(at(1), PairRoles::Other), loan.due()), (None, at(600)));
-        assert_eq!(loan.look(at(2), PairRoles::BothPrimary), None);
+        let mut grant = DualPrimaryGrant::new(at(0));
+        assert_eq!((grant.look(at(1), PairRoles::Other), grant.due()), (None, at(600)));
+        assert_eq!(grant.look(at(2), PairRoles::BothPrimary), None);
         // The allowance lasts however long the migration takes, even if a node is lost meanwhile.
-        assert_eq!((loan.look(at(9000), PairRoles::Unknown), loan.due()), (None, Mono::NEVER));
-        assert_eq!((loan.look(at(9001), PairRoles::Other), loan.due()), (None, at(9006)));
-        assert!(loan.view().is_over);
+        assert_eq!((grant.look(at(9000), PairRoles::Unknown), grant.due()), (None, Mono::NEVER));
+        assert_eq!((grant.look(at(9001), PairRoles::Other), grant.due()), (None, at(9006)));
+        assert!(grant.view().is_over);
         // The node's daemon had only restarted.
-        assert_eq!(loan.look(at(9002), PairRoles::BothPrimary), None);
-        assert!(!loan.view().is_over);
-        assert_eq!(loan.look(at(9010), PairRoles::Other), None);
-        assert_eq!(loan.look(at(9011), PairRoles::Unknown), None);
-        assert_eq!(loan.look(at(9099), PairRoles::Other), None);
-        assert!(loan.look(at(9104), PairRoles::Other).is_some());
+        assert_eq!(grant.look(at(9002), PairRoles::BothPrimary), None);
+        assert!(!grant.view().is_over);
+        assert_eq!(grant.look(at(9010), PairRoles::Other), None);
+        assert_eq!(grant.look(at(9011), PairRoles::Unknown), None);
+        assert_eq!(grant.look(at(9099), PairRoles::Other), None);
+        assert!(grant.look(at(9104), PairRoles::Other).is_some());
     }
 
     #[test]
     fn unused_grant_expires_only_while_the_peer_state_is_known() {
-        let mut loan = DualPrimaryGrant::new(at(0));
-        assert_eq!(loan.look(at(599), PairRoles::Other), None);
-        assert_eq!(loan.look(at(700), PairRoles::Unknown), None);
-        assert!(loan.look(at(701), PairRoles::Other).is_some());
+        let mut grant = DualPrimaryGrant::new(at(0));
+        assert_eq!(grant.look(at(599), PairRoles::Other), None);
+        assert_eq!(grant.look(at(700), PairRoles::Unknown), None);
+        assert!(grant.look(at(701), PairRoles::Other).is_some());
     }
 
     #[test]
@@ -232,9 +231,12 @@ mod tests {
             settings: vec![(name.into(), "yes".into())],
         };
         assert!(lends(&changes(false, TWO_PRIMARIES_OPTION), false, true));
-        assert!(!lends(&changes(false, TWO_PRIMARIES_OPTION), true, true), "the file says so, too");
+        assert!(
+            !lends(&changes(false, TWO_PRIMARIES_OPTION), true, true),
+            "drbd.conf already allows two primaries"
+        );
         assert!(!lends(&changes(true, TWO_PRIMARIES_OPTION), false, true), "adjust");
-        assert!(!lends(&changes(false, TWO_PRIMARIES_OPTION), false, false), "it was said to be no");
+        assert!(!lends(&changes(false, TWO_PRIMARIES_OPTION), false, false), "the option was set to no");
         assert!(!lends(&changes(false, "always-asbp"), false, true));
     }
 }

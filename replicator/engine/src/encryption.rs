@@ -26,8 +26,8 @@ const ENCRYPTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of distinct failure reasons that are logged until the next connection.
 const LOGGED_REASONS_MAX: usize = 8;
 /// The message on a node that does not encrypt while its peer does.
-const PEER_ENCRYPTS_MESSAGE: &str = "the peer encrypts its connections, as it takes both nodes for one cluster's: \
-                              this node needs the cluster's key (/etc/cluster/key) and a cluster.conf that names the peer";
+const PEER_ENCRYPTS_MESSAGE: &str = "the peer encrypts its connections because it considers both nodes part of one cluster; \
+    this node needs the cluster key (/etc/cluster/key) and a cluster.conf that lists the peer";
 
 /// A connection in its authentication handshake.
 pub(crate) struct AuthHandshake {
@@ -76,8 +76,8 @@ impl ReplicationEngine {
                 engine.handle_encryption_mode(key, number, found, is_service);
             });
         };
-        let asked = task::detach("replica-peer", body);
-        if asked.is_err() && matches!(connection.stage, ConnectionStage::Asking) {
+        let spawned = task::detach("replica-peer", body);
+        if spawned.is_err() && matches!(connection.stage, ConnectionStage::Asking) {
             connection.stage = ConnectionStage::Waiting(now + connection.pause());
         }
     }
@@ -98,24 +98,24 @@ impl ReplicationEngine {
         let Some(connection) = resource.connection.as_mut().filter(|c| c.asked == number) else { return };
         match (&connection.stage, found) {
             (ConnectionStage::Greeting(_), found) => self.refresh_encryption_mode(key, found),
-            (ConnectionStage::Asking, Err(why)) => {
+            (ConnectionStage::Asking, Err(reason)) => {
                 connection.stage = ConnectionStage::Waiting(now + connection.pause());
-                self.complain(key, why.to_string());
+                self.complain(key, reason.to_string());
             }
-            (ConnectionStage::Asking, Ok(manner)) if manner.is_cluster_peer() != resource.guard.has_peer => {
+            (ConnectionStage::Asking, Ok(mode)) if mode.is_cluster_peer() != resource.guard.has_peer => {
                 // cluster.conf has changed, which also changes whether the cluster decides if the nodes may connect.
                 connection.stage = ConnectionStage::Waiting(now);
-                self.update_guard(key, |guard| guard.has_peer = manner.is_cluster_peer());
+                self.update_guard(key, |guard| guard.has_peer = mode.is_cluster_peer());
                 self.due = now;
             }
-            (ConnectionStage::Asking, Ok(manner)) => {
+            (ConnectionStage::Asking, Ok(mode)) => {
                 // The peer's claim in the previous attempt is valid for one attempt only, because it may have been forged.
                 let encrypts = std::mem::take(&mut connection.peer_encrypts);
-                connection.allows_plain_drbd = matches!(manner, EncryptionMode::PlainUntil(_)) && !encrypts;
-                connection.terms = match manner {
+                connection.allows_plain_drbd = matches!(mode, EncryptionMode::PlainUntil(_)) && !encrypts;
+                connection.terms = match mode {
                     EncryptionMode::Plain => None,
                     EncryptionMode::PlainUntil(_) if !encrypts => None,
-                    EncryptionMode::PlainUntil(terms) | EncryptionMode::Encrypted(terms) => Some(terms),
+                    EncryptionMode::PlainUntil(params) | EncryptionMode::Encrypted(params) => Some(params),
                 };
                 self.begin_peer_handshake(key);
             }
@@ -128,39 +128,41 @@ impl ReplicationEngine {
     fn refresh_encryption_mode(&mut self, key: u32, found: Result<EncryptionMode, ClusterError>) {
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        let pause = connection.pause();
-        let (why, pause) = match (found, &mut connection.terms) {
+        let retry_delay = connection.pause();
+        let (reason, retry_delay) = match (found, &mut connection.terms) {
             (Ok(EncryptionMode::Plain), None) if !resource.guard.has_peer => return,
             (Ok(EncryptionMode::PlainUntil(_)), None) if connection.allows_plain_drbd => return,
-            (Ok(EncryptionMode::Encrypted(new)), Some(terms)) => return *terms = new,
-            (Ok(EncryptionMode::PlainUntil(new)), Some(terms)) if connection.unanswered < 2 => {
-                return *terms = new;
+            (Ok(EncryptionMode::Encrypted(new)), Some(params)) => return *params = new,
+            (Ok(EncryptionMode::PlainUntil(new)), Some(params)) if connection.unanswered < 2 => {
+                return *params = new;
             }
-            (Ok(EncryptionMode::PlainUntil(_)), Some(_)) => ("the peer does not encrypt".to_owned(), pause),
-            (Ok(_), _) => ("the files of the cluster have changed".to_owned(), Duration::ZERO),
-            (Err(why), _) => (why.to_string(), pause),
+            (Ok(EncryptionMode::PlainUntil(_)), Some(_)) => {
+                ("the peer does not encrypt".to_owned(), retry_delay)
+            }
+            (Ok(_), _) => ("the cluster configuration has changed".to_owned(), Duration::ZERO),
+            (Err(reason), _) => (reason.to_string(), retry_delay),
         };
         self.greeting(key, |handshake, _, _| handshake.handle_disconnect());
-        self.handle_attempt_failed(key, why, AfterFailure::TryAgain(pause));
+        self.handle_attempt_failed(key, reason, AfterFailure::TryAgain(retry_delay));
     }
 
     /// The current encryption parameters for the peer; `None` for plain DRBD.
     fn terms(&self, key: u32) -> Option<HandshakeParams> {
-        let mut terms = self.resources.get(key as usize)?.connection.as_ref()?.terms.clone()?;
-        terms.ended = self.cluster.ended(terms.peer.0);
-        Some(terms)
+        let mut params = self.resources.get(key as usize)?.connection.as_ref()?.terms.clone()?;
+        params.ended = self.cluster.ended(params.peer.0);
+        Some(params)
     }
 
     /// Handles an incoming connection from the peer.
     pub fn welcome(&mut self, key: u32, conn: SocketId) {
-        let Some(terms) = self.terms(key) else {
+        let Some(params) = self.terms(key) else {
             self.greeting(key, |handshake, now, _| handshake.handle_accepted(now, conn));
             return self.arm(conn);
         };
-        let calls = self.pending_auth_handshakes(key).filter(|(_, introduction)| introduction.calls).count();
-        let callers = self.pending_auth_handshakes(key).count() - calls;
+        let outgoing = self.pending_auth_handshakes(key).filter(|(_, auth)| auth.calls).count();
+        let incoming = self.pending_auth_handshakes(key).count() - outgoing;
         // If both nodes connect at the same time, the connection from the lower node ID wins.
-        if callers >= INCOMING_SOCKETS_MAX || calls > 0 && terms.own.life.node < terms.peer.0 {
+        if incoming >= INCOMING_SOCKETS_MAX || outgoing > 0 && params.own.life.node < params.peer.0 {
             return self.close(conn);
         }
         self.introduce(key, conn, StreamHandshake::listen(), false);
@@ -173,11 +175,12 @@ impl ReplicationEngine {
             None => {
                 self.greeting(key, |handshake, now, entropy| handshake.handle_connected(now, entropy, conn));
             }
-            Some(terms) => {
-                let Some((meeting, first)) = StreamHandshake::call(&terms, &mut SystemEntropy) else {
+            Some(params) => {
+                let Some((stream_handshake, first)) = StreamHandshake::call(&params, &mut SystemEntropy)
+                else {
                     return self.handle_outgoing_failure(key, conn);
                 };
-                self.introduce(key, conn, meeting, true);
+                self.introduce(key, conn, stream_handshake, true);
                 self.put(conn, &first);
             }
         }
@@ -197,12 +200,16 @@ impl ReplicationEngine {
         }
     }
 
-    fn introduce(&mut self, key: u32, conn: SocketId, meeting: StreamHandshake, calls: bool) {
-        let patience = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
-        let until = self.now + patience.map_or_else(Default::default, |c| c.ping_timeout() * 4);
+    fn introduce(&mut self, key: u32, conn: SocketId, stream_handshake: StreamHandshake, is_outgoing: bool) {
+        let connection = self.resources.get(key as usize).and_then(|r| r.connection.as_ref());
+        let until = self.now + connection.map_or_else(Default::default, |c| c.ping_timeout() * 4);
         self.due = self.due.min(until);
         if let Some(socket) = self.socket(conn) {
-            socket.usage = SocketPurpose::Meeting(Box::new(AuthHandshake { meeting, calls, until }));
+            socket.usage = SocketPurpose::Meeting(Box::new(AuthHandshake {
+                meeting: stream_handshake,
+                calls: is_outgoing,
+                until,
+            }));
         }
     }
 
@@ -214,10 +221,8 @@ impl ReplicationEngine {
     }
 
     fn pending_auth_handshakes(&self, key: u32) -> impl Iterator<Item = (SocketId, &AuthHandshake)> {
-        self.sockets.iter().filter_map(move |(place, socket)| match &socket.usage {
-            SocketPurpose::Meeting(introduction) if socket.resource == key => {
-                Some((socket.conn(place), &**introduction))
-            }
+        self.sockets.iter().filter_map(move |(index, socket)| match &socket.usage {
+            SocketPurpose::Meeting(auth) if socket.resource == key => Some((socket.conn(index), &**auth)),
             _ => None,
         })
     }
@@ -225,8 +230,8 @@ impl ReplicationEngine {
     /// Closes authentication handshakes that have timed out, and returns the next deadline.
     pub fn expire_auth_handshakes(&mut self, key: u32) -> Mono {
         let now = self.now;
-        let late = self.pending_auth_handshakes(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
-        for conn in late.collect::<Vec<_>>() {
+        let expired = self.pending_auth_handshakes(key).filter(|(_, i)| i.until <= now).map(|(conn, _)| conn);
+        for conn in expired.collect::<Vec<_>>() {
             self.gone(key, conn);
         }
         self.pending_auth_handshakes(key).map(|(_, i)| i.until).min().unwrap_or(Mono::NEVER)
@@ -240,24 +245,24 @@ impl ReplicationEngine {
 
     /// Processes bytes received during an authentication handshake.
     pub fn meet(&mut self, key: u32, conn: SocketId, bytes: &[u8]) {
-        let Some(terms) = self.terms(key) else { return self.close(conn) };
-        let Some(PeerSocket { usage: SocketPurpose::Meeting(introduction), .. }) = self.socket(conn) else {
+        let Some(params) = self.terms(key) else { return self.close(conn) };
+        let Some(PeerSocket { usage: SocketPurpose::Meeting(auth), .. }) = self.socket(conn) else {
             return;
         };
-        let calls = introduction.calls;
-        match introduction.meeting.received(&terms, &mut SystemEntropy, bytes) {
+        let is_outgoing = auth.calls;
+        match auth.meeting.received(&params, &mut SystemEntropy, bytes) {
             HandshakeStep::More => {}
-            HandshakeStep::Send(answer) => self.put(conn, &answer),
-            HandshakeStep::Met(met) => self.met(key, conn, *met, calls),
-            HandshakeStep::Failed(fault, last) => {
-                self.complain(key, fault.to_string());
+            HandshakeStep::Send(reply) => self.put(conn, &reply),
+            HandshakeStep::Met(stream) => self.met(key, conn, *stream, is_outgoing),
+            HandshakeStep::Failed(error, last) => {
+                self.complain(key, error.to_string());
                 if let Some(socket) = self.socket(conn) {
                     // The socket no longer counts as a pending authentication.
                     socket.usage = SocketPurpose::Greeting;
                 }
                 self.put(conn, &last);
                 self.finish(conn);
-                if calls {
+                if is_outgoing {
                     let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
                     connection.into_iter().for_each(|c| c.unanswered += 1);
                     self.fail_handshake_connect(key);
@@ -266,11 +271,11 @@ impl ReplicationEngine {
         }
     }
 
-    fn met(&mut self, key: u32, conn: SocketId, met: EstablishedStream, calls: bool) {
+    fn met(&mut self, key: u32, conn: SocketId, stream: EstablishedStream, is_outgoing: bool) {
         if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut()) {
             connection.unanswered = 0;
         }
-        let EstablishedStream { peer, cipher, sealer, opener } = met;
+        let EstablishedStream { peer, cipher, sealer, opener } = stream;
         if let Some(socket) = self.socket(conn) {
             socket.usage = SocketPurpose::Greeting;
             socket.seal = Some(Box::new(SocketCipher { sealer, opener, cipher, peer }));
@@ -279,7 +284,7 @@ impl ReplicationEngine {
             return self.close(conn);
         }
         self.greeting(key, |handshake, now, entropy| {
-            if calls {
+            if is_outgoing {
                 handshake.handle_connected(now, entropy, conn);
             } else {
                 handshake.handle_accepted(now, conn);
@@ -290,18 +295,18 @@ impl ReplicationEngine {
 
     /// Handles a peer that closed the connection or stayed silent instead of authenticating. The first failure is not reported,
     /// because it may be transient.
-    pub fn handle_auth_aborted(&mut self, key: u32, conn: SocketId, calls: bool) {
-        if !calls {
+    pub fn handle_auth_aborted(&mut self, key: u32, conn: SocketId, is_outgoing: bool) {
+        if !is_outgoing {
             return self.close(conn);
         }
-        let terms = self.terms(key);
+        let params = self.terms(key);
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
-        if let (Some(connection), Some(terms)) = (connection, terms) {
+        if let (Some(connection), Some(params)) = (connection, params) {
             connection.unanswered += 1;
-            let words = SecureStreamError::Unanswered(terms.peer.1.clone()).to_string();
+            let message = SecureStreamError::Unanswered(params.peer.1.clone()).to_string();
             // Any other recorded reason is more informative.
-            if connection.unanswered > 1 && connection.said.iter().all(|said| *said == words) {
-                self.complain(key, words);
+            if connection.unanswered > 1 && connection.said.iter().all(|logged| *logged == message) {
+                self.complain(key, message);
             }
         }
         self.handle_outgoing_failure(key, conn);
@@ -313,36 +318,36 @@ impl ReplicationEngine {
             let wanted = self.handshake_recv_capacity(key, conn);
             let pool = self.ring.pool().clone();
             let Some(PeerSocket { usage, seal: Some(seal), .. }) = self.socket(conn) else { return };
-            let mut words = vec![0; wanted];
+            let mut plaintext = vec![0; wanted];
             let read = if let SocketPurpose::Talking(reader) = usage {
-                let mut room = reader.room(&pool);
+                let mut batch = reader.room(&pool);
                 // Payloads go directly into their final buffer.
-                let read = match &mut room.direct {
+                let read = match &mut batch.direct {
                     Some(direct) => seal.opener.read(direct),
-                    None => seal.opener.read(&mut room.staging),
+                    None => seal.opener.read(&mut batch.staging),
                 };
-                reader.filled(room, read.as_ref().map_or(0, |count| *count));
+                reader.filled(batch, read.as_ref().map_or(0, |count| *count));
                 read
             } else {
-                seal.opener.read(&mut words)
+                seal.opener.read(&mut plaintext)
             };
             match read {
                 Ok(0) => return,
                 Ok(_) if wanted == 0 => self.read(key, conn),
                 Ok(count) => {
-                    let words = &words[..count];
-                    self.greeting(key, |h, now, entropy| h.handle_received(now, entropy, conn, words));
+                    let plaintext = &plaintext[..count];
+                    self.greeting(key, |h, now, entropy| h.handle_received(now, entropy, conn, plaintext));
                 }
-                Err(fault)
+                Err(error)
                     if matches!(
                         self.socket(conn),
                         Some(PeerSocket { usage: SocketPurpose::Talking(_), .. })
                     ) =>
                 {
-                    return self.handle_link_lost(key, fault.to_string());
+                    return self.handle_link_lost(key, error.to_string());
                 }
-                Err(fault) => {
-                    self.complain(key, fault.to_string());
+                Err(error) => {
+                    self.complain(key, error.to_string());
                     return self.gone(key, conn);
                 }
             }
@@ -351,10 +356,10 @@ impl ReplicationEngine {
 
     /// Delivers buffered data of encrypted connections that the handshake did not want until now.
     pub fn deliver_buffered_plaintext(&mut self, key: u32) {
-        let greets = |s: &PeerSocket| {
+        let is_in_handshake = |s: &PeerSocket| {
             s.resource == key && s.seal.is_some() && matches!(s.usage, SocketPurpose::Greeting)
         };
-        let all = self.sockets.iter().filter(|(_, s)| greets(s)).map(|(place, s)| s.conn(place));
+        let all = self.sockets.iter().filter(|(_, s)| is_in_handshake(s)).map(|(index, s)| s.conn(index));
         for conn in all.collect::<Vec<_>>() {
             if self.handshake_recv_capacity(key, conn) > 0 {
                 self.unseal(key, conn);
@@ -373,24 +378,24 @@ impl ReplicationEngine {
         let connection = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut());
         let Some(connection) = connection else { return true };
         connection.peer_encrypts = connection.allows_plain_drbd;
-        let (why, pause) = if connection.allows_plain_drbd {
-            ("the peer encrypts now, and so does this node", ENCRYPTION_RETRY_DELAY)
+        let (reason, retry_delay) = if connection.allows_plain_drbd {
+            ("the peer now encrypts; reconnecting with encryption", ENCRYPTION_RETRY_DELAY)
         } else {
             (PEER_ENCRYPTS_MESSAGE, connection.pause())
         };
-        self.handle_attempt_failed(key, why, AfterFailure::TryAgain(pause));
+        self.handle_attempt_failed(key, reason, AfterFailure::TryAgain(retry_delay));
         true
     }
 
     /// Records why there is no connection. Each reason is logged once until the next connection.
-    pub fn complain(&mut self, key: u32, why: impl Into<Complaint>) {
-        let why = why.into();
+    pub fn complain(&mut self, key: u32, reason: impl Into<Complaint>) {
+        let reason = reason.into();
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let Some(connection) = &mut resource.connection else { return };
-        if !connection.said.contains(&why.text) && connection.said.len() < LOGGED_REASONS_MAX {
-            tracing::warn!("drbd {}: {}", resource.name, why.text);
-            connection.said.push(why.text.clone());
+        if !connection.said.contains(&reason.text) && connection.said.len() < LOGGED_REASONS_MAX {
+            tracing::warn!(resource = %resource.name, reason = %reason.text, "cannot connect to the peer");
+            connection.said.push(reason.text.clone());
         }
-        connection.complaint = Some(why);
+        connection.complaint = Some(reason);
     }
 }

@@ -93,20 +93,20 @@ pub(crate) struct ReplicationEngine {
 impl ReplicationEngine {
     pub fn new(
         context: &ReactorContext,
-        lane: u8,
+        token_range: u8,
         registry: Arc<Registry>,
-        (helper, cluster): (HandlerRunner, Arc<dyn ClusterInterface>),
-        news: Arc<EventLog>,
-        grown: PeerGrowthSender,
-        (next, revisions): (Arc<Mutex<PersistedConfig>>, Arc<RevisionStore>),
+        (handler_runner, cluster): (HandlerRunner, Arc<dyn ClusterInterface>),
+        event_log: Arc<EventLog>,
+        growth_sender: PeerGrowthSender,
+        (persisted_config, revisions): (Arc<Mutex<PersistedConfig>>, Arc<RevisionStore>),
     ) -> ReplicationEngine {
         ReplicationEngine {
-            lane,
-            me: context.handler_ref(lane),
+            lane: token_range,
+            me: context.handler_ref(token_range),
             ring: Rc::clone(context.ring()),
             now: reactor::clock::now(),
             registry,
-            helper,
+            helper: handler_runner,
             cluster,
             resources: Slab::new(),
             devices: Slab::new(),
@@ -121,15 +121,15 @@ impl ReplicationEngine {
             unsent: Vec::new(),
             held: Vec::new(),
             bulk: BulkReadQueue::default(),
-            grown,
+            grown: growth_sender,
             idle_options: BTreeSet::new(),
             needs_resync_order_check: false,
             has_resync_order: false,
             events: Vec::new(),
             due: Mono::NEVER,
             told: BTreeMap::new(),
-            news,
-            next,
+            news: event_log,
+            next: persisted_config,
             shelf: None,
         }
     }
@@ -170,10 +170,10 @@ impl ReplicationEngine {
 
     /// Runs the due timers of a resource's guard and connection, and returns the resource's next deadline.
     fn next_due(&mut self, key: u32) -> Mono {
-        let around = self.poll_guard(key).min(self.tend(key));
-        let around = around.min(self.expire_suspensions(key)).min(self.poll_dual_primary_grant(key));
-        let machine = self.resources.get(key as usize).and_then(|r| r.machine.due());
-        around.min(machine.unwrap_or(Mono::NEVER))
+        let earliest = self.poll_guard(key).min(self.tend(key));
+        let earliest = earliest.min(self.expire_suspensions(key)).min(self.poll_dual_primary_grant(key));
+        let state_machine_due = self.resources.get(key as usize).and_then(|r| r.machine.due());
+        earliest.min(state_machine_due.unwrap_or(Mono::NEVER))
     }
 }
 

@@ -65,10 +65,13 @@ impl ReplicationEngine {
             VolumeEvent::WouldMeet(decision) => {
                 tracing::info!("block drbd{minor}: dry-run connect: {}", describe_dry_run(&decision));
             }
-            VolumeEvent::Answered(answer) => self.complete_or_fence_peer(key, (number, minor), answer),
-            VolumeEvent::Returned { as_primary: true } => tracing::info!("block drbd{minor}: primary again"),
+            VolumeEvent::Answered(result) => self.complete_or_fence_peer(key, (number, minor), result),
+            VolumeEvent::Returned { as_primary: true } => tracing::info!(minor, "restored the primary role"),
             VolumeEvent::Returned { as_primary: false } => {
-                tracing::error!("block drbd{minor}: the peer was promoted meanwhile: this node is secondary");
+                tracing::error!(
+                    minor,
+                    "cannot restore the primary role: the peer was promoted in the meantime; this node is secondary"
+                );
             }
             // The connection closes next, and the caller gets its reply then.
             VolumeEvent::Parted(Ok(())) => {}
@@ -93,9 +96,9 @@ impl ReplicationEngine {
             VolumeEvent::BeforeResync => self.before_resync(key, number, minor),
             VolumeEvent::FencePeer => self.fence_peer(key, minor),
             VolumeEvent::TakenAsEqual => tracing::warn!(
-                "block drbd{minor}: both disks count as equal, since somebody said so (new-current-uuid --clear-bitmap): nothing was copied \
-                 or compared. `drbdadm verify {}` compares them",
-                resource.name
+                resource = %resource.name, minor,
+                "both disks were declared identical (new-current-uuid --clear-bitmap) without being copied or compared; run `drbdadm \
+                 verify RESOURCE` to compare them"
             ),
             other => self.handle_data_event(key, number, minor, &other),
         }
@@ -111,13 +114,13 @@ impl ReplicationEngine {
         ) else {
             return;
         };
-        let came = volume.device.geometry().size_bytes == 0 && geometry.size_bytes > 0;
-        let is_other = volume.device.features() != features;
+        let has_appeared = volume.device.geometry().size_bytes == 0 && geometry.size_bytes > 0;
+        let features_changed = volume.device.features() != features;
         volume.device.update(geometry, features);
-        if came {
+        if has_appeared {
             self.cluster.hear(ReplicaEvent::Came { minor: volume.minor });
         }
-        if is_other {
+        if features_changed {
             self.cluster.hear(ReplicaEvent::Changed { device: volume.device.name().to_owned() });
         }
     }
@@ -149,9 +152,11 @@ impl ReplicationEngine {
                 volume.pace = None;
                 tracing::error!("block drbd{minor}: Resync ended: {blocks} failed blocks");
             }
-            VolumeEvent::ResyncFails { blocks, again: Some(pause) } => tracing::error!(
-                "block drbd{minor}: Resync: {blocks} failed blocks: the peer cannot read them; tried again in {} s",
-                pause.as_secs()
+            VolumeEvent::ResyncFails { blocks, again: Some(retry_delay) } => tracing::error!(
+                minor,
+                failed_blocks = *blocks,
+                retry_in_seconds = retry_delay.as_secs(),
+                "resync failed: the peer cannot read some blocks; retrying"
             ),
             VolumeEvent::Differs { sectors } => {
                 let (start, size) = (sectors.start, sectors.end - sectors.start);
@@ -176,12 +181,12 @@ impl ReplicationEngine {
             }
             VolumeEvent::DiskErrs => {
                 tracing::error!(
-                    "block drbd{minor}: Local IO failed: the disk stays, since nobody else has the data"
+                    "block drbd{minor}: Local IO failed: the disk stays attached, because no other node has the data"
                 );
                 self.report_io_error(key, number);
             }
             VolumeEvent::DiskFailed => {
-                tracing::error!("block drbd{minor}: Local IO failed: the disk is not used any more");
+                tracing::error!("block drbd{minor}: Local IO failed: detaching the disk");
                 self.cluster.hear(ReplicaEvent::DiskFailed { minor });
                 self.report_io_error(key, number);
             }

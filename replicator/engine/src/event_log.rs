@@ -33,8 +33,8 @@ pub(crate) fn unix_us() -> u64 {
 impl EventLog {
     /// Creates a log whose numbers start above the previous process's, so that its listeners notice the restart.
     pub fn new() -> EventLog {
-        let told = RetainedEvents { first: unix_us(), ..RetainedEvents::default() };
-        EventLog { told: Mutex::new(told), woken: Condvar::new() }
+        let retained = RetainedEvents { first: unix_us(), ..RetainedEvents::default() };
+        EventLog { told: Mutex::new(retained), woken: Condvar::new() }
     }
 
     fn told(&self) -> MutexGuard<'_, RetainedEvents> {
@@ -45,13 +45,13 @@ impl EventLog {
         if events.is_empty() {
             return;
         }
-        let mut told = self.told();
-        told.events.extend(events);
-        while told.events.len() > EVENTS_MAX {
-            told.events.pop_front();
-            told.first += 1;
+        let mut retained = self.told();
+        retained.events.extend(events);
+        while retained.events.len() > EVENTS_MAX {
+            retained.events.pop_front();
+            retained.first += 1;
         }
-        drop(told);
+        drop(retained);
         self.woken.notify_all();
     }
 
@@ -63,23 +63,24 @@ impl EventLog {
 
     /// The number that the next event gets.
     pub fn next(&self) -> u64 {
-        let told = self.told();
-        told.first + told.events.len() as u64
+        let retained = self.told();
+        retained.first + retained.events.len() as u64
     }
 
-    /// Returns the events from number `next` on. If there are none, waits for at most `limit`.
-    pub fn read(&self, next: u64, limit: Duration) -> EventBatch {
-        let is_idle =
-            |told: &mut RetainedEvents| !told.is_over && told.first + told.events.len() as u64 <= next;
-        let waited = self.woken.wait_timeout_while(self.told(), limit, is_idle);
-        let (told, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let end = told.first + told.events.len() as u64;
+    /// Returns the events from number `next` on. If there are none, waits for at most `timeout`.
+    pub fn read(&self, next: u64, timeout: Duration) -> EventBatch {
+        let is_idle = |retained: &mut RetainedEvents| {
+            !retained.is_over && retained.first + retained.events.len() as u64 <= next
+        };
+        let waited = self.woken.wait_timeout_while(self.told(), timeout, is_idle);
+        let (retained, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let end = retained.first + retained.events.len() as u64;
         // A number from an earlier process may be beyond the end.
-        if next < told.first || next > end {
+        if next < retained.first || next > end {
             return EventBatch { next: end, anew: true, events: Vec::new() };
         }
-        let known = usize::try_from(next - told.first).unwrap_or(usize::MAX);
-        EventBatch { next: end, anew: false, events: told.events.iter().skip(known).cloned().collect() }
+        let seen = usize::try_from(next - retained.first).unwrap_or(usize::MAX);
+        EventBatch { next: end, anew: false, events: retained.events.iter().skip(seen).cloned().collect() }
     }
 }
 
@@ -91,8 +92,8 @@ mod tests {
         EventLine { at_us: 0, resource: "r".into(), text: text.into(), statistics: String::new() }
     }
 
-    fn texts(news: &EventBatch) -> Vec<&str> {
-        news.events.iter().map(|event| event.text.as_str()).collect()
+    fn texts(batch: &EventBatch) -> Vec<&str> {
+        batch.events.iter().map(|event| event.text.as_str()).collect()
     }
 
     #[test]
@@ -102,9 +103,9 @@ mod tests {
         let first = log.read(0, Duration::ZERO);
         assert_eq!((texts(&first), first.next), (vec!["a", "b"], 2));
         std::thread::scope(|scope| {
-            let waits = scope.spawn(|| log.read(2, Duration::from_secs(60)));
+            let reader = scope.spawn(|| log.read(2, Duration::from_secs(60)));
             log.tell(vec![event("c")]);
-            assert_eq!(texts(&waits.join().unwrap()), ["c"]);
+            assert_eq!(texts(&reader.join().unwrap()), ["c"]);
         });
         assert_eq!(texts(&log.read(1, Duration::ZERO)), ["b", "c"]);
     }
@@ -113,9 +114,9 @@ mod tests {
     fn slow_reader_is_told_to_resynchronize() {
         let log = EventLog::default();
         log.tell((0..=EVENTS_MAX).map(|n| event(&n.to_string())).collect());
-        let news = log.read(0, Duration::ZERO);
-        assert!(news.anew && news.events.is_empty() && news.next == EVENTS_MAX as u64 + 1);
-        assert!(log.read(news.next + 7, Duration::ZERO).anew);
+        let batch = log.read(0, Duration::ZERO);
+        assert!(batch.anew && batch.events.is_empty() && batch.next == EVENTS_MAX as u64 + 1);
+        assert!(log.read(batch.next + 7, Duration::ZERO).anew);
         assert_eq!(log.read(1, Duration::ZERO).events.len(), EVENTS_MAX);
     }
 

@@ -65,8 +65,8 @@ pub struct PacketReader {
 
 impl PacketReader {
     /// Creates a reader for one socket of a connection.
-    pub fn new(socket: SocketKind, dialect: WireFormat) -> PacketReader {
-        PacketReader { socket, dialect, staging: None, start: 0, end: 0, open: None }
+    pub fn new(socket: SocketKind, format: WireFormat) -> PacketReader {
+        PacketReader { socket, dialect: format, staging: None, start: 0, end: 0, open: None }
     }
 
     /// Which of the two sockets this is.
@@ -82,11 +82,12 @@ impl PacketReader {
             (self.start, self.end) = (0, self.end - self.start);
         }
         staging.narrow(self.end..STAGING_BYTES);
-        let direct = self.open.as_mut().filter(|open| open.got < open.payload.len()).map(|open| {
-            let mut payload = std::mem::replace(&mut open.payload, Buf::zeroed(0));
-            payload.advance(open.got);
-            payload
-        });
+        let direct =
+            self.open.as_mut().filter(|partial| partial.got < partial.payload.len()).map(|partial| {
+                let mut payload = std::mem::replace(&mut partial.payload, Buf::zeroed(0));
+                payload.advance(partial.got);
+                payload
+            });
         RxBatch { direct, staging }
     }
 
@@ -94,13 +95,13 @@ impl PacketReader {
     pub fn filled(&mut self, batch: RxBatch, bytes: usize) {
         let RxBatch { direct, mut staging } = batch;
         let mut rest = bytes;
-        if let (Some(mut payload), Some(open)) = (direct, &mut self.open) {
+        if let (Some(mut payload), Some(partial)) = (direct, &mut self.open) {
             let taken = rest.min(payload.len());
-            let len = open.got + payload.len();
+            let len = partial.got + payload.len();
             payload.widen();
             payload.truncate(len);
-            open.payload = payload;
-            open.got += taken;
+            partial.payload = payload;
+            partial.got += taken;
             rest -= taken;
         }
         staging.widen();
@@ -114,28 +115,33 @@ impl PacketReader {
         if self.open.is_none() {
             match self.begin(pool)? {
                 HeaderProgress::No => return Ok(None),
-                HeaderProgress::Whole(volume, answer) => return Ok(Some((volume, Packet::Meta(answer)))),
-                HeaderProgress::Data(open) => self.open = Some(open),
+                HeaderProgress::Whole(volume, meta_packet) => {
+                    return Ok(Some((volume, Packet::Meta(meta_packet))));
+                }
+                HeaderProgress::Data(partial) => self.open = Some(partial),
             }
         }
-        if let (Some(open), Some(staging)) = (&mut self.open, &self.staging) {
-            let take = (self.end - self.start).min(open.payload.len() - open.got);
+        if let (Some(partial), Some(staging)) = (&mut self.open, &self.staging) {
+            let take = (self.end - self.start).min(partial.payload.len() - partial.got);
             let staged = &staging[self.start..self.start + take];
-            open.payload[open.got..open.got + take].copy_from_slice(staged);
-            open.got += take;
+            partial.payload[partial.got..partial.got + take].copy_from_slice(staged);
+            partial.got += take;
             self.start += take;
         }
-        let Some(open) = self.open.take_if(|open| open.got == open.payload.len()) else { return Ok(None) };
-        if !open.digest.is_empty() && !self.is_right(&open) {
-            let at = if let DataPacket::Data(head) = open.packet { head.extent.sector().get() } else { 0 };
-            return Err(StreamError::Integrity(open.frame.payload, at));
+        let Some(partial) = self.open.take_if(|partial| partial.got == partial.payload.len()) else {
+            return Ok(None);
+        };
+        if !partial.digest.is_empty() && !self.is_right(&partial) {
+            let at = if let DataPacket::Data(head) = partial.packet { head.extent.sector().get() } else { 0 };
+            return Err(StreamError::Integrity(partial.frame.payload, at));
         }
-        if matches!(open.packet, DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_)) {
-            let digest = Bufs::from_iter([Buf::copy_of(&open.digest)]);
-            return Ok(Some((open.frame.volume, Packet::Data(open.packet, digest))));
+        if matches!(partial.packet, DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_)) {
+            let digest = Bufs::from_iter([Buf::copy_of(&partial.digest)]);
+            return Ok(Some((partial.frame.volume, Packet::Data(partial.packet, digest))));
         }
-        let payload = if open.payload.is_empty() { Bufs::new() } else { Bufs::from_iter([open.payload]) };
-        Ok(Some((open.frame.volume, Packet::Data(open.packet, payload))))
+        let payload =
+            if partial.payload.is_empty() { Bufs::new() } else { Bufs::from_iter([partial.payload]) };
+        Ok(Some((partial.frame.volume, Packet::Data(partial.packet, payload))))
     }
 
     fn begin(&mut self, pool: &Pool) -> Result<HeaderProgress, StreamError> {
@@ -164,10 +170,10 @@ impl PacketReader {
         Ok(begun)
     }
 
-    fn is_right(&self, open: &PartialPacket) -> bool {
+    fn is_right(&self, partial: &PartialPacket) -> bool {
         match self.dialect.integrity {
-            Some(algorithm) if carries_data(&open.packet) => {
-                algorithm.digest(&open.payload)[..] == open.digest[..]
+            Some(algorithm) if carries_data(&partial.packet) => {
+                algorithm.digest(&partial.payload)[..] == partial.digest[..]
             }
             _ => true,
         }
@@ -176,7 +182,7 @@ impl PacketReader {
     /// Whether a large payload is being received directly into its buffer.
     #[cfg(test)]
     fn is_direct(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.payload.len() - open.got >= 16 << 10)
+        self.open.as_ref().is_some_and(|partial| partial.payload.len() - partial.got >= 16 << 10)
     }
 }
 
@@ -208,25 +214,29 @@ impl PacketWriter {
     /// Queues a packet for the data socket.
     pub fn put(
         &mut self,
-        dialect: &WireFormat,
+        format: &WireFormat,
         volume: u16,
         packet: &DataPacket,
         payload: Bufs,
     ) -> Result<(), WireError> {
         // The payload of these packets is a digest, which takes the place of the integrity digest.
-        let (own, payload) = match packet {
+        let (payload_digest, payload) = match packet {
             DataPacket::OvReply(_) | DataPacket::CsumRsRequest(_) => (payload, Bufs::new()),
             _ => (Bufs::new(), payload),
         };
-        let digest = dialect.integrity.filter(|_| carries_data(packet)).map(|algorithm| {
+        let digest = format.integrity.filter(|_| carries_data(packet)).map(|algorithm| {
             let mut hasher = algorithm.hasher();
             payload.iter().for_each(|buf| hasher.update(buf));
             hasher.finish()
         });
         let mut head = std::mem::take(&mut self.head);
-        let own = own.first().map(|digest| &digest[..]);
-        let bytes =
-            packet.encode(dialect, volume, own.or(digest.as_deref()).unwrap_or_default(), &mut head)?;
+        let payload_digest = payload_digest.first().map(|digest| &digest[..]);
+        let bytes = packet.encode(
+            format,
+            volume,
+            payload_digest.or(digest.as_deref()).unwrap_or_default(),
+            &mut head,
+        )?;
         let batch = self.open();
         batch.put(bytes);
         for buf in payload {
@@ -241,12 +251,12 @@ impl PacketWriter {
     /// Queues a packet for the meta socket.
     pub fn queue_meta_packet(
         &mut self,
-        dialect: &WireFormat,
+        format: &WireFormat,
         volume: u16,
         packet: &MetaPacket,
     ) -> Result<(), WireError> {
         let mut head = std::mem::take(&mut self.head);
-        let bytes = packet.encode(dialect, volume, &mut head)?;
+        let bytes = packet.encode(format, volume, &mut head)?;
         self.open().put(bytes);
         self.head = head;
         Ok(())
@@ -328,7 +338,7 @@ mod tests {
             // Feeding the whole stream one byte at a time would take too long.
             let end = if piece < 100 { 6000 } else { stream.len() };
             while at < end {
-                let mut room = reader.room(&pool);
+                let mut buffers = reader.room(&pool);
                 let mut rest = &stream[at..end.min(at + piece)];
                 let mut put = |buf: &mut [u8]| {
                     let n = buf.len().min(rest.len());
@@ -336,8 +346,8 @@ mod tests {
                     rest = &rest[n..];
                     n
                 };
-                let n = room.direct.as_mut().map_or(0, |buf| put(buf)) + put(&mut room.staging);
-                reader.filled(room, n);
+                let n = buffers.direct.as_mut().map_or(0, |buf| put(buf)) + put(&mut buffers.staging);
+                reader.filled(buffers, n);
                 at += n;
                 while let Some((volume, packet)) = reader.next(&pool).unwrap() {
                     assert_eq!(volume, 3);
@@ -362,9 +372,9 @@ mod tests {
         let mut stream = wire(&mut writer);
         *stream.last_mut().unwrap() ^= 1;
         let mut reader = PacketReader::new(SocketKind::Data, dialect());
-        let mut room = reader.room(&pool);
-        room.staging[..stream.len()].copy_from_slice(&stream);
-        reader.filled(room, stream.len());
+        let mut buffers = reader.room(&pool);
+        buffers.staging[..stream.len()].copy_from_slice(&stream);
+        reader.filled(buffers, stream.len());
         let error = reader.next(&pool).unwrap_err().to_string();
         assert_eq!(error, "Digest integrity check FAILED: 512 bytes at sector 8");
     }

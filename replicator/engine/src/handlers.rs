@@ -78,7 +78,8 @@ impl ReplicationEngine {
         minor: u32,
         then: impl FnOnce(&mut ReplicationEngine, Option<i32>) + Send + 'static,
     ) {
-        let (helper, me, news) = (Arc::clone(&self.helper), self.me.clone(), Arc::clone(&self.news));
+        let (run_handler, me, event_log) =
+            (Arc::clone(&self.helper), self.me.clone(), Arc::clone(&self.news));
         let (key, number) = self.find_minor(minor).unwrap_or_default();
         let resource = self.resources.get(key as usize).map_or(String::new(), |r| r.name.clone());
         let then = Mutex::new(Some(then));
@@ -93,9 +94,9 @@ impl ReplicationEngine {
         let fail = Arc::clone(&finish);
         let body = move || {
             let volume = (number, minor);
-            news.tell(vec![show::call(&resource, volume, name, unix_us())]);
-            let code = helper(name, minor);
-            news.tell(vec![show::response(&resource, volume, name, code, unix_us())]);
+            event_log.tell(vec![show::call(&resource, volume, name, unix_us())]);
+            let code = run_handler(name, minor);
+            event_log.tell(vec![show::response(&resource, volume, name, code, unix_us())]);
             match code {
                 Some(0) => {}
                 Some(code) => {
@@ -103,12 +104,12 @@ impl ReplicationEngine {
                         "block drbd{minor}: helper command: drbdadm {name} minor-{minor} exit code {code}"
                     );
                 }
-                None => tracing::error!("block drbd{minor}: helper command {name} did not end by itself"),
+                None => tracing::error!(minor, handler = name, "handler did not exit normally"),
             }
             finish(code);
         };
         if let Err(e) = task::detach(name, body) {
-            tracing::error!("block drbd{minor}: the {name} helper cannot be started: {e}");
+            tracing::error!(minor, handler = name, error = %e, "cannot start the handler");
             fail(None);
         }
     }
@@ -125,19 +126,19 @@ impl ReplicationEngine {
         if !guarded && self.resources.get(key as usize).is_some_and(|r| r.fencing_since == Some(r.since)) {
             return;
         }
-        self.outdate_peer(key, minor, move |engine, is_harmless| {
+        self.outdate_peer(key, minor, move |engine, is_fenced| {
             let state = engine.find_minor(minor).ok().and_then(|(key, number)| {
                 engine.resources.get(key as usize).and_then(|r| r.machine.state(number))
             });
             // A peer that has reconnected in the meantime needs no fencing.
-            let is_away = state.is_none_or(|state| state.connection < ConnectionState::Connected);
-            if !is_harmless && !guarded && is_away {
-                let words = if state.is_some_and(|state| state.suspended_fencing) {
-                    "requests go on waiting until the peer is back, or somebody runs `drbdadm resume-io`"
+            let is_disconnected = state.is_none_or(|state| state.connection < ConnectionState::Connected);
+            if !is_fenced && !guarded && is_disconnected {
+                let consequence = if state.is_some_and(|state| state.suspended_fencing) {
+                    "I/O stays suspended until the peer reconnects or you run `drbdadm resume-io`"
                 } else {
-                    "it may become primary with the data that it has"
+                    "the peer may become primary with its current data"
                 };
-                tracing::error!("block drbd{minor}: fence-peer helper has not fenced the peer: {words}");
+                tracing::error!(minor, consequence, "the fence-peer handler did not fence the peer");
             }
         });
     }
@@ -151,7 +152,7 @@ impl ReplicationEngine {
         then: impl FnOnce(&mut ReplicationEngine, bool) + Send + 'static,
     ) {
         let guarded = self.resources.get(key as usize).filter(|r| r.is_guarded()).map(|r| r.name.clone());
-        let is_free = guarded.is_none();
+        let is_unguarded = guarded.is_none();
         let since = self.resources.get(key as usize).map(|r| r.since);
         guarded.into_iter().for_each(|resource| self.cluster.hear(ReplicaEvent::Apart { resource }));
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
@@ -167,7 +168,7 @@ impl ReplicationEngine {
             let fenced = FencePeerResult::of(code, &resource.disk_states());
             // Ignore the result if the peer has reconnected since. It may have caught up and been lost again, in which case
             // another handler runs.
-            let decides = is_free && Some(resource.since) == since;
+            let decides = is_unguarded && Some(resource.since) == since;
             resource.has_fenced |=
                 !matches!(fenced, FencePeerResult::PeerIsPrimary | FencePeerResult::Failed);
             match fenced {
@@ -179,9 +180,9 @@ impl ReplicationEngine {
                     engine.machine(key, replicator_peer::ReplicatedResource::mark_peer_fenced);
                 }
                 FencePeerResult::Unknown => tracing::warn!(
-                    "drbd {name}: the peer is unreachable and may have newer data. If it will not come back, \
-                     `drbdadm primary --force {name}` uses this node's data",
-                    name = resource.name
+                    resource = %resource.name,
+                    "the peer is unreachable and may have newer data; if it will not return, run `drbdadm primary --force RESOURCE` \
+                     to use this node's data"
                 ),
                 FencePeerResult::PeerIsPrimary => {
                     tracing::warn!("drbd {}: Peer is primary, outdating myself.", resource.name);
@@ -209,13 +210,13 @@ impl ReplicationEngine {
         else {
             return;
         };
-        let whole = |volume: &u16| {
+        let is_in_sync = |volume: &u16| {
             resource
                 .machine
                 .state(*volume)
                 .is_some_and(|s| (s.disk, s.peer_disk) == (DiskState::UpToDate, DiskState::UpToDate))
         };
-        if !resource.volumes.keys().all(whole) {
+        if !resource.volumes.keys().all(is_in_sync) {
             return;
         }
         (resource.has_fenced, resource.may_have_fenced) = (false, false);
@@ -226,18 +227,20 @@ impl ReplicationEngine {
             if let Some(resource) = engine.resources.get_mut(key as usize) {
                 resource.has_fenced = true;
             }
-            let words = "the peer cannot be promoted before it has worked; it runs again in 10 seconds";
-            tracing::error!("block drbd{minor}: unfence-peer helper ended with {code:?}: {words}");
+            tracing::error!(
+                minor, exit_code = ?code, retry_in = ?HANDLER_RETRY_DELAY,
+                "the unfence-peer handler failed; the peer cannot be promoted until it succeeds"
+            );
             let me = engine.me.clone();
-            let again = move || {
+            let retry = move || {
                 std::thread::sleep(HANDLER_RETRY_DELAY);
                 let _ = me.tell(move |engine: &mut ReplicationEngine| {
                     engine.refresh_now();
                     engine.unfence_peer(key, minor);
                 });
             };
-            if let Err(e) = task::detach("unfence-peer", again) {
-                tracing::error!("block drbd{minor}: cannot schedule the retry of unfence-peer: {e}");
+            if let Err(e) = task::detach("unfence-peer", retry) {
+                tracing::error!(minor, error = %e, "cannot schedule the retry of unfence-peer");
             }
         });
     }
@@ -245,9 +248,11 @@ impl ReplicationEngine {
     /// Runs the handler that precedes a resync, which may snapshot the data that will be overwritten. The resync starts when the
     /// handler exits.
     pub fn before_resync(&mut self, key: u32, volume: u16, minor: u32) {
-        let making = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&volume));
-        if let Some(making) = making.map(|v| &mut v.making).filter(|making| **making != StoreCreation::No) {
-            *making = StoreCreation::Awaited;
+        let creation = self.resources.get_mut(key as usize).and_then(|r| r.volumes.get_mut(&volume));
+        if let Some(creation) =
+            creation.map(|v| &mut v.making).filter(|creation| **creation != StoreCreation::No)
+        {
+            *creation = StoreCreation::Awaited;
             return;
         }
         let state = self.resources.get(key as usize).and_then(|r| r.machine.state(volume));
@@ -258,10 +263,10 @@ impl ReplicationEngine {
             if code == Some(0) || is_source && code == Some(3) {
                 return engine.machine(key, |m, cx| m.allow_resync_start(cx, volume));
             }
-            let answer = code.map_or("nothing".to_owned(), |code| code.to_string());
+            let exit_code = code.map_or("nothing".to_owned(), |code| code.to_string());
             engine.close_peer_link(
                 key,
-                format!("{name} handler returned {answer}, dropping connection."),
+                format!("{name} handler returned {exit_code}, dropping connection."),
                 true,
             );
         });

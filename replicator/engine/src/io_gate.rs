@@ -38,10 +38,10 @@ impl GatedVolume {
 
     /// Sets the volume's cluster-wide identity. If `guarded` is set, the gate closes while this node may not use the volume,
     /// instead of the volume becoming read-only. Returns whether anything changed.
-    pub fn set_cluster_identity(&self, common: Option<SharedDiskInfo>, guarded: bool) -> bool {
-        let mut known = self.common.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = *known != common;
-        *known = common;
+    pub fn set_cluster_identity(&self, identity: Option<SharedDiskInfo>, guarded: bool) -> bool {
+        let mut current = self.common.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = *current != identity;
+        *current = identity;
         self.is_guarded.swap(guarded, Ordering::AcqRel) != guarded || is_new
     }
 
@@ -52,20 +52,20 @@ impl GatedVolume {
     /// Opens or closes the gate, and returns whether its state changed. The gate stays closed until all earlier requests have
     /// failed, because one of them could overwrite newer data. Handles from before a close stay invalid.
     pub fn set_open(&self, open: bool) -> bool {
-        let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut transitions = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
         if self.gate.is_open() == open || open && self.has_requests_in_transit.load(Ordering::Acquire) {
             return false;
         }
-        *turns += 1;
-        let epoch = *turns;
-        let is_moved =
+        *transitions += 1;
+        let epoch = *transitions;
+        let has_changed =
             self.gate.set(if open { GateState::Open { epoch } } else { GateState::Fenced { epoch } });
         if !open {
             self.has_requests_in_transit.store(true, Ordering::Release);
             let has_requests_in_transit = Arc::clone(&self.has_requests_in_transit);
             self.gate.when_drained(move || has_requests_in_transit.store(false, Ordering::Release));
         }
-        is_moved
+        has_changed
     }
 }
 

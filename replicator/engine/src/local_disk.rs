@@ -23,13 +23,13 @@ pub enum DiskAccess {
     Inspect,
 }
 
-/// Opens a disk, and waits up to `timeout` for its previous user to close it. With an indexed `place`, only that index is locked.
+/// Opens a disk, and waits up to `timeout` for its previous user to close it. With an indexed `location`, only that index is locked.
 ///
 /// # Errors
 /// The disk cannot be opened, or is still in use.
 pub fn open(
     path: &Path,
-    place: MetadataLocation,
+    location: MetadataLocation,
     access: DiskAccess,
     timeout: Duration,
 ) -> Result<FileDevice, FileError> {
@@ -39,7 +39,7 @@ pub fn open(
         exclusive: access != DiskAccess::Inspect,
         ..FileOptions::default()
     };
-    let region = place.region().filter(|_| options.exclusive);
+    let region = location.region().filter(|_| options.exclusive);
     let deadline = Instant::now() + timeout;
     loop {
         let opened = match &region {

@@ -17,12 +17,12 @@ impl ReplicationEngine {
 
     /// Runs the handlers for a device's state change.
     pub fn run_state_change_handlers(&self, minor: u32, old: &ReplicaState, new: &ReplicaState) {
-        let poor = |state: &ReplicaState| {
+        let is_degraded_primary = |state: &ReplicaState| {
             state.role == Role::Primary
                 && state.disk < DiskState::UpToDate
                 && state.peer_disk < DiskState::UpToDate
         };
-        if poor(new) && !poor(old) {
+        if is_degraded_primary(new) && !is_degraded_primary(old) {
             self.spawn_handler("pri-on-incon-degr", minor);
         }
     }

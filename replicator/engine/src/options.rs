@@ -53,10 +53,10 @@ pub(crate) fn volume_config(
     };
     let resync_bytes_per_second = kib_per_second.map(|rate| u64::from(rate) * 1024);
     // 0 means that the resync does not yield to application I/O.
-    let least = Some(u64::from(disk.c_min_rate_kib_per_second) * 1024).filter(|rate| *rate > 0);
+    let min_rate = Some(u64::from(disk.c_min_rate_kib_per_second) * 1024).filter(|rate| *rate > 0);
     VolumeConfig {
         resync_bytes_per_second,
-        resync_min_bytes_per_second: least,
+        resync_min_bytes_per_second: min_rate,
         number,
         rules,
         ordering,
@@ -84,8 +84,8 @@ pub(crate) fn check_protocol(options: &NetOptions) -> Result<(), RequestRefusal>
         return Err(RequestRefusal::new(139, "Protocol C required".into()));
     }
     if options.on_congestion != OnCongestion::Block && options.protocol != Protocol::A {
-        let words = "on-congestion policy pull-ahead only with prot A allowed";
-        return Err(RequestRefusal::new(155, words.into()));
+        let message = "on-congestion policy pull-ahead only with prot A allowed";
+        return Err(RequestRefusal::new(155, message.into()));
     }
     Ok(())
 }
@@ -118,9 +118,7 @@ pub(crate) fn without_unknown_digests(request: &ReplicatorRequest) -> Replicator
     if let ReplicatorRequest::Connect { resource, options, .. } = &mut request {
         for name in [&mut options.verify_alg, &mut options.csums_alg] {
             if !name.is_empty() && Algorithm::from_name(name).is_none() {
-                tracing::error!(
-                    "drbd {resource}: the digest {name} is not supported: replace it in drbd.conf with sha256"
-                );
+                tracing::error!(%resource, digest = %name, "unsupported digest; replace it with sha256 in drbd.conf");
                 name.clear();
             }
         }
@@ -144,18 +142,18 @@ fn congestion(net: &NetOptions) -> Option<CongestionPolicy> {
     Some(CongestionPolicy { bytes: sectors * 512, extents, disconnects })
 }
 
-fn wrong(why: impl std::fmt::Display) -> RequestRefusal {
-    RequestRefusal::new(162, why.to_string())
+fn wrong(reason: impl std::fmt::Display) -> RequestRefusal {
+    RequestRefusal::new(162, reason.to_string())
 }
 
 impl ReplicationEngine {
     /// Logs once for each configured option that has no effect.
-    pub fn log_ineffective_options(&mut self, whose: &str, set: Vec<(&'static OptionSpec, String)>) {
+    pub fn log_ineffective_options(&mut self, object: &str, set: Vec<(&'static OptionSpec, String)>) {
         for (option, value) in set {
-            if let Some(why) = idle(option)
-                && self.idle_options.insert((whose.to_owned(), option.name))
+            if let Some(reason) = idle(option)
+                && self.idle_options.insert((object.to_owned(), option.name))
             {
-                tracing::info!("{whose}: {} {value} changes nothing: {why}", option.name);
+                tracing::info!(%object, option = %option.name, %value, %reason, "option has no effect");
             }
         }
     }
@@ -187,10 +185,7 @@ impl ReplicationEngine {
         let mut options = volume.options.clone();
         options.apply(changes).map_err(|e| wrong(e).at(minor))?;
         if options.al_extents != volume.options.al_extents {
-            tracing::warn!(
-                "block drbd{minor}: al-extents {} counts from the next attach on",
-                options.al_extents
-            );
+            tracing::warn!(minor, al_extents = %options.al_extents, "the new al-extents takes effect at the next attach");
         }
         let is_guarded =
             |engine: &ReplicationEngine| engine.resources.get(key as usize).is_some_and(|r| r.is_guarded());
@@ -232,12 +227,13 @@ impl ReplicationEngine {
         check_protocol(&options)?;
         check_algorithms(&options, &connection.options)?;
         let old = std::mem::replace(&mut connection.options, options);
-        let talks = connection.line().is_some();
+        let is_connected = connection.line().is_some();
         let fixed = |o: &NetOptions| (o.data_integrity_alg.clone(), o.cram_hmac_alg.clone());
-        if talks && fixed(&old) != fixed(&connection.options) {
+        if is_connected && fixed(&old) != fixed(&connection.options) {
             connection.options = old;
-            let words = "algorithms are agreed on when both nodes meet: disconnect first";
-            return Err(RequestRefusal::new(162, words.into()));
+            let message = "cannot change data-integrity-alg or cram-hmac-alg while connected: they are negotiated in the handshake; \
+                     disconnect first";
+            return Err(RequestRefusal::new(162, message.into()));
         }
         connection.lend(now, changes);
         let (settings, param) = (connection.settings()?, connection.sync_param()?);
@@ -245,7 +241,7 @@ impl ReplicationEngine {
             (format!("drbd {}", resource.name), connection.options.beside(&NetOptions::default()));
         resource.configure();
         self.log_ineffective_options(&name, set);
-        if talks {
+        if is_connected {
             self.say(key, 0, &DataPacket::ProtocolUpdate(Box::new(settings)), block::Bufs::new());
             self.say(key, 0, &DataPacket::SyncParam(Box::new(param)), block::Bufs::new());
             self.update_negotiated_params(key);
@@ -307,11 +303,11 @@ mod tests {
         let config = connection.config().unwrap();
         let secret =
             config.secret.as_ref().map(|secret| Ok(secret) == SharedSecret::new("md5", "a").as_ref());
-        let dispatch_data_packet = (volume_config(0, &disk, &resource, Some(&net)), DiskPolicy::of(&disk));
+        let volume_settings = (volume_config(0, &disk, &resource, Some(&net)), DiskPolicy::of(&disk));
         let timers = (request_timeout(&net), connection.ping_interval());
         format!(
             "{:?}",
-            (dispatch_data_packet, timers, secret, &config, connection.policies(), connection.sync_param())
+            (volume_settings, timers, secret, &config, connection.policies(), connection.sync_param())
         )
     }
 
@@ -320,7 +316,7 @@ mod tests {
         match kind {
             OptionKind::Switch { .. } => vec!["yes".into(), "no".into()],
             OptionKind::Number { min, max, .. } => vec![min.to_string(), max.to_string()],
-            OptionKind::Choice(words) => words.iter().map(ToString::to_string).collect(),
+            OptionKind::Choice(choices) => choices.iter().map(ToString::to_string).collect(),
             OptionKind::Text(_) => vec!["md5".into(), "sha1".into(), "a".into()],
             OptionKind::Volume => vec!["1".into(), "2".into()],
         }

@@ -72,11 +72,12 @@ impl PersistedConfig {
     /// # Errors
     /// The state cannot be read.
     pub fn load(root: &Root) -> Result<Option<PersistedConfig>, StateError> {
-        let Some(StateFileContents { mut kept }) = state::read(&root.join(PersistedConfig::FILE))? else {
+        let Some(StateFileContents { kept: mut config }) = state::read(&root.join(PersistedConfig::FILE))?
+        else {
             return Ok(None);
         };
-        crate::config_journal::replay(root, &mut kept)?;
-        Ok(Some(kept))
+        crate::config_journal::replay(root, &mut config)?;
+        Ok(Some(config))
     }
 
     /// Saves the configuration for the next daemon.
@@ -89,19 +90,19 @@ impl PersistedConfig {
     }
 
     /// The files or devices below a replicated device: its disk and its external metadata.
-    pub fn below(&self, of: u32) -> Vec<String> {
-        let Some((disk, meta_disk, _)) = self.disk(of) else { return Vec::new() };
-        let apart = match meta_disk {
+    pub fn below(&self, wanted: u32) -> Vec<String> {
+        let Some((disk, meta_disk, _)) = self.disk(wanted) else { return Vec::new() };
+        let external = match meta_disk {
             MetaDisk::Internal => None,
             MetaDisk::Whole(path) | MetaDisk::Indexed(path, _) => Some(path.clone()),
         };
-        iter::once(disk.to_owned()).chain(apart).collect()
+        iter::once(disk.to_owned()).chain(external).collect()
     }
 
     /// A device's disk, metadata location and disk options.
-    pub fn disk(&self, of: u32) -> Option<(&str, &MetaDisk, &DiskOptions)> {
+    pub fn disk(&self, wanted: u32) -> Option<(&str, &MetaDisk, &DiskOptions)> {
         self.requests.iter().find_map(|request| match request {
-            ReplicatorRequest::Attach { minor, disk, meta_disk, options } if *minor == of => {
+            ReplicatorRequest::Attach { minor, disk, meta_disk, options } if *minor == wanted => {
                 Some((disk.as_str(), meta_disk, options))
             }
             _ => None,
@@ -117,9 +118,11 @@ impl PersistedConfig {
     }
 
     /// The name of a device's resource.
-    pub fn resource_of(&self, of: u32) -> Option<&str> {
+    pub fn resource_of(&self, wanted: u32) -> Option<&str> {
         self.requests.iter().find_map(|request| match request {
-            ReplicatorRequest::NewMinor { resource, minor, .. } if *minor == of => Some(resource.as_str()),
+            ReplicatorRequest::NewMinor { resource, minor, .. } if *minor == wanted => {
+                Some(resource.as_str())
+            }
             _ => None,
         })
     }
@@ -134,20 +137,22 @@ impl PersistedConfig {
 
     /// The volumes of a resource.
     pub fn volumes(&self, name: &str) -> Vec<PersistedVolume<'_>> {
-        let of_it = |request: &ReplicatorRequest| match request {
+        let of_resource = |request: &ReplicatorRequest| match request {
             ReplicatorRequest::NewMinor { resource, minor, volume } if resource == name => {
                 Some((*volume, *minor))
             }
             _ => None,
         };
-        let found = self.requests.iter().filter_map(of_it);
+        let found = self.requests.iter().filter_map(of_resource);
         found.map(|(number, minor)| PersistedVolume { number, minor, disk: self.disk(minor) }).collect()
     }
 
     /// Whether a device is configured as primary.
-    pub fn is_primary(&self, of: u32) -> bool {
-        let is_it = |request: &ReplicatorRequest| matches!(request, ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } if *minor == of);
-        self.requests.iter().any(is_it)
+    pub fn is_primary(&self, wanted: u32) -> bool {
+        let is_match = |request: &ReplicatorRequest| {
+            matches!(request, ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } if *minor == wanted)
+        };
+        self.requests.iter().any(is_match)
     }
 
     /// Whether `suspend-io` is in force for a device.
@@ -170,9 +175,9 @@ impl PersistedConfig {
         let all = &mut self.requests;
         match request {
             ReplicatorRequest::NewResource { resource, .. } => {
-                let is_it =
+                let is_match =
                     |r: &ReplicatorRequest| matches!(r, ReplicatorRequest::NewResource { resource: other, .. } if other == resource);
-                if !all.iter().any(is_it) {
+                if !all.iter().any(is_match) {
                     all.push(request.clone());
                 }
             }
@@ -191,12 +196,12 @@ impl PersistedConfig {
             ReplicatorRequest::Connect { tentative: true, .. } => {}
             ReplicatorRequest::Connect { resource, .. } => {
                 all.retain(|r| !matches!(r, ReplicatorRequest::Connect { resource: other, .. } if other == resource));
-                let mut again = request.clone();
-                if let ReplicatorRequest::Connect { discard_my_data, .. } = &mut again {
+                let mut persisted = request.clone();
+                if let ReplicatorRequest::Connect { discard_my_data, .. } = &mut persisted {
                     // This flag applies to one connection only.
                     *discard_my_data = false;
                 }
-                all.push(again);
+                all.push(persisted);
             }
             ReplicatorRequest::Disconnect { local, .. } => {
                 all.retain(|r| !matches!(r, ReplicatorRequest::Connect { local: other, .. } if other == local));
@@ -205,26 +210,26 @@ impl PersistedConfig {
                 all.retain(|r| !matches!(r, ReplicatorRequest::Attach { minor: other, .. } if other == minor));
             }
             ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
-                let again = ReplicatorRequest::Device { minor: *minor, action: DeviceAction::Primary { force: false } };
-                if !all.contains(&again) {
-                    all.push(again);
+                let persisted = ReplicatorRequest::Device { minor: *minor, action: DeviceAction::Primary { force: false } };
+                if !all.contains(&persisted) {
+                    all.push(persisted);
                 }
             }
             ReplicatorRequest::Device { minor, action: DeviceAction::Secondary } => {
                 all.retain(|r| !matches!(r, ReplicatorRequest::Device { minor: other, .. } if other == minor));
             }
             ReplicatorRequest::ResourceOptions { .. } | ReplicatorRequest::DiskOptions { .. } | ReplicatorRequest::NetOptions { .. } => {
-                all.iter_mut().for_each(|made| change(made, request));
+                all.iter_mut().for_each(|recorded| change(recorded, request));
             }
             ReplicatorRequest::Down { resource } | ReplicatorRequest::DelResource { resource } => self.forget(resource),
-            ReplicatorRequest::DelMinor { minor: gone } => all.retain(|r| {
+            ReplicatorRequest::DelMinor { minor: deleted } => all.retain(|r| {
                 !matches!(r, ReplicatorRequest::NewMinor { minor, .. } | ReplicatorRequest::Attach { minor, .. } | ReplicatorRequest::Device { minor, .. }
-                    if minor == gone)
+                    if minor == deleted)
             }),
             ReplicatorRequest::Device { minor, action: DeviceAction::Resize { size_sectors, .. } } => {
-                for made in all {
-                    if let ReplicatorRequest::Attach { minor: of, options, .. } = made
-                        && of == minor
+                for recorded in all {
+                    if let ReplicatorRequest::Attach { minor: wanted, options, .. } = recorded
+                        && wanted == minor
                     {
                         options.size_sectors = *size_sectors;
                     }
@@ -249,36 +254,36 @@ impl PersistedConfig {
     }
 }
 
-/// Applies the option changes in `by` to `made`. The values are valid, because the engine has accepted them.
-fn change(made: &mut ReplicatorRequest, by: &ReplicatorRequest) {
-    let applied = match (made, by) {
+/// Applies the option changes in `update` to `recorded`. The values are valid, because the engine has accepted them.
+fn change(recorded: &mut ReplicatorRequest, update: &ReplicatorRequest) {
+    let applied = match (recorded, update) {
         (
             ReplicatorRequest::NewResource { resource, options },
-            ReplicatorRequest::ResourceOptions { resource: of, changes },
-        ) if resource == of => options.apply(changes),
+            ReplicatorRequest::ResourceOptions { resource: wanted, changes },
+        ) if resource == wanted => options.apply(changes),
         (
             ReplicatorRequest::Attach { minor, options, .. },
-            ReplicatorRequest::DiskOptions { minor: of, changes },
-        ) if minor == of => {
+            ReplicatorRequest::DiskOptions { minor: wanted, changes },
+        ) if minor == wanted => {
             // These options apply only when the disk is attached.
             let (size, parts) = (options.size_sectors, options.max_bio_bvecs);
-            let done = options.apply(changes);
+            let result = options.apply(changes);
             (options.size_sectors, options.max_bio_bvecs) = (size, parts);
-            done
+            result
         }
         (
             ReplicatorRequest::Connect { local, peer, options, .. },
-            ReplicatorRequest::NetOptions { local: near, peer: far, changes },
-        ) if (&*local, &*peer) == (near, far) => {
-            let stands = options.allow_two_primaries;
-            let done = options.apply(changes);
+            ReplicatorRequest::NetOptions { local: other_local, peer: other_peer, changes },
+        ) if (&*local, &*peer) == (other_local, other_peer) => {
+            let is_permanent = options.allow_two_primaries;
+            let result = options.apply(changes);
             // A temporary allowance is not part of the configuration, because it expires automatically.
-            options.allow_two_primaries &= !lends(changes, stands, options.allow_two_primaries);
-            done
+            options.allow_two_primaries &= !lends(changes, is_permanent, options.allow_two_primaries);
+            result
         }
         _ => Ok(()),
     };
     if let Err(e) = applied {
-        tracing::error!("cannot record an option change, so the next daemon will not apply it: {e}");
+        tracing::error!(error = %e, "cannot record an option change; the next daemon will not apply it");
     }
 }

@@ -11,7 +11,7 @@ use crate::status::state_of;
 impl ReplicationEngine {
     /// Answers a read-only request. Returns `None` for any other request.
     pub fn question(&mut self, request: &ReplicatorRequest) -> Option<ReplicatorReply> {
-        let said = match request {
+        let output = match request {
             ReplicatorRequest::Status { resource: None } => Ok(self.status_of_all()),
             ReplicatorRequest::Status { resource: Some(name) } => self.status(name),
             ReplicatorRequest::Device { minor, action: DeviceAction::ShStatus } => {
@@ -20,7 +20,7 @@ impl ReplicationEngine {
             ReplicatorRequest::Device { minor, action } => self.about(*minor, action).transpose()?,
             _ => return None,
         };
-        Some(said.map_or_else(|refused| refused.answer(), ok))
+        Some(output.map_or_else(|refused| refused.answer(), ok))
     }
 
     fn status_of_all(&mut self) -> String {
@@ -63,11 +63,13 @@ impl ReplicationEngine {
             })
         };
         // DRBD calls a device in this state Unconfigured.
-        let is_bare = state.disk == DiskState::Diskless
+        let is_unconfigured = state.disk == DiskState::Diskless
             && state.connection == ConnectionState::StandAlone
             && state.role == Role::Secondary;
         Ok(Some(match action {
-            DeviceAction::Role | DeviceAction::ConnectionState | DeviceAction::DiskState if is_bare => {
+            DeviceAction::Role | DeviceAction::ConnectionState | DeviceAction::DiskState
+                if is_unconfigured =>
+            {
                 "Unconfigured\n".to_owned()
             }
             DeviceAction::Role => format!("{}/{}\n", state.role, state.peer),

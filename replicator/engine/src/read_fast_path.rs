@@ -190,8 +190,8 @@ impl BlockDevice for FastPathDevice {
             may_miss_notifications: Cell::new(false),
             reads: RefCell::default(),
         });
-        let called = Rc::downgrade(&reader);
-        context.calls.add(called);
+        let weak_reader = Rc::downgrade(&reader);
+        context.calls.add(weak_reader);
         Ok(Rc::new(FastPathChannel(reader)))
     }
 
@@ -272,8 +272,8 @@ impl CompletionHandler for FastPathReader {
         request.bufs = read.bufs;
         let shared = &self.shared;
         shared.under_way[group].fetch_sub(1, Relaxed);
-        let holds = read.result.is_ok() && shared.version(&request) == Some(version);
-        if holds && (!shared.is_guarded.load(SeqCst) || shared.cluster.may_act()) {
+        let is_valid = read.result.is_ok() && shared.version(&request) == Some(version);
+        if is_valid && (!shared.is_guarded.load(SeqCst) || shared.cluster.may_act()) {
             shared.read_bytes.fetch_add(request.len, Relaxed);
             return request.complete(Ok(()));
         }

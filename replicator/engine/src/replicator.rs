@@ -70,7 +70,7 @@ fn silent() -> ReplicatorReply {
     ReplicatorReply {
         code: 20,
         said: String::new(),
-        complaint: "the replicator does not answer in time\n".into(),
+        complaint: "timed out waiting for the replicator\n".into(),
         absent: false,
         cause: Some(FailureCause::Timeout),
     }
@@ -78,38 +78,39 @@ fn silent() -> ReplicatorReply {
 
 /// The error for a disk that cannot be detached because it hangs.
 fn hangs(minor: u32) -> ReplicatorReply {
-    let words = format!(
-        "{minor}: the disk has not answered for {} s, and has requests: `drbdadm detach --force` goes on without it\n",
+    let message = format!(
+        "{minor}: cannot detach the disk: it has requests in flight and has not responded for {} s; run `drbdadm detach --force` to \
+         continue without it\n",
         SLOW_OPERATION_TIMEOUT.as_secs()
     );
-    ReplicatorReply { complaint: words, ..silent() }
+    ReplicatorReply { complaint: message, ..silent() }
 }
 
 impl Replicator {
-    /// Starts the engine on the reactor `home`. Its devices are added to `registry`.
+    /// Starts the engine on `reactor_thread`. Its devices are added to `registry`.
     pub fn start(
-        home: &ReactorThread,
+        reactor_thread: &ReactorThread,
         registry: &Arc<Registry>,
         handler: Arc<HandlerFn>,
         cluster: Arc<dyn ClusterInterface>,
     ) -> io::Result<Replicator> {
-        let (devices, news) = (Arc::clone(registry), Arc::new(EventLog::new()));
-        let log = Arc::clone(&news);
-        let around = (handler, Arc::clone(&cluster));
-        let (grown, peer_growth_events) = resize::grown();
-        let kept = Arc::<Mutex<PersistedConfig>>::default();
+        let (devices, event_log) = (Arc::clone(registry), Arc::new(EventLog::new()));
+        let log = Arc::clone(&event_log);
+        let callbacks = (handler, Arc::clone(&cluster));
+        let (growth_sender, peer_growth_events) = resize::grown();
+        let config = Arc::<Mutex<PersistedConfig>>::default();
         let revisions = Arc::<RevisionStore>::default();
-        let next = (Arc::clone(&kept), Arc::clone(&revisions));
-        let engine = home.install(ENGINE_CALL_TIMEOUT, move |context, lane| {
-            Ok(ReplicationEngine::new(context, lane, devices, around, log, grown, next))
+        let stores = (Arc::clone(&config), Arc::clone(&revisions));
+        let engine = reactor_thread.install(ENGINE_CALL_TIMEOUT, move |context, token_range| {
+            Ok(ReplicationEngine::new(context, token_range, devices, callbacks, log, growth_sender, stores))
         })?;
         let registry = Arc::clone(registry);
         Ok(Replicator {
             engine,
             cluster,
             registry,
-            kept,
-            news,
+            kept: config,
+            news: event_log,
             revisions,
             paths: OpenPaths::start()?,
             peer_growth_events,
@@ -130,12 +131,12 @@ impl Replicator {
         self.call_on_behalf_of(request, &CallingProcess::default())
     }
 
-    /// Executes a request on behalf of `by`, which identifies the owner of an I/O suspension.
-    pub fn call_on_behalf_of(&self, request: &ReplicatorRequest, by: &CallingProcess) -> ReplicatorReply {
-        let answer = match request {
+    /// Executes a request on behalf of `caller`, which identifies the owner of an I/O suspension.
+    pub fn call_on_behalf_of(&self, request: &ReplicatorRequest, caller: &CallingProcess) -> ReplicatorReply {
+        let reply = match request {
             &ReplicatorRequest::Device { minor, action: DeviceAction::SuspendIo } => {
-                let by = by.clone();
-                match self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.suspend(minor, &by).into()) {
+                let caller = caller.clone();
+                match self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.suspend(minor, &caller).into()) {
                     ReplicatorReply { code: 0, .. } => {
                         self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.flush_disk(minor).into())
                     }
@@ -143,8 +144,8 @@ impl Replicator {
                 }
             }
             &ReplicatorRequest::Device { minor, action: DeviceAction::ResumeIo } => {
-                let by = by.clone();
-                self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.resume(minor, &by).into())
+                let caller = caller.clone();
+                self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.resume(minor, &caller).into())
             }
             ReplicatorRequest::Attach { .. } => self.attach(request),
             ReplicatorRequest::Down { resource } => self.down(resource),
@@ -165,7 +166,7 @@ impl Replicator {
             &ReplicatorRequest::Detach { minor, force: true } => self.force_detach_disk(minor),
             other => self.ask(other),
         };
-        if answer.code == 0 {
+        if reply.code == 0 {
             self.persisted_config_mut().note(request);
         }
         // A rollback may follow immediately.
@@ -177,40 +178,40 @@ impl Replicator {
         ) {
             self.revisions.record();
         }
-        answer
+        reply
     }
 
     pub(crate) fn ask(&self, request: &ReplicatorRequest) -> ReplicatorReply {
-        let asked = request.clone();
-        self.wait(patience(request), move |engine| engine.call(&asked))
+        let queued = request.clone();
+        self.wait(patience(request), move |engine| engine.call(&queued))
     }
 
     /// Runs `call` on the engine and waits for its reply. Retries while another operation conflicts.
     pub(crate) fn wait(
         &self,
-        patience: Duration,
+        timeout: Duration,
         call: impl Fn(&mut ReplicationEngine) -> RequestOutcome + Clone + Send + 'static,
     ) -> ReplicatorReply {
-        let end = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             let call = call.clone();
-            let asked = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| {
+            let result = self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| {
                 let outcome = call(engine);
                 engine.emit_state_changes();
                 outcome
             });
-            let reply = match asked {
-                Ok(RequestOutcome::Done(answer)) => DeferredReply::Over(answer),
+            let deferred = match result {
+                Ok(RequestOutcome::Done(reply)) => DeferredReply::Over(reply),
                 Ok(RequestOutcome::Again) => DeferredReply::Again,
-                Ok(RequestOutcome::Later(told)) => {
-                    let left = end.saturating_duration_since(Instant::now());
-                    told.recv_timeout(left).unwrap_or_else(|_| DeferredReply::Over(silent()))
+                Ok(RequestOutcome::Later(receiver)) => {
+                    let left = deadline.saturating_duration_since(Instant::now());
+                    receiver.recv_timeout(left).unwrap_or_else(|_| DeferredReply::Over(silent()))
                 }
                 Err(_) => DeferredReply::Over(silent()),
             };
-            match reply {
-                DeferredReply::Over(answer) => return answer,
-                DeferredReply::Again if Instant::now() >= end => return silent(),
+            match deferred {
+                DeferredReply::Over(reply) => return reply,
+                DeferredReply::Again if Instant::now() >= deadline => return silent(),
                 DeferredReply::Again => std::thread::sleep(CONFLICT_RETRY_DELAY),
             }
         }
@@ -219,14 +220,14 @@ impl Replicator {
     fn attach(&self, request: &ReplicatorRequest) -> ReplicatorReply {
         let ReplicatorRequest::Attach { minor, disk, meta_disk, options } = request else { return silent() };
         let (minor, path, options) = (*minor, disk.clone(), options.clone());
-        let asked = disk.clone();
-        match self.wait(KERNEL_RELEASE_TIMEOUT, move |engine| engine.may_attach(minor, &asked).into()) {
+        let disk_path = disk.clone();
+        match self.wait(KERNEL_RELEASE_TIMEOUT, move |engine| engine.may_attach(minor, &disk_path).into()) {
             ReplicatorReply { code: 0, .. } => {}
             ReplicatorReply { cause: Some(FailureCause::Timeout), .. } => {
-                let words = format!(
-                    "{disk} has not answered the requests of its last use: attach it again when it responds"
+                let message = format!(
+                    "{disk} still has requests in flight from its previous use; attach it again when it responds"
                 );
-                return RequestRefusal::new(104, words).at(minor).answer();
+                return RequestRefusal::new(104, message).at(minor).answer();
             }
             refused => return refused,
         }
@@ -261,8 +262,8 @@ impl Replicator {
     fn force_detach_disk(&self, minor: u32) -> ReplicatorReply {
         let forced = self.ask(&ReplicatorRequest::Detach { minor, force: true });
         let is_gone = || {
-            let asked = ReplicatorRequest::Detach { minor, force: false };
-            self.wait(FORCED_DETACH_TIMEOUT, move |engine| engine.call(&asked)).cause
+            let detach = ReplicatorRequest::Detach { minor, force: false };
+            self.wait(FORCED_DETACH_TIMEOUT, move |engine| engine.call(&detach)).cause
                 != Some(FailureCause::Timeout)
         };
         if forced.code != 0 || is_gone() {
@@ -277,8 +278,8 @@ impl Replicator {
     }
 
     fn down(&self, name: &str) -> ReplicatorReply {
-        let asked = name.to_owned();
-        let devices = match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.devices_of(&asked)) {
+        let resource = name.to_owned();
+        let devices = match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.devices_of(&resource)) {
             Ok(Ok((devices, _))) => devices,
             Ok(Err(refused)) => return refused.answer(),
             Err(_) => return silent(),
@@ -287,11 +288,11 @@ impl Replicator {
             self.ask(&ReplicatorRequest::Device { minor: *minor, action: DeviceAction::Secondary })
         };
         let detach = |minor: &u32| {
-            let answer = self.ask(&ReplicatorRequest::Detach { minor: *minor, force: false });
-            if answer.cause == Some(FailureCause::Timeout) {
+            let reply = self.ask(&ReplicatorRequest::Detach { minor: *minor, force: false });
+            if reply.cause == Some(FailureCause::Timeout) {
                 return hangs(*minor);
             }
-            answer
+            reply
         };
         let name = name.to_owned();
         let leave = || {
@@ -300,9 +301,9 @@ impl Replicator {
         };
         let steps =
             devices.iter().map(demote).chain(std::iter::once_with(leave)).chain(devices.iter().map(detach));
-        for answer in steps {
-            if answer.code != 0 {
-                return answer;
+        for reply in steps {
+            if reply.code != 0 {
+                return reply;
             }
         }
         let forget = move |engine: &mut ReplicationEngine| {
@@ -318,19 +319,19 @@ impl Replicator {
     }
 
     /// Disconnects gracefully from all peers, so that none of them suspends I/O or fences this node because the daemon stops.
-    pub fn stand_down(&self, limit: Duration) {
-        let end = Instant::now() + limit;
+    pub fn stand_down(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
         let names: Vec<String> = self.kept().resources().map(|(name, _)| name.to_owned()).collect();
         // If the engine does not reply, the calls below report that.
         let _ = self.engine.ask(ENGINE_CALL_TIMEOUT, ReplicationEngine::bump_disk_revisions);
         for name in names {
-            let left = end.saturating_duration_since(Instant::now());
-            let asked = name.clone();
-            let answer = self.wait(left, move |engine| engine.stand_down(&asked));
-            if answer.code != 0 {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let resource = name.clone();
+            let reply = self.wait(left, move |engine| engine.stand_down(&resource));
+            if reply.code != 0 {
                 tracing::warn!(
-                    "drbd {name}: the peer was not told that this node stops: {}",
-                    answer.complaint.trim()
+                    resource = %name, error = %reply.complaint.trim(),
+                    "cannot notify the peer that this node is stopping"
                 );
             }
         }
@@ -387,19 +388,19 @@ impl Replicator {
 
     /// Delivers a cluster verdict to a resource and waits until it has been applied. There is no timeout, because others rely on
     /// the result.
-    pub fn heed(&self, resource: &str, word: &ClusterVerdict) {
+    pub fn heed(&self, resource: &str, verdict: &ClusterVerdict) {
         let name = resource.to_owned();
-        let heed = move |engine: &mut ReplicationEngine, word: ClusterVerdict| {
+        let apply = move |engine: &mut ReplicationEngine, verdict: ClusterVerdict| {
             engine.refresh_now();
-            engine.find(&name).map(|key| engine.heed(key, word)).is_ok()
+            engine.find(&name).map(|key| engine.heed(key, verdict)).is_ok()
         };
         loop {
-            let (heed, word) = (heed.clone(), word.clone());
-            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| heed(engine, word)) {
+            let (apply, verdict) = (apply.clone(), verdict.clone());
+            match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| apply(engine, verdict)) {
                 // An engine that is gone completes no more requests.
                 Ok(_) | Err(ReactorCallError::Gone) => return,
                 Err(ReactorCallError::TimedOut) => {
-                    tracing::error!("drbd {resource}: the replicator does not hear what the cluster says");
+                    tracing::error!(%resource, "timed out delivering a cluster verdict to the replicator; retrying");
                 }
             }
         }
@@ -418,10 +419,10 @@ impl Replicator {
         loop {
             let name = resource.to_owned();
             match self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.awaits_cluster_verdict(&name)) {
-                Ok(waits) => return waits,
+                Ok(is_waiting) => return is_waiting,
                 Err(ReactorCallError::Gone) => return false,
                 Err(ReactorCallError::TimedOut) => {
-                    tracing::error!("drbd {resource}: the replicator does not respond; retrying");
+                    tracing::error!(%resource, "the replicator does not respond; retrying");
                 }
             }
         }
@@ -430,9 +431,9 @@ impl Replicator {
     /// Retries a failing request until `until`, because the previous process may still hold a disk or port.
     fn retry_call_until(&self, request: &ReplicatorRequest, until: Instant) -> ReplicatorReply {
         loop {
-            let answer = self.call(request);
-            if answer.code == 0 || Instant::now() >= until {
-                return answer;
+            let reply = self.call(request);
+            if reply.code == 0 || Instant::now() >= until {
+                return reply;
             }
             std::thread::sleep(CONFLICT_RETRY_DELAY);
         }
@@ -441,17 +442,17 @@ impl Replicator {
     /// Restores an earlier process's resources. Continues after failures, and returns their messages.
     ///
     /// A former primary is promoted again once the peer confirms that it is not primary, or if the peer was already absent.
-    pub fn restore(self: &Arc<Self>, kept: &PersistedConfig) -> Vec<String> {
-        let kept = &self.with_unidentified_services_demoted(kept);
+    pub fn restore(self: &Arc<Self>, config: &PersistedConfig) -> Vec<String> {
+        let config = &self.with_unidentified_services_demoted(config);
         let until = Instant::now() + KERNEL_RELEASE_TIMEOUT;
         {
             let mut own = self.persisted_config_mut();
-            own.disk_bytes.clone_from(&kept.disk_bytes);
+            own.disk_bytes.clone_from(&config.disk_bytes);
             // The engine picks these up when it creates the device and the connection.
-            own.suspensions.clone_from(&kept.suspensions);
-            own.loans.clone_from(&kept.loans);
+            own.suspensions.clone_from(&config.suspensions);
+            own.loans.clone_from(&config.loans);
         }
-        let returns = |minor: u32, peer| {
+        let repromote = |minor: u32, peer| {
             let call = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
             self.engine.ask(ENGINE_CALL_TIMEOUT, call).map_or_else(
                 |_| silent(),
@@ -459,44 +460,44 @@ impl Replicator {
             )
         };
         // If the cluster decides which node continues, neither becomes primary before both have the same data.
-        let asks_cluster = |resource: &str| {
+        let is_guarded = |resource: &str| {
             let fences = |volume: &PersistedVolume<'_>| {
                 volume.disk.is_some_and(|(.., options)| options.fencing == Fencing::ResourceAndStonith)
             };
-            kept.connection(resource).is_some_and(|connection| {
-                let two = connection.options.allow_two_primaries || kept.loans.contains_key(resource);
-                (two || kept.volumes(resource).iter().any(fences) || self.cluster.is_service(resource))
+            config.connection(resource).is_some_and(|connection| {
+                let two = connection.options.allow_two_primaries || config.loans.contains_key(resource);
+                (two || config.volumes(resource).iter().any(fences) || self.cluster.is_service(resource))
                     && self.cluster.has_peer(resource, connection.peer)
             })
         };
-        let again = |request: &ReplicatorRequest| match request {
+        let replay = |request: &ReplicatorRequest| match request {
             ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } => {
                 self.persisted_config_mut().note(request);
-                returns(*minor, PeerConsultation::IsToCome)
+                repromote(*minor, PeerConsultation::IsToCome)
             }
             ReplicatorRequest::NewMinor { resource, minor, .. } => {
-                let answer = self.retry_call_until(request, until);
-                if kept.is_primary(*minor) && !asks_cluster(resource) {
+                let reply = self.retry_call_until(request, until);
+                if config.is_primary(*minor) && !is_guarded(resource) {
                     // Application requests resume as soon as the device has its disk, and must wait.
-                    returns(*minor, PeerConsultation::IsToBeCalled);
+                    repromote(*minor, PeerConsultation::IsToBeCalled);
                 }
-                answer
+                reply
             }
             ReplicatorRequest::Connect { resource, .. } => {
-                for volume in kept.volumes(resource).iter().filter(|v| kept.is_primary(v.minor)) {
-                    if !asks_cluster(resource) {
-                        returns(volume.minor, PeerConsultation::IsToBeCalled);
+                for volume in config.volumes(resource).iter().filter(|v| config.is_primary(v.minor)) {
+                    if !is_guarded(resource) {
+                        repromote(volume.minor, PeerConsultation::IsToBeCalled);
                     }
                 }
                 let request = &without_unknown_digests(request);
-                let answer = self.retry_call_until(request, until);
-                if answer.cause != Some(FailureCause::AddressUnavailable) {
-                    return answer;
+                let reply = self.retry_call_until(request, until);
+                if reply.cause != Some(FailureCause::AddressUnavailable) {
+                    return reply;
                 }
-                tracing::warn!("drbd {resource}: {}; it is tried again", answer.complaint.trim());
+                tracing::warn!(%resource, error = %reply.complaint.trim(), "cannot restore the connection; retrying");
                 self.persisted_config_mut().note(request);
                 self.retry_in_background(
-                    format!("{resource}: its address"),
+                    format!("address of resource {resource}"),
                     request.clone(),
                     FailureCause::AddressUnavailable,
                 );
@@ -520,9 +521,9 @@ impl Replicator {
         let promotes = |request: &&ReplicatorRequest| {
             matches!(request, ReplicatorRequest::Device { action: DeviceAction::Primary { .. }, .. })
         };
-        let (last, first): (Vec<_>, Vec<_>) = kept.requests.iter().partition(promotes);
-        let answers = first.into_iter().chain(last).map(again);
-        answers.filter(|answer| answer.code != 0).map(|answer| answer.complaint.trim().to_owned()).collect()
+        let (last, first): (Vec<_>, Vec<_>) = config.requests.iter().partition(promotes);
+        let replies = first.into_iter().chain(last).map(replay);
+        replies.filter(|reply| reply.code != 0).map(|reply| reply.complaint.trim().to_owned()).collect()
     }
 }
 
@@ -547,14 +548,14 @@ impl Replicator {
 
     /// Attaches a remote disk or a logical volume, now or when it appears.
     fn reattach_when_available(self: &Arc<Self>, minor: u32, request: &ReplicatorRequest) -> ReplicatorReply {
-        let answer = self.call(request);
-        if answer.cause != Some(FailureCause::DiskUnavailable) {
-            return answer;
+        let reply = self.call(request);
+        if reply.cause != Some(FailureCause::DiskUnavailable) {
+            return reply;
         }
-        tracing::warn!("drbd minor {minor}: {}; it is tried again", answer.complaint.trim());
+        tracing::warn!(minor, error = %reply.complaint.trim(), "cannot reattach the disk; retrying");
         self.persisted_config_mut().note(request);
         self.retry_in_background(
-            format!("minor {minor}: its disk"),
+            format!("disk of minor {minor}"),
             request.clone(),
             FailureCause::DiskUnavailable,
         );
@@ -562,7 +563,12 @@ impl Replicator {
     }
 
     /// Retries in the background while the request fails with `cause`, because networks and servers may come up after the daemon.
-    fn retry_in_background(self: &Arc<Self>, what: String, request: ReplicatorRequest, cause: FailureCause) {
+    fn retry_in_background(
+        self: &Arc<Self>,
+        object: String,
+        request: ReplicatorRequest,
+        cause: FailureCause,
+    ) {
         let me = Arc::downgrade(self);
         let body = move || {
             loop {
@@ -572,14 +578,20 @@ impl Replicator {
                     // The configuration has changed in the meantime.
                     return;
                 }
-                let answer = me.call(&request);
-                if answer.cause != Some(cause) {
-                    return tracing::info!("drbd {what} is there{}", answer.complaint.trim());
+                let reply = me.call(&request);
+                if reply.cause != Some(cause) {
+                    return tracing::info!(
+                        %object, error = Some(reply.complaint.trim()).filter(|text| !text.is_empty()),
+                        "a missing address or disk is now available"
+                    );
                 }
             }
         };
         if let Err(e) = task::detach("replica-late", body) {
-            tracing::error!("{e}: what is not there yet needs `drbdadm adjust`");
+            tracing::error!(
+                error = %e,
+                "cannot start the retry thread; run `drbdadm adjust` once the missing address or disk is available"
+            );
         }
     }
 }

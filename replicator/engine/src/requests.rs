@@ -29,8 +29,8 @@ pub(crate) struct RequestRefusal {
 }
 
 impl RequestRefusal {
-    pub fn new(number: i32, words: String) -> RequestRefusal {
-        RequestRefusal { what: "??".into(), number, exit: 10, words }
+    pub fn new(number: i32, message: String) -> RequestRefusal {
+        RequestRefusal { what: "??".into(), number, exit: 10, words: message }
     }
 
     pub fn minor() -> RequestRefusal {
@@ -84,8 +84,8 @@ impl fmt::Display for RequestRefusal {
 }
 
 /// The error for a refused state change.
-pub(crate) fn state_refused(minor: u32, answer: StateChangeReply) -> RequestRefusal {
-    let (exit, words) = match answer {
+pub(crate) fn state_refused(minor: u32, reply: StateChangeReply) -> RequestRefusal {
+    let (exit, message) = match reply {
         StateChangeReply::TWO_PRIMARIES => (11, "Multiple primaries not allowed by config"),
         StateChangeReply::NO_UP_TO_DATE_DISK => (17, "Need access to UpToDate data"),
         StateChangeReply::NO_LOCAL_DISK => (16, "Can not resync without local disk"),
@@ -102,11 +102,11 @@ pub(crate) fn state_refused(minor: u32, answer: StateChangeReply) -> RequestRefu
         StateChangeReply::CONCURRENT_CHANGE => (11, "Concurrent state changes detected and aborted"),
         _ => (11, "State change was refused by peer node"),
     };
-    RequestRefusal { what: minor.to_string(), number: answer.0, exit, words: words.into() }
+    RequestRefusal { what: minor.to_string(), number: reply.0, exit, words: message.into() }
 }
 
-pub(crate) fn ok(said: String) -> ReplicatorReply {
-    ReplicatorReply { code: 0, said, complaint: String::new(), absent: false, cause: None }
+pub(crate) fn ok(output: String) -> ReplicatorReply {
+    ReplicatorReply { code: 0, said: output, complaint: String::new(), absent: false, cause: None }
 }
 
 /// The outcome of a request: a reply, or a channel on which to wait for one.
@@ -141,7 +141,7 @@ impl From<Result<String, RequestRefusal>> for RequestOutcome {
 pub(crate) fn socket_address(address: &HostAddress) -> Result<SocketAddr, RequestRefusal> {
     let ip = address.ip.parse();
     let ip = ip.map_err(|_| {
-        RequestRefusal::new(102, format!("{address}: not an address of this kind of connection"))
+        RequestRefusal::new(102, format!("{address}: invalid address for this type of connection"))
     })?;
     Ok(SocketAddr::new(ip, address.port))
 }
@@ -162,8 +162,8 @@ impl ReplicationEngine {
     /// Executes a request that does not need to open a disk.
     pub fn call(&mut self, request: &ReplicatorRequest) -> RequestOutcome {
         self.refresh_now();
-        if let Some(answer) = self.question(request) {
-            return RequestOutcome::Done(answer);
+        if let Some(reply) = self.question(request) {
+            return RequestOutcome::Done(reply);
         }
         match request {
             ReplicatorRequest::NewResource { resource, options } => {
@@ -223,33 +223,35 @@ impl ReplicationEngine {
         let key = self.find(name)?;
         if let Ok(found) = self.find_minor(minor) {
             let same = found == (key, number);
-            let words = "Minor or volume exists already (delete it first)";
+            let message = "Minor or volume exists already (delete it first)";
             return if same {
                 Ok(String::new())
             } else {
-                Err(RequestRefusal::new(161, words.into()).of(minor))
+                Err(RequestRefusal::new(161, message.into()).of(minor))
             };
         }
         let Some(resource) = self.resources.get_mut(key as usize) else {
             return Err(RequestRefusal::minor());
         };
         resource.machine.add(volume_config(number, &DiskOptions::default(), &resource.options, None));
-        let machine = &resource.machine;
-        let (Some(geometry), Some(features)) = (machine.geometry(number), machine.features(number)) else {
+        let state_machine = &resource.machine;
+        let (Some(geometry), Some(features)) =
+            (state_machine.geometry(number), state_machine.features(number))
+        else {
             return Err(RequestRefusal::minor());
         };
         let path = format!("/dev/drbd{minor}");
         let device = ServedDevice::new(&path, self.me.home(), geometry, features);
-        let place = self.devices.insert((key, number)) as u32;
-        let port = LocalChannel::open(&device, place, &self.inbox, &self.ring);
-        let shortcut = FastPathDevice::new(Arc::clone(&device), Arc::clone(&self.cluster));
-        let volume = EngineVolume::new((number, minor, place), device, port, shortcut);
+        let index = self.devices.insert((key, number)) as u32;
+        let port = LocalChannel::open(&device, index, &self.inbox, &self.ring);
+        let fast_path = FastPathDevice::new(Arc::clone(&device), Arc::clone(&self.cluster));
+        let volume = EngineVolume::new((number, minor, index), device, port, fast_path);
         if self.registry.insert(&path, volume.door.clone()).is_err() {
-            self.devices.remove(place as usize);
+            self.devices.remove(index as usize);
             volume.port.close();
             return Err(RequestRefusal::new(
                 161,
-                format!("{path}: another device of this node has that name"),
+                format!("cannot register {path}: another device on this node has that name"),
             )
             .of(minor));
         }
@@ -275,7 +277,7 @@ impl ReplicationEngine {
         check_algorithms(options, &NetOptions::default())?;
         self.log_ineffective_options(&format!("drbd {name}"), options.beside(&NetOptions::default()));
         // An allowance for two primaries that the previous process had. A disconnect removes it.
-        let loan = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);
+        let grant = self.kept().loans.get(name).cloned().filter(|_| !options.allow_two_primaries);
         let Some(resource) = self.resources.get_mut(key as usize) else {
             return Err(RequestRefusal::minor());
         };
@@ -287,7 +289,7 @@ impl ReplicationEngine {
         }
         let old = resource.connection.take().and_then(|c| c.listener);
         let mut connection = PeerConnection::new(addresses, (local, peer), options.clone(), discard);
-        connection.loan = loan;
+        connection.loan = grant;
         connection.options.allow_two_primaries |= connection.loan.is_some();
         resource.connection = Some(PeerConnection { tentative, ..connection });
         resource.configure();
@@ -298,12 +300,12 @@ impl ReplicationEngine {
         self.guard(key);
         let listener = self.listen(key, local);
         let listener = listener.map_err(|e| {
-            let why = format!("Local address {local}: {e}");
+            let reason = format!("Local address {local}: {e}");
             if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut())
             {
-                connection.complaint = Some(why.clone().into());
+                connection.complaint = Some(reason.clone().into());
             }
-            RequestRefusal::new(102, why)
+            RequestRefusal::new(102, reason)
         })?;
         if let Some(connection) = self.resources.get_mut(key as usize).and_then(|r| r.connection.as_mut()) {
             connection.listener = Some(listener);

@@ -57,8 +57,8 @@ impl PeerGrowthSender {
 pub(crate) struct PeerGrowthReceiver(Mutex<Option<Receiver<u32>>>);
 
 pub(crate) fn grown() -> (PeerGrowthSender, PeerGrowthReceiver) {
-    let (tell, told) = channel();
-    (PeerGrowthSender(tell), PeerGrowthReceiver(Mutex::new(Some(told))))
+    let (sender, receiver) = channel();
+    (PeerGrowthSender(sender), PeerGrowthReceiver(Mutex::new(Some(receiver))))
 }
 
 impl ReplicationEngine {
@@ -68,16 +68,15 @@ impl ReplicationEngine {
         let resource = self.resources.get_mut(key as usize).ok_or_else(RequestRefusal::minor)?;
         let device = resource.machine.geometry(number).map_or(0, |geometry| geometry.size_bytes / 512);
         let volume = resource.volumes.get_mut(&number).ok_or_else(RequestRefusal::minor)?;
-        let has = volume.disk.as_ref().map_or(u64::MAX, |disk| disk.data_sectors);
-        if sectors > has {
-            let words = format!("--size: the disk has room for {has} sectors, not for {sectors}");
-            return Err(RequestRefusal::new(111, words));
+        let capacity = volume.disk.as_ref().map_or(u64::MAX, |disk| disk.data_sectors);
+        if sectors > capacity {
+            let message =
+                format!("--size: {sectors} sectors exceeds the disk's capacity of {capacity} sectors");
+            return Err(RequestRefusal::new(111, message));
         }
         if sectors != 0 && sectors < device {
-            let words = format!(
-                "--size: a device does not get smaller; it has {device} sectors, {sectors} were asked for"
-            );
-            return Err(RequestRefusal::new(111, words));
+            let message = format!("--size: cannot shrink the device from {device} to {sectors} sectors");
+            return Err(RequestRefusal::new(111, message));
         }
         volume.options.size_sectors = sectors;
         resource.configure();
@@ -87,19 +86,22 @@ impl ReplicationEngine {
 }
 
 impl Replicator {
-    /// Grows a device on this node whenever its peer's disk has grown, for as long as the replicator exists. Calls `keep` each
+    /// Grows a device on this node whenever its peer's disk has grown, for as long as the replicator exists. Calls `save_config` each
     /// time, because [`Replicator::kept`] then has the new location of the metadata.
-    pub fn follow_peer_resizes(self: &Arc<Self>, keep: impl Fn() + Send + 'static) -> std::io::Result<()> {
-        let told = self.peer_growth_events.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(told) = told else { return Ok(()) };
+    pub fn follow_peer_resizes(
+        self: &Arc<Self>,
+        save_config: impl Fn() + Send + 'static,
+    ) -> std::io::Result<()> {
+        let receiver = self.peer_growth_events.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some(receiver) = receiver else { return Ok(()) };
         let me = Arc::downgrade(self);
         let body = move || {
-            for minor in told {
+            for minor in receiver {
                 let Some(me) = me.upgrade() else { return };
-                let answer = me.resize(minor, None, false, false);
-                keep();
-                if answer.code != 0 {
-                    tracing::warn!("block drbd{minor}: {}", answer.complaint.trim());
+                let reply = me.resize(minor, None, false, false);
+                save_config();
+                if reply.code != 0 {
+                    tracing::warn!(minor, error = %reply.complaint.trim(), "cannot resize the device after the peer's disk grew");
                 }
             }
         };
@@ -149,82 +151,87 @@ impl Replicator {
     }
 
     fn apply_resize(&self, minor: u32, growth: ResizeParameters) -> Result<(), RequestRefusal> {
-        let kept = self.kept();
-        let of_it = |name: &str| kept.volumes(name).into_iter().find(|volume| volume.minor == minor);
-        let found =
-            kept.resources().find_map(|(name, _)| of_it(name).map(|volume| (name.to_owned(), volume)));
+        let config = self.kept();
+        let find_volume = |name: &str| config.volumes(name).into_iter().find(|volume| volume.minor == minor);
+        let found = config
+            .resources()
+            .find_map(|(name, _)| find_volume(name).map(|volume| (name.to_owned(), volume)));
         let (name, volume) = found.ok_or_else(RequestRefusal::minor)?;
         let Some((disk, meta_disk, _)) = volume.disk else {
             return Err(RequestRefusal::new(138, "Device does not have a disk-config".into()));
         };
-        let before = self.disk_bytes(minor)?;
-        if !backing::has_grown(&self.registry, disk, before)? {
+        let old_bytes = self.disk_bytes(minor)?;
+        if !backing::has_grown(&self.registry, disk, old_bytes)? {
             return Ok(());
         }
-        let primaries: Vec<u32> =
-            kept.volumes(&name).iter().map(|v| v.minor).filter(|of| kept.is_primary(*of)).collect();
-        primaries.iter().for_each(|of| self.resizing_primaries.set(*of, None));
-        let grown = self.grow(&kept, (&name, minor), growth, || {
-            backing::move_to_end(&self.registry, disk, meta_disk, before)
-        });
-        primaries
+        let primaries: Vec<u32> = config
+            .volumes(&name)
             .iter()
-            .for_each(|of| self.resizing_primaries.set(*of, Some(Instant::now() + RECONNECT_TIMEOUT)));
+            .map(|v| v.minor)
+            .filter(|other_minor| config.is_primary(*other_minor))
+            .collect();
+        primaries.iter().for_each(|other_minor| self.resizing_primaries.set(*other_minor, None));
+        let grown = self.grow(&config, (&name, minor), growth, || {
+            backing::move_to_end(&self.registry, disk, meta_disk, old_bytes)
+        });
+        primaries.iter().for_each(|other_minor| {
+            self.resizing_primaries.set(*other_minor, Some(Instant::now() + RECONNECT_TIMEOUT))
+        });
         grown
     }
 
-    /// Releases a device while `move_to_end` runs, and then restores it from `kept`.
+    /// Releases a device while `move_to_end` runs, and then restores it from `config`.
     fn grow(
         &self,
-        kept: &PersistedConfig,
+        config: &PersistedConfig,
         (name, minor): (&str, u32),
         ResizeParameters { limit, assume_clean, peer }: ResizeParameters,
         move_to_end: impl FnOnce() -> Result<(), RequestRefusal>,
     ) -> Result<(), RequestRefusal> {
-        let is_it = name.to_owned();
-        Self::done(&self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.stand_down(&is_it)))?;
+        let resource_name = name.to_owned();
+        Self::done(&self.wait(SLOW_OPERATION_TIMEOUT, move |engine| engine.stand_down(&resource_name)))?;
         // Force the detach regardless of the device's state, then wait for it to finish.
         Self::done(&self.ask(&ReplicatorRequest::Detach { minor, force: true }))?;
         Self::done(&self.ask(&ReplicatorRequest::Detach { minor, force: false }))?;
         let moved = move_to_end();
         // Restore the device even if the move failed.
-        self.persisted_config_mut().loans.clone_from(&kept.loans);
-        let again = kept.requests.iter().filter(|request| match request {
-            ReplicatorRequest::Attach { minor: of, .. } => *of == minor,
+        self.persisted_config_mut().loans.clone_from(&config.loans);
+        let to_replay = config.requests.iter().filter(|request| match request {
+            ReplicatorRequest::Attach { minor: other_minor, .. } => *other_minor == minor,
             ReplicatorRequest::Connect { resource, .. } => resource == name,
             _ => false,
         });
         let (disks, connections): (Vec<_>, Vec<_>) =
-            again.partition(|request| matches!(request, ReplicatorRequest::Attach { .. }));
-        let mut made: Vec<ReplicatorReply> = disks.into_iter().map(|request| self.call(request)).collect();
+            to_replay.partition(|request| matches!(request, ReplicatorRequest::Attach { .. }));
+        let mut replies: Vec<ReplicatorReply> = disks.into_iter().map(|request| self.call(request)).collect();
         if let Some(sectors) = limit {
             // Set the limit before the handshake, or the nodes would use all their space. The caller sets it again and reports a
             // refusal.
             let _ = self.limit(minor, sectors);
         }
-        made.extend(connections.into_iter().map(|request| self.call(request)));
+        replies.extend(connections.into_iter().map(|request| self.call(request)));
         if assume_clean {
             self.submit_admin_action(minor, AdminAction::GrowthIsClean)?;
         }
-        for request in &kept.requests {
+        for request in &config.requests {
             if let ReplicatorRequest::Device { minor, action: DeviceAction::Primary { .. } } = *request
-                && kept.volumes(name).iter().any(|volume| volume.minor == minor)
+                && config.volumes(name).iter().any(|volume| volume.minor == minor)
             {
                 let schedule = move |engine: &mut ReplicationEngine| engine.schedule_repromotion(minor, peer);
                 if let Err(e) = self.engine.ask(ENGINE_CALL_TIMEOUT, schedule) {
-                    tracing::error!("block drbd{minor}: cannot schedule its promotion after the resize: {e}");
+                    tracing::error!(minor, error = %e, "cannot schedule the promotion after the resize");
                 }
             }
         }
         moved?;
-        made.iter().try_for_each(Self::done)
+        replies.iter().try_for_each(Self::done)
     }
 
-    fn done(answer: &ReplicatorReply) -> Result<(), RequestRefusal> {
-        if answer.code == 0 {
+    fn done(reply: &ReplicatorReply) -> Result<(), RequestRefusal> {
+        if reply.code == 0 {
             Ok(())
         } else {
-            Err(RequestRefusal::new(130, answer.complaint.trim().to_owned()))
+            Err(RequestRefusal::new(130, reply.complaint.trim().to_owned()))
         }
     }
 
@@ -249,10 +256,10 @@ impl Replicator {
             .unwrap_or_else(|e| Err(RequestRefusal::new(122, e.to_string())))
     }
 
-    fn submit_admin_action(&self, minor: u32, wish: AdminAction) -> Result<(), RequestRefusal> {
+    fn submit_admin_action(&self, minor: u32, action: AdminAction) -> Result<(), RequestRefusal> {
         let call = move |engine: &mut ReplicationEngine| {
             let (key, number) = engine.find_minor(minor)?;
-            engine.machine(key, |m, cx| m.wish(cx, number, wish));
+            engine.machine(key, |m, cx| m.wish(cx, number, action));
             Ok(())
         };
         self.engine
@@ -265,26 +272,26 @@ impl Replicator {
 #[derive(Debug, thiserror::Error)]
 pub enum CapacityError {
     #[error(
-        "Low.dev. smaller than requested DRBD-dev. size: the disk has room for {has} sectors, the device has {device_sectors}. \
-         A larger disk is needed; or `down` on both nodes, and a device that begins anew"
+        "Low.dev. smaller than requested DRBD-dev. size: the disk holds {has} sectors, but the device has {device_sectors}; use a \
+         larger disk, or run `down` on both nodes and recreate the device"
     )]
     SmallerThanDevice { has: u64, device_sectors: u64 },
     #[error(
-        "refusing to truncate a consistent device: its data have {had} sectors, the disk has room for {has}. It became smaller \
-         since; make it as large as it was"
+        "refusing to truncate a consistent device: it has {had} sectors of data, but the disk has shrunk and holds only {has}; restore \
+         the disk's original size"
     )]
     WouldTruncate { has: u64, had: u64 },
 }
 
 /// Checks that a disk is large enough for the device, which cannot shrink, and for the data that the disk itself held.
 pub fn check_disk_capacity(device_sectors: u64, disk: &DiskAttachment) -> Result<(), CapacityError> {
-    let has = disk.data_sectors;
-    if has < device_sectors {
-        return Err(CapacityError::SmallerThanDevice { has, device_sectors });
+    let capacity = disk.data_sectors;
+    if capacity < device_sectors {
+        return Err(CapacityError::SmallerThanDevice { has: capacity, device_sectors });
     }
-    let had = disk.superblock.size_sectors;
-    if has < had && disk.superblock.flags.has(SuperblockFlags::CONSISTENT) {
-        return Err(CapacityError::WouldTruncate { has, had });
+    let previous_sectors = disk.superblock.size_sectors;
+    if capacity < previous_sectors && disk.superblock.flags.has(SuperblockFlags::CONSISTENT) {
+        return Err(CapacityError::WouldTruncate { has: capacity, had: previous_sectors });
     }
     Ok(())
 }

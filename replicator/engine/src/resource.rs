@@ -141,24 +141,24 @@ pub(crate) struct EngineVolume {
 impl EngineVolume {
     /// Creates a diskless volume.
     pub fn new(
-        (number, minor, place): (u16, u32, u32),
+        (number, minor, index): (u16, u32, u32),
         device: Arc<ServedDevice>,
         port: Rc<LocalChannel>,
-        shortcut: Arc<FastPathDevice>,
+        fast_path: Arc<FastPathDevice>,
     ) -> EngineVolume {
-        let door = GatedVolume::new(Arc::<FastPathDevice>::clone(&shortcut));
+        let io_gate = GatedVolume::new(Arc::<FastPathDevice>::clone(&fast_path));
         EngineVolume {
             number,
             minor,
             device,
             port,
-            door,
-            shortcut,
+            door: io_gate,
+            shortcut: fast_path,
             disk: None,
             options: DiskOptions::default(),
             may_fence: false,
             forces: false,
-            place,
+            place: index,
             done: VolumeCounters::default(),
             write_ordering: "flush",
             peer_was: LastPeerState::default(),
@@ -245,15 +245,19 @@ impl ReplicationEngine {
         match output {
             EngineAction::Disk { volume, token, request } => {
                 let (round, mut route) = (self.watch.round, DiskRoute::Data);
-                if let Some(EngineVolume { done, shortcut, disk, told, .. }) = self.volume(key, volume) {
-                    shortcut.begins(&request);
+                if let Some(EngineVolume { done, shortcut: fast_path, disk, told: reported_state, .. }) =
+                    self.volume(key, volume)
+                {
+                    fast_path.begins(&request);
                     match request.op {
                         Op::Read => done.read_bytes += request.len,
                         Op::Write { .. } => done.written_bytes += request.len,
                         _ => {}
                     }
-                    let verifies =
-                        matches!(told.connection, ConnectionState::VerifyS | ConnectionState::VerifyT);
+                    let verifies = matches!(
+                        reported_state.connection,
+                        ConnectionState::VerifyS | ConnectionState::VerifyT
+                    );
                     match (request.op, disk) {
                         (Op::Read, _) if verifies => route = DiskRoute::Uncached,
                         (Op::Write { .. } | Op::WriteZeroes { .. }, Some(disk)) => {
@@ -291,7 +295,7 @@ impl ReplicationEngine {
                 self.volume(key, volume).inspect(|volume| volume.shortcut.ends(&request));
                 self.complete_user_request(key, request, result);
             }
-            EngineAction::HangUp(why) => self.hang_up(key, &why),
+            EngineAction::HangUp(reason) => self.hang_up(key, &reason),
             EngineAction::Event { volume, event } => self.happened(key, volume, event),
         }
     }
@@ -344,9 +348,9 @@ impl ReplicationEngine {
         if self.is_awaited(key, AwaitedResult::Flushed(number)) {
             return Ok(RequestOutcome::Again);
         }
-        let (_, answer) = self.later(key, AwaitedResult::Flushed(number));
+        let (_, receiver) = self.later(key, AwaitedResult::Flushed(number));
         self.submit_disk_request((key, number), DiskIoPurpose::Flush, DiskRoute::Data, Request::flush());
-        Ok(RequestOutcome::Later(answer))
+        Ok(RequestOutcome::Later(receiver))
     }
 
     fn submit_disk_request(
@@ -375,7 +379,7 @@ impl ReplicationEngine {
             && !std::mem::replace(&mut disk.has_erred, true)
         {
             let (path, op, sector) = (&disk.path, request.op, request.offset / 512);
-            tracing::error!("block drbd{minor}: {path}: {op:?} at sector {sector}: {error}");
+            tracing::error!(minor, disk = %path, ?op, sector, %error, "disk I/O error");
         }
     }
 
@@ -392,10 +396,10 @@ impl ReplicationEngine {
             }
             match purpose {
                 DiskIoPurpose::Data(token) => {
-                    let place = Request::new(request.op, request.offset, request.len);
+                    let extent = Request::new(request.op, request.offset, request.len);
                     self.machine(resource, |m, cx| m.disk_done(cx, volume, token, request));
                     // Only after the state machine has seen the result, because an error must disable fast-path reads first.
-                    self.volume(resource, volume).inspect(|volume| volume.shortcut.ends(&place));
+                    self.volume(resource, volume).inspect(|volume| volume.shortcut.ends(&extent));
                 }
                 DiskIoPurpose::Superblock { number, revision } => {
                     let ok = request.result.is_ok();
@@ -415,8 +419,8 @@ impl ReplicationEngine {
                     let failed = |error| {
                         RequestRefusal::new(118, format!("the disk could not be flushed: {error}")).answer()
                     };
-                    let answer = request.result.map_or_else(failed, |()| ok(String::new()));
-                    self.answer(resource, AwaitedResult::Flushed(volume), &DeferredReply::Over(answer));
+                    let reply = request.result.map_or_else(failed, |()| ok(String::new()));
+                    self.answer(resource, AwaitedResult::Flushed(volume), &DeferredReply::Over(reply));
                 }
             }
         }
@@ -437,11 +441,11 @@ impl ReplicationEngine {
         };
         let (data, metadata) = (open(&backing.disk)?, open(&backing.metadata)?);
         let (layout, geometry) = (backing.attachment.layout, backing.disk.geometry());
-        let keeper =
+        let cow_channel =
             CowChannel::new(SectorEmulator::wrap(data, geometry.logical_block_bytes, &context), &context);
-        let data: Rc<dyn Channel> = Rc::new(keeper.clone());
+        let data: Rc<dyn Channel> = Rc::new(cow_channel.clone());
         let name = self.resources.get(key as usize).map(|r| r.name.clone()).unwrap_or_default();
-        let (shelf, me) = (self.shelf.clone(), self.me.clone());
+        let (catalog, me) = (self.shelf.clone(), self.me.clone());
         let device = self.resources.get_mut(key as usize).and_then(|r| r.machine.geometry(volume));
         let device = device.map_or(0, |geometry| geometry.size_bytes / 512);
         let Some(entry) = self.volume(key, volume) else { return Err(RequestRefusal::minor()) };
@@ -450,15 +454,17 @@ impl ReplicationEngine {
         }
         let (data_sectors, wanted) = (backing.attachment.data_sectors, entry.options.size_sectors);
         if wanted > data_sectors {
-            let words = format!("{path}: it has room for {data_sectors} sectors, and size says {wanted}");
-            return Err(RequestRefusal::new(111, words));
+            let message = format!(
+                "{path}: the configured size of {wanted} sectors exceeds the disk's capacity of {data_sectors} sectors"
+            );
+            return Err(RequestRefusal::new(111, message));
         }
         resize::check_disk_capacity(device, &backing.attachment)
-            .map_err(|why| RequestRefusal::new(111, format!("{path}: {why}")))?;
+            .map_err(|reason| RequestRefusal::new(111, format!("{path}: {reason}")))?;
         let disk = DiskChannels {
             below: [Rc::downgrade(&data), Rc::downgrade(&metadata)],
             data: AbortableChannel::new(data, context.completions.clone()),
-            keeper,
+            keeper: cow_channel,
             metadata: AbortableChannel::new(metadata, context.completions.clone()),
             layout,
             bytes: geometry.size_bytes,
@@ -474,8 +480,13 @@ impl ReplicationEngine {
             path,
         };
         disk.configure(DiskPolicy::of(&entry.options));
-        if let Some(shelf) = shelf {
-            disk.resume_copy_on_write(entry.minor, backing.attachment.superblock.snapshot_uuid, &shelf, me)?;
+        if let Some(catalog) = catalog {
+            disk.resume_copy_on_write(
+                entry.minor,
+                backing.attachment.superblock.snapshot_uuid,
+                &catalog,
+                me,
+            )?;
         }
         entry.disk = Some(disk);
         entry.shortcut.set_disk(Some(Arc::clone(&backing.disk)));

@@ -26,12 +26,12 @@ impl ResyncOrderEntry {
 }
 
 /// Whether any direct or indirect predecessor holds up this device.
-fn waits(places: &BTreeMap<u32, ResyncOrderEntry>, minor: u32) -> bool {
-    let before = |minor: u32| places.get(&minor).and_then(|place| place.after);
-    let chain: Vec<u32> = std::iter::successors(before(minor), |&m| before(m)).take(places.len()).collect();
+fn waits(entries: &BTreeMap<u32, ResyncOrderEntry>, minor: u32) -> bool {
+    let before = |minor: u32| entries.get(&minor).and_then(|entry| entry.after);
+    let chain: Vec<u32> = std::iter::successors(before(minor), |&m| before(m)).take(entries.len()).collect();
     // In a cycle every device would wait forever, so none waits.
     !chain.contains(&minor)
-        && chain.iter().filter_map(|minor| places.get(minor)).any(ResyncOrderEntry::blocks_waiter)
+        && chain.iter().filter_map(|minor| entries.get(minor)).any(ResyncOrderEntry::blocks_waiter)
 }
 
 impl ReplicationEngine {
@@ -40,18 +40,18 @@ impl ReplicationEngine {
         if !self.has_resync_order {
             return;
         }
-        let mut places = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         for (resource, r) in &self.resources {
             for (&volume, v) in &r.volumes {
                 let Some(state) = r.machine.state(volume) else { continue };
                 let after = DiskPolicy::of(&v.options).resync_after;
-                places.insert(v.minor, ResyncOrderEntry { resource: resource as u32, volume, after, state });
+                entries.insert(v.minor, ResyncOrderEntry { resource: resource as u32, volume, after, state });
             }
         }
-        for (&minor, place) in &places {
-            let waits = place.after.is_some() && waits(&places, minor);
-            if waits != place.state.paused_after {
-                self.machine(place.resource, |m, cx| m.set_resync_after_paused(cx, place.volume, waits));
+        for (&minor, entry) in &entries {
+            let waits = entry.after.is_some() && waits(&entries, minor);
+            if waits != entry.state.paused_after {
+                self.machine(entry.resource, |m, cx| m.set_resync_after_paused(cx, entry.volume, waits));
             }
         }
     }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     fn places(all: &[(u32, Option<u32>, Conn)]) -> BTreeMap<u32, ResyncOrderEntry> {
-        let place = |&(minor, after, connection)| {
+        let entry = |&(minor, after, connection)| {
             (
                 minor,
                 ResyncOrderEntry {
@@ -75,20 +75,21 @@ mod tests {
                 },
             )
         };
-        all.iter().map(place).collect()
+        all.iter().map(entry).collect()
     }
 
     #[test]
     fn resync_waits_for_all_transitive_dependencies() {
-        let line = |first| {
+        let chain = |first| {
             places(&[(0, None, first), (1, Some(0), Conn::Connected), (2, Some(1), Conn::SyncTarget)])
         };
-        let who = |places: &BTreeMap<u32, ResyncOrderEntry>| [0, 1, 2].map(|minor| waits(places, minor));
-        assert_eq!(who(&line(Conn::SyncSource)), [false, true, true]);
-        assert_eq!(who(&line(Conn::Connected)), [false; 3]);
+        let waiting =
+            |entries: &BTreeMap<u32, ResyncOrderEntry>| [0, 1, 2].map(|minor| waits(entries, minor));
+        assert_eq!(waiting(&chain(Conn::SyncSource)), [false, true, true]);
+        assert_eq!(waiting(&chain(Conn::Connected)), [false; 3]);
         // A dependency on a missing device, and a cycle.
         assert!(!waits(&places(&[(1, Some(7), Conn::SyncTarget)]), 1));
-        let round = places(&[(0, Some(1), Conn::SyncSource), (1, Some(0), Conn::SyncSource)]);
-        assert!(!waits(&round, 0) && !waits(&round, 1));
+        let cycle = places(&[(0, Some(1), Conn::SyncSource), (1, Some(0), Conn::SyncSource)]);
+        assert!(!waits(&cycle, 0) && !waits(&cycle, 1));
     }
 }

@@ -76,7 +76,7 @@ impl RevisionStore {
         let unsaved_revisions = std::mem::take(&mut *lock(&self.unsaved_revisions));
         for (minor, revision) in unsaved_revisions {
             if let Err(error) = state::write(&file(directory, minor), &RevisionRecord { revision }, 0o644) {
-                tracing::warn!("block drbd{minor}: {error}: a rollback of its disk may not be detected");
+                tracing::warn!(minor, %error, "cannot record the disk's revision; a rollback may not be detected");
             }
         }
     }
@@ -92,7 +92,7 @@ impl RevisionStore {
         let recorded = unsaved_revisions.or_else(|| match state::read::<RevisionRecord>(&path) {
             Ok(record) => record.map(|record| record.revision),
             Err(error) => {
-                tracing::warn!("block drbd{minor}: {error}: cannot check whether {disk} was rolled back");
+                tracing::warn!(minor, %disk, %error, "cannot check whether the disk was rolled back");
                 None
             }
         });
@@ -102,15 +102,15 @@ impl RevisionStore {
             None => superblock.revision = (SystemEntropy.next_u64() | 1) << 32,
             Some(recorded) if superblock.revision >= recorded => {}
             Some(_) => {
-                let words = format!(
-                    "{disk} was rolled back: its metadata are older than those that this node wrote last, so its data differ from the \
-                     peer's in unknown places. To copy the peer's data onto it, run `drbdadm create-md` and `drbdadm adjust` for the \
-                     resource. To keep the rolled-back data, run `drbdadm down`, `create-md` and `up` on both nodes, then \
-                     `drbdadm primary --force` here. To attach it unchecked, remove {}",
+                let message = format!(
+                    "{disk} was rolled back: its metadata is older than what this node last wrote, so its data differs from the peer's \
+                     at unknown offsets. To copy the peer's data onto it, run `drbdadm create-md` and `drbdadm adjust` for the \
+                     resource. To keep the rolled-back data, run `drbdadm down`, `create-md` and `up` on both nodes, then `drbdadm \
+                     primary --force` on this node. To attach it without this check, remove {}",
                     path.display()
                 );
-                tracing::error!("block drbd{minor}: {words}");
-                return Err(RequestRefusal::new(119, words));
+                tracing::error!(minor, reason = %message, "refusing to attach the disk");
+                return Err(RequestRefusal::new(119, message));
             }
         }
         Ok(())

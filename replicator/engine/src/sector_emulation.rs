@@ -167,15 +167,15 @@ mod tests {
         const SIZE: usize = 4 << 20;
         let context = ChannelContext::in_memory_only();
         let disk = MemoryDevice::new(SIZE as u64, 4096).open(&context).unwrap();
-        let (channel, answers) =
+        let (channel, completions) =
             (SectorEmulator::wrap(disk, 4096, &context), Rc::new(DiskCompletions::default()));
         let run = |requests: Vec<Request>| {
             for mut request in requests {
-                request.push_frame(answers.clone(), 0);
+                request.push_frame(completions.clone(), 0);
                 channel.submit(request);
             }
             context.completions.run();
-            let done = answers.take();
+            let done = completions.take();
             assert!(done.iter().all(|(_, request)| request.result.is_ok()), "{done:?}");
             done
         };

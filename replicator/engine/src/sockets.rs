@@ -53,9 +53,9 @@ pub(crate) struct PeerSocket {
 }
 
 impl PeerSocket {
-    /// The connection ID of this socket at the index `place`.
-    pub fn conn(&self, place: usize) -> SocketId {
-        SocketId(u64::from(self.serial) << SOCKET_INDEX_BITS | place as u64)
+    /// The connection ID of this socket at `index`.
+    pub fn conn(&self, index: usize) -> SocketId {
+        SocketId(u64::from(self.serial) << SOCKET_INDEX_BITS | index as u64)
     }
 }
 
@@ -91,8 +91,8 @@ impl ReplicationEngine {
             is_ending: false,
             is_closed: false,
         };
-        let place = self.sockets.insert(socket);
-        self.sockets[place].conn(place)
+        let index = self.sockets.insert(socket);
+        self.sockets[index].conn(index)
     }
 
     fn token(&self, conn: SocketId) -> u64 {
@@ -100,23 +100,23 @@ impl ReplicationEngine {
     }
 
     fn place(&self, conn: SocketId) -> Option<usize> {
-        let place = (conn.0 & ((1 << SOCKET_INDEX_BITS) - 1)) as usize;
+        let index = (conn.0 & ((1 << SOCKET_INDEX_BITS) - 1)) as usize;
         let serial = (conn.0 >> SOCKET_INDEX_BITS) as u32;
-        self.sockets.get(place).filter(|s| s.serial == serial && !s.is_closed).map(|_| place)
+        self.sockets.get(index).filter(|s| s.serial == serial && !s.is_closed).map(|_| index)
     }
 
     pub fn socket(&mut self, conn: SocketId) -> Option<&mut PeerSocket> {
-        self.place(conn).and_then(|place| self.sockets.get_mut(place))
+        self.place(conn).and_then(|index| self.sockets.get_mut(index))
     }
 
     fn handle(&self, conn: SocketId) -> Option<Rc<Handle>> {
-        self.place(conn).and_then(|place| self.sockets.get(place)).map(|s| Rc::clone(&s.handle))
+        self.place(conn).and_then(|index| self.sockets.get(index)).map(|s| Rc::clone(&s.handle))
     }
 
     /// Switches a socket to carrying packets.
-    pub fn talk(&mut self, conn: SocketId, side: Side, dialect: WireFormat) {
+    pub fn talk(&mut self, conn: SocketId, side: Side, format: WireFormat) {
         if let Some(socket) = self.socket(conn) {
-            socket.usage = SocketPurpose::Talking(Box::new(PacketReader::new(side, dialect)));
+            socket.usage = SocketPurpose::Talking(Box::new(PacketReader::new(side, format)));
         }
         self.arm(conn);
     }
@@ -143,7 +143,8 @@ impl ReplicationEngine {
         let from = net::peer(&fd).ok().map(|address| address.ip().to_canonical());
         if from != self.peer_of(resource) {
             tracing::info!(
-                "resource {resource}: a connection from {from:?}, which is not the peer, is closed"
+                resource_index = resource, address = ?from,
+                "closing a connection from an address that is not the peer's"
             );
             return;
         }
@@ -162,10 +163,10 @@ impl ReplicationEngine {
     fn start_attempt_on_accept(&mut self, resource: u32, conn: SocketId) -> bool {
         let now = self.now;
         let connection = self.resources.get_mut(resource as usize).and_then(|r| r.connection.as_mut());
-        let begins = |c: &&mut PeerConnection| {
+        let is_before_handshake = |c: &&mut PeerConnection| {
             matches!(c.stage, ConnectionStage::Waiting(_) | ConnectionStage::Asking)
         };
-        let Some(connection) = connection.filter(begins) else { return false };
+        let Some(connection) = connection.filter(is_before_handshake) else { return false };
         connection.callers.push(conn);
         let oldest = (connection.callers.len() > INCOMING_SOCKETS_MAX).then(|| connection.callers.remove(0));
         if matches!(connection.stage, ConnectionStage::Waiting(_)) {
@@ -190,19 +191,19 @@ impl ReplicationEngine {
 
     /// Starts receiving on those of a resource's handshake sockets that were idle.
     pub fn arm_handshake_recv(&mut self, resource: u32) {
-        let greets = |s: &PeerSocket| {
+        let is_in_handshake = |s: &PeerSocket| {
             s.resource == resource && matches!(s.usage, SocketPurpose::Greeting) && !s.is_reading
         };
-        let idle = self.sockets.iter().filter(|(_, s)| greets(s));
-        let idle: Vec<SocketId> = idle.map(|(place, s)| s.conn(place)).collect();
+        let idle = self.sockets.iter().filter(|(_, s)| is_in_handshake(s));
+        let idle: Vec<SocketId> = idle.map(|(index, s)| s.conn(index)).collect();
         idle.into_iter().for_each(|conn| self.arm(conn));
     }
 
     /// Starts a receive on a socket, if its data is wanted.
     pub fn arm(&mut self, conn: SocketId) {
-        let Some(place) = self.place(conn) else { return };
+        let Some(index) = self.place(conn) else { return };
         let token = self.token(conn);
-        let Some(socket) = self.sockets.get(place).filter(|s| !s.is_reading) else { return };
+        let Some(socket) = self.sockets.get(index).filter(|s| !s.is_reading) else { return };
         let (resource, handle) = (socket.resource, Rc::clone(&socket.handle));
         let is_busy = |r: &crate::resource::EngineResource| r.machine.is_busy();
         if matches!(&socket.usage, SocketPurpose::Talking(reader) if reader.socket() == Side::Data)
@@ -211,9 +212,9 @@ impl ReplicationEngine {
             // Backpressure: further data waits in the peer's memory.
             return self.held.push(conn);
         }
-        let greets = matches!(socket.usage, SocketPurpose::Greeting);
-        let room = if greets { self.handshake_recv_capacity(resource, conn) } else { 0 };
-        let Some(socket) = self.sockets.get_mut(place) else { return };
+        let is_in_handshake = matches!(socket.usage, SocketPurpose::Greeting);
+        let capacity = if is_in_handshake { self.handshake_recv_capacity(resource, conn) } else { 0 };
+        let Some(socket) = self.sockets.get_mut(index) else { return };
         if let Some(seal) = &mut socket.seal {
             // Buffered data must be consumed first. This function is called again afterwards.
             let Some(batch) = seal.opener.room() else { return };
@@ -226,12 +227,12 @@ impl ReplicationEngine {
                 let batch = reader.room(self.ring.pool());
                 self.ring.receive(&handle, token, batch);
             }
-            SocketPurpose::Greeting if room > 0 => {
-                let batch = RxBatch { direct: None, staging: self.ring.pool().get(room) };
+            SocketPurpose::Greeting if capacity > 0 => {
+                let batch = RxBatch { direct: None, staging: self.ring.pool().get(capacity) };
                 self.ring.receive(&handle, token, batch);
             }
-            SocketPurpose::Meeting(introduction) => {
-                let staging = self.ring.pool().get(introduction.room());
+            SocketPurpose::Meeting(auth) => {
+                let staging = self.ring.pool().get(auth.room());
                 self.ring.receive(&handle, token, RxBatch { direct: None, staging });
             }
             // Only watch for the connection to close.
@@ -252,11 +253,11 @@ impl ReplicationEngine {
         }
         let peek = RecvFlags::PEEK | RecvFlags::DONTWAIT;
         let mut first = [0_u8; 8];
-        let looked = rustix::net::recv(&*socket.handle, &mut first, peek);
-        if matches!(looked, Ok((_, 0))) || looked.is_err_and(|e| e != rustix::io::Errno::AGAIN) {
+        let peeked = rustix::net::recv(&*socket.handle, &mut first, peek);
+        if matches!(peeked, Ok((_, 0))) || peeked.is_err_and(|e| e != rustix::io::Errno::AGAIN) {
             return self.gone(resource, conn);
         }
-        if looked.is_ok_and(|(_, count)| self.detect_encrypted_peer(resource, &first[..count])) {
+        if peeked.is_ok_and(|(_, count)| self.detect_encrypted_peer(resource, &first[..count])) {
             return;
         }
         // Data that is not wanted yet stays queued. The socket is checked again when it gets a consumer.
@@ -304,13 +305,13 @@ impl ReplicationEngine {
     /// Handles a connection that has ended.
     pub fn gone(&mut self, resource: u32, conn: SocketId) {
         let Some(socket) = self.socket(conn) else { return };
-        if let SocketPurpose::Meeting(introduction) = &socket.usage {
-            let calls = introduction.calls();
-            return self.handle_auth_aborted(resource, conn, calls);
+        if let SocketPurpose::Meeting(auth) = &socket.usage {
+            let is_outgoing = auth.calls();
+            return self.handle_auth_aborted(resource, conn, is_outgoing);
         }
-        let talks = matches!(socket.usage, SocketPurpose::Talking(_));
+        let is_established = matches!(socket.usage, SocketPurpose::Talking(_));
         self.close(conn);
-        if talks {
+        if is_established {
             return self.handle_link_lost(resource, Complaint::inconclusive("the connection ended"));
         }
         self.greeting(resource, |handshake, now, entropy| handshake.handle_closed(now, entropy, conn));
@@ -319,8 +320,8 @@ impl ReplicationEngine {
     /// Sends queued data.
     pub fn transmit(&mut self, conn: SocketId) {
         let token = self.token(conn);
-        let Some(place) = self.place(conn) else { return };
-        let Some(socket) = self.sockets.get_mut(place).filter(|s| !s.is_sending) else { return };
+        let Some(index) = self.place(conn) else { return };
+        let Some(socket) = self.sockets.get_mut(index).filter(|s| !s.is_sending) else { return };
         match socket.writer.next_batch() {
             Some(mut batch) => {
                 if let Some(seal) = &mut socket.seal
@@ -339,8 +340,8 @@ impl ReplicationEngine {
 
     fn sent(&mut self, conn: SocketId, mut batch: block::TxBatch, result: &io::Result<usize>) {
         let token = self.token(conn);
-        let Some(place) = self.place(conn) else { return };
-        let Some(socket) = self.sockets.get_mut(place) else { return };
+        let Some(index) = self.place(conn) else { return };
+        let Some(socket) = self.sockets.get_mut(index) else { return };
         socket.is_sending = false;
         let &Ok(count) = result else {
             let resource = socket.resource;
@@ -365,8 +366,8 @@ impl ReplicationEngine {
 
     /// Closes a connection immediately. Its operations in the kernel end on their own.
     pub fn close(&mut self, conn: SocketId) {
-        let Some(place) = self.place(conn) else { return };
-        if let Some(mut socket) = self.sockets.try_remove(place) {
+        let Some(index) = self.place(conn) else { return };
+        if let Some(mut socket) = self.sockets.try_remove(index) {
             socket.is_closed = true;
             match socket.usage {
                 SocketPurpose::Dialing => self.ring.cancel(&socket.handle),

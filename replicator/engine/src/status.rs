@@ -78,7 +78,7 @@ impl ReplicationEngine {
                     peer: pending.peer,
                     unacknowledged: pending.unacked_peer_requests,
                 },
-                progress: v.pace.as_mut().zip(unverified.or(left)).map(|(pace, left)| pace.at(now, left)),
+                progress: v.pace.as_mut().zip(unverified.or(left)).map(|(meter, left)| meter.at(now, left)),
                 ..v.facts()
             });
         }
@@ -87,9 +87,9 @@ impl ReplicationEngine {
             peer: c.peer.to_string(),
             protocol: c.options.protocol.word().to_owned(),
             state: c.state(),
-            complaint: c.complaint.as_ref().map(|why| why.text.clone()),
-            complaint_kind: c.complaint.as_ref().map(|why| why.kind),
-            encryption: c.line().and_then(|line| line.cipher).map(|cipher| cipher.to_string()),
+            complaint: c.complaint.as_ref().map(|reason| reason.text.clone()),
+            complaint_kind: c.complaint.as_ref().map(|reason| reason.kind),
+            encryption: c.line().and_then(|link| link.cipher).map(|cipher| cipher.to_string()),
             congested: resource.machine.is_congested(),
             epochs: resource.machine.epochs(),
             two_primaries_lent: c.loan.as_ref().map(DualPrimaryGrant::view),
@@ -104,8 +104,9 @@ impl ReplicationEngine {
         let Some(mut new) = self.build_resource_status(key) else { return };
         if let Some(resource) = self.resources.get(key as usize) {
             for v in &mut new.volumes {
-                let told = resource.volumes.get(&v.number).map_or(UNCONFIGURED_STATE, |volume| volume.told);
-                v.state = with_connection(resource, told);
+                let reported =
+                    resource.volumes.get(&v.number).map_or(UNCONFIGURED_STATE, |volume| volume.told);
+                v.state = with_connection(resource, reported);
             }
         }
         let old = self.told.get(&new.name);
@@ -122,15 +123,15 @@ impl ReplicationEngine {
 
     /// Reports new resources and changed connection states.
     pub fn emit_state_changes(&mut self) {
-        let is_other = |resource: &EngineResource| {
+        let has_changed = |resource: &EngineResource| {
             let state = resource.connection.as_ref().map(|c| c.state());
-            self.told.get(&resource.name).is_none_or(|told| {
-                told.connection.as_ref().map(|c| c.state) != state
-                    || told.volumes.len() != resource.volumes.len()
+            self.told.get(&resource.name).is_none_or(|reported| {
+                reported.connection.as_ref().map(|c| c.state) != state
+                    || reported.volumes.len() != resource.volumes.len()
             })
         };
         let changed: Vec<u32> =
-            self.resources.iter().filter(|(_, r)| is_other(r)).map(|(key, _)| key as u32).collect();
+            self.resources.iter().filter(|(_, r)| has_changed(r)).map(|(key, _)| key as u32).collect();
         changed.into_iter().for_each(|key| self.note(key));
     }
 }

@@ -66,20 +66,20 @@ fn process(stat: &str) -> Option<(ProcessIdentity, i32)> {
 impl CallingProcess {
     /// Identifies the process `pid`, which is waiting for a reply.
     pub fn of(pid: i32) -> CallingProcess {
-        let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let words = String::from_utf8_lossy(&words[..words.len().min(COMMAND_BYTES_MAX)]).into_owned();
-        let words = words.trim_end_matches('\0').replace(|c: char| c.is_control(), " ");
-        let (program, rest) = words.split_once(' ').unwrap_or((&words, ""));
+        let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let cmdline = String::from_utf8_lossy(&cmdline[..cmdline.len().min(COMMAND_BYTES_MAX)]).into_owned();
+        let cmdline = cmdline.trim_end_matches('\0').replace(|c: char| c.is_control(), " ");
+        let (program, rest) = cmdline.split_once(' ').unwrap_or((&cmdline, ""));
         let command = format!("{} {rest}", program.rsplit('/').next().unwrap_or_default()).trim().to_owned();
-        let mut kin = Vec::new();
+        let mut ancestors = Vec::new();
         let mut next = pid;
-        while next > 0 && kin.len() < RELATED_PROCESSES_MAX {
+        while next > 0 && ancestors.len() < RELATED_PROCESSES_MAX {
             let stat = std::fs::read_to_string(format!("/proc/{next}/stat")).unwrap_or_default();
             let Some((found, parent)) = process(&stat) else { break };
-            kin.push(found);
+            ancestors.push(found);
             next = parent;
         }
-        CallingProcess { command, pid, kin }
+        CallingProcess { command, pid, kin: ancestors }
     }
 
     /// The number of ancestors that both callers share. More means more closely related.
@@ -137,7 +137,7 @@ pub struct Suspensions(Vec<Suspension>);
 impl Suspensions {
     /// Whether I/O is suspended.
     pub(crate) fn hold(&self) -> bool {
-        self.0.iter().any(|one| one.stage == SuspensionStage::Holds)
+        self.0.iter().any(|suspension| suspension.stage == SuspensionStage::Holds)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -146,14 +146,17 @@ impl Suspensions {
 
     /// Drops suspensions that expired long ago.
     fn forget(&mut self, now: Mono) {
-        self.0.retain(|one| one.stage == SuspensionStage::Holds || now < one.until() + EXPIRED_RETENTION);
+        self.0.retain(|suspension| {
+            suspension.stage == SuspensionStage::Holds || now < suspension.until() + EXPIRED_RETENTION
+        });
     }
 
     /// Adds a suspension. Returns false if there are too many.
     fn add(&mut self, now: Mono, at: u64, by: CallingProcess) -> bool {
         self.forget(now);
         if self.0.len() >= SUSPENSIONS_MAX {
-            let Some(old) = self.0.iter().position(|one| one.stage != SuspensionStage::Holds) else {
+            let Some(old) = self.0.iter().position(|suspension| suspension.stage != SuspensionStage::Holds)
+            else {
                 return false;
             };
             self.0.remove(old);
@@ -170,18 +173,21 @@ impl Suspensions {
     /// Marks expired suspensions as broken if no active one is left, because I/O then resumes.
     fn look(&mut self) {
         if !self.hold() {
-            let over = self.0.iter_mut().filter(|one| one.stage == SuspensionStage::Over);
-            over.for_each(|one| one.stage = SuspensionStage::Broken);
+            let expired = self.0.iter_mut().filter(|suspension| suspension.stage == SuspensionStage::Over);
+            expired.for_each(|suspension| suspension.stage = SuspensionStage::Broken);
         }
     }
 
     /// Expires the suspensions that are due, and returns them.
     fn tend(&mut self, now: Mono) -> Vec<Suspension> {
-        let due = self.0.iter_mut().filter(|one| one.stage == SuspensionStage::Holds && one.until() <= now);
+        let due = self
+            .0
+            .iter_mut()
+            .filter(|suspension| suspension.stage == SuspensionStage::Holds && suspension.until() <= now);
         let ended = due
-            .map(|one| {
-                one.stage = SuspensionStage::Over;
-                one.clone()
+            .map(|suspension| {
+                suspension.stage = SuspensionStage::Over;
+                suspension.clone()
             })
             .collect();
         self.look();
@@ -189,28 +195,28 @@ impl Suspensions {
     }
 
     fn due(&self) -> Mono {
-        let holds = self.0.iter().filter(|one| one.stage == SuspensionStage::Holds);
-        holds.map(Suspension::until).min().unwrap_or(Mono::NEVER)
+        let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Holds);
+        active.map(Suspension::until).min().unwrap_or(Mono::NEVER)
     }
 
     /// Removes the suspension of `by`. Returns a broken suspension if it was, or may have been, that caller's.
     fn resume(&mut self, now: Mono, by: &CallingProcess) -> Option<Suspension> {
         self.forget(now);
-        let nearest = self.0.iter().map(|one| one.by.shared_ancestor_count(by)).max()?;
+        let nearest = self.0.iter().map(|suspension| suspension.by.shared_ancestor_count(by)).max()?;
         let mut own = (0..self.0.len()).filter(|&at| self.0[at].by.shared_ancestor_count(by) == nearest);
         let broken = own.clone().find(|&at| self.0[at].stage == SuspensionStage::Broken);
-        let whole = own.find(|&at| self.0[at].stage != SuspensionStage::Broken);
-        let told = broken.map(|at| self.0[at].clone());
+        let intact = own.find(|&at| self.0[at].stage != SuspensionStage::Broken);
+        let broken_suspension = broken.map(|at| self.0[at].clone());
         // If the match is ambiguous, keep the broken one, so that the other caller also gets the error.
-        whole.or(broken).map(|at| self.0.remove(at));
+        intact.or(broken).map(|at| self.0.remove(at));
         self.look();
-        told
+        broken_suspension
     }
 
     /// The active suspensions, as shown in the status.
     pub(crate) fn view(&self) -> Vec<api::SuspensionStatus> {
-        let holds = self.0.iter().filter(|one| one.stage == SuspensionStage::Holds);
-        holds.map(Suspension::view).collect()
+        let active = self.0.iter().filter(|suspension| suspension.stage == SuspensionStage::Holds);
+        active.map(Suspension::view).collect()
     }
 }
 
@@ -224,19 +230,17 @@ impl ReplicationEngine {
         }
         let now = self.now;
         let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
-        let waits = volume.suspensions.hold();
+        let was_suspended = volume.suspensions.hold();
         if !volume.suspensions.add(now, unix_us() / 1_000_000, by.clone()) {
-            let words = format!("requests wait for {SUSPENSIONS_MAX} callers already: resume-io comes first");
-            return Err(RequestRefusal::new(162, words).at(minor));
+            let message =
+                format!("I/O is already suspended by {SUSPENSIONS_MAX} callers; run resume-io first");
+            return Err(RequestRefusal::new(162, message).at(minor));
         }
-        if let Some(one) = volume.suspensions.view().last() {
-            tracing::info!(
-                "block drbd{minor}: requests wait for {one}, for {} s at most",
-                SUSPENSION_TIMEOUT.as_secs()
-            );
+        if let Some(suspension) = volume.suspensions.view().last() {
+            tracing::info!(minor, caller = %suspension, timeout_seconds = SUSPENSION_TIMEOUT.as_secs(), "suspending I/O");
         }
         self.persist_suspensions(key, number);
-        if waits {
+        if was_suspended {
             Ok(RequestOutcome::Done(ok(String::new())))
         } else {
             self.device(minor, &DeviceAction::SuspendIo)
@@ -254,33 +258,33 @@ impl ReplicationEngine {
         self.expire_suspensions(key);
         let now = self.now;
         let Some(volume) = self.volume(key, number) else { return Err(RequestRefusal::minor()) };
-        let held = volume.suspensions.hold();
+        let was_active = volume.suspensions.hold();
         let broken = volume.suspensions.resume(now, by);
-        let holds = volume.suspensions.hold();
+        let active = volume.suspensions.hold();
         self.persist_suspensions(key, number);
-        let outcome = if holds {
-            tracing::info!("block drbd{minor}: resume-io by process {}; requests wait for others", by.pid);
+        let outcome = if active {
+            tracing::info!(minor, pid = by.pid, "resume-io received; I/O stays suspended for other callers");
             Ok(RequestOutcome::Done(ok(String::new())))
-        } else if held || broken.is_none() {
+        } else if was_active || broken.is_none() {
             self.device(minor, &DeviceAction::ResumeIo)
         } else {
             Ok(RequestOutcome::Done(ok(String::new())))
         };
         let Some(broken) = broken else { return outcome };
         let state = self.resources.get(key as usize).and_then(|resource| resource.machine.state(number));
-        let then = match state {
+        let note = match state {
             Some(state) if state.suspended_fencing || state.suspended_no_data => {
-                ". Requests wait for the peer or its data now: another `resume-io` ends that"
+                "; I/O is now suspended waiting for the peer or its data: run `resume-io` again to override that"
             }
             _ => "",
         };
-        let words = format!(
-            "the suspension by {} ended by itself {} s after {}, and requests went on: a snapshot that was taken for it is not of one moment{then}",
+        let message = format!(
+            "the suspension by {} expired {} s after {}, and I/O resumed, so a snapshot taken for it is not a point-in-time image{note}",
             broken.view(),
             SUSPENSION_TIMEOUT.as_secs(),
             moment(broken.at)
         );
-        Err(RequestRefusal::new(162, words).at(minor))
+        Err(RequestRefusal::new(162, message).at(minor))
     }
 
     /// Expires suspensions whose callers have not resumed, and returns the next expiry time.
@@ -289,22 +293,24 @@ impl ReplicationEngine {
         let Some(resource) = self.resources.get_mut(key as usize) else { return Mono::NEVER };
         let mut ended = Vec::new();
         for volume in resource.volumes.values_mut().filter(|volume| volume.suspensions.due() <= now) {
-            let over = volume.suspensions.tend(now);
-            let then = if volume.suspensions.hold() { "requests wait for others" } else { "requests go on" };
-            for one in over {
+            let expired = volume.suspensions.tend(now);
+            let note = if volume.suspensions.hold() {
+                "I/O stays suspended for other callers"
+            } else {
+                "I/O resumes"
+            };
+            for suspension in expired {
                 tracing::error!(
-                    "block drbd{}: suspend-io by {} at {}, and no resume-io within {} s: {then}",
-                    volume.minor,
-                    one.view(),
-                    moment(one.at),
-                    SUSPENSION_TIMEOUT.as_secs()
+                    minor = volume.minor, caller = %suspension.view(), since = %moment(suspension.at),
+                    timeout_seconds = SUSPENSION_TIMEOUT.as_secs(), outcome = note,
+                    "suspend-io expired without resume-io"
                 );
             }
             ended.push((volume.number, volume.suspensions.hold()));
         }
-        for (number, holds) in ended {
+        for (number, active) in ended {
             self.persist_suspensions(key, number);
-            if !holds {
+            if !active {
                 self.machine(key, |m, cx| m.hold(cx, number, false));
             }
         }
@@ -342,17 +348,18 @@ mod tests {
     use super::*;
 
     fn caller(pids: &[i32]) -> CallingProcess {
-        let kin = pids.iter().map(|&pid| ProcessIdentity { pid, born: 7, name: format!("p{pid}") }).collect();
-        CallingProcess { command: "drbdadm suspend-io r0".into(), pid: pids[0], kin }
+        let ancestors =
+            pids.iter().map(|&pid| ProcessIdentity { pid, born: 7, name: format!("p{pid}") }).collect();
+        CallingProcess { command: "drbdadm suspend-io r0".into(), pid: pids[0], kin: ancestors }
     }
 
     fn at(seconds: u64) -> Mono {
         Mono::ZERO + Duration::from_secs(seconds)
     }
 
-    fn two(one: &CallingProcess, other: &CallingProcess) -> Suspensions {
+    fn two(first: &CallingProcess, other: &CallingProcess) -> Suspensions {
         let mut all = Suspensions::default();
-        assert!(all.add(at(0), 1000, one.clone()) && all.add(at(10), 1010, other.clone()));
+        assert!(all.add(at(0), 1000, first.clone()) && all.add(at(10), 1010, other.clone()));
         all
     }
 
@@ -368,14 +375,14 @@ mod tests {
 
     #[test]
     fn io_resumes_only_after_the_last_caller_resumes() {
-        let (one, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
-        let mut all = two(&one, &other);
+        let (first, other) = (caller(&[20, 10, 1]), caller(&[21, 11, 1]));
+        let mut all = two(&first, &other);
         assert_eq!(all.resume(at(0), &caller(&[30, 10, 1])), None);
         // The other caller's suspension remains.
         assert_eq!((all.hold(), all.view().len(), all.view()[0].since), (true, 1, 1010));
         assert_eq!(all.resume(at(0), &caller(&[31, 11, 1])), None);
         assert!(!all.hold() && all.is_empty());
-        assert_eq!(all.resume(at(0), &one), None, "nothing is suspended");
+        assert_eq!(all.resume(at(0), &first), None, "nothing is suspended");
     }
 
     #[test]
@@ -384,13 +391,13 @@ mod tests {
         let mut all = two(&late, &other);
         assert_eq!(all.due(), at(25));
         assert_eq!(all.tend(at(25)).len(), 1);
-        assert!(all.hold(), "the other one needs it");
+        assert!(all.hold(), "the other caller's suspension must still hold");
         assert_eq!(all.resume(at(0), &other), None);
         assert!(!all.hold());
         // The other caller's next snapshot starts and ends before the late caller resumes.
         assert!(all.add(at(40), 1040, other.clone()));
         assert_eq!(all.resume(at(0), &other), None);
-        assert_eq!(all.resume(at(0), &late).map(|one| one.at), Some(1000));
+        assert_eq!(all.resume(at(0), &late).map(|suspension| suspension.at), Some(1000));
         assert!(all.is_empty());
     }
 
@@ -411,7 +418,7 @@ mod tests {
         assert!(all.add(at(0), 1000, late) && all.tend(at(25)).len() == 1);
         assert!(all.add(at(30), 1030, other));
         assert!(all.resume(at(0), &caller(&[22, 5, 1])).is_some());
-        assert!(!all.hold(), "one of two that were asked for was still there");
+        assert!(!all.hold(), "the resume must remove the active one of the two suspensions");
         assert!(all.resume(at(0), &caller(&[23, 5, 1])).is_some());
         assert!(all.is_empty());
         // A caller that never resumes is forgotten, and then causes no errors.

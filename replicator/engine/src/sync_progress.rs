@@ -34,7 +34,7 @@ impl SyncSpeedMeter {
             let seconds = now.since(since).as_secs_f64();
             if seconds > 0.0 { was.saturating_sub(left) as f64 * BLOCK_BYTES as f64 / seconds } else { 0.0 }
         };
-        let lately = self.marks.front().copied().map_or(0.0, speed);
+        let recent_speed = self.marks.front().copied().map_or(0.0, speed);
         if self.marks.back().is_none_or(|(since, _)| now >= *since + SAMPLE_INTERVAL) {
             self.marks.push_back((now, left));
             if self.marks.len() > SPEED_SAMPLES {
@@ -45,7 +45,7 @@ impl SyncSpeedMeter {
             total_bytes: self.blocks * BLOCK_BYTES,
             left_bytes: left * BLOCK_BYTES,
             seconds: now.since(self.began).as_secs_f64(),
-            bytes_per_second: lately,
+            bytes_per_second: recent_speed,
             mean_bytes_per_second: speed((self.began, self.blocks)),
         }
     }
@@ -58,20 +58,20 @@ mod tests {
     #[test]
     fn speed_is_computed_from_recent_samples() {
         let began = Mono::from_nanos(0);
-        let mut pace = SyncSpeedMeter::new(began, 10_000);
+        let mut meter = SyncSpeedMeter::new(began, 10_000);
         let at = |seconds: u64| began + Duration::from_secs(seconds);
         // 100 blocks per second, then 10.
         for seconds in 1..=50 {
-            pace.at(at(seconds), 10_000 - seconds * 100);
+            meter.at(at(seconds), 10_000 - seconds * 100);
         }
         for seconds in 51..=100 {
-            pace.at(at(seconds), 5_000 - (seconds - 50) * 10);
+            meter.at(at(seconds), 5_000 - (seconds - 50) * 10);
         }
-        let progress = pace.at(at(100), 4_500);
+        let progress = meter.at(at(100), 4_500);
         assert_eq!(progress.bytes_per_second, 10.0 * 4096.0);
         assert_eq!(progress.mean_bytes_per_second, 55.0 * 4096.0);
         assert_eq!((progress.ratio(), progress.seconds_left()), (0.55, Some(450.0)));
         // More blocks remain than there were at the start.
-        assert_eq!(pace.at(at(101), 20_000).ratio(), 0.0);
+        assert_eq!(meter.at(at(101), 20_000).ratio(), 0.0);
     }
 }

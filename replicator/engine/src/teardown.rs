@@ -14,8 +14,8 @@ use crate::resource::{EngineResource, EngineVolume};
 impl ReplicationEngine {
     /// Finds the resource whose connection has these addresses.
     pub fn find_connection(&self, ends: (SocketAddr, SocketAddr)) -> Result<u32, RequestRefusal> {
-        let is_it = |r: &EngineResource| r.connection.as_ref().is_some_and(|c| (c.local, c.peer) == ends);
-        let key = self.resources.iter().find(|(_, r)| is_it(r)).map(|(key, _)| key as u32);
+        let is_match = |r: &EngineResource| r.connection.as_ref().is_some_and(|c| (c.local, c.peer) == ends);
+        let key = self.resources.iter().find(|(_, r)| is_match(r)).map(|(key, _)| key as u32);
         key.ok_or_else(|| RequestRefusal::new(162, "Invalid configuration request".into()))
     }
 
@@ -50,17 +50,17 @@ impl ReplicationEngine {
     }
 
     pub fn disconnect_from_peer(&mut self, key: u32, force: bool) -> RequestOutcome {
-        let talks = self.resources.get(key as usize).is_some_and(|r| r.machine.is_connected());
-        if force || !talks {
+        let is_connected = self.resources.get(key as usize).is_some_and(|r| r.machine.is_connected());
+        if force || !is_connected {
             self.part(key);
             return RequestOutcome::Done(ok(String::new()));
         }
         if self.is_awaited(key, AwaitedResult::Parted) {
             return RequestOutcome::Again;
         }
-        let (_, told) = self.later(key, AwaitedResult::Parted);
+        let (_, receiver) = self.later(key, AwaitedResult::Parted);
         self.machine(key, replicator_peer::ReplicatedResource::part);
-        RequestOutcome::Later(told)
+        RequestOutcome::Later(receiver)
     }
 
     /// Closes a resource's connection and aborts all connection attempts.
@@ -94,22 +94,19 @@ impl ReplicationEngine {
             self.machine(key, |m, cx| m.detach(cx, number, true));
             return Ok(RequestOutcome::Done(ok(String::new())));
         }
-        let (_, told) = self.later(key, AwaitedResult::Detached(number));
+        let (_, receiver) = self.later(key, AwaitedResult::Detached(number));
         // If a detach is already in progress, only wait for it.
         if state.is_some_and(|s| s.disk != DiskState::Failed) {
             self.machine(key, |m, cx| m.detach(cx, number, false));
         }
-        Ok(RequestOutcome::Later(told))
+        Ok(RequestOutcome::Later(receiver))
     }
 
     /// Abandons a disk that hangs. Its requests fail, and late completions are ignored.
     pub fn abandon_hung_disk(&mut self, minor: u32) {
         let volume = self.find_minor(minor).ok().and_then(|(key, number)| self.volume(key, number));
         if let Some(disk) = volume.and_then(|volume| volume.disk.as_ref()) {
-            tracing::error!(
-                "block drbd{minor}: {} does not answer: it is let go of with what it has",
-                disk.path
-            );
+            tracing::error!(minor, disk = %disk.path, "abandoning the unresponsive disk and failing its requests in flight");
             disk.let_go();
         }
     }
@@ -141,8 +138,8 @@ impl ReplicationEngine {
     pub fn delete_resource(&mut self, name: &str) -> Result<String, RequestRefusal> {
         let key = self.find(name)?;
         if self.resources.get(key as usize).is_some_and(|r| !r.volumes.is_empty()) {
-            let words = "Resource still in use (delete all minors first)";
-            return Err(RequestRefusal::new(159, words.into()).of(name));
+            let message = "Resource still in use (delete all minors first)";
+            return Err(RequestRefusal::new(159, message.into()).of(name));
         }
         self.forget(name).map(|()| String::new())
     }

@@ -73,25 +73,26 @@ impl CatalogEntry {
 }
 
 /// The name in the registry.
-fn device_name(about: &SnapshotOrigin) -> String {
-    format!("/dev/drbd{}-kept-{}", about.minor, about.id)
+fn device_name(origin: &SnapshotOrigin) -> String {
+    format!("/dev/drbd{}-kept-{}", origin.minor, origin.id)
 }
 
-/// The free space that copies may use on the file system of `folder`.
-fn room(folder: &Path) -> u64 {
-    let Ok(found) = rustix::fs::statvfs(folder) else { return 0 };
+/// The free space that copies may use on the file system of `directory`.
+fn room(directory: &Path) -> u64 {
+    let Ok(found) = rustix::fs::statvfs(directory) else { return 0 };
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     bytes(found.f_bavail).saturating_sub((bytes(found.f_blocks) / FREE_SPACE_DIVISOR).min(FREE_BYTES_MAX))
 }
 
 impl SnapshotCatalog {
-    /// Opens the directory `folder` and loads the snapshots that an earlier process left there.
-    pub fn open(folder: PathBuf, registry: &Arc<Registry>) -> SnapshotCatalog {
+    /// Opens `directory` and loads the snapshots that an earlier process left there.
+    pub fn open(directory: PathBuf, registry: &Arc<Registry>) -> SnapshotCatalog {
         let mut ids: Vec<u32> = Vec::new();
         let mut last = 0;
-        let entries = fs::read_dir(&folder);
-        let unread = entries.as_ref().err().filter(|e| e.kind() != io::ErrorKind::NotFound);
-        let unread = unread.map(|e| format!("{}: {e}: what is kept there cannot be read", folder.display()));
+        let entries = fs::read_dir(&directory);
+        let read_error = entries.as_ref().err().filter(|e| e.kind() != io::ErrorKind::NotFound);
+        let read_error = read_error
+            .map(|e| format!("cannot read the divergence snapshots in {}: {e}", directory.display()));
         for entry in entries.into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             last = last.max(name.split('.').next().and_then(|number| number.parse().ok()).unwrap_or(0));
@@ -103,24 +104,25 @@ impl SnapshotCatalog {
             }
         }
         ids.sort_unstable();
-        let shelf = SnapshotCatalog {
-            folder,
+        let catalog = SnapshotCatalog {
+            folder: directory,
             registry: Arc::clone(registry),
             all: Mutex::default(),
             last: Mutex::new(last),
             deleted: Mutex::default(),
             problems: Mutex::default(),
         };
-        unread.into_iter().for_each(|why| shelf.complain(why));
-        let leaning: Vec<(u32, u32)> =
-            ids.into_iter().filter_map(|id| Some((id, shelf.load_snapshot_or_log(id)?))).collect();
-        for (id, newer) in leaning {
-            let Some(entry) = shelf.find(id).filter(|_| newer != 0 && shelf.find(newer).is_none()) else {
+        read_error.into_iter().for_each(|reason| catalog.complain(reason));
+        let dependencies: Vec<(u32, u32)> =
+            ids.into_iter().filter_map(|id| Some((id, catalog.load_snapshot_or_log(id)?))).collect();
+        for (id, newer) in dependencies {
+            let Some(entry) = catalog.find(id).filter(|_| newer != 0 && catalog.find(newer).is_none()) else {
                 continue;
             };
-            shelf.end(&entry.snapshot, &format!("version {newer}, which had what changed after it, is gone"));
+            catalog
+                .end(&entry.snapshot, &format!("it depends on the newer snapshot {newer}, which is missing"));
         }
-        shelf
+        catalog
     }
 
     fn find(&self, id: u32) -> Option<CatalogEntry> {
@@ -129,48 +131,54 @@ impl SnapshotCatalog {
 
     /// Loads a snapshot or reports the failure. Returns the number of the newer snapshot that it depends on, or 0.
     fn load_snapshot_or_log(&self, id: u32) -> Option<u32> {
-        let why = match self.load(id) {
+        let reason = match self.load(id) {
             Ok(newer) => return Some(newer),
-            Err(why) => why,
+            Err(reason) => reason,
         };
         let path = self.path(id);
         // Set the file aside, because its disk will now be written to without it.
-        let aside = path.with_extension("damaged");
-        let moved = fs::rename(&path, &aside);
+        let quarantine_path = path.with_extension("damaged");
+        let moved = fs::rename(&path, &quarantine_path);
         let moved = moved.map_or_else(
-            |e| format!("it cannot be renamed: {e}"),
-            |()| format!("it is {} now", aside.display()),
+            |e| format!("cannot rename the file: {e}"),
+            |()| format!("the file was renamed to {}", quarantine_path.display()),
         );
-        self.complain(format!("{}: {why}: this version is lost; {moved}", path.display()));
+        self.complain(format!(
+            "cannot load divergence snapshot {}: {reason}; the snapshot is lost; {moved}",
+            path.display()
+        ));
         // Older snapshots may depend on this one, and its disk is unknown.
         let older = lock(&self.all).clone();
-        older.iter().for_each(|entry| self.end(&entry.snapshot, "a later one is damaged"));
+        older.iter().for_each(|entry| self.end(&entry.snapshot, "a newer snapshot is corrupt"));
         None
     }
 
     /// Ends a snapshot. Only the data that has been copied remains readable.
-    fn end(&self, snapshot: &Snapshot, why: &str) {
+    fn end(&self, snapshot: &Snapshot, reason: &str) {
         if snapshot.figures().is_cut_off {
             return;
         }
         let id = snapshot.header.about.id;
         snapshot.cut_off();
-        let said = mark(snapshot, snapshot.layout.invalidation_marker, &[1; PAGE_BYTES]);
-        let said = said.map_or_else(|e| format!(" (and its file cannot say so: {e})"), |()| String::new());
-        self.complain(format!("of the kept version {id} only what was copied is left: {why}{said}"));
+        let marker_note = mark(snapshot, snapshot.layout.invalidation_marker, &[1; PAGE_BYTES]);
+        let marker_note = marker_note
+            .map_or_else(|e| format!(" (cannot record this in its file: {e})"), |()| String::new());
+        self.complain(format!(
+            "divergence snapshot {id} retains only the data already copied: {reason}{marker_note}"
+        ));
     }
 
     /// Logs a problem and retains it for later queries.
-    fn complain(&self, why: String) {
-        self.report(None, why);
+    fn complain(&self, reason: String) {
+        self.report(None, reason);
     }
 
     /// Like `complain`, for a problem that may concern one resource.
-    pub fn report(&self, resource: Option<String>, why: String) {
-        tracing::error!("replicator: {why}");
+    pub fn report(&self, resource: Option<String>, reason: String) {
+        tracing::error!("replicator: {reason}");
         let mut problems = lock(&self.problems);
         problems.truncate(SNAPSHOTS_MAX);
-        problems.insert(0, (resource, why));
+        problems.insert(0, (resource, reason));
     }
 
     fn path(&self, id: u32) -> PathBuf {
@@ -200,10 +208,10 @@ impl SnapshotCatalog {
                 .zip(&mut pages)
                 .for_each(|(bytes, page)| map.load(page, bytes));
         }
-        let before = self.newest(header.about.snapshot_uuid);
+        let previous = self.newest(header.about.snapshot_uuid);
         let snapshot = self.add(header, (map, is_cut_off), store, OriginDisk::Unseen);
-        if let Some(before) = before {
-            before.chain_to_newer(&snapshot);
+        if let Some(previous) = previous {
+            previous.chain_to_newer(&snapshot);
         }
         Ok(newer)
     }
@@ -223,8 +231,8 @@ impl SnapshotCatalog {
         store: Arc<dyn BlockDevice>,
         disk: OriginDisk,
     ) -> Arc<Snapshot> {
-        let folder = self.folder.clone();
-        let snapshot = Snapshot::new(header, state, store, move || room(&folder));
+        let directory = self.folder.clone();
+        let snapshot = Snapshot::new(header, state, store, move || room(&directory));
         let disk = Arc::new(Mutex::new(disk));
         let (registry, path) = (Arc::downgrade(&self.registry), Arc::clone(&disk));
         let open = move || {
@@ -235,7 +243,7 @@ impl SnapshotCatalog {
         };
         let name = device_name(&snapshot.header.about);
         if self.registry.insert(&name, Arc::new(SnapshotDevice::new(Arc::clone(&snapshot), open))).is_err() {
-            self.complain(format!("{name}: another device of this node has that name"));
+            self.complain(format!("cannot register {name}: another device on this node has that name"));
         }
         lock(&self.all).push(CatalogEntry { snapshot: Arc::clone(&snapshot), disk });
         snapshot
@@ -244,7 +252,7 @@ impl SnapshotCatalog {
     /// Creates a store for a disk's current contents, and assigns its number. The disk must not be written to meanwhile.
     pub fn make(
         &self,
-        about: SnapshotOrigin,
+        origin: SnapshotOrigin,
         size_bytes: u64,
         block_bytes: u32,
     ) -> Result<Arc<Snapshot>, CreateError> {
@@ -253,18 +261,19 @@ impl SnapshotCatalog {
             return Err(CreateError::TooMany(SNAPSHOTS_MAX));
         }
         *last += 1;
-        let (path, disk) = (self.path(*last), about.disk.clone());
-        let header = StoreHeader::new(SnapshotOrigin { id: *last, ..about }, size_bytes, block_bytes);
+        let (path, disk) = (self.path(*last), origin.disk.clone());
+        let header = StoreHeader::new(SnapshotOrigin { id: *last, ..origin }, size_bytes, block_bytes);
         self.create_snapshot_file(&path, &header)
             .map_err(|cause| CreateError::Write { path: path.clone(), cause })?;
         let store = FileDevice::open(&path, FileOptions::default())
             .map_err(|cause| CreateError::Open { path, cause })?;
-        if let Some(before) = self.newest(header.about.snapshot_uuid)
-            && let Err(e) = mark(&before, before.layout.newer, &last.to_be_bytes())
+        if let Some(previous) = self.newest(header.about.snapshot_uuid)
+            && let Err(e) = mark(&previous, previous.layout.newer, &last.to_be_bytes())
         {
-            let id = before.header.about.id;
+            let id = previous.header.about.id;
             tracing::error!(
-                "replicator: the kept version {id} does not know that it needs version {last}: {e}"
+                snapshot = id, newer_snapshot = *last, error = %e,
+                "cannot record that a divergence snapshot depends on a newer one"
             );
         }
         Ok(self.add(header, (ChunkMap::default(), false), Arc::new(store), OriginDisk::At(disk)))
@@ -303,16 +312,19 @@ impl SnapshotCatalog {
             superblock.snapshot_uuid = 0;
             if !lock(&self.deleted).remove(&uuid) {
                 self.complain(format!(
-                    "{path}: this disk has kept versions by its metadata, and none is in {}. Is a file system not mounted there? The disk is written to \
-                     without them from now on: if they come back, only what was copied before can be read",
+                    "the metadata of {path} refers to divergence snapshots, but none is in {}; check that its file system is mounted. \
+                     Writes to the disk now bypass the snapshots: if they reappear, only the data already copied is readable",
                     self.folder.display()
                 ));
             }
         }
         let (disk, uuid) = (superblock.device_uuid, superblock.snapshot_uuid);
-        let was_away = |e: &&CatalogEntry| e.about().device_uuid == disk && e.about().snapshot_uuid != uuid;
+        let missed_writes =
+            |e: &&CatalogEntry| e.about().device_uuid == disk && e.about().snapshot_uuid != uuid;
         let all = lock(&self.all).clone();
-        all.iter().filter(was_away).for_each(|e| self.end(&e.snapshot, "its disk was written to without it"));
+        all.iter().filter(missed_writes).for_each(|e| {
+            self.end(&e.snapshot, "its disk was written to while the snapshot was unavailable")
+        });
     }
 
     /// Records that the disk at `path`, with the snapshot ID `uuid`, is attached to the device `minor`. Returns the snapshot that
@@ -330,27 +342,27 @@ impl SnapshotCatalog {
     }
 
     pub fn list(&self) -> DivergenceSnapshots {
-        let version = |entry: &CatalogEntry| {
-            let (about, figures, disk) = (entry.about(), entry.snapshot.figures(), lock(&entry.disk).clone());
+        let describe = |entry: &CatalogEntry| {
+            let (origin, stats, disk) = (entry.about(), entry.snapshot.figures(), lock(&entry.disk).clone());
             DivergenceSnapshot {
-                id: about.id,
-                resource: about.resource.clone(),
-                volume: about.volume,
-                device: device_name(about),
-                generation: format!("{:016X}", about.generation),
-                taken_at: about.taken_at,
-                own_bytes: about.own_bytes,
+                id: origin.id,
+                resource: origin.resource.clone(),
+                volume: origin.volume,
+                device: device_name(origin),
+                generation: format!("{:016X}", origin.generation),
+                taken_at: origin.taken_at,
+                own_bytes: origin.own_bytes,
                 size_bytes: entry.snapshot.header.size_bytes,
-                copied_bytes: figures.stored_bytes,
-                missing_bytes: figures.lost_bytes,
-                is_cut_off: figures.is_cut_off,
-                is_whole: figures.is_whole() && !matches!(disk, OriginDisk::Replaced(_)),
+                copied_bytes: stats.stored_bytes,
+                missing_bytes: stats.lost_bytes,
+                is_cut_off: stats.is_cut_off,
+                is_whole: stats.is_whole() && !matches!(disk, OriginDisk::Replaced(_)),
                 disk: disk.path(),
                 other_disk: if let OriginDisk::Replaced(path) = disk { Some(path) } else { None },
-                file: self.path(about.id).display().to_string(),
+                file: self.path(origin.id).display().to_string(),
             }
         };
-        let versions = lock(&self.all).iter().map(version).collect();
+        let versions = lock(&self.all).iter().map(describe).collect();
         let problems = lock(&self.problems);
         let of_resources = problems.iter().filter_map(|(resource, message)| {
             Some(ResourceProblem { resource: resource.clone()?, message: message.clone() })
@@ -369,8 +381,9 @@ impl SnapshotCatalog {
             return Err(DivergenceError::NoSnapshot(id));
         };
         let uuid = all[at].about().snapshot_uuid;
-        let leans = |e: &&CatalogEntry| e.about().snapshot_uuid == uuid && !e.snapshot.figures().is_cut_off;
-        if let Some(older) = all[..at].iter().find(leans) {
+        let is_dependent =
+            |e: &&CatalogEntry| e.about().snapshot_uuid == uuid && !e.snapshot.figures().is_cut_off;
+        if let Some(older) = all[..at].iter().find(is_dependent) {
             return Err(DivergenceError::NeededByOlder { id, older: older.about().id });
         }
         Ok(all.remove(at).snapshot)
@@ -415,7 +428,7 @@ fn open_to_read(path: &str) -> Result<Arc<dyn BlockDevice>, IoError> {
     match FileDevice::open(Path::new(path), options) {
         Ok(device) => Ok(Arc::new(device)),
         Err(e) => {
-            tracing::error!("{e}: what was not copied of its kept state cannot be read");
+            tracing::error!(error = %e, "cannot open the disk of a divergence snapshot; data that was not copied is unreadable");
             Err(IoErrorKind::Gone.into())
         }
     }

@@ -11,16 +11,16 @@ use replicator_snapshot::StoreHeaderError;
 #[derive(Debug, thiserror::Error)]
 pub enum DivergenceError {
     /// The engine did not reply.
-    #[error("the replicator does not answer in time")]
+    #[error("timed out waiting for the replicator")]
     Timeout,
     /// There is no snapshot directory.
-    #[error("this node keeps no versions")]
+    #[error("this node stores no divergence snapshots")]
     NoCatalog,
     /// The resource does not exist.
-    #[error("this node has no resource {0}; `drbdadm up {0}` makes it")]
+    #[error("resource {0} does not exist on this node; run `drbdadm up {0}` to create it")]
     NoResource(String),
     /// The volume does not exist.
-    #[error("{resource} has no such volume; it has {}", .volumes.iter().map(u16::to_string).collect::<Vec<_>>().join(", "))]
+    #[error("{resource} has no such volume; its volumes are: {}", .volumes.iter().map(u16::to_string).collect::<Vec<_>>().join(", "))]
     NoVolume {
         /// The resource.
         resource: String,
@@ -28,7 +28,9 @@ pub enum DivergenceError {
         volumes: Vec<u16>,
     },
     /// The volume is diskless.
-    #[error("{resource}/{volume} has no disk here whose bitmap could be read: `drbdadm attach {resource}`")]
+    #[error(
+        "cannot read the bitmap of {resource}/{volume}: it is diskless on this node; run `drbdadm attach {resource}`"
+    )]
     NoBitmap {
         /// The resource.
         resource: String,
@@ -36,14 +38,14 @@ pub enum DivergenceError {
         volume: u16,
     },
     /// Reading the bitmap of this device timed out.
-    #[error("{0}: its bitmap cannot be read in time")]
+    #[error("timed out reading the bitmap of {0}")]
     BitmapTimeout(String),
     /// No snapshot has this number.
-    #[error("there is no kept version {0}; `plinth replica kept` lists them")]
+    #[error("divergence snapshot {0} does not exist; run `plinth replica kept` to list the snapshots")]
     NoSnapshot(u32),
     /// An older snapshot depends on the one to delete.
     #[error(
-        "version {older} is older, and needs what version {id} has: `plinth replica kept drop {older}` comes first"
+        "cannot delete divergence snapshot {id}: the older snapshot {older} depends on it; run `plinth replica kept drop {older}` first"
     )]
     NeededByOlder {
         /// The snapshot to delete.
@@ -52,7 +54,7 @@ pub enum DivergenceError {
         older: u32,
     },
     /// The snapshot's file cannot be removed.
-    #[error("{}: {cause}", .path.display())]
+    #[error("cannot remove {}: {cause}", .path.display())]
     Remove {
         /// The file.
         path: PathBuf,
@@ -72,26 +74,26 @@ pub(crate) enum LoadError {
     Read(#[from] IoError),
     #[error(transparent)]
     Header(#[from] StoreHeaderError),
-    #[error("it is not what its header says: number {id}, {bytes} bytes")]
+    #[error("the file does not match its header, which specifies snapshot {id} and {bytes} bytes")]
     HeaderMismatch { id: u32, bytes: u64 },
 }
 
 /// Why a snapshot cannot be taken.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CreateError {
-    #[error("there are {0} already: `plinth replica kept drop` makes room")]
+    #[error("the limit of {0} divergence snapshots is reached; delete one with `plinth replica kept drop`")]
     TooMany(usize),
-    #[error("{}: {cause}", .path.display())]
+    #[error("cannot write {}: {cause}", .path.display())]
     Write { path: PathBuf, cause: io::Error },
-    #[error("{}: {cause}", .path.display())]
+    #[error("cannot open {}: {cause}", .path.display())]
     Open { path: PathBuf, cause: FileError },
     #[error(transparent)]
     Spawn(io::Error),
     #[error(transparent)]
     Engine(#[from] ReactorCallError),
-    #[error("the disk's metadata are not written in time")]
+    #[error("timed out writing the disk's metadata")]
     MetadataTimeout,
-    #[error("the device has another disk now")]
+    #[error("the device's disk was replaced")]
     DiskReplaced,
     #[error(transparent)]
     CopyOnWrite(IoError),

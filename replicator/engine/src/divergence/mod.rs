@@ -43,9 +43,9 @@ pub(crate) enum StoreCreation {
 /// Describes what decided whose data survives.
 const fn by(split_brain_resolution: Option<SplitBrainResolution>) -> &'static str {
     match split_brain_resolution {
-        Some(SplitBrainResolution::Automatically) => "a policy (after-sb-0pri, -1pri or -2pri) says so",
-        Some(SplitBrainResolution::Manually) => "an admin said so (--discard-my-data)",
-        None => "only one of both disks was whole",
+        Some(SplitBrainResolution::Automatically) => "resolved by policy (after-sb-0pri, -1pri or -2pri)",
+        Some(SplitBrainResolution::Manually) => "resolved by an administrator (--discard-my-data)",
+        None => "only one of the two disks was consistent",
     }
 }
 
@@ -59,15 +59,14 @@ impl ReplicationEngine {
         let (name, minor) = (&resource.name, resource.volumes.get(&number).map_or(0, |v| v.minor));
         if decision.verdict == Err(ConnectRefusal::SplitBrain) {
             tracing::error!(
-                "block drbd{minor}: both nodes have data that the other one lacks: `plinth replica diff {name}` lists what was written here. \
-                 `drbdadm secondary {name}` and `drbdadm connect --discard-my-data {name}` on the node whose data are to go, and \
-                 `drbdadm connect {name}` on the other one, end it"
+                resource = %name, minor,
+                "split brain: each node has data that the other lacks; `plinth replica diff RESOURCE` lists this node's writes. To \
+                 resolve it, run `drbdadm secondary RESOURCE` and `drbdadm connect --discard-my-data RESOURCE` on the node whose data \
+                 you discard, and `drbdadm connect RESOURCE` on the other node"
             );
         } else if decision.verdict.is_ok() && decision.split_brain_resolution.is_some() {
             let by = by(decision.split_brain_resolution);
-            tracing::warn!(
-                "block drbd{minor}: split brain: this node's data replace those of the peer: {by}"
-            );
+            tracing::warn!(minor, reason = %by, "split brain: this node's data replaces the peer's");
         }
     }
 
@@ -83,31 +82,32 @@ impl ReplicationEngine {
         let Some([device_uuid, snapshot_uuid]) = uuids else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let generation = resource.machine.uuids(number).map_or(0, |uuids| uuids.current.0);
-        let own_bytes = resource.machine.out_of_sync(number).unwrap_or_default() * BLOCK_BYTES;
+        let diverged_bytes = resource.machine.out_of_sync(number).unwrap_or_default() * BLOCK_BYTES;
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
         let (minor, Some(disk)) = (volume.minor, &volume.disk) else { return };
         tracing::warn!(
-            "block drbd{minor}: split brain: the peer's data replace those of this node, of which the peer never had {} KiB: {}",
-            own_bytes / 1024,
-            by(split_brain_resolution)
+            minor, diverged_kib = diverged_bytes / 1024, reason = %by(split_brain_resolution),
+            "split brain: the peer's data replaces this node's"
         );
-        let Some(shelf) = self.shelf.clone() else {
+        let Some(catalog) = self.shelf.clone() else {
             return tracing::error!(
-                "block drbd{minor}: this node's data are NOT kept: there is no place for them"
+                minor,
+                "this node's data is NOT retained: there is no directory for divergence snapshots"
             );
         };
         if volume.making != StoreCreation::No {
             return;
         }
-        if let Some(same) = shelf.untouched(snapshot_uuid) {
+        if let Some(existing) = catalog.untouched(snapshot_uuid) {
             return tracing::warn!(
-                "block drbd{minor}: these are kept already, as version {}",
-                same.header.about.id
+                minor,
+                snapshot = existing.header.about.id,
+                "this node's data is already retained in a divergence snapshot"
             );
         }
         disk.keeper.hold();
         volume.making = StoreCreation::Yes;
-        let about = SnapshotOrigin {
+        let origin = SnapshotOrigin {
             id: 0,
             resource: resource.name.clone(),
             volume: number,
@@ -117,17 +117,18 @@ impl ReplicationEngine {
             snapshot_uuid,
             generation,
             taken_at: unix_us() / 1_000_000,
-            own_bytes,
+            own_bytes: diverged_bytes,
         };
         let (me, size, block) = (self.me.clone(), disk.data_sectors * 512, disk.block_bytes);
         let body = move || {
-            let made = wait_for_snapshot_id(&me, key, number).and_then(|()| shelf.make(about, size, block));
-            let forgets = made.is_err() && shelf.has_no_snapshot(snapshot_uuid);
+            let created =
+                wait_for_snapshot_id(&me, key, number).and_then(|()| catalog.make(origin, size, block));
+            let clears_id = created.is_err() && catalog.has_no_snapshot(snapshot_uuid);
             // If the engine is gone, nothing writes to the disk any more.
             let _ = me.tell(move |engine: &mut ReplicationEngine| {
                 engine.refresh_now();
-                engine.handle_store_created(key, number, made);
-                if forgets {
+                engine.handle_store_created(key, number, created);
+                if clears_id {
                     engine.clear_snapshot_id(snapshot_uuid);
                 }
             });
@@ -138,40 +139,43 @@ impl ReplicationEngine {
     }
 
     /// Resumes writes. The resync proceeds even without a store, because an administrator or a policy chose to discard this data.
-    fn handle_store_created(&mut self, key: u32, number: u16, made: Result<Arc<Snapshot>, CreateError>) {
-        let (Some(shelf), me) = (self.shelf.clone(), self.me.clone()) else { return };
+    fn handle_store_created(&mut self, key: u32, number: u16, created: Result<Arc<Snapshot>, CreateError>) {
+        let (Some(catalog), me) = (self.shelf.clone(), self.me.clone()) else { return };
         let Some(resource) = self.resources.get_mut(key as usize) else { return };
         let name = resource.name.clone();
         let Some(volume) = resource.volumes.get_mut(&number) else { return };
-        let (minor, making) = (volume.minor, std::mem::take(&mut volume.making));
-        let mut unkept = None;
+        let (minor, creation) = (volume.minor, std::mem::take(&mut volume.making));
+        let mut failed_uuid = None;
         if let Some(disk) = &volume.disk {
-            let kept = made.and_then(|snapshot| {
+            let retained = created.and_then(|snapshot| {
                 if snapshot.header.about.disk != disk.path {
                     return Err(CreateError::DiskReplaced);
                 }
-                let kept = disk.keep(minor, &snapshot, &shelf, me);
-                kept.map(|()| snapshot.header.about.id).map_err(|e| {
+                let retained = disk.keep(minor, &snapshot, &catalog, me);
+                retained.map(|()| snapshot.header.about.id).map_err(|e| {
                     snapshot.cut_off();
-                    unkept = Some(snapshot.header.about.snapshot_uuid);
+                    failed_uuid = Some(snapshot.header.about.snapshot_uuid);
                     CreateError::CopyOnWrite(e)
                 })
             });
-            match kept {
+            match retained {
                 Ok(id) => tracing::warn!(
-                    "block drbd{minor}: this node's data are kept as they are now: `plinth replica kept` lists them as version {id}"
+                    minor,
+                    snapshot = id,
+                    "retained this node's data in a divergence snapshot; `plinth replica kept` lists it"
                 ),
-                Err(why) => {
+                Err(error) => {
                     disk.keeper.go_on();
                     let message = format!(
-                        "{name}/{number}: this node's data are replaced by the peer's, and are NOT kept: {why}"
+                        "{name}/{number}: cannot create a divergence snapshot: {error}; this node's data is replaced by the peer's and \
+                         is NOT retained"
                     );
-                    shelf.report(Some(name), message);
+                    catalog.report(Some(name), message);
                 }
             }
         }
-        unkept.into_iter().for_each(|uuid| self.clear_snapshot_id(uuid));
-        if making == StoreCreation::Awaited {
+        failed_uuid.into_iter().for_each(|uuid| self.clear_snapshot_id(uuid));
+        if creation == StoreCreation::Awaited {
             self.before_resync(key, number, minor);
         }
     }
@@ -184,8 +188,8 @@ fn wait_for_snapshot_id(
     key: u32,
     number: u16,
 ) -> Result<(), CreateError> {
-    let end = Instant::now() + ENGINE_CALL_TIMEOUT;
-    while Instant::now() < end {
+    let deadline = Instant::now() + ENGINE_CALL_TIMEOUT;
+    while Instant::now() < deadline {
         let is_saved = move |engine: &mut ReplicationEngine| {
             engine.resources.get(key as usize).is_some_and(|resource| resource.machine.is_saved(number))
         };
@@ -203,16 +207,16 @@ impl DiskChannels {
         &self,
         minor: u32,
         uuid: u64,
-        shelf: &SnapshotCatalog,
+        catalog: &SnapshotCatalog,
         engine: HandlerRef<ReplicationEngine>,
     ) -> Result<(), RequestRefusal> {
-        let Some(snapshot) = shelf.attached(minor, &self.path, uuid) else { return Ok(()) };
-        self.keep(minor, &snapshot, shelf, engine).map_err(|e| {
+        let Some(snapshot) = catalog.attached(minor, &self.path, uuid) else { return Ok(()) };
+        self.keep(minor, &snapshot, catalog, engine).map_err(|e| {
             let id = snapshot.header.about.id;
-            let out = format!("`plinth replica kept drop {id}` gives it up");
+            let remedy = format!("to discard it, run `plinth replica kept drop {id}`");
             RequestRefusal::new(
                 104,
-                format!("{}: its kept version {id} cannot be opened: {e}; {out}", self.path),
+                format!("{}: cannot open its divergence snapshot {id}: {e}; {remedy}", self.path),
             )
         })
     }
@@ -222,26 +226,31 @@ impl DiskChannels {
         &self,
         minor: u32,
         snapshot: &Arc<Snapshot>,
-        shelf: &SnapshotCatalog,
+        catalog: &SnapshotCatalog,
         engine: HandlerRef<ReplicationEngine>,
     ) -> Result<(), IoError> {
         let (id, uuid) = (snapshot.header.about.id, snapshot.header.about.snapshot_uuid);
-        let folder = shelf.folder.clone();
-        self.keeper.keep(snapshot, move |happened| match happened {
+        let directory = catalog.folder.clone();
+        self.keeper.keep(snapshot, move |event| match event {
             SnapshotEvent::Loses(IoError { kind: IoErrorKind::NoSpace, .. }) => tracing::error!(
-                "block drbd{minor}: kept version {id} is incomplete from now on: there is no room for it in {}. What is missing reads as an error",
-                folder.display()
+                minor, snapshot = id, directory = %directory.display(),
+                "divergence snapshot is now incomplete: no free space; reads of the missing data will fail"
             ),
-            SnapshotEvent::Loses(why) => tracing::error!(
-                "block drbd{minor}: kept version {id} is incomplete from now on: {why}. What is missing reads as an error"
+            SnapshotEvent::Loses(error) => tracing::error!(
+                minor, snapshot = id, %error,
+                "divergence snapshot is now incomplete; reads of the missing data will fail"
             ),
-            SnapshotEvent::CutOff { why, is_noted } => {
+            SnapshotEvent::CutOff { why: error, is_noted } => {
                 tracing::error!(
-                    "block drbd{minor}: kept version {id} ends: {why}. Only what was copied before is left of it"
+                    minor, snapshot = id, %error,
+                    "copying to the divergence snapshot has stopped; only the data already copied remains"
                 );
                 // The snapshot's file cannot record that it ended, so record that in the disk's metadata.
                 if !is_noted && !engine.tell(move |engine: &mut ReplicationEngine| engine.clear_snapshot_id(uuid)) {
-                    tracing::error!("block drbd{minor}: after a restart, kept version {id} has newer data in it");
+                    tracing::error!(
+                        minor, snapshot = id,
+                        "cannot record that copying has stopped; after a restart, the divergence snapshot will contain newer data"
+                    );
                 }
             }
         })

@@ -21,28 +21,31 @@ const BITMAP_READ_TIMEOUT: Duration = Duration::from_secs(20);
 const BITMAP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Replicator {
-    /// Stores divergence snapshots in the directory `folder`. Call this before creating resources.
-    pub fn set_snapshot_dir(&self, folder: PathBuf) {
-        let shelf = Arc::new(SnapshotCatalog::open(folder, &self.registry));
+    /// Stores divergence snapshots in `directory`. Call this before creating resources.
+    pub fn set_snapshot_dir(&self, directory: PathBuf) {
+        let catalog = Arc::new(SnapshotCatalog::open(directory, &self.registry));
         if self
             .engine
-            .ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| engine.shelf = Some(shelf))
+            .ask(ENGINE_CALL_TIMEOUT, move |engine: &mut ReplicationEngine| engine.shelf = Some(catalog))
             .is_err()
         {
-            tracing::error!("replicator: {}: data that are given up are not kept", DivergenceError::Timeout);
+            tracing::error!(
+                error = %DivergenceError::Timeout,
+                "cannot enable divergence snapshots; data discarded after a split brain will not be retained"
+            );
         }
     }
 
     fn shelf(&self) -> Result<Arc<SnapshotCatalog>, DivergenceError> {
-        let shelf =
+        let catalog =
             self.engine.ask(ENGINE_CALL_TIMEOUT, |engine: &mut ReplicationEngine| engine.shelf.clone());
-        shelf.map_err(|_| DivergenceError::Timeout)?.ok_or(DivergenceError::NoCatalog)
+        catalog.map_err(|_| DivergenceError::Timeout)?.ok_or(DivergenceError::NoCatalog)
     }
 
     /// Checks, before a disk is attached, whether it was written to without its snapshots.
     pub(crate) fn check_snapshots_on_attach(&self, disk: &str, superblock: &mut Superblock) {
         match self.shelf() {
-            Ok(shelf) => shelf.meet(disk, superblock),
+            Ok(catalog) => catalog.meet(disk, superblock),
             // No copy-on-write will take place.
             Err(_) => superblock.snapshot_uuid = 0,
         }
@@ -61,30 +64,31 @@ impl Replicator {
     /// # Errors
     /// The reason why it cannot be deleted.
     pub fn delete_divergence_snapshot(&self, id: u32) -> Result<(), DivergenceError> {
-        let shelf = self.shelf()?;
-        let snapshot = shelf.take(id)?;
-        let forgotten = Arc::clone(&snapshot);
-        let none_left = Some(snapshot.header.about.snapshot_uuid).filter(|uuid| shelf.has_no_snapshot(*uuid));
+        let catalog = self.shelf()?;
+        let snapshot = catalog.take(id)?;
+        let deleted = Arc::clone(&snapshot);
+        let none_left =
+            Some(snapshot.header.about.snapshot_uuid).filter(|uuid| catalog.has_no_snapshot(*uuid));
         let forget = move |engine: &mut ReplicationEngine| {
             let volumes = engine.resources.iter().flat_map(|(_, resource)| resource.volumes.values());
-            volumes.filter_map(|v| v.disk.as_ref()).for_each(|disk| disk.keeper.forget(&forgotten));
+            volumes.filter_map(|v| v.disk.as_ref()).for_each(|disk| disk.keeper.forget(&deleted));
             none_left.into_iter().for_each(|uuid| engine.clear_snapshot_id(uuid));
         };
         // If this fails, copying continues into the unlinked file until the disk is detached.
-        let told = self.engine.ask(ENGINE_CALL_TIMEOUT, forget).map_err(|_| DivergenceError::Timeout);
-        shelf.delete(&snapshot).and(told)
+        let stopped = self.engine.ask(ENGINE_CALL_TIMEOUT, forget).map_err(|_| DivergenceError::Timeout);
+        catalog.delete(&snapshot).and(stopped)
     }
 
     /// What this node has written since its data diverged from the peer's.
     ///
     /// # Errors
     /// The resource, the volume or its bitmap is not available.
-    pub fn written(&self, wanted: &DiffRequest) -> Result<Vec<DivergedWrites>, DivergenceError> {
+    pub fn written(&self, request: &DiffRequest) -> Result<Vec<DivergedWrites>, DivergenceError> {
         let all = self.view().ok_or(DivergenceError::Timeout)?;
-        let name = &wanted.resource;
+        let name = &request.resource;
         let found = all.iter().find(|resource| resource.name == *name);
         let found = found.ok_or_else(|| DivergenceError::NoResource(name.clone()))?;
-        let is_wanted = |number: u16| wanted.volume.is_none_or(|volume| volume == number);
+        let is_wanted = |number: u16| request.volume.is_none_or(|volume| volume == number);
         let volumes: Vec<_> = found.volumes.iter().filter(|v| is_wanted(v.number)).collect();
         if volumes.is_empty() {
             let volumes = found.volumes.iter().map(|v| v.number).collect();
@@ -98,7 +102,7 @@ impl Replicator {
         name: &str,
         volume: &crate::api::VolumeStatus,
     ) -> Result<DivergedWrites, DivergenceError> {
-        let (end, number) = (Instant::now() + BITMAP_READ_TIMEOUT, volume.number);
+        let (deadline, number) = (Instant::now() + BITMAP_READ_TIMEOUT, volume.number);
         let mut written = DivergedWrites {
             resource: name.to_owned(),
             volume: number,
@@ -113,31 +117,32 @@ impl Replicator {
         let mut next = Some(0);
         while let Some(from) = next {
             let name = name.to_owned();
-            let most = RANGES_MAX.saturating_sub(written.ranges.len());
-            let part =
-                self.engine.ask(ENGINE_CALL_TIMEOUT, move |engine| engine.written(&name, number, from, most));
-            let (part, [generation, parted_from], blocks) =
-                part.map_err(|_| DivergenceError::Timeout)?.ok_or_else(|| DivergenceError::NoBitmap {
+            let ranges_max = RANGES_MAX.saturating_sub(written.ranges.len());
+            let batch = self
+                .engine
+                .ask(ENGINE_CALL_TIMEOUT, move |engine| engine.written(&name, number, from, ranges_max));
+            let (batch, [generation, common_generation], blocks) =
+                batch.map_err(|_| DivergenceError::Timeout)?.ok_or_else(|| DivergenceError::NoBitmap {
                     resource: written.resource.clone(),
                     volume: number,
                 })?;
             (written.generation, written.parted_from) =
-                (format!("{generation:016X}"), format!("{parted_from:016X}"));
+                (format!("{generation:016X}"), format!("{common_generation:016X}"));
             written.bytes = blocks * 4096;
-            for run in part.runs {
+            for run in batch.runs {
                 let (start, bytes) = (run.start * 4096, (run.end - run.start) * 4096);
                 match written.ranges.last_mut().filter(|last| last.offset + last.bytes == start) {
                     Some(last) => last.bytes += bytes,
                     None => written.ranges.push(DeviceRange { offset: start, bytes }),
                 }
             }
-            next = part.next;
+            next = batch.next;
             if let Some(at) = next.filter(|_| written.ranges.len() >= RANGES_MAX) {
                 written.listed_to = at * 4096;
                 break;
             }
             if next == Some(from) {
-                if Instant::now() >= end {
+                if Instant::now() >= deadline {
                     return Err(DivergenceError::BitmapTimeout(written.device));
                 }
                 std::thread::sleep(BITMAP_POLL_INTERVAL);
@@ -167,12 +172,12 @@ impl ReplicationEngine {
         name: &str,
         number: u16,
         from: u64,
-        most: usize,
+        ranges_max: usize,
     ) -> Option<(OutOfSyncBatch, [u64; 2], u64)> {
         self.refresh_now();
         let key = self.find(name).ok()?;
         let mut found = None;
-        self.machine(key, |m, cx| found = m.differing(cx, number, from, most));
+        self.machine(key, |m, cx| found = m.differing(cx, number, from, ranges_max));
         let machine = &mut self.resources.get_mut(key as usize)?.machine;
         let uuids = machine.uuids(number)?;
         Some((

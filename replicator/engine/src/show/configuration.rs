@@ -81,20 +81,20 @@ fn end(address: &HostAddress) -> String {
 
 /// Prints one resource or all. `defaults` includes options that have their default values. Returns `None` if the resource does
 /// not exist.
-pub fn configuration(kept: &PersistedConfig, name: Option<&str>, defaults: bool) -> Option<String> {
+pub fn configuration(config: &PersistedConfig, name: Option<&str>, defaults: bool) -> Option<String> {
     let mut out = ShowPrinter::default();
     let mut found = name.is_none();
     for (resource, options) in
-        kept.resources().filter(|(resource, _)| name.is_none_or(|name| name == *resource))
+        config.resources().filter(|(resource, _)| name.is_none_or(|name| name == *resource))
     {
         found = true;
-        let connection = kept.connection(resource);
+        let connection = config.connection(resource);
         let set = if defaults { options.settings() } else { options.beside(&Default::default()) };
         out.block(format_args!("resource {}", quoted(resource)), |out| {
             out.block(format_args!("options"), |out| out.settings(&set));
             if let Some(PersistedConnection { peer, options, .. }) = connection {
                 let mut options = options.clone();
-                options.allow_two_primaries |= kept.loans.contains_key(resource);
+                options.allow_two_primaries |= config.loans.contains_key(resource);
                 let set = if defaults { options.settings() } else { options.beside(&Default::default()) };
                 out.block(format_args!("net"), |out| out.settings(&set));
                 out.block(format_args!("_remote_host"), |out| {
@@ -105,7 +105,7 @@ pub fn configuration(kept: &PersistedConfig, name: Option<&str>, defaults: bool)
                 if let Some(connection) = connection {
                     out.line(format_args!("address\t\t\t{};", end(connection.local)));
                 }
-                for volume in kept.volumes(resource) {
+                for volume in config.volumes(resource) {
                     out.block(format_args!("volume {}", volume.number), |out| out.volume(&volume, defaults));
                 }
             });

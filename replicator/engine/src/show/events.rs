@@ -13,32 +13,32 @@ struct EventSubject {
 }
 
 impl EventSubject {
-    fn line(&self, verb: &str, facts: &[&(&'static str, String)]) -> String {
-        let facts: String = facts.iter().map(|(key, value)| format!(" {key}:{value}")).collect();
-        format!("{verb} {} {}{facts}", self.kind, self.name)
+    fn line(&self, verb: &str, properties: &[&(&'static str, String)]) -> String {
+        let properties: String = properties.iter().map(|(key, value)| format!(" {key}:{value}")).collect();
+        format!("{verb} {} {}{properties}", self.kind, self.name)
     }
 }
 
 /// A resource's objects, in the order in which they are reported.
 fn objects(r: &ResourceStatus) -> Vec<EventSubject> {
-    let waits = r.volumes.iter().find(|v| is_suspended(&v.state));
-    let why = waits.map_or_else(|| "no".to_owned(), |v| suspended(&v.state));
+    let suspended_volume = r.volumes.iter().find(|v| is_suspended(&v.state));
+    let reasons = suspended_volume.map_or_else(|| "no".to_owned(), |v| suspended(&v.state));
     let mut all = vec![EventSubject {
         kind: "resource",
         name: format!("name:{}", r.name),
-        facts: vec![("role", r.role().to_string()), ("suspended", why)],
+        facts: vec![("role", r.role().to_string()), ("suspended", reasons)],
         statistics: resource_statistics(r),
     }];
     let peer = format!("name:{} peer-node-id:0 conn-name:peer", r.name);
-    if let Some(line) = &r.connection {
+    if let Some(link) = &r.connection {
         all.push(EventSubject {
             kind: "connection",
             name: peer.clone(),
             facts: vec![
-                ("connection", connection(line.state).to_owned()),
+                ("connection", connection(link.state).to_owned()),
                 ("role", r.peer_role().to_string()),
             ],
-            statistics: connection_statistics(line),
+            statistics: connection_statistics(link),
         });
     }
     all.extend(r.volumes.iter().map(|v| EventSubject {
@@ -74,8 +74,8 @@ pub fn exists(resource: &ResourceStatus, at_us: u64) -> Vec<EventLine> {
 fn told(resource: &ResourceStatus, at_us: u64, verb: &str) -> Vec<EventLine> {
     let all = objects(resource).into_iter();
     let line = |o: EventSubject| {
-        let facts: Vec<_> = o.facts.iter().collect();
-        event(&resource.name, at_us, o.line(verb, &facts), o.statistics.clone())
+        let properties: Vec<_> = o.facts.iter().collect();
+        event(&resource.name, at_us, o.line(verb, &properties), o.statistics.clone())
     };
     all.map(line).collect()
 }
@@ -95,10 +95,11 @@ pub fn changes(old: Option<&ResourceStatus>, new: Option<&ResourceStatus>, at_us
     }
     for o in &new {
         let was = old.iter().find(|other| (other.kind, &other.name) == (o.kind, &o.name));
-        let facts: Vec<_> = o.facts.iter().filter(|f| was.is_none_or(|was| !was.facts.contains(f))).collect();
-        if !facts.is_empty() {
+        let properties: Vec<_> =
+            o.facts.iter().filter(|f| was.is_none_or(|was| !was.facts.contains(f))).collect();
+        if !properties.is_empty() {
             let verb = if was.is_some() { "change" } else { "create" };
-            events.push(event(name, at_us, o.line(verb, &facts), o.statistics.clone()));
+            events.push(event(name, at_us, o.line(verb, &properties), o.statistics.clone()));
         }
     }
     events

@@ -47,9 +47,9 @@ fn device(out: &mut String, resource: &ResourceStatus, v: &VolumeStatus) {
         letter(state.paused_after, 'a'),
         letter(state.paused_by_peer, 'p'),
         letter(state.paused_by_user, 'u'),
-        letter(resource.connection.as_ref().is_some_and(|line| line.congested), 'n'),
+        letter(resource.connection.as_ref().is_some_and(|link| link.congested), 'n'),
     );
-    let epochs = resource.connection.as_ref().map_or(1, |line| line.epochs.max(1));
+    let epochs = resource.connection.as_ref().map_or(1, |link| link.epochs.max(1));
     let (done, pending) = (&v.done, &v.pending);
     let ordering = v.write_ordering.chars().next().unwrap_or('n');
     let _ = writeln!(

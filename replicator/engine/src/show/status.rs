@@ -20,10 +20,11 @@ pub struct StatusStyle {
 pub fn status(resource: &ResourceStatus, style: StatusStyle) -> String {
     let StatusStyle { verbose, statistics } = style;
     let mut out = format!("{} role:{}", resource.name, resource.role());
-    let waits = resource.volumes.iter().find(|v| is_suspended(&v.state)).or(resource.volumes.first());
-    let why = waits.map_or_else(|| "no".to_owned(), |v| suspended(&v.state));
-    if verbose || why != "no" {
-        let _ = write!(out, " suspended:{why}");
+    let suspended_volume =
+        resource.volumes.iter().find(|v| is_suspended(&v.state)).or(resource.volumes.first());
+    let reasons = suspended_volume.map_or_else(|| "no".to_owned(), |v| suspended(&v.state));
+    if verbose || reasons != "no" {
+        let _ = write!(out, " suspended:{reasons}");
     }
     if statistics {
         let _ = write!(out, "\n   {}", events::resource_statistics(resource));
@@ -39,11 +40,12 @@ pub fn status(resource: &ResourceStatus, style: StatusStyle) -> String {
             let _ = write!(out, "\n     {}", events::device_statistics(v));
         }
         out.push('\n');
-        for one in &v.suspensions {
+        for suspension in &v.suspensions {
             // Each field must be one word, like all others. DRBD has no such line.
-            let [since, until] = [one.since, one.until].map(|at| moment(at).replace(' ', "T"));
-            let program = one.command.split(' ').next().unwrap_or_default();
-            let (name, pid) = one.caller.as_ref().map_or((program, one.pid), |(name, pid)| (name, *pid));
+            let [since, until] = [suspension.since, suspension.until].map(|at| moment(at).replace(' ', "T"));
+            let program = suspension.command.split(' ').next().unwrap_or_default();
+            let (name, pid) =
+                suspension.caller.as_ref().map_or((program, suspension.pid), |(name, pid)| (name, *pid));
             let name = name.replace(|c: char| c.is_whitespace() || c == ':', "_");
             let _ = writeln!(out, "    suspended-by:{name}[{pid}] since:{since} until:{until}");
         }
@@ -72,8 +74,8 @@ fn peer(
     if verbose || is_connected {
         let _ = write!(out, " role:{}", resource.peer_role());
     }
-    if let Some(line) = resource.connection.as_ref().filter(|_| verbose) {
-        out.push_str(&events::connection_statistics(line));
+    if let Some(link) = resource.connection.as_ref().filter(|_| verbose) {
+        out.push_str(&events::connection_statistics(link));
     }
     out.push('\n');
     for v in resource.volumes.iter().filter(|_| verbose || is_connected) {
