@@ -50,7 +50,7 @@ impl DiagnosticSink {
         match self.problems.len() {
             0..PROBLEMS_MAX => push(&mut self.problems, place, message.into()),
             PROBLEMS_MAX => {
-                push(&mut self.problems, place, "there are more problems, which are not told".into());
+                push(&mut self.problems, place, "too many errors; the rest are not shown".into());
             }
             _ => {}
         }
@@ -66,7 +66,7 @@ impl DiagnosticSink {
     /// Returns a hint such as `; did you mean votes?` if a known keyword is similar. Skips the search once the problem limit is reached.
     pub fn hint<'a>(&self, name: &str, known: impl Iterator<Item = &'a str>) -> String {
         let near = if self.problems.len() < PROBLEMS_MAX { base::nearest(name, known) } else { None };
-        near.map_or(String::new(), |near| format!("; is it {near}?"))
+        near.map_or(String::new(), |near| format!("; did you mean {near}?"))
     }
 
     /// Whether the problem limit is exceeded, so that parsing can stop.
@@ -88,9 +88,9 @@ fn push(list: &mut Vec<ConfigDiagnostic>, place: &SourceLocation, message: Strin
 pub(crate) fn shown(value: &str) -> String {
     let secret = value.split_once(SECRET_KEYWORD).map(|(_, after)| after).filter(|after| !is_word(after));
     let public = secret.and_then(|secret| value.strip_suffix(secret)).unwrap_or(value);
-    let mut letters = public.chars();
-    let mut head: String = letters.by_ref().take(SHOWN_CHARS_MAX).collect();
-    if letters.next().is_some() || public.len() < value.len() {
+    let mut chars = public.chars();
+    let mut head: String = chars.by_ref().take(SHOWN_CHARS_MAX).collect();
+    if chars.next().is_some() || public.len() < value.len() {
         head.push_str("...");
     }
     format!("'{}'", base::text::shown(&head))

@@ -78,8 +78,8 @@ fn end(text: &str) -> Parsed<'_, ()> {
 }
 
 fn quoted(text: &str) -> Parsed<'_, Cow<'_, str>> {
-    let letter = alt((recognize(pair(char('\\'), none_of("\n"))), is_not("\"\\\n")));
-    let inside = recognize(many0_count(letter));
+    let fragment = alt((recognize(pair(char('\\'), none_of("\n"))), is_not("\"\\\n")));
+    let inside = recognize(many0_count(fragment));
     map(delimited(char('"'), inside, char('"')), unescape).parse(text)
 }
 
@@ -89,9 +89,9 @@ fn unescape(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len());
-    let mut letters = text.chars();
-    while let Some(c) = letters.next() {
-        out.push(if c == '\\' { letters.next().unwrap_or(c) } else { c });
+    let mut chars = text.chars();
+    while let Some(c) = chars.next() {
+        out.push(if c == '\\' { chars.next().unwrap_or(c) } else { c });
     }
     Cow::Owned(out)
 }

@@ -19,10 +19,10 @@ pub enum PeerLookupError {
     #[error("resource {0} has no second host")]
     Alone(String),
     /// The resource has several other hosts.
-    #[error("resource {0} has several other hosts; --peer NAME chooses one of them")]
+    #[error("resource {0} has several other hosts; select one with --peer NAME")]
     Several(String),
     /// No other host has the given name.
-    #[error("resource {0} has no other host {1}")]
+    #[error("resource {0} has no other host named {1}")]
     Unknown(String, String),
 }
 
@@ -51,9 +51,9 @@ impl LocalHost<'_> {
         resource: &'r ResourceSection,
         wanted: Option<&str>,
     ) -> Result<&'r HostSection, PeerLookupError> {
-        let me = self.host(resource);
+        let local = self.host(resource);
         let others: Vec<&HostSection> =
-            resource.hosts.iter().filter(|host| me.is_none_or(|me| !std::ptr::eq(me, *host))).collect();
+            resource.hosts.iter().filter(|host| local.is_none_or(|local| !std::ptr::eq(local, *host))).collect();
         let name = || resource.name.clone();
         match (others.as_slice(), wanted) {
             ([], _) => Err(PeerLookupError::Alone(name())),

@@ -9,8 +9,8 @@ use crate::options::{DiskOptions, NetOptions, OptionSection, ResourceOptions, St
 pub(crate) fn inherit(own: &mut Settings, from: &[Setting]) {
     let mut all: Vec<&Setting> = Vec::new();
     for setting in from {
-        let is_there = |other: &Setting| other.option.name == setting.option.name;
-        if !own.iter().any(is_there) && !all.iter().any(|other| is_there(other)) {
+        let is_same_option = |other: &Setting| other.option.name == setting.option.name;
+        if !own.iter().any(is_same_option) && !all.iter().any(|other| is_same_option(other)) {
             all.push(setting);
         }
     }

@@ -39,7 +39,7 @@ pub(crate) fn settle(
             };
             let Some(Some(below)) = lowers.get(lower) else {
                 problem(format!(
-                    "there is no resource {lower} with hosts that {} could stand on",
+                    "cannot stack {} on {lower}: it does not exist, has no hosts, or is itself stacked",
                     resource.name
                 ));
                 continue;
@@ -47,14 +47,14 @@ pub(crate) fn settle(
             names.clone_from(&below.names);
             if host.explicit != below.explicit && !host.volumes.is_empty() && !below.devices.is_empty() {
                 problem(format!(
-                    "volumes have numbers in one of {} and {lower}, and none in the other",
+                    "volumes are numbered in only one of {} and {lower}",
                     resource.name
                 ));
             }
             for volume in &mut host.volumes {
                 match below.devices.get(&volume.number) {
                     Some(device) => volume.disk.clone_from(device),
-                    None => problem(format!("there is no volume {} of {lower} to stand on", volume.number)),
+                    None => problem(format!("cannot stack on volume {} of {lower}: no such volume", volume.number)),
                 }
                 volume.meta_disk = MetaDisk::Internal;
             }
@@ -63,14 +63,14 @@ pub(crate) fn settle(
 }
 
 fn known(resource: &ResourceSection, node: &str) -> Option<LowerResource> {
-    let mine = resource.hosts.iter().find(|host| host.matches_name(node));
-    let host: &HostSection = mine.or(resource.hosts.first())?;
+    let local = resource.hosts.iter().find(|host| host.matches_name(node));
+    let host: &HostSection = local.or(resource.hosts.first())?;
     let names = resource.hosts.iter().flat_map(|host| match &host.identity {
         HostIdentity::Names(names) => names.clone(),
         _ => vec![host_name(host)],
     });
-    let is_here = node.is_empty() || mine.is_some();
-    let path = |volume: &VolumeSection| if is_here { volume.device.path() } else { String::new() };
+    let is_local = node.is_empty() || local.is_some();
+    let path = |volume: &VolumeSection| if is_local { volume.device.path() } else { String::new() };
     let devices = host.volumes.iter().map(|volume| (volume.number, path(volume)));
     Some(LowerResource { names: names.collect(), explicit: host.explicit, devices: devices.collect() })
 }

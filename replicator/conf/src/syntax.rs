@@ -96,9 +96,9 @@ impl StatementParser<'_> {
                 && let Ok((after, _)) = grammar::skip(rest)
             {
                 match grammar::skipped(after) {
-                    Ok((behind, _)) => rest = self.pass(rest, behind),
+                    Ok((after_block, _)) => rest = self.pass(rest, after_block),
                     Err(_) => {
-                        self.problem("skip has no block with as many { as } behind it");
+                        self.problem("skip must be followed by a block with balanced braces");
                         return;
                     }
                 }
@@ -137,11 +137,11 @@ impl StatementParser<'_> {
             Token::Mark('}') => self.end_block(),
             Token::Mark(mark) => self.word(mark.encode_utf8(&mut [0; 4]), WordKind::Mark),
             Token::Open(text) => {
-                self.malformed_word(text, "has no quote at its end; a text stands on one line");
+                self.malformed_word(text, "has no closing quote; a string must end on the same line");
             }
             Token::Bare(text) => self.malformed_word(
                 text,
-                "has to be in double quotes: it is more than letters, digits, . _ / and -",
+                "must be in double quotes, because it contains characters other than letters, digits, . _ / and -",
             ),
         }
     }
@@ -172,18 +172,18 @@ impl StatementParser<'_> {
     fn end(&mut self) {
         let words = std::mem::take(&mut self.words);
         if words.is_empty() {
-            return self.problem("nothing stands before this ;");
+            return self.problem("unexpected ';' without a statement");
         }
         self.inside().push(Statement { words, block: None });
     }
 
     fn begin_block(&mut self) {
         if self.words.is_empty() {
-            self.problem("nothing says what this { begins");
+            self.problem("missing keyword before '{'");
             self.word("", WordKind::Mark);
         }
         if self.open.len() == DEPTH_MAX {
-            self.problem("too many blocks in each other");
+            self.problem("blocks are nested too deeply");
         }
         let words = std::mem::take(&mut self.words);
         self.open.push(OpenBlock { words, inside: Vec::new() });
@@ -191,11 +191,11 @@ impl StatementParser<'_> {
 
     fn end_block(&mut self) {
         if let Some(last) = self.words.last().cloned() {
-            self.problem_at(last.line, format!("a ; is missing after {}", last.shown()));
+            self.problem_at(last.line, format!("missing ';' after {}", last.shown()));
             self.end();
         }
         let Some(OpenBlock { words, inside }) = self.open.pop() else {
-            return self.problem("there is no block that this } could end");
+            return self.problem("unexpected '}' without an open block");
         };
         // Drop blocks nested deeper than any valid syntax, to avoid deep recursion later.
         let block = if self.open.len() < DEPTH_MAX { inside } else { Vec::new() };
@@ -211,12 +211,12 @@ impl StatementParser<'_> {
         if let Some(last) = self.words.last().cloned() {
             self.problem_at(
                 last.line,
-                format!("the file ends after {}; a ; or a block was to come", last.shown()),
+                format!("unexpected end of file after {}; expected ';' or a block", last.shown()),
             );
         }
         if let Some(frame) = self.open.last() {
             let (line, name) = frame.words.first().map_or((self.line, ""), |word| (word.line, &word.text));
-            let message = format!("the block {name} has no }} at its end");
+            let message = format!("the {name} block has no closing '}}'");
             self.problem_at(line, message);
         }
         // Keep the contents of unclosed blocks, so that they are still checked.

@@ -22,7 +22,7 @@ pub(crate) fn check(configuration: &Configuration, findings: &mut DiagnosticSink
         if let Some(first) = names.insert(&resource.name, &resource.place) {
             findings.problem(
                 &resource.place,
-                format!("resource {} is there twice, first at {first}", resource.name),
+                format!("duplicate resource {}; first defined at {first}", resource.name),
             );
         }
         taken.resource(resource, findings);
@@ -46,30 +46,30 @@ struct ItemOwner<'c> {
 }
 
 impl<'c> ExclusiveItems<'c> {
-    fn take(&mut self, host: &str, what: String, by: ItemOwner<'c>, findings: &mut DiagnosticSink) {
+    fn take(&mut self, host: &str, what: String, owner: ItemOwner<'c>, findings: &mut DiagnosticSink) {
         let key = (host.to_owned(), what);
         let Some(first) = self.0.get(&key) else {
-            self.0.insert(key, by);
+            self.0.insert(key, owner);
             return;
         };
-        if first.shares && by.shares {
+        if first.shares && owner.shares {
             return;
         }
         let (what, place, other) = (&key.1, first.place, first.resource);
         let on = if host.is_empty() { String::new() } else { format!(" on {host}") };
-        let message = match by.resource {
-            resource if resource == other => format!("resource {resource} uses {what}{on} for two things"),
+        let message = match owner.resource {
+            resource if resource == other => format!("resource {resource} uses {what}{on} twice"),
             resource => format!(
-                "{what}{on} belongs to resource {other} already, at {place}; {resource} cannot have it"
+                "resource {resource} cannot use {what}{on}: it is already used by resource {other} at {place}"
             ),
         };
-        findings.problem(by.place, message);
+        findings.problem(owner.place, message);
     }
 
     fn resource(&mut self, resource: &'c ResourceSection, findings: &mut DiagnosticSink) {
         let mut hosts: BTreeMap<&str, &SourceLocation> = BTreeMap::new();
         for host in &resource.hosts {
-            let by = ItemOwner { resource: &resource.name, place: &host.place, shares: false };
+            let owner = ItemOwner { resource: &resource.name, place: &host.place, shares: false };
             let names: Vec<&str> = match &host.identity {
                 HostIdentity::Names(names) | HostIdentity::Stacked { names, .. } => {
                     names.iter().map(String::as_str).collect()
@@ -79,30 +79,30 @@ impl<'c> ExclusiveItems<'c> {
             for name in names {
                 if let Some(first) = hosts.insert(name, &host.place) {
                     let message =
-                        format!("{name} is a host of resource {} twice, first at {first}", resource.name);
+                        format!("duplicate host {name} in resource {}; first defined at {first}", resource.name);
                     findings.problem(&host.place, message);
                     continue;
                 }
-                self.volumes(name, host, by, findings);
+                self.volumes(name, host, owner, findings);
             }
             let address = &host.address;
             // With a proxy, every resource uses the loopback address.
             if !address.ip.starts_with("127.") && address.ip != "::1" {
-                self.take("", format!("the address {address}"), by, findings);
+                self.take("", format!("the address {address}"), owner, findings);
             }
         }
     }
 
-    fn volumes(&mut self, name: &str, host: &HostSection, by: ItemOwner<'c>, findings: &mut DiagnosticSink) {
+    fn volumes(&mut self, name: &str, host: &HostSection, owner: ItemOwner<'c>, findings: &mut DiagnosticSink) {
         for volume in &host.volumes {
-            self.take(name, format!("minor {}", volume.device.minor), by, findings);
-            self.take(name, format!("the disk {}", volume.disk), by, findings);
+            self.take(name, format!("minor {}", volume.device.minor), owner, findings);
+            self.take(name, format!("the disk {}", volume.disk), owner, findings);
             match &volume.meta_disk {
                 MetaDisk::Internal => {}
-                MetaDisk::Whole(disk) => self.take(name, format!("the disk {disk}"), by, findings),
+                MetaDisk::Whole(disk) => self.take(name, format!("the disk {disk}"), owner, findings),
                 MetaDisk::Indexed(disk, index) => {
-                    self.take(name, format!("the disk {disk}"), ItemOwner { shares: true, ..by }, findings);
-                    self.take(name, format!("part {index} of {disk}"), by, findings);
+                    self.take(name, format!("the disk {disk}"), ItemOwner { shares: true, ..owner }, findings);
+                    self.take(name, format!("metadata slot {index} of {disk}"), owner, findings);
                 }
             }
         }
@@ -118,7 +118,7 @@ fn startup(configuration: &Configuration, resource: &ResourceSection, findings: 
             .is_some_and(|setting| setting.value == "yes");
         if !two {
             let message = format!(
-                "both nodes of {} become primary, and allow-two-primaries does not stand in net",
+                "resource {} has become-primary-on both, which requires allow-two-primaries in the net section",
                 resource.name
             );
             findings.problem(&resource.place, message);
@@ -158,7 +158,7 @@ fn net(configuration: &Configuration, resource: &ResourceSection, findings: &mut
         (last("allow-two-primaries").filter(|two| two.value == "yes"), protocol)
     {
         let message = format!(
-            "resource {} allows two primaries, which takes protocol C; {} says {}",
+            "resource {} sets allow-two-primaries, which requires protocol C, but {} sets protocol {}",
             resource.name, protocol.place, protocol.value
         );
         findings.problem(&two.place, message);
@@ -201,7 +201,7 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
                 None if volumes.len() > 1 => {
                     let first = volumes.first().map_or(0, |volume| volume.number);
                     let message = format!(
-                        "resync-after {after}: {after} has several volumes; {after}/{first} is one of them"
+                        "resync-after {after}: {after} has several volumes; specify one, such as {after}/{first}"
                     );
                     findings.problem(&setting.place, message);
                 }
@@ -210,7 +210,7 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
                     .any(|volume| number.is_none_or(|number| number == volume.number.to_string())) =>
                 {
                     let message =
-                        format!("resync-after {after}: there is no such volume, and nothing is waited for");
+                        format!("resync-after {after} has no effect: no such volume");
                     findings.warn(&setting.place, message);
                 }
                 // A volume may wait for another volume of the same resource.
@@ -224,19 +224,19 @@ fn resync_after(configuration: &Configuration, findings: &mut DiagnosticSink) {
     // Resources whose dependency chains have been checked.
     let mut done: BTreeSet<&str> = BTreeSet::new();
     for start in waits.keys() {
-        let mut way: BTreeSet<&str> = BTreeSet::new();
+        let mut chain: BTreeSet<&str> = BTreeSet::new();
         let mut at = *start;
         while let Some((next, setting)) = waits.get(at).filter(|_| !done.contains(at)) {
-            if !way.insert(at) {
+            if !chain.insert(at) {
                 findings.problem(
                     &setting.place,
-                    format!("resync-after {}: {at} would wait for itself", setting.value),
+                    format!("resync-after {}: circular dependency; {at} would wait for itself", setting.value),
                 );
                 break;
             }
             at = next;
         }
-        done.append(&mut way);
+        done.append(&mut chain);
     }
 }
 
@@ -247,10 +247,10 @@ fn proxy(resource: &ResourceSection, findings: &mut DiagnosticSink) {
     }
     if with < resource.hosts.len() {
         let message =
-            format!("resource {} has a proxy on one side; on both, or on none is right", resource.name);
+            format!("resource {} has a proxy on only one side; configure it on both sides or on neither", resource.name);
         findings.problem(&resource.place, message);
     }
     let message =
-        format!("resource {} uses DRBD Proxy, which is a product of its own and has to run", resource.name);
+        format!("resource {} uses DRBD Proxy, which is a separate product and must be running", resource.name);
     findings.warn(&resource.place, message);
 }

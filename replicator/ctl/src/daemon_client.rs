@@ -33,7 +33,7 @@ impl From<CallError> for RequestFailure {
         match &e {
             CallError::Refused(failure) if failure.kind == Failure::UNKNOWN_OP => {
                 let message =
-                    "the node daemon has no replicator: only the file and metadata can be worked on";
+                    "the node daemon has no replicator; only commands that work on the configuration file or on metadata are available";
                 RequestFailure {
                     disk_is_unattached: true,
                     ..ExitError::new(EXIT_OTHER_ERROR, message).into()
@@ -62,15 +62,15 @@ fn ignores_missing_object(request: &ReplicatorRequest) -> bool {
 
 /// Sends `request` and prints the node's output.
 pub fn ask(request: &ReplicatorRequest, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-    let answer = tool::request::<op::Request>(&t.root, request, LONG_REQUEST_TIMEOUT)?;
-    t.print(&answer.said);
-    match answer.code {
+    let reply = tool::request::<op::Request>(&t.root, request, LONG_REQUEST_TIMEOUT)?;
+    t.print(&reply.said);
+    match reply.code {
         0 => Ok(()),
-        _ if answer.absent && ignores_missing_object(request) => Ok(()),
+        _ if reply.absent && ignores_missing_object(request) => Ok(()),
         code => Err(RequestFailure {
-            stop: ExitError::new(code.into(), answer.complaint.trim_end()),
+            stop: ExitError::new(code.into(), reply.complaint.trim_end()),
             by_node: true,
-            disk_is_unattached: answer.absent,
+            disk_is_unattached: reply.absent,
         }),
     }
 }
@@ -112,8 +112,8 @@ pub fn find(
 ) -> Result<(&api::ResourceStatus, &api::VolumeStatus), RequestFailure> {
     let mut volumes = all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     volumes.find(|(_, v)| v.minor == minor).ok_or_else(|| {
-        let words = format!("{minor}: Failure: (127) Device minor not allocated");
-        RequestFailure { by_node: true, disk_is_unattached: true, stop: ExitError::new(10, words) }
+        let message = format!("{minor}: Failure: (127) Device minor not allocated");
+        RequestFailure { by_node: true, disk_is_unattached: true, stop: ExitError::new(10, message) }
     })
 }
 

@@ -14,17 +14,17 @@ pub struct Drbd9Keyword {
     pub instead: &'static str,
 }
 
-const fn ignored(word: &'static str, why: &'static str) -> Drbd9Keyword {
-    Drbd9Keyword { word, ignored: Some(why), instead: "" }
+const fn ignored(word: &'static str, reason: &'static str) -> Drbd9Keyword {
+    Drbd9Keyword { word, ignored: Some(reason), instead: "" }
 }
 
 const fn refused(word: &'static str, instead: &'static str) -> Drbd9Keyword {
     Drbd9Keyword { word, ignored: None, instead }
 }
 
-const USE_ADDRESS_HINT: &str = "address in both on sections says the same";
-const NO_NODE_ID_HINT: &str = "two nodes need no number";
-const NO_TWOPC_HINT: &str = "there is no vote of more than two nodes that it could tune";
+const USE_ADDRESS_HINT: &str = "set an address in both `on` sections instead";
+const NO_NODE_ID_HINT: &str = "node IDs are not needed with two nodes";
+const NO_TWOPC_HINT: &str = "there is no two-phase commit among more than two nodes to tune";
 
 /// Keywords in a resource, in a host section or at the top level.
 const BLOCKS: &[Drbd9Keyword] = &[
@@ -34,47 +34,47 @@ const BLOCKS: &[Drbd9Keyword] = &[
     refused("host", USE_ADDRESS_HINT),
     refused("hosts", USE_ADDRESS_HINT),
     ignored("node-id", NO_NODE_ID_HINT),
-    refused("peer-device-options", "resync-rate and the c- options stand in disk"),
-    refused("require-drbd-module-version-eq", "drbdadm --version says the version"),
-    refused("require-drbd-module-version-ge", "drbdadm --version says the version"),
-    refused("require-drbd-module-version-gt", "drbdadm --version says the version"),
-    refused("require-drbd-module-version-le", "drbdadm --version says the version"),
-    refused("require-drbd-module-version-lt", "drbdadm --version says the version"),
-    refused("require-drbd-module-version-ne", "drbdadm --version says the version"),
+    refused("peer-device-options", "resync-rate and the c- options belong in the disk section"),
+    refused("require-drbd-module-version-eq", "check the version with drbdadm --version instead"),
+    refused("require-drbd-module-version-ge", "check the version with drbdadm --version instead"),
+    refused("require-drbd-module-version-gt", "check the version with drbdadm --version instead"),
+    refused("require-drbd-module-version-le", "check the version with drbdadm --version instead"),
+    refused("require-drbd-module-version-lt", "check the version with drbdadm --version instead"),
+    refused("require-drbd-module-version-ne", "check the version with drbdadm --version instead"),
 ];
 
 const OPTIONS: &[Drbd9Keyword] = &[
-    refused("quorum", "fencing in disk keeps two sides from going on alone"),
-    refused("on-no-quorum", "fencing in disk keeps two sides from going on alone"),
-    refused("quorum-minimum-redundancy", "fencing in disk keeps two sides from going on alone"),
-    ignored("auto-promote", "drbdadm primary promotes"),
-    ignored("auto-promote-timeout", "drbdadm primary promotes"),
-    refused("on-suspended-primary-outdated", "on-no-data-accessible says what happens to requests"),
+    refused("quorum", "use fencing in the disk section to prevent a split brain"),
+    refused("on-no-quorum", "use fencing in the disk section to prevent a split brain"),
+    refused("quorum-minimum-redundancy", "use fencing in the disk section to prevent a split brain"),
+    ignored("auto-promote", "promote with drbdadm primary"),
+    ignored("auto-promote-timeout", "promote with drbdadm primary"),
+    refused("on-suspended-primary-outdated", "on-no-data-accessible controls what happens to I/O"),
     ignored("twopc-timeout", NO_TWOPC_HINT),
     ignored("twopc-retry-timeout", NO_TWOPC_HINT),
     ignored("peer-ack-window", NO_TWOPC_HINT),
     ignored("peer-ack-delay", NO_TWOPC_HINT),
-    ignored("max-io-depth", "requests have a limit of their own"),
+    ignored("max-io-depth", "I/O requests have their own limit"),
 ];
 
 const NET: &[Drbd9Keyword] = &[
-    refused("fencing", "it stands in disk"),
-    refused("transport", "the family before an address says it"),
-    refused("tls", "8.4 sends data as it is"),
-    refused("tls-privkey", "8.4 sends data as it is"),
-    refused("tls-certificate", "8.4 sends data as it is"),
-    refused("tls-keyring", "8.4 sends data as it is"),
-    refused("load-balance-paths", "there is one path"),
-    refused("allow-remote-read", "read-balancing in disk says who reads"),
-    ignored("rdma-ctrl-rcvbuf-size", "there is no RDMA"),
-    ignored("rdma-ctrl-sndbuf-size", "there is no RDMA"),
+    refused("fencing", "it belongs in the disk section"),
+    refused("transport", "the address family selects the transport"),
+    refused("tls", "data is sent unencrypted"),
+    refused("tls-privkey", "data is sent unencrypted"),
+    refused("tls-certificate", "data is sent unencrypted"),
+    refused("tls-keyring", "data is sent unencrypted"),
+    refused("load-balance-paths", "a connection has only one path"),
+    refused("allow-remote-read", "read-balancing in the disk section selects the disk to read from"),
+    ignored("rdma-ctrl-rcvbuf-size", "RDMA is not supported"),
+    ignored("rdma-ctrl-sndbuf-size", "RDMA is not supported"),
 ];
 
-const DISK: &[Drbd9Keyword] = &[refused("bitmap", "all peers have one")];
+const DISK: &[Drbd9Keyword] = &[refused("bitmap", "every peer has a bitmap")];
 
 const HANDLERS: &[Drbd9Keyword] = &[
-    ignored("quorum-lost", "there is no quorum that could be lost"),
-    ignored("disconnected", "nothing calls it"),
+    ignored("quorum-lost", "the replicator has no quorum to lose"),
+    ignored("disconnected", "this handler is never called"),
 ];
 
 /// Looks up `word` among the DRBD 9 keywords of `section`, or among those outside option sections.

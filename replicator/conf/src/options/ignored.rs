@@ -6,24 +6,24 @@ use super::OptionSpec;
 pub const IGNORED_OPTIONS: &[(&[&str], &str)] = &[
     (
         &["max-epoch-size", "max-buffers", "unplug-watermark", "max-bio-bvecs", "cpu-mask"],
-        "they tune the kernel's module",
+        "they tune the DRBD kernel module",
     ),
     (
         &["sndbuf-size", "rcvbuf-size", "tcp-cork"],
-        "the kernel sizes the buffers as the link needs it, and packets are gathered anyway",
+        "the kernel sizes the socket buffers automatically, and packets are always batched",
     ),
-    (&["disk-barrier"], "flushes do the same"),
-    (&["md-flushes"], "metadata are always flushed"),
-    (&["al-updates"], "the activity log is always kept"),
+    (&["disk-barrier"], "flushes have the same effect"),
+    (&["md-flushes"], "metadata is always flushed"),
+    (&["al-updates"], "the activity log is always updated"),
     (
         &["rs-discard-granularity", "disable-write-same"],
-        "discards leave zeroes on both disks, and blocks of zeroes take no room after a resync",
+        "discards leave zeroes on both disks, and zeroed blocks take no space after a resync",
     ),
-    (&["c-fill-target", "c-delay-target"], "a resync finds out by itself how much it may have under way"),
-    (&["read-balancing"], "a node reads from its own disk"),
+    (&["c-fill-target", "c-delay-target"], "a resync adjusts the amount of data in flight automatically"),
+    (&["read-balancing"], "a node reads from its local disk"),
 ];
 
 /// Why an option has no effect, or `None` if it has one.
 pub fn idle(option: &OptionSpec) -> Option<&'static str> {
-    IGNORED_OPTIONS.iter().find(|(names, _)| names.contains(&option.name)).map(|(_, why)| *why)
+    IGNORED_OPTIONS.iter().find(|(names, _)| names.contains(&option.name)).map(|(_, reason)| *reason)
 }

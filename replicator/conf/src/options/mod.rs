@@ -66,8 +66,8 @@ impl OptionSection {
     /// Looks up an option by its current or former name.
     pub fn option(self, name: &str) -> Option<&'static OptionSpec> {
         let name = OLD_NAMES.iter().find(|(s, old, _)| *s == self && *old == name).map_or(name, |o| o.2);
-        let gone = OBSOLETE_OPTIONS.iter().filter(|gone| gone.section == self);
-        self.options().iter().chain(gone).find(|spec| spec.name == name)
+        let obsolete = OBSOLETE_OPTIONS.iter().filter(|obsolete| obsolete.section == self);
+        self.options().iter().chain(obsolete).find(|spec| spec.name == name)
     }
 }
 

@@ -336,119 +336,119 @@ options! {
     /// The section `options` of a resource.
     ResourceOptions in Options {
         "cpu-mask" since "8.3", cpu_mask: String = OptionKind::Text(MASK_BYTES_MAX),
-            "Processors that work for the resource, as a hexadecimal mask";
+            "CPUs used for the resource, as a hexadecimal mask";
         "on-no-data-accessible" since "8.3", on_no_data_accessible: OnNoDataAccessible
-            = OptionKind::Choice(OnNoDataAccessible::WORDS), "What happens to requests when no disk can be reached";
+            = OptionKind::Choice(OnNoDataAccessible::WORDS), "What happens to I/O when no disk is accessible";
     }
     /// The section `net` of a resource.
     NetOptions in Net {
         "protocol" since "8.3", protocol: Protocol = OptionKind::Choice(Protocol::WORDS),
-            "When a write is done: A sent, B in the peer's memory, C on both disks";
+            "When a write completes: once it is sent (A), in the peer's memory (B), or on both disks (C)";
         "timeout" since "8.3", timeout_tenths: u32 = tenths(1, 600, 60),
-            "How long the peer may take for an answer before it counts as lost";
+            "How long to wait for a reply before the peer is declared dead";
         "max-epoch-size" since "8.3", max_epoch_size: u32 = count(1, 20_000, 2048),
-            "Writes between two barriers";
+            "Maximum number of writes between two barriers";
         "max-buffers" since "8.3", max_buffers: u32 = count(32, 131_072, 2048),
-            "Buffers of 4 KiB for what the peer sends";
+            "Number of 4 KiB buffers for data received from the peer";
         "unplug-watermark" since "8.3", unplug_watermark: u32 = count(1, 131_072, 128),
-            "Requests on a secondary after which its disk is told to begin";
+            "Number of queued requests on a secondary at which its disk is unplugged";
         "connect-int" since "8.3", connect_int_seconds: u32 = seconds(1, 120, 10),
-            "The pause between two tries to connect";
+            "Interval between connection attempts";
         "ping-int" since "8.3", ping_int_seconds: u32 = seconds(1, 120, 10),
-            "How long a connection is idle before the peer is asked whether it is there";
+            "How long a connection may be idle before the peer is pinged";
         "sndbuf-size" since "8.3", sndbuf_size_bytes: u32 = bytes(10 << 20),
-            "The socket's buffer for sending; 0 leaves it to the kernel";
+            "Size of the socket's send buffer; 0 lets the kernel choose";
         "rcvbuf-size" since "8.3", rcvbuf_size_bytes: u32 = bytes(10 << 20),
-            "The socket's buffer for receiving; 0 leaves it to the kernel";
+            "Size of the socket's receive buffer; 0 lets the kernel choose";
         "ko-count" since "8.3", ko_count: u32 = count(0, 200, 7),
-            "Timeouts for a single write after which the peer is given up; 0 never does";
+            "Number of timeouts for a single write after which the peer is dropped; 0 disables this";
         "allow-two-primaries" since "8.3", allow_two_primaries: bool = OFF,
-            "Both nodes may be primary at a time";
+            "Allow both nodes to be primary at the same time";
         "cram-hmac-alg" since "8.3", cram_hmac_alg: String = ALGORITHM,
-            "The digest by which both prove that they know the secret";
+            "Hash algorithm with which the nodes prove that they know the shared secret";
         "shared-secret" since "8.3", shared_secret: String = OptionKind::Text(SECRET_BYTES_MAX),
-            "The secret that both nodes know";
+            "Secret with which the nodes authenticate each other";
         "after-sb-0pri" since "8.3", after_sb_0pri: AfterSb0Pri = OptionKind::Choice(AfterSb0Pri::WORDS),
-            "What solves a split brain without a primary";
+            "Split-brain recovery policy if neither node is primary";
         "after-sb-1pri" since "8.3", after_sb_1pri: AfterSb1Pri = OptionKind::Choice(AfterSb1Pri::WORDS),
-            "What solves a split brain with one primary";
+            "Split-brain recovery policy if one node is primary";
         "after-sb-2pri" since "8.3", after_sb_2pri: AfterSb2Pri = OptionKind::Choice(AfterSb2Pri::WORDS),
-            "What solves a split brain with two primaries";
+            "Split-brain recovery policy if both nodes are primary";
         "always-asbp" since "8.3", always_asbp: bool = OFF,
-            "The three above count also where the generations of data say nothing clear";
+            "Apply the after-sb policies even if the data generations are inconclusive";
         "rr-conflict" since "8.3", rr_conflict: RrConflict = OptionKind::Choice(RrConflict::WORDS),
-            "What happens when a primary would have to be resynced";
+            "What happens if a primary would become the resync target";
         "ping-timeout" since "8.3", ping_timeout_tenths: u32 = tenths(1, 300, 5),
-            "How long the peer may take to say that it is there";
+            "How long to wait for the reply to a ping";
         "data-integrity-alg" since "8.3", data_integrity_alg: String = ALGORITHM,
-            "The digest that goes with all data";
-        "tcp-cork" since "8.3", tcp_cork: bool = ON, "Small packets are gathered before they are sent";
+            "Hash algorithm for the checksum that is sent with all data";
+        "tcp-cork" since "8.3", tcp_cork: bool = ON, "Batch small packets before sending them";
         "on-congestion" since "8.3", on_congestion: OnCongestion = OptionKind::Choice(OnCongestion::WORDS),
-            "What happens when the link takes less than is written";
+            "What happens if writes arrive faster than the link can carry them";
         "congestion-fill" since "8.3", congestion_fill_sectors: u32 = sectors(20_971_520, 0),
-            "Data under way from which on the link is congested; 0 never says so";
+            "Amount of data in flight at which the link counts as congested; 0 disables this check";
         "congestion-extents" since "8.3", congestion_extents: u32 = count(67, 65_534, 1237),
-            "Active extents from which on the link is congested";
+            "Number of active extents at which the link counts as congested";
         "csums-alg" since "8.3", csums_alg: String = ALGORITHM,
-            "The digest by which a resync leaves out blocks that are equal";
+            "Hash algorithm with which a resync skips identical blocks";
         "csums-after-crash-only" since "8.4", csums_after_crash_only: bool = OFF,
-            "Only the resync after a primary's crash does so";
-        "verify-alg" since "8.3", verify_alg: String = ALGORITHM, "The digest of an online verify";
-        "use-rle" since "8.3", use_rle: bool = ON, "Bitmaps are sent compressed";
+            "Use `csums-alg` only for the resync after a primary has crashed";
+        "verify-alg" since "8.3", verify_alg: String = ALGORITHM, "Hash algorithm for online verification";
+        "use-rle" since "8.3", use_rle: bool = ON, "Compress bitmaps before sending them";
         "socket-check-timeout" since "8.4", socket_check_timeout_tenths: u32 = tenths(0, 300, 0),
-            "How long a new connection may take to prove itself; 0 is ping-timeout";
+            "Timeout for checking that a new connection works; 0 means ping-timeout";
     }
     /// The section `disk` of a resource or a volume.
     DiskOptions in Disk {
         "size" since "8.3", size_sectors: u64 = sectors(DISK_SECTORS_MAX, 0),
-            "How much of the disk is used; 0 is all that both have";
+            "How much of the disk to use; 0 means the largest size that both disks allow";
         "max-bio-bvecs" since "8.3", max_bio_bvecs: u32 = count(0, 128, 0),
-            "Parts that a request for the disk may have; 0 leaves it to the disk";
+            "Maximum number of segments in a disk request; 0 uses the disk's limit";
         "on-io-error" since "8.3", on_io_error: OnIoError = OptionKind::Choice(OnIoError::WORDS),
             "Whether a disk error also runs the handler `local-io-error`. `pass_on` acts like `detach`";
         "fencing" since "8.3", fencing: Fencing = OptionKind::Choice(Fencing::WORDS),
-            "What is done before a primary goes on alone";
-        "disk-barrier" since "8.3", disk_barrier: bool = OFF, "Writes are kept in order by barriers of the disk";
-        "disk-flushes" since "8.3", disk_flushes: bool = ON, "Writes are kept in order by flushes";
-        "disk-drain" since "8.3", disk_drain: bool = ON, "Writes are kept in order by waiting for those before";
-        "md-flushes" since "8.3", md_flushes: bool = ON, "The metadata's disk is flushed";
+            "Fencing policy that applies before a primary continues without its peer";
+        "disk-barrier" since "8.3", disk_barrier: bool = OFF, "Use disk barriers to order writes";
+        "disk-flushes" since "8.3", disk_flushes: bool = ON, "Use disk flushes to order writes";
+        "disk-drain" since "8.3", disk_drain: bool = ON, "Order writes by waiting for earlier writes to complete";
+        "md-flushes" since "8.3", md_flushes: bool = ON, "Flush the metadata disk";
         "resync-rate" since "8.4", resync_rate_kib_per_second: u32 = rate(1, 250),
-            "How fast a resync is, where c-plan-ahead is 0";
+            "Resync rate if c-plan-ahead is 0";
         "resync-after" since "8.4", resync_after: Option<u32> = OptionKind::Volume,
-            "The volume that is resynced before this one";
+            "Volume that is resynced before this one";
         "al-extents" since "8.3", al_extents: u32 = count(67, 65_534, 1237),
-            "Extents of 4 MiB that may be written to without a note in the activity log. A change counts from the next attach on";
+            "Number of 4 MiB extents that can be written without updating the activity log. A change takes effect at the next attach";
         "al-updates" since "8.4", al_updates: bool = ON,
-            "The activity log is kept; without it a crash means a full resync";
+            "Update the activity log; without it, a crash requires a full resync";
         "discard-zeroes-if-aligned" since "8.4", discard_zeroes_if_aligned: bool = ON,
-            "A block device without WRITE ZEROES is zeroed by a discard, which is checked by reading. With `no`, zeroes are written";
-        "disable-write-same" since "8.4", disable_write_same: bool = OFF, "WRITE SAME is not offered";
+            "Zero a block device that lacks WRITE ZEROES by discarding, and read back to check. With `no`, zeroes are written";
+        "disable-write-same" since "8.4", disable_write_same: bool = OFF, "Do not offer WRITE SAME";
         "c-plan-ahead" since "8.3", c_plan_ahead_tenths: u32 = tenths(0, 300, 20),
-            "How far the resync's speed is planned; 0 keeps to resync-rate";
+            "How far ahead the resync rate is planned; 0 uses the fixed resync-rate";
         "c-delay-target" since "8.3", c_delay_target_tenths: u32 = tenths(1, 100, 10),
-            "The delay that a resync may cause, where c-fill-target is 0";
+            "Delay that a resync may cause, if c-fill-target is 0";
         "c-fill-target" since "8.3", c_fill_target_sectors: u32 = sectors(1_048_576, 100),
-            "Data of a resync that is kept under way";
+            "Amount of resync data to keep in flight";
         "c-max-rate" since "8.3", c_max_rate_kib_per_second: u32 = rate(250, 102_400),
-            "The highest resync rate. There is no limit unless you set this option";
+            "Maximum resync rate. There is no limit unless you set this option";
         "c-min-rate" since "8.3", c_min_rate_kib_per_second: u32 = rate(0, 250),
-            "The slowest that a resync gets while somebody uses the device; 0 does not spare them";
+            "Minimum resync rate while applications use the device; 0 disables throttling for application I/O";
         "disk-timeout" since "8.3", disk_timeout_tenths: u32 = tenths(0, 6000, 0),
             "How long a request may wait for the disk before the node detaches it, if the peer is up to date; 0 means 30 seconds";
         "read-balancing" since "8.4", read_balancing: ReadBalancing = OptionKind::Choice(ReadBalancing::WORDS),
-            "Whose disk is read";
+            "Which node's disk serves reads";
         "rs-discard-granularity" since "8.4", rs_discard_granularity_bytes: u32
-            = number(0, 1_048_576, 0, OptionUnit::One("bytes")), "Chunks of zeroes that a resync discards; 0 writes them";
+            = number(0, 1_048_576, 0, OptionUnit::One("bytes")), "Size of the zeroed chunks that a resync discards; 0 writes the zeroes instead";
     }
     /// The section `startup` of a resource.
     StartupOptions in Startup {
         "wfc-timeout" since "8.3", wfc_timeout_seconds: u32 = seconds(0, 300_000, 0),
-            "How long the peer is waited for at the start; 0 waits for ever";
+            "How long to wait for the peer at startup; 0 means no limit";
         "degr-wfc-timeout" since "8.3", degr_wfc_timeout_seconds: u32 = seconds(0, 300_000, 0),
-            "The same where the peer was away before the restart";
+            "Like wfc-timeout, if the peer was already disconnected before the restart";
         "outdated-wfc-timeout" since "8.3", outdated_wfc_timeout_seconds: u32 = seconds(0, 300_000, 0),
-            "The same where the peer's data is outdated";
-        "wait-after-sb" since "8.3", wait_after_sb: bool = OFF, "Waits also after a split brain";
+            "Like wfc-timeout, if the peer's data is outdated";
+        "wait-after-sb" since "8.3", wait_after_sb: bool = OFF, "Keep waiting even after a split brain";
     }
 }
 
@@ -463,7 +463,7 @@ const fn handler(name: &'static str, since: &'static str, about: &'static str) -
 }
 
 const fn proxy(name: &'static str) -> OptionSpec {
-    let about = "Of DRBD Proxy, which is a product of its own";
+    let about = "Option of DRBD Proxy, which is a separate product";
     OptionSpec {
         name,
         section: OptionSection::Proxy,
@@ -475,18 +475,18 @@ const fn proxy(name: &'static str) -> OptionSpec {
 
 /// Handlers: programs that run when an event occurs.
 pub const HANDLERS: &[OptionSpec] = &[
-    handler("pri-on-incon-degr", "8.3", "A primary without a peer lost its disk's consistency"),
+    handler("pri-on-incon-degr", "8.3", "The disk of a primary without a peer has become inconsistent"),
     handler("pri-lost-after-sb", "8.3", "This primary loses its changes after a split brain"),
-    handler("pri-lost", "8.3", "This primary would have to be resynced"),
-    handler("fence-peer", "8.3", "The peer is lost and has to be fenced"),
+    handler("pri-lost", "8.3", "This primary would become the resync target"),
+    handler("fence-peer", "8.3", "The peer is unreachable and must be fenced"),
     handler("unfence-peer", "8.4", "The peer is up to date again"),
     handler("local-io-error", "8.3", "The disk failed, and `on-io-error` is `call-local-io-error`"),
-    handler("initial-split-brain", "8.3", "A split brain was seen, and may be solved by itself"),
-    handler("split-brain", "8.3", "A split brain was seen that nothing solves by itself"),
+    handler("initial-split-brain", "8.3", "A split brain was detected, and may still be resolved automatically"),
+    handler("split-brain", "8.3", "A split brain was detected and cannot be resolved automatically"),
     handler("before-resync-target", "8.3", "This node is about to be resynced"),
     handler("after-resync-target", "8.3", "This node was resynced"),
     handler("before-resync-source", "8.3", "The peer is about to be resynced"),
-    handler("out-of-sync", "8.3", "An online verify found blocks that differ"),
+    handler("out-of-sync", "8.3", "Online verification found out-of-sync blocks"),
 ];
 
 /// Options of DRBD Proxy.
@@ -506,7 +506,7 @@ pub(super) const OBSOLETE_OPTIONS: &[OptionSpec] = &[OptionSpec {
     section: OptionSection::Disk,
     kind: OFF,
     since: "8.3",
-    about: "It has no effect since 8.4",
+    about: "Has no effect since 8.4",
 }];
 
 /// Former option names.

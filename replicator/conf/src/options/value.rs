@@ -76,27 +76,27 @@ pub struct InvalidOptionValue(pub(crate) String);
 impl OptionKind {
     /// Parses `text`.
     pub(crate) fn read(self, text: &str) -> Result<OptionValue<'_>, InvalidOptionValue> {
-        let wrong = || InvalidOptionValue(format!("{}; {self} is right", crate::diagnostics::shown(text)));
+        let invalid = || InvalidOptionValue(format!("expected {self}, found {}", crate::diagnostics::shown(text)));
         match self {
             OptionKind::Switch { .. } => match text {
                 "yes" => Ok(OptionValue::Switch(true)),
                 "no" => Ok(OptionValue::Switch(false)),
-                _ => Err(wrong()),
+                _ => Err(invalid()),
             },
             OptionKind::Number { min, max, unit, .. } => {
                 let number = number(text, unit).filter(|n| (min..=max).contains(n));
-                number.map(OptionValue::Number).ok_or_else(wrong)
+                number.map(OptionValue::Number).ok_or_else(invalid)
             }
             OptionKind::Choice(words) => {
                 let word = words.iter().find(|w| w.eq_ignore_ascii_case(text));
                 word.map(|word| OptionValue::Text(word)).ok_or_else(|| {
                     let near = base::nearest(text, words.iter().copied());
-                    let hint = near.map_or(String::new(), |near| format!("; is it {near}?"));
-                    InvalidOptionValue(format!("{}{hint}", wrong().0))
+                    let hint = near.map_or(String::new(), |near| format!("; did you mean {near}?"));
+                    InvalidOptionValue(format!("{}{hint}", invalid().0))
                 })
             }
             OptionKind::Text(max) if text.len() > max => {
-                Err(InvalidOptionValue(format!("{} bytes long; at most {max} are right", text.len())))
+                Err(InvalidOptionValue(format!("expected at most {max} bytes, found {} bytes", text.len())))
             }
             OptionKind::Text(_) | OptionKind::Volume => Ok(OptionValue::Text(text)),
         }
@@ -142,7 +142,7 @@ impl fmt::Display for OptionKind {
                 }
                 Ok(())
             }
-            OptionKind::Text(max) => write!(f, "a text of at most {max} bytes"),
+            OptionKind::Text(max) => write!(f, "a string of at most {max} bytes"),
             OptionKind::Volume => f.write_str("RESOURCE or RESOURCE/VOLUME"),
         }
     }

@@ -49,11 +49,11 @@ impl<'s> WordCursor<'s> {
                 self.next();
                 Ok(&word.text)
             }
-            Some(word) if word.is_secret => Err(self.wrong("the shared secret has to be in double quotes")),
+            Some(word) if word.is_secret => Err(self.wrong("the shared secret must be in double quotes")),
             Some(word) => {
-                Err(self.wrong(format!("{} is followed by {}; {what} was to come", self.name, word.shown())))
+                Err(self.wrong(format!("{}: expected {what}, found {}", self.name, word.shown())))
             }
-            None => Err(self.wrong(format!("{} says nothing; {what} was to come", self.name))),
+            None => Err(self.wrong(format!("{}: expected {what}", self.name))),
         }
     }
 
@@ -64,17 +64,17 @@ impl<'s> WordCursor<'s> {
         let value =
             number(text, OptionUnit::One("")).and_then(|n| u32::try_from(n).ok()).filter(|n| *n <= max);
         value.ok_or_else(|| {
-            at.wrong(format!("{} is {}; {what} from 0 to {max} is right", self.name, shown(text)))
+            at.wrong(format!("{}: expected {what} from 0 to {max}, found {}", self.name, shown(text)))
         })
     }
 
     /// Consumes `word` if it is next.
     pub fn take(&mut self, word: &str) -> bool {
-        let is = self.peek().is_some_and(|next| next.kind == WordKind::Plain && next.text == word);
-        if is {
+        let is_next = self.peek().is_some_and(|next| next.kind == WordKind::Plain && next.text == word);
+        if is_next {
             self.next();
         }
-        is
+        is_next
     }
 
     /// Consumes a required punctuation mark.
@@ -84,26 +84,26 @@ impl<'s> WordCursor<'s> {
                 self.next();
                 Ok(())
             }
-            _ => Err(self.wrong(format!("{} has no {mark}{what}", self.name))),
+            _ => Err(self.wrong(format!("{}: missing {mark}{what}", self.name))),
         }
     }
 
     /// Checks that no words remain.
     pub fn end(&self) -> StatementResult<()> {
-        let Some(more) = self.peek() else { return Ok(()) };
-        let last = self.last.unwrap_or(more);
+        let Some(extra) = self.peek() else { return Ok(()) };
+        let last = self.last.unwrap_or(extra);
         let message = if last.is_secret {
-            "a ; is missing after the shared secret; if it contains spaces, put it in double quotes"
+            "missing ';' after the shared secret; if it contains spaces, put it in double quotes"
                 .to_owned()
         } else {
-            format!("a ; is missing after {}, before {}", last.shown(), more.shown())
+            format!("missing ';' between {} and {}", last.shown(), extra.shown())
         };
         Err(StatementError { line: last.line, message })
     }
 
     /// `[FAMILY] ADDRESS:PORT`
     pub fn address(&mut self) -> StatementResult<HostAddress> {
-        const RIGHT: &str = "10.1.1.31:7789 or ipv6 [fd00::31]:7789 is right";
+        const EXPECTED: &str = "expected an address such as 10.1.1.31:7789 or ipv6 [fd00::31]:7789";
         let family = match self.peek().map_or("", |word| &word.text) {
             "ipv4" => Some(TransportFamily::Ipv4),
             "ipv6" => Some(TransportFamily::Ipv6),
@@ -116,24 +116,24 @@ impl<'s> WordCursor<'s> {
         }
         let at = self.clone();
         let Some(word) = self.next() else {
-            return Err(at.wrong(format!("{} has no address; {RIGHT}", self.name)));
+            return Err(at.wrong(format!("{}: {EXPECTED}", self.name)));
         };
         let is_inet6 = word.kind == WordKind::Inet6;
         let plain = word.text.split('%').next().unwrap_or_default();
-        let good = match is_inet6 {
+        let is_valid = match is_inet6 {
             true => plain.parse::<std::net::Ipv6Addr>().is_ok(),
             false => plain.parse::<std::net::Ipv4Addr>().is_ok() && plain == word.text,
         };
         let family = family.unwrap_or(if is_inet6 { TransportFamily::Ipv6 } else { TransportFamily::Ipv4 });
-        if !good || is_inet6 != (family == TransportFamily::Ipv6) {
-            return Err(at.wrong(format!("{} is {}; {RIGHT}", self.name, shown(&word.text))));
+        if !is_valid || is_inet6 != (family == TransportFamily::Ipv6) {
+            return Err(at.wrong(format!("{}: {EXPECTED}, found {}", self.name, shown(&word.text))));
         }
-        self.mark(":", &format!("PORT behind {}; {RIGHT}", word.text))?;
+        self.mark(":", &format!("PORT after {}; {EXPECTED}", word.text))?;
         let at = self.clone();
         let text = self.text("a port")?;
         let port = text.parse::<u16>().ok().filter(|port| *port > 0);
         let port =
-            port.ok_or_else(|| at.wrong(format!("port {}; one from 1 to 65535 is right", shown(text))))?;
+            port.ok_or_else(|| at.wrong(format!("invalid port {}: expected a number from 1 to 65535", shown(text))))?;
         Ok(HostAddress { family, ip: word.text.clone(), port })
     }
 }

@@ -59,7 +59,7 @@ impl ConfigParser<'_, '_> {
             }
             "on" => HostIdentity::Names(names(&mut words)?),
             _ => HostIdentity::Stacked {
-                lower: words.text("the resource below")?.to_owned(),
+                lower: words.text("the name of the lower resource")?.to_owned(),
                 names: Vec::new(),
             },
         };
@@ -83,7 +83,7 @@ impl ConfigParser<'_, '_> {
         let is_stacked = matches!(host.identity, HostIdentity::Stacked { .. });
         match statement.name() {
             "address" if host.identity == HostIdentity::Address => {
-                Err(words.wrong("floating has its address before the block"))
+                Err(words.wrong("address is not allowed here: the address of a floating section goes before its block"))
             }
             "address" | "alternate-link-address" => {
                 expect_no_block(statement)?;
@@ -94,7 +94,7 @@ impl ConfigParser<'_, '_> {
                     _ => &mut host.alternate_link_address,
                 };
                 if slot.is_some() {
-                    return Err(words.wrong(format!("{} is there twice", statement.name())));
+                    return Err(words.wrong(format!("duplicate {}", statement.name())));
                 }
                 *slot = Some(address);
                 Ok(())
@@ -105,7 +105,7 @@ impl ConfigParser<'_, '_> {
             }
             "disk" | "meta-disk" | "flexible-meta-disk" if is_stacked => {
                 let message = format!(
-                    "{} has no place here: the disk is the device of the resource below",
+                    "{} is not allowed here: a stacked resource uses the lower resource's device as its disk",
                     statement.name()
                 );
                 Err(words.wrong(message))
@@ -113,7 +113,7 @@ impl ConfigParser<'_, '_> {
             "volume" | "device" | "disk" | "meta-disk" | "flexible-meta-disk" => {
                 self.parse_volume_statement(statement, &mut host.volumes)
             }
-            name => self.handle_unknown_keyword(name, "a host", HOST_KEYWORDS, statement),
+            name => self.handle_unknown_keyword(name, "a host section", HOST_KEYWORDS, statement),
         }
     }
 
@@ -142,11 +142,11 @@ impl ConfigParser<'_, '_> {
             return volumes.get_mut(at).map_or(Ok(()), |volume| self.parse_volume_setting(statement, volume));
         }
         let mut words = WordCursor::new(statement);
-        let number = words.number("a volume's number", u32::from(u16::MAX))?;
+        let number = words.number("a volume number", u32::from(u16::MAX))?;
         words.end()?;
         let mut volume = draft(u16::try_from(number).unwrap_or(u16::MAX), true);
         if volumes.iter().any(|other| other.explicit && other.number == volume.number) {
-            return Err(words.wrong(format!("volume {number} is there twice")));
+            return Err(words.wrong(format!("duplicate volume {number}")));
         }
         for line in block(statement)? {
             if let Err(StatementError { line, message }) = self.parse_volume_setting(line, &mut volume) {
@@ -163,29 +163,29 @@ impl ConfigParser<'_, '_> {
         volume: &mut VolumeDraft,
     ) -> StatementResult<()> {
         let mut words = WordCursor::new(statement);
-        let twice = |there: bool| {
-            let wrong =
-                || words.wrong(format!("{} is there twice for volume {}", statement.name(), volume.number));
-            if there { Err(wrong()) } else { Ok(()) }
+        let reject_duplicate = |is_set: bool| {
+            let invalid =
+                || words.wrong(format!("duplicate {} for volume {}", statement.name(), volume.number));
+            if is_set { Err(invalid()) } else { Ok(()) }
         };
         match statement.name() {
             "device" => {
-                twice(volume.device.is_some())?;
+                reject_duplicate(volume.device.is_some())?;
                 volume.device = Some(device(&mut words)?);
             }
             "disk" if statement.words.len() == 1 => {
-                twice(!volume.disk_options.is_empty())?;
+                reject_duplicate(!volume.disk_options.is_empty())?;
                 let mut sections = OptionSections::default();
                 self.section(OptionSection::Disk, block(statement)?, &mut sections);
                 volume.disk_options = sections.disk;
                 return Ok(());
             }
             "disk" => {
-                twice(volume.disk.is_some())?;
+                reject_duplicate(volume.disk.is_some())?;
                 volume.disk = Some(path(&mut words, "a block device")?);
             }
             "meta-disk" | "flexible-meta-disk" => {
-                twice(volume.meta_disk.is_some())?;
+                reject_duplicate(volume.meta_disk.is_some())?;
                 volume.meta_disk = Some(meta_disk(&mut words, statement.name() == "meta-disk")?);
             }
             name => return self.handle_unknown_keyword(name, "a volume", VOLUME_KEYWORDS, statement),
@@ -198,7 +198,7 @@ impl ConfigParser<'_, '_> {
     fn host_proxy(&mut self, statement: &Statement) -> StatementResult<HostProxy> {
         let mut words = WordCursor::new(statement);
         if !words.take("on") {
-            return Err(words.wrong("proxy on NAME { ... } is right"));
+            return Err(words.wrong("expected proxy on NAME { ... }"));
         }
         let names = names(&mut words)?;
         let (mut inside, mut outside, mut sections) = (None, None, OptionSections::default());
@@ -210,7 +210,7 @@ impl ConfigParser<'_, '_> {
                 "options" => self.section(OptionSection::Proxy, block(part)?, &mut sections),
                 name => {
                     return Err(
-                        words.wrong(format!("{} is there; inside, outside or options is right", shown(name)))
+                        words.wrong(format!("unknown keyword {} in proxy: expected inside, outside or options", shown(name)))
                     );
                 }
             }
@@ -228,9 +228,9 @@ impl ConfigParser<'_, '_> {
 }
 
 fn names(words: &mut WordCursor<'_>) -> StatementResult<Vec<String>> {
-    let mut names = vec![words.text("the name of a machine (uname -n)")?.to_owned()];
+    let mut names = vec![words.text("a host name (uname -n)")?.to_owned()];
     while words.peek().is_some() && names.len() < NAMES_MAX {
-        names.push(words.text("the name of a machine")?.to_owned());
+        names.push(words.text("a host name")?.to_owned());
     }
     words.end()?;
     Ok(names)
@@ -240,35 +240,35 @@ fn path(words: &mut WordCursor<'_>, what: &str) -> StatementResult<String> {
     let at = words.clone();
     let path = words.text(what)?;
     if path.is_empty() || path.contains(base::text::is_nonprinting) {
-        return Err(at.wrong(format!("{} is no path of {what}", shown(path))));
+        return Err(at.wrong(format!("invalid path {}: expected {what}", shown(path))));
     }
     Ok(path.to_owned())
 }
 
 /// `[NAME] [minor N]`
 fn device(words: &mut WordCursor<'_>) -> StatementResult<DeviceSetting> {
-    const RIGHT: &str = "/dev/drbd3, minor 3, or /dev/drbd_data minor 3 is right";
+    const EXPECTED: &str = "expected a form such as /dev/drbd3, minor 3, or /dev/drbd_data minor 3";
     let at = words.clone();
     if words.take("minor") {
         return Ok(DeviceSetting { name: None, minor: words.number("a minor number", MINOR_MAX)? });
     }
     let given = path(words, "a device such as /dev/drbd3")?;
-    let wrong = |why: &str| at.wrong(format!("device {}: {why}; {RIGHT}", shown(&given)));
+    let invalid = |reason: &str| at.wrong(format!("invalid device {}: {reason}; {EXPECTED}", shown(&given)));
     let Some(tail) = given.strip_prefix("/dev/").unwrap_or(&given).strip_prefix("drbd") else {
-        return Err(wrong("its name has to begin with drbd"));
+        return Err(invalid("the name must start with drbd"));
     };
     let name = Some(format!("/dev/drbd{tail}"));
     let minor = if words.take("minor") { Some(words.number("a minor number", MINOR_MAX)?) } else { None };
     let digits = !tail.is_empty() && tail.bytes().all(|b| b.is_ascii_digit());
     let own = digits.then(|| tail.parse::<u32>().ok().filter(|own| *own <= MINOR_MAX));
     match (own, minor) {
-        (Some(None), _) => Err(wrong(&format!("minor numbers end at {MINOR_MAX}"))),
+        (Some(None), _) => Err(invalid(&format!("the highest minor number is {MINOR_MAX}"))),
         (Some(Some(own)), Some(minor)) if own != minor => {
-            Err(wrong(&format!("its number is {own}, and minor says {minor}")))
+            Err(invalid(&format!("the name implies minor {own}, but minor {minor} is specified")))
         }
         (Some(Some(minor)), _) => Ok(DeviceSetting { name, minor }),
-        (None, _) if !tail.starts_with('_') => Err(wrong("a number, or _ and a name, follows drbd")),
-        (None, None) => Err(wrong("it says no minor number")),
+        (None, _) if !tail.starts_with('_') => Err(invalid("drbd must be followed by a number, or by _ and a name")),
+        (None, None) => Err(invalid("the minor number is missing")),
         (None, Some(minor)) => Ok(DeviceSetting { name, minor }),
     }
 }
@@ -283,7 +283,7 @@ fn meta_disk(words: &mut WordCursor<'_>, may_have_index: bool) -> StatementResul
         return Ok(MetaDisk::Whole(disk));
     }
     words.mark("[", "")?;
-    let index = words.number("the number of its part", INDEX_MAX)?;
-    words.mark("]", " behind the number")?;
+    let index = words.number("a slot index", INDEX_MAX)?;
+    words.mark("]", " after the slot index")?;
     Ok(MetaDisk::Indexed(disk, index))
 }

@@ -36,7 +36,7 @@ fn host(
     let explicit = volumes.iter().any(|volume| volume.explicit);
     if explicit && volumes.iter().any(|volume| !volume.explicit) {
         let message = format!(
-            "resource {resource} has volumes with a number and one without; all in volume N {{ ... }} is right"
+            "resource {resource} mixes numbered volumes with an unnumbered one; put each volume in a volume N {{ ... }} section"
         );
         findings.problem(&place, message);
     }
@@ -99,21 +99,21 @@ fn whole(
 fn check_same_volumes(resource: &str, hosts: &[HostSection], findings: &mut DiagnosticSink) {
     let Some((first, others)) = hosts.split_first() else { return };
     let numbers = |host: &HostSection| host.volumes.iter().map(|volume| volume.number).collect::<Vec<_>>();
-    let here = numbers(first);
+    let first_numbers = numbers(first);
     for other in others {
-        let there = numbers(other);
+        let other_numbers = numbers(other);
         let (one, two) = (host_name(first), host_name(other));
         let lone =
-            here.iter().map(|n| (n, &there, &one, &two)).chain(there.iter().map(|n| (n, &here, &two, &one)));
+            first_numbers.iter().map(|n| (n, &other_numbers, &one, &two)).chain(other_numbers.iter().map(|n| (n, &first_numbers, &two, &one)));
         for (number, _, has, lacks) in lone.filter(|(number, all, ..)| !all.contains(number)) {
             findings.problem(
                 &other.place,
-                format!("volume {number} of resource {resource} is on {has}, and not on {lacks}"),
+                format!("volume {number} of resource {resource} is defined on {has}, but not on {lacks}"),
             );
         }
-        if first.explicit != other.explicit && here == there && !here.is_empty() {
+        if first.explicit != other.explicit && first_numbers == other_numbers && !first_numbers.is_empty() {
             let message = format!(
-                "resource {resource} has a volume with a number on one of {one} and {two}, and without one on the other"
+                "the volume of resource {resource} is numbered on only one of {one} and {two}"
             );
             findings.problem(&other.place, message);
         }

@@ -120,7 +120,8 @@ impl ConfigParser<'_, '_> {
             self.problem(
                 1,
                 format!(
-                    "too large: {FILES_MAX} files of {FILE_BYTES_MAX} bytes, {BYTES_MAX} together, are read"
+                    "configuration too large: the limits are {FILES_MAX} files, {FILE_BYTES_MAX} bytes per file and {BYTES_MAX} bytes \
+                     in total"
                 ),
             );
         } else {
@@ -162,17 +163,17 @@ impl ConfigParser<'_, '_> {
                 self.once(statement, "common", |reader| &mut reader.common, common)
             }
             "resource" => {
-                let name = words.text("its name")?;
+                let name = words.text("a name")?;
                 words.end()?;
                 if self.resources.len() == RESOURCES_MAX {
-                    return Err(words.wrong(format!("more than {RESOURCES_MAX} resources are not read")));
+                    return Err(words.wrong(format!("too many resources: the limit is {RESOURCES_MAX}")));
                 }
                 let draft = self.resource(name, statement, block(statement)?);
                 self.resources.push(draft);
                 Ok(())
             }
             "include" => {
-                let pattern = words.text("a file, or a pattern such as drbd.d/*.res,")?;
+                let pattern = words.text("a file or a pattern such as drbd.d/*.res")?;
                 words.end()?;
                 self.included(pattern, statement)
             }
@@ -182,12 +183,12 @@ impl ConfigParser<'_, '_> {
 
     fn unknown(&self, statement: &Statement, name: &str) -> StatementError {
         let message = if resource::RESOURCE_KEYWORDS.contains(&name) {
-            format!("{name} stands in a resource; is there a }} too much before it?")
+            format!("{name} is only valid inside a resource; is there an extra }} before it?")
         } else if let Some(later) = later(None, name) {
-            format!("{name} is a word of DRBD 9; here {}", later.instead)
+            format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead)
         } else {
             format!(
-                "{} begins nothing{}",
+                "unknown top-level keyword {}{}",
                 shown(name),
                 self.findings.hint(name, TOP_LEVEL_KEYWORDS.iter().copied())
             )
@@ -208,15 +209,15 @@ impl ConfigParser<'_, '_> {
             first if first == place => Ok(()),
             first => Err(StatementError {
                 line: place.line,
-                message: format!("{name} is there twice, first at {first}"),
+                message: format!("duplicate {name} section; first defined at {first}"),
             }),
         }
     }
 
     fn included(&mut self, pattern: &str, statement: &Statement) -> StatementResult<()> {
-        let wrong = |message| StatementError { line: statement.line(), message };
+        let invalid = |message| StatementError { line: statement.line(), message };
         let sources =
-            (self.include)(pattern, &self.file).map_err(|why| wrong(format!("include {pattern}: {why}")))?;
+            (self.include)(pattern, &self.file).map_err(|e| invalid(format!("include {pattern}: {e}")))?;
         sources.into_iter().for_each(|source| self.source(source));
         Ok(())
     }
@@ -247,8 +248,8 @@ impl ConfigParser<'_, '_> {
         let number = |words: &mut WordCursor<'_>, min: u32, max: u32| {
             let at = words.clone();
             let number = words.number("a number", max)?;
-            let wrong = || at.wrong(format!("{} is {number}; at least {min} is right", statement.name()));
-            u16::try_from(number).ok().filter(|_| number >= min).ok_or_else(wrong)
+            let invalid = || at.wrong(format!("{}: expected at least {min}, found {number}", statement.name()));
+            u16::try_from(number).ok().filter(|_| number >= min).ok_or_else(invalid)
         };
         match statement.name() {
             "disable-ip-verification" => global.disable_ip_verification = true,
@@ -265,17 +266,17 @@ impl ConfigParser<'_, '_> {
                     "ask" => None,
                     other => {
                         return Err(
-                            words.wrong(format!("usage-count is {}; yes, no or ask is right", shown(other)))
+                            words.wrong(format!("usage-count: expected yes, no or ask, found {}", shown(other)))
                         );
                     }
                 }
             }
             name => {
                 return Err(match later(None, name) {
-                    Some(later) => words.wrong(format!("{name} is a word of DRBD 9; here {}", later.instead)),
+                    Some(later) => words.wrong(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead)),
                     None => {
                         let hint = self.findings.hint(name, WORDS.iter().copied());
-                        words.wrong(format!("{} is no option of global{hint}", shown(name)))
+                        words.wrong(format!("unknown option {} in global{hint}", shown(name)))
                     }
                 });
             }
@@ -288,7 +289,7 @@ impl ConfigParser<'_, '_> {
 fn block(statement: &Statement) -> StatementResult<&[Statement]> {
     statement.block.as_deref().ok_or_else(|| StatementError {
         line: statement.line(),
-        message: format!("{} has no block; {{ ... }} was to come", statement.name()),
+        message: format!("{}: expected a {{ ... }} block", statement.name()),
     })
 }
 
@@ -300,6 +301,6 @@ fn expect_no_block(statement: &Statement) -> StatementResult<()> {
     let last = statement.words.last().map(StatementWord::shown).unwrap_or_default();
     Err(StatementError {
         line: statement.line(),
-        message: format!("a ; was to come after {last}, and no block"),
+        message: format!("expected ';' after {last}, found a block"),
     })
 }

@@ -51,7 +51,7 @@ impl ConfigParser<'_, '_> {
         let place = self.place(statement.line());
         if name.is_empty() || name.len() > NAME_BYTES_MAX || name.contains(base::text::is_nonprinting) {
             let message = format!(
-                "a resource is called {}; 1 to {NAME_BYTES_MAX} bytes that can be seen are right",
+                "invalid resource name {}: expected 1 to {NAME_BYTES_MAX} bytes of printable characters",
                 shown(name)
             );
             self.findings.problem(&place, message);
@@ -75,7 +75,7 @@ impl ConfigParser<'_, '_> {
         self.body(inside, &mut draft, true);
         for volume in &draft.volumes {
             self.findings
-                .warn(&volume.place, "a volume in common has no effect: resources have volumes of their own");
+                .warn(&volume.place, "a volume in common has no effect: each resource defines its own volumes");
         }
         draft.sections
     }
@@ -92,7 +92,7 @@ impl ConfigParser<'_, '_> {
             let read = match first {
                 Some(first) => Err(StatementError {
                     line: statement.line(),
-                    message: format!("{name} is there twice in {}, first in line {first}", draft.name),
+                    message: format!("duplicate {name} in {}; first defined on line {first}", draft.name),
                 }),
                 None => self.part(statement, draft, is_common),
             };
@@ -138,7 +138,7 @@ impl ConfigParser<'_, '_> {
                 Ok(())
             }
             "on" | "floating" | "stacked-on-top-of" if is_common => {
-                Err(words.wrong(format!("{} stands in a resource: common has no nodes", statement.name())))
+                Err(words.wrong(format!("{} is only valid inside a resource: common cannot have hosts", statement.name())))
             }
             "on" | "floating" | "stacked-on-top-of" => {
                 let host = self.host(statement)?;
@@ -149,7 +149,7 @@ impl ConfigParser<'_, '_> {
                 expect_no_block(statement)?;
                 self.warn(
                     statement.line(),
-                    "ignore-on has no effect: who has no on section is no node of the resource",
+                    "ignore-on has no effect: a host without an `on` section is not part of the resource",
                 );
                 Ok(())
             }
@@ -160,37 +160,37 @@ impl ConfigParser<'_, '_> {
         }
     }
 
-    /// Handles a keyword that is invalid in `of`: returns an error, or warns and ignores it.
+    /// Handles a keyword that is invalid in `context`: returns an error, or warns and ignores it.
     pub(super) fn handle_unknown_keyword(
         &mut self,
         name: &str,
-        of: &str,
-        words: &[&str],
+        context: &str,
+        keywords: &[&str],
         statement: &Statement,
     ) -> StatementResult<()> {
-        let wrong = |message| Err(StatementError { line: statement.line(), message });
+        let invalid = |message| Err(StatementError { line: statement.line(), message });
         match later(None, name) {
-            Some(Drbd9Keyword { ignored: Some(why), .. }) => {
-                self.warn(statement.line(), format!("{name} is a word of DRBD 9 and has no effect: {why}"));
+            Some(Drbd9Keyword { ignored: Some(reason), .. }) => {
+                self.warn(statement.line(), format!("{name} is a DRBD 9 keyword and has no effect: {reason}"));
                 Ok(())
             }
             _ if name == "connection-mesh" && is_two_node_mesh(statement) => {
                 self.warn(
                     statement.line(),
-                    "connection-mesh is a word of DRBD 9 and has no effect: two nodes are always connected",
+                    "connection-mesh is a DRBD 9 keyword and has no effect: two nodes are always connected",
                 );
                 Ok(())
             }
-            Some(later) => wrong(format!("{name} is a word of DRBD 9; in 8.4 {}", later.instead)),
+            Some(later) => invalid(format!("{name} is a DRBD 9 keyword; in 8.4, {}", later.instead)),
             None => match OptionSection::ALL.into_iter().find(|section| section.option(name).is_some()) {
-                Some(section) => wrong(format!("{name} stands in {} {{ ... }}", section.name())),
+                Some(section) => invalid(format!("{name} belongs in {} {{ ... }}", section.name())),
                 None if matches!(name, "include" | "global" | "common" | "resource") => {
-                    wrong(format!("{name} stands outside of all blocks; is a }} missing before it?"))
+                    invalid(format!("{name} is only valid at the top level; is a }} missing before it?"))
                 }
-                None => wrong(format!(
-                    "{} means nothing in {of}{}",
+                None => invalid(format!(
+                    "unknown keyword {} in {context}{}",
                     shown(name),
-                    self.findings.hint(name, words.iter().copied())
+                    self.findings.hint(name, keywords.iter().copied())
                 )),
             },
         }

@@ -70,10 +70,10 @@ impl ConfigParser<'_, '_> {
             return Ok(Some(Setting { option, value: "no".into(), place: self.place(statement.line()) }));
         }
         match later(Some(section), name) {
-            Some(Drbd9Keyword { ignored: Some(why), .. }) => {
+            Some(Drbd9Keyword { ignored: Some(reason), .. }) => {
                 self.warn(
                     statement.line(),
-                    format!("{name} is an option of DRBD 9 and has no effect: {why}"),
+                    format!("{name} is a DRBD 9 option and has no effect: {reason}"),
                 );
                 Ok(None)
             }
@@ -92,18 +92,18 @@ impl ConfigParser<'_, '_> {
         // `discard-node-NAME` is checked later, when the host names are known.
         let names_node = option.name == "after-sb-0pri" && value.starts_with("discard-node-");
         if !names_node {
-            let wrong = |why| StatementError {
+            let invalid = |reason| StatementError {
                 line: statement.line(),
-                message: format!("{} is {why}", statement.name()),
+                message: format!("invalid value for {}: {reason}", statement.name()),
             };
-            option.kind.read(value).map_err(wrong)?;
+            option.kind.read(value).map_err(invalid)?;
         }
         Ok(Setting { option, value: value.to_owned(), place: self.place(statement.line()) })
     }
 
     fn unknown_option(
         &self,
-        of: &str,
+        section_name: &str,
         section: Option<OptionSection>,
         statement: &Statement,
     ) -> StatementError {
@@ -125,13 +125,13 @@ impl ConfigParser<'_, '_> {
                 .collect()
         };
         let message = if let Some(later) = section.and_then(|section| later(Some(section), name)) {
-            format!("{name} is an option of DRBD 9; in 8.4 {}", later.instead)
+            format!("{name} is a DRBD 9 option; in 8.4, {}", later.instead)
         } else if let Some(other) = elsewhere {
-            format!("{name} is an option of {}, not of {of}", other.name())
+            format!("{name} belongs in the {} section, not in {section_name}", other.name())
         } else if statement.block.is_some() || super::resource::RESOURCE_KEYWORDS.contains(&name) {
-            format!("{} is no option of {of}; is a }} missing before it?", shown(name))
+            format!("unknown option {} in {section_name}; is a }} missing before it?", shown(name))
         } else {
-            format!("{} is no option of {of}{}", shown(name), self.findings.hint(name, words().into_iter()))
+            format!("unknown option {} in {section_name}{}", shown(name), self.findings.hint(name, words().into_iter()))
         };
         StatementError { line: statement.line(), message }
     }
@@ -140,10 +140,10 @@ impl ConfigParser<'_, '_> {
 fn become_primary_on(statement: &Statement, sections: &mut OptionSections) -> StatementResult<()> {
     expect_no_block(statement)?;
     let mut words = WordCursor::new(statement);
-    let mut names = vec![words.text("the name of a node, or both,")?.to_owned()];
+    let mut names = vec![words.text("a host name or `both`")?.to_owned()];
     // Validation quotes unknown node names, so a shared secret after a missing `;` must not become one.
     while words.peek().is_some_and(|word| !word.is_secret) {
-        names.push(words.text("the name of a node")?.to_owned());
+        names.push(words.text("a host name")?.to_owned());
     }
     words.end()?;
     sections.become_primary_on = names;
@@ -155,7 +155,7 @@ fn plugin(statement: &Statement) -> StatementResult<String> {
     let words = WordCursor::new(statement);
     expect_no_block(statement)?;
     if statement.words.iter().any(|word| word.kind != WordKind::Plain) {
-        return Err(words.wrong("a line of plugin has plain words, as in zlib level 9;"));
+        return Err(words.wrong("a plugin line must consist of plain words, such as `zlib level 9;`"));
     }
     Ok(statement.words.iter().map(|word| word.text.as_str()).collect::<Vec<_>>().join(" "))
 }

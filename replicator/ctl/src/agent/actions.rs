@@ -51,8 +51,8 @@ pub(super) fn quietly(args: &[&str], t: &Terminal<'_>) -> (i32, String) {
             variables: t.variables.clone(),
         },
     );
-    let said = if code == 0 { out } else { err };
-    (code, String::from_utf8_lossy(&said).trim_end().to_owned())
+    let output = if code == 0 { out } else { err };
+    (code, String::from_utf8_lossy(&output).trim_end().to_owned())
 }
 
 impl<'a, 't> AgentInvocation<'a, 't> {
@@ -68,8 +68,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             daemon_client::view(t).is_ok_and(|all| all.iter().any(|r| r.name == p.resource))
         };
         if action == "stop" && runs(t) {
-            let asks = |more: &[&str]| quietly(&[&["drbdadm", "-c", &p.file], more].concat(), t).0;
-            let is_known = asks(&["sh-dev", &p.resource]) == 0 || asks(&["-S", "sh-dev", &p.resource]) == 0;
+            let exit_code_of = |more: &[&str]| quietly(&[&["drbdadm", "-c", &p.file], more].concat(), t).0;
+            let is_known = exit_code_of(&["sh-dev", &p.resource]) == 0 || exit_code_of(&["-S", "sh-dev", &p.resource]) == 0;
             if !is_known
                 && daemon_client::ask(&ReplicatorRequest::Down { resource: p.resource.clone() }, t).is_ok()
             {
@@ -86,21 +86,21 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         let me = drbdadm::own_name(t).map_err(|stop| OcfError(OcfCode::Installed, stop.message))?;
         let mut agent =
             AgentInvocation { p, t, until: Instant::now() + limit, stacked: false, devices: Vec::new(), me };
-        let (mut code, mut said) = agent.adm(&["sh-dev"]);
+        let (mut code, mut output) = agent.adm(&["sh-dev"]);
         if code != 0 {
             agent.stacked = true;
-            let again = agent.adm(&["sh-dev"]);
-            if again.0 == 0 {
-                (code, said) = again;
+            let stacked_result = agent.adm(&["sh-dev"]);
+            if stacked_result.0 == 0 {
+                (code, output) = stacked_result;
             }
         }
         if code != 0 {
             // Probes also run on nodes that do not have the resource.
             let code = if is_probe { OcfCode::NotRunning } else { OcfCode::Installed };
-            let why = if is_probe { String::new() } else { said };
-            return Err(OcfError(code, why));
+            let reason = if is_probe { String::new() } else { output };
+            return Err(OcfError(code, reason));
         }
-        agent.devices = said.lines().map(str::to_owned).collect();
+        agent.devices = output.lines().map(str::to_owned).collect();
         Ok(agent)
     }
 
@@ -115,9 +115,9 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Runs drbdadm and reports a failure. The caller retries.
     fn run_adm_or_log(&mut self, command: &[&str]) -> i32 {
-        let (code, said) = self.adm(command);
+        let (code, output) = self.adm(command);
         if code != 0 {
-            self.t.complain(&format!("drbdadm {} {}: {said}\n", command.join(" "), self.p.resource));
+            self.t.complain(&format!("drbdadm {} {}: {output}\n", command.join(" "), self.p.resource));
         }
         code
     }
@@ -141,8 +141,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Whether the resource is in the persisted configuration, so that the next daemon restores it.
     fn is_kept(&self) -> bool {
-        let kept = PersistedConfig::load(&self.t.root).ok().flatten().unwrap_or_default();
-        kept.resources().any(|(name, _)| name == self.p.resource)
+        let persisted = PersistedConfig::load(&self.t.root).ok().flatten().unwrap_or_default();
+        persisted.resources().any(|(name, _)| name == self.p.resource)
     }
 
     /// Sleeps before a retry. Fails if the retry would exceed Pacemaker's timeout.
@@ -158,47 +158,47 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         let peer_is_primary = r.role() == Role::Secondary
             && r.peer_role() == Role::Primary
             && r.volumes.iter().all(|v| v.state.peer_disk == DiskState::UpToDate);
-        let yields = peer_is_primary
+        let removes_score = peer_is_primary
             && (self.p.yields
                 || (self.p.unscore_unexpected_primary && !has_other_promoted_node(self.t, &self.me)));
-        let score = if yields { PromotionScore::None } else { score(r, self.p.scores) };
+        let score = if removes_score { PromotionScore::None } else { score(r, self.p.scores) };
         set_score(self.t, score);
-        let whole = |v: &replicator_engine::api::VolumeStatus| {
+        let is_in_sync = |v: &replicator_engine::api::VolumeStatus| {
             v.state.disk == DiskState::UpToDate && v.state.peer_disk == DiskState::UpToDate
         };
-        if self.p.unfences && r.role() == Role::Primary && r.volumes.iter().all(whole) {
+        if self.p.unfences && r.role() == Role::Primary && r.volumes.iter().all(is_in_sync) {
             self.run_adm_or_log(&["unfence-peer"]);
         }
     }
 
     pub fn start(&mut self) -> Result<OcfCode, OcfError> {
         if self.p.primaries_max > 1 && !self.allows_two_primaries() {
-            let why =
-                format!("promoted-max is 2, but {} has no allow-two-primaries in drbd.conf", self.p.resource);
-            return Err(OcfError(OcfCode::Configured, why));
+            let reason =
+                format!("promoted-max is 2, but {} does not set allow-two-primaries in drbd.conf", self.p.resource);
+            return Err(OcfError(OcfCode::Configured, reason));
         }
         let mut failures = 0;
         loop {
             match self.look()? {
                 Some(r) if r.role() == Role::Primary => {
-                    self.t.complain(&format!("{} is primary already: it is demoted\n", self.p.resource));
+                    self.t.complain(&format!("{} is already primary; demoting it\n", self.p.resource));
                     self.detach_block_devices();
                     self.run_adm_or_log(&["secondary"]);
                 }
                 Some(r) if r.volumes.iter().any(|v| v.disk.is_some()) => break,
                 _ => {
-                    let made = self.run_adm_or_log(&["new-resource"]) == 0
+                    let created = self.run_adm_or_log(&["new-resource"]) == 0
                         && self.run_adm_or_log(&["new-minor"]) == 0;
-                    if made && self.run_adm_or_log(&["attach"]) == 0 {
+                    if created && self.run_adm_or_log(&["attach"]) == 0 {
                         continue;
                     }
                     failures += 1;
                     if failures == 2 {
-                        return Err(generic(format!("{}: its disks cannot be attached", self.p.resource)));
+                        return Err(generic(format!("{}: cannot attach the backing disks", self.p.resource)));
                     }
                 }
             }
-            self.again("it did not start")?;
+            self.again("did not start")?;
         }
         if !self.p.connect_only_after_promote {
             self.connect();
@@ -211,11 +211,11 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     fn allows_two_primaries(&mut self) -> bool {
         let (code, text) = self.adm(&["-d", "dump"]);
-        let is_it = |line: &str| {
+        let is_option_line = |line: &str| {
             let words: Vec<&str> = line.trim().trim_end_matches(';').split_whitespace().collect();
             matches!(words.as_slice(), ["allow-two-primaries"] | ["allow-two-primaries", "yes"])
         };
-        code == 0 && text.lines().any(is_it)
+        code == 0 && text.lines().any(is_option_line)
     }
 
     /// Connects and waits for the peer. If drbd.conf lists several peers, uses the one that Pacemaker names.
@@ -263,7 +263,7 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 self.run_adm_or_log(&["secondary"]);
             }
             if self.run_adm_or_log(&["down"]) != 0 {
-                self.again("it did not stop")?;
+                self.again("did not stop")?;
             }
         }
         // The resource may still exist without devices.
@@ -282,8 +282,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
         };
         let stopping = of("stop");
         let primaries = of("promoted").split_whitespace().chain(of("master").split_whitespace());
-        let goes = |name: &str| stopping.split_whitespace().any(|other| other == name);
-        primaries.into_iter().any(|name| !name.eq_ignore_ascii_case(&self.me) && !goes(name))
+        let is_stopping = |name: &str| stopping.split_whitespace().any(|other| other == name);
+        primaries.into_iter().any(|name| !name.eq_ignore_ascii_case(&self.me) && !is_stopping(name))
     }
 
     pub fn promote(&mut self) -> Result<OcfCode, OcfError> {
@@ -299,17 +299,17 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 tried && r.peer_role() == Role::Primary && !has_other_promoted_node(self.t, &self.me);
             if is_rejected && self.p.fail_promote_early && self.p.primaries_max == 1 {
                 set_score(self.t, PromotionScore::None);
-                return Err(generic("the peer is primary, and Pacemaker does not know of it"));
+                return Err(generic("cannot promote: the peer is primary, but Pacemaker does not know it as promoted"));
             }
             match self.run_adm_or_log(&["primary"]) {
                 0 => continue,
                 EXIT_NO_DATA => {
-                    return Err(generic("no current data can be reached: this node is not promoted"));
+                    return Err(generic("cannot promote this node: no up-to-date data is accessible"));
                 }
                 _ => {}
             }
             tried = true;
-            self.again("it was not promoted")?;
+            self.again("was not promoted")?;
         }
         if self.p.connect_only_after_promote {
             self.connect();
@@ -324,15 +324,15 @@ impl<'a, 't> AgentInvocation<'a, 't> {
 
     /// Attaches a device as a kernel block device, and links its configured name to it.
     fn attach(&mut self, device: &str) -> Result<(), OcfError> {
-        let made: Value = self
+        let created: Value = self
             .t
             .ask(
                 "attach",
                 &json!({ "name": device, "backend": null, "read_only": false }),
                 LONG_REQUEST_TIMEOUT,
             )
-            .map_err(|e| generic(format!("{device}: {e}; attach_devices=false leaves that out")))?;
-        let path = made["path"].as_str().unwrap_or_default();
+            .map_err(|e| generic(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step")))?;
+        let path = created["path"].as_str().unwrap_or_default();
         let link = self.t.root.join(device);
         link_to(&link, Path::new(path)).map_err(|e| generic(format!("{}: {e}", link.display())))
     }
@@ -340,13 +340,13 @@ impl<'a, 't> AgentInvocation<'a, 't> {
     /// Detaches the kernel block devices. Devices that are in use are reported and stay attached.
     fn detach_block_devices(&mut self) {
         for device in self.devices.clone() {
-            let gone = self.t.ask::<Value>(
+            let detached = self.t.ask::<Value>(
                 "detach",
                 &json!({ "name": device, "force": false }),
                 LONG_REQUEST_TIMEOUT,
             );
             let link = self.t.root.join(&device);
-            match gone {
+            match detached {
                 Ok(_) if link.is_symlink() => {
                     if let Err(e) = std::fs::remove_file(&link) {
                         self.t.complain(&format!("{}: {e}\n", link.display()));
@@ -370,17 +370,17 @@ impl<'a, 't> AgentInvocation<'a, 't> {
                 Some(_) => {
                     self.detach_block_devices();
                     if self.run_adm_or_log(&["secondary"]) != 0 {
-                        self.again("it was not demoted")?;
+                        self.again("was not demoted")?;
                     }
                 }
             }
         }
     }
 
-    /// Reports whether the resource runs, and in which role. If `tells` is set, also updates the promotion score.
-    pub fn monitor(&mut self, tells: bool) -> Result<OcfCode, OcfError> {
+    /// Reports whether the resource runs, and in which role. If `update_score` is set, also updates the promotion score.
+    pub fn monitor(&mut self, update_score: bool) -> Result<OcfCode, OcfError> {
         let Some(r) = self.look()? else { return Ok(OcfCode::NotRunning) };
-        if tells {
+        if update_score {
             self.set_score(&r);
         }
         Ok(if r.role() == Role::Primary { OcfCode::RunningPromoted } else { OcfCode::Success })
@@ -398,8 +398,8 @@ impl<'a, 't> AgentInvocation<'a, 't> {
             && let Some(r) = self.look()?
         {
             self.set_score(&r);
-            let is_cut_off = r.volumes.iter().any(|v| v.state.peer_disk == DiskState::DUnknown);
-            if is_cut_off
+            let is_peer_unknown = r.volumes.iter().any(|v| v.state.peer_disk == DiskState::DUnknown);
+            if is_peer_unknown
                 && self.p.stop_outdates_secondary
                 && r.role() == Role::Secondary
                 && self.is_other_node_primary()

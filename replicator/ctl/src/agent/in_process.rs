@@ -35,18 +35,18 @@ impl ServiceReplica {
         // The cluster notifies the replicator directly about the peer.
         variables.insert("OCF_RESKEY_ignore_missing_notifications".into(), "true".into());
         let mut read = None;
-        let (_, _, complaint) = Terminal::capture(root, "", |t| {
+        let (_, _, error_output) = Terminal::capture(root, "", |t| {
             t.variables.clone_from(&variables);
             read = Some(AgentParameters::read(action, t));
             0
         });
-        let complaint = OcfError(OcfCode::Configured, complaint);
+        let error_output = OcfError(OcfCode::Configured, error_output);
         match read {
-            Some(Ok(p)) if complaint.1.is_empty() || action != "start" => {
+            Some(Ok(p)) if error_output.1.is_empty() || action != "start" => {
                 Ok(ServiceReplica { p, root: root.clone(), variables })
             }
             Some(Err(failed)) => Err(failed),
-            _ => Err(complaint),
+            _ => Err(error_output),
         }
     }
 
@@ -92,13 +92,13 @@ impl ServiceReplica {
     }
 
     fn adm(&self, command: &str) -> anyhow::Result<String> {
-        let (mut said, file) = (String::new(), self.root.join(&self.p.file));
+        let (mut output, file) = (String::new(), self.root.join(&self.p.file));
         let (code, ..) = Terminal::capture(&self.root, "", |t| {
             t.variables.clone_from(&self.variables);
             let code;
-            (code, said) = quietly(&["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource], t);
+            (code, output) = quietly(&["drbdadm", "-c", &file.to_string_lossy(), command, &self.p.resource], t);
             code
         });
-        if code == 0 { Ok(said) } else { Err(anyhow!(said.lines().last().unwrap_or_default().to_owned())) }
+        if code == 0 { Ok(output) } else { Err(anyhow!(output.lines().last().unwrap_or_default().to_owned())) }
     }
 }

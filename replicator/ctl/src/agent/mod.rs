@@ -34,6 +34,6 @@ fn act(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
         "notify" => agent.notify(),
         "reload" => agent.reload(),
         "validate-all" => Ok(OcfCode::Success),
-        _ => Err(OcfError(OcfCode::Unimplemented, format!("there is no action {action}"))),
+        _ => Err(OcfError(OcfCode::Unimplemented, format!("unknown action {action}"))),
     }
 }

@@ -30,23 +30,23 @@ pub(super) fn set_score(t: &mut Terminal<'_>, score: PromotionScore) {
     match program(t, "crm_master").args(arguments).output() {
         Ok(done) if done.status.success() => {}
         Ok(done) => {
-            let said = String::from_utf8_lossy(&done.stderr).into_owned();
-            t.complain(&format!("crm_master {}: {}: {}\n", arguments.join(" "), done.status, said.trim()));
+            let output = String::from_utf8_lossy(&done.stderr).into_owned();
+            t.complain(&format!("crm_master {}: {}: {}\n", arguments.join(" "), done.status, output.trim()));
         }
         Err(e) => {
-            t.complain(&format!("crm_master: {e}: Pacemaker does not know how good this node's data are\n"));
+            t.complain(&format!("cannot run crm_master: {e}; this node's promotion score was not updated\n"));
         }
     }
 }
 
 /// Whether Pacemaker knows of another node on which the resource is promoted.
-pub(super) fn has_other_promoted_node(t: &Terminal<'_>, me: &str) -> bool {
+pub(super) fn has_other_promoted_node(t: &Terminal<'_>, local_name: &str) -> bool {
     let Some(instance) = t.variable("OCF_RESOURCE_INSTANCE") else { return false };
-    let said = program(t, "crm_resource").args(["--resource", instance, "--locate"]).output();
-    let said = said.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default();
-    said.lines().filter_map(|line| line.split_once("is running on: ")).any(|(_, node)| {
+    let output = program(t, "crm_resource").args(["--resource", instance, "--locate"]).output();
+    let output = output.map(|done| String::from_utf8_lossy(&done.stdout).into_owned()).unwrap_or_default();
+    output.lines().filter_map(|line| line.split_once("is running on: ")).any(|(_, node)| {
         let mut words = node.split_whitespace();
         let name = words.next().unwrap_or_default();
-        !name.eq_ignore_ascii_case(me) && matches!(words.next(), Some("Master" | "Promoted"))
+        !name.eq_ignore_ascii_case(local_name) && matches!(words.next(), Some("Master" | "Promoted"))
     })
 }

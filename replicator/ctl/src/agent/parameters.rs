@@ -6,23 +6,23 @@ use tool::ocf::{AgentMetadata, AgentParameter, OcfCode, OcfError, is_true, meta}
 
 const USAGE: &str = "usage: drbd ACTION
 
-The resource agent ocf:plinth:drbd. Pacemaker calls it, with its parameters in OCF_RESKEY_... variables.
+The resource agent ocf:plinth:drbd. Pacemaker calls it and passes its parameters in OCF_RESKEY_... variables.
 
-start makes the resource, attaches its disks and connects it; stop takes it down.
+start creates the resource, attaches its disks and connects it; stop takes it down.
 
-promote makes it writable here, as a block device of the machine; demote leaves writing to the other node.
+promote makes it primary and attaches it as a block device of this host; demote makes it secondary.
 
-monitor says whether it runs, and in which role. notify looks after it when something happened on the other node, and reload
-brings it to what drbd.conf says.
+monitor reports whether it is running, and in which role. notify handles an event on the other node, and reload
+applies the current drbd.conf.
 
 validate-all checks the parameters, and meta-data describes them.
 ";
 
 pub(super) const DESCRIPTION: AgentMetadata = AgentMetadata {
     name: "drbd",
-    short: "A replicated device of Plinth",
-    long: "A disk that two nodes mirror, as a promotable clone. To be safe against two nodes that lose each other, drbd.conf needs fencing\n\
-           (resource-and-stonith, with the handlers fence-peer and unfence-peer), and Pacemaker stonith.",
+    short: "Plinth replicated device",
+    long: "Manages a disk that is replicated between two nodes, as a promotable clone. To prevent a split brain, configure fencing \
+             in drbd.conf\n(resource-and-stonith, with the fence-peer and unfence-peer handlers) and STONITH in Pacemaker.",
     usage: USAGE,
     parameters: PARAMETERS,
     actions: &[
@@ -40,61 +40,63 @@ pub(super) const DESCRIPTION: AgentMetadata = AgentMetadata {
 };
 
 const PARAMETERS: &[AgentParameter] = &[
-    AgentParameter::required("drbd_resource", "The resource, as drbd.conf calls it.").unique(),
-    AgentParameter::text("drbdconf", "/etc/drbd.conf", "The configuration file."),
+    AgentParameter::required("drbd_resource", "The name of the resource in drbd.conf.").unique(),
+    AgentParameter::text("drbdconf", "/etc/drbd.conf", "The path of the configuration file."),
     AgentParameter::text(
         "adjust_master_score",
         "0 10 1000 10000",
-        "Four scores for promotion, none lower than the one before: where only data are there that may be old; where only the peer has current \
-         data; where this node has them and does not know about the peer; and where it has them and is primary, or knows about the peer.",
+        "Four promotion scores in non-decreasing order, used when: only possibly outdated data is available; only the peer is up to \
+         date; this node is up to date and the peer's state is unknown; this node is up to date, and is primary or knows the peer's \
+         state.",
     ),
     AgentParameter::flag(
         "stop_outdates_secondary",
         false,
-        "A node that is stopped while another one is primary notes that its data are old.",
+        "Mark this node's data as outdated if it is stopped while another node is primary.",
     ),
     AgentParameter::flag(
         "ignore_missing_notifications",
         false,
-        "Works without the clone's meta attribute notify=true.",
+        "Run even if the clone does not have the meta attribute notify=true.",
     ),
     AgentParameter::number(
         "wfc_timeout",
         "5",
-        "Seconds for which a start waits for the connection. Anything else than a number: it does not wait.",
+        "Seconds that a start waits for the connection. If the value is not a number, it does not wait.",
     ),
     AgentParameter::text(
         "remove_master_score_if_peer_primary",
         "false",
-        "No promotion is proposed while the peer is primary and well. With the word unexpected: only where Pacemaker knows of no primary.",
+        "Remove this node's promotion score while the peer is primary and up to date. If set to unexpected, do so only if Pacemaker \
+         knows of no primary.",
     ),
     AgentParameter::flag(
         "fail_promote_early_if_peer_primary",
         false,
-        "A promotion is tried once where the peer is primary and Pacemaker does not know of it.",
+        "Fail a promotion after one attempt if the peer is primary but Pacemaker does not know it as promoted.",
     ),
     AgentParameter::flag(
         "unfence_if_all_uptodate",
         false,
-        "Calls the handler unfence-peer whenever a primary finds all disks up to date.",
+        "Call the unfence-peer handler whenever a primary finds all disks up to date.",
     ),
-    AgentParameter::text("unfence_extra_args", "", "For that handler, which finds it in its environment."),
+    AgentParameter::text("unfence_extra_args", "", "Extra arguments for that handler, which receives them in its environment."),
     AgentParameter::text(
         "require_drbd_module_version_ge",
         "8.0.0",
-        "The least release of DRBD whose ways are expected. This agent has those of 8.4.11.",
+        "The minimum required DRBD version. This agent behaves like 8.4.11.",
     ),
     AgentParameter::text(
         "require_drbd_module_version_lt",
         "10.0.0",
-        "The first release whose ways are not expected any more.",
+        "The DRBD version must be lower than this.",
     ),
-    AgentParameter::flag("connect_only_after_promote", false, "Connects only once the resource is promoted."),
+    AgentParameter::flag("connect_only_after_promote", false, "Connect only after the resource has been promoted."),
     AgentParameter::flag(
         "attach_devices",
         true,
-        "A promoted resource has its devices as block devices of the machine, at the names that drbd.conf gives them: /dev/drbd0. \
-                Without it they are for this node's target and for plinth attach alone.",
+        "Attach the devices of a promoted resource as block devices of the host, under their names in drbd.conf, such as /dev/drbd0. \
+         If disabled, they are available only to this node's target and to plinth attach.",
     ),
 ];
 
@@ -123,13 +125,13 @@ pub(super) struct AgentParameters {
 impl AgentParameters {
     /// Reads the parameters for `action` from the environment.
     pub fn read(action: &str, t: &mut Terminal<'_>) -> Result<AgentParameters, OcfError> {
-        let wrong = |why: String| OcfError(OcfCode::Configured, why);
+        let misconfigured = |reason: String| OcfError(OcfCode::Configured, reason);
         let given = |name: &str| DESCRIPTION.given(t, name);
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-%+./:=@_".contains(c);
         let (resource, file) = (given("drbd_resource"), given("drbdconf"));
         for (name, value) in [("drbd_resource", &resource), ("drbdconf", &file)] {
             if value.is_empty() || value.starts_with('-') || !value.chars().all(is_plain) {
-                return Err(wrong(format!("{name} is '{value}'; letters, digits and -%+./:=@_ are right")));
+                return Err(misconfigured(format!("invalid {name} '{value}': expected only letters, digits and -%+./:=@_")));
             }
         }
         for (name, is_met) in [("ge", [true, true, false]), ("lt", [false, false, true])] {
@@ -139,10 +141,10 @@ impl AgentParameters {
                 continue;
             }
             let numbers: Vec<u32> = value.split('.').filter_map(|n| n.parse().ok()).collect();
-            let asked: [u32; 3] = numbers
+            let required: [u32; 3] = numbers
                 .try_into()
-                .map_err(|_| wrong(format!("{name} is '{value}'; 8.4.0 would be right")))?;
-            let at = match DRBD_RELEASE.cmp(&asked) {
+                .map_err(|_| misconfigured(format!("invalid {name} '{value}': expected a version such as 8.4.0")))?;
+            let at = match DRBD_RELEASE.cmp(&required) {
                 std::cmp::Ordering::Greater => 0,
                 std::cmp::Ordering::Equal => 1,
                 std::cmp::Ordering::Less => 2,
@@ -150,27 +152,28 @@ impl AgentParameters {
             if !is_met[at] {
                 return Err(OcfError(
                     OcfCode::Installed,
-                    format!("{name}={value}, but this node has the ways of 8.4.11"),
+                    format!("{name}={value} is not met: this node behaves like DRBD 8.4.11"),
                 ));
             }
         }
         let primaries_max =
             meta(t, &["promoted_max", "master_max"]).and_then(|n| n.parse().ok()).unwrap_or(1);
         if action != "stop" {
-            validate_clone_meta(t, primaries_max).map_err(|e| wrong(format!("{e:#}")))?;
+            validate_clone_meta(t, primaries_max).map_err(|e| misconfigured(format!("{e:#}")))?;
         }
         let is_quiet = matches!(action, "stop" | "monitor" | "status" | "validate-all");
-        let hears = meta(t, &["notify"]).is_some_and(is_true) || meta(t, &["notify_start_uname"]).is_some();
-        if !is_quiet && !hears && !is_true(&given("ignore_missing_notifications")) {
-            let why = "the clone needs notify=true, so that both nodes hear of each other (or ignore_missing_notifications=true)";
-            return Err(wrong(why.to_owned()));
+        let has_notifications = meta(t, &["notify"]).is_some_and(is_true) || meta(t, &["notify_start_uname"]).is_some();
+        if !is_quiet && !has_notifications && !is_true(&given("ignore_missing_notifications")) {
+            let reason = "the clone needs notify=true, so that each node is notified of the other's actions (or set \
+                     ignore_missing_notifications=true)";
+            return Err(misconfigured(reason.to_owned()));
         }
         let yields = given("remove_master_score_if_peer_primary");
         let scores: Vec<u32> =
             given("adjust_master_score").split_whitespace().filter_map(|n| n.parse().ok()).collect();
         let scores = <[u32; 4]>::try_from(scores).ok().filter(|scores| scores.is_sorted());
         if scores.is_none() {
-            t.complain("adjust_master_score: four numbers, none lower than the one before, are right; 0 10 1000 10000 count\n");
+            t.complain("invalid adjust_master_score: expected four numbers in non-decreasing order; using 0 10 1000 10000\n");
         }
         let given = |name: &str| DESCRIPTION.given(t, name);
         Ok(AgentParameters {
@@ -199,9 +202,9 @@ fn validate_clone_meta(t: &Terminal<'_>, primaries_max: u32) -> anyhow::Result<(
         ("promoted-max", Some(primaries_max), 2),
         ("clone-max", number(&["clone_max"]), 2),
     ];
-    for (name, value, most) in limits {
-        if let Some(value) = value.filter(|value| *value > most) {
-            bail!("the clone's meta attribute {name} is {value}; {most} is the most");
+    for (name, value, max) in limits {
+        if let Some(value) = value.filter(|value| *value > max) {
+            bail!("the clone's meta attribute {name} is {value}, but the maximum is {max}");
         }
     }
     Ok(())

@@ -44,8 +44,8 @@ mod tests {
 
     #[test]
     fn promotion_score_increases_with_data_quality() {
-        let of = |words: &str| score(&resource(state(words)), [5, 10, 1000, 10_000]);
-        for (words, expected) in [
+        let of = |states: &str| score(&resource(state(states)), [5, 10, 1000, 10_000]);
+        for (states, expected) in [
             ("Primary/Unknown WFConnection UpToDate/DUnknown", PromotionScore::Is(10_000)),
             ("Secondary/Secondary Connected UpToDate/UpToDate", PromotionScore::Is(10_000)),
             ("Secondary/Secondary SyncSource UpToDate/Inconsistent", PromotionScore::Is(10_000)),
@@ -56,7 +56,7 @@ mod tests {
             ("Secondary/Unknown WFConnection Outdated/DUnknown", PromotionScore::None),
             ("Secondary/Unknown WFConnection Inconsistent/DUnknown", PromotionScore::None),
         ] {
-            assert_eq!(of(words), expected, "{words}");
+            assert_eq!(of(states), expected, "{states}");
         }
         let consistent = resource(state("Secondary/Unknown WFConnection Consistent/DUnknown"));
         assert_eq!(score(&consistent, [0, 10, 1000, 10_000]), PromotionScore::None);

@@ -40,13 +40,13 @@ fn change(
 impl CurrentSetup {
     /// Reduces `steps`, which create everything from scratch, to the changes that are needed.
     pub fn drop_satisfied_steps(&self, steps: Vec<PlannedStep>) -> Vec<PlannedStep> {
-        let mut left: Vec<PlannedStep> = Vec::new();
+        let mut needed: Vec<PlannedStep> = Vec::new();
         for planned in steps {
             let CommandStep::Node(_, request) = &planned.step else {
-                left.push(planned);
+                needed.push(planned);
                 continue;
             };
-            let mut instead = match &**request {
+            let mut replacement = match &**request {
                 ReplicatorRequest::NewResource { resource, options } => self.resource(resource, options),
                 ReplicatorRequest::NewMinor { resource, minor, .. } => {
                     self.kept.volumes(resource).iter().any(|v| v.minor == *minor).then(Vec::new)
@@ -57,25 +57,25 @@ impl CurrentSetup {
             };
             // Skip `apply-al` for a disk that stays attached, because the node is using its activity log.
             let stays = matches!(&**request, ReplicatorRequest::Attach { .. })
-                && instead.as_ref().is_some_and(|steps| !steps.iter().any(is_detach));
-            if stays && matches!(left.last(), Some(PlannedStep { step: CommandStep::Meta(_), .. })) {
-                left.pop();
+                && replacement.as_ref().is_some_and(|steps| !steps.iter().any(is_detach));
+            if stays && matches!(needed.last(), Some(PlannedStep { step: CommandStep::Meta(_), .. })) {
+                needed.pop();
             }
-            if let Some(steps) = &mut instead
+            if let Some(steps) = &mut replacement
                 && steps.iter().any(is_detach)
             {
                 // Detach before the new disk's activity log is applied.
-                let log = left.pop_if(|last| matches!(last.step, CommandStep::Meta(_)));
-                left.append(steps);
-                left.extend(log);
-                instead = None;
+                let log = needed.pop_if(|last| matches!(last.step, CommandStep::Meta(_)));
+                needed.append(steps);
+                needed.extend(log);
+                replacement = None;
             }
-            match instead {
-                Some(steps) => left.extend(steps),
-                None => left.push(planned),
+            match replacement {
+                Some(steps) => needed.extend(steps),
+                None => needed.push(planned),
             }
         }
-        left
+        needed
     }
 
     fn resource(&self, name: &str, wanted: &ResourceOptions) -> Option<Vec<PlannedStep>> {
@@ -90,12 +90,12 @@ impl CurrentSetup {
     fn disk(&self, minor: u32, wanted: &ReplicatorRequest) -> Option<Vec<PlannedStep>> {
         let ReplicatorRequest::Attach { disk, meta_disk, options, .. } = wanted else { return None };
         let number = minor.to_string();
-        let (own, own_meta, lun_bsopts) = self.kept.disk(minor)?;
-        if (own, own_meta) != (disk.as_str(), meta_disk) {
+        let (own, current_meta_disk, current_options) = self.kept.disk(minor)?;
+        if (own, current_meta_disk) != (disk.as_str(), meta_disk) {
             return Some(vec![node(&["detach", &number], ReplicatorRequest::Detach { minor, force: false })]);
         }
         let mut steps = Vec::new();
-        if lun_bsopts.size_sectors != options.size_sectors {
+        if current_options.size_sectors != options.size_sectors {
             let size = format!("--size={}", options.size_sectors);
             let action = DeviceAction::Resize {
                 size_sectors: options.size_sectors,
@@ -104,9 +104,9 @@ impl CurrentSetup {
             };
             steps.push(node(&["resize", &number, &size], ReplicatorRequest::Device { minor, action }));
         }
-        let counts = |(spec, _): &(&'static OptionSpec, String)| !ATTACH_ONLY_OPTIONS.contains(&spec.name);
-        if options.beside(lun_bsopts).iter().any(counts) {
-            let settings = options.beside(&DiskOptions::default()).into_iter().filter(counts).collect();
+        let is_changeable = |(spec, _): &(&'static OptionSpec, String)| !ATTACH_ONLY_OPTIONS.contains(&spec.name);
+        if options.beside(current_options).iter().any(is_changeable) {
+            let settings = options.beside(&DiskOptions::default()).into_iter().filter(is_changeable).collect();
             let request = |changes| ReplicatorRequest::DiskOptions { minor, changes };
             steps.push(change(&["disk-options", &number], settings, request));
         }
@@ -117,7 +117,7 @@ impl CurrentSetup {
         let ReplicatorRequest::Connect { local, peer, options, .. } = wanted else { return None };
         let own = self.kept.connection(name)?;
         if (own.local, own.peer) != (local, peer) {
-            let (near, far) = (end(own.local), end(own.peer));
+            let (local_end, peer_end) = (end(own.local), end(own.peer));
             let request = ReplicatorRequest::Disconnect {
                 local: own.local.clone(),
                 peer: own.peer.clone(),
@@ -125,7 +125,7 @@ impl CurrentSetup {
             };
             // Disconnect, then connect with the new addresses.
             let connect = CommandStep::ask(connect_command_args(name, wanted), wanted.clone()).into();
-            return Some(vec![node(&["disconnect", &near, &far], request), connect]);
+            return Some(vec![node(&["disconnect", &local_end, &peer_end], request), connect]);
         }
         let running = self.running.iter().find(|resource| resource.name == name);
         if running.is_none_or(|resource| resource.connection_state() == ConnectionState::StandAlone) {
@@ -143,17 +143,17 @@ impl CurrentSetup {
     }
 
     /// Steps that remove a resource's devices that are no longer in the configuration.
-    pub fn too_many(&self, job: &DrbdadmContext<'_>, one: &SelectedResource<'_>) -> Vec<PlannedStep> {
+    pub fn too_many(&self, context: &DrbdadmContext<'_>, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
         // If the user named a volume, leave the others alone.
-        if one.volumes.len() != one.me.volumes.len()
-            || job.arguments.names.iter().any(|name| name.contains('/'))
+        if selected.volumes.len() != selected.me.volumes.len()
+            || context.arguments.names.iter().any(|name| name.contains('/'))
         {
             return Vec::new();
         }
-        let is_gone = |minor: u32| !one.me.volumes.iter().any(|v| v.device.minor == minor);
-        let volumes = self.kept.volumes(&one.resource.name);
-        let gone = volumes.iter().filter(|v| is_gone(v.minor));
-        gone.flat_map(|v| {
+        let is_removed = |minor: u32| !selected.me.volumes.iter().any(|v| v.device.minor == minor);
+        let volumes = self.kept.volumes(&selected.resource.name);
+        let removed = volumes.iter().filter(|v| is_removed(v.minor));
+        removed.flat_map(|v| {
             let number = v.minor.to_string();
             [
                 node(&["detach", &number], ReplicatorRequest::Detach { minor: v.minor, force: false }),

@@ -31,19 +31,19 @@ pub(super) struct DrbdadmArguments {
 
 /// Options of drbdadm itself.
 pub(super) const GENERAL_OPTIONS: &[(&str, char, bool, &str)] = &[
-    ("stacked", 'S', false, "Resources that stand on others, in place of all others"),
-    ("dry-run", 'd', false, "Only print what would be done"),
-    ("verbose", 'v', false, "Print what is done"),
-    ("config-file", 'c', true, "The configuration, or - for standard input"),
-    ("config-to-test", 't', true, "A file that is read behind it, for dump and sh-nop"),
-    ("drbdsetup", 's', true, "What -d calls drbdsetup"),
-    ("drbdmeta", 'm', true, "The program that works on metadata"),
-    ("drbd-proxy-ctl", 'p', true, "Has no effect: there is no proxy"),
+    ("stacked", 'S', false, "Act on stacked resources instead of normal ones"),
+    ("dry-run", 'd', false, "Print the commands without running them"),
+    ("verbose", 'v', false, "Print each command as it runs"),
+    ("config-file", 'c', true, "Configuration file, or - for standard input"),
+    ("config-to-test", 't', true, "Additional file to read after the configuration, for dump and sh-nop"),
+    ("drbdsetup", 's', true, "Program name that -d prints for drbdsetup"),
+    ("drbdmeta", 'm', true, "Program to run for metadata operations"),
+    ("drbd-proxy-ctl", 'p', true, "Has no effect: DRBD Proxy is not included"),
     ("sh-varname", 'n', true, "Has no effect"),
-    ("peer", 'P', true, "Which host is the peer, where there are several"),
-    ("version", 'V', false, "Print versions, for shells to evaluate"),
-    ("setup-option", 'W', true, "An option for all calls, as it is"),
-    ("help", 'h', false, "Print this, or the help of a command"),
+    ("peer", 'P', true, "Host to use as the peer, if there are several"),
+    ("version", 'V', false, "Print version information as shell variables"),
+    ("setup-option", 'W', true, "Pass an option unchanged to every backend call"),
+    ("help", 'h', false, "Print this help, or the help for a command"),
 ];
 
 /// The options that are passed to the backend, and whether each requires a value.
@@ -87,8 +87,8 @@ impl DrbdadmArguments {
                     long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
                 let mut next = || rest.next().cloned();
                 match general(name) {
-                    Some((letter, takes)) => {
-                        given.general(letter, takes, name, value.map(str::to_owned), &mut next)?;
+                    Some((letter, takes_value)) => {
+                        given.general(letter, takes_value, name, value.map(str::to_owned), &mut next)?;
                     }
                     None => passed.push(given.passed(name, value, &all, &mut next)?),
                 }
@@ -104,7 +104,7 @@ impl DrbdadmArguments {
         let known = backend_options(Some(command));
         match passed.into_iter().find(|name| !known.iter().any(|(known, _)| known == name)) {
             Some(name) if command::find(command).is_some() => {
-                Err(anyhow!("{command} has no option --{name}; drbdadm help {command} has its options"))
+                Err(anyhow!("{command} has no option --{name}; see drbdadm help {command}"))
             }
             _ => Ok(given),
         }
@@ -113,12 +113,12 @@ impl DrbdadmArguments {
     fn cluster(&mut self, cluster: &str, next: &mut dyn FnMut() -> Option<String>) -> anyhow::Result<()> {
         let mut letters = cluster.chars();
         while let Some(letter) = letters.next() {
-            let Some((name, _, takes, _)) = GENERAL_OPTIONS.iter().find(|option| option.1 == letter) else {
-                bail!("there is no option -{letter}; drbdadm help has all");
+            let Some((name, _, takes_value, _)) = GENERAL_OPTIONS.iter().find(|option| option.1 == letter) else {
+                bail!("unknown option -{letter}; see drbdadm help");
             };
-            let joined = Some(letters.as_str()).filter(|joined| *takes && !joined.is_empty());
-            self.general(letter, *takes, name, joined.map(str::to_owned), next)?;
-            if *takes {
+            let joined = Some(letters.as_str()).filter(|joined| *takes_value && !joined.is_empty());
+            self.general(letter, *takes_value, name, joined.map(str::to_owned), next)?;
+            if *takes_value {
                 break;
             }
         }
@@ -128,17 +128,17 @@ impl DrbdadmArguments {
     fn general(
         &mut self,
         letter: char,
-        takes: bool,
+        takes_value: bool,
         name: &str,
         value: Option<String>,
         next: &mut dyn FnMut() -> Option<String>,
     ) -> anyhow::Result<()> {
-        if !takes && value.is_some() {
-            bail!("--{name} stands alone, without =");
+        if !takes_value && value.is_some() {
+            bail!("--{name} does not take a value");
         }
-        let value = if takes { value.or_else(next) } else { None };
-        if takes && value.is_none() {
-            bail!("--{name} needs something behind it");
+        let value = if takes_value { value.or_else(next) } else { None };
+        if takes_value && value.is_none() {
+            bail!("--{name} needs a value");
         }
         match letter {
             'S' => self.stacked = true,
@@ -166,25 +166,25 @@ impl DrbdadmArguments {
         next: &mut dyn FnMut() -> Option<String>,
     ) -> anyhow::Result<&'static str> {
         let exact = known.iter().find(|(known, _)| *known == name);
-        let begun: Vec<_> = known.iter().filter(|(known, _)| known.starts_with(name)).collect();
-        let (name, needs) = match (exact, begun.as_slice()) {
+        let prefix_matches: Vec<_> = known.iter().filter(|(known, _)| known.starts_with(name)).collect();
+        let (name, needs_value) = match (exact, prefix_matches.as_slice()) {
             (Some(found), _) => *found,
             (None, [found]) => **found,
             (None, []) => {
                 let names =
                     known.iter().map(|(name, _)| *name).chain(GENERAL_OPTIONS.iter().map(|option| option.0));
                 let hint =
-                    base::nearest(name, names).map_or(String::new(), |near| format!("; is it --{near}?"));
-                bail!("there is no option --{name}{hint}");
+                    base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean --{near}?"));
+                bail!("unknown option --{name}{hint}");
             }
             (None, several) => {
                 let names: Vec<String> = several.iter().map(|(name, _)| format!("--{name}")).collect();
-                bail!("--{name} may be {}", names.join(", "));
+                bail!("ambiguous option --{name}: could be {}", names.join(", "));
             }
         };
-        let value = value.map(str::to_owned).or_else(|| if needs { next() } else { None });
-        if needs && value.is_none() {
-            bail!("--{name} needs something behind it");
+        let value = value.map(str::to_owned).or_else(|| if needs_value { next() } else { None });
+        if needs_value && value.is_none() {
+            bail!("--{name} needs a value");
         }
         self.backend.push(value.map_or_else(|| format!("--{name}"), |value| format!("--{name}={value}")));
         Ok(name)
@@ -193,8 +193,8 @@ impl DrbdadmArguments {
 
 /// Looks up a general option by its name or a unique prefix.
 fn general(name: &str) -> Option<(char, bool)> {
-    let mut begun = GENERAL_OPTIONS.iter().filter(|option| option.0.starts_with(name));
+    let mut prefix_matches = GENERAL_OPTIONS.iter().filter(|option| option.0.starts_with(name));
     let exact = GENERAL_OPTIONS.iter().find(|option| option.0 == name);
-    let only = begun.next().filter(|_| begun.next().is_none() && name.len() > 2);
+    let only = prefix_matches.next().filter(|_| prefix_matches.next().is_none() && name.len() > 2);
     exact.or(only).map(|option| (option.1, option.2))
 }

@@ -44,11 +44,11 @@ pub(super) fn check(command: &DrbdadmCommand, words: &[String]) -> anyhow::Resul
             word => word.strip_prefix("--").unwrap_or_default(),
         };
         let (typed, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
-        let begun: Vec<_> =
+        let prefix_matches: Vec<_> =
             known.iter().filter(|(name, _)| !typed.is_empty() && name.starts_with(typed)).collect();
-        let only = begun.first().filter(|_| begun.len() == 1);
-        let Some(&&(name, needs_value)) = begun.iter().find(|(name, _)| *name == typed).or(only) else {
-            bail!("{0} has no option {word}; drbdadm help {0} has its options", command.name);
+        let only = prefix_matches.first().filter(|_| prefix_matches.len() == 1);
+        let Some(&&(name, needs_value)) = prefix_matches.iter().find(|(name, _)| *name == typed).or(only) else {
+            bail!("{0} has no option {word}; see drbdadm help {0}", command.name);
         };
         checked.push(match (value, needs_value) {
             (None, false) => format!("--{name}"),

@@ -33,9 +33,9 @@ pub(super) fn read(
         }
         Some(path) => source(Path::new(path))?,
         None => {
-            let found = CONFIG_PATHS.iter().map(|place| root.join(place)).find(|path| path.exists());
-            let nowhere = || format!("there is no {}", root.join("/etc/drbd.conf").display());
-            source(&found.ok_or_else(|| ExitError::new(EXIT_UNREADABLE, nowhere()))?)?
+            let found = CONFIG_PATHS.iter().map(|config_path| root.join(config_path)).find(|path| path.exists());
+            let not_found = || format!("configuration file {} does not exist", root.join("/etc/drbd.conf").display());
+            source(&found.ok_or_else(|| ExitError::new(EXIT_UNREADABLE, not_found()))?)?
         }
     };
     let mut sources = vec![main];
@@ -58,7 +58,7 @@ pub(super) fn of_device(root: &Root, names: &[String]) -> Option<String> {
 
 /// Whether this host has a drbd.conf.
 pub(super) fn is_there(root: &Root) -> bool {
-    CONFIG_PATHS.iter().any(|place| root.join(place).exists())
+    CONFIG_PATHS.iter().any(|config_path| root.join(config_path).exists())
 }
 
 /// Records the configuration file from which a device is created, as drbd-utils does. Handlers are looked up in that file.
@@ -93,17 +93,17 @@ fn text(file: impl Read) -> std::io::Result<String> {
 
 /// Resolves an `include` in the file `from`.
 fn include(root: &Root, pattern: &str, from: &str) -> Result<Vec<SourceFile>, ExitError> {
-    let whole = match pattern.starts_with('/') {
+    let full_pattern = match pattern.starts_with('/') {
         true => root.join(pattern),
         false => Path::new(from).parent().unwrap_or(Path::new(".")).join(pattern),
     };
     let mut found = vec![PathBuf::new()];
-    for part in whole.components() {
+    for part in full_pattern.components() {
         let part = part.as_os_str().to_string_lossy();
         found = if is_pattern(&part) {
-            found.iter().flat_map(|folder| fitting(folder, &part)).take(FILES_MAX).collect()
+            found.iter().flat_map(|directory| fitting(directory, &part)).take(FILES_MAX).collect()
         } else {
-            found.into_iter().map(|folder| folder.join(&*part)).collect()
+            found.into_iter().map(|directory| directory.join(&*part)).collect()
         };
     }
     if is_pattern(pattern) {
@@ -117,14 +117,14 @@ fn is_pattern(name: &str) -> bool {
     name.contains(['*', '?', '['])
 }
 
-fn fitting(folder: &Path, pattern: &str) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn fitting(directory: &Path, pattern: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries
         .map(|entry| entry.file_name())
         .filter(|n| glob::matches(pattern, &n.to_string_lossy()))
         .collect();
     names.sort();
-    names.into_iter().map(|name| folder.join(name)).collect()
+    names.into_iter().map(|name| directory.join(name)).collect()
 }
 
 /// `uname -n`

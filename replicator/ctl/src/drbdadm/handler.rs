@@ -17,8 +17,8 @@ pub const NODE_CALLER_VARIABLE: &str = "PLINTH_ASKS_HANDLER";
 pub const EXIT_HANDLER_NOT_RUN: i32 = 233;
 
 /// The exit code to return to the node.
-pub(super) fn answer(done: Result<i32, ExitError>, t: &mut Terminal<'_>) -> i32 {
-    match done {
+pub(super) fn answer(result: Result<i32, ExitError>, t: &mut Terminal<'_>) -> i32 {
+    match result {
         Ok(EXIT_HANDLER_NOT_RUN) => 1,
         Ok(code) => code,
         Err(stop) => {
@@ -30,22 +30,22 @@ pub(super) fn answer(done: Result<i32, ExitError>, t: &mut Terminal<'_>) -> i32 
 
 /// Runs the handler that the command names and returns its exit code. A handler that is not configured is skipped.
 pub(super) fn run(
-    job: &DrbdadmContext<'_>,
+    context: &DrbdadmContext<'_>,
     chosen: &[SelectedResource<'_>],
     t: &mut Terminal<'_>,
 ) -> Result<i32, ExitError> {
     let mut code = 0;
-    for one in chosen {
-        let Some(line) = job.configuration.handler(one.resource, job.command.name) else { continue };
-        if job.arguments.dry_run || job.arguments.verbose {
+    for selected in chosen {
+        let Some(line) = context.configuration.handler(selected.resource, context.command.name) else { continue };
+        if context.arguments.dry_run || context.arguments.verbose {
             t.print(&format!("/bin/sh -c {}\n", quoted_for_shell(&line)));
         }
-        if job.arguments.dry_run {
+        if context.arguments.dry_run {
             continue;
         }
         let _ = t.out.flush();
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &line]).envs(environment(job, one)).env_remove(NODE_CALLER_VARIABLE);
+        shell.args(["-c", &line]).envs(environment(context, selected)).env_remove(NODE_CALLER_VARIABLE);
         let status = shell.status().map_err(|e| format!("/bin/sh: {e}"))?;
         code = status.code().unwrap_or(1);
     }
@@ -54,20 +54,20 @@ pub(super) fn run(
 
 /// The environment variables that DRBD handler scripts expect.
 pub(super) fn environment(
-    job: &DrbdadmContext<'_>,
-    one: &SelectedResource<'_>,
+    context: &DrbdadmContext<'_>,
+    selected: &SelectedResource<'_>,
 ) -> Vec<(&'static str, String)> {
-    let minors: Vec<String> = one.volumes.iter().map(|volume| volume.device.minor.to_string()).collect();
+    let minors: Vec<String> = selected.volumes.iter().map(|volume| volume.device.minor.to_string()).collect();
     let mut all = vec![
-        ("DRBD_CONF", job.configuration.file.clone()),
-        ("DRBD_RESOURCE", one.resource.name.clone()),
+        ("DRBD_CONF", context.configuration.file.clone()),
+        ("DRBD_RESOURCE", selected.resource.name.clone()),
         ("DRBD_MINOR", minors.join(" ")),
     ];
-    if let (CommandScope::OneVolume, Some(volume)) = (job.command.scope, one.volumes.first()) {
+    if let (CommandScope::OneVolume, Some(volume)) = (context.command.scope, selected.volumes.first()) {
         all.push(("DRBD_VOLUME", volume.number.to_string()));
         all.push(("DRBD_LL_DISK", volume.disk.clone()));
     }
-    if let Ok(peer) = job.node.peer(one.resource, job.arguments.peer.as_deref()) {
+    if let Ok(peer) = context.node.peer(selected.resource, context.arguments.peer.as_deref()) {
         let names = names(peer);
         all.push(("DRBD_PEER", names.first().cloned().unwrap_or_default()));
         all.push(("DRBD_PEERS", names.join(" ")));

@@ -32,17 +32,17 @@ pub(super) fn text(about: Option<&str>) -> Result<String, ExitError> {
         );
         list(&mut out, CommandAudience::People);
         general(&mut out);
-        out.push_str("\ndrbdadm help COMMAND has the options of a command.\n");
+        out.push_str("\nRun drbdadm help COMMAND to see a command's options.\n");
         return Ok(out);
     };
     let _ =
         writeln!(out, "Usage: drbdadm {} [OPTION...] {}\n\n{}.", command.name, names(command), command.about);
     let section = command.section.map_or(&[][..], OptionSection::options);
     if !command.flags.is_empty() || !section.is_empty() {
-        out.push_str("\nOptions of this command:\n");
+        out.push_str("\nCommand options:\n");
     }
-    for (name, needs) in command.flags {
-        let _ = writeln!(out, "  --{name}{}", if *needs { "=..." } else { "" });
+    for (name, needs_value) in command.flags {
+        let _ = writeln!(out, "  --{name}{}", if *needs_value { "=..." } else { "" });
     }
     for spec in section {
         let value = match spec.kind {
@@ -73,9 +73,9 @@ fn list(out: &mut String, group: CommandAudience) {
 }
 
 fn general(out: &mut String) {
-    out.push_str("\nOptions of all commands:\n");
-    for (name, letter, takes, about) in GENERAL_OPTIONS {
-        let name = format!("-{letter}, --{name}{}", if *takes { "=..." } else { "" });
+    out.push_str("\nGeneral options:\n");
+    for (name, letter, takes_value, about) in GENERAL_OPTIONS {
+        let name = format!("-{letter}, --{name}{}", if *takes_value { "=..." } else { "" });
         let _ = writeln!(out, "  {name:<30} {about}");
     }
 }
@@ -99,6 +99,6 @@ pub(super) fn hidden() -> String {
 /// The error for an unknown command.
 pub(super) fn unknown(name: &str) -> ExitError {
     let hint = base::nearest(name, COMMANDS.iter().map(|command| command.name));
-    let hint = hint.map_or("drbdadm help has all".to_owned(), |near| format!("is it {near}?"));
-    ExitError::new(1, format!("there is no command {name}; {hint}"))
+    let hint = hint.map_or("see drbdadm help".to_owned(), |near| format!("did you mean {near}?"));
+    ExitError::new(1, format!("unknown command {name}; {hint}"))
 }

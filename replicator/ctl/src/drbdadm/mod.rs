@@ -45,12 +45,12 @@ struct DrbdadmContext<'j> {
 
 /// See [`crate::host_names`].
 pub(crate) fn host_names(root: &Root, resource: &str, address: &HostAddress) -> [Vec<String>; 2] {
-    let Ok(Ok(reading)) = config_files::read(root, None, &[]) else { return Default::default() };
-    let resource = reading.configuration.resource(resource);
+    let Ok(Ok(parsed)) = config_files::read(root, None, &[]) else { return Default::default() };
+    let resource = parsed.configuration.resource(resource);
     let hosts = resource.into_iter().flat_map(|r| &r.hosts);
-    let (there, elsewhere): (Vec<_>, Vec<_>) =
+    let (matching, others): (Vec<_>, Vec<_>) =
         hosts.partition(|host| (&host.address.ip, host.address.port) == (&address.ip, address.port));
-    [there, elsewhere].map(|hosts| hosts.into_iter().flat_map(handler::names).collect())
+    [matching, others].map(|hosts| hosts.into_iter().flat_map(handler::names).collect())
 }
 
 /// See [`crate::local_backing_disks`].
@@ -58,10 +58,10 @@ pub(crate) fn local_backing_disks(root: &Root) -> anyhow::Result<Vec<String>> {
     if !config_files::is_there(root) {
         return Ok(Vec::new());
     }
-    let reading = config_files::read(root, None, &[])?;
-    let reading =
-        reading.map_err(|problems| anyhow!(problems.first().map(ToString::to_string).unwrap_or_default()))?;
-    let hosts = local_host_sections(reading.configuration, std::env::var(NODE_VARIABLE).ok())?;
+    let parsed = config_files::read(root, None, &[])?;
+    let parsed =
+        parsed.map_err(|problems| anyhow!(problems.first().map(ToString::to_string).unwrap_or_default()))?;
+    let hosts = local_host_sections(parsed.configuration, std::env::var(NODE_VARIABLE).ok())?;
     Ok(hosts.into_iter().flat_map(|(_, host)| host.volumes).map(|volume| volume.disk).collect())
 }
 
@@ -88,11 +88,11 @@ pub fn local_host_sections(
     configuration: replicator_conf::Configuration,
     name: Option<String>,
 ) -> anyhow::Result<Vec<(String, replicator_conf::HostSection)>> {
-    let me = name.map_or_else(config_files::host_name, Ok)?;
+    let host_name = name.map_or_else(config_files::host_name, Ok)?;
     let own = config_files::addresses();
     let has_address = |address: &str| own.contains(&config_files::plain(address));
-    let node = LocalHost { name: &me, has_address: &has_address };
-    let resources = configuration.seen_by(&me).resources;
+    let node = LocalHost { name: &host_name, has_address: &has_address };
+    let resources = configuration.seen_by(&host_name).resources;
     Ok(resources.iter().filter_map(|r| Some((r.name.clone(), node.host(r)?.clone()))).collect())
 }
 
@@ -108,18 +108,18 @@ pub fn read_files(root: &Root, paths: &[String]) -> Result<replicator_conf::Pars
 
 /// The drbd.conf in effect below `root`.
 pub fn main_file(root: &Root) -> Option<std::path::PathBuf> {
-    config_files::CONFIG_PATHS.iter().map(|place| root.join(place)).find(|path| path.exists())
+    config_files::CONFIG_PATHS.iter().map(|config_path| root.join(config_path)).find(|path| path.exists())
 }
 
 /// Runs the command and returns its exit code.
 pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
-    let done = DrbdadmArguments::read(args)
+    let result = DrbdadmArguments::read(args)
         .map_err(|e| ExitError::new(1, format!("{e:#}")))
         .and_then(|given| work(&given, t));
     if t.variable(handler::NODE_CALLER_VARIABLE).is_some() {
-        return handler::answer(done, t);
+        return handler::answer(result, t);
     }
-    t.end("drbdadm", done)
+    t.end("drbdadm", result)
 }
 
 /// This host's name in the configuration.
@@ -140,7 +140,7 @@ fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitE
     }
     let Some(name) = name else {
         t.complain(&help::text(None)?);
-        return Err("there is no command".into());
+        return Err("no command specified".into());
     };
     let command = command::find(name).ok_or_else(|| help::unknown(name))?;
     if name == "hidden-commands" {
@@ -148,30 +148,30 @@ fn work(arguments: &DrbdadmArguments, t: &mut Terminal<'_>) -> Result<i32, ExitE
         return Ok(0);
     }
     if !arguments.test.is_empty() && !matches!(name, "dump" | "sh-nop") {
-        return Err("-t is for dump and sh-nop".into());
+        return Err("-t is only valid with dump and sh-nop".into());
     }
     let arguments = &DrbdadmArguments {
         backend: backend_options::check(command, &arguments.backend).map_err(|e| format!("{e:#}"))?,
         ..arguments.clone()
     };
     let file = arguments.configuration.clone().or_else(|| config_files::of_device(&t.root, &arguments.names));
-    let reading = config_files::read(&t.root, file.as_deref(), &arguments.test)?;
-    let reading = reading.map_err(|problems| {
+    let parsed = config_files::read(&t.root, file.as_deref(), &arguments.test)?;
+    let parsed = parsed.map_err(|problems| {
         let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
         ExitError::new(EXIT_INVALID_CONFIG, lines.join("\ndrbdadm: "))
     })?;
     // No warnings for `sh-` commands, because scripts call them constantly and parse their output.
     if !name.starts_with("sh-") {
-        reading.warnings.iter().for_each(|warning| t.complain(&format!("drbdadm: {warning}\n")));
+        parsed.warnings.iter().for_each(|warning| t.complain(&format!("drbdadm: {warning}\n")));
     }
-    let me = own_name(t)?;
+    let host_name = own_name(t)?;
     if t.variable(NODE_VARIABLE).is_some() {
-        t.complain(&format!("drbdadm: {NODE_VARIABLE} says that this is {me}\n"));
+        t.complain(&format!("drbdadm: using host name {host_name} from {NODE_VARIABLE}\n"));
     }
     let own = config_files::addresses();
     let has_address = |address: &str| own.contains(&config_files::plain(address));
-    let configuration = reading.configuration.seen_by(&me);
-    let node = LocalHost { name: &me, has_address: &has_address };
-    let job = DrbdadmContext { arguments, command, configuration: &configuration, node };
-    run::job(&job, t)
+    let configuration = parsed.configuration.seen_by(&host_name);
+    let node = LocalHost { name: &host_name, has_address: &has_address };
+    let context = DrbdadmContext { arguments, command, configuration: &configuration, node };
+    run::job(&context, t)
 }

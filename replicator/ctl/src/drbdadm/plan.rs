@@ -112,16 +112,16 @@ impl DrbdadmContext<'_> {
         let mut steps: Vec<PlannedStep> = Vec::new();
         match self.command.name {
             "up" | "adjust" | "adjust-with-progress" => {
-                let chosen = || chosen.iter().filter(|one| !one.volumes.is_empty());
-                for one in chosen() {
-                    steps.push(self.new_resource(one.resource)?.into());
-                    steps.extend(one.volumes.iter().map(|volume| new_minor(one.resource, volume).into()));
+                let chosen = || chosen.iter().filter(|selected| !selected.volumes.is_empty());
+                for selected in chosen() {
+                    steps.push(self.new_resource(selected.resource)?.into());
+                    steps.extend(selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()));
                 }
-                for one in chosen() {
-                    steps.extend(self.attach(one)?);
+                for selected in chosen() {
+                    steps.extend(self.attach(selected)?);
                 }
-                for one in chosen() {
-                    steps.push(self.connection(one, "connect")?.into());
+                for selected in chosen() {
+                    steps.push(self.connection(selected, "connect")?.into());
                 }
             }
             "status" => {
@@ -129,35 +129,35 @@ impl DrbdadmContext<'_> {
                 let ask = |name: &String| {
                     CommandStep::ask(words(name), ReplicatorRequest::Status { resource: Some(name.clone()) })
                 };
-                steps.extend(chosen.iter().map(|one| ask(&one.resource.name).into()));
+                steps.extend(chosen.iter().map(|selected| ask(&selected.resource.name).into()));
             }
             "sh-b-pri" => {
-                for one in chosen.iter().filter(|one| self.becomes_primary(one)) {
+                for selected in chosen.iter().filter(|selected| self.becomes_primary(selected)) {
                     let action = |volume: &&VolumeSection| {
                         self.device("primary", volume, DeviceAction::Primary { force: false })
                     };
-                    steps.extend(one.volumes.iter().map(|volume| action(volume).into()));
+                    steps.extend(selected.volumes.iter().map(|volume| action(volume).into()));
                 }
             }
-            "sh-status" => chosen.iter().for_each(|one| steps.extend(self.sh_status(one))),
+            "sh-status" => chosen.iter().for_each(|selected| steps.extend(self.sh_status(selected))),
             _ => {
-                for one in chosen {
-                    steps.extend(self.resource_steps(one)?);
+                for selected in chosen {
+                    steps.extend(self.resource_steps(selected)?);
                 }
             }
         }
         Ok(steps)
     }
 
-    fn resource_steps(&self, one: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
-        let resource = one.resource.name.clone();
+    fn resource_steps(&self, selected: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
+        let resource = selected.resource.name.clone();
         Ok(match self.command.name {
-            "new-resource" => vec![self.new_resource(one.resource)?.into()],
+            "new-resource" => vec![self.new_resource(selected.resource)?.into()],
             "new-minor" | "sh-new-minor" => {
-                one.volumes.iter().map(|volume| new_minor(one.resource, volume).into()).collect()
+                selected.volumes.iter().map(|volume| new_minor(selected.resource, volume).into()).collect()
             }
-            "attach" => self.attach(one)?,
-            "connect" | "disconnect" | "net-options" => vec![self.connection(one, self.command.name)?.into()],
+            "attach" => self.attach(selected)?,
+            "connect" | "disconnect" | "net-options" => vec![self.connection(selected, self.command.name)?.into()],
             "down" => {
                 let words = self.words(["down".to_owned(), resource.clone()]);
                 vec![CommandStep::ask(words, ReplicatorRequest::Down { resource }).into()]
@@ -169,8 +169,8 @@ impl DrbdadmContext<'_> {
             }
             _ => {
                 let mut steps = Vec::new();
-                for volume in &one.volumes {
-                    steps.extend(self.volume_steps(one, volume)?);
+                for volume in &selected.volumes {
+                    steps.extend(self.volume_steps(selected, volume)?);
                 }
                 steps
             }
@@ -180,7 +180,7 @@ impl DrbdadmContext<'_> {
     /// Plans the commands that act on a device or its metadata.
     fn volume_steps(
         &self,
-        one: &SelectedResource<'_>,
+        selected: &SelectedResource<'_>,
         volume: &VolumeSection,
     ) -> Result<Vec<PlannedStep>, ExitError> {
         let name = self.command.name;
@@ -219,9 +219,9 @@ impl DrbdadmContext<'_> {
             "outdate" => or_meta(DeviceAction::Outdate),
             "resize" | "check-resize" => {
                 let me = |resource: &ResourceSection| self.node.host(resource).cloned();
-                let mut of_file = self.configuration.disk_settings(one.resource, volume, &me);
+                let mut of_file = self.configuration.disk_settings(selected.resource, volume, &me);
                 of_file.retain(|setting| setting.option.name == "size");
-                let wanted = self.configuration.disk_options(one.resource, volume, &me).size_sectors;
+                let wanted = self.configuration.disk_options(selected.resource, volume, &me).size_sectors;
                 let size_sectors = if self.has("size") { self.sectors("size")? } else { wanted };
                 let resize = DeviceAction::Resize {
                     size_sectors,
@@ -254,10 +254,10 @@ impl DrbdadmContext<'_> {
             "dstate" => or_meta(DeviceAction::DiskState),
             "show-gi" => or_meta(DeviceAction::ShowGi),
             "get-gi" => or_meta(DeviceAction::GetGi),
-            "wait-connect" | "wait-con-int" => vec![self.wait(one, volume)?.into()],
+            "wait-connect" | "wait-con-int" => vec![self.wait(selected, volume)?.into()],
             _ => {
                 return Err(format!(
-                    "{name}: DRBD Proxy is a product of its own; drbd-proxy-ctl works on it"
+                    "{name} is not supported: DRBD Proxy is a separate product; manage it with drbd-proxy-ctl"
                 )
                 .into());
             }
@@ -286,7 +286,7 @@ impl DrbdadmContext<'_> {
         use replicator_conf::options::{OptionUnit, number};
         let Some(text) = self.given(name) else { return Ok(0) };
         number(text, OptionUnit::Sectors)
-            .ok_or_else(|| format!("--{name}={text}: a size such as 10G is right").into())
+            .ok_or_else(|| format!("invalid value \"{text}\" for --{name}: expected a size such as 10G").into())
     }
 
     /// The command-line options that belong to `section`.
@@ -328,12 +328,12 @@ impl DrbdadmContext<'_> {
         ))
     }
 
-    fn attach(&self, one: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
+    fn attach(&self, selected: &SelectedResource<'_>) -> Result<Vec<PlannedStep>, ExitError> {
         let me = |resource: &ResourceSection| self.node.host(resource).cloned();
         let mut steps = Vec::new();
-        for volume in &one.volumes {
-            let settings = self.configuration.disk_settings(one.resource, volume, &me);
-            let mut options = self.configuration.disk_options(one.resource, volume, &me);
+        for volume in &selected.volumes {
+            let settings = self.configuration.disk_settings(selected.resource, volume, &me);
+            let mut options = self.configuration.disk_options(selected.resource, volume, &me);
             set(&self.changes(OptionSection::Disk)?.settings, |name, value| options.set(name, value))?;
             let VolumeSection { disk, meta_disk, .. } = volume;
             let minor = volume.device.minor;
@@ -367,15 +367,15 @@ impl DrbdadmContext<'_> {
         self.words([minor, "v08".to_owned(), disk.clone(), index, command.to_owned()])
     }
 
-    fn connection(&self, one: &SelectedResource<'_>, name: &str) -> Result<CommandStep, ExitError> {
-        let peer: &HostSection = match self.node.peer(one.resource, self.arguments.peer.as_deref()) {
+    fn connection(&self, selected: &SelectedResource<'_>, name: &str) -> Result<CommandStep, ExitError> {
+        let peer: &HostSection = match self.node.peer(selected.resource, self.arguments.peer.as_deref()) {
             Ok(peer) => peer,
-            Err(why) => return Ok(CommandStep::Missing(format!("{}: {why}", one.resource.place))),
+            Err(e) => return Ok(CommandStep::Missing(format!("{}: {e}", selected.resource.place))),
         };
-        let resource = one.resource.name.clone();
+        let resource = selected.resource.name.clone();
         // If a proxy is configured, connect to the proxy instead of the peer.
-        let proxy = one.me.proxy.as_ref().map(|proxy| proxy.inside.clone());
-        let (local, peer) = (one.me.address.clone(), proxy.unwrap_or_else(|| peer.address.clone()));
+        let proxy = selected.me.proxy.as_ref().map(|proxy| proxy.inside.clone());
+        let (local, peer) = (selected.me.address.clone(), proxy.unwrap_or_else(|| peer.address.clone()));
         let ends = [end(&local), end(&peer)];
         let head =
             |words: &[&str]| words.iter().map(|word| (*word).to_owned()).chain(ends).collect::<Vec<_>>();
@@ -392,8 +392,8 @@ impl DrbdadmContext<'_> {
                 )
             }
             _ => {
-                let settings = self.configuration.net_settings(one.resource, one.me);
-                let mut options = self.configuration.net_options(one.resource, one.me);
+                let settings = self.configuration.net_settings(selected.resource, selected.me);
+                let mut options = self.configuration.net_options(selected.resource, selected.me);
                 set(&self.changes(OptionSection::Net)?.settings, |name, value| options.set(name, value))?;
                 let words = head(&["connect", &resource]).into_iter().chain(settings_to_args(&settings));
                 let (discard_my_data, tentative) = (self.has("discard-my-data"), self.has("tentative"));
@@ -404,9 +404,9 @@ impl DrbdadmContext<'_> {
         })
     }
 
-    fn wait(&self, one: &SelectedResource<'_>, volume: &VolumeSection) -> Result<CommandStep, ExitError> {
-        let settings = self.configuration.settings(one.resource, OptionSection::Startup);
-        let mut options = self.configuration.startup_options(one.resource);
+    fn wait(&self, selected: &SelectedResource<'_>, volume: &VolumeSection) -> Result<CommandStep, ExitError> {
+        let settings = self.configuration.settings(selected.resource, OptionSection::Startup);
+        let mut options = self.configuration.startup_options(selected.resource);
         set(&self.changes(OptionSection::Startup)?.settings, |name, value| options.set(name, value))?;
         let minor = volume.device.minor;
         let wait = PeerWaitOptions {
@@ -421,18 +421,18 @@ impl DrbdadmContext<'_> {
         Ok(CommandStep::Wait(self.words(head.into_iter().chain(settings_to_args(&settings))), wait))
     }
 
-    fn becomes_primary(&self, one: &SelectedResource<'_>) -> bool {
+    fn becomes_primary(&self, selected: &SelectedResource<'_>) -> bool {
         let common = self.configuration.common.as_ref().map(|common| &common.become_primary_on);
-        let own = &one.resource.sections.become_primary_on;
+        let own = &selected.resource.sections.become_primary_on;
         let names = if own.is_empty() { common.unwrap_or(own) } else { own };
-        names.iter().any(|name| name == "both" || one.me.matches_name(name))
+        names.iter().any(|name| name == "both" || selected.me.matches_name(name))
     }
 
-    fn sh_status(&self, one: &SelectedResource<'_>) -> Vec<PlannedStep> {
-        let place = &one.resource.place;
+    fn sh_status(&self, selected: &SelectedResource<'_>) -> Vec<PlannedStep> {
+        let place = &selected.resource.place;
         let mut text =
-            format!("_conf_res_name={}\n_conf_file_line={place}\n\n", quoted_for_shell(&one.resource.name));
-        let (lower, device, minor) = match &one.me.identity {
+            format!("_conf_res_name={}\n_conf_file_line={place}\n\n", quoted_for_shell(&selected.resource.name));
+        let (lower, device, minor) = match &selected.me.identity {
             replicator_conf::HostIdentity::Stacked { lower, .. } => {
                 let below = self
                     .configuration
@@ -446,7 +446,7 @@ impl DrbdadmContext<'_> {
         };
         text += &format!("_stacked_on={lower}\n_stacked_on_device={device}\n_stacked_on_minor={minor}\n");
         let mut steps = vec![CommandStep::Say(text).into()];
-        for volume in &one.volumes {
+        for volume in &selected.volumes {
             steps.push(CommandStep::Say(format!("_conf_volume={}\n", volume.number)).into());
             steps.push(self.device("sh-status", volume, DeviceAction::ShStatus).into());
         }
@@ -478,7 +478,7 @@ fn set(
     mut set: impl FnMut(&str, &str) -> Result<(), InvalidOptionValue>,
 ) -> Result<(), ExitError> {
     for (name, value) in settings {
-        set(name, value).map_err(|why| format!("--{name} is {why}"))?;
+        set(name, value).map_err(|e| format!("invalid value for --{name}: {e}"))?;
     }
     Ok(())
 }

@@ -13,37 +13,37 @@ use super::{DrbdadmContext, config_files, handler, meta, show};
 use crate::daemon_client::{self, RequestFailure};
 
 /// Runs the command and returns its exit code.
-pub(super) fn job(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    if job.command.scope == CommandScope::File && !job.arguments.names.is_empty() {
-        t.complain(&format!("drbdadm: {} is about the whole file: names mean nothing\n", job.command.name));
+pub(super) fn job(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
+    if context.command.scope == CommandScope::File && !context.arguments.names.is_empty() {
+        t.complain(&format!("drbdadm: {} applies to the whole configuration; ignoring the resource names\n", context.command.name));
     }
-    if let Some(text) = show::text(job, t)? {
+    if let Some(text) = show::text(context, t)? {
         t.print(&text);
         return Ok(0);
     }
-    let chosen = job.chosen()?;
-    if job.command.group == CommandAudience::Handlers {
-        return handler::run(job, &chosen, t);
+    let chosen = context.chosen()?;
+    if context.command.group == CommandAudience::Handlers {
+        return handler::run(context, &chosen, t);
     }
-    let mut steps = job.plan(&chosen)?;
-    if job.arguments.stacked && !job.arguments.dry_run && !steps.is_empty() {
-        return Err("a stacked resource needs a third node, which Plinth does not have yet".into());
+    let mut steps = context.plan(&chosen)?;
+    if context.arguments.stacked && !context.arguments.dry_run && !steps.is_empty() {
+        return Err("stacked resources need a third node, which Plinth does not support yet".into());
     }
-    if job.command.name.starts_with("adjust") {
-        let present = present(job, t)?;
-        let too_many: Vec<PlannedStep> = chosen.iter().flat_map(|one| present.too_many(job, one)).collect();
-        steps = too_many.into_iter().chain(present.drop_satisfied_steps(steps)).collect();
+    if context.command.name.starts_with("adjust") {
+        let present = present(context, t)?;
+        let removals: Vec<PlannedStep> = chosen.iter().flat_map(|selected| present.too_many(context, selected)).collect();
+        steps = removals.into_iter().chain(present.drop_satisfied_steps(steps)).collect();
     }
-    if matches!(job.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
-        job.verify_addresses(&chosen, t)?;
+    if matches!(context.command.name, "up" | "connect" | "adjust" | "adjust-with-progress") {
+        context.verify_addresses(&chosen, t)?;
     }
-    if matches!(job.command.name, "up" | "attach") && !job.arguments.dry_run {
+    if matches!(context.command.name, "up" | "attach") && !context.arguments.dry_run {
         // The activity log of an attached disk is in use. The node rejects the following attach and gives the reason.
-        let kept = daemon_client::kept(t).unwrap_or_default();
-        let is_attached = |step: &CommandStep| step.minor().is_some_and(|minor| kept.disk(minor).is_some());
+        let persisted = daemon_client::kept(t).unwrap_or_default();
+        let is_attached = |step: &CommandStep| step.minor().is_some_and(|minor| persisted.disk(minor).is_some());
         steps.retain(|planned| !(matches!(planned.step, CommandStep::Meta(_)) && is_attached(&planned.step)));
     }
-    carry_out(job, &chosen, &steps, t)
+    carry_out(context, &chosen, &steps, t)
 }
 
 /// What to skip after a failure while bringing resources up. All other resources and devices continue.
@@ -61,19 +61,19 @@ impl<'c> SkipList<'c> {
 
     /// `adjust` connects a device whose disk cannot be attached, so that it can use the peer's disk. `up` leaves the resource
     /// unconnected, so that the command can be repeated.
-    fn add(&mut self, failed: &CommandStep, job: &DrbdadmContext<'_>, chosen: &[SelectedResource<'c>]) {
+    fn add(&mut self, failed: &CommandStep, context: &DrbdadmContext<'_>, chosen: &[SelectedResource<'c>]) {
         self.minors.extend(failed.minor());
-        let minors = |one: &SelectedResource<'c>| {
-            one.volumes.iter().map(|volume| volume.device.minor).collect::<Vec<_>>()
+        let minors = |selected: &SelectedResource<'c>| {
+            selected.volumes.iter().map(|volume| volume.device.minor).collect::<Vec<_>>()
         };
-        for one in chosen {
-            if failed.resource() == Some(&one.resource.name) {
-                self.minors.extend(minors(one));
-                self.resources.insert(&one.resource.name);
-            } else if job.command.name == "up"
-                && failed.minor().is_some_and(|minor| minors(one).contains(&minor))
+        for selected in chosen {
+            if failed.resource() == Some(&selected.resource.name) {
+                self.minors.extend(minors(selected));
+                self.resources.insert(&selected.resource.name);
+            } else if context.command.name == "up"
+                && failed.minor().is_some_and(|minor| minors(selected).contains(&minor))
             {
-                self.resources.insert(&one.resource.name);
+                self.resources.insert(&selected.resource.name);
             }
         }
     }
@@ -81,58 +81,58 @@ impl<'c> SkipList<'c> {
 
 /// Runs the steps. The first failure decides the exit code.
 fn carry_out(
-    job: &DrbdadmContext<'_>,
+    context: &DrbdadmContext<'_>,
     chosen: &[SelectedResource<'_>],
     steps: &[PlannedStep],
     t: &mut Terminal<'_>,
 ) -> Result<i32, ExitError> {
-    let brings_up = matches!(job.command.name, "up" | "adjust" | "adjust-with-progress");
+    let brings_up = matches!(context.command.name, "up" | "adjust" | "adjust-with-progress");
     let (mut code, mut skipped) = (0, SkipList::default());
     for PlannedStep { step, otherwise } in steps {
         if skipped.has(step) {
             continue;
         }
-        let mut done = job.step(step, t);
+        let mut result = context.step(step, t);
         if let Some(otherwise) = otherwise
-            && (job.arguments.dry_run || done.as_ref().is_err_and(|refused| refused.disk_is_unattached))
+            && (context.arguments.dry_run || result.as_ref().is_err_and(|failure| failure.disk_is_unattached))
         {
-            done = job.step(otherwise, t);
+            result = context.step(otherwise, t);
         }
-        let ended = match done {
+        let exit_code = match result {
             Ok(()) => continue,
-            Err(refused) if refused.by_node => {
-                let ExitError { code: ended, message } = refused.stop;
+            Err(failure) if failure.by_node => {
+                let ExitError { code: exit_code, message } = failure.stop;
                 let words = step.words().join(" ");
                 t.complain(&format!(
-                    "{message}\nCommand 'drbdsetup {words}' terminated with exit code {ended}\n"
+                    "{message}\nCommand 'drbdsetup {words}' terminated with exit code {exit_code}\n"
                 ));
                 if !brings_up && !step.is_independent_step() {
-                    return Ok(ended);
+                    return Ok(exit_code);
                 }
-                ended
+                exit_code
             }
-            Err(refused)
+            Err(failure)
                 if matches!(step, CommandStep::Missing(_))
                     || brings_up && matches!(step, CommandStep::Meta(_)) =>
             {
-                t.end("drbdadm", Err(refused.stop))
+                t.end("drbdadm", Err(failure.stop))
             }
-            Err(refused) => return Err(refused.stop),
+            Err(failure) => return Err(failure.stop),
         };
         if brings_up {
-            skipped.add(step, job, chosen);
+            skipped.add(step, context, chosen);
         }
-        code = if code == 0 { ended } else { code };
+        code = if code == 0 { exit_code } else { code };
     }
     Ok(code)
 }
 
 /// The node's current state. With `-d`, an unreachable node is treated as empty.
-fn present(job: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, ExitError> {
+fn present(context: &DrbdadmContext<'_>, t: &Terminal<'_>) -> Result<CurrentSetup, ExitError> {
     let found =
-        daemon_client::kept(t).and_then(|kept| Ok(CurrentSetup { kept, running: daemon_client::view(t)? }));
+        daemon_client::kept(t).and_then(|persisted| Ok(CurrentSetup { kept: persisted, running: daemon_client::view(t)? }));
     match found {
-        Err(_) if job.arguments.dry_run => Ok(CurrentSetup::default()),
+        Err(_) if context.arguments.dry_run => Ok(CurrentSetup::default()),
         found => found.map_err(|e| RequestFailure::from(e).stop),
     }
 }

@@ -18,8 +18,8 @@ pub(super) struct SelectedResource<'c> {
 impl<'j> DrbdadmContext<'j> {
     /// This host's resources: the stacked ones with `-S`, and all others without it.
     pub fn all(&self) -> Vec<SelectedResource<'j>> {
-        let mine = self.configuration.resources.iter().filter_map(|resource| self.whole(resource));
-        mine.filter(|chosen| self.node.is_stacked(chosen.resource) == self.arguments.stacked).collect()
+        let local = self.configuration.resources.iter().filter_map(|resource| self.whole(resource));
+        local.filter(|chosen| self.node.is_stacked(chosen.resource) == self.arguments.stacked).collect()
     }
 
     fn whole(&self, resource: &'j ResourceSection) -> Option<SelectedResource<'j>> {
@@ -36,7 +36,7 @@ impl<'j> DrbdadmContext<'j> {
             return Ok(self.all());
         }
         if names.is_empty() {
-            return Err(format!("{} needs the name of a resource, or all", self.command.name).into());
+            return Err(format!("{} needs a resource name, or all", self.command.name).into());
         }
         if names.iter().any(|name| name == "all") {
             return self.select_all_or_error();
@@ -61,8 +61,8 @@ impl<'j> DrbdadmContext<'j> {
                     }
                 });
                 let hint = base::nearest(me, hosts.map(String::as_str))
-                    .map_or(String::new(), |near| format!("; is it {near}?"));
-                format!("no resource has a section on {me}, which this machine is called{hint}").into()
+                    .map_or(String::new(), |near| format!("; did you mean {near}?"));
+                format!("no resource has a section for this host ({me}){hint}").into()
             }
         })
     }
@@ -83,10 +83,10 @@ impl<'j> DrbdadmContext<'j> {
         let resource = &chosen.resource.name;
         match self.command.scope {
             CommandScope::Resources | CommandScope::AnyResources if is_volume => {
-                return Err(format!("{command} works on whole resources: {resource} is right").into());
+                return Err(format!("{command} applies to whole resources; specify {resource}").into());
             }
             CommandScope::OneVolume if !is_volume => {
-                return Err(format!("{command} works on one volume: {resource}/0 or minor-0 is right").into());
+                return Err(format!("{command} applies to a single volume; specify one, such as {resource}/0 or minor-0").into());
             }
             _ => {}
         }
@@ -94,8 +94,8 @@ impl<'j> DrbdadmContext<'j> {
         let is_stacked = self.node.is_stacked(chosen.resource);
         if is_stacked != self.arguments.stacked && !matches!(command, "dump" | "dump-xml") {
             return Err(match is_stacked {
-                true => format!("{resource} is stacked: -S {command} is right").into(),
-                false => format!("{resource} is not stacked: {command} without -S is right").into(),
+                true => format!("{resource} is a stacked resource; use -S {command}").into(),
+                false => format!("{resource} is not a stacked resource; use {command} without -S").into(),
             });
         }
         Ok(chosen)
@@ -117,10 +117,10 @@ impl<'j> DrbdadmContext<'j> {
             .volume_name(name)
             .is_some_and(|(resource, _)| self.node.host(resource).is_none())
         {
-            return format!("{name} has no section on {me}, which this machine is called").into();
+            return format!("{name} has no section for this host ({me})").into();
         }
         let names = self.configuration.resources.iter().map(|resource| resource.name.as_str());
-        let hint = base::nearest(name, names).map_or(String::new(), |near| format!("; is it {near}?"));
-        format!("there is no {name} in {}{hint}", self.configuration.file).into()
+        let hint = base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean {near}?"));
+        format!("{name} is not defined in {}{hint}", self.configuration.file).into()
     }
 }

@@ -15,42 +15,42 @@ const MINORS_MIN: usize = 32;
 const MINORS_MARGIN: usize = 11;
 
 /// The command's output, or `None` if the command needs more than the configuration.
-pub(super) fn text(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<Option<String>, ExitError> {
+pub(super) fn text(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<Option<String>, ExitError> {
     let mut out = String::new();
-    match job.command.name {
+    match context.command.name {
         "sh-nop" => {}
         "sh-mod-parms" => {
-            let minors = job.all().iter().map(|chosen| chosen.volumes.len()).sum::<usize>();
+            let minors = context.all().iter().map(|chosen| chosen.volumes.len()).sum::<usize>();
             let usual = MINORS_MIN.max(minors + MINORS_MARGIN);
             let _ = writeln!(
                 out,
                 "minor_count={}",
-                job.configuration.global.minor_count.map_or(usual, usize::from)
+                context.configuration.global.minor_count.map_or(usual, usize::from)
             );
         }
         "sh-resources" => {
-            let names: Vec<_> = job.all().iter().map(|chosen| quoted(&chosen.resource.name)).collect();
+            let names: Vec<_> = context.all().iter().map(|chosen| quoted(&chosen.resource.name)).collect();
             if !names.is_empty() {
                 let _ = writeln!(out, "{}", names.join(" "));
             }
         }
-        "dump" | "dump-xml" => return dumped(job, t).map(Some),
-        "sh-lr-of" if !job.arguments.stacked => {
-            return Err("sh-lr-of is for stacked resources: -S sh-lr-of is right".into());
+        "dump" | "dump-xml" => return dumped(context, t).map(Some),
+        "sh-lr-of" if !context.arguments.stacked => {
+            return Err("sh-lr-of applies only to stacked resources; use -S sh-lr-of".into());
         }
         "sh-resource" | "sh-lr-of" => {
-            for chosen in job.chosen()? {
+            for chosen in context.chosen()? {
                 let name = match &chosen.me.identity {
-                    HostIdentity::Stacked { lower, .. } if job.command.name == "sh-lr-of" => lower,
+                    HostIdentity::Stacked { lower, .. } if context.command.name == "sh-lr-of" => lower,
                     _ => &chosen.resource.name,
                 };
                 let _ = writeln!(out, "{}", quoted(name));
             }
         }
         "sh-dev" | "sh-minor" | "sh-ll-dev" | "sh-md-dev" | "sh-md-idx" | "sh-ip" | "sh-udev" => {
-            for chosen in job.chosen()? {
+            for chosen in context.chosen()? {
                 for volume in &chosen.volumes {
-                    out.push_str(&line(job, &chosen, volume));
+                    out.push_str(&line(context, &chosen, volume));
                     out.push('\n');
                 }
             }
@@ -60,8 +60,8 @@ pub(super) fn text(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<Opt
     Ok(Some(out))
 }
 
-fn line(job: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
-    match job.command.name {
+fn line(context: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
+    match context.command.name {
         "sh-dev" => volume.device.path(),
         "sh-minor" => volume.device.minor.to_string(),
         "sh-ll-dev" => volume.disk.clone(),
@@ -75,13 +75,13 @@ fn line(job: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &Volume
             MetaDisk::Indexed(_, index) => index.to_string(),
         },
         "sh-ip" => chosen.me.address.ip.clone(),
-        _ => udev(job, chosen, volume),
+        _ => udev(context, chosen, volume),
     }
 }
 
 /// The variables from which udev creates the links below /dev/drbd.
-fn udev(job: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
-    let numbered = chosen.me.explicit || job.configuration.global.udev_always_use_vnr;
+fn udev(context: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &VolumeSection) -> String {
+    let numbered = chosen.me.explicit || context.configuration.global.udev_always_use_vnr;
     let number = if numbered { format!("/{}", volume.number) } else { String::new() };
     let path = volume.device.path();
     let device = path.strip_prefix("/dev/").unwrap_or(&path);
@@ -89,18 +89,18 @@ fn udev(job: &DrbdadmContext<'_>, chosen: &SelectedResource<'_>, volume: &Volume
     format!("RESOURCE={}{number}\nDEVICE={device}\nDISK={disk}", chosen.resource.name)
 }
 
-fn dumped(job: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, ExitError> {
-    let names = &job.arguments.names;
-    let is_xml = job.command.name == "dump-xml";
+fn dumped(context: &DrbdadmContext<'_>, t: &mut Terminal<'_>) -> Result<String, ExitError> {
+    let names = &context.arguments.names;
+    let is_xml = context.command.name == "dump-xml";
     if names.is_empty() || names.iter().any(|name| name == "all") {
-        job.verify_addresses(&job.all(), t)?;
-        return Ok(if is_xml { dump_xml(job.configuration) } else { dump(job.configuration, &job.node) });
+        context.verify_addresses(&context.all(), t)?;
+        return Ok(if is_xml { dump_xml(context.configuration) } else { dump(context.configuration, &context.node) });
     }
-    let chosen = job.chosen()?;
-    job.verify_addresses(&chosen, t)?;
+    let chosen = context.chosen()?;
+    context.verify_addresses(&chosen, t)?;
     let one = |chosen: &SelectedResource<'_>| match is_xml {
         true => dump_resource_xml(chosen.resource),
-        false => dump_resource(chosen.resource, &job.node),
+        false => dump_resource(chosen.resource, &context.node),
     };
     Ok(chosen.iter().map(one).collect())
 }
@@ -116,19 +116,19 @@ impl DrbdadmContext<'_> {
         if self.configuration.global.disable_ip_verification || self.arguments.dry_run {
             return Ok(());
         }
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         for chosen in all.iter().filter(|chosen| !(self.node.has_address)(&chosen.me.address.ip)) {
             let message =
-                format!("{}: {} is no address of this machine", chosen.me.place, chosen.me.address.ip);
+                format!("{}: {} is not an address of this host", chosen.me.place, chosen.me.address.ip);
             match self.node.is_stacked(chosen.resource) {
                 true => t.complain(&format!("drbdadm: {message}\n")),
-                false => wrong.push(message),
+                false => errors.push(message),
             }
         }
-        if wrong.is_empty() {
+        if errors.is_empty() {
             return Ok(());
         }
-        wrong.push("disable-ip-verification in global leaves that out".to_owned());
-        Err(ExitError::new(EXIT_INVALID_CONFIG, wrong.join("\ndrbdadm: ")))
+        errors.push("to skip this check, set disable-ip-verification in the global section".to_owned());
+        Err(ExitError::new(EXIT_INVALID_CONFIG, errors.join("\ndrbdadm: ")))
     }
 }

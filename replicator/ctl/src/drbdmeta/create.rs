@@ -13,9 +13,9 @@ use super::{DrbdmetaContext, ExistingMetadata, code, size};
 const PEER_REQUEST_BYTES_MAX: u64 = 1 << 20;
 
 /// The activity log stripes from the command line, with defaults from `usual`.
-pub fn stripes(work: &DrbdmetaContext<'_, '_>, usual: LogStripes) -> Result<LogStripes, ExitError> {
-    let count = work.given.option('s').map(|text| size::parse(text, 1)).transpose()?;
-    let bytes = work.given.option('z').map(|text| size::parse(text, 1024)).transpose()?;
+pub fn stripes(context: &DrbdmetaContext<'_, '_>, usual: LogStripes) -> Result<LogStripes, ExitError> {
+    let count = context.given.option('s').map(|text| size::parse(text, 1)).transpose()?;
+    let bytes = context.given.option('z').map(|text| size::parse(text, 1024)).transpose()?;
     let number = |value: u64| u32::try_from(value).map_err(|_| refused(&LayoutError::LogTooLarge));
     let count = count.map(number).transpose()?.unwrap_or(usual.count());
     let blocks = bytes.map(|bytes| number(bytes / BLOCK_BYTES)).transpose()?.unwrap_or(usual.blocks());
@@ -27,133 +27,133 @@ pub fn refused(error: &LayoutError) -> ExitError {
 }
 
 /// `create-md`
-pub fn create(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
-    let stripes = stripes(work, LogStripes::default())?;
-    let peer = work.given.option('p').map_or(Ok(0), |text| size::parse(text, 1))?;
+pub fn create(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    let stripes = stripes(context, LogStripes::default())?;
+    let peer = context.given.option('p').map_or(Ok(0), |text| size::parse(text, 1))?;
     if peer > PEER_REQUEST_BYTES_MAX {
-        let why = format!("--peer-max-bio-size {peer}: at most {PEER_REQUEST_BYTES_MAX}");
-        return Err(ExitError::new(code::VALUE, why));
+        let reason = format!("--peer-max-bio-size {peer} is too large; the maximum is {PEER_REQUEST_BYTES_MAX}");
+        return Err(ExitError::new(code::VALUE, reason));
     }
-    let layout = layout(work, stripes)?;
-    let found = work.find_in(work.device.bytes).ok();
-    let moved = if found.is_none() { work.find_metadata_at_old_end() } else { None };
+    let layout = layout(context, stripes)?;
+    let found = context.find_in(context.device.bytes).ok();
+    let moved = if found.is_none() { context.find_metadata_at_old_end() } else { None };
     if let Some(found) = &found {
-        replace(work, found, stripes)?;
+        replace(context, found, stripes)?;
     } else if moved.is_some() {
-        work.confirm(
-            "The device has grown, and has metadata at its former end, which check-resize would move.\n\
-             Do you really want new ones, which forget what is known of its data?",
+        context.confirm(
+            "The device has grown and has metadata at its former end, which check-resize would move.\nDo you really want to create new \
+             metadata and lose the recorded state of the data?",
         )?;
     } else {
-        confirm_unusable(work, &layout)?;
+        confirm_unusable(context, &layout)?;
     }
-    confirm_data_overwrite(work, &layout)?;
-    let sectors = work.device.bytes / SECTOR_BYTES;
+    confirm_data_overwrite(context, &layout)?;
+    let sectors = context.device.bytes / SECTOR_BYTES;
     let kib = layout.bitmap_bytes_of(sectors) / 1024;
-    work.t.complain(&format!("initializing bitmap ({}) to all zero\n", size::text(kib)));
+    context.t.complain(&format!("initializing bitmap ({}) to all zero\n", size::text(kib)));
     let superblock = Superblock { peer_request_bytes: peer as u32, ..Superblock::default() };
     let superblock =
         superblock.inherit_disk_identity(found.or(moved.map(|(found, _)| found)).map(|f| f.superblock));
-    work.t.print("initializing activity log\nWriting meta data...\n");
-    work.device.change(&change::create(&superblock, &layout, sectors))?;
-    work.remember(&superblock);
-    work.t.print("New drbd meta data block successfully created.\n");
+    context.t.print("initializing activity log\nWriting meta data...\n");
+    context.device.change(&change::create(&superblock, &layout, sectors))?;
+    context.remember(&superblock);
+    context.t.print("New drbd meta data block successfully created.\n");
     Ok(0)
 }
 
 /// Asks for confirmation before overwriting DRBD metadata that Plinth cannot use.
-fn confirm_unusable(work: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayout) -> Result<(), ExitError> {
-    let block = work.device.read(layout.superblock, BLOCK_BYTES)?;
-    let kind = match Superblock::decode(&block, work.place, work.device.bytes) {
+fn confirm_unusable(context: &mut DrbdmetaContext<'_, '_>, layout: &MetadataLayout) -> Result<(), ExitError> {
+    let block = context.device.read(layout.superblock, BLOCK_BYTES)?;
+    let kind = match Superblock::decode(&block, context.place, context.device.bytes) {
         Ok(_) | Err(SuperblockError::Magic(_)) => return Ok(()),
-        Err(SuperblockError::Version09) => "metadata of DRBD 9 (v09)",
-        Err(_) => "metadata with another layout",
+        Err(SuperblockError::Version09) => "DRBD 9 (v09) metadata",
+        Err(_) => "metadata with a different layout",
     };
-    let (path, at) = (work.device.path.clone(), layout.superblock);
-    work.confirm(&format!("{path} has {kind} at byte {at}.\nDo you really want to overwrite them?"))
+    let (path, at) = (context.device.path.clone(), layout.superblock);
+    context.confirm(&format!("{path} has {kind} at byte {at}.\nDo you really want to overwrite it?"))
 }
 
-pub fn layout(work: &DrbdmetaContext<'_, '_>, stripes: LogStripes) -> Result<MetadataLayout, ExitError> {
-    let layout = MetadataLayout::new(work.place, work.device.bytes, stripes);
-    layout.map_err(|e| ExitError::new(code::VALUE, format!("{}: {e}", work.device.path)))
+pub fn layout(context: &DrbdmetaContext<'_, '_>, stripes: LogStripes) -> Result<MetadataLayout, ExitError> {
+    let layout = MetadataLayout::new(context.place, context.device.bytes, stripes);
+    layout.map_err(|e| ExitError::new(code::VALUE, format!("{}: {e}", context.device.path)))
 }
 
 fn replace(
-    work: &mut DrbdmetaContext<'_, '_>,
+    context: &mut DrbdmetaContext<'_, '_>,
     found: &ExistingMetadata,
     stripes: LogStripes,
 ) -> Result<(), ExitError> {
-    let (path, at) = (work.device.path.clone(), found.layout.superblock);
-    if work.place == MetadataLocation::Internal && found.layout.stripes != stripes {
-        let why = format!(
-            "{path} has metadata with another activity log at byte {at}. To change only that: dump-md > FILE, then restore-md \
-             with the new --al-stripes and --al-stripe-size-kB, and FILE. For new metadata: wipe-md first"
+    let (path, at) = (context.device.path.clone(), found.layout.superblock);
+    if context.place == MetadataLocation::Internal && found.layout.stripes != stripes {
+        let reason = format!(
+            "{path} has metadata with a different activity log layout at byte {at}. To change only the layout, run dump-md > FILE, \
+             then restore-md FILE with the new --al-stripes and --al-stripe-size-kB. To create new metadata, run wipe-md first"
         );
-        return Err(ExitError::new(code::ELSEWHERE, why));
+        return Err(ExitError::new(code::ELSEWHERE, reason));
     }
-    work.confirm(&format!(
-        "{path} has valid metadata already, at byte {at}. New ones forget what is known of its data.\n\
-         Do you really want to overwrite them?"
+    context.confirm(&format!(
+        "{path} already has valid metadata at byte {at}. New metadata discards the recorded state of the data.\nDo you really want to \
+         overwrite it?"
     ))
 }
 
 /// Asks for confirmation before overwriting what looks like data, and refuses if data would certainly be lost.
 pub fn confirm_data_overwrite(
-    work: &mut DrbdmetaContext<'_, '_>,
+    context: &mut DrbdmetaContext<'_, '_>,
     layout: &MetadataLayout,
 ) -> Result<(), ExitError> {
-    let contents = look(&work.device.read(0, PROBE_BYTES)?);
+    let contents = look(&context.device.read(0, PROBE_BYTES)?);
     let MetadataLayout { superblock, log, bitmap, .. } = *layout;
     if contents != DeviceContents::Nothing {
-        work.t.print(&format!("md_offset {superblock}\nal_offset {log}\nbm_offset {bitmap}\n\n"));
+        context.t.print(&format!("md_offset {superblock}\nal_offset {log}\nbm_offset {bitmap}\n\n"));
     }
-    let lost = |what, why: &str| {
-        let advice = "zero its first part if they are not needed any more";
-        Err(ExitError::new(code::DATA, format!("{what} on {}: {why}; {advice}", work.device.path)))
+    let refuse = |what, reason: &str| {
+        let advice = "if you no longer need the data, zero the start of the device";
+        Err(ExitError::new(code::DATA, format!("{what} on {}: {reason}; {advice}", context.device.path)))
     };
     match contents {
         DeviceContents::Nothing => Ok(()),
         DeviceContents::Data => {
-            work.t.print("Found some data\n\n ==> This might destroy existing data! <==\n");
-            work.confirm("Do you want to proceed?")
+            context.t.print("Found some data\n\n ==> This might destroy existing data! <==\n");
+            context.confirm("Do you want to proceed?")
         }
-        DeviceContents::Known(what, _) if work.place != MetadataLocation::Internal => {
-            lost(what, "the metadata would overwrite its data")
+        DeviceContents::Known(what, _) if context.place != MetadataLocation::Internal => {
+            refuse(what, "the metadata would overwrite its data")
         }
-        DeviceContents::Known(what, None) => lost(what, "the metadata would overwrite its end"),
+        DeviceContents::Known(what, None) => refuse(what, "the metadata would overwrite its end"),
         DeviceContents::Known(what, Some(used)) => {
-            work.t.print(&format!(
+            context.t.print(&format!(
                 "Found {what}\n{:12} kB data area apparently used\n{:12} kB left usable by current configuration\n",
                 used / 1024,
                 bitmap / 1024
             ));
             if used > bitmap {
-                return lost(
+                return refuse(
                     what,
-                    "the metadata would overwrite its end. Shrink it, or have the metadata on another device",
+                    "the metadata would overwrite its end. Shrink it, or put the metadata on another device",
                 );
             }
-            work.confirm("The metadata seem to fit behind it, which is a guess. Do you want to proceed?")
+            context.confirm("The metadata appears to fit after the existing data, but this is only an estimate. Do you want to proceed?")
         }
     }
 }
 
 /// `wipe-md`
-pub fn wipe(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
-    let Ok(found) = work.find_in(work.device.bytes) else {
-        work.t.complain("There are no metadata to wipe out.\n");
+pub fn wipe(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    let Ok(found) = context.find_in(context.device.bytes) else {
+        context.t.complain("There is no metadata to wipe out.\n");
         return Ok(0);
     };
-    let versions = match found.superblock.snapshot_uuid {
+    let snapshot_warning = match found.superblock.snapshot_uuid {
         0 => "",
         _ => {
-            "This disk has kept versions (plinth replica kept). Without these metadata they cannot be read any more.\n"
+            "This disk has divergence snapshots (see `plinth replica kept`). They cannot be read without this metadata.\n"
         }
     };
-    work.confirm(&format!("{versions}Do you really want to wipe out the DRBD meta data?"))?;
-    work.t.print("Wiping meta data...\n");
-    work.device.change(&change::wipe(&found.layout))?;
-    work.minor.forget(work.t);
-    work.t.print("DRBD meta data block successfully wiped out.\n");
+    context.confirm(&format!("{snapshot_warning}Do you really want to wipe out the DRBD meta data?"))?;
+    context.t.print("Wiping meta data...\n");
+    context.device.change(&change::wipe(&found.layout))?;
+    context.minor.forget(context.t);
+    context.t.print("DRBD meta data block successfully wiped out.\n");
     Ok(0)
 }

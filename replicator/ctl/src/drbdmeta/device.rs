@@ -44,7 +44,7 @@ impl MetadataDevice {
     }
 
     fn open_as(path: &str, place: MetadataLocation, access: DiskAccess) -> Result<MetadataDevice, ExitError> {
-        let failed = |why: String| ExitError::new(code::USAGE, why);
+        let failed = |reason: String| ExitError::new(code::USAGE, reason);
         let (device, file): (Arc<dyn BlockDevice>, _) = if remote::is_name(path) {
             (remote::open(path).map_err(failed)?, None)
         } else {
@@ -72,8 +72,8 @@ impl MetadataDevice {
         })
     }
 
-    fn failed(&self, what: &str, offset: u64, error: &IoError) -> ExitError {
-        ExitError::new(code::USAGE, format!("{}: {what} at byte {offset}: {error}", self.path))
+    fn failed(&self, operation: &str, offset: u64, error: &IoError) -> ExitError {
+        ExitError::new(code::USAGE, format!("{}: {operation} failed at byte {offset}: {error}", self.path))
     }
 
     pub fn read(&self, offset: u64, bytes: u64) -> Result<Vec<u8>, ExitError> {

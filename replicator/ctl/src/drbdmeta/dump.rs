@@ -10,41 +10,41 @@ use super::DrbdmetaContext;
 const READ_BYTES: u64 = 1 << 20;
 
 /// Prints the metadata. If the device has grown, reads it from the former location.
-pub fn dump(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+pub fn dump(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
     let (found, remark) =
-        match work.find_metadata_at_old_end().filter(|_| work.find_in(work.device.bytes).is_err()) {
-            Some((found, bytes)) => (found, remark(work, bytes)),
-            None => (work.find()?, String::new()),
+        match context.find_metadata_at_old_end().filter(|_| context.find_in(context.device.bytes).is_err()) {
+            Some((found, bytes)) => (found, remark(context, bytes)),
+            None => (context.find()?, String::new()),
         };
     if found.superblock.needs_recovery() {
-        work.t.complain("Found meta data is \"unclean\", please apply-al first\n");
+        context.t.complain("Found meta data is \"unclean\", please apply-al first\n");
     }
     let now = time::now();
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    work.t.print(&format!(
+    context.t.print(&format!(
         "# DRBD meta data dump\n# {} [{now}]\n# {host}> {}\n#\n\n",
         time::iso(now),
-        work.line
+        context.line
     ));
-    work.t.print(&head(&found.superblock, &found.layout, &remark));
+    context.t.print(&head(&found.superblock, &found.layout, &remark));
     let (mut at, mut words) = (found.layout.bitmap, BitmapPrinter::default());
     let end = at + found.layout.bitmap_bytes_of(found.superblock.size_sectors);
     while at < end {
-        let bytes = work.device.read(at, READ_BYTES.min(end - at))?;
+        let bytes = context.device.read(at, READ_BYTES.min(end - at))?;
         let text = words.block(&bytes);
-        work.t.print(&text);
+        context.t.print(&text);
         at += bytes.len() as u64;
     }
-    work.t.print(&words.finish());
+    context.t.print(&words.finish());
     Ok(0)
 }
 
-fn remark(work: &DrbdmetaContext<'_, '_>, before: u64) -> String {
-    let now = work.device.bytes;
-    let belongs = MetadataLayout::new(MetadataLocation::Internal, now, LogStripes::default())
+fn remark(context: &DrbdmetaContext<'_, '_>, before: u64) -> String {
+    let now = context.device.bytes;
+    let new_offset = MetadataLayout::new(MetadataLocation::Internal, now, LogStripes::default())
         .map_or(0, |layout| layout.superblock);
     format!(
-        "#\n### The device has grown from {before} to {now} bytes. This is what was at its former end;\n\
-         ### check-resize moves it to where it belongs, which is byte {belongs}.\n"
+        "#\n### The device has grown from {before} to {now} bytes. This metadata was found at its former end;\n### check-resize moves \
+         it to its new location at byte {new_offset}.\n"
     )
 }

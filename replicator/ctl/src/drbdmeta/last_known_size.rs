@@ -34,7 +34,7 @@ impl FromStr for Minor {
         let number =
             ["/dev/drbd", "minor-"].iter().find_map(|prefix| text.strip_prefix(prefix)).unwrap_or(text);
         let minor = number.parse::<u32>().map(|minor| Minor(minor.into()));
-        minor.map_err(|_| anyhow!("'{text}' is no minor: 0, minor-0, /dev/drbd0, or - for none"))
+        minor.map_err(|_| anyhow!("invalid minor '{text}': expected a form such as 0, minor-0 or /dev/drbd0, or - for none"))
     }
 }
 
@@ -73,7 +73,7 @@ impl Minor {
         }
         if let Err(e) = write(&path, &text) {
             t.complain(&format!(
-                "{}: {e}: after the device has grown, its metadata will not be found\n",
+                "cannot write {}: {e}; if the device grows, its metadata will not be found\n",
                 path.display()
             ));
         }

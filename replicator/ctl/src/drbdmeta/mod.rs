@@ -50,36 +50,36 @@ const GRAMMAR: OptionSpec = OptionSpec {
     whole: &[LongOption::flag("help", 'h')],
 };
 
-const USAGE: &str = "usage: drbdmeta [--force] MINOR v08 DEVICE PLACE COMMAND [ARGUMENT]
+const USAGE: &str = "usage: drbdmeta [--force] MINOR v08 DEVICE LOCATION COMMAND [ARGUMENT]
 
-MINOR is that of the DRBD device, or -. DEVICE is a block device or image file that nobody uses, and PLACE where the
-metadata are on it: internal, flex-external, or the number of an index.
+MINOR is the DRBD device's minor number, or - for none. DEVICE is a block device or image file that is not in use.
+LOCATION is the position of the metadata on it: internal, flex-external, or a slot index.
 
 Commands:
-    create-md        Makes new metadata
-    dump-md          Prints all metadata, the bitmap too
-    verify-dump      Checks the FILE that dump-md printed
-    restore-md       Writes the metadata of that FILE
-    get-gi           Prints data generations and flags
-    show-gi          The same, explained
-    set-gi           Changes them to those given
-    read-dev-uuid    Prints what names the device
-    write-dev-uuid   Changes it
-    dstate           Prints what the data are worth
-    outdate          Says that there are newer data
-    invalidate       Says that all data have to come from the peer
-    apply-al         Marks what was written last before a crash
-    check-resize     Moves the metadata of a device that has grown
-    wipe-md          Takes the metadata away
+    create-md        Create new metadata
+    dump-md          Print all metadata, including the bitmap
+    verify-dump      Check a FILE produced by dump-md
+    restore-md       Restore the metadata from such a FILE
+    get-gi           Print the data generation identifiers and flags
+    show-gi          Like get-gi, with explanations
+    set-gi           Set the data generation identifiers and flags
+    read-dev-uuid    Print the device UUID
+    write-dev-uuid   Set the device UUID
+    dstate           Print the disk state
+    outdate          Mark the data as outdated
+    invalidate       Mark the data as needing a full resync from the peer
+    apply-al         Apply the activity log to the bitmap after a crash
+    check-resize     Move the metadata of a device that has grown
+    wipe-md          Wipe the metadata
 
 Options:
-    --force                   Answers each question with yes
-    --al-stripes N            Stripes of the activity log (create-md, restore-md)
-    --al-stripe-size-kB N     KiB of each (create-md, restore-md)
-    --peer-max-bio-size N     Bytes of a request that the peer takes (create-md)
+    --force                   Answer yes to all prompts
+    --al-stripes N            Number of activity log stripes (create-md, restore-md)
+    --al-stripe-size-kB N     Size of each stripe in KiB (create-md, restore-md)
+    --peer-max-bio-size N     Largest request that the peer accepts, in bytes (create-md)
     --initialize-bitmap MODE  Has no effect: a new bitmap is always zeroed
-    --ignore-sanity-checks    Has no effect: metadata are always checked
-    --help                    Prints this
+    --ignore-sanity-checks    Has no effect: metadata is always checked
+    --help                    Print this help
 ";
 
 /// The context of a command.
@@ -166,48 +166,48 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         t.print(USAGE);
         return 0;
     }
-    let done = start(args, &given, t);
-    t.end("drbdmeta", done)
+    let result = start(args, &given, t);
+    t.end("drbdmeta", result)
 }
 
 fn start(args: &[String], given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let usage = |message: String| ExitError::new(code::USAGE, message);
     let [minor, format, device, place, name, rest @ ..] = &given.operands[..] else {
-        return Err(usage(format!("MINOR, v08, DEVICE, PLACE and COMMAND are needed\n{USAGE}")));
+        return Err(usage(format!("missing arguments: MINOR, v08, DEVICE, LOCATION and COMMAND are required\n{USAGE}")));
     };
     if format != "v08" {
-        return Err(usage(format!("metadata of format '{format}' are not known, only v08")));
+        return Err(usage(format!("unsupported metadata format '{format}'; only v08 is supported")));
     }
     let minor: Minor = minor.parse().map_err(|e| usage(format!("{e:#}")))?;
     let place: MetadataLocation = place.parse().map_err(|e| usage(format!("{e}")))?;
-    let find_pool_in_vg = name == "verify-dump";
+    let is_verify_dump = name == "verify-dump";
     let Some(command) =
-        COMMANDS.iter().find(|c| c.name == name).or(COMMANDS.first().filter(|_| find_pool_in_vg))
+        COMMANDS.iter().find(|c| c.name == name).or(COMMANDS.first().filter(|_| is_verify_dump))
     else {
         let names = COMMANDS.iter().map(|c| c.name).chain(["verify-dump"]);
         let hint = base::nearest(name, names).map_or(String::new(), |near| format!("; did you mean {near}?"));
-        return Err(usage(format!("there is no command '{name}'{hint}")));
+        return Err(usage(format!("unknown command '{name}'{hint}")));
     };
     let has_stripes = given.has('s') || given.has('z');
     if has_stripes && !["create-md", "restore-md"].contains(&&**name) {
-        return Err(usage(format!("{name} takes no --al-stripes and no --al-stripe-size-kB")));
+        return Err(usage(format!("{name} does not accept --al-stripes or --al-stripe-size-kB")));
     }
     if given.has('i') {
         return Err(usage(
-            "--node-id is only for metadata of format v09, which are not supported".to_owned(),
+            "--node-id applies only to v09 metadata, which is not supported".to_owned(),
         ));
     }
     if given.has('p') && name != "create-md" {
-        return Err(usage(format!("{name} takes no --peer-max-bio-size")));
+        return Err(usage(format!("{name} does not accept --peer-max-bio-size")));
     }
-    let takes = usize::from(command.operand || find_pool_in_vg);
-    if rest.len() < takes {
+    let operand_count = usize::from(command.operand || is_verify_dump);
+    if rest.len() < operand_count {
         return Err(ExitError::new(code::VALUE, format!("{name} needs an argument")));
     }
-    if rest.len() > takes {
+    if rest.len() > operand_count {
         t.complain("Ignoring additional arguments\n");
     }
-    if find_pool_in_vg {
+    if is_verify_dump {
         return restore::verify(&rest[0], t);
     }
     let device = MetadataDevice::open(device, place, command.writes)?;
@@ -218,12 +218,12 @@ impl DrbdmetaContext<'_, '_> {
     /// Reads the metadata at its expected location.
     fn find(&self) -> Result<ExistingMetadata, ExitError> {
         create::layout(self, LogStripes::default())?;
-        self.find_in(self.device.bytes).map_err(|why| {
+        self.find_in(self.device.bytes).map_err(|e| {
             let hint = match self.find_metadata_at_old_end() {
-                Some(_) => ". The device has grown since; check-resize moves them to its new end",
+                Some(_) => ". The device has grown; run check-resize to move the metadata to its new end",
                 None => "",
             };
-            ExitError::new(code::NO, format!("{}: no valid metadata: {why}{hint}", self.device.path))
+            ExitError::new(code::NO, format!("{}: no valid metadata: {e}{hint}", self.device.path))
         })
     }
 

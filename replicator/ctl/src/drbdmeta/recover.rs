@@ -8,67 +8,67 @@ use tool::ExitError;
 use super::{DrbdmetaContext, ExistingMetadata, code, size};
 
 /// Applies the activity log to the bitmap. If the device has grown, also moves the metadata to its new end.
-pub fn apply(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
-    if let Ok(found) = work.find_in(work.device.bytes) {
-        let clean = apply_to(work, &found)?;
-        work.remember(&clean.superblock);
+pub fn apply(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    if let Ok(found) = context.find_in(context.device.bytes) {
+        let clean = apply_to(context, &found)?;
+        context.remember(&clean.superblock);
         return Ok(0);
     }
-    match work.find_metadata_at_old_end() {
-        Some((found, _)) => move_to_end(work, &found),
-        None => Err(work.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
+    match context.find_metadata_at_old_end() {
+        Some((found, _)) => move_to_end(context, &found),
+        None => Err(context.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
     }
 }
 
 fn apply_to(
-    work: &mut DrbdmetaContext<'_, '_>,
+    context: &mut DrbdmetaContext<'_, '_>,
     found: &ExistingMetadata,
 ) -> Result<ExistingMetadata, ExitError> {
-    let log = work.device.read(found.layout.log, found.layout.log_bytes())?;
+    let log = context.device.read(found.layout.log, found.layout.log_bytes())?;
     let replay = replay(log.chunks(4096));
     let recovery = recover(&found.superblock, &found.layout, &replay).map_err(|e| {
-        ExitError::new(code::NO, format!("{}: {e}. invalidate has all of it synced", work.device.path))
+        ExitError::new(code::NO, format!("{}: {e}; run invalidate to force a full resync", context.device.path))
     })?;
     if replay.damaged > 0 && found.superblock.needs_recovery() {
-        work.t.complain(&format!("{} corrupt AL transactions found\n", replay.damaged));
+        context.t.complain(&format!("{} corrupt AL transactions found\n", replay.damaged));
     }
     for extent in &recovery.beyond {
-        work.t.complain(&format!("extent {extent} is beyond the end of the bitmap\n"));
+        context.t.complain(&format!("extent {extent} is beyond the end of the bitmap\n"));
     }
     if recovery.steps.is_empty() {
         return Ok(*found);
     }
-    let bits = work.device.change(&recovery.steps)?;
+    let bits = context.device.change(&recovery.steps)?;
     if !replay.extents.is_empty() && found.superblock.flags.has(SuperblockFlags::PRIMARY) {
-        work.t.complain(&format!("Marked additional {} as out-of-sync based on AL.\n", size::text(bits * 4)));
+        context.t.complain(&format!("Marked additional {} as out-of-sync based on AL.\n", size::text(bits * 4)));
     } else if replay.transactions > 0 && found.superblock.flags.has(SuperblockFlags::PRIMARY) {
-        work.t.complain("Nothing to do.\n");
+        context.t.complain("Nothing to do.\n");
     }
     Ok(ExistingMetadata { superblock: recovery.clean, layout: found.layout })
 }
 
 /// Moves the internal metadata of a device that has grown to its new end.
-pub fn check_resize(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
-    if work.place != MetadataLocation::Internal {
-        return Err(ExitError::new(code::NO, "only internal metadata have to move when the device grows"));
+pub fn check_resize(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    if context.place != MetadataLocation::Internal {
+        return Err(ExitError::new(code::NO, "check-resize applies only to internal metadata; external metadata does not move when the device grows"));
     }
-    if let Ok(found) = work.find_in(work.device.bytes) {
-        work.remember(&found.superblock);
+    if let Ok(found) = context.find_in(context.device.bytes) {
+        context.remember(&found.superblock);
         return Ok(0);
     }
-    match work.find_metadata_at_old_end() {
-        Some((found, _)) => move_to_end(work, &found),
-        None => Err(work.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
+    match context.find_metadata_at_old_end() {
+        Some((found, _)) => move_to_end(context, &found),
+        None => Err(context.find().err().unwrap_or_else(|| ExitError::said(code::NO))),
     }
 }
 
-fn move_to_end(work: &mut DrbdmetaContext<'_, '_>, found: &ExistingMetadata) -> Result<i32, ExitError> {
-    work.t.complain("Moving the internal meta data to its proper location\n");
-    let found = apply_to(work, found)?;
-    let moved = relocate(&found.superblock, &found.layout, work.device.bytes);
-    let (_, steps) = moved.map_err(|e| ExitError::new(code::DATA, format!("{}: {e}", work.device.path)))?;
-    work.device.change(&steps)?;
-    work.remember(&found.superblock);
-    work.t.print("Internal drbd meta data successfully moved.\n");
+fn move_to_end(context: &mut DrbdmetaContext<'_, '_>, found: &ExistingMetadata) -> Result<i32, ExitError> {
+    context.t.complain("Moving the internal meta data to its proper location\n");
+    let found = apply_to(context, found)?;
+    let moved = relocate(&found.superblock, &found.layout, context.device.bytes);
+    let (_, steps) = moved.map_err(|e| ExitError::new(code::DATA, format!("{}: {e}", context.device.path)))?;
+    context.device.change(&steps)?;
+    context.remember(&found.superblock);
+    context.t.print("Internal drbd meta data successfully moved.\n");
     Ok(0)
 }

@@ -31,10 +31,10 @@ impl DumpSource {
         let mut bytes = Vec::new();
         file.take(PIPED_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
         if bytes.len() as u64 > PIPED_BYTES_MAX {
-            let why = format!(
-                "{path}: more than {PIPED_BYTES_MAX} bytes that are no file: write the dump to a file first"
+            let message = format!(
+                "{path} is not a regular file and exceeds {PIPED_BYTES_MAX} bytes; write the dump to a file first"
             );
-            return Err(ExitError::new(code::USAGE, why));
+            return Err(ExitError::new(code::USAGE, message));
         }
         Ok(DumpSource::Memory(bytes))
     }
@@ -59,7 +59,7 @@ impl DumpSource {
     }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "it is what errors are mapped with")]
+#[expect(clippy::needless_pass_by_value, reason = "used as the argument of `map_err`")]
 fn bad(error: DumpError) -> ExitError {
     ExitError::new(code::VALUE, error.to_string())
 }
@@ -72,40 +72,40 @@ pub fn verify(path: &str, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
 }
 
 /// `restore-md`
-pub fn restore(work: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
-    let path = work.given.operands.get(5).cloned().unwrap_or_default();
+pub fn restore(context: &mut DrbdmetaContext<'_, '_>) -> Result<i32, ExitError> {
+    let path = context.given.operands.get(5).cloned().unwrap_or_default();
     let mut text = DumpSource::open(&path)?;
     text.check()?;
     let mut dump = text.dump()?;
-    let layout = create::layout(work, create::stripes(work, dump.stripes)?)?;
-    let found = work.find_in(work.device.bytes).ok();
+    let layout = create::layout(context, create::stripes(context, dump.stripes)?)?;
+    let found = context.find_in(context.device.bytes).ok();
     if found.is_some() {
-        work.confirm("Valid meta-data in place, overwrite?")?;
+        context.confirm("Valid meta-data in place, overwrite?")?;
     }
     if found.is_none_or(|found| found.layout != layout) {
-        create::confirm_data_overwrite(work, &layout)?;
+        create::confirm_data_overwrite(context, &layout)?;
     }
-    let (asked, most) = (dump.superblock.size_sectors, layout.data_sectors_max());
-    if asked > most {
-        let lost =
-            if work.place == MetadataLocation::Internal { ": the end of the data would be lost" } else { "" };
-        work.confirm(&format!(
-            "la-size-sect {asked}: there is room for {most} beside these metadata{lost}. Proceed?"
+    let (dump_sectors, max_sectors) = (dump.superblock.size_sectors, layout.data_sectors_max());
+    if dump_sectors > max_sectors {
+        let loss_warning =
+            if context.place == MetadataLocation::Internal { ": the end of the data would be lost" } else { "" };
+        context.confirm(&format!(
+            "la-size-sect is {dump_sectors}, but only {max_sectors} sectors fit alongside this metadata{loss_warning}. Proceed?"
         ))?;
     }
-    let superblock = Superblock { size_sectors: asked.min(most), ..dump.superblock };
+    let superblock = Superblock { size_sectors: dump_sectors.min(max_sectors), ..dump.superblock };
     let superblock = superblock.inherit_disk_identity(found.map(|found| found.superblock));
-    work.device.change(&change::begin(&layout))?;
-    let mut bitmap = BitmapWriter::new(&work.device, &layout, &superblock);
+    context.device.change(&change::begin(&layout))?;
+    let mut bitmap = BitmapWriter::new(&context.device, &layout, &superblock);
     while let Some((count, word)) = dump.next_words().map_err(bad)? {
         bitmap.put(count, word)?;
     }
     if bitmap.finish()? {
-        work.t.complain("The dump's bitmap is larger than the device's: its end was left out.\n");
+        context.t.complain("The dump's bitmap is larger than the device's and was truncated.\n");
     }
-    work.device.change(&change::finish(&superblock, &layout))?;
-    work.remember(&superblock);
-    work.t.print("Successfully restored meta data\n");
+    context.device.change(&change::finish(&superblock, &layout))?;
+    context.remember(&superblock);
+    context.t.print("Successfully restored meta data\n");
     Ok(0)
 }
 

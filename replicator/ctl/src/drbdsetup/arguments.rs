@@ -19,7 +19,7 @@ pub(super) struct DrbdsetupArguments {
 impl DrbdsetupArguments {
     /// Parses `words`, which start with the command.
     pub fn read(words: &[String]) -> anyhow::Result<DrbdsetupArguments> {
-        let [name, rest @ ..] = words else { bail!("there is no command") };
+        let [name, rest @ ..] = words else { bail!("no command specified") };
         let (command, mut given) = match (command::find(name), rest) {
             (Some(command), _) => (command, rest.to_vec()),
             (None, [second, rest @ ..]) if command::find(second).is_some() => {
@@ -37,7 +37,7 @@ impl DrbdsetupArguments {
                 Some(long) => options.push(option(command, long, &mut || given.pop())?),
                 None if word == "-f" => options.push(option(command, "force", &mut || None)?),
                 None if word.starts_with('-') && word.len() > 1 => {
-                    bail!("there is no option {word}; drbdsetup help {} has all", command.name);
+                    bail!("unknown option {word}; see drbdsetup help {}", command.name);
                 }
                 None => arguments.push(word),
             }
@@ -95,8 +95,8 @@ pub(super) fn minor(text: &str) -> Option<u32> {
 /// The error for an unknown command.
 pub(super) fn unknown(name: &str) -> String {
     let hint = base::nearest(name, command::COMMANDS.iter().map(|command| command.name));
-    let hint = hint.map_or("drbdsetup help has all".to_owned(), |near| format!("is it {near}?"));
-    format!("there is no command {name}; {hint}")
+    let hint = hint.map_or("see drbdsetup help".to_owned(), |near| format!("did you mean {near}?"));
+    format!("unknown command {name}; {hint}")
 }
 
 fn option(
@@ -107,8 +107,8 @@ fn option(
     let (typed, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
     let all: Vec<_> = command.options().collect();
     let exact = all.iter().find(|(name, _)| *name == typed);
-    let begun: Vec<_> = all.iter().filter(|(name, _)| name.starts_with(typed)).collect();
-    let (name, takes) = match (exact, begun.as_slice()) {
+    let prefix_matches: Vec<_> = all.iter().filter(|(name, _)| name.starts_with(typed)).collect();
+    let (name, takes) = match (exact, prefix_matches.as_slice()) {
         (Some(found), _) => *found,
         (None, [found]) => **found,
         (None, []) if command.name == "primary" && typed == "overwrite-data-of-peer" => {
@@ -116,34 +116,34 @@ fn option(
         }
         (None, []) => {
             let hint = base::nearest(typed, all.iter().map(|(name, _)| *name));
-            let hint = hint.map_or(String::new(), |near| format!("; is it --{near}?"));
+            let hint = hint.map_or(String::new(), |near| format!("; did you mean --{near}?"));
             bail!("{} has no option --{typed}{hint}", command.name);
         }
         (None, several) => {
             let names: Vec<String> = several.iter().map(|(name, _)| format!("--{name}")).collect();
-            bail!("--{typed} may be {}", names.join(", "));
+            bail!("ambiguous option --{typed}: could be {}", names.join(", "));
         }
     };
     let value = match (takes, value) {
-        (OptionArgument::Nothing, Some(_)) => bail!("--{name} stands alone, without ="),
+        (OptionArgument::Nothing, Some(_)) => bail!("--{name} does not take a value"),
         (OptionArgument::Nothing, None) | (OptionArgument::Value(OptionKind::Switch { .. }), None) => {
             "yes".to_owned()
         }
         // A flag in 8.3, which has taken a value since then.
         (OptionArgument::Text, None) if name == "wait-after-sb" => "yes".to_owned(),
         (_, Some(value)) => value.to_owned(),
-        (_, None) => next().ok_or_else(|| anyhow!("--{name} needs something behind it"))?,
+        (_, None) => next().ok_or_else(|| anyhow!("--{name} needs a value"))?,
     };
     if let OptionArgument::Value(kind) = takes {
         kind.check(&value)
-            .map_err(|why| anyhow!("Option --{name}: invalid argument '{value}': it is {why}"))?;
+            .map_err(|reason| anyhow!("Option --{name}: invalid argument '{value}': {reason}"))?;
     }
     Ok((name, value))
 }
 
 /// Parses `ipv4:10.0.0.1:7789` or `ipv6:[::1]:7789`. The family and the port are optional.
 pub(super) fn address(text: &str) -> anyhow::Result<HostAddress> {
-    let wrong = || anyhow!("{text}: an address such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789 is right");
+    let invalid = || anyhow!("invalid address {text}: expected a form such as ipv4:10.0.0.1:7789 or ipv6:[fd00::1]:7789");
     let families =
         [TransportFamily::Ipv4, TransportFamily::Ipv6, TransportFamily::Ssocks, TransportFamily::Sdp];
     let named = families.into_iter().find_map(|f| Some((f, text.strip_prefix(f.name())?.strip_prefix(':')?)));
@@ -152,14 +152,14 @@ pub(super) fn address(text: &str) -> anyhow::Result<HostAddress> {
         Some((ip, port)) => (ip, port.strip_prefix(':')),
         None => rest.rsplit_once(':').map_or((rest, None), |(ip, port)| (ip, Some(port))),
     };
-    let port = port.map_or(Ok(DEFAULT_PORT), str::parse).map_err(|_| wrong())?;
+    let port = port.map_or(Ok(DEFAULT_PORT), str::parse).map_err(|_| invalid())?;
     let fits = match ip.parse::<std::net::IpAddr>() {
         Ok(std::net::IpAddr::V6(_)) => family == TransportFamily::Ipv6,
         Ok(std::net::IpAddr::V4(_)) => family != TransportFamily::Ipv6,
         // An IPv6 address with a zone.
         Err(_) => family == TransportFamily::Ipv6 && ip.contains('%'),
     };
-    fits.then(|| HostAddress { family, ip: ip.to_owned(), port }).ok_or_else(wrong)
+    fits.then(|| HostAddress { family, ip: ip.to_owned(), port }).ok_or_else(invalid)
 }
 
 /// The default port.
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn invalid_command_lines_are_rejected_with_a_reason() {
-        for (line, why) in [
+        for (line, reason) in [
             ("primry 0", "there is no command primry; is it primary?"),
             ("primary", "Missing argument 'minor'"),
             ("primary 0 1 2", "Excess arguments: 1 2"),
@@ -204,8 +204,8 @@ mod tests {
             ("status --verbose=1", "--verbose stands alone, without ="),
             ("wait-connect 0 --wfc-timeout", "--wfc-timeout needs something behind it"),
         ] {
-            let said = read(line).unwrap_err().to_string();
-            assert!(said.starts_with(why), "{line}: {said}");
+            let message = read(line).unwrap_err().to_string();
+            assert!(message.starts_with(reason), "{line}: {message}");
         }
     }
 

@@ -25,7 +25,7 @@ pub(super) fn request(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyho
         "new-minor" => {
             let volume = given.argument(2);
             let volume =
-                volume.parse().map_err(|_| anyhow!("{volume}: a volume from 0 to 65535 is right"))?;
+                volume.parse().map_err(|_| anyhow!("invalid volume {volume}: expected a number from 0 to 65535"))?;
             ReplicatorRequest::NewMinor { resource: resource(), minor: given.minor(1)?, volume }
         }
         "del-minor" => ReplicatorRequest::DelMinor { minor: given.minor(0)? },
@@ -52,12 +52,12 @@ fn attach(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
     let meta_disk = match index {
         "internal" | "flex-internal" if meta == disk => MetaDisk::Internal,
         "internal" | "flex-internal" => {
-            bail!("{meta}: internal metadata are on the disk itself: {disk} is right");
+            bail!("invalid metadata device {meta}: internal metadata is on the backing disk, so specify {disk}");
         }
         "flexible" | "flex-external" => MetaDisk::Whole(meta.to_owned()),
         index => {
             let index = index.parse();
-            let index = index.map_err(|_| anyhow!("meta_data_index is internal, flexible, or a number"))?;
+            let index = index.map_err(|_| anyhow!("invalid meta_data_index: expected internal, flexible or a number"))?;
             MetaDisk::Indexed(meta.to_owned(), index)
         }
     };
@@ -68,7 +68,7 @@ fn connect(given: &DrbdsetupArguments) -> anyhow::Result<ReplicatorRequest> {
     let mut options = NetOptions::default();
     set(given, |name, value| options.set(name, value))?;
     if given.option("alternate-address").or(given.option("alternate-peer-address")).is_some() {
-        bail!("a connection has one pair of addresses: --alternate-address is not there");
+        bail!("--alternate-address is not supported: a connection has only one pair of addresses");
     }
     Ok(ReplicatorRequest::Connect {
         resource: given.argument(0).to_owned(),
@@ -97,8 +97,8 @@ fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<De
         "resize" => {
             if given.option("al-stripes").or(given.option("al-stripe-size-kB")).is_some() {
                 bail!(
-                    "the activity log gets another layout while nobody uses the disk: drbdmeta \
-                            restore-md takes --al-stripes and --al-stripe-size-kB"
+                    "the activity log layout cannot be changed while the disk is in use; use drbdmeta restore-md with --al-stripes and \
+                     --al-stripe-size-kB"
                 );
             }
             DeviceAction::Resize {
@@ -117,7 +117,7 @@ fn action(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> anyhow::Result<De
         "dstate" => DeviceAction::DiskState,
         "show-gi" => DeviceAction::ShowGi,
         "get-gi" => DeviceAction::GetGi,
-        other => bail!("{other}: this command cannot be carried out"),
+        other => bail!("unsupported command {other}"),
     })
 }
 
@@ -129,7 +129,7 @@ fn set(
     given
         .options
         .iter()
-        .try_for_each(|(name, value)| set(name, value).map_err(|why| anyhow!("--{name} is {why}")))
+        .try_for_each(|(name, value)| set(name, value).map_err(|e| anyhow!("invalid value for --{name}: {e}")))
 }
 
 fn changes(given: &DrbdsetupArguments) -> OptionChanges {

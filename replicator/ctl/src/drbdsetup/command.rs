@@ -51,8 +51,8 @@ impl DrbdsetupCommand {
         let section = self.section.map_or(&[][..], OptionSection::options);
         let changes = self.is_change();
         // These options apply only when the disk is attached.
-        let counts = move |name: &str| !(changes && matches!(name, "size" | "max-bio-bvecs"));
-        let more = section.iter().filter(move |spec| counts(spec.name));
+        let is_accepted = move |name: &str| !(changes && matches!(name, "size" | "max-bio-bvecs"));
+        let more = section.iter().filter(move |spec| is_accepted(spec.name));
         self.own.iter().copied().chain(more.map(|spec| (spec.name, OptionArgument::Value(spec.kind))))
     }
 }
@@ -99,24 +99,24 @@ use PositionalArgument::{
 
 /// All commands.
 pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
-    with(command("new-resource", &[Resource], "Makes a resource"), &[], Some(OptionSection::Options)),
+    with(command("new-resource", &[Resource], "Create a resource"), &[], Some(OptionSection::Options)),
     with(
-        command("resource-options", &[Resource], "Changes options of a resource"),
+        command("resource-options", &[Resource], "Change a resource's options"),
         DEFAULTS,
         Some(OptionSection::Options),
     ),
-    command("del-resource", &[Resource], "Takes a resource away that has no devices"),
-    command("new-minor", &[Resource, Minor, Volume], "Makes a device"),
-    command("del-minor", &[Minor], "Takes a device away that has no disk"),
+    command("del-resource", &[Resource], "Delete a resource that has no devices"),
+    command("new-minor", &[Resource, Minor, Volume], "Create a device"),
+    command("del-minor", &[Minor], "Delete a diskless device"),
     with(
-        command("attach", &[Minor, Disk, MetaDisk, MetaIndex], "Gives a device its disk"),
+        command("attach", &[Minor, Disk, MetaDisk, MetaIndex], "Attach a backing disk to a device"),
         &[],
         Some(OptionSection::Disk),
     ),
-    with(command("disk-options", &[Minor], "Changes options of a disk"), DEFAULTS, Some(OptionSection::Disk)),
-    with(command("detach", &[Minor], "Takes a device its disk"), FORCE, None),
+    with(command("disk-options", &[Minor], "Change a disk's options"), DEFAULTS, Some(OptionSection::Disk)),
+    with(command("detach", &[Minor], "Detach a device's backing disk"), FORCE, None),
     with(
-        command("connect", &[Resource, Local, Remote], "Connects a resource to its peer"),
+        command("connect", &[Resource, Local, Remote], "Connect a resource to its peer"),
         &[
             ("tentative", YES_OR_NO),
             ("discard-my-data", YES_OR_NO),
@@ -126,28 +126,28 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         Some(OptionSection::Net),
     ),
     with(
-        command("net-options", &[Local, Remote], "Changes options of a connection"),
+        command("net-options", &[Local, Remote], "Change a connection's options"),
         DEFAULTS,
         Some(OptionSection::Net),
     ),
-    with(command("disconnect", &[Local, Remote], "Ends a connection"), FORCE, None),
-    command("down", &[Resource], "Ends a resource with its devices and connection"),
-    with(command("primary", &[Minor], "Makes a device writable here"), FORCE, None),
-    command("secondary", &[Minor], "Leaves writing to the peer"),
-    command("invalidate", &[Minor], "Copies all data from the peer"),
-    command("invalidate-remote", &[Minor], "Copies all data to the peer"),
-    command("outdate", &[Minor], "Says that the data here is outdated"),
+    with(command("disconnect", &[Local, Remote], "Close a connection"), FORCE, None),
+    command("down", &[Resource], "Take down a resource with its devices and connection"),
+    with(command("primary", &[Minor], "Promote a device to primary, making it writable on this node"), FORCE, None),
+    command("secondary", &[Minor], "Demote a device to secondary"),
+    command("invalidate", &[Minor], "Resync all data from the peer"),
+    command("invalidate-remote", &[Minor], "Resync all data to the peer"),
+    command("outdate", &[Minor], "Mark the local data as outdated"),
     with(
-        command("verify", &[Minor], "Compares the disks of both nodes"),
+        command("verify", &[Minor], "Compare the disks of both nodes (online verification)"),
         &[("start", SECTORS), ("stop", SECTORS)],
         None,
     ),
-    command("pause-sync", &[Minor], "Stops a resync for a while"),
-    command("resume-sync", &[Minor], "Goes on with it"),
-    command("suspend-io", &[Minor], "Keeps requests waiting"),
-    command("resume-io", &[Minor], "Goes on with them"),
+    command("pause-sync", &[Minor], "Pause a resync"),
+    command("resume-sync", &[Minor], "Resume a paused resync"),
+    command("suspend-io", &[Minor], "Suspend I/O"),
+    command("resume-io", &[Minor], "Resume suspended I/O"),
     with(
-        command("resize", &[Minor], "Uses what the disks have grown by"),
+        command("resize", &[Minor], "Resize a device after its disks have grown"),
         &[
             ("size", SECTORS),
             ("assume-peer-has-space", YES_OR_NO),
@@ -157,14 +157,14 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         ],
         None,
     ),
-    command("check-resize", &[Minor], "Notes the disk's size, by which its metadata are found after it grew"),
+    command("check-resize", &[Minor], "Record the disk's size, so that its metadata can be found after it grows"),
     with(
-        command("new-current-uuid", &[Minor], "Begins a new generation of the data"),
+        command("new-current-uuid", &[Minor], "Start a new data generation"),
         &[("clear-bitmap", YES_OR_NO)],
         None,
     ),
     with(
-        command("status", &[ResourceOrAll], "Says how resources are"),
+        command("status", &[ResourceOrAll], "Show the status of resources"),
         &[
             ("verbose", OptionArgument::Nothing),
             ("statistics", OptionArgument::Nothing),
@@ -172,20 +172,20 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         ],
         None,
     ),
-    command("role", &[Minor], "Primary or Secondary, here and there"),
-    command("state", &[Minor], "The same, by its old name"),
-    command("cstate", &[Minor], "The connection's state"),
-    command("dstate", &[Minor], "The disks' states"),
-    command("sh-status", &[Any], "All states, for shells to evaluate"),
+    command("role", &[Minor], "Show the local and peer roles (Primary or Secondary)"),
+    command("state", &[Minor], "Deprecated alias for role"),
+    command("cstate", &[Minor], "Show the connection state"),
+    command("dstate", &[Minor], "Show the local and peer disk states"),
+    command("sh-status", &[Any], "Print all states as shell variables"),
     with(
-        command("show", &[Any], "Prints what was configured"),
+        command("show", &[Any], "Print the running configuration"),
         &[("show-defaults", OptionArgument::Nothing)],
         None,
     ),
-    command("show-gi", &[Minor], "The generations of the data, explained"),
-    command("get-gi", &[Minor], "The same in one line"),
+    command("show-gi", &[Minor], "Show the data generation identifiers, with explanations"),
+    command("get-gi", &[Minor], "Show the data generation identifiers on one line"),
     with(
-        command("events2", &[ResourceOrAll], "Tells what there is, and then every change"),
+        command("events2", &[ResourceOrAll], "Print the current state, and then every change"),
         &[
             ("timestamps", OptionArgument::Nothing),
             ("statistics", OptionArgument::Nothing),
@@ -193,10 +193,10 @@ pub(super) const COMMANDS: &[DrbdsetupCommand] = &[
         ],
         None,
     ),
-    command("events", &[Any], "The same in an older form"),
-    with(command("wait-connect", &[Minor], "Waits for the peer"), TIMEOUTS, None),
-    with(command("wait-sync", &[Minor], "Waits until both have the same data"), TIMEOUTS, None),
-    command("udev", &[Minor], "Names of a device's links, for udev"),
+    command("events", &[Any], "Like events2, in an older format"),
+    with(command("wait-connect", &[Minor], "Wait for the peer to connect"), TIMEOUTS, None),
+    with(command("wait-sync", &[Minor], "Wait until both nodes are in sync"), TIMEOUTS, None),
+    command("udev", &[Minor], "Print the names of a device's links, for udev"),
 ];
 
 /// Looks up a command by name.

@@ -24,9 +24,9 @@ pub(super) fn run(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<()
             t.print(&line(event.at_us, timestamps, &format!("{}{more}", event.text)));
         }
     };
-    listen(given.has("now"), t, |t, news| {
-        print(t, &news.events);
-        if news.anew {
+    listen(given.has("now"), t, |t, batch| {
+        print(t, &batch.events);
+        if batch.anew {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let now = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
             t.print(&line(now, timestamps, "exists -"));
@@ -61,37 +61,37 @@ fn as_if_utc(t: &LocalTime) -> i64 {
     days * 86_400 + i64::from(t.hour * 3600 + t.minute * 60 + t.second)
 }
 
-/// Passes the current state to `heard` and then, unless `once` is set, every event until the output is closed. If the daemon
+/// Passes the current state to `on_batch` and then, unless `once` is set, every event until the output is closed. If the daemon
 /// restarts, waits for it and reports the full state again.
 fn listen(
     once: bool,
     t: &mut Terminal<'_>,
-    mut heard: impl FnMut(&mut Terminal<'_>, &EventBatch) -> Result<(), CallError>,
+    mut on_batch: impl FnMut(&mut Terminal<'_>, &EventBatch) -> Result<(), CallError>,
 ) -> Result<(), RequestFailure> {
-    let mut news = daemon_client::news(t)?;
-    let mut is_away = false;
+    let mut batch = daemon_client::news(t)?;
+    let mut is_disconnected = false;
     loop {
-        heard(t, &news)?;
+        on_batch(t, &batch)?;
         let _ = t.out.flush();
         if once || output::is_stdout_closed() {
             return Ok(());
         }
-        let next = news.next;
-        news = loop {
+        let next = batch.next;
+        batch = loop {
             let found = daemon_client::poll_events_since(t, next, None)
                 .and_then(|n| if n.anew { daemon_client::news(t) } else { Ok(n) });
             match found {
-                Ok(news) => break news,
+                Ok(batch) => break batch,
                 Err(e @ CallError::Refused(_)) => return Err(e.into()),
                 Err(e) => {
-                    if !std::mem::replace(&mut is_away, true) {
-                        t.complain(&format!("drbdsetup: {e}; waiting for it\n"));
+                    if !std::mem::replace(&mut is_disconnected, true) {
+                        t.complain(&format!("drbdsetup: {e}; waiting for the daemon\n"));
                     }
                     std::thread::sleep(RECONNECT_DELAY);
                 }
             }
         };
-        is_away = false;
+        is_disconnected = false;
     }
 }
 
@@ -101,7 +101,7 @@ pub(super) fn run_legacy_events(
     t: &mut Terminal<'_>,
 ) -> Result<(), RequestFailure> {
     let name = given.arguments.first().filter(|name| *name != "all");
-    let is_meant = |r: &ResourceStatus, v: &VolumeStatus| {
+    let is_selected = |r: &ResourceStatus, v: &VolumeStatus| {
         name.is_none_or(|name| r.name == *name || minor(name).is_some_and(|minor| minor == v.minor))
     };
     let mut known: Vec<(u32, ReplicaState)> = Vec::new();
@@ -109,7 +109,7 @@ pub(super) fn run_legacy_events(
     listen(false, t, |t, _| {
         let mut states = Vec::new();
         for resource in &daemon_client::view(t)? {
-            for v in resource.volumes.iter().filter(|v| is_meant(resource, v)) {
+            for v in resource.volumes.iter().filter(|v| is_selected(resource, v)) {
                 states.push((v.minor, v.state));
                 if !known.contains(&(v.minor, v.state)) {
                     count = count.wrapping_add(1);
@@ -145,8 +145,8 @@ mod tests {
     fn timestamp_includes_the_utc_offset() {
         let at = 1_798_035_091_188_140;
         assert_eq!(line(at, false, "exists -"), "exists -\n");
-        let said = line(at, true, "exists -");
-        let (time, rest) = said.split_once(' ').unwrap();
+        let output = line(at, true, "exists -");
+        let (time, rest) = output.split_once(' ').unwrap();
         assert_eq!((rest, time.len()), ("exists -\n", "2026-12-21T14:11:31.188140+00:00".len()));
         assert!(time.contains(":31.188140"), "{time}");
         let at = |year, month, day| LocalTime { year, month, day, hour: 0, minute: 0, second: 1, weekday: 0 };

@@ -53,12 +53,12 @@ pub(super) fn name(argument: PositionalArgument) -> &'static str {
 /// Lists all commands.
 pub(super) fn all() -> String {
     let mut out = String::from(
-        "Usage: drbdsetup COMMAND ARGUMENT... [OPTION...]\n\nA minor is 0, minor-0 or /dev/drbd0.\n\nCommands:\n",
+        "Usage: drbdsetup COMMAND ARGUMENT... [OPTION...]\n\nSpecify a minor as 0, minor-0 or /dev/drbd0.\n\nCommands:\n",
     );
     for command in COMMANDS {
         let _ = writeln!(out, "  {:<22} {}", command.name, command.about);
     }
-    out.push_str("\ndrbdsetup help COMMAND has the arguments and options of a command.\n");
+    out.push_str("\nRun drbdsetup help COMMAND to see a command's arguments and options.\n");
     out
 }
 

@@ -36,24 +36,24 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     }
     let given = match DrbdsetupArguments::read(words) {
         Ok(given) => given,
-        Err(why) => {
-            t.complain(&format!("drbdsetup: {why:#}\n"));
+        Err(error) => {
+            t.complain(&format!("drbdsetup: {error:#}\n"));
             return EXIT_OTHER_ERROR;
         }
     };
     match work(&given, t) {
         Ok(()) => 0,
-        Err(refused) if refused.by_node => {
-            t.complain(&format!("{}\n", refused.stop.message));
-            refused.stop.code
+        Err(failure) if failure.by_node => {
+            t.complain(&format!("{}\n", failure.stop.message));
+            failure.stop.code
         }
-        Err(refused) => t.end("drbdsetup", Err(refused.stop)),
+        Err(failure) => t.end("drbdsetup", Err(failure.stop)),
     }
 }
 
 /// The error for an invalid command line.
-fn usage(why: impl std::fmt::Display) -> RequestFailure {
-    ExitError::new(EXIT_OTHER_ERROR, format!("{why:#}")).into()
+fn usage(error: impl std::fmt::Display) -> RequestFailure {
+    ExitError::new(EXIT_OTHER_ERROR, format!("{error:#}")).into()
 }
 
 fn work(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
@@ -74,7 +74,7 @@ fn wait(given: &DrbdsetupArguments) -> Result<PeerWaitOptions, RequestFailure> {
     let seconds = |name: &str| match given.option(name) {
         None => Ok(0),
         Some(text) => {
-            text.parse::<u32>().map_err(|_| usage(format!("--{name}={text}: a number of seconds is right")))
+            text.parse::<u32>().map_err(|_| usage(format!("invalid value \"{text}\" for --{name}: expected a number of seconds")))
         }
     };
     Ok(PeerWaitOptions {

@@ -37,7 +37,7 @@ pub(super) fn status(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result
         None | Some("auto") => std::io::stdout().is_terminal() && t.variable("TERM") != Some("dumb"),
         Some("always") => true,
         Some("never") => false,
-        Some(_) => return Err(usage("unknown --color argument: always, auto or never is right")),
+        Some(_) => return Err(usage("unknown --color argument: expected always, auto or never")),
     };
     for resource in chosen(given, t)? {
         let text = show::status(&resource, style);
@@ -91,15 +91,15 @@ pub(super) fn format_sh_status(
 
 /// `show`
 pub(super) fn configuration(given: &DrbdsetupArguments, t: &mut Terminal<'_>) -> Result<(), RequestFailure> {
-    let kept = daemon_client::kept(t)?;
+    let persisted = daemon_client::kept(t)?;
     let mut name = given.arguments.first().filter(|name| *name != "all").cloned();
     if let Some(number) =
-        name.as_deref().and_then(minor).filter(|_| kept.resources().all(|(r, _)| Some(r) != name.as_deref()))
+        name.as_deref().and_then(minor).filter(|_| persisted.resources().all(|(r, _)| Some(r) != name.as_deref()))
     {
         name = Some(find(&daemon_client::view(t)?, number)?.0.name.clone());
     }
     let defaults = given.has("show-defaults");
-    let text = show::configuration(&kept, name.as_deref(), defaults);
+    let text = show::configuration(&persisted, name.as_deref(), defaults);
     t.print(&text.ok_or_else(|| unknown(name.as_deref().unwrap_or_default()))?);
     Ok(())
 }

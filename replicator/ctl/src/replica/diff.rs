@@ -55,13 +55,13 @@ struct VolumeDiff {
 /// Parses `RESOURCE[/VOLUME]`.
 pub(super) fn wanted(text: &str) -> anyhow::Result<DiffRequest> {
     if text.starts_with('/') {
-        bail!("a resource is named, as r0, or r0/1 for one of its volumes, and no device");
+        bail!("expected a resource such as r0 or a volume such as r0/1, not a device path");
     }
     let Some((resource, volume)) = text.split_once('/') else {
         return Ok(DiffRequest { resource: text.to_owned(), volume: None });
     };
     let volume =
-        volume.parse().map_err(|_| anyhow!("{volume:?} is no volume: a number from 0 to 65535 would be"))?;
+        volume.parse().map_err(|_| anyhow!("invalid volume {volume:?}: expected a number from 0 to 65535"))?;
     Ok(DiffRequest { resource: resource.to_owned(), volume: Some(volume) })
 }
 
@@ -83,16 +83,16 @@ pub(super) fn run(
     };
     let other = read_list(with, t)?;
     let pairs = own.iter().map(|own| {
-        let is_it = |other: &&DivergedWrites| (&other.resource, other.volume) == (&own.resource, own.volume);
+        let is_same_volume = |other: &&DivergedWrites| (&other.resource, other.volume) == (&own.resource, own.volume);
         let name = format!("{}/{}", own.resource, own.volume);
-        let other = other.iter().find(is_it);
+        let other = other.iter().find(is_same_volume);
         let other = other.ok_or_else(|| {
             format!(
-                "{with} has no list of {name}: it is the output of `plinth replica diff --json {}` there",
+                "{with} has no list for {name}; it must be the output of `plinth replica diff --json {}` on the other node",
                 own.resource
             )
         })?;
-        compare(own, other).map_err(|why| format!("{name}: {why}"))
+        compare(own, other).map_err(|e| format!("{name}: {e}"))
     });
     let compared: Vec<VolumeDiff> = pairs.collect::<Result<_, _>>()?;
     if json {
@@ -114,12 +114,12 @@ fn read_list(from: &str, t: &mut Terminal<'_>) -> Result<Vec<DivergedWrites>, Ex
     read.map_err(|e| format!("{from}: {e}"))?;
     if text.len() as u64 > LIST_BYTES_MAX {
         return Err(
-            format!("{from}: more than {}: no node's list is that long", size::text(LIST_BYTES_MAX)).into()
+            format!("{from} is larger than {}, which is too large for a node's list", size::text(LIST_BYTES_MAX)).into()
         );
     }
-    let wrong =
-        |e| format!("{from}: {e}; it has to be the output of `plinth replica diff --json` on the other node");
-    Ok(serde_json::from_slice(&text).map_err(wrong)?)
+    let invalid =
+        |e| format!("{from}: {e}; expected the output of `plinth replica diff --json` on the other node");
+    Ok(serde_json::from_slice(&text).map_err(invalid)?)
 }
 
 /// Sorts the ranges, clips them at `end`, and merges those that overlap or touch.
@@ -143,34 +143,34 @@ fn tidy(ranges: &[DeviceRange], end: u64) -> Vec<DeviceRange> {
 /// Determines which node wrote each range.
 fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<VolumeDiff> {
     // A node that was never written to while disconnected still has the common generation.
-    let has_parted = |w: &DivergedWrites| w.parted_from.bytes().any(|digit| digit != b'0');
+    let has_diverged = |w: &DivergedWrites| w.parted_from.bytes().any(|digit| digit != b'0');
     // Two nodes never start the same generation.
-    if has_parted(own) && own.generation == other.generation {
+    if has_diverged(own) && own.generation == other.generation {
         bail!(
-            "this is the list of this node itself: `plinth replica diff --json {}` has to run on the other one",
+            "this list is from this node itself; run `plinth replica diff --json {}` on the other node",
             own.resource
         );
     }
-    let [here, there] = [own, other].map(|w| if has_parted(w) { &w.parted_from } else { &w.generation });
-    if here != there {
+    let [local_base, peer_base] = [own, other].map(|w| if has_diverged(w) { &w.parted_from } else { &w.generation });
+    if local_base != peer_base {
         bail!(
-            "the lists do not begin with the same data ({here} here, {there} there): one of them is old, or the nodes parted long ago, and \
-             everything may differ"
+            "the lists start from different data generations ({local_base} on this node, {peer_base} on the other); either one list is stale, or \
+             the nodes diverged long ago and all data may differ"
         );
     }
     let listed_to = own.listed_to.min(other.listed_to);
     let lists = [&own.ranges, &other.ranges].map(|ranges| tidy(ranges, listed_to));
     // The writer can change only at the start or end of a range.
-    let edges = |(list, who): (&Vec<DeviceRange>, usize)| {
+    let edges = |(list, node): (&Vec<DeviceRange>, usize)| {
         let edge =
-            move |range: &DeviceRange| [(range.offset, who, true), (range.offset + range.bytes, who, false)];
+            move |range: &DeviceRange| [(range.offset, node, true), (range.offset + range.bytes, node, false)];
         list.iter().flat_map(edge).collect::<Vec<_>>()
     };
     let mut all: Vec<(u64, usize, bool)> = lists.iter().zip(0..).flat_map(edges).collect();
     all.sort_unstable();
     let (mut wrote, mut from) = ([false; 2], 0);
     let mut ranges: Vec<DiffRange> = Vec::new();
-    for (at, who, begins) in all {
+    for (at, node, begins) in all {
         let by = match wrote {
             [true, true] => Some(WrittenBy::Both),
             [true, false] => Some(WrittenBy::ThisNode),
@@ -180,7 +180,7 @@ fn compare(own: &DivergedWrites, other: &DivergedWrites) -> anyhow::Result<Volum
         if let Some(by) = by.filter(|_| at > from) {
             ranges.push(DiffRange { bytes: DeviceRange { offset: from, bytes: at - from }, by });
         }
-        (wrote[who], from) = (begins, at);
+        (wrote[node], from) = (begins, at);
     }
     Ok(VolumeDiff {
         resource: own.resource.clone(),
@@ -197,26 +197,26 @@ fn rest(listed_to: u64, size_bytes: u64) -> String {
         return String::new();
     }
     format!(
-        "There are too many ranges: those behind byte {listed_to} are not listed, and may be many more.\n"
+        "Too many ranges: those after byte {listed_to} are not listed, and there may be many more.\n"
     )
 }
 
 fn alone(written: &DivergedWrites) -> String {
     let name = format!("{}/{} ({})", written.resource, written.volume, written.device);
     if written.ranges.is_empty() {
-        return format!("{name}: nothing was written on this node that the peer does not have.\n");
+        return format!("{name}: this node has no writes that the peer lacks.\n");
     }
     let (bytes, n) = (size::text(written.bytes), written.ranges.len());
     let ranges = if n == 1 { "range" } else { "ranges" };
     let mut out =
-        format!("{name}: {bytes} written on this node since both had the same data; {n} {ranges}:\n");
+        format!("{name}: {bytes} written on this node since the nodes diverged, in {n} {ranges}:\n");
     let mut table = Table::new(["OFFSET", "SIZE"]).right(0).right(1).indent(2);
     table.extend(written.ranges.iter().map(|r| [r.offset.to_string(), size::text(r.bytes)]));
     let resource = &written.resource;
     let _ = writeln!(
         out,
-        "{table}{}For what the other node wrote: `plinth replica diff --json {resource}` there, and `plinth replica diff {resource} --with FILE` \
-         here.",
+        "{table}{}To compare with the other node's writes, run `plinth replica diff --json {resource}` there, and then `plinth replica \
+         diff {resource} --with FILE` here.",
         rest(written.listed_to, written.size_bytes)
     );
     out
@@ -229,7 +229,7 @@ fn both(compared: &VolumeDiff) -> String {
     };
     let all = size::text(compared.ranges.iter().map(|part| part.bytes.bytes).sum());
     let mut out = format!(
-        "{}/{}: {all} may differ, written since both had the same data: {}\n",
+        "{}/{}: {all} may differ; written since the nodes diverged: {}\n",
         compared.resource,
         compared.volume,
         WrittenBy::ALL.map(total).join(", ")
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn invalid_peer_ranges_are_clamped_and_stale_lists_are_rejected() {
         let own = written(&[(0, 4096)]);
-        let wild = theirs(&[
+        let malformed = theirs(&[
             (u64::MAX, u64::MAX),
             (8192, 0),
             (12288, u64::MAX),
@@ -300,10 +300,10 @@ mod tests {
             (4096, 100),
             (0, 4096),
         ]);
-        let ranges = compare(&own, &wild).unwrap().ranges;
+        let ranges = compare(&own, &malformed).unwrap().ranges;
         let end = ranges.iter().map(|part| part.bytes.offset + part.bytes.bytes).max();
         assert_eq!((ranges.len(), end), (3, Some(1 << 20)), "{ranges:?}");
-        let old = DivergedWrites { parted_from: "1".into(), ..wild };
+        let old = DivergedWrites { parted_from: "1".into(), ..malformed };
         assert!(compare(&own, &old).unwrap_err().to_string().contains("one of them is old"));
     }
 
@@ -316,8 +316,8 @@ mod tests {
             ..written(&[])
         };
         assert_eq!(compare(&own, &idle).unwrap().ranges.len(), 1);
-        let stranger = DivergedWrites { generation: "1".into(), ..idle };
-        assert!(compare(&own, &stranger).is_err());
+        let unrelated = DivergedWrites { generation: "1".into(), ..idle };
+        assert!(compare(&own, &unrelated).is_err());
         assert!(compare(&own, &own).unwrap_err().to_string().contains("this node itself"));
     }
 

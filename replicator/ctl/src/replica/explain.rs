@@ -8,46 +8,46 @@ use tool::time;
 pub fn explain(r: &ResourceStatus) -> Vec<String> {
     let name = &r.name;
     if r.volumes.is_empty() {
-        return vec![format!("{name} has no devices. `drbdadm up {name}` makes those of drbd.conf.")];
+        return vec![format!("{name} has no devices. Run `drbdadm up {name}` to create those in drbd.conf.")];
     }
     if r.is_well() {
         let role =
-            if r.role() == Role::Primary { "is written to on this node" } else { "is not written to here" };
+            if r.role() == Role::Primary { "is primary on this node" } else { "is secondary on this node" };
         let cipher = r.connection.as_ref().and_then(|c| c.encryption.as_ref());
-        let how = cipher.map_or_else(
-            || "is not encrypted: the peer is no node of a cluster with this one".to_owned(),
+        let encryption = cipher.map_or_else(
+            || "is not encrypted, because the peer is not in a cluster with this node".to_owned(),
             |cipher| format!("is encrypted with {cipher}"),
         );
         let same = if explain_skipped_sync(r).next().is_some() {
-            "count as having the same data"
+            "are assumed to have the same data"
         } else {
             "have the same data"
         };
-        let mut said =
-            vec![format!("{name} {role}; both nodes are connected and {same}. Their connection {how}.")];
+        let mut sentences =
+            vec![format!("{name} {role}; both nodes are connected and {same}. Their connection {encryption}.")];
         if r.has_fenced {
-            said.push(format!(
-                "{name}: the peer cannot be promoted before the handler `unfence-peer` has worked. It runs again every 10 seconds; its messages \
-                 are in the log."
+            sentences.push(format!(
+                "{name}: The peer cannot be promoted until the `unfence-peer` handler has succeeded. The handler is retried every 10 \
+                 seconds; see the log for its messages."
             ));
         }
-        said.extend(lent(r));
-        said.extend(explain_skipped_sync(r));
-        return said;
+        sentences.extend(lent(r));
+        sentences.extend(explain_skipped_sync(r));
+        return sentences;
     }
-    let mut said = vec![connection(r)];
-    said.extend(lent(r));
-    said.extend(r.volumes.iter().flat_map(|v| device(r, v)));
-    said.extend(explain_skipped_sync(r));
-    said
+    let mut sentences = vec![connection(r)];
+    sentences.extend(lent(r));
+    sentences.extend(r.volumes.iter().flat_map(|v| device(r, v)));
+    sentences.extend(explain_skipped_sync(r));
+    sentences
 }
 
 /// Explains the devices whose initial sync was skipped.
 fn explain_skipped_sync(r: &ResourceStatus) -> impl Iterator<Item = String> {
     r.volumes.iter().filter(|v| v.is_uncompared).map(|v| {
         format!(
-            "{}: Both disks were taken as equal without a comparison (new-current-uuid --clear-bitmap). Where they were not, the nodes read \
-             different data. `drbdadm verify {}/{}` compares them; it needs a `verify-alg` in drbd.conf.",
+            "{}: The disks were assumed to be identical without a comparison (new-current-uuid --clear-bitmap). Wherever they differ, \
+             the nodes read different data. Run `drbdadm verify {}/{}` to compare them; this requires `verify-alg` in drbd.conf.",
             v.device, r.name, v.number
         )
     })
@@ -55,19 +55,19 @@ fn explain_skipped_sync(r: &ResourceStatus) -> impl Iterator<Item = String> {
 
 /// Explains a temporary allowance for two primaries.
 fn lent(r: &ResourceStatus) -> Option<String> {
-    let (name, loan) = (&r.name, r.connection.as_ref()?.two_primaries_lent?);
-    let since = time::iso(loan.since);
-    Some(match loan.until {
-        _ if loan.is_over => format!(
-            "{name}: The migration for which two primaries were allowed is over: there is one at most again."
+    let (name, grant) = (&r.name, r.connection.as_ref()?.two_primaries_lent?);
+    let since = time::iso(grant.since);
+    Some(match grant.until {
+        _ if grant.is_over => format!(
+            "{name}: The migration for which two primaries were allowed has finished, so only one primary is allowed again."
         ),
         Some(until) => format!(
-            "{name}: Both nodes may be primary, for a migration (net-options, at {since}). That ends once one of them is secondary again, and \
-             at {} if they never both were primary.",
+            "{name}: Both nodes may be primary for a migration (allowed by net-options at {since}). This ends when one of them is \
+             demoted, or at {} if they have not both been primary by then.",
             time::iso(until)
         ),
         None => format!(
-            "{name}: Both nodes may be primary, for a migration (net-options, at {since}). That ends once one of them is secondary again."
+            "{name}: Both nodes may be primary for a migration (allowed by net-options at {since}). This ends when one of them is demoted."
         ),
     })
 }
@@ -91,33 +91,34 @@ fn complaint_kind_from_previous_release(text: &str) -> ComplaintKind {
 fn connection(r: &ResourceStatus) -> String {
     let name = &r.name;
     let Some(c) = &r.connection else {
-        return format!("{name} has no connection: nobody asked for one. `drbdadm connect {name}` does.");
+        return format!("{name} has no connection configured. Run `drbdadm connect {name}` to connect it.");
     };
-    let why = c.complaint.as_deref().map(|why| why.trim_end_matches(['.', '!']));
-    let why = why.map_or(String::new(), |why| format!(" The last connection ended so: {why}."));
+    let reason = c.complaint.as_deref().map(|reason| reason.trim_end_matches(['.', '!']));
+    let reason = reason.map_or(String::new(), |reason| format!(" The last connection ended with: {reason}."));
     let kind = c.complaint_kind.or_else(|| c.complaint.as_deref().map(complaint_kind_from_previous_release));
     match c.state {
         Conn::StandAlone if matches!(kind, Some(ComplaintKind::Inconclusive | ComplaintKind::Other)) => {
             format!(
-                "{name} does not try to reach its peer any more.{why} Once the reason is gone, `drbdadm connect {name}` on this node tries again."
+                "{name} has stopped trying to connect to its peer.{reason} After you fix the cause, run `drbdadm connect {name}` on this node."
             )
         }
         Conn::StandAlone => format!(
-            "{name} does not try to reach its peer any more.{why} Once the reason is gone, `drbdadm connect {name}` on this node tries again. \
-             If both nodes wrote while they were apart (split brain), `plinth replica diff {name}` on each of them lists what. Choose the one \
-             whose changes are to go: `drbdadm secondary {name}` and `drbdadm connect --discard-my-data {name}` there, and \
-             `drbdadm connect {name}` on the other one. What goes stays readable there: `plinth replica kept`."
+            "{name} has stopped trying to connect to its peer.{reason} After you fix the cause, run `drbdadm connect {name}` on this \
+             node. If both nodes accepted writes while disconnected (split brain), run `plinth replica diff {name}` on each node to \
+             list its changes. On the node whose changes you want to discard, run `drbdadm secondary {name}` and `drbdadm connect \
+             --discard-my-data {name}`; on the other node, run `drbdadm connect {name}`. The discarded data remains readable on its \
+             node; see `plinth replica kept`."
         ),
         // A peer answered, or the cluster's files give a more specific reason.
-        state if state < Conn::Connected && !why.is_empty() && kind != Some(ComplaintKind::Inconclusive) => {
+        state if state < Conn::Connected && !reason.is_empty() && kind != Some(ComplaintKind::Inconclusive) => {
             format!(
-                "{name} waits for its peer at {}; this node listens at {}.{why} It is tried again.",
+                "{name} is waiting for its peer at {}; this node listens at {}.{reason} The connection will be retried.",
                 c.peer, c.local
             )
         }
         state if state < Conn::Connected => format!(
-            "{name} waits for its peer at {}; this node listens at {}.{why} Is the peer up (`drbdadm up {name}` there), and does the \
-             network let both ports through?",
+            "{name} is waiting for its peer at {}; this node listens at {}.{reason} Check that the peer is up (`drbdadm up {name}` on the \
+             peer) and that the network allows both ports.",
             c.peer, c.local
         ),
         _ => format!("{name} is connected to {}.", c.peer),
@@ -125,42 +126,43 @@ fn connection(r: &ResourceStatus) -> String {
 }
 
 fn device(r: &ResourceStatus, v: &VolumeStatus) -> Vec<String> {
-    let mut said: Vec<String> = Vec::new();
-    said.extend(suspended(r, v));
-    said.extend(stalled(r, v));
-    said.extend(disk(r, v));
-    said.extend(peer_disk(r, v));
-    said.extend(sync(v));
-    let behind = v.out_of_sync_bytes.unwrap_or_default();
-    if behind > 0 && v.state.connection < Conn::Connected {
-        let size = tool::size::text(behind);
+    let mut sentences: Vec<String> = Vec::new();
+    sentences.extend(suspended(r, v));
+    sentences.extend(stalled(r, v));
+    sentences.extend(disk(r, v));
+    sentences.extend(peer_disk(r, v));
+    sentences.extend(sync(v));
+    let out_of_sync_bytes = v.out_of_sync_bytes.unwrap_or_default();
+    if out_of_sync_bytes > 0 && v.state.connection < Conn::Connected {
+        let size = tool::size::text(out_of_sync_bytes);
         let then = match v.state.connection {
             // The next connection may be refused.
-            Conn::StandAlone => "A connection that both agree on copies them",
-            _ => "The next connection copies them",
+            Conn::StandAlone => "It will be resynced once both nodes accept a connection",
+            _ => "It will be resynced on the next connection",
         };
-        said.push(format!("{size} may differ from the peer's disk. {then}."));
-    } else if behind > 0 && v.state.connection == Conn::Connected && v.state.disk == Disk::UpToDate {
-        let (size, name) = (tool::size::text(behind), &r.name);
-        let what = format!("{size} differ although both are connected, as after a verify.");
+        sentences.push(format!("{size} may differ from the peer's disk. {then}."));
+    } else if out_of_sync_bytes > 0 && v.state.connection == Conn::Connected && v.state.disk == Disk::UpToDate {
+        let (size, name) = (tool::size::text(out_of_sync_bytes), &r.name);
+        let what = format!("{size} is out of sync although the nodes are connected, as can happen after a verify.");
         let source = match (v.state.role, v.state.peer) {
             (Role::Primary, Role::Primary) => None,
             (Role::Primary, _) => Some("this node"),
             (_, Role::Primary) => Some("the primary"),
             _ => None,
         };
-        said.push(match source {
+        sentences.push(match source {
             Some(source) => format!(
-                "{what} Either copy may be the damaged one: the log lists the sectors, so check which side is right first. If it is \
-                 {source}, `drbdadm disconnect {name}` and `drbdadm connect {name}` overwrite the other side. If not, make the other node \
-                 primary before you run them."
+                "{what} Either copy may be the corrupt one, so first check which is correct; the log lists the sectors. If {source} \
+                 has the correct data, run `drbdadm disconnect {name}` and `drbdadm connect {name}` to overwrite the other side. If \
+                 not, promote the other node before you run these commands."
             ),
             None => format!(
-                "{what} Nobody says which side is right: on the one whose data are wrong, `drbdadm invalidate {name}` gets all of the other's."
+                "{what} Plinth cannot tell which side is correct. On the node with the wrong data, run `drbdadm invalidate {name}` to \
+                 resync all data from its peer."
             ),
         });
     }
-    said.into_iter().map(|sentence| format!("{}: {sentence}", v.device)).collect()
+    sentences.into_iter().map(|sentence| format!("{}: {sentence}", v.device)).collect()
 }
 
 fn suspended(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
@@ -168,32 +170,32 @@ fn suspended(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let minor = v.minor;
     if s.suspended_fencing {
         return Some(format!(
-            "Requests wait until the peer is known to be harmless. In a cluster of Plinth the cluster says so (`plinth cluster explain`); \
-             without one it is the handler `fence-peer`, which has not succeeded yet: look at its messages in the log. If you know that \
-             the peer is off, `drbdadm resume-io {}` goes on.",
+            "I/O is suspended until the peer has been fenced. In a Plinth cluster, the cluster confirms this (see `plinth cluster \
+             explain`). Otherwise, it is up to the `fence-peer` handler, which has not succeeded yet; see the log for its messages. If \
+             you are sure that the peer is powered off, run `drbdadm resume-io {}` to resume I/O.",
             r.name
         ));
     }
     if s.suspended_no_data {
-        return Some("Requests wait since no disk with current data can be reached (on-no-data-accessible suspend-io). They go on once \
-                     this node's disk or the peer is back.".to_owned());
+        return Some("I/O is suspended because no disk with up-to-date data is accessible (on-no-data-accessible suspend-io). It resumes \
+                 when this node's disk or the peer is available again.".to_owned());
     }
     if v.asks_to_return && s.connection < Conn::Connected {
         return Some(format!(
-            "Requests wait: this node was primary before its daemon restarted, and the peer, which cannot be reached, may have taken over \
-             since. If you know that it has not, `drbdadm primary {}` goes on.",
+            "I/O is suspended because this node was primary before its daemon restarted, and the unreachable peer may have taken over \
+             since then. If you are sure that it has not, run `drbdadm primary {}` to resume I/O.",
             r.name
         ));
     }
-    let who = |one: &SuspensionStatus| {
-        format!("{} at {}; it ends by itself at {}", one, time::iso(one.since), time::iso(one.until))
+    let describe = |suspension: &SuspensionStatus| {
+        format!("{} at {}, which expires at {}", suspension, time::iso(suspension.since), time::iso(suspension.until))
     };
-    let who: Vec<String> = v.suspensions.iter().map(who).collect();
-    let each = if who.len() > 1 { " They go on when each of these has resumed." } else { "" };
+    let callers: Vec<String> = v.suspensions.iter().map(describe).collect();
+    let each = if callers.len() > 1 { " It resumes when each of these callers has resumed it." } else { "" };
     s.suspended.then(|| {
         format!(
-            "Requests wait since somebody asked for it (suspend-io): {}.{each} `drbdadm resume-io minor-{minor}` goes on.",
-            if who.is_empty() { "nobody knows who".to_owned() } else { who.join(", and ") }
+            "I/O was suspended (suspend-io) by {}.{each} Run `drbdadm resume-io minor-{minor}` to resume it.",
+            if callers.is_empty() { "an unknown caller".to_owned() } else { callers.join(", and ") }
         )
     })
 }
@@ -202,61 +204,64 @@ fn stalled(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let (seconds, disk, name) = (v.disk_stalled_seconds?, v.disk.as_ref()?, &r.name);
     let advice = if v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::UpToDate {
         format!(
-            "It is detached after `disk-timeout` (30 s by default). `drbdadm detach --force {name}` does that now."
+            "It will be detached after `disk-timeout` (30 s by default). To detach it now, run `drbdadm detach --force {name}`."
         )
     } else {
         format!(
-            "No other copy is up to date, so requests wait for it. `drbdadm detach --force {name}` makes them fail instead."
+            "No other copy is up to date, so I/O waits for this disk. To fail the I/O instead, run `drbdadm detach --force {name}`."
         )
     };
-    Some(format!("The disk {disk} has not answered for {seconds} s. {advice}"))
+    Some(format!("The disk {disk} has not responded for {seconds} s. {advice}"))
 }
 
 fn peer_disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     (v.state.connection >= Conn::Connected && v.state.peer_disk == Disk::Diskless).then(|| {
-        format!("The peer has no disk. Once its disk works, run `drbdadm attach {}` on the peer.", r.name)
+        format!("The peer is diskless. Once its disk works, run `drbdadm attach {}` on the peer.", r.name)
     })
 }
 
 fn disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
     let name = &r.name;
-    let alone = v.state.connection < Conn::Connected;
+    let is_disconnected = v.state.connection < Conn::Connected;
     Some(match v.state.disk {
         Disk::UpToDate => return None,
         Disk::Diskless if v.state.peer_disk == Disk::UpToDate => format!(
-            "It has no disk here, and works with the peer's. If the disk failed and works again, run `drbdadm attach {name}`. If you \
-             replaced it or rolled it back, run `drbdadm create-md {name}` first."
+            "This node is diskless and uses the peer's disk. If the local disk failed and works again, run `drbdadm attach {name}`. If \
+             you replaced it or rolled it back, run `drbdadm create-md {name}` first."
         ),
-        Disk::Diskless => format!("It has no disk here. `drbdadm attach {name}` gives it one."),
-        Disk::Failed => "Its disk failed, and is being given up.".to_owned(),
-        Disk::Attaching | Disk::Negotiating => "Its disk is being attached.".to_owned(),
+        Disk::Diskless => format!("This node is diskless. Run `drbdadm attach {name}` to attach its disk."),
+        Disk::Failed => "The local disk has failed and is being detached.".to_owned(),
+        Disk::Attaching | Disk::Negotiating => "The local disk is being attached.".to_owned(),
         Disk::Inconsistent if v.state.peer_disk == Disk::Inconsistent => format!(
-            "Neither disk has data that count yet. On the node whose data are to be kept, run `drbdadm primary --force {name}`; the other \
-             one is overwritten. Where both are empty, `drbdadm new-current-uuid --clear-bitmap {name}/{}` spares the copy.",
+            "Neither disk has consistent data yet. On the node whose data you want to keep, run `drbdadm primary --force {name}`; this \
+             overwrites the other node's disk. If both disks are empty, run `drbdadm new-current-uuid --clear-bitmap {name}/{}` to \
+             skip the initial sync.",
             v.number
         ),
-        Disk::Inconsistent if alone && v.out_of_sync_bytes == Some(0) => format!(
-            "There are no data on its disk yet: they come from the peer. If this node is the one to begin with, `drbdadm primary --force {name}` \
-             says so."
+        Disk::Inconsistent if is_disconnected && v.out_of_sync_bytes == Some(0) => format!(
+            "The local disk has no data yet and will be synced from the peer. To use this node as the source of the initial sync \
+             instead, run `drbdadm primary --force {name}`."
         ),
-        Disk::Inconsistent if alone => {
-            "Old and new data stand side by side on its disk: a copy from the peer was cut off. It goes on once the peer is back.".to_owned()
+        Disk::Inconsistent if is_disconnected => {
+            "The local disk has a mix of old and new data, because a resync from the peer was interrupted. The resync resumes when the \
+             peer reconnects.".to_owned()
         }
-        Disk::Inconsistent => "Its disk gets its data from the peer.".to_owned(),
+        Disk::Inconsistent => "The local disk receives its data from the peer.".to_owned(),
         Disk::Outdated => {
             format!(
-                "The peer has newer data. This node cannot become primary before it has them: bring the peer back. If the peer's data are \
-                 lost for good, `drbdadm primary --force {name}` goes on with the older data here."
+                "The peer has newer data, and this node cannot become primary until it has been resynced. Bring the peer back. If the \
+                 peer's data is permanently lost, run `drbdadm primary --force {name}` to continue with this node's older data."
             )
         }
         Disk::Consistent => {
             let peer = match v.peer_was {
-                LastPeerState::Outdated => "the peer had older ones",
-                LastPeerState::Away | LastPeerState::There => "the peer may have newer ones",
+                LastPeerState::Outdated => "the peer had older data",
+                LastPeerState::Away | LastPeerState::There => "the peer may have newer data",
             };
             format!(
-                "Its data are whole, and {peer}: that is known once both have met. If the peer is off and will not come back, \
-                 `drbdadm primary --force {name}` goes on with the data here, without any writes that only the peer has."
+                "The local data is consistent, and {peer}; this is verified when the nodes connect. If the peer is down and will not \
+                 return, run `drbdadm primary --force {name}` to continue with this node's data, without any writes that only the peer \
+                 has."
             )
         }
         Disk::DUnknown => return None,
@@ -265,21 +270,21 @@ fn disk(r: &ResourceStatus, v: &VolumeStatus) -> Option<String> {
 
 fn sync(v: &VolumeStatus) -> Option<String> {
     let s = &v.state;
-    let why: Vec<&str> = [
-        (s.paused_by_user, "somebody on this node asked for it (`drbdadm resume-sync` ends that)"),
-        (s.paused_by_peer, "the peer wants it so"),
-        (s.paused_after, "another device comes first (resync-after)"),
+    let reasons: Vec<&str> = [
+        (s.paused_by_user, "a user on this node paused it (resume it with `drbdadm resume-sync`)"),
+        (s.paused_by_peer, "the peer paused it"),
+        (s.paused_after, "another device must resync first (resync-after)"),
     ]
     .into_iter()
-    .filter_map(|(holds, why)| holds.then_some(why))
+    .filter_map(|(holds, reason)| holds.then_some(reason))
     .collect();
     Some(match s.connection {
-        Conn::PausedSyncS | Conn::PausedSyncT => format!("The copy is paused: {}.", why.join(", and ")),
-        Conn::SyncSource => "What differs is copied to the peer. Until then this node alone has all of the data.".to_owned(),
-        Conn::SyncTarget => "What differs is copied from the peer. Until then the data here are worth nothing without it.".to_owned(),
-        Conn::VerifyS | Conn::VerifyT => "Both disks are compared. The device can be used meanwhile.".to_owned(),
-        Conn::Ahead => "The link takes less than is written: changes are noted, and copied later (on-congestion pull-ahead).".to_owned(),
-        Conn::Behind => "The peer writes faster than the link: this node's data are old until it has caught up.".to_owned(),
+        Conn::PausedSyncS | Conn::PausedSyncT => format!("The resync is paused because {}.", reasons.join(", and ")),
+        Conn::SyncSource => "Resyncing to the peer. Until the resync finishes, only this node has all of the data.".to_owned(),
+        Conn::SyncTarget => "Resyncing from the peer. Until the resync finishes, this node's data is unusable without the peer.".to_owned(),
+        Conn::VerifyS | Conn::VerifyT => "Online verification is comparing both disks. The device remains usable.".to_owned(),
+        Conn::Ahead => "Writes arrive faster than the link can carry them, so changes are recorded and resynced later (on-congestion pull-ahead).".to_owned(),
+        Conn::Behind => "The peer writes faster than the link can carry, so this node's data is stale until it has caught up.".to_owned(),
         _ => return None,
     })
 }
@@ -293,8 +298,8 @@ pub(crate) mod tests {
 
     /// `Primary/Secondary Connected UpToDate/UpToDate`
     pub fn state(text: &str) -> ReplicaState {
-        let words: Vec<&str> = text.split([' ', '/']).collect();
-        let [role, peer, connection, disk, peer_disk] = words[..] else { panic!("{text}") };
+        let states: Vec<&str> = text.split([' ', '/']).collect();
+        let [role, peer, connection, disk, peer_disk] = states[..] else { panic!("{text}") };
         ReplicaState {
             role: Role::from_word(role).unwrap(),
             peer: Role::from_word(peer).unwrap(),
@@ -346,7 +351,7 @@ pub(crate) mod tests {
 
     #[test]
     fn each_state_has_an_explanation() {
-        for (words, said) in [
+        for (states, expected) in [
             (
                 "Primary/Secondary Connected UpToDate/UpToDate",
                 "both nodes are connected and have the same data",
@@ -361,10 +366,10 @@ pub(crate) mod tests {
             ("Secondary/Primary SyncTarget Inconsistent/UpToDate", "copied from the peer"),
             ("Secondary/Primary VerifyT UpToDate/UpToDate", "Both disks are compared"),
         ] {
-            let r0 = resource(state(words));
+            let r0 = resource(state(states));
             let all = explain(&r0).join("\n");
-            assert!(all.contains(said), "{words}: {all}");
-            assert_eq!(r0.is_well(), words.ends_with("Connected UpToDate/UpToDate"), "{words}");
+            assert!(all.contains(expected), "{states}: {all}");
+            assert_eq!(r0.is_well(), states.ends_with("Connected UpToDate/UpToDate"), "{states}");
         }
     }
 
@@ -391,9 +396,9 @@ pub(crate) mod tests {
         r0.volumes[0].out_of_sync_bytes = Some(8192);
         r0.connection.as_mut().unwrap().complaint = Some("PingAck did not arrive in time.".into());
         let all = explain(&r0).join("\n");
-        for said in ["`fence-peer`, which has not succeeded", "8.0 KiB may differ", "PingAck did not arrive"]
+        for expected in ["`fence-peer`, which has not succeeded", "8.0 KiB may differ", "PingAck did not arrive"]
         {
-            assert!(all.contains(said), "{all}");
+            assert!(all.contains(expected), "{all}");
         }
         let mut r0 = resource(state("Secondary/Unknown WFConnection UpToDate/DUnknown"));
         r0.volumes[0].asks_to_return = true;
@@ -407,21 +412,21 @@ pub(crate) mod tests {
     fn suspension_is_reported_with_its_caller_and_expiry() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.volumes[0].state.suspended = true;
-        let one = |pid| SuspensionStatus {
+        let suspension = |pid| SuspensionStatus {
             command: "drbdadm suspend-io r0".into(),
             pid,
             caller: Some(("backup.sh".into(), 7)),
             since: 1_000_000_000,
             until: 1_000_000_025,
         };
-        r0.volumes[0].suspensions = vec![one(8), one(9)];
+        r0.volumes[0].suspensions = vec![suspension(8), suspension(9)];
         let all = explain(&r0).join("\n");
-        for said in [
+        for expected in [
             "(suspend-io): `drbdadm suspend-io r0` (process 8, called by backup.sh, process 7) at 2001-09-",
             "it ends by itself at 2001-09-",
             "when each of these has resumed",
         ] {
-            assert!(all.contains(said), "{all}");
+            assert!(all.contains(expected), "{all}");
         }
         let table = super::super::table::table(&[r0]);
         assert_eq!(
@@ -435,16 +440,16 @@ pub(crate) mod tests {
     fn skipped_sync_and_dual_primary_grant_are_reported_while_healthy() {
         let mut r0 = resource(state("Primary/Secondary Connected UpToDate/UpToDate"));
         r0.volumes[0].is_uncompared = true;
-        let loan = DualPrimaryStatus { since: 1_000_000_000, until: Some(1_000_000_600), is_over: false };
-        r0.connection.as_mut().unwrap().two_primaries_lent = Some(loan);
+        let grant = DualPrimaryStatus { since: 1_000_000_000, until: Some(1_000_000_600), is_over: false };
+        r0.connection.as_mut().unwrap().two_primaries_lent = Some(grant);
         let all = explain(&r0).join("\n");
-        for said in [
+        for expected in [
             "connected and count as having the same data",
             "without a comparison",
             "`drbdadm verify r0/0` compares them",
             "Both nodes may be primary, for a migration",
         ] {
-            assert!(all.contains(said), "{all}");
+            assert!(all.contains(expected), "{all}");
         }
         assert!(r0.is_well());
     }

@@ -20,11 +20,11 @@ use crate::daemon_client::{self, RequestFailure};
 /// The exit code if a device is degraded.
 const EXIT_DEGRADED: i32 = 3;
 
-/// Shows replicated devices, and says why they are as they are.
+/// Show replicated devices and explain their states
 #[derive(Debug, Parser)]
 #[command(name = "plinth replica", version)]
 struct ReplicaArguments {
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -33,31 +33,31 @@ struct ReplicaArguments {
 
 #[derive(Debug, Subcommand)]
 enum ReplicaCommand {
-    /// devices, their states, and how far a resync is. Exit code 3: something is not as it should be
+    /// Show devices, their states and resync progress. Exit code 3 means that there is a problem
     Status {
-        /// one resource; all where none is named
+        /// Resource to show; by default, all resources
         resource: Option<String>,
     },
-    /// the same again after each change and every second, until Ctrl-C
+    /// Show the status after each change and every second, until Ctrl-C
     Watch {
-        /// one resource; all where none is named
+        /// Resource to watch; by default, all resources
         resource: Option<String>,
     },
-    /// why each state is as it is, and what to do about it
+    /// Explain the cause of each state, and what to do about it
     Explain {
-        /// one resource; all where none is named
+        /// Resource to explain; by default, all resources
         resource: Option<String>,
     },
-    /// after a split brain: what was written on this node since both had the same data
+    /// List what this node has written since the nodes diverged in a split brain
     Diff {
-        /// a resource, or one of its volumes
+        /// A resource, or one of its volumes
         #[arg(value_name = "RESOURCE[/VOLUME]", value_parser = diff::wanted)]
         wanted: DiffRequest,
-        /// what the other node says with `--json`, to see who wrote what; `-` is standard input
+        /// Compare with the other node's `--json` output, to show which node wrote each range; `-` means standard input
         #[arg(long, value_name = "FILE")]
         with: Option<String>,
     },
-    /// data that this node gave up after a split brain, and keeps until somebody drops them
+    /// List and manage divergence snapshots: data that this node discarded after a split brain, retained until you drop it
     Kept {
         #[command(subcommand)]
         command: Option<snapshots::SnapshotCommand>,
@@ -71,14 +71,14 @@ pub(crate) fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Err(code) => return code,
     };
     let json = arguments.json;
-    let done = match arguments.command {
+    let result = match arguments.command {
         ReplicaCommand::Status { resource } => status(resource.as_deref(), json, t),
         ReplicaCommand::Watch { resource } => watch(resource.as_deref(), json, t),
         ReplicaCommand::Explain { resource } => explain(resource.as_deref(), json, t),
         ReplicaCommand::Diff { wanted, with } => diff::run(&wanted, with.as_deref(), json, t),
         ReplicaCommand::Kept { command } => snapshots::run(command.as_ref(), json, t),
     };
-    t.end("plinth replica", done)
+    t.end("plinth replica", result)
 }
 
 fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, ExitError> {
@@ -88,7 +88,7 @@ fn find(name: Option<&str>, t: &Terminal<'_>) -> Result<Vec<ResourceStatus>, Exi
         all.retain(|resource| resource.name == name);
         if all.is_empty() {
             let hint = base::nearest(name, names.iter().map(String::as_str));
-            let hint = hint.map_or("`drbdadm up` makes it".to_owned(), |near| format!("is it {near}?"));
+            let hint = hint.map_or("run `drbdadm up` to create it".to_owned(), |near| format!("did you mean {near}?"));
             return Err(format!("this node has no resource {name}; {hint}").into());
         }
     }
@@ -134,16 +134,16 @@ fn watch(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, Ex
 
 fn explain(name: Option<&str>, json: bool, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     let all = find(name, t)?;
-    let kept = snapshots::all(t)?;
-    let about =
-        |r: &ResourceStatus| explain::explain(r).into_iter().chain(snapshots::explain(&kept, &r.name));
-    let said: Vec<String> = all.iter().flat_map(about).collect();
+    let divergence_snapshots = snapshots::all(t)?;
+    let explain_one =
+        |r: &ResourceStatus| explain::explain(r).into_iter().chain(snapshots::explain(&divergence_snapshots, &r.name));
+    let sentences: Vec<String> = all.iter().flat_map(explain_one).collect();
     if json {
-        t.json(&said)?;
-    } else if said.is_empty() {
-        t.print("This node has no replicated devices. `drbdadm up all` makes those of drbd.conf.\n");
+        t.json(&sentences)?;
+    } else if sentences.is_empty() {
+        t.print("This node has no replicated devices. Run `drbdadm up all` to create those in drbd.conf.\n");
     } else {
-        said.iter().for_each(|sentence| t.print(&format!("{sentence}\n")));
+        sentences.iter().for_each(|sentence| t.print(&format!("{sentence}\n")));
     }
     Ok(0)
 }

@@ -7,15 +7,15 @@ use tool::{ExitError, LONG_REQUEST_TIMEOUT, Table, Terminal, size, time};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotCommand {
-    /// make a block device of this machine that has a version's data, to copy from, and print its path. It cannot be written to;
-    /// `plinth detach` takes it away
+    /// Attach a snapshot as a read-only block device of this host, to copy data from, and print its path. Remove the device with
+    /// `plinth detach`
     Attach {
-        /// its number, as `plinth replica kept` lists it
+        /// The snapshot's ID, as listed by `plinth replica kept`
         id: u32,
     },
-    /// delete a version; its blocks cannot be brought back
+    /// Delete a snapshot; its data cannot be recovered
     Drop {
-        /// its number, as `plinth replica kept` lists it
+        /// The snapshot's ID, as listed by `plinth replica kept`
         id: u32,
     },
 }
@@ -48,53 +48,53 @@ pub(super) fn run(
 
 /// Attaches a snapshot with the same request as `plinth attach`.
 fn attach(id: u32, json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let kept = all(t)?;
-    let Some(version) = kept.versions.iter().find(|version| version.id == id) else {
-        return Err(format!("there is no kept version {id}; `plinth replica kept` lists them").into());
+    let snapshots = all(t)?;
+    let Some(snapshot) = snapshots.versions.iter().find(|snapshot| snapshot.id == id) else {
+        return Err(format!("divergence snapshot {id} does not exist; run `plinth replica kept` to list the snapshots").into());
     };
-    if version.disk.is_none() && !version.is_cut_off {
-        let (resource, begin) = (&version.resource, "what was not overwritten is read from its disk");
-        return Err(match &version.other_disk {
+    if snapshot.disk.is_none() && !snapshot.is_cut_off {
+        let (resource, reason) = (&snapshot.resource, "its unchanged blocks are stored on the original disk");
+        return Err(match &snapshot.other_disk {
             Some(other) => format!(
-                "version {id} cannot be read: {begin}, and {resource} has another one now, or new metadata on the same: {other}"
+                "cannot read snapshot {id}: {reason}, but {resource} now has a different disk, or new metadata on the same disk: {other}"
             ),
             None => format!(
-                "version {id} cannot be read yet: {begin}, which nobody attached since the daemon started: `drbdadm up {resource}`"
+                "cannot read snapshot {id} yet: {reason}, which has not been attached since the daemon started; run `drbdadm up {resource}`"
             ),
         }
         .into());
     }
-    let body = json!({ "name": version.device, "backend": null, "read_only": true });
-    let made: Value = t.ask("attach", &body, LONG_REQUEST_TIMEOUT)?;
+    let body = json!({ "name": snapshot.device, "backend": null, "read_only": true });
+    let reply: Value = t.ask("attach", &body, LONG_REQUEST_TIMEOUT)?;
     if json {
-        return Ok(t.json(&made)?);
+        return Ok(t.json(&reply)?);
     }
-    t.print(&format!("{}\n", made["path"].as_str().unwrap_or_default()));
-    if !version.is_whole {
-        let _ = writeln!(t.err, "version {id} is not whole: {}. That reads as an error", state(version));
+    t.print(&format!("{}\n", reply["path"].as_str().unwrap_or_default()));
+    if !snapshot.is_whole {
+        let _ = writeln!(t.err, "snapshot {id} is incomplete: {}. Reads of missing data fail with an error", state(snapshot));
     }
     Ok(())
 }
 
 /// Describes a snapshot's state, such as missing data.
-fn state(version: &DivergenceSnapshot) -> String {
-    match version {
-        v if v.is_cut_off => "only what was copied".to_owned(),
+fn state(snapshot: &DivergenceSnapshot) -> String {
+    match snapshot {
+        v if v.is_cut_off => "only copied blocks remain".to_owned(),
         v if v.missing_bytes > 0 => format!("{} missing", size::text(v.missing_bytes)),
         v if v.other_disk.is_some() => "its disk was replaced".to_owned(),
         v if v.disk.is_none() => "its disk is not attached".to_owned(),
-        _ => "whole".to_owned(),
+        _ => "complete".to_owned(),
     }
 }
 
-fn table(kept: &DivergenceSnapshots) -> String {
-    let problems: String = kept.problems.iter().map(|problem| format!("{problem}\n")).collect();
-    if kept.versions.is_empty() {
-        return format!("no data are kept that were given up\n{problems}");
+fn table(snapshots: &DivergenceSnapshots) -> String {
+    let problems: String = snapshots.problems.iter().map(|problem| format!("{problem}\n")).collect();
+    if snapshots.versions.is_empty() {
+        return format!("no divergence snapshots\n{problems}");
     }
-    let heading = ["ID", "VOLUME", "GIVEN UP", "SIZE", "ONLY HERE", "COPIED", "STATE", "DEVICE"];
+    let heading = ["ID", "VOLUME", "DISCARDED", "SIZE", "LOCAL ONLY", "COPIED", "STATE", "DEVICE"];
     let mut table = Table::new(heading).right(0).right(3).right(4).right(5);
-    table.extend(kept.versions.iter().map(|v| {
+    table.extend(snapshots.versions.iter().map(|v| {
         [
             v.id.to_string(),
             format!("{}/{}", v.resource, v.volume),
@@ -110,29 +110,31 @@ fn table(kept: &DivergenceSnapshots) -> String {
 }
 
 /// Explains a resource's snapshots.
-pub(super) fn explain(kept: &DivergenceSnapshots, resource: &str) -> Vec<String> {
-    let of_it = kept.versions.iter().filter(|version| version.resource == resource);
-    let mut said: Vec<String> = of_it
+pub(super) fn explain(snapshots: &DivergenceSnapshots, resource: &str) -> Vec<String> {
+    let of_resource = snapshots.versions.iter().filter(|snapshot| snapshot.resource == resource);
+    let mut sentences: Vec<String> = of_resource
         .map(|v| {
-            let missing = if v.is_whole { String::new() } else { format!(" It is not whole: {}.", state(v)) };
-            let (id, drop) = (v.id, format!("`plinth replica kept drop {}` deletes them", v.id));
+            let missing = if v.is_whole { String::new() } else { format!(" It is incomplete: {}.", state(v)) };
+            let (id, drop_hint) = (v.id, format!("`plinth replica kept drop {}` to delete it", v.id));
             let advice = match v {
-                v if v.other_disk.is_some() => format!("They cannot be read without their disk; {drop}."),
-                v if v.is_cut_off => format!("`plinth replica kept attach {id}` makes the rest readable, {drop}."),
+                v if v.other_disk.is_some() => format!("It cannot be read without its disk; run {drop_hint}."),
+                v if v.is_cut_off => format!("Run `plinth replica kept attach {id}` to read what remains, or {drop_hint}."),
                 _ => format!(
-                    "`plinth replica kept attach {id}` makes them readable, {drop}; until then, what is written first to each part of the disk takes longer."
+                    "Run `plinth replica kept attach {id}` to read it, or {drop_hint}. Until you delete it, the first write to each part of \
+                     the disk is slower."
                 ),
             };
             format!(
-                "{resource}/{}: the data that this node gave up at {} are kept as version {id}; the peer never had {} of them.{missing} {advice}",
+                "{resource}/{}: The data that this node discarded at {} is retained as divergence snapshot {id}; {} of it never \
+                 reached the peer.{missing} {advice}",
                 v.volume,
                 time::iso(v.taken_at),
                 size::text(v.own_bytes),
             )
         })
         .collect();
-    said.extend(problems_of(kept, resource));
-    said
+    sentences.extend(problems_of(snapshots, resource));
+    sentences
 }
 
 /// The messages of the problems that concern `resource`.
@@ -175,7 +177,7 @@ mod tests {
 
     #[test]
     fn snapshot_listing_shows_location_and_missing_data() {
-        let version = DivergenceSnapshot {
+        let snapshot = DivergenceSnapshot {
             id: 3,
             resource: "r0".into(),
             volume: 1,
@@ -192,28 +194,28 @@ mod tests {
             other_disk: None,
             file: "/var/lib/plinth/kept/3".into(),
         };
-        let short = DivergenceSnapshot { id: 4, missing_bytes: 65536, is_whole: false, ..version.clone() };
+        let short = DivergenceSnapshot { id: 4, missing_bytes: 65536, is_whole: false, ..snapshot.clone() };
         let problems = vec!["r0/1: this node's data are NOT kept: no space".to_owned()];
-        let kept = DivergenceSnapshots { versions: vec![version, short], problems, resource_problems: None };
-        let text = table(&kept);
-        for said in ["r0/1", "whole", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT kept"] {
-            assert!(text.contains(said), "{said}: {text}");
+        let snapshots = DivergenceSnapshots { versions: vec![snapshot, short], problems, resource_problems: None };
+        let text = table(&snapshots);
+        for expected in ["r0/1", "whole", "64.0 KiB missing", "/dev/drbd7-kept-3", "NOT kept"] {
+            assert!(text.contains(expected), "{expected}: {text}");
         }
-        let said = explain(&kept, "r0").join("\n");
+        let sentences = explain(&snapshots, "r0").join("\n");
         assert!(
-            said.contains("`plinth replica kept drop 3`") && said.contains("not whole: 64.0 KiB missing"),
-            "{said}"
+            sentences.contains("`plinth replica kept drop 3`") && sentences.contains("not whole: 64.0 KiB missing"),
+            "{sentences}"
         );
         let replaced = DivergenceSnapshot {
             id: 5,
             is_whole: false,
             disk: None,
             other_disk: Some("/dev/sdc".into()),
-            ..kept.versions[0].clone()
+            ..snapshots.versions[0].clone()
         };
-        let said =
+        let sentences =
             explain(&DivergenceSnapshots { versions: vec![replaced], ..Default::default() }, "r0").concat();
-        assert!(said.contains("its disk was replaced") && !said.contains("kept attach"), "{said}");
-        assert_eq!((explain(&kept, "r1").len(), explain(&kept, "r0").len()), (0, 3));
+        assert!(sentences.contains("its disk was replaced") && !sentences.contains("kept attach"), "{sentences}");
+        assert_eq!((explain(&snapshots, "r1").len(), explain(&snapshots, "r0").len()), (0, 3));
     }
 }

@@ -15,7 +15,7 @@ pub(super) fn table(all: &[ResourceStatus]) -> String {
         return "no replicated devices\n".to_owned();
     }
     let mut table =
-        Table::new(["RESOURCE", "DEVICE", "SIZE", "ROLE", "DISK", "CONNECTION", "PEER", "DIFFERS"]);
+        Table::new(["RESOURCE", "DEVICE", "SIZE", "ROLE", "DISK", "CONNECTION", "PEER", "OUT OF SYNC"]);
     let volumes = || all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v)));
     for (r, v) in volumes() {
         let s = &v.state;
@@ -36,8 +36,8 @@ pub(super) fn table(all: &[ResourceStatus]) -> String {
         table.row(empty);
     }
     let mut out = table.right(2).right(7).to_string();
-    let moving = volumes().filter_map(|(r, v)| Some((r, v, v.progress?)));
-    for (n, (_, v, progress)) in moving.enumerate() {
+    let syncing = volumes().filter_map(|(r, v)| Some((r, v, v.progress?)));
+    for (n, (_, v, progress)) in syncing.enumerate() {
         if n == 0 {
             out.push('\n');
         }
@@ -55,32 +55,32 @@ pub(super) fn table(all: &[ResourceStatus]) -> String {
 fn waiting(r: &ResourceStatus, v: &VolumeStatus) -> String {
     let mut out = String::new();
     if v.state.suspended_fencing || v.state.suspended_no_data {
-        let _ = writeln!(out, "{}: requests wait: `plinth replica explain {}`", v.device, r.name);
+        let _ = writeln!(out, "{}: I/O is suspended; see `plinth replica explain {}`", v.device, r.name);
     }
-    for one in &v.suspensions {
-        let (since, until) = (time::iso(one.since), time::iso(one.until));
-        let _ = writeln!(out, "{}: requests wait for {one} since {since}, until {until} at most", v.device);
+    for suspension in &v.suspensions {
+        let (since, until) = (time::iso(suspension.since), time::iso(suspension.until));
+        let _ = writeln!(out, "{}: I/O suspended by {suspension} since {since}, until {until} at the latest", v.device);
     }
     if out.is_empty() {
-        let _ = writeln!(out, "{}: requests wait (suspend-io)", v.device);
+        let _ = writeln!(out, "{}: I/O is suspended (suspend-io)", v.device);
     }
     out
 }
 
 fn line(v: &VolumeStatus, progress: &SyncProgress) -> String {
-    let what = match v.state.connection {
+    let activity = match v.state.connection {
         Conn::VerifyS | Conn::VerifyT => "verify",
-        Conn::SyncSource => "copies to the peer",
-        Conn::SyncTarget => "copies from the peer",
+        Conn::SyncSource => "resync to the peer",
+        Conn::SyncTarget => "resync from the peer",
         _ => "paused",
     };
     let filled = ((progress.ratio() * PROGRESS_BAR_WIDTH as f64) as usize).min(PROGRESS_BAR_WIDTH);
     let left = match progress.seconds_left() {
         Some(seconds) => format!("{} left", duration(seconds as u64)),
-        None => "does not move".to_owned(),
+        None => "stalled".to_owned(),
     };
     format!(
-        "{what} [{}{}] {:.1}%, {} of {}, {}/s, {left}",
+        "{activity} [{}{}] {:.1}%, {} of {}, {}/s, {left}",
         "#".repeat(filled),
         "-".repeat(PROGRESS_BAR_WIDTH - filled),
         (progress.ratio() * 100.0).min(99.9),
@@ -114,13 +114,13 @@ mod tests {
             bytes_per_second: f64::from(100 << 20),
             mean_bytes_per_second: f64::from(100 << 20),
         });
-        let said = "\
+        let expected = "\
 RESOURCE  DEVICE         SIZE  ROLE     DISK      CONNECTION  PEER                     DIFFERS
 r0        /dev/drbd0  8.0 GiB  Primary  UpToDate  SyncSource  Secondary, Inconsistent  3.0 GiB
 
 /dev/drbd0: copies to the peer [######------------------] 25.0%, 1.0 GiB of 4.0 GiB, 100.0 MiB/s, 30 s left
 ";
-        assert_eq!(table(&[r0]), said);
+        assert_eq!(table(&[r0]), expected);
         assert_eq!(table(&[]), "no replicated devices\n");
         assert_eq!([duration(59), duration(61), duration(7260)], ["59 s", "1 min 1 s", "2 h 1 min"]);
     }

@@ -8,7 +8,7 @@ use super::{LUN_AGENT, TARGET_AGENT};
 
 /// A target or LUN whose parameters are invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{resource} could not start: {cause}")]
+#[error("{resource} could not start with these parameters: {cause}")]
 pub struct InvalidResource {
     resource: String,
     cause: ParameterError,
@@ -17,7 +17,7 @@ pub struct InvalidResource {
 /// The start calls of all targets and LUNs, as far as the file determines them.
 fn starts(text: &str) -> Vec<AgentCall> {
     let Ok(rm::ParsedRm { rm, .. }) = rm::read(text) else { return Vec::new() };
-    let ours =
+    let targets_and_luns =
         rm.resources.iter().filter(|resource| [TARGET_AGENT, LUN_AGENT].contains(&resource.agent.as_str()));
     let start = |resource: &rm::Resource| AgentCall {
         operation: Operation::Start,
@@ -32,19 +32,19 @@ fn starts(text: &str) -> Vec<AgentCall> {
         timeout_ms: 0,
         interval_ms: 0,
     };
-    ours.map(start).collect()
+    targets_and_luns.map(start).collect()
 }
 
 /// Validates only the resources that `new` changes, so that an existing mistake does not block other fixes.
 pub fn check(old: &str, new: &str) -> Result<(), InvalidResource> {
     let before = starts(old);
     starts(new).iter().filter(|call| !before.contains(call)).try_for_each(|call| {
-        let read = if call.agent == TARGET_AGENT {
+        let parsed = if call.agent == TARGET_AGENT {
             parameters::target(call).map(drop)
         } else {
             parameters::unit(call).map(drop)
         };
-        read.map_err(|cause| InvalidResource { resource: call.resource.clone(), cause })
+        parsed.map_err(|cause| InvalidResource { resource: call.resource.clone(), cause })
     })
 }
 

@@ -38,10 +38,10 @@ pub type ConnectionAddresses = (SocketAddr, SocketAddr);
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
     /// This node has none of the sessions, and is not in the group through which it could reach other nodes.
-    #[error("only this node's target, and targets that are services of its cluster, can be told")]
+    #[error("cannot reach the target: only this node's target and the targets that are services of its cluster can be drained")]
     Unreachable,
     /// The cluster refused the message.
-    #[error("the cluster does not take the message: {0:?}")]
+    #[error("cannot send the drain message to the cluster: {0:?}")]
     Send(GroupSendError),
     /// The message cannot be serialized.
     #[error("cannot encode the drain message: {0}")]
@@ -122,7 +122,7 @@ pub fn before_open(host: &dyn TargetHost, target: &str) {
     let mut lists = lock(&tracker.lists);
     let old = lists.reported.get(target).cloned().unwrap_or_default();
     if let Err(e) = tickle::start(old, Arc::downgrade(&token)) {
-        tracing::warn!("{target}: its initiators have to find out by themselves that it has moved: {e}");
+        tracing::warn!(%target, error = %e, "cannot start resetting stale connections; initiators must detect the failover on their own");
     }
     lists.open.insert(target.to_owned(), token);
 }
@@ -149,11 +149,11 @@ pub fn drain(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> Resu
 }
 
 fn drain_locally(host: &dyn TargetHost, connections: &[ConnectionAddresses]) -> usize {
-    let asked = host.target_engine().map_or(0, |daemon| daemon.ask_away(connections));
-    if asked > 0 {
-        tracing::info!("{asked} sessions are asked to log out: a load balancer drains this node");
+    let session_count = host.target_engine().map_or(0, |daemon| daemon.ask_away(connections));
+    if session_count > 0 {
+        tracing::info!(sessions = session_count, "asked sessions to log out because a load balancer is draining this node");
     }
-    asked
+    session_count
 }
 
 /// Starts a thread that asks sessions to log out, and returns its queue. The target may be busy, and must not delay the group's
@@ -166,7 +166,7 @@ fn start_drain_worker(host: Weak<dyn TargetHost>) -> SyncSender<Vec<ConnectionAd
         }
     };
     if let Err(e) = task::detach("targets-away", work) {
-        tracing::warn!("no thread to ask sessions to log out: {e}");
+        tracing::warn!(error = %e, "cannot start the thread that asks sessions to log out");
     }
     to
 }
@@ -175,7 +175,7 @@ fn handle_drain_notice(drain_queue: &SyncSender<Vec<ConnectionAddresses>>, bytes
     let message =
         serde_json::from_slice::<DrainNotice>(bytes).ok().filter(|message| message.version == VERSION);
     if let Some(Err(e)) = message.map(|message| drain_queue.try_send(message.connections)) {
-        tracing::warn!("sessions are not asked to log out: {e}");
+        tracing::warn!(error = %e, "cannot queue a drain request; its sessions are not asked to log out");
     }
 }
 
@@ -247,7 +247,7 @@ impl ConnectionTracker {
                 match serde_json::to_vec(&message).map(|bytes| group.send(&bytes, RETRY_DELAY)) {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => self.sessions_changed(&message.target),
-                    Err(e) => tracing::error!("cannot encode the connection list of {}: {e}", message.target),
+                    Err(e) => tracing::error!(target = %message.target, error = %e, "cannot encode the connection list"),
                 }
             }
             std::thread::sleep(UPDATE_INTERVAL_MIN);
@@ -261,7 +261,7 @@ fn close_all(host: &dyn TargetHost) {
     for view in daemon.served() {
         before_close(host, &view.target.name);
         if let Err(refusal) = daemon.serve(&view.target.name, &ServiceTargetOp::Closed) {
-            tracing::error!("{} stays open on a node that was evicted: {refusal}", view.target.name);
+            tracing::error!(target = %view.target.name, error = %refusal, "cannot close the target after this node was evicted; it stays open");
         }
     }
 }
@@ -284,10 +284,10 @@ mod tests {
 
     #[test]
     fn latest_valid_connection_list_wins_and_largest_fits_a_message() {
-        let far: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
+        let longest_address: SocketAddr = "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535".parse().unwrap();
         let message = |version, count| {
             let message =
-                ConnectionUpdate { version, target: "t".repeat(223), connections: vec![(far, far); count] };
+                ConnectionUpdate { version, target: "t".repeat(223), connections: vec![(longest_address, longest_address); count] };
             serde_json::to_vec(&message).unwrap()
         };
         assert!(message(VERSION, CONNECTIONS_MAX).len() <= ha_node::group::MESSAGE_BYTES_MAX);

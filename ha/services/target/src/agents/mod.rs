@@ -52,17 +52,17 @@ impl BuiltInAgent for StorageAgents {
 
     fn run(&self, call: &AgentCall) -> AgentOutcome {
         let Some(host) = self.host.upgrade() else {
-            return AgentOutcome::because(OcfCode::Error, "the daemon is ending");
+            return AgentOutcome::because(OcfCode::Error, "the daemon is shutting down");
         };
-        let done = match call.agent.as_str() {
+        let result = match call.agent.as_str() {
             TARGET_AGENT | LUN_AGENT => target::run(&host, call, &self.targets),
             _ => replica::run(&host, call),
         };
-        done.unwrap_or_else(|failed| failed)
+        result.unwrap_or_else(|failed| failed)
     }
 }
 
 /// A failure after which the same node may retry.
-fn error(why: impl Display) -> AgentOutcome {
-    AgentOutcome::because(OcfCode::Error, &why.to_string())
+fn error(reason: impl Display) -> AgentOutcome {
+    AgentOutcome::because(OcfCode::Error, &reason.to_string())
 }

@@ -27,27 +27,27 @@ const TGTADM_PARAMETERS: [&str; 8] = [
 /// Why the parameters of a target or LUN are invalid.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParameterError {
-    #[error("the parameter {0} is missing")]
+    #[error("missing parameter {0}")]
     Missing(&'static str),
-    #[error("{name} is '{value}'; a number is right")]
+    #[error("invalid {name} '{value}': expected a number")]
     NotANumber { name: &'static str, value: String },
-    #[error("{0}_username and {0}_password are given together, or not at all")]
+    #[error("{0}_username and {0}_password must be set together")]
     IncompleteAccount(&'static str),
-    #[error("incoming_accounts has USER=PASSWORD, with blanks between them")]
+    #[error("invalid incoming_accounts: expected USER=PASSWORD pairs separated by spaces")]
     AccountSyntax,
-    #[error("an outgoing account needs an incoming one")]
+    #[error("an outgoing account requires an incoming account")]
     OnlyOutgoingAccount,
-    #[error("the outgoing account has the password of an incoming one, which CHAP forbids")]
+    #[error("the outgoing account has the same password as an incoming account, which CHAP forbids")]
     ReusedPassword,
-    #[error("iser_portals: there is no iSER, only TCP")]
+    #[error("iser_portals: iSER is not supported, only TCP")]
     Iser,
-    #[error("allowed_initiators has '{0}'; an iSCSI name, an address or 10.0.0.0/24 would be right")]
+    #[error("invalid entry '{0}' in allowed_initiators: expected an iSCSI name, an address or a network such as 10.0.0.0/24")]
     InitiatorRule(String),
-    #[error("additional_parameters has '{0}'; NAME=VALUE would be right")]
+    #[error("invalid entry '{0}' in additional_parameters: expected NAME=VALUE")]
     SettingSyntax(String),
-    #[error("allowed_initiators: all units of a target are for the same initiators; give it to the target")]
+    #[error("allowed_initiators cannot be set per LUN; add it to the target, where it applies to all LUNs")]
     InitiatorsOnLun,
-    #[error("tgt_device_type is '{0}'; a unit is a disk")]
+    #[error("unsupported tgt_device_type '{0}': a LUN must be a disk")]
     DeviceType(String),
     #[error(transparent)]
     Portals(#[from] PortalError),
@@ -104,7 +104,7 @@ fn accounts(call: &AgentCall) -> Result<AuthSnapshot, ParameterError> {
     let outgoing = account(call, "outgoing")?;
     match &outgoing {
         Some(_) if incoming.is_empty() => Err(ParameterError::OnlyOutgoingAccount),
-        Some(own) if incoming.iter().any(|theirs| theirs.password == own.password) => {
+        Some(own) if incoming.iter().any(|other| other.password == own.password) => {
             Err(ParameterError::ReusedPassword)
         }
         _ => Ok(AuthSnapshot { incoming, outgoing, required: false }),
@@ -241,18 +241,18 @@ mod tests {
 
     #[test]
     fn lun_parameters_are_parsed_and_state_is_stored_in_the_cluster() {
-        let mut asked = call(
+        let mut lun_call = call(
             "target_iqn=iqn.a|lun=2|path=/dev/drbd0|scsi_sn=abc|iops_limit=50|emulate_tpu=1|block_size=4096",
         );
-        let read = unit(&asked).unwrap();
+        let read = unit(&lun_call).unwrap();
         assert_eq!(
             (read.lun, read.scsi_sn.as_str(), read.limits.iops, read.block_size),
             (2, "abc", 50, 4096)
         );
         assert!(read.thin_provisioning && read.bsopts.as_deref() == Some("cluster=san-lun1"));
-        asked.meta.push(("clone_max".into(), "2".into()));
-        asked.parameters.push(("tgt_bsopts".into(), "allow-in-use".into()));
-        assert_eq!(unit(&asked).unwrap().bsopts.as_deref(), Some("allow-in-use:shared=san-lun1"));
+        lun_call.meta.push(("clone_max".into(), "2".into()));
+        lun_call.parameters.push(("tgt_bsopts".into(), "allow-in-use".into()));
+        assert_eq!(unit(&lun_call).unwrap().bsopts.as_deref(), Some("allow-in-use:shared=san-lun1"));
     }
 
     #[test]
@@ -268,8 +268,8 @@ mod tests {
             ("iqn=iqn.a|additional_parameters=state=ready", "state"),
             ("iqn=iqn.a|additional_parameters=Zork=1", "Zork"),
         ] {
-            let why = target(&call(parameters)).unwrap_err().to_string();
-            assert!(why.contains(word), "{parameters}: {why}");
+            let message = target(&call(parameters)).unwrap_err().to_string();
+            assert!(message.contains(word), "{parameters}: {message}");
         }
         for (more, word) in [
             ("lun=0|path=/a", "controller"),
@@ -278,8 +278,8 @@ mod tests {
             ("lun=1|path=/a|bps_limit=fast", "bps_limit"),
             ("lun=1|path=/a|allowed_initiators=iqn.host", "to the target"),
         ] {
-            let why = unit(&call(&format!("target_iqn=iqn.a|{more}"))).unwrap_err().to_string();
-            assert!(why.contains(word), "{more}: {why}");
+            let message = unit(&call(&format!("target_iqn=iqn.a|{more}"))).unwrap_err().to_string();
+            assert!(message.contains(word), "{more}: {message}");
         }
     }
 }

@@ -14,21 +14,21 @@ const PORT: u16 = 3260;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PortalError {
     #[error(
-        "portals has '{0}'; 10.0.0.5, 10.0.0.5:3260, [fd00::5]:3260 or, with a group from 1 to 255, \
-         10.0.0.5:3260,2 would be right"
+        "invalid entry '{0}' in portals: expected a form such as 10.0.0.5, 10.0.0.5:3260, [fd00::5]:3260 or, with a portal group from \
+         1 to 255, 10.0.0.5:3260,2"
     )]
     Syntax(String),
-    #[error("portals has {0} twice")]
+    #[error("portals lists {0} twice")]
     Duplicate(SocketAddr),
-    #[error("portals of a clone has an address of each of its nodes, as in \"10.0.0.1 10.0.0.2\"")]
+    #[error("portals of a clone must list an address for each of its nodes, as in \"10.0.0.1 10.0.0.2\"")]
     CloneNeedsNodeAddresses,
-    #[error("portals has no address of this node; a clone needs one of each")]
+    #[error("portals lists no address of this node; a clone needs an address for each node")]
     NoneLocal,
     #[error(
-        "all portals are addresses of this node, or ip_nonlocal_bind is on; a clone needs one of each node"
+        "all portals are addresses of this node, or ip_nonlocal_bind is enabled; a clone needs an address for each node"
     )]
     AllLocal,
-    #[error("portals: group {} has {} and an address of this node; a group is one node's", .0.tag, .0.address)]
+    #[error("portals: group {} contains both {} and an address of this node; a portal group must belong to a single node", .0.tag, .0.address)]
     SharedGroup(Portal),
 }
 
@@ -79,8 +79,8 @@ pub fn split_local_remote_portals(
     if remote.is_empty() {
         return Err(PortalError::AllLocal);
     }
-    match remote.iter().find(|far| local.iter().any(|own| own.tag == far.tag)) {
-        Some(far) => Err(PortalError::SharedGroup(*far)),
+    match remote.iter().find(|remote_portal| local.iter().any(|own| own.tag == remote_portal.tag)) {
+        Some(remote_portal) => Err(PortalError::SharedGroup(*remote_portal)),
         None => Ok((local, remote)),
     }
 }
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn clone_requires_distinct_portal_groups_on_each_node() {
-        for (text, words) in [
+        for (text, expected) in [
             ("", "each of its nodes"),
             ("0.0.0.0 10.0.0.2", "each of its nodes"),
             ("10.0.0.2 10.0.0.3", "no address of this node"),
@@ -119,8 +119,8 @@ mod tests {
             ("10.0.0.1,0 10.0.0.2", "1 to 255"),
             ("10.0.0.1,10.0.0.2", "would be right"),
         ] {
-            let why = clone_portal_tags(text).unwrap_err().to_string();
-            assert!(why.contains(words), "{text}: {why}");
+            let message = clone_portal_tags(text).unwrap_err().to_string();
+            assert!(message.contains(expected), "{text}: {message}");
         }
     }
 }

@@ -76,8 +76,8 @@ pub fn run(host: &Arc<dyn TargetHost>, call: &AgentCall) -> Result<AgentOutcome,
         (Ok(replica), _) => replica,
         // With invalid parameters, the resource can never have been started.
         (Err(_), Operation::Stop) => return Ok(AgentOutcome::of(OcfCode::Ok)),
-        (Err(OcfError(code, why)), _) => {
-            return Err(AgentOutcome::because(OcfCode::of(code as i32), &why));
+        (Err(OcfError(code, reason)), _) => {
+            return Err(AgentOutcome::because(OcfCode::of(code as i32), &reason));
         }
     };
     let (started, file) = (Instant::now(), parameters::given(call, "drbdconf").unwrap_or(DEFAULT_DRBD_CONF));
@@ -89,7 +89,7 @@ pub fn run(host: &Arc<dyn TargetHost>, call: &AgentCall) -> Result<AgentOutcome,
         started,
         until: started + Duration::from_millis(call.timeout_ms / 10 * 9),
     };
-    let done = match (call.agent == RGMANAGER_AGENT, call.operation) {
+    let result = match (call.agent == RGMANAGER_AGENT, call.operation) {
         (true, Operation::Start) => agent.up().and_then(|()| agent.promote()),
         (true, Operation::Stop) | (false, Operation::Demote) => agent.demote(),
         (true, Operation::Monitor) => agent
@@ -104,17 +104,13 @@ pub fn run(host: &Arc<dyn TargetHost>, call: &AgentCall) -> Result<AgentOutcome,
     let running = if call.agent == RGMANAGER_AGENT { OcfCode::Ok } else { OcfCode::Promoted };
     // A replica that a probe finds primary is never promoted by this agent, and its users still need its block devices.
     if agent.is_probe
-        && done == Ok(running)
+        && result == Ok(running)
         && agent.replica.attaches()
         && let Err(failed) = agent.attach()
     {
-        tracing::warn!(
-            "drbd {} is primary, but has no block device: {}",
-            agent.replica.name(),
-            failed.reason
-        );
+        tracing::warn!(resource = %agent.replica.name(), error = %failed.reason, "cannot attach the block devices of a primary drbd resource");
     }
-    let outcome = done.map_or_else(|failed| failed, AgentOutcome::of);
+    let outcome = result.map_or_else(|failed| failed, AgentOutcome::of);
     Ok(if call.agent == RGMANAGER_AGENT {
         outcome
     } else {
@@ -137,7 +133,7 @@ pub fn with_device(replicas: &ReplicaManager, call: &AgentCall) -> Result<AgentC
         let volumes = resources.into_iter().flatten().filter(|r| r.name == name).flat_map(|r| r.volumes);
         let device = volumes.filter(|volume| volume.number == number).map(|volume| volume.device).next();
         *path = device.ok_or_else(|| {
-            error(format!("{path}: this node has no volume {number} of a resource {name} up"))
+            error(format!("{path}: volume {number} of resource {name} is not up on this node"))
         })?;
     }
     Ok(call)
@@ -152,7 +148,7 @@ fn is_connected(resource: &ResourceStatus) -> bool {
 }
 
 fn no_reply() -> AgentOutcome {
-    AgentOutcome::because(OcfCode::Late, "the replicator does not answer")
+    AgentOutcome::because(OcfCode::Late, "the replicator is not responding")
 }
 
 impl ReplicaAgent<'_> {
@@ -188,10 +184,10 @@ impl ReplicaAgent<'_> {
         resource.volumes.iter().try_for_each(apply)
     }
 
-    /// Sleeps for `time`, or fails with `why` if that would pass the deadline.
-    fn pause(&self, time: Duration, why: impl Display) -> Result<(), AgentOutcome> {
+    /// Sleeps for `time`, or fails with `reason` if that would pass the deadline.
+    fn pause(&self, time: Duration, reason: impl Display) -> Result<(), AgentOutcome> {
         if Instant::now() + time >= self.until {
-            return Err(error(format!("{}: {why}", self.replica.name())));
+            return Err(error(format!("{}: {reason}", self.replica.name())));
         }
         std::thread::sleep(time);
         Ok(())
@@ -264,9 +260,9 @@ impl ReplicaAgent<'_> {
             |disk: &&str| disk.strip_prefix("/dev/").is_some_and(|rest| rest.matches('/').count() == 1);
         for disk in disks.iter().flat_map(|disks| disks.lines()).filter(is_volume) {
             if !Path::new(disk).exists()
-                && let Err(why) = plinth(&["provide", "--attach", "--timeout", "5", disk])
+                && let Err(reason) = plinth(&["provide", "--attach", "--timeout", "5", disk])
             {
-                tracing::warn!("drbd {}: cannot provide its disk: {why}", self.replica.name());
+                tracing::warn!(resource = %self.replica.name(), %disk, error = %reason, "cannot provide the backing disk of a drbd resource");
             }
         }
     }
@@ -278,10 +274,10 @@ impl ReplicaAgent<'_> {
         if !self.status()?.is_some_and(|r| is_up(&r)) {
             self.replica
                 .devices()
-                .map_err(|why| AgentOutcome::because(OcfCode::NotInstalled, &why.to_string()))?;
+                .map_err(|reason| AgentOutcome::because(OcfCode::NotInstalled, &reason.to_string()))?;
             // drbdadm needs the daemon's control socket, and the daemon may still be starting.
             while control::ControlClient::connect(self.host.root()).is_err() {
-                self.pause(RETRY_DELAY, "the daemon's control socket does not answer")?;
+                self.pause(RETRY_DELAY, "the daemon's control socket is not responding")?;
             }
             self.activate_backing_volumes();
             self.replica.adjust().map_err(error)?;
@@ -289,11 +285,11 @@ impl ReplicaAgent<'_> {
         let config = self.host.replicas().config();
         let has_two = config.connection(self.replica.name()).is_some_and(|c| c.options.allow_two_primaries);
         if self.replica.primaries_max() > 1 && !has_two {
-            let why = format!(
-                "promoted-max is 2, but {} has no allow-two-primaries in drbd.conf",
+            let reason = format!(
+                "promoted-max is 2, but {} does not set allow-two-primaries in drbd.conf",
                 self.replica.name()
             );
-            return Err(AgentOutcome::because(OcfCode::NotConfigured, &why));
+            return Err(AgentOutcome::because(OcfCode::NotConfigured, &reason));
         }
         self.guard(false)?;
         let until = self.until.min(self.started + self.replica.patience());
@@ -312,7 +308,7 @@ impl ReplicaAgent<'_> {
         // An unreachable peer that cannot be identified may have newer data.
         let was_connected = is_connected(&status()?);
         let has_peer =
-            self.has_cluster_peer().or_else(|why| if was_connected { Ok(false) } else { Err(why) });
+            self.has_cluster_peer().or_else(|reason| if was_connected { Ok(false) } else { Err(reason) });
         let guarded = self.guard(has_peer.map_err(error)?)?;
         let mut claimed: Option<Instant> = None;
         loop {
@@ -326,13 +322,13 @@ impl ReplicaAgent<'_> {
             });
             let is_unknown = !is_connected(&r) && !all(&r, |v| v.state.peer_disk <= DiskState::Outdated);
             if is_negotiating {
-                self.pause(POLL_INTERVAL, "the nodes have not agreed on whose data count")?;
+                self.pause(POLL_INTERVAL, "the nodes are still negotiating whose data is current")?;
             } else if let Some(old) =
                 r.volumes.iter().find(|v| ![v.state.disk, v.state.peer_disk].contains(&DiskState::UpToDate))
             {
                 let state = old.state.disk;
                 return Err(error(format!(
-                    "{name} is {state} here, and the peer may have newer data: `plinth replica explain {name}`"
+                    "{name} is {state} on this node, and the peer may have newer data; see `plinth replica explain {name}`"
                 )));
             } else if r.peer_role() == Role::Primary && self.replica.primaries_max() == 1 {
                 // A dead peer appears as primary until the cluster's verdict arrives, which accompanies the service manager's
@@ -343,9 +339,9 @@ impl ReplicaAgent<'_> {
                     self.host.replicas().claim(name);
                     claimed = Some(Instant::now());
                 }
-                self.pause(POLL_INTERVAL, "the cluster has not said that the peer is harmless")?;
-            } else if let Err(why) = self.apply_to_volumes(&r, &DeviceAction::Primary { force: false }) {
-                self.pause(RETRY_DELAY, why)?;
+                self.pause(POLL_INTERVAL, "the cluster has not confirmed that the peer is fenced")?;
+            } else if let Err(reason) = self.apply_to_volumes(&r, &DeviceAction::Primary { force: false }) {
+                self.pause(RETRY_DELAY, reason)?;
             }
         }
         if self.replica.attaches() {
@@ -357,13 +353,13 @@ impl ReplicaAgent<'_> {
     /// Attaches the volumes as block devices of the host, under the names in drbd.conf.
     fn attach(&self) -> Result<(), AgentOutcome> {
         if !self.host.can_attach() {
-            return Err(error("nothing can be attached here"));
+            return Err(error("block devices cannot be attached on this node"));
         }
         for device in self.replica.devices().map_err(error)? {
             let path = self
                 .host
                 .attach(&device)
-                .map_err(|e| error(format!("{device}: {e}; attach_devices=false leaves that out")))?;
+                .map_err(|e| error(format!("cannot attach {device}: {e}; set attach_devices=false to skip this step")))?;
             let link = self.host.root().join(&device);
             link_to(&link, &path).map_err(|e| error(format!("{}: {e}", link.display())))?;
         }
@@ -391,7 +387,7 @@ impl ReplicaAgent<'_> {
         while let Some(r) = self.status()? {
             match self.detach(&r).and_then(|()| self.apply_to_volumes(&r, &DeviceAction::Secondary)) {
                 Ok(()) => break,
-                Err(why) => self.pause(RETRY_DELAY, why)?,
+                Err(reason) => self.pause(RETRY_DELAY, reason)?,
             }
         }
         Ok(OcfCode::Ok)
@@ -402,8 +398,8 @@ impl ReplicaAgent<'_> {
         let resource = self.replica.name().to_owned();
         let config = || self.host.replicas().config();
         while config().resources().any(|(name, _)| name == resource) {
-            if let Err(why) = self.request(&ReplicatorRequest::Down { resource: resource.clone() }) {
-                self.pause(RETRY_DELAY, why)?;
+            if let Err(reason) = self.request(&ReplicatorRequest::Down { resource: resource.clone() }) {
+                self.pause(RETRY_DELAY, reason)?;
             }
         }
         Ok(OcfCode::Ok)
@@ -416,8 +412,8 @@ impl ReplicaAgent<'_> {
         // Connection attempts and promotions identify the peer too, so a recurring monitor need not resolve names.
         let identify_peer = || {
             self.is_probe
-                && self.has_cluster_peer().unwrap_or_else(|why| {
-                    tracing::warn!("drbd {}: cannot identify its peer: {why}", self.replica.name());
+                && self.has_cluster_peer().unwrap_or_else(|reason| {
+                    tracing::warn!(resource = %self.replica.name(), error = %reason, "cannot identify the peer of a drbd resource");
                     false
                 })
         };
@@ -433,7 +429,7 @@ impl ReplicaAgent<'_> {
                 break r;
             }
             self.pause(POLL_INTERVAL * 5, "")
-                .map_err(|_| AgentOutcome::because(OcfCode::Late, "its disk is still growing"))?;
+                .map_err(|_| AgentOutcome::because(OcfCode::Late, "the disk is still being resized"))?;
         };
         self.guard(identify_peer())?;
         if r.role() == Role::Primary {

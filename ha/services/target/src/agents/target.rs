@@ -32,7 +32,7 @@ pub fn run(
     operation_lock: &Mutex<()>,
 ) -> Result<AgentOutcome, AgentOutcome> {
     let not_configured =
-        |why: ParameterError| AgentOutcome::because(OcfCode::NotConfigured, &why.to_string());
+        |cause: ParameterError| AgentOutcome::because(OcfCode::NotConfigured, &cause.to_string());
     let configured = configured::announce(&**host);
     // Even a node that runs no target must receive the connection lists.
     connections::listen(host).map_err(error)?;
@@ -49,7 +49,7 @@ pub fn run(
     let (name, lun) = match (name, lun, code_if_absent) {
         (Ok(name), Ok(lun), _) => (name, lun),
         (.., Some(code)) => return Ok(AgentOutcome::of(code)),
-        (Err(why), ..) | (_, Err(why), _) => return Err(not_configured(why)),
+        (Err(cause), ..) | (_, Err(cause), _) => return Err(not_configured(cause)),
     };
     let start = match call.operation {
         Operation::Start if is_target => {
@@ -71,7 +71,7 @@ pub fn run(
         Arc::clone(host).start_target_engine().map_err(|e| error(format!("{e:#}")))?;
     }
     let Some(daemon) = host.target_engine() else {
-        return code_if_absent.map(AgentOutcome::of).ok_or_else(|| error("the target's engine has ended"));
+        return code_if_absent.map(AgentOutcome::of).ok_or_else(|| error("the target engine has stopped"));
     };
     let served = ManagedTarget { host: &**host, daemon, name, configured: &configured };
     match (start, call.operation) {
@@ -109,14 +109,14 @@ impl ManagedTarget<'_> {
                 connections::before_open(self.host, &view.target.name);
             }
             self.serve(&ServiceTargetOp::Open)?;
-            tracing::info!("{}: open, with {} units", self.name, view.units.len());
+            tracing::info!(target = %self.name, luns = view.units.len(), "opened the target for logins");
         }
         Ok(())
     }
 
     fn close(&self) -> Result<(), AgentOutcome> {
         if let Some(view) = self.view().filter(|view| view.is_open) {
-            tracing::info!("{}: closed; its sessions are reset", self.name);
+            tracing::info!(target = %self.name, "closing the target and resetting its sessions");
             connections::before_close(self.host, &view.target.name);
         }
         self.serve(&ServiceTargetOp::Closed)

@@ -41,9 +41,7 @@ pub fn start(connections: Vec<ConnectionAddresses>, wanted: Weak<()>) -> io::Res
     }
     let body = move || {
         if let Err(e) = run(connections, &wanted) {
-            tracing::warn!(
-                "old connections are not reset, and initiators notice a move late: raw socket: {e}"
-            );
+            tracing::warn!(error = %e, "cannot use a raw socket to reset stale connections; initiators will detect the failover late");
         }
     };
     task::detach("tickle", body)

@@ -57,7 +57,7 @@ impl StepAction {
                 Some(format!("cat > {path} <<'END'\n{}END", tool::secret::hidden(text)))
             }
             StepAction::Key { path, .. } => {
-                Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes everywhere"))
+                Some(format!("install -D -m 600 KEY {path}    # the same 32 random bytes on every host"))
             }
             StepAction::Run { words, input } if input.is_empty() => Some(words.join(" ")),
             StepAction::Run { words, input } => Some(format!("echo {} | {}", input.trim(), words.join(" "))),
@@ -91,9 +91,9 @@ pub enum StepHost<'a> {
 impl StepHost<'_> {
     pub fn gather(&self, facts_request: FactsRequest) -> anyhow::Result<HostFacts> {
         let facts =
-            self.ask(StepRequest::Look(facts_request)).and_then(|facts| facts.context("it said nothing"));
-        facts.map_err(|why| {
-            if let StepHost::There { host, .. } = self { why.context((*host).to_owned()) } else { why }
+            self.ask(StepRequest::Look(facts_request)).and_then(|facts| facts.context("the reply contains no host facts"));
+        facts.map_err(|reason| {
+            if let StepHost::There { host, .. } = self { reason.context((*host).to_owned()) } else { reason }
         })
     }
 
@@ -110,12 +110,12 @@ impl StepHost<'_> {
         let mut words = ssh.split_whitespace();
         let mut command = Command::new(words.next().unwrap_or("ssh"));
         command.args(words).args([host, "plinth", "ha", "step"]);
-        let advice = format!("`{ssh} {host} plinth --version` has to work, as root and with this version");
-        let reply = output(command, &input, true).map_err(|why| anyhow!("{why:#}; {advice}"))?;
+        let advice = format!("check that `{ssh} {host} plinth --version` works as root and reports the same version as this host");
+        let reply = output(command, &input, true).map_err(|reason| anyhow!("{reason:#}; {advice}"))?;
         // The remote shell's startup files may print other lines first.
         let last = reply.lines().last().unwrap_or_default();
         serde_json::from_str::<StepReply>(last)
-            .map_err(|e| anyhow!("its answer makes no sense ({e}); {advice}"))?
+            .map_err(|e| anyhow!("invalid reply ({e}); {advice}"))?
             .map_err(anyhow::Error::msg)
     }
 }
@@ -124,7 +124,7 @@ impl StepHost<'_> {
 pub fn serve(t: &mut Terminal<'_>, daemon: &dyn DaemonQueries) -> anyhow::Result<()> {
     let received: VersionedRequest = serde_json::from_reader(Read::take(&mut *t.input, BYTES_MAX))?;
     if received.version != VERSION {
-        bail!("a step of version {}; this plinth knows {VERSION}", received.version);
+        bail!("unsupported step protocol version {}; this plinth supports version {VERSION}", received.version);
     }
     let reply: StepReply = perform(&t.root, daemon, received.request).map_err(|e| format!("{e:#}"));
     let reply = serde_json::to_string(&reply)?;
@@ -155,8 +155,8 @@ fn perform(
 
 fn write(root: &Root, path: &str, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
     let file = root.join(path);
-    let made = file.parent().map_or(Ok(()), std::fs::create_dir_all);
-    made.and_then(|()| state::write_durably(&file, bytes, mode)).map_err(|e| anyhow!("{path}: {e}"))
+    let created = file.parent().map_or(Ok(()), std::fs::create_dir_all);
+    created.and_then(|()| state::write_durably(&file, bytes, mode)).map_err(|e| anyhow!("{path}: {e}"))
 }
 
 /// Resolves an argument that names a configuration file relative to the root.
@@ -202,7 +202,7 @@ fn output(mut command: Command, input: &str, may_prompt: bool) -> anyhow::Result
             let message = [text(err)?, text(out)?].into_iter().find(|t| !t.is_empty());
             Err(anyhow!(message.unwrap_or_else(|| status.to_string())))
         }
-        None => Err(anyhow!("no end within {} s", STEP_TIMEOUT.as_secs())),
+        None => Err(anyhow!("timed out after {} s", STEP_TIMEOUT.as_secs())),
     }
 }
 
@@ -236,9 +236,9 @@ fn engines(root: &Root, daemon: &dyn DaemonQueries, wanted: &[String]) -> Result
     let Some(missing) = status.engines.iter().find(|e| !e.is_running && wanted.contains(&e.name)) else {
         return Ok(());
     };
-    let why = missing.reason.as_deref().unwrap_or_default();
+    let reason = missing.reason.as_deref().unwrap_or_default();
     Err(NotReady::Pending(anyhow!(
-        "the {} does not run: {why}; --engines of plinthd has to have it",
+        "the {} engine is not running: {reason}; make sure that plinthd's --engines includes it",
         missing.name
     )))
 }
@@ -246,7 +246,7 @@ fn engines(root: &Root, daemon: &dyn DaemonQueries, wanted: &[String]) -> Result
 /// Checks that the target accepts logins. A running target defers them until the reservations of its LUNs are known.
 fn accepts_logins(root: &Root, daemon: &dyn DaemonQueries) -> Result<(), NotReady> {
     match daemon.lun_state(root)?.unknown {
-        Some(why) => Err(NotReady::Pending(anyhow!("the target runs, and takes no logins yet: {why}"))),
+        Some(reason) => Err(NotReady::Pending(anyhow!("the target is running, but does not accept logins yet: {reason}"))),
         None => Ok(()),
     }
 }
@@ -256,14 +256,14 @@ fn runs(root: &Root, daemon: &dyn DaemonQueries, service: &str) -> Result<(), No
         tool::ask(root, api::op::STATUS, &serde_json::json!({}), tool::SHORT_REQUEST_TIMEOUT)?;
     let state = status.services.iter().find(|s| s.name == service).map(|s| s.state);
     let own = status.failures.iter().rfind(|failure| failure.resource.starts_with(&format!("{service}-")));
-    let not_running = || anyhow!("{service} does not run: `plinth service explain {service}` says why");
+    let not_running = || anyhow!("{service} is not running; see `plinth service explain {service}`");
     match own.filter(|_| status.settled) {
         _ if !status.settled => Err(NotReady::Pending(anyhow!(
-            "{service} is still on its way: `plinth service explain {service}`"
+            "{service} is still in transition; see `plinth service explain {service}`"
         ))),
         Some(f) if !status.instances.iter().any(|instance| instance.resource == f.resource) => {
             Err(NotReady::Failed(anyhow!(
-                "{} failed on {}: {}; `pcs resource cleanup` tries again",
+                "{} failed on {}: {}; run `pcs resource cleanup` to retry",
                 f.resource,
                 f.node,
                 f.reason

@@ -144,14 +144,14 @@ pub fn gather(root: &Root, daemon: &dyn DaemonQueries, request: &FactsRequest) -
             .map(|volume| volume.state.disk);
     }
     facts.has_systemd = root.dir().as_os_str() == "/" && root.join("/run/systemd/system").is_dir();
-    network(&mut facts, request).map_err(|e| anyhow!("its interfaces cannot be listed: {e}"))?;
+    network(&mut facts, request).map_err(|e| anyhow!("cannot list the network interfaces: {e}"))?;
     if let Some(peer) = &request.toward {
-        facts.ends = Some(ends(peer).map_err(|e| anyhow!("no way to {peer}: {e}"))?);
+        facts.ends = Some(ends(peer).map_err(|e| anyhow!("cannot find a route to {peer}: {e}"))?);
     }
     if let Some(path) = &request.disk {
         if facts.files.contains_key(DRBD_CONF) {
             facts.resources =
-                run(root, &["drbdadm", "dump"], "").map_err(|why| anyhow!("{DRBD_CONF}: {why:#}"))?;
+                run(root, &["drbdadm", "dump"], "").map_err(|e| anyhow!("{DRBD_CONF}: {e:#}"))?;
         }
         facts.disk = disk(root, path, facts.replica).map_err(|e| match e.kind() {
             io::ErrorKind::NotFound if path.starts_with("/dev/") => anyhow!(
@@ -197,11 +197,11 @@ fn read(root: &Root, path: &str) -> anyhow::Result<Option<Vec<u8>>> {
 
 /// Returns the local and remote addresses for reaching `peer`. No packet is sent; the kernel only selects a route.
 fn ends(peer: &str) -> io::Result<(IpAddr, IpAddr)> {
-    let far =
-        (peer, 1).to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name has no address"))?;
-    let socket = UdpSocket::bind(if far.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-    socket.connect(far)?;
-    Ok((socket.local_addr()?.ip(), far.ip()))
+    let remote =
+        (peer, 1).to_socket_addrs()?.next().ok_or_else(|| io::Error::other("the name does not resolve to an address"))?;
+    let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+    socket.connect(remote)?;
+    Ok((socket.local_addr()?.ip(), remote.ip()))
 }
 
 fn is_zero(file: &File, mut at: u64, end: u64) -> io::Result<bool> {
@@ -239,18 +239,18 @@ pub fn reach(begin: &[u8], bytes: u64) -> u64 {
 fn disk(root: &Root, path: &str, up: Option<DiskState>) -> io::Result<DiskFacts> {
     let kind = std::fs::metadata(path)?.file_type();
     if !kind.is_block_device() && !kind.is_file() {
-        return Err(io::Error::other("neither a block device nor a file"));
+        return Err(io::Error::other("not a block device or a regular file"));
     }
     // The kernel refuses an exclusive open if the device is mounted or is part of another device.
-    let alone = if kind.is_block_device() && up.is_none() {
+    let exclusive_flag = if kind.is_block_device() && up.is_none() {
         rustix::fs::OFlags::EXCL.bits().cast_signed()
     } else {
         0
     };
-    let mut file = OpenOptions::new().read(true).custom_flags(alone).open(path)?;
+    let mut file = OpenOptions::new().read(true).custom_flags(exclusive_flag).open(path)?;
     let bytes = file.seek(SeekFrom::End(0))?;
     if bytes < 4 * EMPTY_CHECK_BYTES {
-        return Err(io::Error::other(format!("{bytes} bytes; 4 MiB are the least")));
+        return Err(io::Error::other(format!("too small: {bytes} bytes, but the minimum is 4 MiB")));
     }
     let metadata = bytes - (bytes / BYTES_PER_BITMAP_BYTE + METADATA_BYTES);
     let mut begin = vec![0; contents::PROBE_BYTES as usize];
@@ -274,7 +274,7 @@ fn attached(root: &Root, daemon: &dyn DaemonQueries, name: &str) -> anyhow::Resu
     let all = daemon.devices(root).unwrap_or_default();
     let found = all.into_iter().find(|d| d.names.iter().any(|known| known == name));
     let Some(device) = found else { return Ok(None) };
-    let path = device.attached.ok_or_else(|| anyhow!("{name} is no block device: `plinth attach {name}`"))?;
+    let path = device.attached.ok_or_else(|| anyhow!("{name} is not attached as a block device; run `plinth attach {name}`"))?;
     Ok(Some(path.to_string_lossy().into_owned()))
 }
 

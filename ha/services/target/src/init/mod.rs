@@ -24,7 +24,7 @@ use executor::{StepAction, StepHost};
 pub use local_daemon::{DaemonFacts, DaemonQueries, DeviceFacts, EngineFacts};
 use plan::{HostRole, Step};
 
-/// Targets that survive their node.
+/// Set up highly available iSCSI targets
 #[derive(Debug, Parser)]
 #[command(name = "plinth ha", version)]
 struct Arguments {
@@ -34,59 +34,59 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// makes a cluster of this machine and another one, a disk that both mirror, and a target for it that moves with its addresses.
-    /// What is there already stays
+    /// Set up a cluster of this host and a peer, with a replicated disk and a target that fails over together with its addresses.
+    /// Anything that already exists is kept
     Init(Box<InitOptions>),
-    /// does one step of an init for another machine
+    /// Run one step of `plinth ha init` on behalf of another host
     #[command(hide = true)]
     Step,
 }
 
 #[derive(Clone, Debug, Args)]
 struct InitOptions {
-    /// the other machine, which root reaches by ssh
+    /// The peer host; root must be able to reach it over ssh
     #[arg(long, value_name = "HOST")]
     peer: String,
-    /// the disk or file that is mirrored, on both machines
+    /// The disk or file to replicate, on both hosts
     #[arg(long, value_name = "DEV")]
     disk: String,
-    /// an address for initiators, which no machine has yet; may be given several times
+    /// A service address for initiators, not yet assigned to any host; can be repeated
     #[arg(long, value_name = "IP[/PREFIX]", required = true)]
     address: Vec<ServiceAddress>,
-    /// a third machine, which root reaches by ssh, too: it says who goes on, and fences
+    /// A third host that breaks ties and fences nodes; root must be able to reach it over ssh
     #[arg(long, value_name = "HOST", conflicts_with = "quorum_disk")]
     witness: Option<String>,
-    /// in its place, a small disk with persistent reservations that both machines have by this name
+    /// A small shared disk to use instead of a witness; it must support persistent reservations and have this path on both hosts
     #[arg(long, value_name = "DEV")]
     quorum_disk: Option<String>,
-    /// the other machine's disk, where it has another name
+    /// The peer's disk, if its path differs from --disk
     #[arg(long, value_name = "DEV")]
     peer_disk: Option<String>,
-    /// of the service and its replicated resource, and of a cluster that is made
+    /// Name of the service, its replicated resource, and the cluster if one is created
     #[arg(long, default_value = "san")]
     name: String,
-    /// the target's name; without it, one that is made of the first address and the name
+    /// The target's IQN; by default, it is derived from the first address and --name
     #[arg(long)]
     iqn: Option<String>,
-    /// who may log in: an iSCSI name, an address or a network; may be given several times. Without it, everybody
+    /// Allow logins from this iSCSI name, address or network; can be repeated. By default, any initiator can log in
     #[arg(long, value_name = "RULE")]
     initiator: Vec<String>,
-    /// this machine's disk has data, and they are what the target serves
+    /// Keep the existing data on this host's disk, and serve it from the target
     #[arg(long)]
     keep_data: bool,
-    /// data on the disks may be lost, but for those that --keep-data keeps
+    /// Allow overwriting existing data on the disks, except the data that --keep-data keeps
     #[arg(long)]
     overwrite: bool,
-    /// after so many milliseconds of silence a node of a new cluster is lost: more, where machines stand still now and then
+    /// Milliseconds of silence after which a node of a new cluster is declared dead; increase this if hosts pause occasionally
     #[arg(long, value_name = "MS", default_value_t = 500)]
     token: u32,
-    /// what runs a command on another machine
+    /// The remote shell used to run commands on other hosts
     #[arg(long, value_name = "COMMAND", default_value = "ssh")]
     ssh: String,
-    /// print what would be done, and change nothing
+    /// Print the steps without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// print JSON
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -102,15 +102,15 @@ impl FromStr for ServiceAddress {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<ServiceAddress, &'static str> {
-        const RIGHT: &str = "10.0.0.5, 10.0.0.5/24 or fd00::5/64 would be right";
+        const EXPECTED: &str = "expected an address such as 10.0.0.5, 10.0.0.5/24 or fd00::5/64";
         let (ip, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
-        let ip: IpAddr = ip.parse().map_err(|_| RIGHT)?;
-        let prefix = prefix.map(str::parse::<u8>).transpose().map_err(|_| RIGHT)?;
+        let ip: IpAddr = ip.parse().map_err(|_| EXPECTED)?;
+        let prefix = prefix.map(str::parse::<u8>).transpose().map_err(|_| EXPECTED)?;
         let fits = prefix.is_none_or(|bits| (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&bits));
         if fits && !ip.is_unspecified() && !ip.is_multicast() {
             Ok(ServiceAddress { ip, prefix })
         } else {
-            Err(RIGHT)
+            Err(EXPECTED)
         }
     }
 }
@@ -162,7 +162,7 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
     let witness =
         options.witness.as_ref().map(|_| gather(HostRole::Witness, None, None, None)).transpose()?;
     let mut key = [0; plan::KEY_BYTES];
-    getrandom::fill(&mut key).map_err(|e| anyhow!("no random bytes for the key: {e}"))?;
+    getrandom::fill(&mut key).map_err(|e| anyhow!("cannot generate a random cluster key: {e}"))?;
     let plan = plan::plan(options, &here, &peer, witness.as_ref(), key)?;
     let mut shown = Vec::new();
     for Step { at, action } in &plan.steps {
@@ -175,10 +175,10 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
             shown.push(serde_json::json!({ "machine": name, "command": text }));
         }
         if !options.dry_run {
-            let again = "what was done stays, and the same command goes on from there";
+            let resume_hint = "completed steps are kept; run the same command again to resume";
             host_of(*at)
                 .execute(StepAction::clone(action))
-                .map_err(|why| anyhow!("{name}: {why:#}\n{again}"))?;
+                .map_err(|e| anyhow!("{name}: {e:#}\n{resume_hint}"))?;
         }
     }
     if options.json {
@@ -188,7 +188,7 @@ fn init(options: &InitOptions, t: &mut Terminal<'_>, daemon: &dyn DaemonQueries)
     let first = if options.dry_run {
         Some("Nothing was changed.")
     } else {
-        shown.is_empty().then_some("All of it was there.")
+        shown.is_empty().then_some("Everything was already set up.")
     };
     first
         .into_iter()

@@ -15,24 +15,24 @@ pub fn own_name(here: &HostFacts, peer: &HostFacts, address: IpAddr) -> String {
 
 /// Checks that the names on the command line refer to the same three hosts on both nodes. `nodes` has each node's name and facts.
 pub fn check_names(options: &InitOptions, nodes: [(&str, &HostFacts); 2]) -> anyhow::Result<()> {
-    let (peer, [(_, here), (_, there)]) = (&options.peer, nodes);
+    let (peer, [(_, here), (_, peer_facts)]) = (&options.peer, nodes);
     if here.own_names.contains(peer) {
-        bail!("{peer} is this machine");
+        bail!("the peer {peer} is this host");
     }
     for (node, facts) in nodes {
         let mut names = [Some(peer), options.witness.as_ref()].into_iter().flatten();
         if let Some(name) = names.find(|name| facts.resolved.get(*name).is_some_and(Vec::is_empty)) {
             bail!(
-                "{node} does not know the name {name}: put it into its /etc/hosts or the DNS, or give an address"
+                "{node} cannot resolve {name}: add the name to its /etc/hosts or to DNS, or specify an address"
             );
         }
         if let Some(name) = options.witness.as_ref().filter(|name| facts.own_names.contains(*name)) {
-            bail!("{name} is {node}: the witness has to be a third machine");
+            bail!("the witness {name} is the node {node}; it must be a third host");
         }
     }
-    match there.resolved.get(peer).and_then(|all| all.first()) {
-        Some(ip) if !there.own_names.contains(peer) => {
-            Err(anyhow!("{peer} is {ip} on that machine, which does not have this address"))
+    match peer_facts.resolved.get(peer).and_then(|all| all.first()) {
+        Some(ip) if !peer_facts.own_names.contains(peer) => {
+            Err(anyhow!("on the peer, {peer} resolves to {ip}, which is not one of the peer's addresses"))
         }
         _ => Ok(()),
     }
@@ -45,7 +45,7 @@ pub fn check_addresses(
 ) -> anyhow::Result<()> {
     for (name, facts) in nodes.into_iter().chain(witness) {
         if let Some(ip) = facts.has_addresses.first() {
-            bail!("{name} has the address {ip}: the service needs one of its own, which moves with it");
+            bail!("{name} already has the address {ip}; the service needs a dedicated address that fails over with it");
         }
     }
     match nodes.iter().find_map(|(name, facts)| Some((name, facts.far_addresses.first()?))) {

@@ -64,29 +64,29 @@ pub fn check(options: &InitOptions) -> anyhow::Result<()> {
         || name.len() > ha_conf::NAME_BYTES_MAX
         || !name.starts_with(|c: char| c.is_ascii_alphabetic())
     {
-        bail!("--name {name}: a letter, then letters, digits and '-', {} at most", ha_conf::NAME_BYTES_MAX);
+        bail!("invalid --name {name}: expected a letter followed by letters, digits and '-', at most {} characters in total", ha_conf::NAME_BYTES_MAX);
     }
     if let Some(host) =
         [Some(&options.peer), options.witness.as_ref()].into_iter().flatten().find(|h| !is(h, ".-_:"))
     {
-        bail!("{host}: a host's name or address would be right");
+        bail!("invalid host {host}: expected a host name or an address");
     }
     if options.witness.as_ref() == Some(&options.peer) {
-        bail!("the witness has to be a third machine");
+        bail!("the witness must be a third host");
     }
     let disks = [Some(&options.disk), options.peer_disk.as_ref(), options.quorum_disk.as_ref()];
     if let Some(disk) = disks.into_iter().flatten().find(|d| !is(d, "/._-:+") || !d.starts_with('/')) {
-        bail!("{disk}: a whole path of letters, digits and /._-:+ would be right");
+        bail!("invalid disk {disk}: expected an absolute path that contains only letters, digits and /._-:+");
     }
     if options.quorum_disk.is_some() && disks[..2].contains(&options.quorum_disk.as_ref()) {
-        bail!("the quorum disk has to be another one than the disk");
+        bail!("the quorum disk must be different from the replicated disk");
     }
     let is_rule = |rule: &str| {
         let is_name = ["iqn.", "eui.", "naa."].iter().any(|kind| rule.starts_with(kind)) && is(rule, ".-:");
         is_name || target_control::acl::is_address_rule(rule)
     };
     if let Some(rule) = options.initiator.iter().find(|rule| !is_rule(rule)) {
-        bail!("--initiator {rule}: an iSCSI name, an address or 10.0.0.0/24 would be right");
+        bail!("invalid --initiator {rule}: expected an iSCSI name, an address or a network such as 10.0.0.0/24");
     }
     if let Some((_, twice)) =
         (0..).zip(&options.address).find(|(at, a)| options.address[..*at].iter().any(|b| b.ip == a.ip))
@@ -107,8 +107,8 @@ pub fn plan(
 ) -> anyhow::Result<InitPlan> {
     let ends = here
         .ends
-        .filter(|(own, far)| own != far)
-        .ok_or_else(|| anyhow!("{} is this machine", options.peer))?;
+        .filter(|(own, remote)| own != remote)
+        .ok_or_else(|| anyhow!("the peer {} is this host", options.peer))?;
     let own = network::own_name(here, peer, ends.0);
     network::check_names(options, [(&own, here), (&options.peer, peer)])?;
     let names = [own, options.peer.clone(), options.witness.clone().unwrap_or_default()];
@@ -122,7 +122,7 @@ pub fn plan(
     let (text, conf) = plan.configuration(options, &nodes, ends)?;
     let key = match (here.keys.get(KEY_PATH), peer.keys.get(KEY_PATH)) {
         (Some(own), Some(other)) if own != other => {
-            bail!("the machines have different keys in {KEY_PATH}");
+            bail!("the hosts have different cluster keys in {KEY_PATH}");
         }
         (own, other) => own.or(other).cloned().unwrap_or_else(|| new_key.to_vec()),
     };
@@ -203,21 +203,21 @@ impl InitPlan {
         ends: (IpAddr, IpAddr),
     ) -> anyhow::Result<(String, ClusterConf)> {
         let texts = nodes.iter().filter_map(|(_, facts)| facts.files.get(CLUSTER_CONF));
-        let there: Vec<_> =
+        let existing: Vec<_> =
             texts.map(|text| read(text).map(|conf| (text.clone(), conf))).collect::<anyhow::Result<_>>()?;
-        if let [(_, own), (_, other)] = &there[..]
+        if let [(_, own), (_, other)] = &existing[..]
             && own.name != other.name
         {
-            bail!("the machines are in two clusters, {} and {}", own.name, other.name);
+            bail!("the hosts belong to different clusters, {} and {}", own.name, other.name);
         }
-        let Some((text, conf)) = there.into_iter().max_by_key(|(_, conf)| conf.version) else {
+        let Some((text, conf)) = existing.into_iter().max_by_key(|(_, conf)| conf.version) else {
             let text = files::cluster(options, [self.name_of(HostRole::Here), self.name_of(HostRole::Peer)]);
             return read(&text).map(|conf| (text, conf));
         };
         if self.pair(&conf, nodes[0].1, ends).is_none() {
             let [own, peer, _] = &self.names;
             bail!(
-                "{CLUSTER_CONF} is there, and does not have both {own} and {peer}: `ccs_tool addnode` adds one"
+                "{CLUSTER_CONF} already exists, but does not list both {own} and {peer}; add the missing node with `ccs_tool addnode`"
             );
         }
         let vote = conf.quorumd.as_ref().map(|q| (&q.witness, &q.device));
@@ -225,7 +225,7 @@ impl InitPlan {
             && vote != Some((&options.witness, &options.quorum_disk))
         {
             bail!(
-                "the cluster {} is there, with another third vote or none: leave that option out, or change {CLUSTER_CONF}",
+                "cluster {} already exists, but does not use this witness or quorum disk; omit that option, or edit {CLUSTER_CONF}",
                 conf.name
             );
         }
@@ -244,7 +244,7 @@ impl InitPlan {
         let mut hosts = [(ends.0, paths[0].as_str()), (ends.1, paths[1].as_str())];
         // Sort, so that running the init on either host generates the same file.
         hosts.sort_unstable();
-        let says = |words: String| nodes.iter().any(|(_, facts)| facts.resources.contains(&words));
+        let is_in_dump = |words: String| nodes.iter().any(|(_, facts)| facts.resources.contains(&words));
         let minor = match nodes.iter().find_map(|(_, facts)| facts.files.get(&path)) {
             Some(text) => {
                 let mut words = text.split_once("device minor ").map(|(_, rest)| rest.split(';').next());
@@ -253,17 +253,17 @@ impl InitPlan {
                     .iter()
                     .all(|(ip, disk)| text.contains(&ip.to_string()) && text.contains(&format!(" {disk};")));
                 minor.filter(|minor| has_all && *minor < MINORS).ok_or_else(|| {
-                    anyhow!("{path} is there, for other machines or disks: --name makes another one")
+                    anyhow!("{path} already exists for other hosts or disks; use --name to create another resource")
                 })?
             }
-            None if says(format!("resource {name} ")) => {
-                bail!("drbd.conf has a resource {name}: --name makes another one");
+            None if is_in_dump(format!("resource {name} ")) => {
+                bail!("drbd.conf already has a resource {name}; use --name to create another resource");
             }
             None => {
                 let is_free = |minor: &u16| {
-                    !says(format!("minor {minor};")) && !says(format!(":{}", FIRST_PORT + minor))
+                    !is_in_dump(format!("minor {minor};")) && !is_in_dump(format!(":{}", FIRST_PORT + minor))
                 };
-                (0..MINORS).find(is_free).context("no minor is free")?
+                (0..MINORS).find(is_free).context("no free DRBD minor number")?
             }
         };
         let text = nodes
@@ -272,7 +272,7 @@ impl InitPlan {
             .unwrap_or_else(|| files::resource(name, minor, hosts));
         for (&(at, facts), disk) in nodes.iter().zip(paths) {
             if facts.files.get(DRBD_CONF).is_some_and(|conf| !conf.contains("drbd.d/*.res")) {
-                bail!("{}: {DRBD_CONF} needs the line {}", self.name_of(at), INCLUDE.trim());
+                bail!("{}: {DRBD_CONF} must contain the line {}", self.name_of(at), INCLUDE.trim());
             }
             if is_ours(name, facts) {
                 continue;
@@ -280,12 +280,12 @@ impl InitPlan {
             if facts.resources.contains(&format!(" {disk};")) && !facts.files.contains_key(&path)
                 || facts.replica.is_some()
             {
-                bail!("{}: {disk} is the disk of another resource of drbd.conf", self.name_of(at));
+                bail!("{}: {disk} is already used by another resource in drbd.conf", self.name_of(at));
             }
             let keeps = at == HostRole::Here && options.keep_data;
             if keeps && is_ours(name, nodes[1].1) {
                 bail!(
-                    "{} has the data of {name}, and they would overwrite {disk}: leave --keep-data out",
+                    "{} holds the data of {name}, which would overwrite {disk}; omit --keep-data",
                     options.peer
                 );
             }
@@ -301,10 +301,10 @@ impl InitPlan {
     fn sizes(&self, options: &InitOptions, nodes: &Nodes<'_>, paths: [&String; 2]) -> anyhow::Result<()> {
         for (new, old) in [(0, 1), (1, 0)] {
             let ((at, facts), other) = (nodes[new], nodes[old].1);
-            let is_kept = options.keep_data && at == HostRole::Peer;
-            if is_kept && facts.disk.bytes < other.disk.bytes || facts.disk.capacity() < other.replica_bytes {
+            let receives_kept_data = options.keep_data && at == HostRole::Peer;
+            if receives_kept_data && facts.disk.bytes < other.disk.bytes || facts.disk.capacity() < other.replica_bytes {
                 bail!(
-                    "{} of {} has {} bytes, and the data need {}",
+                    "{} on {} is too small: it has {} bytes, but the data needs {}",
                     paths[new],
                     self.name_of(at),
                     facts.disk.bytes,
@@ -326,15 +326,16 @@ impl InitPlan {
         let name = self.name_of(at);
         if keeps && disk.end_is_used {
             bail!(
-                "{name}: the end of {path} is in use, and metadata go there: make it larger, or what is on it smaller, by 1 MiB and 32 MiB for each TiB"
+                "{name}: the end of {path} is in use, but is needed for metadata; grow the disk or shrink its contents by 1 MiB plus \
+                 32 MiB per TiB"
             );
         }
         if keeps || !disk.has_data {
             return Ok(());
         }
         if !overwrite {
-            let keep = if at == HostRole::Here { "--keep-data serves them, " } else { "" };
-            bail!("{name}: {path} has data; {keep}--overwrite gives them up");
+            let keep = if at == HostRole::Here { "--keep-data to serve it, or " } else { "" };
+            bail!("{name}: {path} contains data; use {keep}--overwrite to discard it");
         }
         if disk.has_metadata {
             self.run(at, &format!("drbdmeta --force - v08 {path} internal wipe-md"));
@@ -346,7 +347,7 @@ impl InitPlan {
     fn quorum_disk(&mut self, options: &InitOptions, here: &HostFacts) -> anyhow::Result<()> {
         let Some(path) = &options.quorum_disk else { return Ok(()) };
         if here.quorum_disk_is_used && !options.overwrite {
-            bail!("{path} has data; --overwrite gives them up");
+            bail!("{path} contains data; use --overwrite to discard it");
         }
         let path = here.quorum_disk_at.as_ref().unwrap_or(path);
         let words = ["mkqdisk", "-c", path, "-l", &options.name].map(str::to_owned).to_vec();
@@ -361,7 +362,7 @@ impl InitPlan {
             Some(_) => {
                 let name = self.name_of(HostRole::Witness);
                 bail!(
-                    "{name} serves another cluster called {cluster} ({path}): --name gives this one another name"
+                    "{name} is already the witness for another cluster named {cluster} ({path}); use --name to choose a different name"
                 );
             }
             None => self.add(HostRole::Witness, StepAction::Key { path, key: key.to_vec() }),
@@ -431,7 +432,8 @@ impl InitPlan {
             let peer = nodes[1].1;
             if is_ours(name, peer) && peer.disk.begin_is_used && !options.overwrite {
                 bail!(
-                    "the disk of {} has data that were never copied: run this there, or give them up with --overwrite",
+                    "the disk of {} contains data that was never replicated; run this command on that host, or use --overwrite to \
+                     discard the data",
                     options.peer
                 );
             }
@@ -465,7 +467,8 @@ impl InitPlan {
         let has = |value: &str| parameters().any(|(_, v)| v == value);
         if !has(&self.iqn) || !options.address.iter().all(|address| has(&address.ip.to_string())) {
             bail!(
-                "the service {name} is there, with another target or other addresses: pcs changes it, --name makes another one"
+                "service {name} already exists with a different target or different addresses; change it with pcs, or use --name to \
+                 create another service"
             );
         }
         let words = |key: &'static str| {
@@ -474,8 +477,8 @@ impl InitPlan {
         let rules: BTreeSet<&str> = words("allowed_initiators").collect();
         if !options.initiator.is_empty() && rules != options.initiator.iter().map(String::as_str).collect() {
             bail!(
-                "the service {name} is there, with other access rules or none: `pcs resource update {name}-target \
-                 allowed_initiators='{}'` changes them",
+                "service {name} already exists with different access rules or none; change them with `pcs resource update \
+                 {name}-target allowed_initiators='{}'`",
                 options.initiator.join(" ")
             );
         }
@@ -490,16 +493,16 @@ impl InitPlan {
 
     fn remark(&mut self, options: &InitOptions, conf: &ClusterConf) {
         let first = options.address.first().map(|address| address.ip.to_string()).unwrap_or_default();
-        let who = if self.is_guarded { "Those who are allowed log in" } else { "Everybody may log in" };
+        let access = if self.is_guarded { "Allowed initiators can log in" } else { "Any initiator can log in" };
         self.remarks.push(format!(
-            "The target is {}. {who}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\n\
-             It survives its node once both disks have all data: `plinth replica status`.",
+            "The target is {}. {access}:\n    iscsiadm -m discovery -t st -p {first} && iscsiadm -m node -T {0} --login\nFailover works \
+             only after the initial sync has finished; see `plinth replica status`.",
             self.iqn
         ));
         if conf.nodes.iter().any(|node| node.methods.is_empty()) {
             self.remarks.push(
-                "Nothing can fence these nodes: after the loss of one, the other one waits for `fence_ack_manual NODE`. A power switch \
-                 in cluster.conf ends that, and so does a third vote (--witness, --quorum-disk) from the start."
+                "These nodes have no fence device: if one fails, the other waits until you run `fence_ack_manual NODE`. To avoid this, \
+                 add a power switch to cluster.conf, or create the cluster with a third vote (--witness or --quorum-disk)."
                     .into(),
             );
         }
