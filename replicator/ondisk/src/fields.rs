@@ -5,8 +5,8 @@ pub(crate) fn get<const N: usize>(block: &[u8], at: usize) -> [u8; N] {
 }
 
 pub(crate) fn put(block: &mut [u8], at: usize, bytes: &[u8]) {
-    if let Some(place) = at.checked_add(bytes.len()).and_then(|end| block.get_mut(at..end)) {
-        place.copy_from_slice(bytes);
+    if let Some(field) = at.checked_add(bytes.len()).and_then(|end| block.get_mut(at..end)) {
+        field.copy_from_slice(bytes);
     }
 }
 

@@ -44,25 +44,25 @@ impl fmt::Display for ExplainedGeneration<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Superblock { current, bitmap, history: [younger, older], flags, .. } = self.0;
         writeln!(f, "\n{}\n", GenerationText(self.0))?;
-        for (value, what) in [
+        for (value, meaning) in [
             (current, "current data generation"),
-            (bitmap, "generation that the bitmap counts from"),
-            (younger, "former generation, the younger one"),
-            (older, "former generation, the older one"),
+            (bitmap, "base generation of the bitmap"),
+            (younger, "younger history generation"),
+            (older, "older history generation"),
         ] {
-            writeln!(f, "{value:016X}  {what}")?;
+            writeln!(f, "{value:016X}  {meaning}")?;
         }
         let meanings = [
-            "the data are consistent",
-            "they were up to date",
-            "the node was primary",
-            "it was connected",
+            "data is consistent",
+            "data was up to date",
+            "node was primary",
+            "node was connected",
             "all blocks count as out of sync",
-            "the peer's data were outdated or inconsistent",
-            "the node crashed as primary, and did not see its peer since",
+            "peer's data was outdated or inconsistent",
+            "node crashed as primary and has not seen its peer since",
         ];
-        for (&flag, what) in PRINTED_FLAGS.iter().zip(meanings) {
-            writeln!(f, "{:>16}  {what}", u8::from(flags.has(flag)))?;
+        for (&flag, meaning) in PRINTED_FLAGS.iter().zip(meanings) {
+            writeln!(f, "{:>16}  {meaning}", u8::from(flags.has(flag)))?;
         }
         writeln!(f, "\nflags: {}", to_description(*flags))
     }
@@ -80,10 +80,10 @@ fn to_description(flags: SuperblockFlags) -> String {
         (true, true) => "UpToDate",
     };
     let connection = if flags.has(SuperblockFlags::CONNECTED) { "Connected" } else { "StandAlone" };
-    let mut words = vec![role, connection, disk];
-    words.extend(flags.has(SuperblockFlags::FULL_SYNC).then_some("need full sync"));
-    words.extend(flags.has(SuperblockFlags::PEER_OUTDATED).then_some("peer Outdated"));
-    words.join(", ")
+    let mut labels = vec![role, connection, disk];
+    labels.extend(flags.has(SuperblockFlags::FULL_SYNC).then_some("need full sync"));
+    labels.extend(flags.has(SuperblockFlags::PEER_OUTDATED).then_some("peer Outdated"));
+    labels.join(", ")
 }
 
 impl Superblock {
@@ -101,11 +101,11 @@ impl Superblock {
     pub fn with_generation(mut self, text: &str) -> Result<Superblock, GenerationError> {
         let mut fields = text.split(':');
         let [younger, older] = &mut self.history;
-        for (place, field) in
+        for (uuid, field) in
             [&mut self.current, &mut self.bitmap, younger, older].into_iter().zip(&mut fields)
         {
             if !field.is_empty() {
-                *place = number(field).ok_or_else(|| GenerationError::Number(field.to_owned()))?;
+                *uuid = number(field).ok_or_else(|| GenerationError::Number(field.to_owned()))?;
             }
         }
         for (flag, field) in PRINTED_FLAGS.into_iter().zip(fields) {

@@ -114,10 +114,10 @@ impl LogStripes {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum LayoutError {
     /// The name of the location is unknown.
-    #[error("'{0}' is no place of metadata: 'internal', 'flex-external' or the number of an index")]
+    #[error("invalid metadata location '{0}': expected 'internal', 'flex-external' or an index number")]
     Index(String),
     /// The device is too small.
-    #[error("{bytes} bytes are too few for metadata there, which need {needed}")]
+    #[error("device is too small for metadata at this location: it has {bytes} bytes and needs {needed}")]
     TooSmall {
         /// The device's size.
         bytes: u64,
@@ -125,13 +125,13 @@ pub enum LayoutError {
         needed: u64,
     },
     /// The device is larger than DRBD 8.4 supports.
-    #[error("{0} bytes are too many: version 08 knows devices of up to {DEVICE_BYTES_MAX}")]
+    #[error("device is too large: it has {0} bytes, and v08 metadata supports at most {DEVICE_BYTES_MAX}")]
     TooLarge(u64),
     /// Less than 32 KiB of stripes.
-    #[error("the stripes of the activity log are too small: together they have 32 KiB at least")]
+    #[error("activity log stripes are too small: they must total at least 32 KiB")]
     LogTooSmall,
     /// More than 32 MiB of stripes.
-    #[error("the stripes of the activity log are too large: together they have 32 MiB at most")]
+    #[error("activity log stripes are too large: they must total at most 32 MiB")]
     LogTooLarge,
 }
 
@@ -157,21 +157,21 @@ pub struct MetadataLayout {
 impl MetadataLayout {
     /// Computes the layout for a device of `device_bytes`.
     pub fn new(
-        place: MetadataLocation,
+        location: MetadataLocation,
         device_bytes: u64,
         stripes: LogStripes,
     ) -> Result<MetadataLayout, LayoutError> {
         if device_bytes > DEVICE_BYTES_MAX {
             return Err(LayoutError::TooLarge(device_bytes));
         }
-        match place {
+        match location {
             MetadataLocation::Internal => MetadataLayout::internal(device_bytes, stripes),
             MetadataLocation::Flexible => {
                 let area_sectors = (device_bytes / SECTOR_BYTES).min(FLEXIBLE_SECTORS_MAX);
-                MetadataLayout::external(place, area_sectors, device_bytes, stripes)
+                MetadataLayout::external(location, area_sectors, device_bytes, stripes)
             }
             MetadataLocation::Indexed(_) => {
-                MetadataLayout::external(place, INDEXED_BYTES / SECTOR_BYTES, device_bytes, stripes)
+                MetadataLayout::external(location, INDEXED_BYTES / SECTOR_BYTES, device_bytes, stripes)
             }
         }
     }
@@ -196,15 +196,15 @@ impl MetadataLayout {
         })
     }
 
-    /// An external layout of `area_sectors` from the start of `place`, clipped to the device.
+    /// An external layout of `area_sectors` from the start of `location`, clipped to the device.
     pub(crate) fn external(
-        place: MetadataLocation,
+        location: MetadataLocation,
         area_sectors: u64,
         device_bytes: u64,
         stripes: LogStripes,
     ) -> Result<MetadataLayout, LayoutError> {
         let begin =
-            if let MetadataLocation::Indexed(index) = place { u64::from(index) * INDEXED_BYTES } else { 0 };
+            if let MetadataLocation::Indexed(index) = location { u64::from(index) * INDEXED_BYTES } else { 0 };
         let end = device_bytes.min(begin + area_sectors * SECTOR_BYTES);
         let bitmap = begin + BLOCK_BYTES + stripes.log_bytes();
         let needed = (bitmap + BLOCK_BYTES).max(DEVICE_BYTES_MIN);
@@ -212,7 +212,7 @@ impl MetadataLayout {
             return Err(LayoutError::TooSmall { bytes: device_bytes, needed });
         }
         Ok(MetadataLayout {
-            place,
+            place: location,
             stripes,
             superblock: begin,
             log: begin + BLOCK_BYTES,
@@ -231,8 +231,8 @@ impl MetadataLayout {
     /// The offset of an activity log transaction's block.
     pub fn log_block(&self, transaction: u32) -> u64 {
         let LogStripes { count, blocks } = self.stripes;
-        let turn = transaction % self.stripes.log_blocks();
-        self.log + u64::from(turn % count * blocks + turn / count) * BLOCK_BYTES
+        let ring_index = transaction % self.stripes.log_blocks();
+        self.log + u64::from(ring_index % count * blocks + ring_index / count) * BLOCK_BYTES
     }
 
     /// The size of the activity log.
@@ -254,8 +254,8 @@ impl MetadataLayout {
 mod tests {
     use super::*;
 
-    fn places(place: MetadataLocation, bytes: u64) -> (u64, u64, u64, u32) {
-        let l = MetadataLayout::new(place, bytes, LogStripes::default()).unwrap();
+    fn places(location: MetadataLocation, bytes: u64) -> (u64, u64, u64, u32) {
+        let l = MetadataLayout::new(location, bytes, LogStripes::default()).unwrap();
         (l.superblock, l.log, l.bitmap, l.area_sectors)
     }
 
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn log_stripes_are_validated_and_used_round_robin() {
-        for (count, blocks, good) in [
+        for (count, blocks, is_valid) in [
             (1, 8, true),
             (1, 7, false),
             (0, 8, false),
@@ -309,7 +309,7 @@ mod tests {
             (1, 8193, false),
             (1 << 16, 1 << 16, false),
         ] {
-            assert_eq!(LogStripes::new(count, blocks).is_ok(), good, "{count} {blocks}");
+            assert_eq!(LogStripes::new(count, blocks).is_ok(), is_valid, "{count} {blocks}");
         }
         let layout =
             MetadataLayout::new(MetadataLocation::Internal, 1 << 30, LogStripes::new(4, 16).unwrap())
@@ -320,12 +320,12 @@ mod tests {
 
     #[test]
     fn metadata_location_round_trips_through_text() {
-        for (text, place) in [
+        for (text, location) in [
             ("internal", MetadataLocation::Internal),
             ("flex-external", MetadataLocation::Flexible),
             ("7", MetadataLocation::Indexed(7)),
         ] {
-            assert_eq!((text.parse(), place.to_string().as_str()), (Ok(place), text));
+            assert_eq!((text.parse(), location.to_string().as_str()), (Ok(location), text));
         }
         assert_eq!("flexible".parse::<MetadataLocation>(), Err(LayoutError::Index("flexible".into())));
     }

@@ -42,7 +42,7 @@ pub struct MetadataIo {
     pub kind: MetadataIoKind,
 }
 
-/// The operation of an [`MetadataIo`].
+/// The operation of a [`MetadataIo`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MetadataIoKind {
     /// Read this many bytes.

@@ -132,20 +132,20 @@ pub struct Superblock {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SuperblockError {
     /// The magic number is wrong.
-    #[error("no metadata of version 08: the magic number is {0:#010x}")]
+    #[error("no v08 metadata found: bad magic number {0:#010x}")]
     Magic(u32),
     /// DRBD 9 wrote it.
     #[error(
-        "the metadata are those of DRBD 9 (v09), and only v08 is supported. Convert them with DRBD's own `drbdmeta MINOR v08 DISK PLACE \
-         create-md`, or replace them with `drbdadm create-md`"
+        "found DRBD 9 (v09) metadata, but only v08 is supported; convert it with DRBD's own `drbdmeta MINOR v08 DISK PLACE create-md`, \
+         or replace it with `drbdadm create-md`"
     )]
     Version09,
     /// The bitmap has an unsupported granularity.
-    #[error("a bit stands for {0} bytes; version 08 has 4096")]
+    #[error("unsupported bitmap granularity of {0} bytes per bit: v08 requires 4096")]
     BytesPerBit(u32),
     /// A recorded size or offset does not match the layout.
     #[error(
-        "{what} is {found}, expected {expected}: these metadata were made for another device size or place"
+        "{what} is {found}, expected {expected}: the metadata was created for a different device size or location"
     )]
     Misplaced {
         /// The field's name.
@@ -180,10 +180,10 @@ impl Default for Superblock {
 }
 
 impl Superblock {
-    /// Decodes the superblock at `place` on a device of `device_bytes`, and computes the layout.
+    /// Decodes the superblock at `location` on a device of `device_bytes`, and computes the layout.
     pub fn decode(
         block: &[u8],
-        place: MetadataLocation,
+        location: MetadataLocation,
         device_bytes: u64,
     ) -> Result<(Superblock, MetadataLayout), SuperblockError> {
         let is_attached = match u32_at(block, 0x3c) {
@@ -196,7 +196,7 @@ impl Superblock {
         if u64::from(bytes_per_bit) != BLOCK_BYTES {
             return Err(SuperblockError::BytesPerBit(bytes_per_bit));
         }
-        let layout = layout(block, place, device_bytes)?;
+        let layout = layout(block, location, device_bytes)?;
         let superblock = Superblock {
             size_sectors: u64_at(block, 0),
             current: u64_at(block, 0x08),
@@ -285,7 +285,7 @@ fn offsets(layout: &MetadataLayout) -> (i32, i32) {
 
 fn layout(
     block: &[u8],
-    place: MetadataLocation,
+    location: MetadataLocation,
     device_bytes: u64,
 ) -> Result<MetadataLayout, SuperblockError> {
     // DRBD 8.3 did not write the stripes.
@@ -294,10 +294,10 @@ fn layout(
         (count, blocks) => LogStripes::new(count, blocks)?,
     };
     let area = u32_at(block, 0x40);
-    let layout = match place {
-        MetadataLocation::Internal => MetadataLayout::new(place, device_bytes, stripes)?,
+    let layout = match location {
+        MetadataLocation::Internal => MetadataLayout::new(location, device_bytes, stripes)?,
         // External metadata keeps its original size, although the device may have grown or been given an index since.
-        _ => MetadataLayout::external(place, area.into(), device_bytes, stripes)?,
+        _ => MetadataLayout::external(location, area.into(), device_bytes, stripes)?,
     };
     let (log, bitmap) = offsets(&layout);
     let signed = |at| i64::from(u32_at(block, at).cast_signed());
@@ -374,15 +374,15 @@ mod tests {
     fn recreated_metadata_keeps_snapshot_uuid() {
         let (crashed, layout) =
             Superblock::decode(&block(CRASHED), MetadataLocation::Internal, 16 << 20).unwrap();
-        let named = Superblock { snapshot_uuid: 0xab, ..crashed };
+        let with_snapshot = Superblock { snapshot_uuid: 0xab, ..crashed };
         let (read, _) =
-            Superblock::decode(&named.encode(&layout), MetadataLocation::Internal, 16 << 20).unwrap();
-        assert_eq!(read, named);
+            Superblock::decode(&with_snapshot.encode(&layout), MetadataLocation::Internal, 16 << 20).unwrap();
+        assert_eq!(read, with_snapshot);
         let new = Superblock::default();
-        let kept = Superblock { device_uuid: crashed.device_uuid, snapshot_uuid: 0xab, ..new };
+        let inherited = Superblock { device_uuid: crashed.device_uuid, snapshot_uuid: 0xab, ..new };
         assert_eq!(
             [None, Some(crashed), Some(read)].map(|before| new.inherit_disk_identity(before)),
-            [new, new, kept]
+            [new, new, inherited]
         );
     }
 

@@ -15,7 +15,7 @@ pub(crate) fn copy(pool: &Pool, from: &Bufs, offset: u64, len: u64) -> Bufs {
         out[at..at + part.len()].copy_from_slice(part);
         at += part.len();
     }
-    debug_assert_eq!(at as u64, len, "the buffers are shorter than that");
+    debug_assert_eq!(at as u64, len, "the source buffers are shorter than the requested range");
     Bufs::from_iter([out])
 }
 
@@ -29,8 +29,8 @@ pub(crate) fn put(to: &mut Bufs, offset: u64, from: &Bufs) {
             skip -= len;
             continue;
         }
-        for (place, byte) in buf[skip..].iter_mut().zip(&mut source) {
-            *place = byte;
+        for (target, byte) in buf[skip..].iter_mut().zip(&mut source) {
+            *target = byte;
         }
         skip = 0;
     }

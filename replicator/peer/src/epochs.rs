@@ -20,7 +20,7 @@ impl WriteEpoch {
 
 /// A barrier acknowledgement that matches no barrier, or has the wrong write count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("BARRIER_ACK {barrier:?} for {writes} writes; {expected}")]
+#[error("unexpected BARRIER_ACK {barrier:?} for {writes} writes: {expected}")]
 pub struct BadBarrierAck {
     barrier: BarrierId,
     writes: u32,
@@ -37,7 +37,7 @@ impl std::fmt::Display for ExpectedAck {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             ExpectedAck::None => f.write_str("no barrier is open"),
-            ExpectedAck::Epoch(barrier, writes) => write!(f, "{barrier:?} with {writes} would be right"),
+            ExpectedAck::Epoch(barrier, writes) => write!(f, "expected {barrier:?} with {writes} writes"),
         }
     }
 }
@@ -178,7 +178,7 @@ impl SentEpochs {
         self.first += 1;
     }
 
-    /// Drops closed epochs that get no acknowledgement: empty ones, and mute ones for which the peer has since answered a probe.
+    /// Drops closed epochs that get no acknowledgement: empty ones, and those that a later probe reply has covered.
     fn drop_ackless_epochs(&mut self) {
         while self.epochs.len() > 1
             && (self.epochs[0].writes == 0
@@ -315,7 +315,7 @@ mod tests {
         assert_eq!(one, two);
         let barrier = sent.answered(two);
         assert_eq!(barrier, Some(ack(0, 0).barrier));
-        assert_eq!(sent.answered(one), None, "it is closed");
+        assert_eq!(sent.answered(one), None, "the epoch is already closed");
         let three = sent.write(4096);
         assert!(three > two && !sent.is_durable(two));
         assert!(sent.acked(ack(0, 1)).is_err() && sent.acked(ack(1, 1)).is_err());
@@ -328,8 +328,8 @@ mod tests {
     fn epoch_with_only_rejected_writes_gets_no_barrier_ack() {
         let (mut sent, mut received) = (SentEpochs::default(), ReceivedEpochs::default());
         let epoch = sent.write(4096);
-        let there = received.write();
-        received.written(there, false);
+        let peer_epoch = received.write();
+        received.written(peer_epoch, false);
         let barrier = sent.answered(epoch).unwrap();
         sent.taken_back(epoch, false);
         assert!(sent.is_durable(epoch));
@@ -337,10 +337,10 @@ mod tests {
         assert!(!received.wants_flush());
         // Both sides are in step again for the next epoch.
         let epoch = sent.write(4096);
-        let there = received.write();
-        assert!(received.may_begin(there, WriteOrdering::Flush));
+        let peer_epoch = received.write();
+        assert!(received.may_begin(peer_epoch, WriteOrdering::Flush));
         received.barrier(sent.answered(epoch).unwrap());
-        received.written(there, true);
+        received.written(peer_epoch, true);
         assert!(received.wants_flush());
         assert_eq!(sent.acked(received.durable().unwrap()), Ok(()));
     }
@@ -357,12 +357,12 @@ mod tests {
     #[test]
     fn later_barrier_ack_covers_epoch_that_gets_no_ack() {
         let mut sent = SentEpochs::default();
-        let silent = mute(&mut sent);
-        assert!(!sent.is_durable(silent) && sent.newest() == Some(silent));
+        let ackless = mute(&mut sent);
+        assert!(!sent.is_durable(ackless) && sent.newest() == Some(ackless));
         let next = sent.write(4096);
         sent.close().unwrap();
         assert_eq!(sent.acked(ack(1, 1)), Ok(()));
-        assert!(sent.is_durable(silent) && sent.is_durable(next));
+        assert!(sent.is_durable(ackless) && sent.is_durable(next));
         // This applies only if writes were refused. An acknowledgement that skips any other epoch is an error.
         sent.write(4096);
         sent.close().unwrap();
@@ -376,13 +376,13 @@ mod tests {
         let mut sent = SentEpochs::default();
         let before = sent.write(4096);
         sent.close().unwrap();
-        let silent = mute(&mut sent);
+        let ackless = mute(&mut sent);
         assert!(sent.needs_flush_probe() && !sent.needs_flush_probe());
         let later = mute(&mut sent);
         assert!(sent.handle_flush_probe_reply() && !sent.handle_flush_probe_reply());
-        assert!(!sent.is_durable(before), "that one is answered for by its barrier");
+        assert!(!sent.is_durable(before), "the earlier epoch still needs its own barrier ack");
         assert_eq!(sent.acked(ack(0, 1)), Ok(()));
-        assert!(sent.is_durable(silent) && !sent.is_durable(later));
+        assert!(sent.is_durable(ackless) && !sent.is_durable(later));
         assert!(sent.needs_flush_probe() && sent.handle_flush_probe_reply() && sent.is_durable(later));
         assert!(!sent.needs_flush_probe());
     }

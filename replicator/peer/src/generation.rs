@@ -110,9 +110,9 @@ fn rebased_on(target: &Uuids, mut uuids: Uuids) -> Uuids {
 /// If `target` missed the start of a resync, the index in the history of `source` of the generation from which it started. DRBD
 /// does not detect this if `source` has started another generation since.
 fn missed_resync_start(source: &Uuids, target: &Uuids, rules: ComparisonRules) -> Option<usize> {
-    let is_it = |old: &Uuid| old.is_same(target.current) && next_resync_uuid(*old).is_same(source.bitmap);
-    let known = if rules == ComparisonRules::Drbd { 1 } else { source.history.len() };
-    source.history.iter().take(known).position(is_it)
+    let is_resync_base = |old: &Uuid| old.is_same(target.current) && next_resync_uuid(*old).is_same(source.bitmap);
+    let history_depth = if rules == ComparisonRules::Drbd { 1 } else { source.history.len() };
+    source.history.iter().take(history_depth).position(is_resync_base)
 }
 
 fn in_history(uuid: Uuid, uuids: &Uuids) -> bool {
@@ -235,8 +235,8 @@ fn compare_same_current(
 
 /// Handles nodes that both started a new generation. If one wrote nothing, the data has not diverged.
 fn compare_one_unchanged(own: &NodeGenerations, peer: &NodeGenerations) -> Option<GenerationRelation> {
-    let is_given_up = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA);
-    if is_given_up(own) || is_given_up(peer) {
+    let discards_data = |side: &NodeGenerations| side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA);
+    if discards_data(own) || discards_data(peer) {
         // An administrator has chosen whose data survives.
         return None;
     }
@@ -298,18 +298,18 @@ mod tests {
     #[test]
     fn plinth_rules_resync_from_crash_survivor_or_primary_with_dirty_bits() {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
-        let (whole, crashed) =
+        let (survivor, crashed) =
             (side(0x1000, 0, [0; 2]), NodeGenerations { crashed: true, ..side(0x1000, 0, [0; 2]) });
-        assert_eq!(compare(&whole, &crashed, plinth).relation, NEWER);
+        assert_eq!(compare(&survivor, &crashed, plinth).relation, NEWER);
         assert_eq!(
-            compare(&whole, &crashed, ComparisonRules::Plinth { survivor_has_all: false, knows_why: true })
+            compare(&survivor, &crashed, ComparisonRules::Plinth { survivor_has_all: false, knows_why: true })
                 .relation,
             OLDER
         );
-        let mut marked = NodeGenerations { primary: true, ..whole };
+        let mut marked = NodeGenerations { primary: true, ..survivor };
         marked.uuids.bits_set = 3;
-        assert_eq!(compare(&marked, &whole, plinth).relation, NEWER);
-        assert_eq!(compare(&marked, &whole, ComparisonRules::Drbd).relation, GenerationRelation::Equal);
+        assert_eq!(compare(&marked, &survivor, plinth).relation, NEWER);
+        assert_eq!(compare(&marked, &survivor, ComparisonRules::Drbd).relation, GenerationRelation::Equal);
     }
 
     fn side(current: u64, bitmap: u64, history: [u64; 2]) -> NodeGenerations {
@@ -328,9 +328,9 @@ mod tests {
             let rules = ComparisonRules::Plinth { survivor_has_all, knows_why: true };
             assert_eq!(compare(&a, &b, rules).relation, compare(&b, &a, rules).relation.mirrored());
         }
-        let (here, there) = (compare(&a, &b, ComparisonRules::Drbd), compare(&b, &a, ComparisonRules::Drbd));
-        assert_eq!(here.relation, there.relation.mirrored());
-        (here.relation, here.rule, there.rule)
+        let (local, remote) = (compare(&a, &b, ComparisonRules::Drbd), compare(&b, &a, ComparisonRules::Drbd));
+        assert_eq!(local.relation, remote.relation.mirrored());
+        (local.relation, local.rule, remote.rule)
     }
 
     const OLDER: GenerationRelation = GenerationRelation::Older { full: false };
@@ -351,9 +351,9 @@ mod tests {
         assert_eq!(both(crashed, crashed), (GenerationRelation::Equal, 40, 40));
         // Both nodes continued alone.
         let split = [0x55a1_b823_59fe_3ae9, 0x55a0_b823_59fe_3ae9];
-        let here = side(0xfe6a_24c1_04cc_8245, 0x2905_754e_a835_1415, split);
-        let there = side(0x7587_6238_b311_9fe1, 0x2905_754e_a835_1414, split);
-        assert_eq!(both(here, there), (GenerationRelation::Split, 90, 90));
+        let local = side(0xfe6a_24c1_04cc_8245, 0x2905_754e_a835_1415, split);
+        let remote = side(0x7587_6238_b311_9fe1, 0x2905_754e_a835_1414, split);
+        assert_eq!(both(local, remote), (GenerationRelation::Split, 90, 90));
         // Both were the first primary of a new device.
         let first = |current| side(current, 4, [0; 2]);
         assert_eq!(
@@ -388,24 +388,24 @@ mod tests {
             side.uuids.bits_set = bits_set;
             side
         };
-        let (here, there, idle) = (began(0x2000, 3), began(0x3000, 1), began(0x4000, 0));
-        assert_eq!(compare(&here, &there, plinth).relation, GenerationRelation::Split);
+        let (local, remote, idle) = (began(0x2000, 3), began(0x3000, 1), began(0x4000, 0));
+        assert_eq!(compare(&local, &remote, plinth).relation, GenerationRelation::Split);
         assert_eq!(
-            (compare(&here, &idle, plinth).relation, both(idle, here).0),
+            (compare(&local, &idle, plinth).relation, both(idle, local).0),
             (NEWER, GenerationRelation::Split)
         );
         let used = NodeGenerations { primary: true, ..idle };
         assert_eq!(
-            compare(&here, &used, plinth).relation,
+            compare(&local, &used, plinth).relation,
             GenerationRelation::Split,
-            "its users work with it"
+            "applications are using the primary's data"
         );
-        let mut given_up = here;
-        given_up.uuids.flags = UuidFlags::DISCARD_MY_DATA;
+        let mut discarding = local;
+        discarding.uuids.flags = UuidFlags::DISCARD_MY_DATA;
         assert_eq!(
-            compare(&given_up, &idle, plinth).relation,
+            compare(&discarding, &idle, plinth).relation,
             GenerationRelation::Split,
-            "somebody has said so"
+            "an administrator chose discard-my-data"
         );
     }
 
@@ -436,14 +436,14 @@ mod tests {
         let plinth = ComparisonRules::Plinth { survivor_has_all: true, knows_why: true };
         let (old, new, newest) = (0x8000_0000_0000_1000, 0x8000_0000_0000_3000, 0x8000_0000_0000_5000);
         let source = side(newest, old + RESYNC_STEP, [new, old]);
-        let meets = |target: NodeGenerations| {
+        let compare_with = |target: NodeGenerations| {
             assert_eq!(compare(&target, &source, plinth).relation, OLDER);
             let GenerationComparison { relation, own, .. } = compare(&source, &target, plinth);
             (relation, own.map(|own| (own.bitmap.0, own.history[0].0)))
         };
         // The target had finished when the link failed, or never learned that a resync started.
-        assert_eq!(meets(side(new, 0, [old + RESYNC_STEP, old])), (NEWER, Some((new, old + RESYNC_STEP))));
-        assert_eq!(meets(side(old, 0, [0; 2])), (NEWER, Some((old, new))));
+        assert_eq!(compare_with(side(new, 0, [old + RESYNC_STEP, old])), (NEWER, Some((new, old + RESYNC_STEP))));
+        assert_eq!(compare_with(side(old, 0, [0; 2])), (NEWER, Some((old, new))));
     }
 
     #[test]

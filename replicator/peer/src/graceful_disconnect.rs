@@ -43,26 +43,26 @@ impl ReplicatedResource {
             return self.emit_disconnect_result(Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
         let plain = DisconnectTerms::default();
-        let parting = match self.check_disconnect_allowed(plain) {
+        let terms = match self.check_disconnect_allowed(plain) {
             Ok(()) => plain,
             // A primary with a fencing policy must be sure that the peer will not continue with stale data.
             Err(StateChangeReply::PRIMARY_NOP) => DisconnectTerms { outdates_peer: true, ..plain },
-            Err(answer) => return self.emit_disconnect_result(Err(answer)),
+            Err(reply) => return self.emit_disconnect_result(Err(reply)),
         };
-        self.send_disconnect_request(parting);
+        self.send_disconnect_request(terms);
     }
 
-    fn send_disconnect_request(&mut self, parting: DisconnectTerms) {
-        if let Err(answer) = self.check_disconnect_allowed(parting) {
-            return self.emit_disconnect_result(Err(answer));
+    fn send_disconnect_request(&mut self, terms: DisconnectTerms) {
+        if let Err(reply) = self.check_disconnect_allowed(terms) {
+            return self.emit_disconnect_result(Err(reply));
         }
-        self.requested_disconnect = Some(parting);
+        self.requested_disconnect = Some(terms);
         // If no reply arrives, the peer may have agreed or may never have received the request. In that case, only this node's
         // data can be marked as outdated.
-        self.commit_disconnect(DisconnectTerms { outdates_peer: false, ..parting });
+        self.commit_disconnect(DisconnectTerms { outdates_peer: false, ..terms });
         // Omit the role for a DRBD peer, which would take it as a promotion request.
         let role = (self.is_returning() && !self.uses_drbd_rules()).then_some(Role::Primary);
-        self.send_conn_state_request(StateChange { role, ..parting.change() });
+        self.send_conn_state_request(StateChange { role, ..terms.change() });
     }
 
     /// Old peers use the packets for a volume's state change, in both directions.
@@ -72,13 +72,13 @@ impl ReplicatedResource {
         self.put(EngineAction::Data { volume: 0, packet: packet(change), payload: block::Bufs::new() });
     }
 
-    fn send_conn_state_reply(&mut self, answer: StateChangeReply) {
+    fn send_conn_state_reply(&mut self, reply: StateChangeReply) {
         let packet = if self.has_conn_state_packets() {
             MetaPacket::ConnStChgReply
         } else {
             MetaPacket::StateChgReply
         };
-        self.put(EngineAction::Meta { volume: 0, packet: packet(answer) });
+        self.put(EngineAction::Meta { volume: 0, packet: packet(reply) });
     }
 
     /// Whether a volume state change request from an old peer is really about disconnecting.
@@ -101,50 +101,50 @@ impl ReplicatedResource {
         self.send_conn_state_request(change);
     }
 
-    fn emit_disconnect_result(&mut self, answer: Result<(), StateChangeReply>) {
-        self.put(EngineAction::Event { volume: 0, event: VolumeEvent::Parted(answer) });
+    fn emit_disconnect_result(&mut self, reply: Result<(), StateChangeReply>) {
+        self.put(EngineAction::Event { volume: 0, event: VolumeEvent::Parted(reply) });
     }
 
     /// Handles the peer's reply to a disconnect request.
-    pub(crate) fn handle_disconnect_reply(&mut self, answer: StateChangeReply) {
+    pub(crate) fn handle_disconnect_reply(&mut self, reply: StateChangeReply) {
         if std::mem::take(&mut self.is_cancelling_disconnect) {
             return;
         }
-        let Some(parting) = self.requested_disconnect.take() else {
-            let why = "an answer to no change of the connection".to_owned();
-            return self.put(EngineAction::HangUp(DisconnectReason::Broken(why)));
+        let Some(terms) = self.requested_disconnect.take() else {
+            let reason = "received a reply to a connection state change that was not requested".to_owned();
+            return self.put(EngineAction::HangUp(DisconnectReason::Broken(reason)));
         };
-        if answer.is_granted() {
+        if reply.is_granted() {
             // Check again, because the state may have changed in the meantime.
-            return match self.check_disconnect_allowed(parting) {
+            return match self.check_disconnect_allowed(terms) {
                 Ok(()) => {
-                    self.commit_disconnect(parting);
+                    self.commit_disconnect(terms);
                     self.emit_disconnect_result(Ok(()));
                     self.put(EngineAction::HangUp(DisconnectReason::Asked));
                 }
-                Err(StateChangeReply::PRIMARY_NOP) if !parting.outdates_peer => {
-                    self.send_disconnect_request(DisconnectTerms { outdates_peer: true, ..parting });
+                Err(StateChangeReply::PRIMARY_NOP) if !terms.outdates_peer => {
+                    self.send_disconnect_request(DisconnectTerms { outdates_peer: true, ..terms });
                 }
-                Err(answer) => {
+                Err(reply) => {
                     self.send_cancellation();
-                    self.emit_disconnect_result(Err(answer));
+                    self.emit_disconnect_result(Err(reply));
                 }
             };
         }
         self.stay();
-        let fences = matches!(answer, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
-        if fences && parting == DisconnectTerms::default() {
+        let fences = matches!(reply, StateChangeReply::PRIMARY_NOP | StateChangeReply::FAILED_BY_PEER);
+        if fences && terms == DisconnectTerms::default() {
             // The peer is a primary that must be sure that this node will not continue with stale data.
-            return self.send_disconnect_request(DisconnectTerms { outdates_local: true, ..parting });
+            return self.send_disconnect_request(DisconnectTerms { outdates_local: true, ..terms });
         }
         let cannot_outdate =
-            fences || matches!(answer, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);
+            fences || matches!(reply, StateChangeReply::IS_DISKLESS | StateChangeReply::LOWER_THAN_OUTDATED);
         if cannot_outdate && self.lacks_a_disk() {
             // As in DRBD, a diskless node leaves without consent, and the primary fences it like any lost peer.
             self.emit_disconnect_result(Ok(()));
             return self.put(EngineAction::HangUp(DisconnectReason::Asked));
         }
-        self.emit_disconnect_result(Err(answer));
+        self.emit_disconnect_result(Err(reply));
     }
 
     /// Handles the peer's disconnect request.
@@ -154,19 +154,19 @@ impl ReplicatedResource {
             self.stay();
             return self.send_conn_state_reply(StateChangeReply::GRANTED);
         }
-        let parting = DisconnectTerms::of(change);
+        let terms = DisconnectTerms::of(change);
         let ends = matches!(change.connection, Some(Conn::TearDown | Conn::Disconnecting));
-        let answer = match ends {
+        let reply = match ends {
             true if self.has_volume_state_change() => Err(StateChangeReply::IN_TRANSIENT_STATE),
-            true => self.check_disconnect_allowed(parting),
+            true => self.check_disconnect_allowed(terms),
             false => Err(StateChangeReply::NOT_SUPPORTED),
         };
-        if answer.is_ok() {
-            self.commit_disconnect(parting);
+        if reply.is_ok() {
+            self.commit_disconnect(terms);
             if change.peer == Some(Role::Primary) {
                 self.put(EngineAction::Event { volume: 0, event: VolumeEvent::PeerReturns });
             }
         }
-        self.send_conn_state_reply(answer.err().unwrap_or(StateChangeReply::GRANTED));
+        self.send_conn_state_reply(reply.err().unwrap_or(StateChangeReply::GRANTED));
     }
 }

@@ -78,8 +78,8 @@ impl ReplicatedResource {
     }
 
     /// Sets how long a connected peer may leave all requests unanswered. `None` means no limit.
-    pub fn set_peer_request_timeout(&mut self, patience: Option<Duration>) {
-        self.patience = patience;
+    pub fn set_peer_request_timeout(&mut self, timeout: Option<Duration>) {
+        self.patience = timeout;
     }
 
     pub(crate) fn put(&mut self, output: EngineAction) {
@@ -87,21 +87,21 @@ impl ReplicatedResource {
     }
 
     /// Records a disconnect. No other state change is requested on this connection afterwards.
-    pub(crate) fn commit_disconnect(&mut self, parting: DisconnectTerms) {
+    pub(crate) fn commit_disconnect(&mut self, terms: DisconnectTerms) {
         let before = self.parting.unwrap_or_default();
         self.parting = Some(DisconnectTerms {
-            outdates_local: before.outdates_local || parting.outdates_local,
-            outdates_peer: before.outdates_peer || parting.outdates_peer,
+            outdates_local: before.outdates_local || terms.outdates_local,
+            outdates_peer: before.outdates_peer || terms.outdates_peer,
         });
-        if let Some(line) = &mut self.line {
-            line.is_ending = true;
+        if let Some(link) = &mut self.line {
+            link.is_ending = true;
         }
     }
 
     pub(crate) fn stay(&mut self) {
         self.parting = None;
-        if let Some(line) = &mut self.line {
-            line.is_ending = false;
+        if let Some(link) = &mut self.line {
+            link.is_ending = false;
         }
     }
 
@@ -115,8 +115,8 @@ impl ReplicatedResource {
     }
 
     /// Whether all volumes allow a disconnect on these terms.
-    pub(crate) fn check_disconnect_allowed(&self, parting: DisconnectTerms) -> Result<(), StateChangeReply> {
-        self.volumes.values().try_for_each(|volume| volume.check_disconnect_allowed(parting))
+    pub(crate) fn check_disconnect_allowed(&self, terms: DisconnectTerms) -> Result<(), StateChangeReply> {
+        self.volumes.values().try_for_each(|volume| volume.check_disconnect_allowed(terms))
     }
 
     /// Whether a volume has no disk that could be marked as outdated.
@@ -128,7 +128,7 @@ impl ReplicatedResource {
 
     /// Whether the protocol has dedicated packets for connection state changes.
     pub(crate) fn has_conn_state_packets(&self) -> bool {
-        self.line.as_ref().is_none_or(|line| line.agreed.dialect.has_connection_changes())
+        self.line.as_ref().is_none_or(|link| link.agreed.dialect.has_connection_changes())
     }
 
     /// Whether the connection is established.
@@ -157,9 +157,9 @@ impl ReplicatedResource {
         cx: &mut CallContext<'_>,
         volume: u16,
         from: u64,
-        most: usize,
+        max_runs: usize,
     ) -> Option<OutOfSyncBatch> {
-        self.with(cx, volume, |v, env| v.differing(env, from, most)).flatten()
+        self.with(cx, volume, |v, env| v.differing(env, from, max_runs)).flatten()
     }
 
     /// Returns the device UUID and snapshot ID from a volume's metadata, for a new snapshot. Assigns them if necessary.
@@ -189,8 +189,8 @@ impl ReplicatedResource {
 
     /// When to call [`ReplicatedResource::tick`].
     pub fn due(&self) -> Option<Mono> {
-        let silent = self.silent_at();
-        self.volumes.values().filter_map(ReplicatedVolume::due).chain(silent).min()
+        let request_deadline = self.silent_at();
+        self.volumes.values().filter_map(ReplicatedVolume::due).chain(request_deadline).min()
     }
 
     /// A volume's sizes.
@@ -221,7 +221,7 @@ impl ReplicatedResource {
 
     /// The number of the peer's write epochs in flight.
     pub fn epochs(&self) -> usize {
-        self.line.as_ref().map_or(1, |line| line.received.unfinished())
+        self.line.as_ref().map_or(1, |link| link.received.unfinished())
     }
 
     /// Whether nothing is in flight.
@@ -240,7 +240,7 @@ impl ReplicatedResource {
     }
 
     pub(crate) fn uses_drbd_rules(&self) -> bool {
-        self.line.as_ref().is_none_or(|line| line.agreed.policies.rules == ComparisonRules::Drbd)
+        self.line.as_ref().is_none_or(|link| link.agreed.policies.rules == ComparisonRules::Drbd)
     }
 
     /// Whether the metadata of all disks is up to date for a secondary, so that the daemon may stop.
@@ -297,8 +297,8 @@ impl ReplicatedResource {
     }
 
     /// Performs an administrative action on a volume. [`crate::VolumeEvent::Answered`] follows.
-    pub fn wish(&mut self, cx: &mut CallContext<'_>, volume: u16, wish: AdminAction) {
-        self.with(cx, volume, |v, env| v.wish(env, wish));
+    pub fn wish(&mut self, cx: &mut CallContext<'_>, volume: u16, action: AdminAction) {
+        self.with(cx, volume, |v, env| v.wish(env, action));
     }
 
     /// Sets or clears a volume's user suspension, without an `Answered` event.
@@ -340,8 +340,8 @@ impl ReplicatedResource {
         policies: SplitBrainPolicies,
         (csums, verify): (Option<Algorithm>, Option<Algorithm>),
     ) {
-        if let Some(line) = &mut self.line {
-            let agreed = &mut line.agreed;
+        if let Some(link) = &mut self.line {
+            let agreed = &mut link.agreed;
             (agreed.protocol, agreed.two_primaries) = (protocol, two_primaries);
             (agreed.csums, agreed.verify) = (csums, verify);
             agreed.policies = SplitBrainPolicies { rules: agreed.policies.rules, ..policies };
@@ -358,12 +358,12 @@ impl ReplicatedResource {
 
     /// The connection was lost, or never existed. `connection` is the next state: StandAlone, or another attempt.
     pub fn disconnected(&mut self, cx: &mut CallContext<'_>, connection: Conn) {
-        let Some(line) = self.line.take() else {
+        let Some(link) = self.line.take() else {
             return self.each(cx, |v, env| v.set_unconnected_state(env, connection));
         };
         (self.requested_disconnect, self.is_cancelling_disconnect) = (None, false);
-        let parting = self.parting.take().unwrap_or_default();
-        self.each(cx, |v, env| v.lost(env, &line, connection, parting));
+        let terms = self.parting.take().unwrap_or_default();
+        self.each(cx, |v, env| v.lost(env, &link, connection, terms));
     }
 
     /// The absent peer is fenced, so I/O continues without it.
@@ -423,8 +423,8 @@ impl ReplicatedResource {
         }
         match packet {
             DataPacket::Barrier(id) => {
-                if let Some(line) = &mut self.line {
-                    line.received.barrier(*id);
+                if let Some(link) = &mut self.line {
+                    link.received.barrier(*id);
                 }
             }
             DataPacket::DataReply(head) if head.id == EPOCH_PROBE_ID => self.complete_flush_probe(cx),
@@ -437,15 +437,15 @@ impl ReplicatedResource {
             }
             DataPacket::UnplugRemote | DataPacket::DelayProbe(_) | DataPacket::SyncParam(_) => {}
             _ if !self.volumes.contains_key(&volume) => {
-                let why = format!("a packet for volume {volume}, which is not configured here");
-                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
+                let reason = format!("received a packet for volume {volume}, which is not configured on this node");
+                self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
             }
             packet => {
                 if matches!(packet, DataPacket::DataReply(_)) {
                     self.hear(cx.now);
                 }
                 self.with(cx, volume, |v, env| dispatch_data_packet(v, env, packet, payload));
-                let tentative = self.line.as_ref().is_some_and(|line| line.agreed.tentative);
+                let tentative = self.line.as_ref().is_some_and(|link| link.agreed.tentative);
                 if tentative && self.volumes.values().all(ReplicatedVolume::has_tried) {
                     self.out.push_back(EngineAction::HangUp(DisconnectReason::Tentative));
                 }
@@ -465,9 +465,9 @@ impl ReplicatedResource {
         match packet {
             MetaPacket::BarrierAck(ack) => return self.epoch_acked(cx, *ack),
             MetaPacket::PingAck => return self.each(cx, ReplicatedVolume::handle_ping_ack),
-            MetaPacket::ConnStChgReply(answer) => return self.handle_disconnect_reply(*answer),
-            MetaPacket::StateChgReply(answer) if self.awaits_disconnect_reply() => {
-                return self.handle_disconnect_reply(*answer);
+            MetaPacket::ConnStChgReply(reply) => return self.handle_disconnect_reply(*reply),
+            MetaPacket::StateChgReply(reply) if self.awaits_disconnect_reply() => {
+                return self.handle_disconnect_reply(*reply);
             }
             MetaPacket::NegDreply(ack) if ack.id == EPOCH_PROBE_ID => {
                 self.with(cx, volume, |v, env| v.record_ack_seq(env, ack.seq));
@@ -495,8 +495,8 @@ impl ReplicatedResource {
 
     /// Records that the peer answered a request.
     fn hear(&mut self, now: Mono) {
-        if let Some(line) = &mut self.line {
-            line.heard = Some(now);
+        if let Some(link) = &mut self.line {
+            link.heard = Some(now);
         }
     }
 
@@ -510,12 +510,12 @@ impl ReplicatedResource {
         if self.silent_at().is_none_or(|at| now < at) {
             return;
         }
-        let Some(line) = &mut self.line else { return };
-        line.heard = None;
-        if line.sent.newest().is_some() || self.volumes.values().any(ReplicatedVolume::waits_for_peer) {
+        let Some(link) = &mut self.line else { return };
+        link.heard = None;
+        if link.sent.newest().is_some() || self.volumes.values().any(ReplicatedVolume::waits_for_peer) {
             let seconds = self.patience.unwrap_or_default().as_secs();
-            let why = format!("the peer answered no request for {seconds} s (ko-count * timeout)");
-            self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
+            let reason = format!("the peer did not reply to any request for {seconds} s (ko-count * timeout)");
+            self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
         }
     }
 
@@ -548,8 +548,8 @@ impl ReplicatedResource {
     }
 
     fn epoch_acked(&mut self, cx: &mut CallContext<'_>, ack: BarrierAck) {
-        let Some(line) = &mut self.line else { return };
-        match line.sent.acked(ack) {
+        let Some(link) = &mut self.line else { return };
+        match link.sent.acked(ack) {
             Ok(()) => self.each(cx, ReplicatedVolume::handle_peer_epoch_durable),
             Err(error) => {
                 self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(error.to_string())));
@@ -559,8 +559,8 @@ impl ReplicatedResource {
 
     /// Sends a probe read if only its reply can show that the peer has flushed.
     fn send_flush_probe(&mut self) {
-        let (Some(line), Some(&volume)) = (&mut self.line, self.volumes.keys().next()) else { return };
-        if line.sent.needs_flush_probe()
+        let (Some(link), Some(&volume)) = (&mut self.line, self.volumes.keys().next()) else { return };
+        if link.sent.needs_flush_probe()
             && let Some(extent) = Extent::new(0, 4096)
         {
             let packet = DataPacket::DataRequest(BlockRequest { extent, id: EPOCH_PROBE_ID });
@@ -569,25 +569,25 @@ impl ReplicatedResource {
     }
 
     fn complete_flush_probe(&mut self, cx: &mut CallContext<'_>) {
-        if self.line.as_mut().is_some_and(|line| line.sent.handle_flush_probe_reply()) {
+        if self.line.as_mut().is_some_and(|link| link.sent.handle_flush_probe_reply()) {
             return self.each(cx, ReplicatedVolume::handle_peer_epoch_durable);
         }
-        let why = "an answer to no question".to_owned();
-        self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
+        let reason = "received a reply to a flush probe that was not sent".to_owned();
+        self.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
     }
 
     /// Flushes the peer's epochs in order and acknowledges them.
     fn flush_and_ack_epochs(&mut self, cx: &mut CallContext<'_>) {
         self.send_flush_probe();
-        while let Some(line) = &mut self.line {
-            if line.received.wants_flush() {
+        while let Some(link) = &mut self.line {
+            if link.received.wants_flush() {
                 self.each(cx, ReplicatedVolume::flush_for_peer);
             }
-            let Some(line) = &mut self.line else { return };
-            if !line.received.is_flushing() || line.flushes > 0 {
+            let Some(link) = &mut self.line else { return };
+            if !link.received.is_flushing() || link.flushes > 0 {
                 return;
             }
-            let Some(ack) = line.received.durable() else { return };
+            let Some(ack) = link.received.durable() else { return };
             self.out.push_back(EngineAction::Meta { volume: 0, packet: MetaPacket::BarrierAck(ack) });
             self.each(cx, ReplicatedVolume::epoch_ended);
         }
@@ -630,16 +630,16 @@ fn dispatch_data_packet(
             v.advance(env);
         }
         DataPacket::RsDataReply(head) => v.handle_resync_data(env, head.extent, head.id, Some(payload)),
-        DataPacket::DataRequest(asked) => v.handle_peer_read(env, *asked),
-        DataPacket::RsDataRequest(asked) => v.serve(env, *asked, SourceRequestKind::Data),
-        DataPacket::RsThinReq(asked) => v.serve(env, *asked, SourceRequestKind::ThinData),
-        DataPacket::CsumRsRequest(asked) => {
+        DataPacket::DataRequest(request) => v.handle_peer_read(env, *request),
+        DataPacket::RsDataRequest(request) => v.serve(env, *request, SourceRequestKind::Data),
+        DataPacket::RsThinReq(request) => v.serve(env, *request, SourceRequestKind::ThinData),
+        DataPacket::CsumRsRequest(request) => {
             if let Some(digest) = payload.first().and_then(|digest| Digest::new(digest)) {
-                v.serve(env, *asked, SourceRequestKind::Newer(digest));
+                v.serve(env, *request, SourceRequestKind::Newer(digest));
             }
         }
-        DataPacket::OvRequest(asked) => v.serve(env, *asked, SourceRequestKind::Digest),
-        DataPacket::OvReply(asked) => v.handle_verify_digest(env, *asked, &payload),
+        DataPacket::OvRequest(request) => v.serve(env, *request, SourceRequestKind::Digest),
+        DataPacket::OvReply(request) => v.handle_verify_digest(env, *request, &payload),
         DataPacket::RsDeallocated(extent) => v.handle_zero_blocks(env, *extent),
         DataPacket::Bitmap(_) | DataPacket::CompressedBitmap(_) => {
             v.handle_bitmap_packet(env, packet, &payload);
@@ -651,7 +651,7 @@ fn dispatch_data_packet(
         DataPacket::StateChgReq(change) => v.take_request(env, *change),
         DataPacket::OutOfSync(extent) => v.handle_out_of_sync(env, *extent),
         other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
-            "{other:?} is not expected now"
+            "unexpected packet on the data socket: {other:?}"
         )))),
     }
 }
@@ -696,10 +696,10 @@ fn dispatch_meta_packet(v: &mut ReplicatedVolume, env: &mut VolumeContext<'_, '_
             v.handle_read_reply(env, ack.extent, ack.id, None);
             seq(v, env, ack.seq);
         }
-        MetaPacket::StateChgReply(answer) => v.handle_negotiation_reply(env, *answer),
+        MetaPacket::StateChgReply(reply) => v.handle_negotiation_reply(env, *reply),
         MetaPacket::Ping | MetaPacket::PingAck | MetaPacket::DelayProbe(_) => {}
         other => env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(format!(
-            "{other:?} is not expected now"
+            "unexpected packet on the meta socket: {other:?}"
         )))),
     }
     v.advance(env);

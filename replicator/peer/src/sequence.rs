@@ -20,7 +20,7 @@ pub struct SeenSequences {
 
 /// More sequence numbers are missing than a peer can have in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("sequence number {0:?} is too far from those before it")]
+#[error("sequence number {0:?} is too far ahead: too many earlier ones are missing")]
 pub struct SequenceGapError(pub Seq);
 
 impl SeenSequences {

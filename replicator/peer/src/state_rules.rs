@@ -73,8 +73,8 @@ const fn bounds(connection: Conn) -> Option<[(Disk, Disk); 2]> {
     }
 }
 
-fn within(state: Disk, (least, most): (Disk, Disk)) -> Disk {
-    state.max(least).min(most)
+fn within(state: Disk, (min, max): (Disk, Disk)) -> Disk {
+    state.max(min).min(max)
 }
 
 /// Applies everything that a state implies.
@@ -146,7 +146,7 @@ pub fn settle(mut state: ReplicaState, rules: &StateRules) -> ReplicaState {
 pub fn check(state: &ReplicaState, rules: &StateRules) -> Result<(), StateChangeReply> {
     let (own, peer, conn) = (state.disk, state.peer_disk, state.connection);
     let primary = state.role == Role::Primary;
-    let refused = |answer| Err(answer);
+    let refused = |reply| Err(reply);
     let verifying = matches!(conn, Conn::VerifyS | Conn::VerifyT);
     if conn >= Conn::Connected && !rules.two_primaries && primary && state.peer == Role::Primary {
         return refused(StateChangeReply::TWO_PRIMARIES);
@@ -246,19 +246,19 @@ mod tests {
             let state = settle(connected(Role::Secondary, connection, disk, peer), &RULES);
             (state.connection, state.disk, state.peer_disk)
         };
-        let (whole, part) = (Disk::UpToDate, Disk::Inconsistent);
+        let (up_to_date, inconsistent) = (Disk::UpToDate, Disk::Inconsistent);
         // From recordings of a DRBD pair: before a resync, during it, and connected.
-        assert_eq!(settled(Conn::WFBitMapT, whole, whole), (Conn::WFBitMapT, Disk::Outdated, whole));
-        assert_eq!(settled(Conn::WFBitMapS, whole, whole), (Conn::WFBitMapS, whole, Disk::Consistent));
-        assert_eq!(settled(Conn::SyncTarget, Disk::Outdated, whole), (Conn::SyncTarget, part, whole));
-        assert_eq!(settled(Conn::Connected, Disk::Consistent, whole), (Conn::Connected, whole, whole));
+        assert_eq!(settled(Conn::WFBitMapT, up_to_date, up_to_date), (Conn::WFBitMapT, Disk::Outdated, up_to_date));
+        assert_eq!(settled(Conn::WFBitMapS, up_to_date, up_to_date), (Conn::WFBitMapS, up_to_date, Disk::Consistent));
+        assert_eq!(settled(Conn::SyncTarget, Disk::Outdated, up_to_date), (Conn::SyncTarget, inconsistent, up_to_date));
+        assert_eq!(settled(Conn::Connected, Disk::Consistent, up_to_date), (Conn::Connected, up_to_date, up_to_date));
         // A disk failure ends a resync and leaves the target with the data that it had.
         assert_eq!(
             settled(Conn::WFBitMapT, Disk::Outdated, Disk::Failed),
-            (Conn::Connected, part, Disk::Failed)
+            (Conn::Connected, inconsistent, Disk::Failed)
         );
-        assert_eq!(settled(Conn::PausedSyncS, Disk::Failed, whole), (Conn::Connected, Disk::Failed, part));
-        assert_eq!(settled(Conn::SyncSource, Disk::Failed, part), (Conn::Connected, Disk::Failed, part));
+        assert_eq!(settled(Conn::PausedSyncS, Disk::Failed, up_to_date), (Conn::Connected, Disk::Failed, inconsistent));
+        assert_eq!(settled(Conn::SyncSource, Disk::Failed, inconsistent), (Conn::Connected, Disk::Failed, inconsistent));
     }
 
     #[test]
@@ -276,8 +276,8 @@ mod tests {
         assert!(is_suspended(&settle(lost, &rules)) && !is_suspended(&settle(lost, &RULES)));
         let outdated = ReplicaState { peer_disk: Disk::Outdated, ..lost };
         assert!(!is_suspended(&settle(outdated, &rules)));
-        let poor = ReplicaState { disk: Disk::Inconsistent, ..lost };
-        assert!(!is_suspended(&settle(poor, &rules)), "it fences a peer that has all data");
+        let inconsistent = ReplicaState { disk: Disk::Inconsistent, ..lost };
+        assert!(!is_suspended(&settle(inconsistent, &rules)), "an inconsistent node must not fence the peer that has the data");
         assert_eq!(check(&lost, &rules), Err(StateChangeReply::PRIMARY_NOP));
         assert_eq!(check(&outdated, &rules), Ok(()));
     }
@@ -292,19 +292,19 @@ mod tests {
 
     #[test]
     fn rejected_state_change_reports_reason() {
-        let (whole, part) = (Disk::UpToDate, Disk::Inconsistent);
-        let primary = connected(Role::Primary, Conn::Connected, whole, whole);
+        let (up_to_date, inconsistent) = (Disk::UpToDate, Disk::Inconsistent);
+        let primary = connected(Role::Primary, Conn::Connected, up_to_date, up_to_date);
         let both = ReplicaState { peer: Role::Primary, ..primary };
         assert_eq!(check(&both, &RULES), Err(StateChangeReply::TWO_PRIMARIES));
         assert_eq!(check(&both, &StateRules { two_primaries: true, ..RULES }), Ok(()));
-        let bad = connected(Role::Primary, Conn::Connected, part, part);
+        let bad = connected(Role::Primary, Conn::Connected, inconsistent, inconsistent);
         assert_eq!(check(&bad, &RULES), Err(StateChangeReply::NO_UP_TO_DATE_DISK));
         let open = ReplicaState { role: Role::Secondary, ..primary };
         assert_eq!(
             check(&open, &StateRules { is_open: true, ..RULES }),
             Err(StateChangeReply::DEVICE_IN_USE)
         );
-        let verify = connected(Role::Primary, Conn::VerifyS, whole, whole);
+        let verify = connected(Role::Primary, Conn::VerifyS, up_to_date, up_to_date);
         assert_eq!(
             check(&verify, &StateRules { verifies: false, ..RULES }),
             Err(StateChangeReply::NO_VERIFY_ALG)

@@ -140,9 +140,9 @@ pub fn decide(own: &VolumeReport, peer: &VolumeReport, policies: &SplitBrainPoli
     let done = |verdict, split_brain_resolution| SyncDecision { comparison, verdict, split_brain_resolution };
     let resync = |direction, full| Ok(SyncVerdict::Resync { direction, full });
     let mut split_brain_resolution = None;
-    let decide_by_disk_state =
+    let forced_direction =
         decide_by_disk_state(own.disk, peer.disk).or_else(|| by_age(own, peer, &comparison, policies));
-    let (direction, full) = match decide_by_disk_state {
+    let (direction, full) = match forced_direction {
         _ if comparison.relation == GenerationRelation::Unrelated => {
             return done(Err(ConnectRefusal::Unrelated), None);
         }
@@ -214,10 +214,10 @@ fn by_age(
         return None;
     }
     let failed = |one: &VolumeReport| one.disk == DiskState::Outdated && one.side.crashed;
-    let is_whole = |one: &VolumeReport| one.disk == DiskState::UpToDate && !one.side.crashed;
-    if failed(own) && is_whole(peer) {
+    let is_intact = |one: &VolumeReport| one.disk == DiskState::UpToDate && !one.side.crashed;
+    if failed(own) && is_intact(peer) {
         Some(ResyncDirection::Target)
-    } else if failed(peer) && is_whole(own) {
+    } else if failed(peer) && is_intact(own) {
         Some(ResyncDirection::Source)
     } else {
         None
@@ -238,21 +238,21 @@ fn arbitrate(
     peer: &VolumeReport,
     policies: &SplitBrainPolicies,
 ) -> Option<ResyncDirection> {
-    let by_zero = || apply_after_sb_0pri(own, peer, policies.no_primary);
+    let by_0pri_policy = || apply_after_sb_0pri(own, peer, policies.no_primary);
     match (own.side.primary, peer.side.primary) {
-        (false, false) => by_zero(),
+        (false, false) => by_0pri_policy(),
         (true, true) => match policies.two_primaries {
             AfterSb2pri::Disconnect => None,
             // A primary must demote for this, or the connection is refused later.
-            AfterSb2pri::CallPriLostAfterSb | AfterSb2pri::ViolentlyAs0p => by_zero(),
+            AfterSb2pri::CallPriLostAfterSb | AfterSb2pri::ViolentlyAs0p => by_0pri_policy(),
         },
         (primary, _) => {
             let primary_wins = if primary { ResyncDirection::Source } else { ResyncDirection::Target };
             match policies.one_primary {
                 AfterSb1pri::Disconnect => None,
-                AfterSb1pri::Consensus => by_zero().filter(|winner| *winner == primary_wins),
+                AfterSb1pri::Consensus => by_0pri_policy().filter(|winner| *winner == primary_wins),
                 AfterSb1pri::DiscardSecondary => Some(primary_wins),
-                AfterSb1pri::CallPriLostAfterSb | AfterSb1pri::ViolentlyAs0p => by_zero(),
+                AfterSb1pri::CallPriLostAfterSb | AfterSb1pri::ViolentlyAs0p => by_0pri_policy(),
             }
         }
     }
@@ -266,16 +266,16 @@ fn apply_after_sb_0pri(
     use ResyncDirection::{Source, Target};
     let (a, b) = (&own.side.uuids, &peer.side.uuids);
     // On a tie, the deciding node discards its data, as in DRBD.
-    let toss = || if own.side.decides { Target } else { Source };
-    let fewer = || match a.bits_set.cmp(&b.bits_set) {
+    let tie_break = || if own.side.decides { Target } else { Source };
+    let by_least_changes = || match a.bits_set.cmp(&b.bits_set) {
         std::cmp::Ordering::Less => Target,
         std::cmp::Ordering::Greater => Source,
-        std::cmp::Ordering::Equal => toss(),
+        std::cmp::Ordering::Equal => tie_break(),
     };
     // The node that was already primary when the connection was lost has the role bit set in its bitmap UUID.
     let was_primary = (a.bitmap.has_primary_bit(), b.bitmap.has_primary_bit());
-    let nothing = || match (a.bits_set, b.bits_set) {
-        (0, 0) => Some(toss()),
+    let by_zero_changes = || match (a.bits_set, b.bits_set) {
+        (0, 0) => Some(tie_break()),
         (_, 0) => Some(Source),
         (0, _) => Some(Target),
         _ => None,
@@ -287,10 +287,10 @@ fn apply_after_sb_0pri(
         (AfterSb0pri::DiscardOlderPrimary, (false, true)) => Some(Source),
         (AfterSb0pri::DiscardOlderPrimary, (true, false)) => Some(Target),
         (AfterSb0pri::DiscardYoungerPrimary | AfterSb0pri::DiscardOlderPrimary, _) => {
-            Some(nothing().unwrap_or_else(fewer))
+            Some(by_zero_changes().unwrap_or_else(by_least_changes))
         }
-        (AfterSb0pri::DiscardZeroChanges, _) => nothing(),
-        (AfterSb0pri::DiscardLeastChanges, _) => Some(fewer()),
+        (AfterSb0pri::DiscardZeroChanges, _) => by_zero_changes(),
+        (AfterSb0pri::DiscardLeastChanges, _) => Some(by_least_changes()),
         (AfterSb0pri::DiscardLocal, _) => Some(Target),
         (AfterSb0pri::DiscardRemote, _) => Some(Source),
     }
@@ -326,9 +326,9 @@ mod tests {
         policies: &SplitBrainPolicies,
     ) -> Result<SyncVerdict, ConnectRefusal> {
         let a = VolumeReport { side: NodeGenerations { decides: true, ..a.side }, ..a };
-        let here = decide(&a, &b, policies).verdict;
-        let there = decide(&b, &a, &mirrored(policies)).verdict;
-        let expected = match here {
+        let local = decide(&a, &b, policies).verdict;
+        let remote = decide(&b, &a, &mirrored(policies)).verdict;
+        let expected = match local {
             Ok(SyncVerdict::Resync { direction, full }) => {
                 Ok(SyncVerdict::Resync { direction: direction.mirrored(), full })
             }
@@ -336,8 +336,8 @@ mod tests {
             Err(ConnectRefusal::PeerWouldLose) => Err(ConnectRefusal::PrimaryWouldLose),
             other => other,
         };
-        assert_eq!(there, expected);
-        here
+        assert_eq!(remote, expected);
+        local
     }
 
     fn resync(direction: ResyncDirection) -> Result<SyncVerdict, ConnectRefusal> {

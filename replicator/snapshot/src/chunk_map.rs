@@ -65,15 +65,15 @@ impl ChunkMap {
     }
 
     /// Records a chunk's new location. Only the first call for a chunk has an effect.
-    pub(crate) fn put(&mut self, chunk: u64, place: ChunkLocation) {
+    pub(crate) fn put(&mut self, chunk: u64, location: ChunkLocation) {
         if self.place(chunk) != ChunkLocation::Disk {
             return;
         }
         let (byte, shift) = ChunkMap::at(chunk);
         let blank = || vec![0; MAP_PAGE_BYTES as usize].into_boxed_slice();
-        self.pages.entry(ChunkMap::page_of(chunk)).or_insert_with(blank)[byte] |= (place as u8) << shift;
-        self.stored += u64::from(place == ChunkLocation::Store);
-        self.lost += u64::from(place == ChunkLocation::Lost);
+        self.pages.entry(ChunkMap::page_of(chunk)).or_insert_with(blank)[byte] |= (location as u8) << shift;
+        self.stored += u64::from(location == ChunkLocation::Store);
+        self.lost += u64::from(location == ChunkLocation::Lost);
     }
 
     pub(crate) fn page(&self, page: u32) -> &[u8] {

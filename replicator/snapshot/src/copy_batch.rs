@@ -63,10 +63,10 @@ impl CopyBatch {
             let len = size.min(snapshot.header.size_bytes - start);
             (index, IoTarget::Disk, Request::read(start, Bufs::from_iter([pool.get(len as usize)])))
         };
-        let sends: BatchRequests = chunks.iter().enumerate().map(read).collect();
+        let requests: BatchRequests = chunks.iter().enumerate().map(read).collect();
         let batch = CopyBatch {
             step: CopyStep::Copy,
-            open: sends.len(),
+            open: requests.len(),
             chunks: chunks.into_iter().map(|chunk| (chunk, ChunkLocation::Lost)).collect(),
             stored: 0,
             room: snapshot.room(),
@@ -74,7 +74,7 @@ impl CopyBatch {
             cut_off: None,
             is_noted: false,
         };
-        (batch, sends)
+        (batch, requests)
     }
 
     /// Whether the batch contains any of these chunks.
@@ -105,18 +105,18 @@ impl CopyBatch {
         if self.open > 0 {
             return BatchRequests::new();
         }
-        let sends = self.next(snapshot);
-        self.open = sends.len();
-        sends
+        let requests = self.next(snapshot);
+        self.open = requests.len();
+        requests
     }
 
     /// Handles a chunk that was read from the disk or written to the store.
     fn copied(&mut self, index: usize, request: Request, snapshot: &Snapshot) -> Option<Request> {
-        let (chunk, place) = self.chunks.get_mut(index)?;
+        let (chunk, location) = self.chunks.get_mut(index)?;
         let size = snapshot.header.chunk_bytes;
         if let Err(error) = request.result {
-            self.stored -= if *place == ChunkLocation::Store { size } else { 0 };
-            *place = ChunkLocation::Lost;
+            self.stored -= if *location == ChunkLocation::Store { size } else { 0 };
+            *location = ChunkLocation::Lost;
             self.loses.get_or_insert(error);
             return None;
         }
@@ -124,7 +124,7 @@ impl CopyBatch {
             return None;
         }
         if request.bufs.iter().all(is_zero) {
-            *place = ChunkLocation::Zeroes;
+            *location = ChunkLocation::Zeroes;
             return None;
         }
         if self.stored + size > self.room {
@@ -132,7 +132,7 @@ impl CopyBatch {
             return None;
         }
         self.stored += size;
-        *place = ChunkLocation::Store;
+        *location = ChunkLocation::Store;
         Some(Request::write(snapshot.layout.data + *chunk * size, request.bufs, false))
     }
 

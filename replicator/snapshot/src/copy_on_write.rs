@@ -117,12 +117,12 @@ impl CowChannel {
     pub fn keep(
         &self,
         snapshot: &Arc<Snapshot>,
-        tell: impl Fn(SnapshotEvent) + 'static,
+        on_event: impl Fn(SnapshotEvent) + 'static,
     ) -> Result<(), IoError> {
         let store = self.0.thread.open(&*snapshot.store).inspect_err(|_| self.go_on())?;
         self.hold();
-        let (snapshot, tell) = (Arc::clone(snapshot), Box::new(tell));
-        self.0.now.borrow_mut().next = Some(Some(ActiveSnapshot { snapshot, store, tell, has_lost: false }));
+        let (snapshot, on_event) = (Arc::clone(snapshot), Box::new(on_event));
+        self.0.now.borrow_mut().next = Some(Some(ActiveSnapshot { snapshot, store, tell: on_event, has_lost: false }));
         self.0.advance();
         Ok(())
     }
@@ -137,16 +137,16 @@ impl CowChannel {
     pub fn forget(&self, snapshot: &Arc<Snapshot>) {
         // Readers that still have it open must get errors, never newer data.
         snapshot.cut_off();
-        let mut now = self.0.now.borrow_mut();
-        let is_it = |active: &ActiveSnapshot| Arc::ptr_eq(&active.snapshot, snapshot);
-        if now.next.as_ref().is_some_and(|next| next.as_ref().is_some_and(is_it)) {
-            now.next = Some(None);
+        let mut state = self.0.now.borrow_mut();
+        let is_deleted = |active: &ActiveSnapshot| Arc::ptr_eq(&active.snapshot, snapshot);
+        if state.next.as_ref().is_some_and(|next| next.as_ref().is_some_and(is_deleted)) {
+            state.next = Some(None);
         }
-        if now.active.as_ref().is_some_and(is_it) {
+        if state.active.as_ref().is_some_and(is_deleted) {
             // Abandon the batch in flight.
-            (now.active, now.batch) = (None, None);
+            (state.active, state.batch) = (None, None);
         }
-        drop(now);
+        drop(state);
         self.0.advance();
     }
 }
@@ -192,44 +192,44 @@ impl CowState {
     /// Starts a batch for the writes that have waited longest.
     fn begin_batch(&mut self, context: &ChannelContext) -> BatchRequests {
         let Some(active) = &self.active else { return BatchRequests::new() };
-        let most = CopyBatch::chunks_max(&active.snapshot);
+        let max_chunks = CopyBatch::chunks_max(&active.snapshot);
         let mut chunks = BTreeSet::new();
         for waiting in &self.waiting {
             let missing = (waiting.next..waiting.end).filter(|chunk| !active.snapshot.is_settled(*chunk));
             for chunk in missing {
-                if chunks.len() >= most {
+                if chunks.len() >= max_chunks {
                     break;
                 }
                 chunks.insert(chunk);
             }
         }
         self.serial = self.serial.wrapping_add(1);
-        let (batch, sends) = CopyBatch::begin(chunks, &active.snapshot, &context.pool);
+        let (batch, requests) = CopyBatch::begin(chunks, &active.snapshot, &context.pool);
         self.batch = Some(batch);
-        sends
+        requests
     }
 }
 
 impl CowInner {
     /// Passes a write on, or queues it.
     fn take(&self, request: Request) {
-        let mut now = self.now.borrow_mut();
-        if let Some(held) = &mut now.held {
+        let mut state = self.now.borrow_mut();
+        if let Some(held) = &mut state.held {
             return held.push_back(request);
         }
-        let Some(active) = &now.active else {
-            drop(now);
+        let Some(active) = &state.active else {
+            drop(state);
             return self.pass(request);
         };
         let mut waiting = WaitingWrite::new(request, &active.snapshot);
         // For chunks of the current batch, the in-memory map may be ahead of stable storage.
-        let is_at_work = now.batch.as_ref().is_some_and(|batch| batch.has(waiting.next..waiting.end));
-        if !is_at_work && waiting.is_settled(&active.snapshot) {
-            drop(now);
+        let is_in_batch = state.batch.as_ref().is_some_and(|batch| batch.has(waiting.next..waiting.end));
+        if !is_in_batch && waiting.is_settled(&active.snapshot) {
+            drop(state);
             return self.pass(waiting.request);
         }
-        now.waiting.push_back(waiting);
-        drop(now);
+        state.waiting.push_back(waiting);
+        drop(state);
         self.advance();
     }
 
@@ -246,13 +246,13 @@ impl CowInner {
         }
     }
 
-    fn send(&self, sends: BatchRequests) {
+    fn send(&self, requests: BatchRequests) {
         let (serial, store) = {
-            let now = self.now.borrow();
-            (now.serial, now.active.as_ref().map(|active| Rc::clone(&active.store)))
+            let state = self.now.borrow();
+            (state.serial, state.active.as_ref().map(|active| Rc::clone(&active.store)))
         };
         let Some(store) = store else { return };
-        for (index, to, mut request) in sends {
+        for (index, to, mut request) in requests {
             self.frame(&mut request, u64::from(serial) << 32 | index as u64);
             match to {
                 IoTarget::Disk => self.below.submit(request),
@@ -264,60 +264,60 @@ impl CowInner {
     /// Makes all progress that has become possible.
     fn advance(&self) {
         loop {
-            let mut now = self.now.borrow_mut();
-            if now.batch.is_some() {
+            let mut state = self.now.borrow_mut();
+            if state.batch.is_some() {
                 return;
             }
-            let settled = now.take_unblocked_writes();
+            let settled = state.take_unblocked_writes();
             if !settled.is_empty() {
-                drop(now);
+                drop(state);
                 settled.into_iter().for_each(|request| self.pass(request));
                 continue;
             }
-            if !now.waiting.is_empty() {
-                let sends = now.begin_batch(&self.thread.context);
-                drop(now);
-                return self.send(sends);
+            if !state.waiting.is_empty() {
+                let requests = state.begin_batch(&self.thread.context);
+                drop(state);
+                return self.send(requests);
             }
             if self.under_way.get() > 0 {
                 return;
             }
-            let Some(next) = now.next.take() else { return };
+            let Some(next) = state.next.take() else { return };
             if let Some(next) = next {
-                if let Some(before) = &now.active {
+                if let Some(before) = &state.active {
                     before.snapshot.chain_to_newer(&next.snapshot);
                 }
-                now.active = Some(next);
+                state.active = Some(next);
             }
-            let held = now.held.take();
-            drop(now);
+            let held = state.held.take();
+            drop(state);
             held.into_iter().flatten().for_each(|request| self.take(request));
         }
     }
 
     /// Completes a request of the batch.
     fn answered(&self, token: u64, request: Request) {
-        let mut now = self.now.borrow_mut();
-        let CowState { batch, active, serial, .. } = &mut *now;
-        let (Some(at_work), Some(keeps)) = (&mut *batch, &mut *active) else { return };
+        let mut state = self.now.borrow_mut();
+        let CowState { batch, active, serial, .. } = &mut *state;
+        let (Some(current_batch), Some(active_snapshot)) = (&mut *batch, &mut *active) else { return };
         if u64::from(*serial) != token >> 32 {
             return;
         }
-        let sends = at_work.answered((token & u64::from(u32::MAX)) as usize, request, &keeps.snapshot);
-        if !at_work.is_over() {
-            drop(now);
-            return self.send(sends);
+        let requests = current_batch.answered((token & u64::from(u32::MAX)) as usize, request, &active_snapshot.snapshot);
+        if !current_batch.is_over() {
+            drop(state);
+            return self.send(requests);
         }
-        let (loses, cut_off, is_noted) = (at_work.loses, at_work.cut_off, at_work.is_noted);
+        let (loses, cut_off, is_noted) = (current_batch.loses, current_batch.cut_off, current_batch.is_noted);
         *batch = None;
-        if let Some(error) = loses.filter(|_| !std::mem::replace(&mut keeps.has_lost, loses.is_some())) {
-            (keeps.tell)(SnapshotEvent::Loses(error));
+        if let Some(error) = loses.filter(|_| !std::mem::replace(&mut active_snapshot.has_lost, loses.is_some())) {
+            (active_snapshot.tell)(SnapshotEvent::Loses(error));
         }
-        if let Some(why) = cut_off {
-            (keeps.tell)(SnapshotEvent::CutOff { why, is_noted });
+        if let Some(error) = cut_off {
+            (active_snapshot.tell)(SnapshotEvent::CutOff { why: error, is_noted });
             *active = None;
         }
-        drop(now);
+        drop(state);
         self.advance();
     }
 }

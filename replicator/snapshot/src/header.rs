@@ -66,7 +66,7 @@ pub enum StoreHeaderError {
     #[error("{0}")]
     Damaged(DecodeError),
     /// The header contains an invalid size.
-    #[error("its header says {what} {found}; {right} would be right")]
+    #[error("invalid snapshot header: {what} is {found}, expected {right}")]
     Size {
         /// The field's name.
         what: &'static str,
@@ -76,7 +76,7 @@ pub enum StoreHeaderError {
         right: String,
     },
     /// The header is too large for its reserved space.
-    #[error("its header would have {0} bytes; it has room for {HEADER_BYTES}: the disk's path is too long")]
+    #[error("the disk's path is too long: the snapshot header would need {0} bytes, but the limit is {HEADER_BYTES}")]
     TooLong(usize),
 }
 
@@ -110,7 +110,7 @@ impl StoreHeader {
     /// Encodes the header, padded to [`HEADER_BYTES`].
     pub fn encode(&self) -> Result<Vec<u8>, StoreHeaderError> {
         let mut bytes = to_bytes(self).map_err(|e| {
-            StoreHeaderError::Damaged(DecodeError::Content(format!("it cannot be written: {e}")))
+            StoreHeaderError::Damaged(DecodeError::Content(format!("cannot encode the snapshot header: {e}")))
         })?;
         if bytes.len() > HEADER_BYTES as usize {
             return Err(StoreHeaderError::TooLong(bytes.len()));
@@ -123,22 +123,22 @@ impl StoreHeader {
     pub fn decode(bytes: &[u8]) -> Result<StoreHeader, StoreHeaderError> {
         let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let header: StoreHeader = from_bytes(&bytes[..end]).map_err(StoreHeaderError::Damaged)?;
-        let wrong =
-            |what, found, right: &str| Err(StoreHeaderError::Size { what, found, right: right.to_owned() });
+        let invalid =
+            |what, found, expected: &str| Err(StoreHeaderError::Size { what, found, right: expected.to_owned() });
         if !(512..=4096).contains(&header.block_bytes) || !header.block_bytes.is_power_of_two() {
-            return wrong("block_bytes", header.block_bytes.into(), "a power of two from 512 to 4096");
+            return invalid("block_bytes", header.block_bytes.into(), "a power of two from 512 to 4096");
         }
         if header.size_bytes > DEVICE_BYTES_MAX
             || !header.size_bytes.is_multiple_of(header.block_bytes.into())
         {
-            return wrong("size_bytes", header.size_bytes, "a multiple of its blocks, at most 1 PiB,");
+            return invalid("size_bytes", header.size_bytes, "a multiple of the block size, at most 1 PiB");
         }
         let fits = (MAP_PAGE_BYTES..=DEVICE_BYTES_MAX / CHUNKS_MAX).contains(&header.chunk_bytes);
         if !fits || !header.chunk_bytes.is_power_of_two() || header.chunks() > CHUNKS_MAX {
-            return wrong(
+            return invalid(
                 "chunk_bytes",
                 header.chunk_bytes,
-                "a power of two from 4096 that suits the disk's size",
+                "a power of two, at least 4096, that suits the disk's size",
             );
         }
         Ok(header)

@@ -45,7 +45,7 @@ impl SnapshotDevice {
 
 impl fmt::Debug for SnapshotDevice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Kept({:?})", self.snapshot.header.about)
+        write!(f, "SnapshotDevice({:?})", self.snapshot.header.about)
     }
 }
 
@@ -100,13 +100,13 @@ struct SnapshotRead {
 impl Channel for SnapshotReader {
     fn submit(&self, request: Request) {
         let checked = check(&request, &self.0.snapshot.header.geometry(), FEATURES);
-        let refused = match (checked, request.op) {
+        let result = match (checked, request.op) {
             (Err(error), _) => Err(error),
             (Ok(()), Op::Read) if request.len > 0 => return self.0.read(request),
             (Ok(()), Op::Read | Op::Flush) => Ok(()),
             (Ok(()), _) => Err(IoErrorKind::Unsupported.into()),
         };
-        self.0.thread.context.completions.push(request, refused);
+        self.0.thread.context.completions.push(request, result);
     }
 }
 
@@ -159,8 +159,8 @@ impl ReaderInner {
 
     fn store(&self, snapshot: &Snapshot) -> Result<Rc<dyn Channel>, IoError> {
         let id = snapshot.header.about.id;
-        if let Some(known) = self.stores.borrow().get(&id) {
-            return Ok(Rc::clone(known));
+        if let Some(channel) = self.stores.borrow().get(&id) {
+            return Ok(Rc::clone(channel));
         }
         let opened = self.thread.open(&*snapshot.store)?;
         self.stores.borrow_mut().insert(id, Rc::clone(&opened));

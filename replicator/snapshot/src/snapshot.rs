@@ -69,11 +69,11 @@ impl Snapshot {
         header: StoreHeader,
         (map, is_cut_off): (ChunkMap, bool),
         store: Arc<dyn BlockDevice>,
-        room: impl Fn() -> u64 + Send + Sync + 'static,
+        free_space: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> Arc<Snapshot> {
         let layout = header.layout();
         let state = Mutex::new(SnapshotState { map, is_cut_off, newer: None });
-        Arc::new(Snapshot { header, layout, store, room: Box::new(room), state })
+        Arc::new(Snapshot { header, layout, store, room: Box::new(free_space), state })
     }
 
     fn state(&self) -> MutexGuard<'_, SnapshotState> {
@@ -121,14 +121,14 @@ impl Snapshot {
     }
 
     /// Records the new locations of chunks. Returns the changed map pages with their offsets in the store.
-    pub(crate) fn note(&self, became: &[(u64, ChunkLocation)]) -> Vec<(u64, Vec<u8>)> {
+    pub(crate) fn note(&self, locations: &[(u64, ChunkLocation)]) -> Vec<(u64, Vec<u8>)> {
         let mut state = self.state();
-        became.iter().for_each(|&(chunk, place)| state.map.put(chunk, place));
-        let mut pages: Vec<u32> = became.iter().map(|&(chunk, _)| ChunkMap::page_of(chunk)).collect();
+        locations.iter().for_each(|&(chunk, location)| state.map.put(chunk, location));
+        let mut pages: Vec<u32> = locations.iter().map(|&(chunk, _)| ChunkMap::page_of(chunk)).collect();
         pages.sort_unstable();
         pages.dedup();
-        let place = |page: u32| self.layout.map + u64::from(page) * crate::MAP_PAGE_BYTES;
-        pages.into_iter().map(|page| (place(page), state.map.page(page).to_vec())).collect()
+        let offset = |page: u32| self.layout.map + u64::from(page) * crate::MAP_PAGE_BYTES;
+        pages.into_iter().map(|page| (offset(page), state.map.page(page).to_vec())).collect()
     }
 
     /// The current source of the chunk that contains `offset`, and the chunk's end.

@@ -65,16 +65,16 @@ impl fmt::Debug for Challenge {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthError {
     /// The cram-hmac-alg is unknown, or is not a cryptographic hash.
-    #[error("cram-hmac-alg {0}: one of md5, sha1, sha224, sha256, sha384 and sha512 would be right")]
+    #[error("unsupported cram-hmac-alg {0}: expected md5, sha1, sha224, sha256, sha384 or sha512")]
     Algorithm(String),
     /// The secret is empty or too long.
-    #[error("a shared-secret has 1 to 64 characters, not {0}")]
+    #[error("invalid shared-secret: expected 1 to 64 characters, got {0}")]
     Secret(usize),
     /// The peer reflected this node's challenge.
-    #[error("the peer's challenge is the one that was sent to it")]
+    #[error("authentication failed: the peer reflected this node's own challenge")]
     Reflected,
     /// The response's length belongs to another algorithm.
-    #[error("the peer answered with {found} bytes; {algorithm} makes {}: cram-hmac-alg differs", algorithm.digest_len())]
+    #[error("cram-hmac-alg mismatch: the peer's response has {found} bytes, but {algorithm} produces {}", algorithm.digest_len())]
     Length {
         /// The response's length.
         found: usize,
@@ -82,7 +82,7 @@ pub enum AuthError {
         algorithm: Algorithm,
     },
     /// The response is wrong.
-    #[error("the peer's shared-secret is another one")]
+    #[error("authentication failed: the peer has a different shared-secret")]
     Refused,
 }
 
@@ -138,11 +138,11 @@ impl SharedSecret {
     ///
     /// # Errors
     /// The response is wrong.
-    pub fn check(&self, own: &Challenge, answer: &Digest) -> Result<(), AuthError> {
-        if answer.len() != self.algorithm.digest_len() {
-            return Err(AuthError::Length { found: answer.len(), algorithm: self.algorithm });
+    pub fn check(&self, own: &Challenge, response: &Digest) -> Result<(), AuthError> {
+        if response.len() != self.algorithm.digest_len() {
+            return Err(AuthError::Length { found: response.len(), algorithm: self.algorithm });
         }
-        if self.response(own)? == *answer { Ok(()) } else { Err(AuthError::Refused) }
+        if self.response(own)? == *response { Ok(()) } else { Err(AuthError::Refused) }
     }
 }
 
@@ -162,14 +162,14 @@ mod tests {
             "8dde71d00893882cc23b0b2eb8b1918fd3cbe5e58ea1eb2d6b5a22688084d03c",
             "47cb0f2364fc008733b215a43e05a1fd053431967ecea2af7b665ff43ca8ca76"
         )));
-        let answer = Digest::new(&bytes("e76c90ffefc30bc8dab872fb5783299837802abe"));
-        let (challenge, answer) = (challenge.unwrap(), answer.unwrap());
+        let response = Digest::new(&bytes("e76c90ffefc30bc8dab872fb5783299837802abe"));
+        let (challenge, response) = (challenge.unwrap(), response.unwrap());
         let secret = SharedSecret::new("sha1", "plinth-test-1").unwrap();
-        assert_eq!(secret.check(&challenge, &answer), Ok(()));
+        assert_eq!(secret.check(&challenge, &response), Ok(()));
         let other = SharedSecret::new("sha1", "another-secret").unwrap();
-        assert_eq!(other.check(&challenge, &answer), Err(AuthError::Refused));
+        assert_eq!(other.check(&challenge, &response), Err(AuthError::Refused));
         let other = SharedSecret::new("sha256", "plinth-test-1").unwrap();
-        let refused = other.check(&challenge, &answer).unwrap_err().to_string();
+        let refused = other.check(&challenge, &response).unwrap_err().to_string();
         assert_eq!(refused, "the peer answered with 20 bytes; sha256 makes 32: cram-hmac-alg differs");
     }
 
@@ -179,9 +179,9 @@ mod tests {
         for algorithm in Algorithm::ALL.into_iter().skip(1) {
             let secret = SharedSecret::new(algorithm.name(), "s").unwrap();
             let (a, b) = (Challenge::random(&mut random), Challenge::random(&mut random));
-            let answer = secret.answer(&a, &b).unwrap();
-            assert_eq!(secret.check(&b, &answer), Ok(()), "{algorithm}");
-            assert_eq!(secret.check(&a, &answer), Err(AuthError::Refused), "{algorithm}");
+            let response = secret.answer(&a, &b).unwrap();
+            assert_eq!(secret.check(&b, &response), Ok(()), "{algorithm}");
+            assert_eq!(secret.check(&a, &response), Err(AuthError::Refused), "{algorithm}");
         }
     }
 

@@ -116,13 +116,13 @@ macro_rules! flags {
         impl std::fmt::Debug for $name {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 let named: &[($bits, &str)] = &[$(($value, stringify!($flag))),*];
-                let there = named.iter().filter(|(bit, _)| self.0 & bit != 0);
-                let mut words: Vec<String> = there.map(|(_, name)| (*name).to_owned()).collect();
+                let set_flags = named.iter().filter(|(bit, _)| self.0 & bit != 0);
+                let mut names: Vec<String> = set_flags.map(|(_, name)| (*name).to_owned()).collect();
                 let rest = self.0 & !$name::ALL.0;
-                if rest != 0 || words.is_empty() {
-                    words.push(format!("{rest:#x}"));
+                if rest != 0 || names.is_empty() {
+                    names.push(format!("{rest:#x}"));
                 }
-                f.write_str(&words.join("|"))
+                f.write_str(&names.join("|"))
             }
         }
     };

@@ -35,7 +35,7 @@ macro_rules! commands {
         /// A packet type.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u16)]
-        #[allow(missing_docs, reason = "they are the names of the protocol; the packets have the words")]
+        #[allow(missing_docs, reason = "the variants are DRBD's packet names; DataPacket and MetaPacket document them")]
         pub enum Command {
             $($variant = $code,)*
         }
@@ -74,7 +74,7 @@ commands! {
     UnplugRemote = 0x07, "UNPLUG_REMOTE", SocketKind::Data, Nothing;
     DataRequest = 0x08, "DATA_REQUEST", SocketKind::Data, Nothing;
     RsDataRequest = 0x09, "RS_DATA_REQUEST", SocketKind::Data, Nothing;
-    SyncParam = 0x0a, "SYNC_PARAM", SocketKind::Data, Below(89, "a version below 89 (SYNC_PARAM89 is its successor)");
+    SyncParam = 0x0a, "SYNC_PARAM", SocketKind::Data, Below(89, "a version below 89 (later ones use SYNC_PARAM89)");
     Protocol = 0x0b, "PROTOCOL", SocketKind::Data, Nothing;
     Uuids = 0x0c, "UUIDS", SocketKind::Data, Nothing;
     Sizes = 0x0d, "SIZES", SocketKind::Data, Nothing;

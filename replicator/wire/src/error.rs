@@ -6,7 +6,7 @@ use crate::{Command, ProtocolVersion, SocketKind};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A header has the wrong magic number.
-    #[error("a header begins with {found:#010x}; {expected} would be right")]
+    #[error("invalid header magic {found:#010x}: expected {expected}")]
     Magic {
         /// The received value.
         found: u32,
@@ -14,13 +14,13 @@ pub enum WireError {
         expected: &'static str,
     },
     /// Reserved bytes of a header are not zero.
-    #[error("the last four bytes of a header are {found:#010x}; 0 would be right")]
+    #[error("invalid header padding {found:#010x}: expected 0")]
     Padding {
         /// The received value.
         found: u32,
     },
     /// The packet type is not defined for this socket.
-    #[error("packet {code:#06x} is none of the {socket} socket")]
+    #[error("unknown packet type {code:#06x} on the {socket} socket")]
     Unknown {
         /// Its number.
         code: u16,
@@ -28,7 +28,7 @@ pub enum WireError {
         socket: SocketKind,
     },
     /// The packet type needs a version or feature that was not negotiated.
-    #[error("{command} needs {needs}, which was not agreed on")]
+    #[error("{command} requires {needs}, which was not negotiated")]
     NotAgreed {
         /// The packet.
         command: Command,
@@ -36,7 +36,7 @@ pub enum WireError {
         needs: &'static str,
     },
     /// The length is invalid for the packet type.
-    #[error("{command} with {len} bytes; {expected} would be right")]
+    #[error("{command}: invalid length of {len} bytes, expected {expected}")]
     Length {
         /// The packet.
         command: Command,
@@ -46,7 +46,7 @@ pub enum WireError {
         expected: &'static str,
     },
     /// A decoder was given more or fewer bytes than the header announced.
-    #[error("{command}: {given} bytes were given in place of {expected}")]
+    #[error("{command}: got {given} bytes, expected {expected}")]
     Given {
         /// The packet.
         command: Command,
@@ -56,7 +56,7 @@ pub enum WireError {
         expected: usize,
     },
     /// A field has an invalid value.
-    #[error("{command}: {field} is {value:#x}; {expected} would be right")]
+    #[error("{command}: invalid {field} {value:#x}, expected {expected}")]
     Field {
         /// The packet.
         command: Command,
@@ -68,7 +68,7 @@ pub enum WireError {
         expected: &'static str,
     },
     /// A volume other than 0 requires version 100.
-    #[error("volume {volume} cannot be named in version {version}; volume 0 alone can")]
+    #[error("cannot address volume {volume}: protocol version {version} supports only volume 0")]
     Volume {
         /// The volume.
         volume: u16,

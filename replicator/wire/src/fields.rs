@@ -100,10 +100,10 @@ impl PacketHead {
 
     #[inline]
     pub(crate) fn put(&mut self, bytes: &[u8]) {
-        let room = self.bytes.get_mut(self.len..self.len + bytes.len());
-        debug_assert!(room.is_some(), "HEAD_BYTES_MAX is the longest head");
-        if let Some(room) = room {
-            room.copy_from_slice(bytes);
+        let target = self.bytes.get_mut(self.len..self.len + bytes.len());
+        debug_assert!(target.is_some(), "packet head exceeds HEAD_BYTES_MAX");
+        if let Some(target) = target {
+            target.copy_from_slice(bytes);
             self.len += bytes.len();
         }
     }

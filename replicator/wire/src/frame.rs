@@ -96,7 +96,7 @@ pub(crate) fn check_parts(
     let len = (fixed + digest).saturating_add(payload);
     match parts(command, dialect, len) {
         Ok(right) if right == (fixed, digest, payload) => Ok(len),
-        Ok(_) => Err(WireError::Length { command, len, expected: "another digest, or another payload," }),
+        Ok(_) => Err(WireError::Length { command, len, expected: "a different digest or payload size" }),
         Err(expected) => Err(WireError::Length { command, len, expected }),
     }
 }
@@ -110,7 +110,7 @@ fn exactly(len: u32, fixed: u32, expected: &'static str) -> PartSizes {
 fn with_digest(len: u32) -> PartSizes {
     match len.checked_sub(24) {
         Some(digest @ 1..) if digest as usize <= DIGEST_BYTES_MAX => Ok((24, digest, 0)),
-        _ => Err("24 bytes and a digest of 1 to 64"),
+        _ => Err("24 bytes and a digest of 1 to 64 bytes"),
     }
 }
 
@@ -131,11 +131,11 @@ fn parts(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
     match command {
         Command::Data | Command::DataReply | Command::RsDataReply => {
             let expected =
-                "24 bytes, a digest where data-integrity-alg is set, and sectors up to the largest request";
+                "24 bytes, a digest if data-integrity-alg is set, and whole sectors up to the maximum request size";
             with_data(len, 24, dialect, dialect.request_bytes_max(), expected)
         }
         Command::WriteSame => {
-            let expected = "28 bytes, a digest where data-integrity-alg is set, and one logical block";
+            let expected = "28 bytes, a digest if data-integrity-alg is set, and one logical block";
             with_data(len, 28, dialect, BLOCK_BYTES, expected)
         }
         Command::Trim | Command::Zeroes => exactly(len, 28, "28 bytes"),
@@ -145,31 +145,31 @@ fn parts(command: Command, dialect: &WireFormat, len: u32) -> PartSizes {
         Command::CsumRsRequest | Command::OvReply => with_digest(len),
         Command::OutOfSync | Command::RsDeallocated => exactly(len, 16, "16 bytes"),
         Command::Bitmap if len <= bitmap_max && len.is_multiple_of(8) => Ok((0, 0, len)),
-        Command::Bitmap => Err("words of 8 bytes, and 4096 bytes at most with the header"),
+        Command::Bitmap => Err("a multiple of 8 bytes, at most 4096 including the header"),
         Command::CompressedBitmap if (2..=bitmap_max).contains(&len) => Ok((0, 0, len)),
-        Command::CompressedBitmap => Err("at least 2 bytes, and 4096 at most with the header"),
+        Command::CompressedBitmap => Err("at least 2 bytes, and at most 4096 including the header"),
         Command::SyncParam if version < 88 => exactly(len, 4, "4 bytes"),
         Command::SyncParam if (5..=4 + NAME_BYTES_MAX as u32).contains(&len) => Ok((len, 0, 0)),
-        Command::SyncParam => Err("4 bytes and a name of 1 to 64"),
+        Command::SyncParam => Err("4 bytes and a name of 1 to 64 bytes"),
         Command::SyncParam89 if version < BIG_HEADER => exactly(len, 132, "132 bytes"),
         Command::SyncParam89 => exactly(len, 148, "148 bytes"),
         Command::Protocol | Command::ProtocolUpdate if version < INTEGRITY => exactly(len, 24, "24 bytes"),
         Command::Protocol | Command::ProtocolUpdate if (25..=24 + NAME_BYTES_MAX as u32).contains(&len) => {
             Ok((len, 0, 0))
         }
-        Command::Protocol | Command::ProtocolUpdate => Err("24 bytes and a name of 1 to 64"),
+        Command::Protocol | Command::ProtocolUpdate => Err("24 bytes and a name of 1 to 64 bytes"),
         Command::Uuids => exactly(len, 48, "48 bytes"),
         Command::Sizes if dialect.features.has(Features::WSAME) => {
-            exactly(len, 56, "56 bytes, as the feature WSAME is there")
+            exactly(len, 56, "56 bytes, because the feature WSAME was negotiated")
         }
-        Command::Sizes => exactly(len, 32, "32 bytes, as the feature WSAME is not there"),
+        Command::Sizes => exactly(len, 32, "32 bytes, because the feature WSAME was not negotiated"),
         Command::AuthChallenge if (CHALLENGE_BYTES..=CHALLENGE_BYTES_MAX).contains(&(len as usize)) => {
             Ok((len, 0, 0))
         }
         Command::AuthChallenge => Err("64 to 128 bytes"),
         Command::AuthResponse if (1..=DIGEST_BYTES_MAX).contains(&(len as usize)) => Ok((len, 0, 0)),
         Command::AuthResponse => Err("1 to 64 bytes"),
-        Command::UnplugRemote | Command::Ping | Command::PingAck => exactly(len, 0, "no bytes"),
+        Command::UnplugRemote | Command::Ping | Command::PingAck => exactly(len, 0, "0 bytes"),
         Command::State | Command::StateChgReply | Command::ConnStChgReply => exactly(len, 4, "4 bytes"),
         Command::Barrier
         | Command::BarrierAck
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!((frame.fixed, frame.digest, frame.payload), (24, 20, 4096));
         assert!(decode(&dialect, Command::Data, 24 + 4096).is_err(), "no digest");
         let zeroes = decode(&dialect, Command::Zeroes, 28).unwrap();
-        assert_eq!((zeroes.digest, zeroes.payload), (0, 0), "what has no data has no digest");
+        assert_eq!((zeroes.digest, zeroes.payload), (0, 0), "a packet without data has no digest");
         let old = WireFormat::new(ProtocolVersion::MIN, Features::NONE).with_integrity(Some(Algorithm::Sha1));
         assert_eq!(decode(&old, Command::Data, 24 + 4096).unwrap().digest, 0);
     }

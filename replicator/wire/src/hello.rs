@@ -73,13 +73,13 @@ pub enum Hello {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// The peer does not speak the DRBD protocol.
-    #[error("the first bytes are {0:#010x}; 0x83740267 would be right")]
+    #[error("invalid magic {0:#010x} in the first packet: expected 0x83740267")]
     Magic(u32),
     /// The packet is not allowed at this stage.
-    #[error("packet {0:#06x}; INITIAL_DATA, INITIAL_META or FEATURES would be right")]
+    #[error("unexpected packet type {0:#06x}: expected INITIAL_DATA, INITIAL_META or FEATURES")]
     Unknown(u16),
     /// The length is invalid for the packet.
-    #[error("packet {code:#06x} with {len} bytes; {expected} would be right")]
+    #[error("packet {code:#06x}: invalid length of {len} bytes, expected {expected}")]
     Length {
         /// The packet.
         code: u16,

@@ -21,14 +21,14 @@
 //! #     &[0, 0, 0, 0, 0, 0, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 1, 0, 0, 1, 2], &[7; 512],
 //! # ].concat();
 //! let dialect = WireFormat::new(ProtocolVersion::MAX, Features::ALL);
-//! let Some((frame, head, rest)) = Frame::split(&dialect, SocketKind::Data, &stream)? else { panic!("more bytes, please") };
+//! let Some((frame, head, rest)) = Frame::split(&dialect, SocketKind::Data, &stream)? else { panic!("incomplete packet") };
 //! let DataPacket::Data(write) = DataPacket::decode(&dialect, &frame, head)? else { panic!() };
-//! // Now it is known where the next `frame.payload` bytes go.
+//! // The head says where the next `frame.payload` bytes belong.
 //! assert_eq!((write.extent.sector().get(), write.extent.bytes()), (8, 512));
 //! assert_eq!(rest.len(), frame.payload as usize);
-//! // What is sent is the same head, followed by the data from wherever they are.
-//! let mut room = PacketHead::default();
-//! let sent = DataPacket::Data(write).encode(&dialect, frame.volume, &[], &mut room)?;
+//! // To send the packet, encode the same head and follow it with the payload from its own buffer.
+//! let mut buffer = PacketHead::default();
+//! let sent = DataPacket::Data(write).encode(&dialect, frame.volume, &[], &mut buffer)?;
 //! assert_eq!(sent, &stream[..stream.len() - rest.len()]);
 //! # Ok::<(), plinth_replicator_wire::WireError>(())
 //! ```

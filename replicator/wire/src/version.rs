@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(agree(86, 101), Some(101));
         assert_eq!(agree(86, 121), Some(101), "DRBD 9");
         assert_eq!(agree(80, 94), Some(94));
-        assert_eq!(agree(90, 0), Some(90), "one version alone");
+        assert_eq!(agree(90, 0), Some(90), "the peer supports only one version");
         for (min, max) in [(0, 0), (80, 85), (102, 120), (110, 90), (u32::MAX, u32::MAX), (u32::MAX, 0)] {
             assert_eq!(agree(min, max), None, "{min}-{max}");
         }

@@ -50,7 +50,7 @@ pub(crate) struct RawHeader {
 }
 
 impl WireFormat {
-    /// Creates a dialect without integrity digests.
+    /// Creates a format without integrity digests.
     pub const fn new(version: ProtocolVersion, features: Features) -> Self {
         WireFormat { version, features, integrity: None }
     }

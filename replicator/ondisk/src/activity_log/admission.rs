@@ -50,10 +50,10 @@ impl ExtentRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LogError {
     /// Metadata could not be written, so no further writes are allowed.
-    #[error("the metadata could not be written: the disk has failed")]
+    #[error("the disk has failed: its metadata could not be written")]
     Failed,
     /// The write has to be split.
-    #[error("a write over {count} extents of 4 MiB; at a time the activity log takes {most}")]
+    #[error("write spans {count} extents of 4 MiB, but the activity log accepts at most {most} at a time")]
     TooLarge {
         /// The number of extents that the write touches.
         count: usize,
@@ -61,7 +61,7 @@ pub enum LogError {
         most: usize,
     },
     /// The number of slots is out of range, or does not fit into the log's blocks.
-    #[error("al-extents {asked}: {SLOTS_MIN} to {most} fit into this activity log")]
+    #[error("invalid al-extents {asked}: this activity log supports {SLOTS_MIN} to {most}")]
     Slots {
         /// The requested number.
         asked: u16,
@@ -76,7 +76,7 @@ pub enum LogError {
 pub enum BeginResult {
     /// The write proceeds.
     Go,
-    /// The write waits until it is [`WriteGrant`].
+    /// The write waits for its [`WriteGrant`].
     Wait,
 }
 
@@ -172,8 +172,8 @@ impl ActivityLog {
     pub fn new(slots: u16, stripes: LogStripes) -> Result<ActivityLog, LogError> {
         let ring = stripes.log_blocks();
         // One block may be torn, so the others must cover all slots.
-        let named = (ring as usize - 1) * CONTEXT_SLOTS;
-        let most = u16::try_from(named).unwrap_or(u16::MAX).min(SLOTS_MAX);
+        let covered_slots = (ring as usize - 1) * CONTEXT_SLOTS;
+        let most = u16::try_from(covered_slots).unwrap_or(u16::MAX).min(SLOTS_MAX);
         if !(SLOTS_MIN..=most).contains(&slots) {
             return Err(LogError::Slots { asked: slots, most });
         }

@@ -38,8 +38,8 @@ pub fn replay<'a>(blocks: impl IntoIterator<Item = &'a [u8]>) -> LogReplay {
     }
     found.transactions = transactions.len();
     // Transaction numbers wrap, so compare them relative to one of them. All others are close to it.
-    let near = transactions.first().map_or(0, |t| t.number);
-    transactions.sort_by_key(|t| t.number.wrapping_sub(near).cast_signed());
+    let reference = transactions.first().map_or(0, |t| t.number);
+    transactions.sort_by_key(|t| t.number.wrapping_sub(reference).cast_signed());
     let mut slots = vec![NO_EXTENT; usize::from(u16::MAX) + 1];
     for transaction in &transactions {
         for (&extent, slot) in transaction.context.iter().zip(transaction.context_start..) {
@@ -61,10 +61,10 @@ mod tests {
 
     /// Eight transactions. The ring has wrapped once, and each put an extent into a different slot.
     fn ring() -> Vec<MetadataBlock> {
-        let block = |place: u32| {
-            let number = if place < 3 { 8 + place } else { place };
-            let context_start = if place % 2 == 1 { CONTEXT_SLOTS as u16 } else { 0 };
-            let updates = vec![(1236 - place as u16, 10 + place)];
+        let block = |index: u32| {
+            let number = if index < 3 { 8 + index } else { index };
+            let context_start = if index % 2 == 1 { CONTEXT_SLOTS as u16 } else { 0 };
+            let updates = vec![(1236 - index as u16, 10 + index)];
             LogTransaction {
                 number,
                 updates,

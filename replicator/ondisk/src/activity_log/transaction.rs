@@ -51,10 +51,10 @@ pub enum ActivityLogBlock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LogBlockError {
     /// The magic number is wrong.
-    #[error("no block of an activity log: the magic number is {0:#010x}")]
+    #[error("not an activity log block: bad magic number {0:#010x}")]
     Magic(u32),
     /// The block was only partially written.
-    #[error("checksum {found:#010x}, expected {expected:#010x}: the block was not written whole")]
+    #[error("torn activity log block: checksum is {found:#010x}, expected {expected:#010x}")]
     Checksum {
         /// The stored checksum.
         found: u32,
@@ -62,10 +62,10 @@ pub enum LogBlockError {
         expected: u32,
     },
     /// The type is not defined in version 08.
-    #[error("a block of type {0}")]
+    #[error("unknown activity log block type {0}")]
     Type(u16),
     /// The number of updates exceeds the block's capacity.
-    #[error("{0} updates; a block has at most {UPDATES_MAX}")]
+    #[error("activity log block has {0} updates, expected at most {UPDATES_MAX}")]
     Updates(u16),
 }
 

@@ -24,16 +24,16 @@ const UNKNOWN_BIT_COUNT: u16 = u16::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum BitmapError {
     /// All cached pages are pinned or being written. A slot becomes free when a write completes.
-    #[error("no room for another page of the bitmap until one has been written")]
+    #[error("the bitmap cache is full until a page has been written back")]
     NoRoom,
     /// The page is not held, or is still being read.
-    #[error("page {0} of the bitmap is not in memory")]
+    #[error("bitmap page {0} is not in memory")]
     Absent(u32),
     /// The block is beyond the end of the device.
     #[error("block {0} is beyond the end of the device")]
     Beyond(u64),
     /// The bitmap could not be read or written.
-    #[error("the bitmap could not be read or written: the disk has failed")]
+    #[error("the disk has failed: its bitmap could not be read or written")]
     Failed,
 }
 
@@ -301,9 +301,9 @@ impl Bitmap {
 
     /// Starts writing every page that has unsaved set bits, and returns the pages with their versions.
     pub fn save_pages_with_set_bits(&mut self) -> Vec<(u32, BitmapVersion)> {
-        let is_behind = |page: &CachedPage| page.bits.is_some() && page.saved < page.version;
-        let behind: Vec<u32> = self.pages.iter().filter(|(_, p)| is_behind(p)).map(|(&n, _)| n).collect();
-        behind.into_iter().map(|number| (number, self.write_back(number))).collect()
+        let has_unsaved_bits = |page: &CachedPage| page.bits.is_some() && page.saved < page.version;
+        let unsaved: Vec<u32> = self.pages.iter().filter(|(_, p)| has_unsaved_bits(p)).map(|(&n, _)| n).collect();
+        unsaved.into_iter().map(|number| (number, self.write_back(number))).collect()
     }
 
     /// Starts writing all changes. [`Bitmap::is_clean`] reports completion.

@@ -103,9 +103,9 @@ mod tests {
             let (mut bits, mut model) = (PageBits::none(), [false; 300]);
             for (a, b, set) in changes {
                 let range = a.min(b)..a.max(b);
-                let places = &mut model[range.start as usize..range.end as usize];
-                let differ = places.iter().filter(|&&bit| bit != set).count() as u64;
-                places.fill(set);
+                let model_bits = &mut model[range.start as usize..range.end as usize];
+                let differ = model_bits.iter().filter(|&&bit| bit != set).count() as u64;
+                model_bits.fill(set);
                 prop_assert_eq!(if set { bits.set(range.clone()) } else { bits.clear(range.clone()) }, differ);
                 prop_assert_eq!(bits.count(range.clone()), if set { range.end - range.start } else { 0 });
             }

@@ -24,7 +24,7 @@ pub struct LogRecovery {
 
 /// A primary's activity log is unreadable, so it is unknown which blocks differ from the peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the activity log of a crashed primary cannot be read: which blocks it wrote last is not known")]
+#[error("cannot read the activity log of a crashed primary, so the blocks that it wrote last are unknown")]
 pub struct UnreadableLog;
 
 /// Applies a log to the bitmap. Only a primary's log matters, because only a primary writes ahead of its peer.

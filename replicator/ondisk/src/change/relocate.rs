@@ -10,7 +10,8 @@ use crate::{BLOCK_BYTES, LayoutError, MetadataLayout, MetadataLocation, Superblo
 pub enum RelocateError {
     /// The data would be truncated.
     #[error(
-        "a device of {device_bytes} bytes has room for {most} sectors of data beside its metadata, and they have {sectors}"
+        "cannot move the metadata: a device of {device_bytes} bytes holds only {most} data sectors in addition to its metadata, but \
+         the data needs {sectors}"
     )]
     Data {
         /// The new size.
@@ -44,24 +45,24 @@ pub fn relocate(
         return Ok((new, Vec::new()));
     }
     let mut steps = Vec::new();
-    let report_peer_lost = new.bitmap > old.superblock;
-    if !report_peer_lost {
-        let unsure = Superblock { flags: found.flags.with(SuperblockFlags::FULL_SYNC, true), ..*found };
-        steps.extend([superblock(&unsure, old), MetadataStep::Flush]);
+    let is_disjoint = new.bitmap > old.superblock;
+    if !is_disjoint {
+        let full_sync = Superblock { flags: found.flags.with(SuperblockFlags::FULL_SYNC, true), ..*found };
+        steps.extend([superblock(&full_sync, old), MetadataStep::Flush]);
         let covers_old = |step: &MetadataStep| matches!(step, MetadataStep::Write { offset, .. } if *offset == old.superblock);
         let (last, log): (Vec<MetadataStep>, Vec<MetadataStep>) = blank_log(&new).partition(covers_old);
         steps.extend(log);
-        steps.extend([MetadataStep::Flush, superblock(&unsure, &new), MetadataStep::Flush]);
+        steps.extend([MetadataStep::Flush, superblock(&full_sync, &new), MetadataStep::Flush]);
         steps.extend(last);
     }
     let len = old.bitmap_bytes.min(new.bitmap_bytes);
     steps.extend(copy(old.bitmap, new.bitmap, len));
     steps.push(MetadataStep::Zero { offset: new.bitmap + len, len: new.bitmap_bytes - len });
-    if report_peer_lost {
+    if is_disjoint {
         steps.extend(blank_log(&new));
     }
     steps.extend([MetadataStep::Flush, superblock(found, &new), MetadataStep::Flush]);
-    if report_peer_lost {
+    if is_disjoint {
         steps.extend([MetadataStep::Zero { offset: old.superblock, len: BLOCK_BYTES }, MetadataStep::Flush]);
     }
     Ok((new, steps))

@@ -22,15 +22,15 @@ pub enum DumpError {
         found: String,
     },
     /// The dump has another format version.
-    #[error("the dump is one of version '{0}', not of 'v08'")]
+    #[error("unsupported dump version '{0}': expected 'v08'")]
     Version(String),
     /// The activity log had not been applied.
     #[error(
-        "line {0}: the dump was made before apply-al: blocks are missing in its bitmap. Run apply-al and dump again"
+        "line {0}: the dump was taken before apply-al, so its bitmap is incomplete; run apply-al and dump again"
     )]
     Unclean(u64),
     /// The bitmap has an unsupported granularity.
-    #[error("line {line}: bm-byte-per-bit {found}; version 08 has 4096")]
+    #[error("line {line}: unsupported bm-byte-per-bit {found}: v08 requires 4096")]
     BytesPerBit {
         /// The line number.
         line: u64,
@@ -208,10 +208,10 @@ impl<I: Iterator<Item = u8>> DumpReader<I> {
         self.value(u32::MAX.into()).map(|value| value as u32)
     }
 
-    fn value(&mut self, most: u64) -> Result<u64, DumpError> {
+    fn value(&mut self, max: u64) -> Result<u64, DumpError> {
         match self.lexer.next() {
-            Token::Number(value) if value <= most => self.sign(';').map(|()| value),
-            found => self.unexpected(&format!("a number of at most {most}"), &found),
+            Token::Number(value) if value <= max => self.sign(';').map(|()| value),
+            found => self.unexpected(&format!("a number of at most {max}"), &found),
         }
     }
 }

@@ -21,13 +21,13 @@ pub enum AfterFailure {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeFailure {
     /// A connection ended.
-    #[error("the connection ended while the peer's {0} was awaited")]
+    #[error("connection closed while waiting for the peer's {0} packet")]
     Closed(&'static str),
     /// The peer did not respond in time.
-    #[error("the peer did not send its {0} in time")]
+    #[error("timed out waiting for the peer's {0} packet")]
     Silent(&'static str),
     /// The nodes have no protocol version in common.
-    #[error("this side speaks versions {}-{}, the peer {}-{}", ours.0, ours.1, theirs.0, theirs.1)]
+    #[error("no common protocol version: this node supports {}-{}, the peer supports {}-{}", ours.0, ours.1, theirs.0, theirs.1)]
     Versions {
         /// This node's lowest and highest version.
         ours: (u32, u32),
@@ -41,7 +41,7 @@ pub enum HandshakeFailure {
     #[error(transparent)]
     Wire(#[from] WireError),
     /// The peer sent a packet out of order.
-    #[error("the peer sent {found} in place of {awaited}")]
+    #[error("the peer sent {found} instead of {awaited}")]
     Unexpected {
         /// The packet that it sent.
         found: Command,
@@ -49,10 +49,10 @@ pub enum HandshakeFailure {
         awaited: &'static str,
     },
     /// This node requires a secret, but the peer has none.
-    #[error("the peer has no shared-secret, and this side asks for one")]
+    #[error("this node requires a shared-secret, but the peer has none")]
     PeerWithoutSecret,
     /// The peer requires a secret, but this node has none.
-    #[error("the peer asks for a shared-secret, and this side has none")]
+    #[error("the peer requires a shared-secret, but this node has none")]
     SecretWanted,
     /// The secret is wrong.
     #[error(transparent)]
@@ -62,11 +62,11 @@ pub enum HandshakeFailure {
     Settings(#[from] SettingMismatch),
     /// The configuration names an unsupported algorithm.
     #[error(
-        "data-integrity-alg {0}: one of crc32c, md5, sha1, sha224, sha256, sha384 and sha512 would be right"
+        "unsupported data-integrity-alg {0}: expected crc32c, md5, sha1, sha224, sha256, sha384 or sha512"
     )]
     Integrity(String),
     /// The peer is too old to support a dry run.
-    #[error("a dry run needs version 92, and version {0} was agreed on")]
+    #[error("a dry run requires protocol version 92, but version {0} was negotiated")]
     DryRun(ProtocolVersion),
 }
 

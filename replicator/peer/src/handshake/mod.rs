@@ -1,7 +1,7 @@
 //! The connection handshake, which establishes the data and meta sockets between two nodes.
 //!
 //! ```text
-//!   [Meeting]     both sides connect and listen; a connection's first packet identifies it as the data or the meta socket
+//!   [Pairing]     both sides connect and listen; a connection's first packet identifies it as the data or the meta socket
 //!        │        both sockets are connected, and stay up for one ping-timeout
 //!   [Features]    both sides announce what they support; the highest common version is used
 //!        │        only with a shared-secret:
@@ -161,7 +161,7 @@ impl Handshake {
     /// When to call [`Handshake::handle_deadline`].
     pub fn next_deadline(&self) -> Mono {
         match &self.stage {
-            HandshakeStage::Meeting(meeting) => meeting.next_deadline(),
+            HandshakeStage::Meeting(pairing) => pairing.next_deadline(),
             HandshakeStage::Talking { until, .. } => *until,
             HandshakeStage::Over => Mono::NEVER,
         }
@@ -171,8 +171,8 @@ impl Handshake {
     /// connection to close.
     pub fn room(&self, conn: SocketId) -> usize {
         match &self.stage {
-            HandshakeStage::Meeting(meeting) => meeting.room(conn),
-            HandshakeStage::Talking { pair, talk, .. } if pair.data == conn => talk.room(),
+            HandshakeStage::Meeting(pairing) => pairing.room(conn),
+            HandshakeStage::Talking { pair, talk: negotiation, .. } if pair.data == conn => negotiation.room(),
             _ => 0,
         }
     }
@@ -180,35 +180,35 @@ impl Handshake {
     /// The connection that [`HandshakeAction::Connect`] requested is established.
     pub fn handle_connected(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
-            HandshakeStage::Meeting(meeting) => meeting.connected(now, entropy, conn, &mut self.actions),
+            HandshakeStage::Meeting(pairing) => pairing.connected(now, entropy, conn, &mut self.actions),
             _ => self.actions.push_back(HandshakeAction::Close(conn)),
         }
     }
 
     /// The connection that [`HandshakeAction::Connect`] requested has failed.
     pub fn handle_connect_failed(&mut self, now: Mono, entropy: &mut dyn Entropy) {
-        if let HandshakeStage::Meeting(meeting) = &mut self.stage {
-            meeting.connect_failed(now, entropy);
+        if let HandshakeStage::Meeting(pairing) = &mut self.stage {
+            pairing.connect_failed(now, entropy);
         }
     }
 
     /// Handles an incoming connection from the peer.
     pub fn handle_accepted(&mut self, now: Mono, conn: SocketId) {
         match &mut self.stage {
-            HandshakeStage::Meeting(meeting) => meeting.accepted(now, conn, &mut self.actions),
+            HandshakeStage::Meeting(pairing) => pairing.accepted(now, conn, &mut self.actions),
             _ => self.actions.push_back(HandshakeAction::Close(conn)),
         }
     }
 
     /// Handles received bytes, at most the connection's [`Handshake::room`].
     pub fn handle_received(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId, bytes: &[u8]) {
-        debug_assert!(bytes.len() <= self.room(conn), "{} bytes of {conn:?}", bytes.len());
+        debug_assert!(bytes.len() <= self.room(conn), "received {} bytes on {conn:?}, more than were requested", bytes.len());
         match &mut self.stage {
-            HandshakeStage::Meeting(meeting) => {
-                meeting.received(now, entropy, conn, bytes, &mut self.actions);
+            HandshakeStage::Meeting(pairing) => {
+                pairing.received(now, entropy, conn, bytes, &mut self.actions);
             }
-            HandshakeStage::Talking { pair, talk, until, broken } if pair.data == conn => {
-                let step = talk.received(&self.config, entropy, bytes);
+            HandshakeStage::Talking { pair, talk: negotiation, until, broken } if pair.data == conn => {
+                let step = negotiation.received(&self.config, entropy, bytes);
                 if !*broken && !matches!(step, Ok(NegotiationStep::More)) {
                     *until = now + self.config.ping_timeout * 4;
                 }
@@ -221,9 +221,9 @@ impl Handshake {
     /// Handles a connection that has closed or failed. Deliver the bytes received before that first, as far as they are wanted.
     pub fn handle_closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
         match &mut self.stage {
-            HandshakeStage::Meeting(meeting) => meeting.closed(now, entropy, conn),
-            HandshakeStage::Talking { pair, talk, .. } if pair.data == conn => {
-                let reason = HandshakeFailure::Closed(talk.awaited());
+            HandshakeStage::Meeting(pairing) => pairing.closed(now, entropy, conn),
+            HandshakeStage::Talking { pair, talk: negotiation, .. } if pair.data == conn => {
+                let reason = HandshakeFailure::Closed(negotiation.awaited());
                 self.fail(entropy, reason);
                 self.actions.retain(|action| *action != HandshakeAction::Close(conn));
             }
@@ -238,8 +238,8 @@ impl Handshake {
     /// Call this when [`Handshake::next_deadline`] is reached.
     pub fn handle_deadline(&mut self, now: Mono, entropy: &mut dyn Entropy) {
         match &mut self.stage {
-            HandshakeStage::Meeting(meeting) => {
-                if let Some(pair) = meeting.deadline(now, &mut self.actions) {
+            HandshakeStage::Meeting(pairing) => {
+                if let Some(pair) = pairing.deadline(now, &mut self.actions) {
                     let hello = Hello::Features(self.config.offer).encode();
                     self.actions.push_back(HandshakeAction::Send(pair.data, hello));
                     let until = now + self.config.ping_timeout * 4;
@@ -247,8 +247,8 @@ impl Handshake {
                         HandshakeStage::Talking { pair, talk: Negotiation::new(), until, broken: false };
                 }
             }
-            HandshakeStage::Talking { talk, until, broken, .. } if *until <= now => {
-                let awaited = talk.awaited();
+            HandshakeStage::Talking { talk: negotiation, until, broken, .. } if *until <= now => {
+                let awaited = negotiation.awaited();
                 let reason = if *broken {
                     HandshakeFailure::Closed(awaited)
                 } else {
@@ -298,7 +298,7 @@ impl Handshake {
 
     fn close_all(&mut self) {
         let open = match std::mem::replace(&mut self.stage, HandshakeStage::Over) {
-            HandshakeStage::Meeting(meeting) => meeting.connections(),
+            HandshakeStage::Meeting(pairing) => pairing.connections(),
             HandshakeStage::Talking { pair, broken: true, .. } => vec![pair.data],
             HandshakeStage::Talking { pair, .. } => vec![pair.data, pair.meta],
             HandshakeStage::Over => vec![],

@@ -72,7 +72,7 @@ impl Negotiation {
         if self.bytes.len() < self.wanted {
             return Ok(NegotiationStep::More);
         }
-        let (turn, step) = match &self.turn {
+        let (stage, step) = match &self.turn {
             NegotiationStage::Features => match Hello::decode(&self.bytes)? {
                 None => {
                     self.wanted = FEATURES_BYTES;
@@ -114,13 +114,13 @@ impl Negotiation {
                 }
             }
         };
-        self.wanted = match &turn {
+        self.wanted = match &stage {
             NegotiationStage::Features => HELLO_HEADER,
             NegotiationStage::Challenge(agreed, _)
             | NegotiationStage::Response(agreed, _)
             | NegotiationStage::Protocol(agreed) => dialect(agreed).header_len(),
         };
-        self.turn = turn;
+        self.turn = stage;
         self.bytes.clear();
         Ok(step)
     }

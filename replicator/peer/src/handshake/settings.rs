@@ -4,7 +4,7 @@ use replicator_wire::packet::{ConnectFlags, ProtocolSettings};
 
 /// An option that differs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{option} is {ours} here and {theirs} on the peer")]
+#[error("{option} is {ours} on this node and {theirs} on the peer")]
 pub struct SettingMismatch {
     /// Its name in drbd.conf.
     pub option: &'static str,
@@ -33,13 +33,13 @@ pub(super) fn compare(ours: &ProtocolSettings, theirs: &ProtocolSettings) -> Res
     ];
     if discard(ours) && discard(theirs) {
         let option = "discard-my-data";
-        return Err(SettingMismatch { option, ours: yes(true).to_owned(), theirs: "yes as well".to_owned() });
+        return Err(SettingMismatch { option, ours: yes(true).to_owned(), theirs: "also yes".to_owned() });
     }
     // A node that allows two primaries only for a migration drops that if the other node does not allow them.
-    let lends = |one: &ProtocolSettings| one.two_primaries && one.flags.has(ConnectFlags::LENT);
-    let is_lent = lends(ours) || lends(theirs);
+    let allows_temporarily = |one: &ProtocolSettings| one.two_primaries && one.flags.has(ConnectFlags::LENT);
+    let is_temporary = allows_temporarily(ours) || allows_temporarily(theirs);
     let differs = |(option, ours, theirs): &(&str, String, String)| {
-        ours != theirs && (*option != "allow-two-primaries" || !is_lent)
+        ours != theirs && (*option != "allow-two-primaries" || !is_temporary)
     };
     match options.into_iter().find(differs) {
         Some((option, ours, theirs)) => Err(SettingMismatch { option, ours, theirs }),

@@ -53,7 +53,7 @@ impl SocketPairing {
         actions: &mut VecDeque<HandshakeAction>,
     ) -> SocketPairing {
         let check = config.socket_check_timeout;
-        let mut meeting = SocketPairing {
+        let mut pairing = SocketPairing {
             connect_int: config.connect_int,
             ping_timeout: config.ping_timeout,
             settle: if check.is_zero() { config.ping_timeout } else { check },
@@ -64,8 +64,8 @@ impl SocketPairing {
             connect_at: now,
             settled_at: Mono::NEVER,
         };
-        meeting.connect_if_due(now, actions);
-        meeting
+        pairing.connect_if_due(now, actions);
+        pairing
     }
 
     fn is_complete(&self) -> bool {
@@ -74,17 +74,17 @@ impl SocketPairing {
 
     pub(super) fn next_deadline(&self) -> Mono {
         let connect = if self.connecting || self.is_complete() { Mono::NEVER } else { self.connect_at };
-        let silent = self.newcomers.iter().map(|newcomer| newcomer.until).min().unwrap_or(Mono::NEVER);
-        connect.min(silent).min(self.settled_at)
+        let identify_deadline = self.newcomers.iter().map(|socket| socket.until).min().unwrap_or(Mono::NEVER);
+        connect.min(identify_deadline).min(self.settled_at)
     }
 
     pub(super) fn room(&self, conn: SocketId) -> usize {
-        let newcomer = self.newcomers.iter().find(|newcomer| newcomer.conn == conn);
-        newcomer.map_or(0, |newcomer| HELLO_HEADER.saturating_sub(newcomer.bytes.len()))
+        let socket = self.newcomers.iter().find(|socket| socket.conn == conn);
+        socket.map_or(0, |socket| HELLO_HEADER.saturating_sub(socket.bytes.len()))
     }
 
     pub(super) fn connections(self) -> Vec<SocketId> {
-        let newcomers = self.newcomers.into_iter().map(|newcomer| newcomer.conn);
+        let newcomers = self.newcomers.into_iter().map(|socket| socket.conn);
         self.data.into_iter().chain(self.meta.map(|(conn, _)| conn)).chain(newcomers).collect()
     }
 
@@ -107,8 +107,8 @@ impl SocketPairing {
 
     /// Backs off randomly after both nodes did the same thing simultaneously, so that one goes first.
     fn back_off(&mut self, now: Mono, entropy: &mut dyn Entropy) {
-        let most = self.ping_timeout.as_nanos() as u64 * 2;
-        self.connect_at = now + Duration::from_nanos(entropy.below(most.max(1)));
+        let max_nanos = self.ping_timeout.as_nanos() as u64 * 2;
+        self.connect_at = now + Duration::from_nanos(entropy.below(max_nanos.max(1)));
     }
 
     pub(super) fn connected(
@@ -159,7 +159,7 @@ impl SocketPairing {
         bytes: &[u8],
         actions: &mut VecDeque<HandshakeAction>,
     ) {
-        let Some(at) = self.newcomers.iter().position(|newcomer| newcomer.conn == conn) else { return };
+        let Some(at) = self.newcomers.iter().position(|socket| socket.conn == conn) else { return };
         self.newcomers[at].bytes.extend_from_slice(bytes);
         let hello = match Hello::decode(&self.newcomers[at].bytes) {
             Ok(None) if self.newcomers[at].bytes.len() < HELLO_HEADER => return,
@@ -167,7 +167,7 @@ impl SocketPairing {
             Ok(None) | Err(_) => None,
         };
         self.newcomers.remove(at);
-        let given_up = match hello {
+        let replaced = match hello {
             Some(Hello::InitialData) => self.data.replace(conn),
             Some(Hello::InitialMeta) => self.meta.replace((conn, true)).map(|(old, _)| old),
             // This is not the expected peer.
@@ -177,7 +177,7 @@ impl SocketPairing {
             }
         };
         self.changed(now);
-        match given_up {
+        match replaced {
             Some(old) => {
                 actions.push_back(HandshakeAction::Close(old));
                 self.back_off(now, entropy);
@@ -189,7 +189,7 @@ impl SocketPairing {
     }
 
     pub(super) fn closed(&mut self, now: Mono, entropy: &mut dyn Entropy, conn: SocketId) {
-        self.newcomers.retain(|newcomer| newcomer.conn != conn);
+        self.newcomers.retain(|socket| socket.conn != conn);
         let lost_data = self.data.take_if(|data| *data == conn).is_some();
         let lost_meta = self.meta.take_if(|(meta, _)| *meta == conn).is_some();
         if lost_data || lost_meta {
@@ -204,11 +204,11 @@ impl SocketPairing {
         now: Mono,
         actions: &mut VecDeque<HandshakeAction>,
     ) -> Option<SocketPair> {
-        let (silent, newcomers) =
-            std::mem::take(&mut self.newcomers).into_iter().partition(|newcomer| newcomer.until <= now);
+        let (timed_out, newcomers) =
+            std::mem::take(&mut self.newcomers).into_iter().partition(|socket| socket.until <= now);
         self.newcomers = newcomers;
-        let close = |newcomer: UnidentifiedSocket| HandshakeAction::Close(newcomer.conn);
-        actions.extend(Vec::into_iter(silent).map(close));
+        let close = |socket: UnidentifiedSocket| HandshakeAction::Close(socket.conn);
+        actions.extend(Vec::into_iter(timed_out).map(close));
         self.connect_if_due(now, actions);
         if self.settled_at > now {
             return None;

@@ -46,8 +46,8 @@ pub enum AdminAction {
 
 impl ReplicatedVolume {
     /// Performs an administrative action. [`VolumeEvent::Answered`] follows.
-    pub fn wish(&mut self, env: &mut VolumeContext<'_, '_>, wish: AdminAction) {
-        match wish {
+    pub fn wish(&mut self, env: &mut VolumeContext<'_, '_>, action: AdminAction) {
+        match action {
             AdminAction::Invalidate => self.invalidate(env),
             AdminAction::InvalidatePeer => self.invalidate_peer(env),
             AdminAction::Verify(sectors) => self.verify(env, blocks(&sectors)),
@@ -72,14 +72,14 @@ impl ReplicatedVolume {
                 self.set(env, ReplicaState { suspended, ..self.state });
             }
             AdminAction::NewGeneration { clear_bitmap } => {
-                let answer = if self.disk.is_some() { Ok(()) } else { Err(StateChangeReply::IS_DISKLESS) };
-                if answer.is_ok() {
+                let result = if self.disk.is_some() { Ok(()) } else { Err(StateChangeReply::IS_DISKLESS) };
+                if result.is_ok() {
                     self.rotate_and_rebase_bitmap(env);
                     if clear_bitmap {
                         self.clear_all();
                     }
                 }
-                self.queue_admin_reply(env, answer);
+                self.queue_admin_reply(env, result);
                 self.advance(env);
             }
             AdminAction::GrowthIsClean => {

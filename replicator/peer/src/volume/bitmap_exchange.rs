@@ -47,7 +47,7 @@ impl ReplicatedVolume {
         if sectors(extent).end > self.sizes.device() {
             return self.abort_on_protocol_error(
                 env,
-                format!("OUT_OF_SYNC beyond the end of the device: {extent:?}"),
+                format!("received OUT_OF_SYNC beyond the end of the device: {extent:?}"),
             );
         }
         self.fallback.discard();

@@ -20,14 +20,14 @@ impl ReplicatedVolume {
     /// Whether a write must wait. It waits for an old peer that has this node's bitmap and cannot be told of further blocks. It
     /// also waits for a full link under protocol A, the only protocol in which writes do not wait for the peer anyway.
     pub(super) fn must_delay_write(&self, env: &VolumeContext<'_, '_>) -> bool {
-        let is_told = |link: &LinkState| link.agreed.dialect.has_out_of_sync();
-        if self.state.connection == Conn::WFBitMapS && !env.link.as_ref().is_none_or(is_told) {
+        let supports_out_of_sync = |link: &LinkState| link.agreed.dialect.has_out_of_sync();
+        if self.state.connection == Conn::WFBitMapS && !env.link.as_ref().is_none_or(supports_out_of_sync) {
             return true;
         }
         // With pull-ahead, the node goes Ahead before it reaches this limit.
-        let most =
+        let max_bytes =
             self.config.congestion.map_or(0, |rule| rule.bytes * 2).max(self.config.unacked_write_bytes_max);
-        let is_full = |link: &LinkState| link.agreed.protocol == Protocol::A && link.sent.bytes() >= most;
+        let is_full = |link: &LinkState| link.agreed.protocol == Protocol::A && link.sent.bytes() >= max_bytes;
         self.mirrors() && env.link.as_ref().is_some_and(is_full)
     }
 
@@ -55,13 +55,13 @@ impl ReplicatedVolume {
         else {
             return;
         };
-        let may = link.agreed.protocol == Protocol::A
+        let policy_applies = link.agreed.protocol == Protocol::A
             && link.agreed.dialect.has_out_of_sync()
             && matches!(self.state.connection, Conn::Connected | Conn::SyncSource)
             && self.state.disk == DiskState::UpToDate
             && self.state.peer_disk >= DiskState::Inconsistent;
         let is_full = rule.bytes > 0 && link.sent.bytes() >= rule.bytes;
-        if !may || !is_full && disk.metadata.log().in_use() < rule.extents {
+        if !policy_applies || !is_full && disk.metadata.log().in_use() < rule.extents {
             return;
         }
         if rule.disconnects {
@@ -94,7 +94,7 @@ impl ReplicatedVolume {
             None => {
                 return self.handle_unexpected_reply(
                     env,
-                    format!("blocks that nobody asked for are called off: {ack:?}"),
+                    format!("received RS_CANCEL for blocks that were not requested: {ack:?}"),
                 );
             }
         }

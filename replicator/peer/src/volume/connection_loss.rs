@@ -36,28 +36,28 @@ impl ReplicatedVolume {
         self.ids.connection_lost();
         self.peer_sequences = SeenSequences::default();
         let was_resync_unconfirmed = self.resync_end.connection_lost();
-        if let Some(asked) = self.admin.take_pending_change() {
+        if let Some(pending) = self.admin.take_pending_change() {
             // A change that does not need the peer can be retried.
-            let answer = if asked.needs_peer() {
+            let reply = if pending.needs_peer() {
                 StateChangeReply::NEED_CONNECTION
             } else {
                 StateChangeReply::IN_TRANSIENT_STATE
             };
-            self.queue_admin_reply(env, Err(answer));
+            self.queue_admin_reply(env, Err(reply));
         }
-        let is_whole = self.restore_fallback_uuids(env);
-        let mut parted = self.state_after_disconnect(terms);
-        if is_whole {
-            parted.disk = DiskState::UpToDate;
+        let has_all_writes = self.restore_fallback_uuids(env);
+        let mut disconnected = self.state_after_disconnect(terms);
+        if has_all_writes {
+            disconnected.disk = DiskState::UpToDate;
         }
         if was_resync_unconfirmed && self.state.peer == Role::Primary {
             // The source still considers this disk a resync target, and continues without consulting it.
-            parted.disk = parted.disk.min(DiskState::Outdated);
+            disconnected.disk = disconnected.disk.min(DiskState::Outdated);
         }
-        self.change(env, ReplicaState { connection, ..parted });
+        self.change(env, ReplicaState { connection, ..disconnected });
         // Under DRBD's rules, blocks that a verify found are copied only from a newer generation.
-        let unsaid = link.agreed.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
-        if (has_in_doubt_writes || unsaid) && self.state.role == Role::Primary {
+        let has_untracked_differences = link.agreed.policies.rules == ComparisonRules::Drbd && self.out_of_sync() != Some(0);
+        if (has_in_doubt_writes || has_untracked_differences) && self.state.role == Role::Primary {
             self.schedule_new_generation();
         }
         self.thaw(env);
@@ -75,12 +75,12 @@ impl ReplicatedVolume {
 
     /// The state after a disconnect on these terms.
     fn state_after_disconnect(&self, terms: DisconnectTerms) -> ReplicaState {
-        let least =
+        let outdate_if =
             |outdated: bool, disk: DiskState| if outdated { disk.min(DiskState::Outdated) } else { disk };
         ReplicaState {
             connection: Conn::TearDown,
-            disk: least(terms.outdates_local, self.local_disk_state()),
-            peer_disk: least(terms.outdates_peer, self.state.peer_disk),
+            disk: outdate_if(terms.outdates_local, self.local_disk_state()),
+            peer_disk: outdate_if(terms.outdates_peer, self.state.peer_disk),
             ..self.state
         }
     }

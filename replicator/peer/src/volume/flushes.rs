@@ -87,7 +87,7 @@ impl ReplicatedVolume {
             return self.waiters.push(WaitReason::PeerEpoch, key);
         }
         // If the valid data is elsewhere, the next resync overwrites this node's copy, even if it was flushed.
-        let is_there = self.has_data() || self.mirrors();
+        let has_valid_copy = self.has_data() || self.mirrors();
         if flush.is_lost || !self.mirrors() {
             // The only disk on which the data is durable must first record that it is the newer one.
             if self.is_frozen() {
@@ -100,7 +100,7 @@ impl ReplicatedVolume {
         if let Some(VolumeOperation::Flush(ApplicationFlush { request: Some(request), .. })) =
             self.operations.try_remove(key)
         {
-            finish(env, request, if is_there { Ok(()) } else { Err(IoErrorKind::Medium.into()) });
+            finish(env, request, if has_valid_copy { Ok(()) } else { Err(IoErrorKind::Medium.into()) });
         }
     }
 

@@ -227,13 +227,13 @@ impl ReplicatedVolume {
         new
     }
 
-    /// Makes the bitmap relative to `theirs`. It must mark everything that this generation may lack.
-    pub(super) fn rebase_bitmap(&mut self, env: &mut VolumeContext<'_, '_>, theirs: Uuid) {
+    /// Makes the bitmap relative to `peer_uuid`. It must mark everything that this generation may lack.
+    pub(super) fn rebase_bitmap(&mut self, env: &mut VolumeContext<'_, '_>, peer_uuid: Uuid) {
         self.save(env, |uuids| {
             if !uuids.bitmap.is_none() {
                 retire(uuids, uuids.bitmap);
             }
-            uuids.bitmap = theirs;
+            uuids.bitmap = peer_uuid;
         });
     }
 

@@ -179,13 +179,13 @@ impl ReplicatedVolume {
             return false;
         }
         let connected = old.connection == Conn::Connected;
-        let asks = (Conn::StartingSyncS..=Conn::WFBitMapT).contains(&peer.connection);
+        let peer_starts_resync = (Conn::StartingSyncS..=Conn::WFBitMapT).contains(&peer.connection);
         // The peer was as inconsistent as this node, and has been forced to UpToDate.
         let forced = old.disk == DiskState::Inconsistent
             && old.peer_disk != DiskState::UpToDate
             && peer_disk == DiskState::UpToDate;
         old.connection < Conn::Connected
-            || connected && (asks || forced || [peer.disk, old.disk].contains(&DiskState::Negotiating))
+            || connected && (peer_starts_resync || forced || [peer.disk, old.disk].contains(&DiskState::Negotiating))
     }
 
     /// Compares what both nodes know about their data, and returns the decision.
@@ -197,9 +197,9 @@ impl ReplicatedVolume {
     ) -> Option<SyncDecision> {
         let (agreed, uuids) = (env.link.as_ref()?.agreed, self.handshake.peer_uuids()?);
         // Both nodes must decide from the same reported values, even if more blocks were marked since.
-        let said = self.handshake.reported_bits();
+        let reported = self.handshake.reported_bits();
         let mut local_uuids = self.local_uuids(agreed.discard_my_data)?;
-        local_uuids.bits_set = said.unwrap_or(local_uuids.bits_set);
+        local_uuids.bits_set = reported.unwrap_or(local_uuids.bits_set);
         self.handshake.record_reported_bits(local_uuids.bits_set);
         let side = |uuids: Uuids, primary, decides| NodeGenerations {
             uuids,
@@ -207,20 +207,20 @@ impl ReplicatedVolume {
             primary,
             decides,
         };
-        let party = |side: NodeGenerations, disk, said| VolumeReport {
+        let report = |side: NodeGenerations, disk, reported_disk| VolumeReport {
             side,
             disk,
             discard: side.uuids.flags.has(UuidFlags::DISCARD_MY_DATA),
-            joins: said == DiskState::Negotiating,
+            joins: reported_disk == DiskState::Negotiating,
         };
         let follows_crash = [&local_uuids, &uuids].iter().any(|u| u.flags.has(UuidFlags::CRASHED_PRIMARY));
         self.handshake.set_follows_crash(follows_crash);
-        let own = party(
+        let own = report(
             side(local_uuids, self.state.role == Role::Primary, agreed.decides),
             self.local_disk_state(),
             self.state.disk,
         );
-        let other = party(side(uuids, peer.role == Role::Primary, !agreed.decides), peer_disk, peer.disk);
+        let other = report(side(uuids, peer.role == Role::Primary, !agreed.decides), peer_disk, peer.disk);
         // The peer corrects its own generations in the same way, without reporting that.
         if let Some(corrected) = compare(&other.side, &own.side, agreed.policies.rules).own {
             let Uuids { bits_set, flags, .. } = uuids;
@@ -276,9 +276,9 @@ impl ReplicatedVolume {
             env.link.as_ref().is_some_and(|link| link.agreed.policies.rules != ComparisonRules::Drbd);
         if direction == ResyncDirection::Source
             && is_plinth_peer
-            && let Some(theirs) = self.handshake.peer_uuids().map(|uuids| uuids.current).filter(known)
+            && let Some(peer_uuid) = self.handshake.peer_uuids().map(|uuids| uuids.current).filter(known)
         {
-            self.rebase_bitmap(env, theirs);
+            self.rebase_bitmap(env, peer_uuid);
         }
     }
 
@@ -308,7 +308,7 @@ impl ReplicatedVolume {
         old: &ReplicaState,
         new: &ReplicaState,
     ) {
-        let met = old.connection < Conn::Connected && new.connection >= Conn::Connected;
+        let has_connected = old.connection < Conn::Connected && new.connection >= Conn::Connected;
         let both_up_to_date = |state: &ReplicaState| {
             state.disk == DiskState::UpToDate && state.peer_disk == DiskState::UpToDate
         };
@@ -321,8 +321,8 @@ impl ReplicatedVolume {
         if (old.connection, old.peer, old.peer_disk) != (new.connection, new.peer, new.peer_disk) {
             self.primary_return.retry();
         }
-        let knows = new.connection >= Conn::Connected || new.role == Role::Primary;
-        if let Some(disk) = self.disk.as_mut().filter(|_| knows) {
+        let is_peer_state_known = new.connection >= Conn::Connected || new.role == Role::Primary;
+        if let Some(disk) = self.disk.as_mut().filter(|_| is_peer_state_known) {
             disk.was_connected = false;
         }
         self.save(env, |_| ());
@@ -336,20 +336,20 @@ impl ReplicatedVolume {
             }
             return;
         }
-        let copy = |disk: DiskState| disk >= DiskState::Inconsistent && disk != DiskState::DUnknown;
-        if copy(old.disk) && !copy(new.disk) {
+        let has_replica = |disk: DiskState| disk >= DiskState::Inconsistent && disk != DiskState::DUnknown;
+        if has_replica(old.disk) && !has_replica(new.disk) {
             self.disk_loss.require_probe();
         }
-        if copy(old.peer_disk)
-            && !copy(new.peer_disk)
+        if has_replica(old.peer_disk)
+            && !has_replica(new.peer_disk)
             && let Some(link) = env.link.as_ref()
         {
             self.handle_peer_disk_loss(link);
         }
         let primary = new.role == Role::Primary || new.peer == Role::Primary;
         let has_bitmap_base = self.disk.as_ref().is_none_or(|d| d.superblock.bitmap & !1 != 0);
-        if !copy(new.peer_disk)
-            && (copy(old.peer_disk) || old.peer != new.peer)
+        if !has_replica(new.peer_disk)
+            && (has_replica(old.peer_disk) || old.peer != new.peer)
             && primary
             && !has_bitmap_base
             && new.disk == DiskState::UpToDate
@@ -358,7 +358,7 @@ impl ReplicatedVolume {
             self.new_generation(env);
             self.send_uuids(env);
         }
-        if old.connection >= Conn::Connected && old.peer_disk < DiskState::Inconsistent && copy(new.peer_disk)
+        if old.connection >= Conn::Connected && old.peer_disk < DiskState::Inconsistent && has_replica(new.peer_disk)
         {
             // The peer compares its new disk with this node's current generations.
             self.send_uuids(env);
@@ -366,7 +366,7 @@ impl ReplicatedVolume {
         }
         if [(old.disk, new.disk), (old.peer_disk, new.peer_disk)]
             .iter()
-            .any(|(old, new)| copy(*old) && !copy(*new))
+            .any(|(old, new)| has_replica(*old) && !has_replica(*new))
         {
             self.disk_loss.record();
             self.stop_resync();
@@ -382,7 +382,7 @@ impl ReplicatedVolume {
         // A full resync is not announced here, because both nodes start it together by agreement.
         let starts = new.connection != old.connection
             && matches!(new.connection, Conn::WFBitMapS | Conn::WFBitMapT | Conn::Ahead);
-        if met || disk_lost || synced || paused || starts || old.role != new.role {
+        if has_connected || disk_lost || synced || paused || starts || old.role != new.role {
             self.send_replica_state(env);
         }
     }

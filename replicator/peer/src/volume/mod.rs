@@ -418,8 +418,8 @@ impl ReplicatedVolume {
     }
 
     /// Replies to an administrative action once its effect is on stable storage.
-    fn queue_admin_reply(&mut self, env: &mut VolumeContext<'_, '_>, answer: Result<(), StateChangeReply>) {
-        self.admin.queue_reply(answer);
+    fn queue_admin_reply(&mut self, env: &mut VolumeContext<'_, '_>, result: Result<(), StateChangeReply>) {
+        self.admin.queue_reply(result);
         self.emit_admin_replies(env);
     }
 
@@ -427,8 +427,8 @@ impl ReplicatedVolume {
         if self.has_disk() && (self.is_superblock_pending() || self.marks.is_clearing()) {
             return;
         }
-        for answer in self.admin.take_replies() {
-            self.notify(env, VolumeEvent::Answered(answer));
+        for result in self.admin.take_replies() {
+            self.notify(env, VolumeEvent::Answered(result));
         }
     }
 
@@ -436,14 +436,14 @@ impl ReplicatedVolume {
         env.out.push_back(EngineAction::Event { volume: self.config.number, event });
     }
 
-    fn abort_on_protocol_error(&self, env: &mut VolumeContext<'_, '_>, why: String) {
-        env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(why)));
+    fn abort_on_protocol_error(&self, env: &mut VolumeContext<'_, '_>, reason: String) {
+        env.out.push_back(EngineAction::HangUp(DisconnectReason::Broken(reason)));
     }
 
     /// Handles an unexpected reply. It is normal after either node has lost its disk, and a protocol error otherwise.
-    fn handle_unexpected_reply(&self, env: &mut VolumeContext<'_, '_>, why: String) {
+    fn handle_unexpected_reply(&self, env: &mut VolumeContext<'_, '_>, reason: String) {
         if !self.disk_loss.has_occurred() {
-            self.abort_on_protocol_error(env, why);
+            self.abort_on_protocol_error(env, reason);
         }
     }
 

@@ -16,18 +16,18 @@ pub struct OutOfSyncBatch {
 }
 
 impl ReplicatedVolume {
-    /// Lists up to `most` runs of out-of-sync blocks, starting at `from`. `None` if there is no disk with a readable bitmap.
+    /// Lists up to `max_runs` runs of out-of-sync blocks, starting at `from`. `None` if there is no disk with a readable bitmap.
     pub fn differing(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         from: u64,
-        most: usize,
+        max_runs: usize,
     ) -> Option<OutOfSyncBatch> {
         let bitmap = self.disk.as_mut()?.metadata.bitmap();
         let mut cursor = BitmapCursor::at(from);
         let mut found = OutOfSyncBatch::default();
         while found.next.is_none() {
-            if found.runs.len() >= most {
+            if found.runs.len() >= max_runs {
                 found.next = Some(cursor.position());
                 break;
             }

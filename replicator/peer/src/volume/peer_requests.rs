@@ -83,7 +83,7 @@ impl ReplicatedVolume {
         let DataHead { extent, id, seq, flags } = head;
         if sectors(extent).end > self.sizes.device() {
             return self
-                .abort_on_protocol_error(env, format!("a write beyond the end of the device: {extent:?}"));
+                .abort_on_protocol_error(env, format!("received a write beyond the end of the device: {extent:?}"));
         }
         self.load.record_request(env.cx.now);
         let Some(link) = env.link.as_mut() else { return };
@@ -139,17 +139,17 @@ impl ReplicatedVolume {
 
     /// Whether a peer write overlaps a local write that the peer has not acknowledged yet.
     fn overlaps_unacked_write(&self, range: &Range<u64>) -> Option<WriteOverlap> {
-        let mut met = None;
+        let mut overlap = None;
         for (token, own, usage) in self.ranges.holders(range) {
             let key = token.0 as usize;
             if usage == RangeLockKind::Write && self.is_write_unacked(key) {
                 if own.start <= range.start && range.end <= own.end {
                     return Some(WriteOverlap::Covered(key));
                 }
-                met = Some(WriteOverlap::InPart);
+                overlap = Some(WriteOverlap::InPart);
             }
         }
-        met
+        overlap
     }
 
     fn forget_peer_write(&mut self, key: usize) -> Option<PeerWrite> {
@@ -163,14 +163,14 @@ impl ReplicatedVolume {
         &mut self,
         env: &mut VolumeContext<'_, '_>,
         key: usize,
-        how: fn(BlockAck) -> MetaPacket,
+        make_reply: fn(BlockAck) -> MetaPacket,
     ) {
         let Some(write) = self.forget_peer_write(key) else { return };
         if let (Some(epoch), Some(link)) = (write.epoch, env.link.as_mut()) {
             link.received.written(epoch, false);
         }
         let ack = BlockAck { extent: write.extent, id: write.id, seq: self.ids.next_seq() };
-        self.send_meta(env, how(ack));
+        self.send_meta(env, make_reply(ack));
     }
 
     fn accept(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, range: Range<u64>) {
@@ -318,20 +318,20 @@ impl ReplicatedVolume {
 
     // Reads.
 
-    pub fn handle_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, asked: BlockRequest) {
-        let range = sectors(asked.extent);
+    pub fn handle_peer_read(&mut self, env: &mut VolumeContext<'_, '_>, request: BlockRequest) {
+        let range = sectors(request.extent);
         if range.end > self.sizes.device() {
             return self.abort_on_protocol_error(
                 env,
-                format!("a read beyond the end of the device: {:?}", asked.extent),
+                format!("received a read request beyond the end of the device: {:?}", request.extent),
             );
         }
-        if asked.id == DISK_LOSS_PROBE_ID {
-            let (extent, id, seq) = (asked.extent, asked.id, self.ids.next_seq());
+        if request.id == DISK_LOSS_PROBE_ID {
+            let (extent, id, seq) = (request.extent, request.id, self.ids.next_seq());
             return self.send_meta(env, MetaPacket::NegDreply(BlockAck { extent, id, seq }));
         }
         self.load.record_request(env.cx.now);
-        let read = PeerRead { extent: asked.extent, id: asked.id, is_out: false, is_wanted: true };
+        let read = PeerRead { extent: request.extent, id: request.id, is_out: false, is_wanted: true };
         let key = self.operations.insert(VolumeOperation::PeerRead(read));
         if self.lock_range_or_queue(key, range, RangeLockKind::Read) {
             self.start_peer_read(env, key);

@@ -71,13 +71,13 @@ impl ReplicatedVolume {
     /// Handles SYNC_UUID, with which the source names the target's generation during the resync.
     pub fn handle_sync_uuid(&mut self, env: &mut VolumeContext<'_, '_>, uuid: Uuid) {
         // The packet may overtake the reply to the state change request that caused it.
-        let asked = self.admin.pending_change().is_some_and(|a| a.is_for(Conn::StartingSyncT));
-        if asked || self.state.connection == Conn::StartingSyncT {
+        let is_sync_requested = self.admin.pending_change().is_some_and(|a| a.is_for(Conn::StartingSyncT));
+        if is_sync_requested || self.state.connection == Conn::StartingSyncT {
             return self.exchange.defer_peer_uuid(uuid);
         }
         if !matches!(self.state.connection, Conn::WFSyncUUID | Conn::WFBitMapT | Conn::Behind) {
             return self
-                .handle_unexpected_reply(env, format!("SYNC_UUID in state {}", self.state.connection));
+                .handle_unexpected_reply(env, format!("unexpected SYNC_UUID in state {}", self.state.connection));
         }
         if !self.may_resync(env) {
             return self.exchange.defer_peer_uuid(uuid);
@@ -275,7 +275,7 @@ impl ReplicatedVolume {
     pub fn handle_blocks_in_sync(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
         let Some(key) = self.find_block_request(at) else {
             return self
-                .handle_unexpected_reply(env, format!("blocks that nobody asked for are the same: {at:?}"));
+                .handle_unexpected_reply(env, format!("received RS_IS_IN_SYNC for blocks that were not requested: {at:?}"));
         };
         if let Some(VolumeOperation::Fetch(fetch)) = self.operations.get_mut(key) {
             // The local data still needs a flush, because it may be only in the disk's cache.
@@ -293,7 +293,7 @@ impl ReplicatedVolume {
         let Some(key) = self.find_block_request(at) else {
             return self.handle_unexpected_reply(
                 env,
-                format!("blocks that nobody asked for cannot be read: {at:?}"),
+                format!("received NEG_RS_DREPLY for blocks that were not requested: {at:?}"),
             );
         };
         self.drop_fetch(key);
@@ -327,7 +327,7 @@ impl ReplicatedVolume {
     pub fn handle_zero_blocks(&mut self, env: &mut VolumeContext<'_, '_>, at: Extent) {
         match self.find_block_request(at) {
             Some(key) => self.queue_resync_write(env, key, at, None),
-            None => self.handle_unexpected_reply(env, format!("a hole that nobody asked for: {at:?}")),
+            None => self.handle_unexpected_reply(env, format!("received RS_DEALLOCATED for blocks that were not requested: {at:?}")),
         }
     }
 
@@ -343,7 +343,7 @@ impl ReplicatedVolume {
             |key: &usize| matches!(self.operations.get(*key), Some(VolumeOperation::Fetch(f)) if f.id == id);
         match self.find_block_request(at).filter(matches_reply) {
             Some(key) => self.queue_resync_write(env, key, at, data),
-            None => self.handle_unexpected_reply(env, format!("blocks that nobody asked for: {at:?}")),
+            None => self.handle_unexpected_reply(env, format!("received resync data for blocks that were not requested: {at:?}")),
         }
     }
 

@@ -52,11 +52,11 @@ impl ReplicatedVolume {
 
     /// Falls back to the saved generations after the source is lost. Returns whether the disk is as usable as before the resync.
     pub(super) fn restore_fallback_uuids(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
-        let (is_whole, uuids) = self.fallback.take();
+        let (has_all_writes, uuids) = self.fallback.take();
         if let Some(before) = uuids {
             self.save(env, |uuids| *uuids = before);
         }
-        is_whole && (Conn::WFBitMapT..=Conn::PausedSyncT).contains(&self.state.connection)
+        has_all_writes && (Conn::WFBitMapT..=Conn::PausedSyncT).contains(&self.state.connection)
     }
 
     /// Whether this node has yet to become primary again.
@@ -67,9 +67,9 @@ impl ReplicatedVolume {
     /// Promotes as soon as that is safe. Returns whether there was progress.
     pub(super) fn advance_repromotion(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         let PrimaryReturn::Due(due) = self.primary_return else { return false };
-        let met = self.state.connection >= Conn::Connected;
+        let is_connected = self.state.connection >= Conn::Connected;
         let waits = env.cx.now < due || self.disk.as_ref().is_none_or(|disk| disk.was_connected);
-        if self.is_state_change_pending() || !met && waits {
+        if self.is_state_change_pending() || !is_connected && waits {
             return false;
         }
         self.primary_return = PrimaryReturn::Refused;
@@ -81,10 +81,10 @@ impl ReplicatedVolume {
     pub(super) fn handle_repromotion_result(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
-        answer: Result<(), StateChangeReply>,
+        result: Result<(), StateChangeReply>,
     ) {
         // Another node has taken over, or an administrator has decided.
-        if self.is_returning() && matches!(answer, Ok(()) | Err(StateChangeReply::TWO_PRIMARIES)) {
+        if self.is_returning() && matches!(result, Ok(()) | Err(StateChangeReply::TWO_PRIMARIES)) {
             self.primary_return = PrimaryReturn::No;
             self.notify(env, VolumeEvent::Returned { as_primary: self.state.role == Role::Primary });
             self.thaw(env);

@@ -92,12 +92,12 @@ impl ReplicatedVolume {
         let current = Some(sizes.current.get()).filter(|current| *current > 0 && self.disk.is_none());
         let Some(sectors) = current.or_else(|| known.both()) else { return };
         if sectors < known.device() && self.state.disk >= DiskState::Outdated && self.has_agreed_size() {
-            let why = format!(
-                "The peer's disk size is too small! It has {} sectors, the device {}",
+            let reason = format!(
+                "The peer's disk size is too small! It has {} sectors, but the device has {}",
                 known.peer(),
                 known.device()
             );
-            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(why)));
+            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(reason)));
         }
         if env.link.as_ref().is_some_and(|link| link.agreed.tentative) {
             return;
@@ -114,14 +114,14 @@ impl ReplicatedVolume {
 
     /// Handles the case in which only one node has grown.
     fn follow_growth(&mut self, env: &mut VolumeContext<'_, '_>, peer_device: u64) {
-        let (device, has) = (self.sizes.device(), self.sizes.own());
+        let (device, capacity) = (self.sizes.device(), self.sizes.own());
         if peer_device == device || !self.has_consistent_data() {
             return;
         }
-        if peer_device > has {
-            let why =
-                format!("This disk has room for {has} sectors, and the peer's device has {peer_device}");
-            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(why)));
+        if peer_device > capacity {
+            let reason =
+                format!("the local disk is too small: it holds {capacity} sectors, but the peer's device has {peer_device}");
+            return env.out.push_back(EngineAction::HangUp(DisconnectReason::TooSmall(reason)));
         }
         if peer_device > device {
             self.set_size(peer_device);

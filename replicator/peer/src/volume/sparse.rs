@@ -71,8 +71,8 @@ mod tests {
         bytes[block] = 1;
         bytes[3 * block - 1] = 2;
         bytes[5 * block + 1] = 3;
-        for cut in [1, 511, block, 3 * block + 7] {
-            let data: Bufs = bytes.chunks(cut).map(Buf::copy_of).collect();
+        for buffer_len in [1, 511, block, 3 * block + 7] {
+            let data: Bufs = bytes.chunks(buffer_len).map(Buf::copy_of).collect();
             let mut disk = vec![9; bytes.len()];
             let mut holes = Vec::new();
             for request in requests(&Pool::default(), 0, data) {
@@ -89,16 +89,16 @@ mod tests {
                     }
                 }
             }
-            assert!(disk == bytes, "pieces of {cut}");
-            assert_eq!(holes, [0..1, 3..5], "pieces of {cut}");
+            assert!(disk == bytes, "buffers of {buffer_len} bytes");
+            assert_eq!(holes, [0..1, 3..5], "buffers of {buffer_len} bytes");
         }
     }
 
     #[test]
     fn data_without_zero_blocks_is_not_copied() {
         let data = Bufs::from_iter([Buf::copy_of(&[1; 8192])]);
-        let place = data[0].as_ptr();
+        let address = data[0].as_ptr();
         let requests = requests(&Pool::default(), 4096, data);
-        assert_eq!((requests.len(), requests[0].offset, requests[0].bufs[0].as_ptr()), (1, 4096, place));
+        assert_eq!((requests.len(), requests[0].offset, requests[0].bufs[0].as_ptr()), (1, 4096, address));
     }
 }

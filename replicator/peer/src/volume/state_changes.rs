@@ -25,10 +25,10 @@ pub(super) fn with(state: &ReplicaState, change: StateChange) -> ReplicaState {
 impl ReplicatedVolume {
     /// Promotes this node. `forced` does so regardless of the state of its data. [`VolumeEvent::Answered`] follows.
     pub fn promote(&mut self, env: &mut VolumeContext<'_, '_>, forced: bool) {
-        let whole = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
-        let disk = whole.then_some(DiskState::UpToDate);
+        let forces_up_to_date = forced && self.state.disk < DiskState::UpToDate && self.has_disk();
+        let disk = forces_up_to_date.then_some(DiskState::UpToDate);
         let change = StateChange { role: Some(Role::Primary), disk, ..StateChange::default() };
-        self.negotiate_change(env, PendingStateChange { change, forced: whole, range: 0..0 });
+        self.negotiate_change(env, PendingStateChange { change, forced: forces_up_to_date, range: 0..0 });
     }
 
     /// Demotes this node. Applications must have finished using the device.
@@ -68,51 +68,51 @@ impl ReplicatedVolume {
         self.negotiate_change(env, PendingStateChange { change, ..PendingStateChange::default() });
     }
 
-    fn negotiate_change(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
+    fn negotiate_change(&mut self, env: &mut VolumeContext<'_, '_>, request: PendingStateChange) {
         if self.is_state_change_pending() || env.link.as_ref().is_some_and(|link| link.is_ending) {
             return self.queue_admin_reply(env, Err(StateChangeReply::IN_TRANSIENT_STATE));
         }
-        if asked.change.connection == Some(self.state.connection) {
+        if request.change.connection == Some(self.state.connection) {
             return self.queue_admin_reply(env, Err(StateChangeReply::RESYNC_RUNNING));
         }
-        let wanted = with(&self.state, asked.change);
+        let wanted = with(&self.state, request.change);
         let new = settle(wanted, &self.config.rules);
         let checked =
             check_state_transition(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
-        if let Err(answer) = checked {
-            self.handle_repromotion_result(env, Err(answer));
-            return self.queue_admin_reply(env, Err(answer));
+        if let Err(reply) = checked {
+            self.handle_repromotion_result(env, Err(reply));
+            return self.queue_admin_reply(env, Err(reply));
         }
         // A demotion or a change of the local disk's state needs no consent. The peer is only notified.
-        let leaves = asked.change.disk == Some(DiskState::Failed);
+        let detaches = request.change.disk == Some(DiskState::Failed);
         let concerns_peer =
-            asked.change.role == Some(Role::Primary) || asked.change.connection.is_some() || leaves;
+            request.change.role == Some(Role::Primary) || request.change.connection.is_some() || detaches;
         if self.state.connection >= Conn::Connected && concerns_peer {
-            self.send(env, DataPacket::StateChgReq(asked.change));
-            return self.admin.await_consent(asked);
+            self.send(env, DataPacket::StateChgReq(request.change));
+            return self.admin.await_consent(request);
         }
-        self.apply_change(env, asked);
+        self.apply_change(env, request);
     }
 
-    fn apply_change(&mut self, env: &mut VolumeContext<'_, '_>, asked: PendingStateChange) {
-        if asked.change.disk == Some(DiskState::Failed) {
+    fn apply_change(&mut self, env: &mut VolumeContext<'_, '_>, request: PendingStateChange) {
+        if request.change.disk == Some(DiskState::Failed) {
             self.begin_disk_detach(env);
             return self.advance(env);
         }
-        let new = with(&self.state, asked.change);
+        let new = with(&self.state, request.change);
         if new.role == Role::Secondary {
             self.unflushed.request_drain();
         }
-        if asked.forced {
+        if request.forced {
             // The peer must receive the new generation before the new state.
             self.state.role = new.role;
             self.new_generation(env);
             self.send_uuids(env);
             self.state.role = Role::Secondary;
         }
-        self.start_agreed_operation(asked.change.connection, asked.range);
+        self.start_agreed_operation(request.change.connection, request.range);
         self.change(env, new);
-        if asked.change.role.is_some() {
+        if request.change.role.is_some() {
             self.handle_repromotion_result(env, Ok(()));
         }
         self.queue_admin_reply(env, Ok(()));
@@ -133,29 +133,29 @@ impl ReplicatedVolume {
     }
 
     /// Handles the peer's reply to a state change request.
-    pub fn handle_negotiation_reply(&mut self, env: &mut VolumeContext<'_, '_>, answer: StateChangeReply) {
-        let Some(asked) = self.admin.take_pending_change() else {
-            return self.abort_on_protocol_error(env, "an answer to no change of the state".to_owned());
+    pub fn handle_negotiation_reply(&mut self, env: &mut VolumeContext<'_, '_>, reply: StateChangeReply) {
+        let Some(request) = self.admin.take_pending_change() else {
+            return self.abort_on_protocol_error(env, "received a reply to a state change that was not requested".to_owned());
         };
-        let has_lost_disk = asked.change.connection.is_some() && !self.has_disk();
-        let answer = if has_lost_disk && answer.is_granted() {
+        let has_lost_disk = request.change.connection.is_some() && !self.has_disk();
+        let reply = if has_lost_disk && reply.is_granted() {
             // The disk is gone, or another one is being attached that would count as up to date before it had been compared.
             self.send_replica_state(env);
             StateChangeReply::NO_LOCAL_DISK
         } else {
-            answer
+            reply
         };
-        if answer.is_granted() {
-            return self.apply_change(env, asked);
+        if reply.is_granted() {
+            return self.apply_change(env, request);
         }
-        self.handle_repromotion_result(env, Err(answer));
-        self.queue_admin_reply(env, Err(answer));
+        self.handle_repromotion_result(env, Err(reply));
+        self.queue_admin_reply(env, Err(reply));
     }
 
     /// Handles the peer's state change request.
     pub fn take_request(&mut self, env: &mut VolumeContext<'_, '_>, change: StateChange) {
-        let answer = self.grant(env, change.mirrored());
-        self.send_meta(env, MetaPacket::StateChgReply(answer));
+        let reply = self.grant(env, change.mirrored());
+        self.send_meta(env, MetaPacket::StateChgReply(reply));
         self.advance(env);
     }
 
@@ -167,8 +167,8 @@ impl ReplicatedVolume {
         if self.admin.pending_change().is_some() && decides {
             return StateChangeReply::CONCURRENT_CHANGE;
         }
-        let two = env.link.as_ref().is_some_and(|link| link.agreed.two_primaries);
-        if change.peer == Some(Role::Primary) && self.primary_return.retains_role() && !two {
+        let allows_two_primaries = env.link.as_ref().is_some_and(|link| link.agreed.two_primaries);
+        if change.peer == Some(Role::Primary) && self.primary_return.retains_role() && !allows_two_primaries {
             return StateChangeReply::TWO_PRIMARIES;
         }
         let wanted = with(&self.state, change);
@@ -178,8 +178,8 @@ impl ReplicatedVolume {
         }
         let checked =
             check_state_transition(&self.state, &wanted).and_then(|()| check(&new, &self.config.rules));
-        if let Err(answer) = checked {
-            return answer;
+        if let Err(reply) = checked {
+            return reply;
         }
         if change.peer_disk == Some(DiskState::Failed) {
             self.disk_loss.record();

@@ -38,7 +38,7 @@ pub(super) fn split_block_id(id: BlockId) -> (u32, usize) {
 /// The most data that one packet to this peer may carry or request. Old protocol versions allow less.
 pub(super) fn packet_bytes(env: &VolumeContext<'_, '_>) -> u64 {
     let agreed = env.link.as_ref().map(|link| link.agreed.dialect.request_bytes_max());
-    agreed.map_or(PART_BYTES, |most| PART_BYTES.min(most.into()))
+    agreed.map_or(PART_BYTES, |max| PART_BYTES.min(max.into()))
 }
 
 impl ReplicatedVolume {
@@ -159,8 +159,8 @@ impl ReplicatedVolume {
             whole.open += 1;
             self.new_write(env, request, Some(key));
         }
-        let over = matches!(self.operations.get(key), Some(VolumeOperation::Split(w)) if w.open == 0);
-        if over && let Some(VolumeOperation::Split(whole)) = self.operations.try_remove(key) {
+        let is_finished = matches!(self.operations.get(key), Some(VolumeOperation::Split(w)) if w.open == 0);
+        if is_finished && let Some(VolumeOperation::Split(whole)) = self.operations.try_remove(key) {
             finish(env, whole.request, whole.result);
         }
     }

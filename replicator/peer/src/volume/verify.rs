@@ -64,13 +64,13 @@ impl ReplicatedVolume {
     /// Starts more comparisons and finishes completed ones. Returns whether there was progress.
     pub(super) fn advance_verify(&mut self, env: &mut VolumeContext<'_, '_>) -> bool {
         if self.state.connection == Conn::VerifyT {
-            let is_over =
+            let is_finished =
                 self.serving.is_empty() && self.verify.as_ref().is_some_and(OnlineVerify::is_peer_done);
-            if is_over {
+            if is_finished {
                 self.end_verify(env);
                 self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
             }
-            return is_over;
+            return is_finished;
         }
         if self.state.connection != Conn::VerifyS {
             return false;
@@ -98,13 +98,13 @@ impl ReplicatedVolume {
             }
         }
         moved |= self.read_blocks_to_verify(env);
-        let is_over = self.verify.as_ref().is_none_or(OnlineVerify::is_finished);
-        if is_over {
+        let is_finished = self.verify.as_ref().is_none_or(OnlineVerify::is_finished);
+        if is_finished {
             self.end_verify(env);
             self.change(env, ReplicaState { connection: Conn::Connected, ..self.state });
             self.send_replica_state(env);
         }
-        moved || is_over
+        moved || is_finished
     }
 
     /// The next blocks to compare, at most `piece` of them.
@@ -127,23 +127,23 @@ impl ReplicatedVolume {
     pub fn handle_verify_digest(
         &mut self,
         env: &mut VolumeContext<'_, '_>,
-        asked: BlockRequest,
+        request: BlockRequest,
         digest: &Bufs,
     ) {
         let digest = digest.first().and_then(|bytes| Digest::new(bytes));
-        let key = self.block_requests.find(asked.extent).unwrap_or(usize::MAX);
+        let key = self.block_requests.find(request.extent).unwrap_or(usize::MAX);
         let check = match self.operations.get_mut(key) {
             Some(VolumeOperation::Verify(c))
-                if c.id == asked.id
+                if c.id == request.id
                     && matches!(c.stage, VerifyStage::Asked)
-                    && c.sectors == sectors(asked.extent) =>
+                    && c.sectors == sectors(request.extent) =>
             {
                 c
             }
             _ => {
                 return self.handle_unexpected_reply(
                     env,
-                    format!("a digest that nobody asked for: {:?}", asked.extent),
+                    format!("received a verify digest for blocks that were not requested: {:?}", request.extent),
                 );
             }
         };
@@ -152,7 +152,7 @@ impl ReplicatedVolume {
         if let Some(verify) = &mut self.verify {
             verify.digest_received(&check.blocks);
         }
-        self.block_requests.remove(asked.extent.sector().get());
+        self.block_requests.remove(request.extent.sector().get());
         self.block_requests.queue_read(key);
         self.advance(env);
     }
@@ -279,13 +279,13 @@ impl ReplicatedVolume {
 
     /// Handles a peer state that ends the verify. Returns whether it is one.
     pub(super) fn handle_peer_verify_done(&mut self, peer: &ReplicaState) -> bool {
-        let is_over = self.state.connection == Conn::VerifyT
+        let is_finished = self.state.connection == Conn::VerifyT
             && peer.connection == Conn::Connected
             && peer.disk == DiskState::UpToDate;
-        if let Some(verify) = self.verify.as_mut().filter(|_| is_over) {
+        if let Some(verify) = self.verify.as_mut().filter(|_| is_finished) {
             verify.peer_finished();
         }
-        is_over
+        is_finished
     }
 
     /// Aborts the verify after a disconnect.

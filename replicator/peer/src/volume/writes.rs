@@ -99,9 +99,9 @@ impl ApplicationWrite {
             return None;
         }
         // A write that the peer rejected is not on its disk.
-        let may_be_there = has_users && !self.conflict.is_some_and(|conflict| conflict.again);
+        let may_be_on_peer = has_users && !self.conflict.is_some_and(|conflict| conflict.again);
         if self.peer != WriteStatus::Lost {
-            self.is_past = may_be_there.then_some(self.peer == WriteStatus::Done);
+            self.is_past = may_be_on_peer.then_some(self.peer == WriteStatus::Done);
         }
         // Under protocols A and B, even a completed write may not be on the peer's disk.
         (self.peer, self.epoch, self.conflict) = (WriteStatus::Lost, None, None);
@@ -250,8 +250,8 @@ impl ReplicatedVolume {
         let (op, serial) = (write.op, write.serial);
         self.check_congestion(env);
         let mirrors = self.mirrors() && env.link.is_some();
-        let peer_is_whole = mirrors && self.state.peer_disk == DiskState::UpToDate;
-        if self.state.disk != DiskState::UpToDate && !peer_is_whole {
+        let is_peer_up_to_date = mirrors && self.state.peer_disk == DiskState::UpToDate;
+        if self.state.disk != DiskState::UpToDate && !is_peer_up_to_date {
             // A disk that is still waiting for its resync would lose this write again.
             if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
                 (write.request, write.disk) = (Some(request), WriteStatus::Failed);
@@ -317,13 +317,13 @@ impl ReplicatedVolume {
         link.heard.get_or_insert(env.cx.now);
         let data_bytes = if matches!(op, Op::Write { .. }) { request.len } else { 0 };
         let epoch = link.sent.write(data_bytes);
-        let (answer, side) = match link.agreed.protocol {
+        let (ack_flag, side) = match link.agreed.protocol {
             Protocol::A => (DpFlags::NONE, WriteStatus::Done),
             Protocol::B => (DpFlags::SEND_RECEIVE_ACK, WriteStatus::Open),
             Protocol::C => (DpFlags::SEND_WRITE_ACK, WriteStatus::Open),
         };
         let has_zeroes = link.agreed.dialect.features.has(Features::WZEROES);
-        let flags = DpFlags::SYNC | answer;
+        let flags = DpFlags::SYNC | ack_flag;
         let covering = |flags| RangeWrite { extent, id, seq, flags };
         match op {
             Op::Discard => self.send(env, DataPacket::Trim(covering(flags | DpFlags::DISCARD))),
@@ -383,16 +383,16 @@ impl ReplicatedVolume {
     fn find_acked_write(&mut self, ack: &BlockAck) -> Option<(usize, &mut ApplicationWrite)> {
         let (serial, key) = split_block_id(ack.id);
         let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) else { return None };
-        let asked = write.serial == serial
+        let is_match = write.serial == serial
             && write.peer == WriteStatus::Open
             && extent(&write.sectors) == Some(ack.extent);
-        asked.then_some((key, write))
+        is_match.then_some((key, write))
     }
 
     /// Handles the peer's positive or negative acknowledgement of a write.
     pub fn write_acked(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, ok: bool) {
         let Some((key, write)) = self.find_acked_write(ack) else {
-            return self.abort_on_protocol_error(env, format!("an answer to no write: {ack:?}"));
+            return self.abort_on_protocol_error(env, format!("received an acknowledgement that matches no write: {ack:?}"));
         };
         write.peer = if ok { WriteStatus::Done } else { WriteStatus::Failed };
         let blocks = blocks(&write.sectors);
@@ -406,7 +406,7 @@ impl ReplicatedVolume {
     /// Handles the reply that the peer preferred its own write to the same blocks.
     pub fn handle_write_superseded(&mut self, env: &mut VolumeContext<'_, '_>, ack: &BlockAck, again: bool) {
         let Some((key, write)) = self.find_acked_write(ack) else {
-            return self.abort_on_protocol_error(env, format!("an answer to no write: {ack:?}"));
+            return self.abort_on_protocol_error(env, format!("received a conflict reply that matches no write: {ack:?}"));
         };
         write.peer = WriteStatus::Done;
         write.conflict = Some(ConflictOutcome { again, seq: ack.seq });
@@ -458,7 +458,7 @@ impl ReplicatedVolume {
                 // data, or fail it.
                 return match write.is_past {
                     None => self.send_write(env, key),
-                    Some(was_answered) => self.finish_without_resend(env, key, was_answered),
+                    Some(was_acked) => self.finish_without_resend(env, key, was_acked),
                 };
             }
             if !self.ensure_new_generation(env) {
@@ -469,13 +469,13 @@ impl ReplicatedVolume {
     }
 
     /// Finishes a write that must not be resent, because it could overwrite what the peer's applications wrote after reading it.
-    fn finish_without_resend(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, was_answered: bool) {
+    fn finish_without_resend(&mut self, env: &mut VolumeContext<'_, '_>, key: usize, was_acked: bool) {
         let is_crashed_primary =
             self.handshake.peer_uuids().is_none_or(|uuids| uuids.flags.has(UuidFlags::CRASHED_PRIMARY));
-        let is_there = was_answered && self.state.peer_disk == DiskState::UpToDate && !is_crashed_primary;
+        let is_on_peer = was_acked && self.state.peer_disk == DiskState::UpToDate && !is_crashed_primary;
         if let Some(VolumeOperation::Write(write)) = self.operations.get_mut(key) {
             (write.disk, write.peer) =
-                (WriteStatus::Out, if is_there { WriteStatus::Done } else { WriteStatus::Failed });
+                (WriteStatus::Out, if is_on_peer { WriteStatus::Done } else { WriteStatus::Failed });
         }
         self.finish_write(env, key);
     }
@@ -486,8 +486,8 @@ impl ReplicatedVolume {
         self.displaced.remove(key);
         // The only up-to-date disk stays attached despite errors and serves later reads, so a write that only the peer has counts
         // as failed.
-        let stays = write.disk == WriteStatus::Failed && self.has_data();
-        if stays && let Some(disk) = &mut self.disk {
+        let failed_disk_stays_attached = write.disk == WriteStatus::Failed && self.has_data();
+        if failed_disk_stays_attached && let Some(disk) = &mut self.disk {
             // Cannot fail: the page is in memory, because the activity log has the extent.
             let _ = disk.metadata.set(blocks(&write.sectors));
             // Otherwise, the target would finish its resync with data that this disk does not have.
@@ -501,7 +501,7 @@ impl ReplicatedVolume {
         // A write that only this disk has also counts as failed if the disk is going to receive the peer's data.
         let is_overruled = write.peer == WriteStatus::Failed && self.state.disk != DiskState::UpToDate;
         let ok =
-            write.disk == WriteStatus::Done && !is_overruled || write.peer == WriteStatus::Done && !stays;
+            write.disk == WriteStatus::Done && !is_overruled || write.peer == WriteStatus::Done && !failed_disk_stays_attached;
         let result = if ok {
             Ok(())
         } else {

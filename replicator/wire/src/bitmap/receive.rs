@@ -12,25 +12,25 @@ use crate::block::BITS_MAX;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BitmapError {
     /// The packet is not a bitmap packet.
-    #[error("no packet of a bitmap")]
+    #[error("not a bitmap packet")]
     Packet,
     /// The encoding is unknown.
-    #[error("bitmap code {0}; 2 would be right")]
+    #[error("unknown bitmap encoding {0}: expected 2")]
     Code(u8),
     /// The last run length is truncated.
-    #[error("a run length is cut after bit {at}")]
+    #[error("truncated bitmap run length after bit {at}")]
     Cut {
         /// The number of bitmap bits decoded before it.
         at: u64,
     },
     /// There are more bits than the device has.
-    #[error("a bitmap goes on after its {bits} bits")]
+    #[error("bitmap is longer than the expected {bits} bits")]
     TooLong {
         /// The number of bits that the device has.
         bits: u64,
     },
     /// The bitmap ends too early.
-    #[error("a bitmap of {bits} bits ends after {at}")]
+    #[error("bitmap ended after {at} of {bits} bits")]
     TooShort {
         /// The number of bits received.
         at: u64,

@@ -63,8 +63,8 @@ impl<'a> RunWriter<'a> {
             return false;
         }
         let code = u128::from(row.prefix | data << row.prefix_bits) << (self.at % 8);
-        let room = self.out[self.at / 8..].iter_mut();
-        room.zip(code.to_le_bytes()).for_each(|(byte, bits)| *byte |= bits);
+        let target = self.out[self.at / 8..].iter_mut();
+        target.zip(code.to_le_bytes()).for_each(|(byte, bits)| *byte |= bits);
         self.at += bits;
         true
     }

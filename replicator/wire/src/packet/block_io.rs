@@ -90,7 +90,7 @@ const OV_DIFFERENT: u64 = 0x1268;
 
 fn extent(read: &FieldReader<'_>, sector: u64, bytes: u32, max: u32) -> Result<Extent, WireError> {
     if bytes > max {
-        return Err(read.bad("size", bytes, "a size up to what was agreed on"));
+        return Err(read.bad("size", bytes, "at most the negotiated maximum"));
     }
     Extent::new(sector, bytes).ok_or_else(|| {
         if bytes.is_multiple_of(512) {

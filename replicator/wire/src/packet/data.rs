@@ -263,4 +263,4 @@ impl DataPacket {
     }
 }
 
-const _: () = assert!(size_of::<DataPacket>() <= 64, "packets of the data path are moved often");
+const _: () = assert!(size_of::<DataPacket>() <= 64, "DataPacket must stay small, because the data path moves it often");

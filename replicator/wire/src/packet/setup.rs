@@ -164,14 +164,14 @@ fn name(read: &mut FieldReader<'_>, field: &'static str) -> Result<Option<Algori
     let bytes = read.rest();
     let first = bytes.first().copied().unwrap_or_default();
     let name = AlgorithmName::decode(bytes);
-    name.map(Some).ok_or_else(|| read.bad(field, first, "up to 63 printable characters and a zero"))
+    name.map(Some).ok_or_else(|| read.bad(field, first, "up to 63 printable characters and a NUL terminator"))
 }
 
 /// Decodes a name in a 64-byte field.
 fn name_field(read: &mut FieldReader<'_>, field: &'static str) -> Result<AlgorithmName, WireError> {
     let bytes: [u8; NAME_BYTES_MAX] = read.array()?;
     let name = AlgorithmName::decode(&bytes);
-    name.ok_or_else(|| read.bad(field, bytes[0], "up to 63 printable characters and a zero"))
+    name.ok_or_else(|| read.bad(field, bytes[0], "up to 63 printable characters and a NUL terminator"))
 }
 
 impl SyncParam {
@@ -220,15 +220,15 @@ impl SyncParam {
 
 fn size(read: &mut FieldReader<'_>, field: &'static str) -> Result<Sector, WireError> {
     let sectors = read.u64()?;
-    Sector::new(sectors).ok_or_else(|| read.bad(field, sectors, "sectors up to 1 PiB"))
+    Sector::new(sectors).ok_or_else(|| read.bad(field, sectors, "a sector count of at most 1 PiB"))
 }
 
 impl Sizes {
     pub(super) fn decode(read: &mut FieldReader<'_>, dialect: &WireFormat) -> Result<Self, WireError> {
         Ok(Sizes {
-            disk: size(read, "size of the disk")?,
-            user: size(read, "size that the user wants")?,
-            current: size(read, "size of the device")?,
+            disk: size(read, "disk size")?,
+            user: size(read, "user size limit")?,
+            current: size(read, "device size")?,
             max_request: read.u32()?,
             queue_order: read.u16()?,
             flags: SizesFlags::from_bits(read.u16()?),

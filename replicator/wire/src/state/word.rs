@@ -94,10 +94,10 @@ impl ReplicaState {
         let is = |field| take(word, field) == 1;
         Ok(ReplicaState {
             role: role(word, ROLE, "role")?,
-            peer: role(word, PEER, "the peer's role")?,
+            peer: role(word, PEER, "peer role")?,
             connection: connection(word)?,
             disk: disk(word, DISK, "disk state")?,
-            peer_disk: disk(word, PEER_DISK, "the peer's disk state")?,
+            peer_disk: disk(word, PEER_DISK, "peer disk state")?,
             suspended: is(SUSPENDED),
             paused_after: is(PAUSED_AFTER),
             paused_by_peer: is(PAUSED_BY_PEER),
@@ -148,21 +148,21 @@ impl StateChange {
     /// The error names a field that is only partly masked, cannot be requested, or has an invalid value.
     pub fn unpack(mask: u32, value: u32) -> Result<StateChange, InvalidStateField> {
         if mask & !CHANGEABLE_MASK != 0 {
-            let expected = "roles, disk states and the connection state alone";
+            let expected = "only roles, disk states and the connection state";
             return Err(InvalidStateField { field: "mask", value: mask, expected });
         }
-        let asked = |field: StateField| match take(mask, field) {
+        let is_selected = |field: StateField| match take(mask, field) {
             0 => Ok(false),
             all if all == field.1 => Ok(true),
             _ => Err(InvalidStateField { field: "mask", value: mask, expected: "whole fields" }),
         };
         Ok(StateChange {
-            role: asked(ROLE)?.then(|| role(value, ROLE, "role")).transpose()?,
-            peer: asked(PEER)?.then(|| role(value, PEER, "the peer's role")).transpose()?,
-            connection: asked(CONNECTION)?.then(|| connection(value)).transpose()?,
-            disk: asked(DISK)?.then(|| disk(value, DISK, "disk state")).transpose()?,
-            peer_disk: asked(PEER_DISK)?
-                .then(|| disk(value, PEER_DISK, "the peer's disk state"))
+            role: is_selected(ROLE)?.then(|| role(value, ROLE, "role")).transpose()?,
+            peer: is_selected(PEER)?.then(|| role(value, PEER, "peer role")).transpose()?,
+            connection: is_selected(CONNECTION)?.then(|| connection(value)).transpose()?,
+            disk: is_selected(DISK)?.then(|| disk(value, DISK, "disk state")).transpose()?,
+            peer_disk: is_selected(PEER_DISK)?
+                .then(|| disk(value, PEER_DISK, "peer disk state"))
                 .transpose()?,
         })
     }
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(state.pack(), 0x0000_f0d9);
         let all = ReplicaState::unpack(0x007f_110a | 0xff80_0000).unwrap();
         assert!(all.suspended && all.suspended_fencing && all.paused_by_user);
-        assert_eq!(all.pack(), 0x007f_110a, "bits without a meaning are gone");
+        assert_eq!(all.pack(), 0x007f_110a, "undefined bits must be dropped");
     }
 
     #[test]

@@ -221,7 +221,7 @@ mod tests {
     /// Keeps the window full for `time`. Returns the rate and the final queueing delay.
     fn run(
         window: &mut ResyncWindow,
-        way: &SimulatedPath,
+        path: &SimulatedPath,
         competing: CompetingIo,
         from: Mono,
         time: Duration,
@@ -232,18 +232,18 @@ mod tests {
         while now < from + time {
             while let Some(bytes) = window.next(now, competing, open) {
                 queue = free.since(now);
-                free = free.max(now) + Duration::from_nanos(bytes * 1_000_000_000 / way.bytes_per_second);
-                in_flight.push_back((free + way.delay, now, bytes));
+                free = free.max(now) + Duration::from_nanos(bytes * 1_000_000_000 / path.bytes_per_second);
+                in_flight.push_back((free + path.delay, now, bytes));
                 open += bytes;
             }
-            let Some((at, asked, bytes)) = in_flight.pop_front() else {
+            let Some((at, requested_at, bytes)) = in_flight.pop_front() else {
                 now = window.due().unwrap();
                 continue;
             };
             now = at;
             open -= bytes;
             done += bytes;
-            window.answered(now, competing, bytes, now.since(asked), MAX);
+            window.answered(now, competing, bytes, now.since(requested_at), MAX);
         }
         (done * 1_000_000 / time.as_micros() as u64, queue)
     }
@@ -251,37 +251,37 @@ mod tests {
     #[test]
     fn resync_fills_the_link_and_keeps_application_latency_low() {
         let users = CompetingIo::Users { bytes_per_second: 250 << 10 };
-        let ways = [
+        let paths = [
             // Memory, a disk, a slow link, and a link around the world.
             (2_000 << 20, Duration::from_micros(100)),
             (150 << 20, Duration::from_millis(4)),
             (10 << 20, Duration::from_millis(1)),
             (10 << 20, Duration::from_millis(150)),
         ];
-        for (bytes_per_second, delay) in ways {
-            let (way, mut window) = (SimulatedPath { bytes_per_second, delay }, ResyncWindow::default());
+        for (bytes_per_second, delay) in paths {
+            let (path, mut window) = (SimulatedPath { bytes_per_second, delay }, ResyncWindow::default());
             let start = Mono::from_nanos(1_000_000_000);
             let time = Duration::from_secs(30);
-            let (speed, queue) = run(&mut window, &way, CompetingIo::Nobody, start, time);
+            let (speed, queue) = run(&mut window, &path, CompetingIo::Nobody, start, time);
             let most = bytes_per_second.min(MAX * 1_000 / delay.as_millis().max(1) as u64);
-            assert!(speed > most * 8 / 10, "{speed} of {most}");
+            assert!(speed > most * 8 / 10, "rate {speed} is too far below the maximum {most}");
             assert!(queue <= QUEUE_DELAY_MAX * 2, "{queue:?}");
             // An application starts I/O.
-            let (speed, queue) = run(&mut window, &way, users, start + time, time);
+            let (speed, queue) = run(&mut window, &path, users, start + time, time);
             let piece = Duration::from_nanos(WINDOW_MIN * 1_000_000_000 / bytes_per_second);
-            assert!(queue <= (delay + piece).min(QUEUE_DELAY_MAX) * 4, "{queue:?} beside {delay:?}");
-            assert!(speed > most / 20, "{speed} of {most} beside users");
+            assert!(queue <= (delay + piece).min(QUEUE_DELAY_MAX) * 4, "queueing delay {queue:?} is too long for a latency of {delay:?}");
+            assert!(speed > most / 20, "rate {speed} during application I/O is too far below the maximum {most}");
         }
     }
 
     #[test]
     fn fast_link_uses_small_window_unless_flushes_are_slow() {
-        let way = SimulatedPath { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
+        let path = SimulatedPath { bytes_per_second: 2_000 << 20, delay: Duration::from_micros(100) };
         for (flush, wanted) in [(Duration::ZERO, WINDOW_CACHED), (Duration::from_millis(5), MAX)] {
             let mut window = ResyncWindow::default();
             window.flushed(flush);
-            run(&mut window, &way, CompetingIo::Nobody, Mono::from_nanos(1), Duration::from_secs(1));
-            assert!((wanted..wanted * 3 / 2).contains(&window.bytes), "{} with {flush:?}", window.bytes);
+            run(&mut window, &path, CompetingIo::Nobody, Mono::from_nanos(1), Duration::from_secs(1));
+            assert!((wanted..wanted * 3 / 2).contains(&window.bytes), "window of {} bytes with a flush time of {flush:?}", window.bytes);
         }
     }
 

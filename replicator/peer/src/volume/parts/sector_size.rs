@@ -24,8 +24,8 @@ pub struct SectorSize {
 /// The peer's disk cannot accept this device's writes.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the peer's disk has sectors of {peer} bytes, and this device has data with sectors of {own} bytes. Give the peer a disk \
-     with sectors of {own} bytes, or run a current plinthd there, which emulates them"
+    "sector size mismatch: the peer's disk has {peer}-byte sectors, but this device's data uses {own}-byte sectors; give the peer a \
+     disk with {own}-byte sectors, or upgrade it to a current plinthd, which emulates them"
 )]
 pub struct SectorSizeMismatch {
     own: u32,
