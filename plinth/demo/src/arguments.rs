@@ -9,35 +9,35 @@ use clap::{CommandFactory, Parser, Subcommand, value_parser};
 use crate::plan::{ClusterParams, NODES_MAX};
 use crate::{load, serve};
 
-/// Starts an iSCSI target with a disk, or with --cluster a whole SAN, in the foreground, and says how to reach it. The commands
-/// are for a cluster that runs.
+/// Run an iSCSI target with one disk in the foreground, or a whole SAN with --cluster, and print how to connect to it. The
+/// subcommands act on a running cluster.
 #[derive(Debug, Parser)]
 #[command(name = "plinth demo", bin_name = "plinth demo", version)]
 pub struct Arguments {
-    /// where its files are kept; without it $PLINTH_DEMO, or plinth-demo
+    /// Directory for the demo's files [default: $PLINTH_DEMO, or plinth-demo]
     #[arg(long, value_name = "DIR", global = true)]
     dir: Option<PathBuf>,
     #[command(flatten)]
     pub target: quickstart::TargetOptions,
-    /// a storage machine san1 and the nodes web1, web2 ...; 4 unless it is said. Needs root
+    /// Run a cluster: the storage machine san1 and NODES nodes named web1, web2, ... (4 by default). Requires root
     #[arg(long, value_name = "NODES", num_args = 0..=1, default_missing_value = "4")]
     #[arg(conflicts_with_all = ["size", "port"])]
     #[arg(value_parser = value_parser!(u8).range(2..=i64::from(NODES_MAX)))]
     cluster: Option<u8>,
-    /// starts nothing, and writes the cluster's steps as a script for real machines; without FILE to standard output
+    /// Write the setup steps to FILE (default: standard output) as a script for real hosts, instead of starting the cluster
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-", requires = "cluster")]
     pub print: Option<PathBuf>,
-    /// only the machines and their network, with nothing set up on them
+    /// Create only the machines and their network, without configuring anything on them
     #[arg(long, requires = "cluster", conflicts_with = "print")]
     pub bare: bool,
-    /// a node that is silent for so long is lost, and fenced
+    /// Token timeout: how long a node may be silent before it is declared dead and fenced
     #[arg(long, value_name = "MS", default_value_t = 2000, requires = "cluster")]
     #[arg(value_parser = value_parser!(u32).range(500..=60_000))]
     token: u32,
-    /// names the steps without their commands
+    /// Print only the title of each step, not its commands
     #[arg(short, long, requires = "cluster")]
     pub quiet: bool,
-    /// for programs
+    /// Print JSON
     #[arg(long, global = true)]
     pub json: bool,
     #[command(subcommand)]
@@ -46,58 +46,58 @@ pub struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub enum DemoCommand {
-    /// Runs a command on a machine; without one, a shell
+    /// Run a command on a machine, or open a shell if no command is given
     On {
-        /// san1, web1, web2 ...
+        /// Machine name: san1, web1, web2, ...
         node: String,
-        /// the program and its arguments
+        /// Program to run, and its arguments
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<OsString>,
     },
-    /// Turns a machine's power off
+    /// Power off a machine
     Kill {
-        /// san1, web1, web2 ...
+        /// Machine name: san1, web1, web2, ...
         node: String,
     },
-    /// Turns it on again
+    /// Power on a machine
     Start {
-        /// san1, web1, web2 ...
+        /// Machine name: san1, web1, web2, ...
         node: String,
     },
-    /// Pulls a machine's network cable
+    /// Unplug a machine's network cable
     Cut {
-        /// san1, web1, web2 ...
+        /// Machine name: san1, web1, web2, ...
         node: String,
     },
-    /// Plugs it in again
+    /// Plug a machine's network cable back in
     Heal {
-        /// san1, web1, web2 ...
+        /// Machine name: san1, web1, web2, ...
         node: String,
     },
-    /// Sends requests to the web site, and says what they met. Exit code 3: some failed
+    /// Send requests to the web site and report the results. Exits with 3 if any request failed
     Load(load::LoadOptions),
-    /// The machines, and what is not as it should be; then the exit code is 3
+    /// Show the machines and any problems. Exits with 3 if there are problems
     Status {
-        /// waits for so long until all is as it should be; 120 unless it is said
+        /// Wait up to SECONDS (120 by default) until there are no problems
         #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "120")]
         wait: Option<u32>,
     },
-    /// Ends the cluster and removes its disks, as Ctrl-C does
+    /// Stop the cluster and remove its disks, like Ctrl-C
     Stop,
-    /// The web server that the nodes run
+    /// Run the static web server that the demo's nodes use
     Serve(serve::ServeOptions),
 }
 
 impl Arguments {
     /// Checks the constraints that clap cannot express.
     pub fn checked(self) -> Result<Self, clap::Error> {
-        let wrong = match (&self.verb, self.cluster) {
-            (Some(_), Some(_)) => "--cluster starts a cluster; give commands to it in another terminal",
-            (None, None) if self.json => "--json is for --cluster and the commands",
-            (None, _) if self.json && self.print.is_some() => "--print writes a script, and no JSON",
+        let conflict = match (&self.verb, self.cluster) {
+            (Some(_), Some(_)) => "--cluster starts a cluster and cannot be combined with a subcommand; run the subcommand in another terminal",
+            (None, None) if self.json => "--json requires --cluster or a subcommand",
+            (None, _) if self.json && self.print.is_some() => "--print writes a script and cannot be combined with --json",
             _ => return Ok(self),
         };
-        Err(Self::command().error(ErrorKind::ArgumentConflict, wrong))
+        Err(Self::command().error(ErrorKind::ArgumentConflict, conflict))
     }
 
     pub fn dir(&self) -> PathBuf {

@@ -41,53 +41,53 @@ enum ProgressFormat {
 }
 
 /// Runs the demo until it is told to stop, and then removes everything that it created.
-pub fn run(folder: &DemoDir, shape: ClusterParams, arguments: &Arguments) -> Result<()> {
+pub fn run(folder: &DemoDir, params: ClusterParams, arguments: &Arguments) -> Result<()> {
     crate::requirements::all()?;
-    let ending = ShutdownReceiver::default();
-    let hung_up = ending.teller();
-    ending.serve_signals(move || hung_up.end(ShutdownReason::Request))?;
-    let talk = match (arguments.json, arguments.quiet) {
+    let shutdown = ShutdownReceiver::default();
+    let hangup_sender = shutdown.teller();
+    shutdown.serve_signals(move || hangup_sender.end(ShutdownReason::Request))?;
+    let progress_format = match (arguments.json, arguments.quiet) {
         (true, _) => ProgressFormat::Json,
         (_, true) => ProgressFormat::Titles,
         _ => ProgressFormat::Commands,
     };
-    let taken = folder.take()?;
-    let ran = Rack::new(folder, shape).and_then(|room| {
-        let settings = SiteSettings::of(shape, room.switch.subnet, &password()?);
+    let locked_dir = folder.take()?;
+    let result = Rack::new(folder, params).and_then(|room| {
+        let settings = SiteSettings::of(params, room.switch.subnet, &password()?);
         let (room, is_ready) = (Mutex::new(Some(room)), AtomicBool::new(false));
-        let (folder, is_bare, teller) = (folder.clone(), arguments.bare, ending.teller());
-        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).live(shape, talk, &ending)
+        let (folder, is_bare, teller) = (folder.clone(), arguments.bare, shutdown.teller());
+        Arc::new(Demo { folder, room, settings, is_bare, is_ready, teller }).live(params, progress_format, &shutdown)
     });
-    ran.and(taken.remove())?;
-    if talk != ProgressFormat::Json {
-        say!("The demo has ended, and its machines and disks are gone.");
+    result.and(locked_dir.remove())?;
+    if progress_format != ProgressFormat::Json {
+        say!("The demo has stopped. Its machines and disks have been removed.");
     }
     Ok(())
 }
 
 fn password() -> Result<String> {
-    Ok(format!("{:016x}", getrandom::u64().map_err(|e| anyhow!("no random number for a password: {e}"))?))
+    Ok(format!("{:016x}", getrandom::u64().map_err(|e| anyhow!("cannot generate a random password: {e}"))?))
 }
 
 impl Demo {
     fn live(
         self: Arc<Self>,
-        shape: ClusterParams,
-        talk: ProgressFormat,
-        ending: &ShutdownReceiver,
+        params: ClusterParams,
+        progress_format: ProgressFormat,
+        shutdown: &ShutdownReceiver,
     ) -> Result<()> {
         let (_open, socket) = self.folder.socket()?;
-        let _server = ControlServer::bind(&socket, Arc::clone(&self) as _).context("the demo's socket")?;
+        let _server = ControlServer::bind(&socket, Arc::clone(&self) as _).context("cannot create the demo's control socket")?;
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                if let Err(e) = self.build(shape, talk) {
+                if let Err(e) = self.build(params, progress_format) {
                     self.teller.end(ShutdownReason::Failed(format!("{e:#}")));
                 }
             });
-            let ended = ending.wait();
+            let result = shutdown.wait();
             // Powering off a machine also ends any step that is running on it.
             let room = self.room.lock().unwrap_or_else(PoisonError::into_inner).take();
-            ended.and(room.map_or(Ok(()), Rack::end))
+            result.and(room.map_or(Ok(()), Rack::end))
         })
     }
 
@@ -97,32 +97,32 @@ impl Demo {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .as_mut()
-                .context("the demo is ending")?,
+                .context("the demo is shutting down")?,
         )
     }
 
-    fn build(&self, shape: ClusterParams, talk: ProgressFormat) -> Result<()> {
-        let began = Instant::now();
-        let steps = if self.is_bare { Vec::new() } else { plan::steps(shape) };
-        let title = |number: usize, title: &str| match talk {
+    fn build(&self, params: ClusterParams, progress_format: ProgressFormat) -> Result<()> {
+        let started_at = Instant::now();
+        let steps = if self.is_bare { Vec::new() } else { plan::steps(params) };
+        let title = |number: usize, title: &str| match progress_format {
             ProgressFormat::Json => {}
-            _ => say!("[{:>2}/{}, {:>2} s] {title}", number + 1, steps.len() + 1, began.elapsed().as_secs()),
+            _ => say!("[{:>2}/{}, {:>2} s] {title}", number + 1, steps.len() + 1, started_at.elapsed().as_secs()),
         };
-        let names: Vec<String> = shape.machines().into_iter().map(|(name, _)| name).collect();
-        title(0, &format!("Machines on a switch: {}", names.join(", ")));
+        let names: Vec<String> = params.machines().into_iter().map(|(name, _)| name).collect();
+        title(0, &format!("Start the machines and connect them to a switch: {}", names.join(", ")));
         names.iter().try_for_each(|name| self.with(|room| room.power_on(name)).map(drop))?;
         for (number, step) in (1..).zip(&steps) {
             title(number, step.title);
-            if talk == ProgressFormat::Commands {
+            if progress_format == ProgressFormat::Commands {
                 say!("{}", crate::script::shown(step, &self.settings));
             }
             self.take(step).with_context(|| format!("step {} ({}) failed", number + 1, step.title))?;
         }
         self.is_ready.store(true, Ordering::Release);
         let overview = self.overview()?;
-        match talk {
+        match progress_format {
             ProgressFormat::Json => say!("{}", serde_json::to_string(&overview)?),
-            _ => say!("{}", welcome(&overview, &self.folder.command(), began.elapsed())),
+            _ => say!("{}", welcome(&overview, &self.folder.command(), started_at.elapsed())),
         }
         Ok(())
     }
@@ -133,15 +133,15 @@ impl Demo {
 
     /// Runs a step on all of its machines concurrently.
     fn take(&self, step: &Step) -> Result<()> {
-        let (words, input) = match &step.work {
+        let (argv, input) = match &step.work {
             StepAction::Commands(text) => (vec!["sh", "-e"], self.settings.fill(text).into_bytes()),
             StepAction::Copy { from, file, to } => {
                 (plan::receiver(to), self.door(from)?.run(&["cat", file], &[], COMMAND_TIMEOUT)?.success()?)
             }
         };
         let on = |name: &String| {
-            let done = self.door(name)?.run(&words, &input, STEP_TIMEOUT).and_then(|said| said.success());
-            done.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
+            let result = self.door(name)?.run(&argv, &input, STEP_TIMEOUT).and_then(|output| output.success());
+            result.map(drop).map_err(|e| anyhow!("on {name}: {e:#}{}", self.log(name)))
         };
         std::thread::scope(|scope| {
             let all: Vec<_> = step.on.iter().map(|name| scope.spawn(|| on(name))).collect();
@@ -154,7 +154,7 @@ impl Demo {
         let path = self.folder.root(name).join(init::LOG.trim_start_matches('/'));
         let Ok(log) = std::fs::read_to_string(path) else { return String::new() };
         let lines: Vec<&str> = log.lines().collect();
-        format!("\nThe end of its log:\n{}", lines[lines.len().saturating_sub(LOG_LINES)..].join("\n"))
+        format!("\nLast lines of its log:\n{}", lines[lines.len().saturating_sub(LOG_LINES)..].join("\n"))
     }
 
     fn overview(&self) -> Result<Overview> {
@@ -174,7 +174,7 @@ impl Demo {
     fn switch(&self, what: MachineAction, name: &str) -> Result<MachineInfo> {
         ensure!(
             self.is_ready.load(Ordering::Acquire),
-            "the demo is not ready yet: `status --wait` waits for it"
+            "the demo is not ready yet; use `status --wait` to wait for it"
         );
         match what {
             MachineAction::Kill => self.with(|room| room.power_off(name))?,
@@ -210,31 +210,30 @@ impl ControlHandler for Demo {
                 self.teller.end(ShutdownReason::Request);
                 Ok(())
             }),
-            _ => Err(Failure::new(FAILED, format!("the demo that runs does not know `{op}`"))),
+            _ => Err(Failure::new(FAILED, format!("the running demo does not support the operation `{op}`"))),
         }
     }
 }
 
-fn welcome(overview: &Overview, demo: &str, took: Duration) -> String {
-    let (what, tries): (_, &[_]) = match overview.bare {
-        true => ("The machines are", &[("on web1", "a shell there"), ("status", "their addresses")]),
+fn welcome(overview: &Overview, demo: &str, elapsed: Duration) -> String {
+    let (what, examples): (_, &[_]) = match overview.bare {
+        true => ("The machines are", &[("on web1", "open a shell on web1"), ("status", "show the machines' addresses")]),
         false => (
             "The SAN is",
             &[
-                ("status", "how the machines do"),
-                ("on web1 pcs status", "any command there; without one, a shell"),
-                ("load", "requests to the web site, and what they meet"),
-                ("kill web1", "its power goes off; `start web1` turns it on"),
-                ("cut web2", "its cable is pulled; `heal web2` plugs it in"),
+                ("status", "show the state of the machines"),
+                ("on web1 pcs status", "run a command on web1; omit it to get a shell"),
+                ("load", "send requests to the web site and report the results"),
+                ("kill web1", "power off web1; `start web1` powers it on"),
+                ("cut web2", "unplug web2's network cable; `heal web2` plugs it back in"),
             ],
         ),
     };
     let mut table = tool::Table::default().indent(2).gap(3);
-    table.extend(tries.iter().map(|(words, does)| [format!("{demo} {words}"), format!("# {does}")]));
+    table.extend(examples.iter().map(|(argv, description)| [format!("{demo} {argv}"), format!("# {description}")]));
     format!(
-        "\n{what} ready, after {} s.\n\n{}In another terminal, as root and in this folder:\n\n{table}\n\
-         End it: Ctrl-C, or {demo} stop",
-        took.as_secs(),
+        "\n{what} ready after {} s.\n\n{}In another terminal, as root and in this directory:\n\n{table}\nTo stop: Ctrl-C, or {demo} stop",
+        elapsed.as_secs(),
         crate::status::places(overview)
     )
 }

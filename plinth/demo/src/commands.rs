@@ -23,25 +23,25 @@ const FORWARDED_VARIABLES: [&str; 2] = ["TERM", "NO_COLOR"];
 
 fn request<O: Operation>(folder: &DemoDir, body: &O::Request) -> Result<O::Reply> {
     crate::requirements::root()?;
-    let none = || {
+    let not_running = || {
         let (dir, demo) = (folder.dir().display(), folder.command());
         ExitError::new(
             EXIT_NO_DEMO,
-            format!("no cluster runs in {dir}: `{demo} --cluster` starts one, and --dir names another"),
+            format!("no cluster is running in {dir}; start one with `{demo} --cluster`, or select another directory with --dir"),
         )
     };
     let (_open, socket) = match folder.socket() {
-        Err(e) if e.kind() == ErrorKind::NotFound => return Err(none().into()),
+        Err(e) if e.kind() == ErrorKind::NotFound => return Err(not_running().into()),
         socket => socket.with_context(|| folder.dir().display().to_string())?,
     };
     match ControlClient::connect_to(&socket).and_then(|mut demo| demo.request::<O>(body, REQUEST_TIMEOUT)) {
-        Err(CallError::NoDaemon { .. } | CallError::Broken { .. }) => Err(none().into()),
-        answer => Ok(answer?),
+        Err(CallError::NoDaemon { .. } | CallError::Broken { .. }) => Err(not_running().into()),
+        reply => Ok(reply?),
     }
 }
 
 pub fn is_no_demo_error(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ExitError>().is_some_and(|stop| stop.code == EXIT_NO_DEMO)
+    error.downcast_ref::<ExitError>().is_some_and(|exit| exit.code == EXIT_NO_DEMO)
 }
 
 pub fn overview(folder: &DemoDir) -> Result<Overview> {
@@ -49,38 +49,38 @@ pub fn overview(folder: &DemoDir) -> Result<Overview> {
 }
 
 /// Replaces this process with a command that runs on the machine `name`.
-pub fn on(folder: &DemoDir, name: &str, words: &[OsString]) -> Result<Infallible> {
+pub fn on(folder: &DemoDir, name: &str, argv: &[OsString]) -> Result<Infallible> {
     let machines = overview(folder)?.machines;
-    let door = machines[protocol::find(machines.iter(), name)?].door();
-    let off = || format!("{name} is off: `{} start {name}` turns it on", folder.command());
-    let mut command = door.with_context(off)?.command();
+    let handle = machines[protocol::find(machines.iter(), name)?].door();
+    let off = || format!("{name} is off; power it on with `{} start {name}`", folder.command());
+    let mut command = handle.with_context(off)?.command();
     command.envs(FORWARDED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
-    match words {
+    match argv {
         [] => command.args(["sh", "-c", "cd; command -v bash >/dev/null && exec bash; exec sh"]),
-        _ => command.args(words),
+        _ => command.args(argv),
     };
     Err(command.exec()).context("cannot run nsenter")
 }
 
-pub fn switch(folder: &DemoDir, what: MachineAction, name: &str, json: bool) -> Result<()> {
-    let machine = request::<SwitchMachine>(folder, &(what, name.to_owned()))?;
-    match what {
+pub fn switch(folder: &DemoDir, action: MachineAction, name: &str, json: bool) -> Result<()> {
+    let machine = request::<SwitchMachine>(folder, &(action, name.to_owned()))?;
+    match action {
         _ if json => say!("{}", serde_json::to_string_pretty(&machine)?),
         MachineAction::Kill => say!("{name} is off."),
-        MachineAction::Start if machine.cut => say!("{name} is on, and its cable is still out."),
+        MachineAction::Start if machine.cut => say!("{name} is on, but its network cable is still unplugged."),
         MachineAction::Start => say!("{name} is on."),
-        MachineAction::Cut => say!("The cable of {name} is out."),
-        MachineAction::Heal => say!("The cable of {name} is in."),
+        MachineAction::Cut => say!("{name}'s network cable is unplugged."),
+        MachineAction::Heal => say!("{name}'s network cable is plugged in."),
     }
     Ok(())
 }
 
 /// Stops the demo and waits until its files are gone. It also removes what a killed demo left behind.
 pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
-    let (was_there, until) = (folder.is_used(), Instant::now() + STOP_TIMEOUT);
+    let (existed, deadline) = (folder.is_used(), Instant::now() + STOP_TIMEOUT);
     loop {
         match request::<StopDemo>(folder, &()) {
-            Err(e) if !was_there || !is_no_demo_error(&e) => return Err(e),
+            Err(e) if !existed || !is_no_demo_error(&e) => return Err(e),
             _ if !folder.is_used() => break,
             _ if !folder.is_held() => {
                 // Take the directory first, because the demo may have cleaned up since the check.
@@ -88,13 +88,13 @@ pub fn stop(folder: &DemoDir, json: bool) -> Result<()> {
                 break;
             }
             _ => {
-                ensure!(Instant::now() < until, "the demo has not ended within {} s", STOP_TIMEOUT.as_secs());
+                ensure!(Instant::now() < deadline, "the demo did not stop within {} s", STOP_TIMEOUT.as_secs());
             }
         }
         std::thread::sleep(Duration::from_millis(50));
     }
     // The demo process may not have removed the directories yet.
     folder.remove_if_empty();
-    say!("{}", if json { "{\"stopped\": true}" } else { "The demo has ended." });
+    say!("{}", if json { "{\"stopped\": true}" } else { "The demo has stopped." });
     Ok(())
 }

@@ -80,26 +80,26 @@ impl DemoDir {
 
     /// Creates and locks the directory, and removes anything that a killed demo left in it.
     pub fn take(&self) -> Result<LockedDemoDir> {
-        let shown = self.own.display();
+        let path = self.own.display();
         fs::create_dir_all(&self.dir).with_context(|| self.dir.display().to_string())?;
         match fs::DirBuilder::new().mode(0o700).create(&self.own) {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
                 // Anyone who can write to the directory controls what the machines run.
-                let known = self.own.symlink_metadata().with_context(|| shown.to_string())?;
-                let is_ours = known.is_dir() && known.uid() == rustix::process::geteuid().as_raw();
-                ensure!(is_ours, "{shown} is a link, a file or another user's: choose another --dir");
-                let is_empty = fs::read_dir(&self.own).with_context(|| shown.to_string())?.next().is_none();
+                let metadata = self.own.symlink_metadata().with_context(|| path.to_string())?;
+                let is_ours = metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw();
+                ensure!(is_ours, "{path} is a link or a file, or belongs to another user; choose another --dir");
+                let is_empty = fs::read_dir(&self.own).with_context(|| path.to_string())?.next().is_none();
                 ensure!(
                     is_empty || self.is_used(),
-                    "{shown} is there, and is no demo's: choose another --dir"
+                    "{path} already exists and is not a demo directory; choose another --dir"
                 );
                 fs::set_permissions(&self.own, PermissionsExt::from_mode(0o700))?;
             }
-            made => made.with_context(|| shown.to_string())?,
+            result => result.with_context(|| path.to_string())?,
         }
         let lock = match lock::take(&self.own.join(LOCK)) {
             Err(LockError::Taken { .. }) => bail!(
-                "a demo runs in {} already: `{} stop` ends it, and another --dir starts a second one",
+                "a demo is already running in {}; stop it with `{} stop`, or use another --dir to start a second one",
                 self.dir.display(),
                 self.command()
             ),
@@ -117,17 +117,17 @@ impl DemoDir {
     fn empty(&self) -> Result<()> {
         let entries = fs::read_dir(&self.own)?.map(|entry| Ok(entry?.path()));
         let entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;
-        let until = Instant::now() + POWER_OFF_TIMEOUT;
+        let deadline = Instant::now() + POWER_OFF_TIMEOUT;
         for console in entries.iter().filter(|path| path.extension().is_some_and(|end| end == CONSOLE)) {
             while let Err(e) = lock::take(console) {
-                let waits = matches!(e, LockError::Taken { .. }) && Instant::now() < until;
-                ensure!(waits, "a machine of the demo does not go off: {e}");
+                let should_retry = matches!(e, LockError::Taken { .. }) && Instant::now() < deadline;
+                ensure!(should_retry, "a demo machine did not power off: {e}");
                 std::thread::sleep(Duration::from_millis(20));
             }
         }
         for path in entries.iter().filter(|path| !path.ends_with(LOCK)) {
-            let is_folder = path.symlink_metadata()?.is_dir();
-            let removed = if is_folder { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+            let is_dir = path.symlink_metadata()?.is_dir();
+            let removed = if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) };
             removed.with_context(|| format!("cannot remove {}", path.display()))?;
         }
         Ok(())

@@ -43,28 +43,28 @@ pub use machine::init;
 use protocol::MachineAction;
 
 /// Runs the command and returns its exit code.
-pub fn main(words: &[OsString]) -> i32 {
-    let arguments = match Arguments::try_parse_from(words).and_then(Arguments::checked) {
+pub fn main(argv: &[OsString]) -> i32 {
+    let arguments = match Arguments::try_parse_from(argv).and_then(Arguments::checked) {
         Ok(arguments) => arguments,
         Err(e) => {
             let _ = tool::output::kept(e.print());
             return e.exit_code();
         }
     };
-    run(&arguments, words).unwrap_or_else(|e| {
+    run(&arguments, argv).unwrap_or_else(|e| {
         tool::output::complain(format_args!("plinth demo: {e:#}\n"));
-        e.downcast_ref::<tool::ExitError>().map_or(1, |stop| stop.code)
+        e.downcast_ref::<tool::ExitError>().map_or(1, |exit| exit.code)
     })
 }
 
-fn run(arguments: &Arguments, words: &[OsString]) -> Result<i32> {
+fn run(arguments: &Arguments, argv: &[OsString]) -> Result<i32> {
     let (dir, json) = (arguments.dir(), arguments.json);
     let folder = DemoDir::of(&dir);
     match (&arguments.verb, arguments.shape()) {
         (None, None) => quickstart::run(&dir, &arguments.target, &quickstart::quoted_current_exe())?,
-        (None, Some(shape)) => match &arguments.print {
-            Some(file) => script::print(shape, file)?,
-            None => cluster::run(&folder, shape, arguments)?,
+        (None, Some(params)) => match &arguments.print {
+            Some(file) => script::print(params, file)?,
+            None => cluster::run(&folder, params, arguments)?,
         },
         (Some(DemoCommand::On { node, command }), _) => match commands::on(&folder, node, command)? {},
         (Some(DemoCommand::Kill { node }), _) => commands::switch(&folder, MachineAction::Kill, node, json)?,
@@ -76,7 +76,7 @@ fn run(arguments: &Arguments, words: &[OsString]) -> Result<i32> {
         (Some(DemoCommand::Load(options)), _) => return load::run(&folder, options, json),
         (Some(DemoCommand::Status { wait }), _) => return status::run(&folder, *wait, json),
         (Some(DemoCommand::Stop), _) => commands::stop(&folder, json)?,
-        (Some(DemoCommand::Serve(options)), _) => serve::run(options, words)?,
+        (Some(DemoCommand::Serve(options)), _) => serve::run(options, argv)?,
     }
     Ok(0)
 }

@@ -27,13 +27,13 @@ const NAMES_MAX: usize = 64;
 
 #[derive(Debug, clap::Args)]
 pub struct LoadOptions {
-    /// for how long; without it, until Ctrl-C
+    /// How long to send requests [default: until Ctrl-C]
     #[arg(long, value_parser = value_parser!(u32).range(1..))]
     seconds: Option<u32>,
-    /// requests a second, each on a connection of its own
+    /// Requests per second, each on a new connection
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u32).range(1..=1000))]
     rate: u32,
-    /// for so long a request is sent again whose connection breaks or is silent for a second; with 0 that is an error
+    /// How long to retry a request whose connection breaks or is silent for one second; with 0, such a request counts as an error
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     patience: u16,
 }
@@ -65,12 +65,12 @@ struct RequestResult {
 }
 
 impl LoadStats {
-    fn count(&mut self, visit: RequestResult, now: Duration) {
+    fn count(&mut self, result: RequestResult, now: Duration) {
         self.ended += 1;
-        self.sent_again += u64::from(visit.tries > 1);
-        self.slowest_ms = self.slowest_ms.max(visit.took.as_millis());
+        self.sent_again += u64::from(result.tries > 1);
+        self.slowest_ms = self.slowest_ms.max(result.took.as_millis());
         self.update_longest_stall(now);
-        let (names, name) = match visit.node {
+        let (names, name) = match result.node {
             Ok(node) => {
                 self.last = now;
                 (&mut self.answered_by, node)
@@ -108,22 +108,22 @@ impl LoadStats {
 fn since(now: &BTreeMap<String, u64>, before: &BTreeMap<String, u64>) -> String {
     let more = now.iter().map(|(node, n)| (node, n - before.get(node).unwrap_or(&0)));
     let more: Vec<String> = more.filter(|(_, n)| *n > 0).map(|(node, n)| format!("{node}: {n}")).collect();
-    if more.is_empty() { "nobody".into() } else { more.join(", ") }
+    if more.is_empty() { "none".into() } else { more.join(", ") }
 }
 
 /// Checks that a response is a complete page, and returns the node that sent it.
 fn node_of(bytes: &[u8]) -> io::Result<String> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut answer = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(head) = answer.parse(bytes).map_err(io::Error::other)? else {
+    let mut response = httparse::Response::new(&mut headers);
+    let httparse::Status::Complete(head) = response.parse(bytes).map_err(io::Error::other)? else {
         return Err(ErrorKind::UnexpectedEof.into());
     };
     let header = |name: &str| {
-        let found = answer.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
+        let found = response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
         Some(base::text::shown(&String::from_utf8_lossy(found.value)).into_owned())
     };
     let node = header(NODE_HEADER).unwrap_or_else(|| "another server".into());
-    match (answer.code.unwrap_or(0), header("content-length").and_then(|n| n.parse::<usize>().ok())) {
+    match (response.code.unwrap_or(0), header("content-length").and_then(|n| n.parse::<usize>().ok())) {
         (200, Some(length)) if bytes.len() - head < length => Err(ErrorKind::UnexpectedEof.into()),
         (200, _) => Ok(node),
         (code, _) => Err(io::Error::other(format!("status {code} from {node}"))),
@@ -141,59 +141,59 @@ fn get(site: SocketAddr) -> io::Result<String> {
     }
 }
 
-fn visit(site: SocketAddr, patience: Duration) -> RequestResult {
-    let (began, mut tries) = (Instant::now(), 0);
+fn visit(site: SocketAddr, retry_timeout: Duration) -> RequestResult {
+    let (started_at, mut tries) = (Instant::now(), 0);
     loop {
         tries += 1;
         let node = get(site);
-        let lost = [
+        let retryable = [
             ErrorKind::TimedOut,
             ErrorKind::ConnectionReset,
             ErrorKind::BrokenPipe,
             ErrorKind::UnexpectedEof,
         ];
-        if !node.as_ref().is_err_and(|e| lost.contains(&e.kind())) || began.elapsed() >= patience {
-            return RequestResult { node, tries, took: began.elapsed() };
+        if !node.as_ref().is_err_and(|e| retryable.contains(&e.kind())) || started_at.elapsed() >= retry_timeout {
+            return RequestResult { node, tries, took: started_at.elapsed() };
         }
         // Pace the retries, in case the server resets every connection.
-        std::thread::sleep((RESPONSE_TIMEOUT / 10 * tries).saturating_sub(began.elapsed()));
+        std::thread::sleep((RESPONSE_TIMEOUT / 10 * tries).saturating_sub(started_at.elapsed()));
     }
 }
 
 /// Returns a flag that Ctrl-C sets.
 fn interrupt_flag() -> Result<Arc<AtomicBool>> {
-    let (ending, is_over) = (ShutdownReceiver::default(), Arc::new(AtomicBool::new(false)));
-    let (hung_up, set) = (ending.teller(), Arc::clone(&is_over));
-    ending.serve_signals(move || hung_up.end(ShutdownReason::Request))?;
-    task::detach("interrupt", move || set.store(ending.wait().is_ok(), Ordering::Release))?;
-    Ok(is_over)
+    let (shutdown, should_stop) = (ShutdownReceiver::default(), Arc::new(AtomicBool::new(false)));
+    let (hangup_sender, set) = (shutdown.teller(), Arc::clone(&should_stop));
+    shutdown.serve_signals(move || hangup_sender.end(ShutdownReason::Request))?;
+    task::detach("interrupt", move || set.store(shutdown.wait().is_ok(), Ordering::Release))?;
+    Ok(should_stop)
 }
 
 pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
     let overview = crate::commands::overview(folder)?;
     ensure!(overview.ready, "the demo is not ready yet: `status --wait` waits for it");
     let site = SocketAddr::from((overview.address, 80));
-    let (patience, rate) = (Duration::from_secs(options.patience.into()), u64::from(options.rate));
-    let (is_over, tally, began) = (interrupt_flag()?, Mutex::new(LoadStats::default()), Instant::now());
-    let locked = || tally.lock().unwrap_or_else(PoisonError::into_inner);
+    let (retry_timeout, rate) = (Duration::from_secs(options.patience.into()), u64::from(options.rate));
+    let (should_stop, stats, started_at) = (interrupt_flag()?, Mutex::new(LoadStats::default()), Instant::now());
+    let locked = || stats.lock().unwrap_or_else(PoisonError::into_inner);
     let mut before = BTreeMap::new();
     std::thread::scope(|scope| {
         for number in 1..=options.seconds.map_or(u64::MAX, |seconds| u64::from(seconds) * rate) {
             let mut now = locked();
             now.requests += 1;
-            let visitor = || {
-                let visit = visit(site, patience);
-                locked().count(visit, began.elapsed());
+            let send_request = || {
+                let result = visit(site, retry_timeout);
+                locked().count(result, started_at.elapsed());
             };
             let sent = match now.requests - now.ended > IN_FLIGHT_MAX {
-                true => Err(io::Error::other(format!("not sent, since {IN_FLIGHT_MAX} others wait"))),
-                false => std::thread::Builder::new().spawn_scoped(scope, visitor),
+                true => Err(io::Error::other(format!("not sent because {IN_FLIGHT_MAX} requests are already in flight"))),
+                false => std::thread::Builder::new().spawn_scoped(scope, send_request),
             };
             if let Err(e) = sent {
-                now.count(RequestResult { node: Err(e), tries: 0, took: Duration::ZERO }, began.elapsed());
+                now.count(RequestResult { node: Err(e), tries: 0, took: Duration::ZERO }, started_at.elapsed());
             }
             drop(now);
-            std::thread::sleep(Duration::from_millis(number * 1000 / rate).saturating_sub(began.elapsed()));
+            std::thread::sleep(Duration::from_millis(number * 1000 / rate).saturating_sub(started_at.elapsed()));
             if number % rate == 0 {
                 let now = locked();
                 let (waiting, nodes) = (now.requests - now.ended, since(&now.answered_by, &before));
@@ -205,16 +205,16 @@ pub fn run(folder: &DemoDir, options: &LoadOptions, json: bool) -> Result<i32> {
                     say!("{line}");
                 }
                 // Stop when the demo has ended, because its address may then belong to another host.
-                is_over.fetch_or(!folder.is_held(), Ordering::AcqRel);
+                should_stop.fetch_or(!folder.is_held(), Ordering::AcqRel);
             }
-            if is_over.load(Ordering::Acquire) || tool::output::is_stdout_closed() {
+            if should_stop.load(Ordering::Acquire) || tool::output::is_stdout_closed() {
                 break;
             }
         }
     });
-    let tally = locked();
-    say!("{}", if json { serde_json::to_string_pretty(&*tally)? } else { format!("\n{}", tally.text()) });
-    Ok(if tally.errors == 0 { 0 } else { EXIT_FAILED })
+    let stats = locked();
+    say!("{}", if json { serde_json::to_string_pretty(&*stats)? } else { format!("\n{}", stats.text()) });
+    Ok(if stats.errors == 0 { 0 } else { EXIT_FAILED })
 }
 
 #[cfg(test)]
@@ -234,11 +234,11 @@ mod tests {
 
     #[test]
     fn stall_is_measured_between_successful_responses() {
-        let mut tally = LoadStats::default();
+        let mut stats = LoadStats::default();
         for (node, tries, at) in [(Some("web1"), 1, 100), (None, 1, 900), (Some("web2"), 3, 2100)] {
             let node = node.map(str::to_owned).ok_or_else(|| ErrorKind::ConnectionRefused.into());
-            tally.count(RequestResult { node, tries, took: Duration::ZERO }, Duration::from_millis(at));
+            stats.count(RequestResult { node, tries, took: Duration::ZERO }, Duration::from_millis(at));
         }
-        assert_eq!((tally.longest_stall_ms, tally.errors, tally.sent_again), (2000, 1, 1));
+        assert_eq!((stats.longest_stall_ms, stats.errors, stats.sent_again), (2000, 1, 1));
     }
 }

@@ -48,20 +48,20 @@ fn free(routes: &[String]) -> impl Iterator<Item = (String, Subnet)> {
 }
 
 fn routes() -> Result<Vec<String>> {
-    let said = process::run(
+    let output = process::run(
         process::plain("ip").args("-4 -json route show table all".split(' ')),
         &[],
         COMMAND_TIMEOUT,
     );
-    let said = said?.success().context("ip route")?;
-    let routes: Vec<serde_json::Value> = serde_json::from_slice(&said).context("the routes that ip shows")?;
+    let output = output?.success().context("ip route")?;
+    let routes: Vec<serde_json::Value> = serde_json::from_slice(&output).context("cannot parse the output of ip route")?;
     Ok(routes.iter().filter_map(|route| Some(route["dst"].as_str()?.to_owned())).collect())
 }
 
 /// Passes `lines` as a batch to `command`, which must run `ip`.
 pub fn ip(mut command: Command, lines: &str) -> Result<()> {
-    let said = process::run(command.args(["-batch", "-"]), lines.as_bytes(), COMMAND_TIMEOUT)?;
-    said.success().map(drop).with_context(|| format!("ip {}", lines.replace('\n', "; ")))
+    let output = process::run(command.args(["-batch", "-"]), lines.as_bytes(), COMMAND_TIMEOUT)?;
+    output.success().map(drop).with_context(|| format!("ip {}", lines.replace('\n', "; ")))
 }
 
 /// The bridge that connects the machines and the host.
@@ -77,13 +77,13 @@ impl Switch {
     pub fn start() -> Result<Switch> {
         let mut keeper =
             ChildGuard::start(process::plain("unshare").args(["--net", "sh", "-c", "echo; exec cat"]))?;
-        ensure!(keeper.line().is_some(), "cannot make a network namespace; a container has to be privileged");
+        ensure!(keeper.line().is_some(), "cannot create a network namespace; a container must be privileged");
         // If several demos start concurrently, only one can create the interface that belongs to a subnet.
         for (interface, subnet) in free(&routes()?) {
             let cable = format!("link add {interface} type veth peer name host netns {}", keeper.id());
             match ip(process::plain("ip"), &cable) {
                 Err(e) if format!("{e:#}").contains("File exists") => continue,
-                made => made?,
+                result => result?,
             }
             let address = format!("address add {}/24 dev {interface}", subnet.address(HOST_OCTET));
             ip(process::plain("ip"), &format!("{address}\nlink set {interface} up"))?;
@@ -91,7 +91,7 @@ impl Switch {
             switch.ip("link add switch up type bridge\nlink set host master switch up")?;
             return Ok(switch);
         }
-        bail!("this machine has routes to all subnets that a demo can take, from 10.77.0.0/24 on");
+        bail!("no free subnet: this host already has routes to all of the demo's candidate subnets, starting at 10.77.0.0/24");
     }
 
     fn ip(&self, lines: &str) -> Result<()> {
@@ -102,15 +102,15 @@ impl Switch {
 
     /// Creates eth0 in the network namespace of `pid`. Its MAC address is the same on every boot.
     pub fn connect(&self, machine: &str, address: Ipv4Addr, pid: u32) -> Result<()> {
-        let hardware: String = address.octets().iter().map(|byte| format!(":{byte:02x}")).collect();
+        let mac_suffix: String = address.octets().iter().map(|byte| format!(":{byte:02x}")).collect();
         self.ip(&format!(
-            "link add {machine} type veth peer name eth0 address 02:00{hardware} netns {pid}\n\
+            "link add {machine} type veth peer name eth0 address 02:00{mac_suffix} netns {pid}\n\
              link set {machine} master switch"
         ))
     }
 
-    pub fn plug(&self, machine: &str, is_in: bool) -> Result<()> {
-        self.ip(&format!("link set {machine} {}", if is_in { "up" } else { "down" }))
+    pub fn plug(&self, machine: &str, is_plugged_in: bool) -> Result<()> {
+        self.ip(&format!("link set {machine} {}", if is_plugged_in { "up" } else { "down" }))
     }
 
     pub fn disconnect(&self, machine: &str) -> Result<()> {

@@ -63,8 +63,8 @@ pub fn mounts(machine: &str) -> &'static [&'static str] {
 pub struct SiteSettings(pub Vec<(String, String)>);
 
 impl SiteSettings {
-    pub fn of(shape: ClusterParams, subnet: Subnet, password: &str) -> SiteSettings {
-        let all = shape
+    pub fn of(params: ClusterParams, subnet: Subnet, password: &str) -> SiteSettings {
+        let all = params
             .machines()
             .into_iter()
             .chain([("site".into(), SITE_OCTET), ("source".into(), SOURCE_OCTET)]);
@@ -101,8 +101,8 @@ fn file(path: &str, text: &str) -> String {
     format!("cat > {path} <<'EOF'\n{text}\nEOF")
 }
 
-pub fn steps(shape: ClusterParams) -> Vec<Step> {
-    let (nodes, storage, pair) = (shape.names(), ["san1".to_owned()], REPLICA_NODES.map(str::to_owned));
+pub fn steps(params: ClusterParams) -> Vec<Step> {
+    let (nodes, storage, pair) = (params.names(), ["san1".to_owned()], REPLICA_NODES.map(str::to_owned));
     let (first, all) = (&nodes[..1], [&storage[..], &nodes].concat());
     let step = |title, on: &[String], text: &str| Step {
         title,
@@ -118,28 +118,28 @@ pub fn steps(shape: ClusterParams) -> Vec<Step> {
     let volume = format!(
         "vgcreate -cy data {disk}-2 {disk}-3\nlvcreate -y -L 512M -n www data\n\
          mkfs.gfs2 -O -t demo:www -j {} -J 8 /dev/data/www",
-        shape.nodes
+        params.nodes
     );
     vec![
-        step("A key by which the machines know each other", first, "mkdir -p /etc/cluster\nplinth keygen"),
-        key("The key goes to the other nodes", &nodes[1..], "/etc/cluster/key"),
-        key("And to the storage, which refuses nodes that are lost", &storage, "/etc/cluster/keys/demo"),
-        step("An iSCSI target with a quorum disk and two LUNs", &storage, &target(shape)),
-        step("A cluster of the nodes", &nodes, &cluster(shape)),
-        step("The daemon runs with its page, now and after each boot", &all, &daemon()),
-        step("The nodes meet, and log in to the target", &nodes, LOGIN_SCRIPT),
-        step("A clustered volume group on the LUNs, and a GFS2 in it", first, &volume),
-        step("A disk that two nodes mirror, and may both write to", &pair, &replica()),
-        step("Its first copy, and a GFS2 on it", first, INITIAL_SYNC_SCRIPT),
-        step("A web server, and a load balancer for all of them", &nodes, &web(shape)),
-        step("The cluster runs all of this as services", first, &services(shape)),
-        step("A page, written on one node for all", first, &file("/srv/www/index.html", INDEX_HTML)),
-        step("Each machine says that all is well", &all, HEALTH_CHECK_SCRIPT),
+        step("Generate the cluster key, which authenticates the machines", first, "mkdir -p /etc/cluster\nplinth keygen"),
+        key("Copy the key to the other nodes", &nodes[1..], "/etc/cluster/key"),
+        key("Copy the key to the storage machine, which fences failed nodes", &storage, "/etc/cluster/keys/demo"),
+        step("Configure an iSCSI target with a quorum disk and two LUNs", &storage, &target(params)),
+        step("Configure the cluster", &nodes, &cluster(params)),
+        step("Start the daemon with its web UI, now and at every boot", &all, &daemon()),
+        step("Join the cluster and log in to the target", &nodes, LOGIN_SCRIPT),
+        step("Create a clustered volume group on the LUNs, with a GFS2 file system", first, &volume),
+        step("Configure a dual-primary replicated disk on two nodes", &pair, &replica()),
+        step("Run its initial sync and create a GFS2 file system on it", first, INITIAL_SYNC_SCRIPT),
+        step("Configure a web server on each node, and a load balancer", &nodes, &web(params)),
+        step("Run all of these as cluster services", first, &services(params)),
+        step("Write a web page on one node, for all nodes to serve", first, &file("/srv/www/index.html", INDEX_HTML)),
+        step("Check that every machine is healthy", &all, HEALTH_CHECK_SCRIPT),
     ]
 }
 
-fn target(shape: ClusterParams) -> String {
-    let admitted = shape.lines(|_, _, address| format!("    initiator-address {address}"));
+fn target(params: ClusterParams) -> String {
+    let admitted = params.lines(|_, _, address| format!("    initiator-address {address}"));
     let conf = format!(
         "<target {TARGET}>
     backing-store /srv/luns/0-quorum.img
@@ -160,12 +160,12 @@ echo y | mkqdisk -c /srv/luns/0-quorum.img -l demo
 
 /// The quorum disk has one vote, so four nodes survive the first failure without the disk, and need not wait for its election.
 /// Fenced nodes no longer count towards the expected votes, so even the last node keeps running.
-fn cluster(shape: ClusterParams) -> String {
+fn cluster(params: ClusterParams) -> String {
     let fence = r#"<fence><method name="storage"><device name="san"/></method></fence>"#;
-    let nodes = shape.lines(|id, name, _| {
+    let nodes = params.lines(|id, name, _| {
         format!(r#"    <clusternode name="{name}" nodeid="{id}">{fence}</clusternode>"#)
     });
-    let (token, tko) = (shape.token_ms, (2 * shape.token_ms).div_ceil(1000).max(4));
+    let (token, tko) = (params.token_ms, (2 * params.token_ms).div_ceil(1000).max(4));
     let conf = format!(
         r#"<?xml version="1.0"?>
 <cluster name="demo" config_version="1">
@@ -226,7 +226,7 @@ drbdsetup wait-sync 0
 mkfs.gfs2 -O -t demo:mirror -j 2 -J 8 /dev/drbd0";
 
 /// Uses full NAT, because it needs no configuration on the real servers, which are the directors themselves.
-fn web(shape: ClusterParams) -> String {
+fn web(params: ClusterParams) -> String {
     let script = r#"#!/bin/sh
 pid=/run/www.pid
 runs() { [ -s $pid ] && kill -0 "$(cat $pid)" 2>/dev/null; }
@@ -235,7 +235,7 @@ start) runs || plinth demo serve /srv/www --listen 0.0.0.0:8080 --pid-file $pid 
 stop) while runs; do kill "$(cat $pid)"; sleep 0.1; done; rm -f $pid ;;
 status) runs || exit 3 ;;
 esac"#;
-    let servers = shape.lines(|_, _, address| {
+    let servers = params.lines(|_, _, address| {
         format!("    real_server {address} 8080 {{\n        TCP_CHECK {{ connect_timeout 1 }}\n    }}")
     });
     let conf = format!(
@@ -258,25 +258,25 @@ esac"#;
     )
 }
 
-fn services(shape: ClusterParams) -> String {
-    let others = shape.names()[REPLICA_NODES.len()..].join(" ");
+fn services(params: ClusterParams) -> String {
+    let others = params.names()[REPLICA_NODES.len()..].join(" ");
     let avoids = |clone| format!("pcs -f new constraint location {clone} avoids {others}\n");
     let only_the_pair =
         if others.is_empty() { String::new() } else { avoids("r0-clone") + &avoids("mirror-clone") };
     let (create, gfs2) = ("pcs -f new resource create", "fstype=gfs2 options=noatime");
-    let watched = "op monitor interval=2s";
+    let monitor = "op monitor interval=2s";
     format!(
         r#"cd "$(mktemp -d)"
 pcs cluster cib new
-{create} files ocf:plinth:Filesystem device=/dev/data/www directory=/srv/www {gfs2} {watched} --group site
-{create} server lsb:www {watched} --group site
+{create} files ocf:plinth:Filesystem device=/dev/data/www directory=/srv/www {gfs2} {monitor} --group site
+{create} server lsb:www {monitor} --group site
 pcs -f new resource clone site interleave=true
 {create} director ocf:plinth:LVS --group web
-{create} source ocf:plinth:IPaddr2 ip=@SOURCE@ lease=1 {watched} --group web
-{create} address ocf:plinth:IPaddr2 ip=@SITE@ lease=1 {watched} --group web
+{create} source ocf:plinth:IPaddr2 ip=@SOURCE@ lease=1 {monitor} --group web
+{create} address ocf:plinth:IPaddr2 ip=@SITE@ lease=1 {monitor} --group web
 pcs -f new constraint location web prefers web1=50
-{create} r0 ocf:plinth:drbd drbd_resource=r0 attach_devices=false {watched} promotable promoted-max=2 clone-max=2
-{create} mirror ocf:plinth:Filesystem device=/dev/drbd0 directory=/srv/mirror {gfs2} {watched} clone clone-max=2 interleave=true
+{create} r0 ocf:plinth:drbd drbd_resource=r0 attach_devices=false {monitor} promotable promoted-max=2 clone-max=2
+{create} mirror ocf:plinth:Filesystem device=/dev/drbd0 directory=/srv/mirror {gfs2} {monitor} clone clone-max=2 interleave=true
 {only_the_pair}pcs -f new constraint colocation add mirror-clone with promoted r0-clone
 pcs -f new constraint order promote r0-clone then start mirror-clone
 pcs cluster cib-push new --config --wait=120

@@ -35,23 +35,23 @@ pub struct CommandOutput {
 impl CommandOutput {
     /// Returns the standard output, or an error if the program failed.
     pub fn success(self) -> Result<Vec<u8>> {
-        let how = self.code.map_or_else(|| "it was killed".into(), |code| format!("exit code {code}"));
+        let outcome = self.code.map_or_else(|| "killed by a signal".into(), |code| format!("exit code {code}"));
         let all = String::from_utf8_lossy(&self.out) + self.err.as_str();
-        ensure!(self.code == Some(0), "{how}\n{}", all.trim_end());
+        ensure!(self.code == Some(0), "{outcome}\n{}", all.trim_end());
         Ok(self.out)
     }
 }
 
 /// Runs `command` to completion, with `input` as its standard input.
-pub fn run(command: &mut Command, input: &[u8], limit: Duration) -> Result<CommandOutput> {
-    let (given, out, err) = (scratch("")?, scratch("")?, scratch("")?);
-    std::os::unix::fs::FileExt::write_all_at(&given, input, 0)?;
-    command.process_group(0).stdin(given).stdout(out.try_clone()?).stderr(err.try_clone()?);
-    let ended = run_while(command, Instant::now() + limit, || true);
-    let ended = ended.with_context(|| format!("cannot run {}", command.get_program().display()))?;
+pub fn run(command: &mut Command, input: &[u8], timeout: Duration) -> Result<CommandOutput> {
+    let (stdin, out, err) = (scratch("")?, scratch("")?, scratch("")?);
+    std::os::unix::fs::FileExt::write_all_at(&stdin, input, 0)?;
+    command.process_group(0).stdin(stdin).stdout(out.try_clone()?).stderr(err.try_clone()?);
+    let exit = run_while(command, Instant::now() + timeout, || true);
+    let exit = exit.with_context(|| format!("cannot run {}", command.get_program().display()))?;
     let (out, err) = (content(out)?, String::from_utf8_lossy(&content(err)?).into_owned());
-    let Some(status) = ended else {
-        bail!("no end after {} s\n{}{err}", limit.as_secs(), String::from_utf8_lossy(&out));
+    let Some(status) = exit else {
+        bail!("timed out after {} s\n{}{err}", timeout.as_secs(), String::from_utf8_lossy(&out));
     };
     Ok(CommandOutput { code: status.code(), out, err })
 }
@@ -74,7 +74,7 @@ impl ChildGuard {
     pub fn start(command: &mut Command) -> Result<ChildGuard> {
         let child = command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = child.with_context(|| format!("cannot run {}", command.get_program().display()))?;
-        let says = BufReader::new(child.stdout.take().context("it has no output")?);
+        let says = BufReader::new(child.stdout.take().context("the child process has no standard output")?);
         Ok(ChildGuard { child, says })
     }
 
@@ -100,11 +100,11 @@ impl ChildGuard {
     pub fn end(mut self) -> Result<()> {
         self.unplug();
         match wait_while(&mut self.child, Instant::now() + COMMAND_TIMEOUT, || true)? {
-            Some(status) => ensure!(status.success(), "it ended with {status}"),
+            Some(status) => ensure!(status.success(), "the process ended with {status}"),
             None => {
                 let id = self.id();
                 leave(self.child);
-                bail!("process {id} has not ended within {} s", COMMAND_TIMEOUT.as_secs());
+                bail!("process {id} did not exit within {} s", COMMAND_TIMEOUT.as_secs());
             }
         }
         Ok(())

@@ -66,6 +66,6 @@ impl MachineInfo {
 /// The index of `name` in `machines`.
 pub fn find<'a>(machines: impl Iterator<Item = &'a MachineInfo>, name: &str) -> anyhow::Result<usize> {
     let names: Vec<&str> = machines.map(|machine| machine.name.as_str()).collect();
-    let place = names.iter().position(|known| *known == name);
-    place.ok_or_else(|| anyhow::anyhow!("there is no machine {name:?}; the demo has {}", names.join(", ")))
+    let index = names.iter().position(|candidate| *candidate == name);
+    index.ok_or_else(|| anyhow::anyhow!("unknown machine {name:?}; the demo's machines are {}", names.join(", ")))
 }

@@ -22,8 +22,8 @@ pub struct Rack {
 
 impl Rack {
     /// Creates the switch. All machines are initially off.
-    pub fn new(folder: &DemoDir, shape: ClusterParams) -> Result<Rack> {
-        let program = std::env::current_exe().context("cannot find the program's own file")?;
+    pub fn new(folder: &DemoDir, params: ClusterParams) -> Result<Rack> {
+        let program = std::env::current_exe().context("cannot find the path of the running executable")?;
         let switch = Switch::start()?;
         let machine = |(name, last)| {
             let address = switch.subnet.address(last);
@@ -31,7 +31,7 @@ impl Rack {
                 (format!("https://{address}:{WEB_UI_PORT}/"), (address, METRICS_PORT).into());
             (MachineInfo { name, address, pid: None, cut: false, page, metrics }, None)
         };
-        let machines = shape.machines().into_iter().map(machine).collect();
+        let machines = params.machines().into_iter().map(machine).collect();
         Ok(Rack { folder: folder.clone(), program, switch, machines })
     }
 
@@ -50,56 +50,56 @@ impl Rack {
     }
 
     pub fn machine(&mut self, name: &str) -> Result<MachineInfo> {
-        self.find(name).map(|at| self.machines[at].0.clone())
+        self.find(name).map(|index| self.machines[index].0.clone())
     }
 
     /// Boots a machine and brings up its network.
     pub fn power_on(&mut self, name: &str) -> Result<MachineHandle> {
-        let at = self.find(name)?;
-        ensure!(self.machines[at].1.is_none(), "{name} is on already");
-        let (power, door) = machine::boot(&self.folder, name, &self.program)?;
+        let index = self.find(name)?;
+        ensure!(self.machines[index].1.is_none(), "{name} is already on");
+        let (power, handle) = machine::boot(&self.folder, name, &self.program)?;
         let hosts: String =
             self.machines.iter().map(|(m, _)| format!("{} {}\n", m.address, m.name)).collect();
         let file = self.folder.root(name).join("etc/hosts");
         if !file.is_symlink() && !file.exists() {
             std::fs::write(&file, format!("127.0.0.1 localhost\n{hosts}"))?;
         }
-        let (machine, powered) = &mut self.machines[at];
-        self.switch.connect(name, machine.address, door.0)?;
-        let mut ip = door.command();
+        let (machine, powered) = &mut self.machines[index];
+        self.switch.connect(name, machine.address, handle.0)?;
+        let mut ip = handle.command();
         ip.arg("ip");
         network::ip(
             ip,
             &format!("link set lo up\naddress add {}/24 dev eth0\nlink set eth0 up", machine.address),
         )?;
         self.switch.plug(name, !machine.cut)?;
-        (machine.pid, *powered) = (Some(door.0), Some(power));
-        Ok(door)
+        (machine.pid, *powered) = (Some(handle.0), Some(power));
+        Ok(handle)
     }
 
     pub fn power_off(&mut self, name: &str) -> Result<()> {
-        let at = self.find(name)?;
-        let (machine, power) = &mut self.machines[at];
-        let power = power.take().with_context(|| format!("{name} is off already"))?;
+        let index = self.find(name)?;
+        let (machine, power) = &mut self.machines[index];
+        let power = power.take().with_context(|| format!("{name} is already off"))?;
         machine.pid = None;
         // Disconnect first. Otherwise, the machine's network stack would tell its peers that its connections have closed.
-        let silent = self.switch.disconnect(name);
-        silent.and(self.end_of(name, power))
+        let disconnected = self.switch.disconnect(name);
+        disconnected.and(self.end_of(name, power))
     }
 
     fn end_of(&self, name: &str, power: ChildGuard) -> Result<()> {
-        let said = || std::fs::read_to_string(self.folder.console(name)).unwrap_or_default();
-        power.end().with_context(|| format!("{name} did not go off in order: {}", said().trim_end()))
+        let console_output = || std::fs::read_to_string(self.folder.console(name)).unwrap_or_default();
+        power.end().with_context(|| format!("{name} did not power off cleanly: {}", console_output().trim_end()))
     }
 
-    pub fn plug(&mut self, name: &str, is_in: bool) -> Result<()> {
-        let at = self.find(name)?;
-        let (machine, power) = &mut self.machines[at];
-        ensure!(machine.cut == is_in, "the cable of {name} is {} already", if is_in { "in" } else { "out" });
+    pub fn plug(&mut self, name: &str, is_plugged_in: bool) -> Result<()> {
+        let index = self.find(name)?;
+        let (machine, power) = &mut self.machines[index];
+        ensure!(machine.cut == is_plugged_in, "{name}'s network cable is already {}", if is_plugged_in { "plugged in" } else { "unplugged" });
         if power.is_some() {
-            self.switch.plug(name, is_in)?;
+            self.switch.plug(name, is_plugged_in)?;
         }
-        machine.cut = !is_in;
+        machine.cut = !is_plugged_in;
         Ok(())
     }
 

@@ -21,7 +21,7 @@ const DEVICES: [(&str, &str); 2] = [("/dev/fuse", "fuse"), ("/dev/net/tun", "tun
 pub fn root() -> Result<()> {
     ensure!(
         rustix::process::geteuid().is_root(),
-        "a cluster's machines are namespaces, which only root may make and enter: run this with sudo"
+        "root is required to create and enter the namespaces of the cluster's machines; run this with sudo"
     );
     Ok(())
 }
@@ -30,15 +30,15 @@ pub fn root() -> Result<()> {
 pub fn all() -> Result<()> {
     root()?;
     // Skip /usr/local, because each machine has its own.
-    let folders = || PATH.split(':').filter(|dir| !dir.starts_with("/usr/local"));
+    let directories = || PATH.split(':').filter(|dir| !dir.starts_with("/usr/local"));
     let programs =
-        PROGRAMS.iter().filter(|(name, _)| !folders().any(|dir| Path::new(dir).join(name).is_file()));
-    let programs = programs.map(|(name, package)| format!("\n  the program {name}: apt install {package}"));
+        PROGRAMS.iter().filter(|(name, _)| !directories().any(|dir| Path::new(dir).join(name).is_file()));
+    let programs = programs.map(|(name, package)| format!("\n  program {name}: apt install {package}"));
     let devices = DEVICES.iter().filter(|(path, _)| !Path::new(path).exists());
     let devices = devices.map(|(path, module)| {
-        format!("\n  {path}: modprobe {module}; a container needs to be given the device")
+        format!("\n  {path}: modprobe {module}; in a container, pass the device through")
     });
     let missing: String = programs.chain(devices).collect();
-    ensure!(missing.is_empty(), "a cluster needs what this machine does not have:{missing}");
+    ensure!(missing.is_empty(), "this host is missing requirements of the demo cluster:{missing}");
     Ok(())
 }

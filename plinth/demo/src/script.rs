@@ -20,48 +20,48 @@ pub fn shown(step: &Step, settings: &SiteSettings) -> String {
     format!("    # on {}\n{lines}", step.on.join(", "))
 }
 
-fn head(shape: ClusterParams, settings: &SiteSettings) -> String {
-    let machines: Vec<String> = shape.machines().into_iter().map(|(name, _)| name).collect();
+fn head(params: ClusterParams, settings: &SiteSettings) -> String {
+    let machines: Vec<String> = params.machines().into_iter().map(|(name, _)| name).collect();
     let values: String =
         settings.0.iter().map(|(name, value)| format!("{name}=${{{name}:-{value}}}\n")).collect();
     let names = settings.0.iter().map(|(name, _)| name).filter(|name| *name != "PASSWORD");
     let addresses: String = names.map(|name| format!("${name}")).collect();
     format!(
         r#"#!/bin/sh
-# Makes a SAN of the machines {}, as `plinth demo --cluster {}` does.
+# Sets up a SAN on the hosts {}, as `plinth demo --cluster {}` does.
 #
-# They have these host names, know each other by them, and are on one network. Plinth and nftables are installed on each, and plinthd does
-# not run yet. Their cluster.conf, targets.conf, drbd.conf and keepalived.conf are replaced.
+# The hosts must have these names, resolve each other's names, and share one network. Plinth and nftables must be installed on each, and
+# plinthd must not be running yet. The script overwrites their cluster.conf, targets.conf, drbd.conf and keepalived.conf.
 set -eu
 
-# Runs a command as root on the machine that follows it.
+# Takes a host name and a command, and runs the command on that host as root.
 SSH=${{SSH:-ssh -l root}}
-# The machines' addresses. SITE and SOURCE are two free ones of their subnet: the web site's, and the one from which the load balancer
-# reaches its servers. PASSWORD is the page's.
+# The hosts' addresses. SITE and SOURCE are two unused addresses in the same subnet: the web site's virtual address, and the load
+# balancer's source address for connections to its real servers. PASSWORD is the password for the web UI.
 {values}
-# These values become part of commands that run as root on the machines.
-case {addresses} in *[!0-9A-Za-z.:-]*) echo "an address contains other characters than letters, digits and .:-" >&2; exit 2;; esac
+# These values become part of commands that run as root on the hosts.
+case {addresses} in *[!0-9A-Za-z.:-]*) echo "an address may contain only letters, digits and .:-" >&2; exit 2;; esac
 [ "$(printf %s "$PASSWORD" | wc -l)" -eq 0 ] || {{ echo "PASSWORD must be a single line" >&2; exit 2; }}
 QUOTED_PASSWORD=$(printf %s "$PASSWORD" | sed "s/'/'\\\\''/g")
 
-# Runs its input on each of these machines.
+# Runs the commands from standard input on each of the given hosts.
 on() {{
     commands=$(cat)
     for machine; do printf '%s\n' "$commands" | $SSH "$machine" sh -e; done
 }}
 "#,
         machines.join(", "),
-        shape.nodes
+        params.nodes
     )
 }
 
-fn script(shape: ClusterParams) -> String {
-    let settings = SiteSettings::of(shape, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
+fn script(params: ClusterParams) -> String {
+    let settings = SiteSettings::of(params, Subnet::FIRST, "$(od -An -N8 -tx1 /dev/urandom | tr -d ' ')");
     // The password appears between single quotes in the machines' commands.
     let variable = |name: &str| format!("${{{}}}", if name == "PASSWORD" { "QUOTED_PASSWORD" } else { name });
     let variables = SiteSettings(settings.0.iter().map(|(name, _)| (name.clone(), variable(name))).collect());
-    let mut script = head(shape, &settings);
-    for Step { title, on, work } in plan::steps(shape) {
+    let mut script = head(params, &settings);
+    for Step { title, on, work } in plan::steps(params) {
         let on = on.join(" ");
         script += &format!("\necho {}\n", tool::output::escape_for_shell(&format!("== {title}")));
         script += &match work {
@@ -81,22 +81,22 @@ fn script(shape: ClusterParams) -> String {
     let (port, user) = (plan::WEB_UI_PORT, plan::USER);
     script
         + &format!(
-            "\nprintf '%s\\n' \"Ready: http://$SITE/, and the page at https://$WEB1:{port}/ for {user} with $PASSWORD\""
+            "\nprintf '%s\\n' \"Ready: http://$SITE/, web UI at https://$WEB1:{port}/ (user {user}, password $PASSWORD)\""
         )
 }
 
 /// Writes the script to `file`, or to standard output if `file` is `-`.
-pub fn print(shape: ClusterParams, file: &Path) -> Result<()> {
+pub fn print(params: ClusterParams, file: &Path) -> Result<()> {
     if file == Path::new("-") {
-        say!("{}", script(shape));
+        say!("{}", script(params));
         return Ok(());
     }
     let write = || {
-        std::fs::write(file, script(shape) + "\n")?;
-        let known = file.metadata()?;
+        std::fs::write(file, script(params) + "\n")?;
+        let metadata = file.metadata()?;
         // Make only a regular file executable, not a terminal or /dev/null.
-        let mode = known.permissions().mode() | 0o100;
-        if known.is_file() { std::fs::set_permissions(file, PermissionsExt::from_mode(mode)) } else { Ok(()) }
+        let mode = metadata.permissions().mode() | 0o100;
+        if metadata.is_file() { std::fs::set_permissions(file, PermissionsExt::from_mode(mode)) } else { Ok(()) }
     };
     write().with_context(|| file.display().to_string())
 }
@@ -120,8 +120,8 @@ mod tests {
             sh.arg(&file).output().unwrap()
         };
         let password = r#"-n ann's \t "$HOME" `x` 'password'"#;
-        let said = run("PASSWORD", password);
-        assert!(String::from_utf8_lossy(&said.stdout).lines().any(|line| line == password), "{said:?}");
+        let output = run("PASSWORD", password);
+        assert!(String::from_utf8_lossy(&output.stdout).lines().any(|line| line == password), "{output:?}");
         assert_eq!(run("PASSWORD", "two\nlines").status.code(), Some(2));
         assert_eq!(run("SITE", "10.0.0.1; x").status.code(), Some(2));
     }
@@ -130,23 +130,23 @@ mod tests {
     fn script_runs_the_same_commands_on_each_host_as_the_demo() {
         let dir = tempfile::tempdir().unwrap();
         for nodes in [2, plan::NODES_MAX] {
-            let shape = ClusterParams { nodes, token_ms: 2000 };
+            let params = ClusterParams { nodes, token_ms: 2000 };
             let (file, ssh) = (dir.path().join("script"), dir.path().join("ssh"));
-            print(shape, &file).unwrap();
+            print(params, &file).unwrap();
             std::fs::write(&ssh, r#"[ "$2" != sh ] || { echo "on $1"; cat; }"#).unwrap();
             let mut sh = Command::new("/bin/sh");
             sh.env_clear().env("PASSWORD", "secret").env("SSH", format!("/bin/sh {}", ssh.display()));
-            let said = sh.arg(&file).output().unwrap();
-            assert!(said.status.success(), "{said:?}");
-            let (settings, mut wanted) = (SiteSettings::of(shape, Subnet::FIRST, "secret"), String::new());
-            for step in plan::steps(shape) {
-                wanted += &format!("== {}\n", step.title);
+            let output = sh.arg(&file).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            let (settings, mut expected) = (SiteSettings::of(params, Subnet::FIRST, "secret"), String::new());
+            for step in plan::steps(params) {
+                expected += &format!("== {}\n", step.title);
                 if let StepAction::Commands(text) = &step.work {
-                    wanted.extend(step.on.iter().map(|name| format!("on {name}\n{}\n", settings.fill(text))));
+                    expected.extend(step.on.iter().map(|name| format!("on {name}\n{}\n", settings.fill(text))));
                 }
             }
-            assert!(!wanted.contains('@'), "a setting that there is not: {wanted}");
-            assert_eq!(String::from_utf8(said.stdout).unwrap().split("Ready: ").next(), Some(&*wanted));
+            assert!(!expected.contains('@'), "unknown setting in: {expected}");
+            assert_eq!(String::from_utf8(output.stdout).unwrap().split("Ready: ").next(), Some(&*expected));
         }
     }
 }

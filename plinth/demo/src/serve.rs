@@ -26,12 +26,12 @@ const READERS_MAX: usize = 32;
 
 #[derive(Debug, clap::Args)]
 pub struct ServeOptions {
-    /// the files; in those that end in .html, {node} becomes this machine's name
+    /// Directory to serve; in .html files, {node} is replaced with this host's name
     folder: PathBuf,
-    /// where it listens
+    /// Address to listen on
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
-    /// goes to the background, and writes its number there
+    /// Run in the background and write the process ID to FILE
     #[arg(long, value_name = "FILE")]
     pid_file: Option<PathBuf>,
 }
@@ -54,7 +54,7 @@ impl Site {
         }
         let mut bytes = Vec::new();
         if File::open(&path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
-            return Err(io::Error::other(format!("files of up to {} MiB are served", FILE_BYTES_MAX >> 20)));
+            return Err(io::Error::other(format!("file exceeds the size limit of {} MiB", FILE_BYTES_MAX >> 20)));
         }
         Ok(match path.extension().and_then(|end| end.to_str()) {
             Some("html") => (
@@ -73,9 +73,9 @@ async fn answer(State(site): State<Arc<Site>>, name: Option<extract::Path<String
     let (status, (kind, body)) = match read.unwrap_or_else(|e| Err(io::Error::other(e))) {
         Ok(file) => (StatusCode::OK, file),
         Err(e) => {
-            let is_none =
+            let is_not_found =
                 matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidInput);
-            let status = if is_none { StatusCode::NOT_FOUND } else { StatusCode::INTERNAL_SERVER_ERROR };
+            let status = if is_not_found { StatusCode::NOT_FOUND } else { StatusCode::INTERNAL_SERVER_ERROR };
             (status, ("text/plain", format!("{node}: {e}\n").into()))
         }
     };
@@ -95,21 +95,21 @@ fn site(folder: &Path) -> Result<Site> {
 }
 
 /// Runs until a signal stops it.
-pub fn run(options: &ServeOptions, words: &[OsString]) -> Result<()> {
-    let how = StartOptions {
+pub fn run(options: &ServeOptions, argv: &[OsString]) -> Result<()> {
+    let start_options = StartOptions {
         name: "plinth-www",
-        arguments: words,
+        arguments: argv,
         foreground: options.pid_file.is_none(),
         debug: false,
     };
-    service::run(how, |service| {
+    service::run(start_options, |service| {
         let _pid_file = options.pid_file.as_deref().map(PidFile::take).transpose()?;
         let routes = Router::new().route("/", get(answer)).route("/{*name}", get(answer));
         let routes = routes.with_state(Arc::new(site(&options.folder)?));
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().max_blocking_threads(READERS_MAX).build()?.block_on(async {
             let listener = tokio::net::TcpListener::bind(options.listen).await;
-            let listener = listener.with_context(|| format!("cannot listen at {}", options.listen))?;
+            let listener = listener.with_context(|| format!("cannot listen on {}", options.listen))?;
             service.ready();
             Ok(axum::serve(listener, routes).await?)
         })
@@ -123,15 +123,15 @@ mod tests {
     #[test]
     fn only_files_inside_the_directory_are_served() {
         let dir = tempfile::tempdir().unwrap();
-        let (www, beside) = (dir.path().join("www"), dir.path().join("beside"));
+        let (www, outside) = (dir.path().join("www"), dir.path().join("beside"));
         std::fs::create_dir(&www).unwrap();
         std::fs::write(www.join("index.html"), "from {node}").unwrap();
-        std::fs::write(&beside, "not served").unwrap();
-        std::os::unix::fs::symlink(&beside, www.join("link")).unwrap();
+        std::fs::write(&outside, "not served").unwrap();
+        std::os::unix::fs::symlink(&outside, www.join("link")).unwrap();
         File::create(www.join("large")).unwrap().set_len(FILE_BYTES_MAX + 1).unwrap();
         let site = Site { node: "web7".into(), ..site(&www).unwrap() };
         assert_eq!(site.read("").unwrap().1, b"from web7");
-        for name in ["../beside", "link", beside.to_str().unwrap(), "none"] {
+        for name in ["../beside", "link", outside.to_str().unwrap(), "none"] {
             assert_eq!(site.read(name).unwrap_err().kind(), ErrorKind::NotFound, "{name}");
         }
         assert!(site.read("large").unwrap_err().to_string().contains("8 MiB"));

@@ -41,35 +41,35 @@ struct NodeHealth {
     degraded: Vec<String>,
 }
 
-fn degraded(door: MachineHandle) -> Result<Vec<String>> {
-    let said = door.run(&["plinth", "status", "--json"], &[], STATUS_TIMEOUT)?;
+fn degraded(handle: MachineHandle) -> Result<Vec<String>> {
+    let output = handle.run(&["plinth", "status", "--json"], &[], STATUS_TIMEOUT)?;
     let node: NodeHealth =
-        serde_json::from_slice(&said.out).ok().with_context(|| said.err.trim_end().to_owned())?;
+        serde_json::from_slice(&output.out).ok().with_context(|| output.err.trim_end().to_owned())?;
     Ok(node.degraded)
 }
 
 fn look(overview: &Overview, machine: &MachineInfo) -> MachineStatus {
     let mut seen = MachineStatus::default();
-    seen.problems.extend(machine.cut.then(|| "its cable is out".into()));
-    let Some(door) = machine.door() else {
-        seen.problems.push("it is off".into());
+    seen.problems.extend(machine.cut.then(|| "network cable is unplugged".into()));
+    let Some(handle) = machine.door() else {
+        seen.problems.push("powered off".into());
         return seen;
     };
-    let mounts = service::mounts::of_process(Path::new(&format!("/proc/{}", door.0))).unwrap_or_default();
+    let mounts = service::mounts::of_process(Path::new(&format!("/proc/{}", handle.0))).unwrap_or_default();
     let shared = mounts.iter().filter(|mount| mount.kind == "fuse.gfs2");
     seen.mounted = shared.map(|mount| mount.at.display().to_string()).collect();
     seen.mounted.sort();
-    let addresses = door.run(
+    let addresses = handle.run(
         &["ip", "-brief", "address", "show", "to", &overview.address.to_string()],
         &[],
         STATUS_TIMEOUT,
     );
-    seen.is_director = addresses.is_ok_and(|said| !said.out.is_empty());
+    seen.is_director = addresses.is_ok_and(|output| !output.out.is_empty());
     if overview.ready && !overview.bare {
         let missing =
             plan::mounts(&machine.name).iter().filter(|at| !seen.mounted.iter().any(|is| is == *at));
         seen.problems.extend(missing.map(|at| format!("{at} is not mounted")));
-        seen.problems.extend(degraded(door).unwrap_or_else(|e| vec![format!("{e:#}")]));
+        seen.problems.extend(degraded(handle).unwrap_or_else(|e| vec![format!("{e:#}")]));
     }
     seen
 }
@@ -87,7 +87,7 @@ fn gather(folder: &DemoDir) -> Result<DemoStatus> {
         problems.extend(seen.problems.iter().map(|problem| format!("{}: {problem}", machine.name)));
     }
     if !overview.ready {
-        problems = vec!["demo: it is not ready yet".into()];
+        problems = vec!["demo: not ready yet".into()];
     } else if !overview.bare && directors.is_empty() {
         problems.push(format!("demo: no node has the address {}", overview.address));
     }
@@ -96,10 +96,10 @@ fn gather(folder: &DemoDir) -> Result<DemoStatus> {
 
 /// Prints the status. With `wait`, it also waits for a demo that is still starting.
 pub fn run(folder: &DemoDir, wait: Option<u32>, json: bool) -> Result<i32> {
-    let until = Instant::now() + Duration::from_secs(wait.unwrap_or(0).into());
+    let deadline = Instant::now() + Duration::from_secs(wait.unwrap_or(0).into());
     let status = loop {
         match gather(folder) {
-            status if Instant::now() >= until => break status?,
+            status if Instant::now() >= deadline => break status?,
             Ok(status) if status.problems.is_empty() => break status,
             Err(e) if !commands::is_no_demo_error(&e) => return Err(e),
             _ => std::thread::sleep(POLL_INTERVAL),
@@ -115,10 +115,10 @@ pub fn places(overview: &Overview) -> String {
         return String::new();
     }
     // Skip the storage machine: its web UI shows only itself, whereas the nodes' UIs show all machines.
-    let reached = overview.machines.iter().skip(1).rfind(|machine| machine.pid.is_some() && !machine.cut);
-    let page = reached.map(|machine| {
+    let reachable = overview.machines.iter().skip(1).rfind(|machine| machine.pid.is_some() && !machine.cut);
+    let page = reachable.map(|machine| {
         let Overview { user, password, .. } = overview;
-        format!("  page       {}   user {user}, password {password}\n", machine.page)
+        format!("  web UI     {}   user {user}, password {password}\n", machine.page)
     });
     format!("  web site   http://{}/\n{}\n", overview.address, page.unwrap_or_default())
 }
@@ -135,9 +135,9 @@ fn text(status: &DemoStatus) -> String {
             if seen.is_director { "load balancer" } else { "" }.into(),
         ]);
     }
-    let verdict = match status.problems.is_empty() {
-        true => "All is as it should be.".into(),
-        false => format!("Not as it should be\n  {}", status.problems.join("\n  ")),
+    let summary = match status.problems.is_empty() {
+        true => "No problems.".into(),
+        false => format!("Problems\n  {}", status.problems.join("\n  ")),
     };
-    format!("{table}\n{}{verdict}", places(&status.overview))
+    format!("{table}\n{}{summary}", places(&status.overview))
 }

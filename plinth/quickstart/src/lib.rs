@@ -30,11 +30,11 @@ pub const DIR: &str = "plinth-demo";
 /// The target's command-line options.
 #[derive(Debug, clap::Args)]
 pub struct TargetOptions {
-    /// size of a new disk, MiB; an existing disk keeps its size
+    /// Size of a new disk in MiB; an existing disk keeps its size
     #[arg(long, value_name = "MIB", default_value_t = 1024)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 40))]
     size: u64,
-    /// the target's port on 127.0.0.1 [default: 3260 if it is free, otherwise any free port]
+    /// Port of the target on 127.0.0.1 [default: 3260 if it is free, otherwise any free port]
     #[arg(long)]
     port: Option<u16>,
 }
@@ -62,15 +62,15 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
     fs::create_dir_all(dir.join("etc/tgt"))?;
     fs::write(&conf, EXAMPLE.replace(EXAMPLE_DISK, &disk.to_string_lossy()))
         .with_context(|| conf.display().to_string())?;
-    let at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port(port)?));
-    let ending = ShutdownReceiver::default();
+    let portal = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port(port)?));
+    let shutdown = ShutdownReceiver::default();
     let options = tgtd::TgtdOptions {
         foreground: true,
         control_port: 0,
         threads: 0,
         pid_file: None,
         debug: false,
-        iscsi: format!("portal={at}"),
+        iscsi: format!("portal={portal}"),
         persist: false,
         metrics: None,
         slow_request_ms: 2000,
@@ -80,9 +80,9 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
         home: None,
         services: std::sync::Arc::default(),
     };
-    let daemon = TargetDaemon::start(options, ending.teller())?;
-    ending.serve_signals(|| ())?;
-    let admin = Command::new(std::env::current_exe().context("cannot find the program's own file")?)
+    let daemon = TargetDaemon::start(options, shutdown.teller())?;
+    shutdown.serve_signals(|| ())?;
+    let admin = Command::new(std::env::current_exe().context("cannot find the path of the running executable")?)
         .args(["tgt-admin", "-e", "-c"])
         .arg(&conf)
         .env(base::root::ROOT_VARIABLE, &dir)
@@ -93,10 +93,10 @@ pub fn run(dir: &Path, &TargetOptions { size, port }: &TargetOptions, full_progr
         daemon.stop();
         bail!("tgt-admin could not apply {} ({admin})", conf.display());
     }
-    tool::output::print(format_args!("{}\n", welcome(at, &disk, &dir, mib, full_program)));
-    let ended = ending.wait();
+    tool::output::print(format_args!("{}\n", welcome(portal, &disk, &dir, mib, full_program)));
+    let result = shutdown.wait();
     daemon.stop();
-    ended
+    result
 }
 
 /// Creates the disk if necessary, and returns its size in MiB.
@@ -110,8 +110,8 @@ fn make_disk(disk: &Path, mib: u64) -> Result<u64> {
     Ok(file.metadata()?.len() >> 20)
 }
 
-fn free_port(wanted: Option<u16>) -> Result<u16> {
-    if let Some(port) = wanted {
+fn free_port(requested: Option<u16>) -> Result<u16> {
+    if let Some(port) = requested {
         return Ok(port);
     }
     let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))
@@ -120,16 +120,16 @@ fn free_port(wanted: Option<u16>) -> Result<u16> {
     Ok(bound.local_addr()?.port())
 }
 
-fn welcome(at: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str) -> String {
+fn welcome(portal: SocketAddr, disk: &Path, dir: &Path, mib: u64, full_program: &str) -> String {
     let root = format!("PLINTH_ROOT={}", escape_for_shell(&dir.to_string_lossy()));
     let program = quoted_current_exe();
     format!(
-        "\nAn iSCSI target is ready.\n\n  portal   {at}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\
-         Discover it:   iscsi-ls -s iscsi://{at}\n\
-         or:            iscsiadm -m discovery -t sendtargets -p {at}\n\
-         Look at it:    {root} {program} tgtadm --lld iscsi --mode target --op show\n\
+        "\nAn iSCSI target is ready.\n\n  portal   {portal}\n  target   {TARGET}\n  LUN 1    {} ({mib} MiB)\n\n\
+         Discover it:   iscsi-ls -s iscsi://{portal}\n\
+         or:            iscsiadm -m discovery -t sendtargets -p {portal}\n\
+         Inspect it:    {root} {program} tgtadm --lld iscsi --mode target --op show\n\
          A whole SAN:   {full_program} demo --cluster   # as root\n\
-         End it:        Ctrl-C\n",
+         Stop it:       Ctrl-C\n",
         disk.display()
     )
 }

@@ -11,12 +11,12 @@ use clap::Parser;
 /// How the user runs the complete program.
 const FULL_PROGRAM: &str = "cargo run --release";
 
-/// Starts an iSCSI target with one disk in the foreground, and prints how to connect to it.
+/// Run an iSCSI target with one disk in the foreground, and print how to connect to it.
 #[derive(Debug, Parser)]
 #[command(name = "cargo demo", bin_name = "cargo demo", version)]
 #[command(after_help = "With tgtadm or tgt-admin as the first argument, it runs that command instead.")]
 struct Arguments {
-    /// directory for the demo's files [default: $PLINTH_DEMO, or plinth-demo]
+    /// Directory for the demo's files [default: $PLINTH_DEMO, or plinth-demo]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     #[command(flatten)]

@@ -1,32 +1,32 @@
-// An action: the daemon says what would happen, the user agrees once, and the dialog tells how it ends.
+// The action dialog. It shows the daemon's plan, lets the user confirm it once, and then shows the result.
 
 import * as api from './api.js';
 import { focusDismiss, openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { outcome } from './jobs.js';
 import { refresh } from './poll.js';
-import { changed, isStale, known } from './store.js';
+import { changed, isStale, store } from './store.js';
 import { inShell, note, quiet, select } from './widgets.js';
 
-class Question {
-  /** `choices` are `[text, action]`: the user selects among several. */
+class ActionDialog {
+  /** Each choice is `[label, action]`. If there are several, the user selects one. */
   constructor(title, choices) {
     Object.assign(this, { title, choices });
-    openDialog(() => (this.sent ? this.told() : this.asked()));
+    openDialog(() => (this.sent ? this.resultView() : this.planView()));
     this.prepare(0);
   }
 
   async prepare(choice) {
-    // Only the plan of the last choice may be agreed to, in whatever order the answers come.
-    const turn = Symbol('turn');
-    Object.assign(this, { turn, choice, plan: null, refusal: null, sent: false, job: null });
+    // Replies can arrive out of order, and only the plan for the latest choice may be confirmed.
+    const requestId = Symbol('request');
+    Object.assign(this, { requestId, choice, plan: null, error: null, sent: false, job: null });
     changed();
-    const answer = await api.plan(this.choices[choice][1]).then((plan) => ({ plan }), ({ message }) => ({ refusal: message }));
-    if (this.turn === turn) Object.assign(this, answer);
+    const reply = await api.plan(this.choices[choice][1]).then((plan) => ({ plan }), ({ message }) => ({ error: message }));
+    if (this.requestId === requestId) Object.assign(this, reply);
     changed();
   }
 
-  async agree() {
+  async confirm() {
     if (this.sent) return;
     this.sent = true;
     changed();
@@ -34,17 +34,17 @@ class Question {
     try {
       this.job = await api.confirm(this.plan.token);
     } catch ({ status, message }) {
-      const unsure = `It is not known whether this was begun: ${message}. Look at the timeline before you try again.`;
-      Object.assign(this, { sent: false, plan: null, refusal: status ? `Nothing was done: ${message}` : unsure });
+      const unknownOutcome = `The action may or may not have started: ${message}. Check the timeline before you retry.`;
+      Object.assign(this, { sent: false, plan: null, error: status ? `Nothing was done: ${message}` : unknownOutcome });
     }
     refresh();
     changed();
   }
 
-  asked() {
-    const { plan, refusal, choices } = this;
+  planView() {
+    const { plan, error, choices } = this;
     const options = choices.map(([text], number) => [String(number), text]);
-    const again = () => {
+    const retry = () => {
       focusDismiss();
       this.prepare(this.choice ?? 0);
     };
@@ -52,22 +52,22 @@ class Question {
       title: plan ? `${plan.title}?` : this.title,
       body: [
         choices.length > 1 && select('To', options, String(this.choice ?? 0), (number) => this.prepare(Number(number))),
-        refusal ? note('bad', refusal) : plan ? steps(plan) : h('p', {}, quiet('Finding out what would happen…')),
+        error ? note('bad', error) : plan ? steps(plan) : h('p', {}, quiet('Preparing the plan…')),
       ],
       dismiss: 'Cancel',
       buttons: [
-        plan && h('button', { id: 'agree', key: 'agree', class: 'primary', onclick: () => this.agree() }, plan.title),
-        refusal && h('button', { key: 'again', onclick: again }, 'Ask again'),
+        plan && h('button', { id: 'agree', key: 'agree', class: 'primary', onclick: () => this.confirm() }, plan.title),
+        error && h('button', { key: 'again', onclick: retry }, 'Retry'),
       ],
     };
   }
 
-  told() {
-    const job = known.overview?.jobs.find(({ id }) => id === this.job?.id) ?? this.job;
+  resultView() {
+    const job = store.overview?.jobs.find(({ id }) => id === this.job?.id) ?? this.job;
     const running = !job || job.state === 'running';
-    const lost = running && isStale() && note('unknown', `${known.session.machine} does not answer: how this ends is not known.`);
-    const patience = running && h('p', {}, quiet('It goes on if you close this.'));
-    return { title: this.plan.title, body: [job && outcome(job), lost || patience], wide: job?.result.includes('\n') };
+    const staleNote = running && isStale() && note('unknown', `${store.session.machine} is not responding, so the result of this action is unknown.`);
+    const hint = running && h('p', {}, quiet('The action continues if you close this dialog.'));
+    return { title: this.plan.title, body: [job && outcome(job), staleNote || hint], wide: job?.result.includes('\n') };
   }
 }
 
@@ -78,9 +78,9 @@ const steps = (plan) => [
   inShell(plan.command),
 ];
 
-/** Nothing for a user who may only look. While the page is stale the button keeps its place and the focus, and does nothing. */
+/** Returns null for a view-only user. While the data is stale, the button is disabled but keeps its position and focus. */
 export function actionButton(text, title, ...choices) {
-  if (known.session.view_only || choices.length === 0) return null;
+  if (store.session.view_only || choices.length === 0) return null;
   const attributes = { class: 'action', 'aria-label': title, 'aria-haspopup': 'dialog', 'aria-disabled': isStale() && 'true' };
-  return h('button', { ...attributes, onclick: () => isStale() || new Question(title, choices) }, `${text}…`);
+  return h('button', { ...attributes, onclick: () => isStale() || new ActionDialog(title, choices) }, `${text}…`);
 }

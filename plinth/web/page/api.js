@@ -1,13 +1,13 @@
-// Requests to the daemon that serves the page; src/api.rs says what they are.
+// The client for the daemon's JSON API, which src/api.rs defines.
 
 const PREFIX = 'api/v1/';
-/** For what the daemon has at hand, and for what it has to work out or ask another machine for. */
-const LOOK_MS = 6000;
-const ASK_MS = 45000;
+/** GET requests return cached data. Other requests may run a command or query another host. */
+const GET_TIMEOUT_MS = 6000;
+const ACTION_TIMEOUT_MS = 45000;
 
 let csrf = '';
 
-/** A refusal, or with the status 0 no answer at all. */
+/** A failed request. The status is 0 if there was no response. */
 export class Failure extends Error {
   constructor(status, message) {
     super(message);
@@ -15,28 +15,28 @@ export class Failure extends Error {
   }
 }
 
-/** Has the event `expired` when the daemon does not know the session any more. */
+/** Emits `expired` when the daemon no longer accepts the session. */
 export const sessionEvents = new EventTarget();
 
 async function request(method, path, body) {
-  const limit = method === 'GET' ? LOOK_MS : ASK_MS;
+  const timeoutMs = method === 'GET' ? GET_TIMEOUT_MS : ACTION_TIMEOUT_MS;
   const sentWith = csrf;
   const headers = { ...(csrf && { 'X-Plinth-Csrf': csrf }), ...(body && { 'Content-Type': 'application/json' }) };
   let response, text;
   try {
-    const signal = AbortSignal.timeout(limit);
+    const signal = AbortSignal.timeout(timeoutMs);
     response = await fetch(PREFIX + path, { method, headers, body: body && JSON.stringify(body), cache: 'no-store', signal });
     text = await response.text();
   } catch (error) {
-    throw new Failure(0, error.name === 'TypeError' ? 'the connection has failed' : `no answer within ${limit / 1000} s`);
+    throw new Failure(0, error.name === 'TypeError' ? 'connection failed' : `no response within ${timeoutMs / 1000} s`);
   }
   if (response.status === 401 && path !== 'session' && sentWith === csrf) sessionEvents.dispatchEvent(new Event('expired'));
-  const answer = parsed(text);
-  if (response.ok && answer) return answer;
-  throw new Failure(response.status, answer?.message ?? `an answer that is not Plinth's (HTTP ${response.status})`);
+  const reply = parseJson(text);
+  if (response.ok && reply) return reply;
+  throw new Failure(response.status, reply?.message ?? `the response did not come from Plinth (HTTP ${response.status})`);
 }
 
-function parsed(text) {
+function parseJson(text) {
   try {
     return JSON.parse(text);
   } catch {
@@ -44,13 +44,13 @@ function parsed(text) {
   }
 }
 
-function opened(session) {
+function saveCsrf(session) {
   csrf = session.csrf;
   return session;
 }
 
-export const session = () => request('GET', 'session').then(opened);
-export const logIn = (user, password) => request('POST', 'session', { user, password }).then(opened);
+export const session = () => request('GET', 'session').then(saveCsrf);
+export const logIn = (user, password) => request('POST', 'session', { user, password }).then(saveCsrf);
 export const logOut = () => request('DELETE', 'session');
 export const overview = () => request('GET', 'overview');
 export const history = () => request('GET', 'history');

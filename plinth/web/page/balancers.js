@@ -1,4 +1,4 @@
-// The load balancer's virtual services. Each may have several directors, which check the real servers for themselves.
+// The load balancer's virtual services. Each may have several directors, which run their own health checks.
 
 import { state } from './explain.js';
 import { count, plural } from './format.js';
@@ -16,18 +16,18 @@ function stateOf(director, subject) {
 
 function servers(directors) {
   const views = directors.flatMap(({ machine, servers: all }) => all.map((server) => ({ ...server, machine })));
-  return [...grouped(views, ({ address }) => address)].map(([address, seen]) => {
-    const downFor = seen.filter(({ up }) => !up).map(({ machine }) => machine);
-    const [level, word] = downFor.length === 0 ? ['ok', 'up'] : downFor.length === seen.length ? ['bad', 'down'] : ['warn', 'in doubt'];
-    const weight = Math.max(...seen.map((server) => server.weight));
-    return { address, level, word, downFor, weight, connections: connections(seen) };
+  return [...grouped(views, ({ address }) => address)].map(([address, reports]) => {
+    const downFor = reports.filter(({ up }) => !up).map(({ machine }) => machine);
+    const [level, label] = downFor.length === 0 ? ['ok', 'up'] : downFor.length === reports.length ? ['bad', 'down'] : ['warn', 'partly down'];
+    const weight = Math.max(...reports.map((server) => server.weight));
+    return { address, level, label, downFor, weight, connections: connections(reports) };
   });
 }
 
 const serverColumns = [
-  ['Server', ({ address }) => address],
-  ['State', ({ level, word }) => status(level, word), 'bare'],
-  ['Down for', ({ level, downFor }) => level === 'warn' && names(downFor)],
+  ['Real server', ({ address }) => address],
+  ['State', ({ level, label }) => status(level, label), 'bare'],
+  ['Reported down by', ({ level, downFor }) => level === 'warn' && names(downFor)],
   ['Weight', ({ weight }) => count(weight), 'number'],
   ['Connections', (server) => count(server.connections), 'number'],
 ];
@@ -42,11 +42,11 @@ function one({ name, directors }) {
   const [shown] = directors.toSorted(worstFirst);
   const real = servers(directors);
   const facts = [`scheduler ${shown.scheduler}`, plural(connections(real), 'connection')];
-  const serverTable = (some) => table(`Servers of ${name}`, serverColumns, some, ({ address }) => address);
+  const serverTable = (some) => table(`Real servers of ${name}`, serverColumns, some, ({ address }) => address);
   const directorTable = () => table(`Directors of ${name}`, directorColumns, directors, ({ machine }) => machine);
   return item(
     { name, state: stateOf(shown, name), facts },
-    real.length > 0 && paged({ name: `servers ${name}`, what: `servers of ${name}` }, real, serverTable),
+    real.length > 0 && paged({ name: `servers ${name}`, what: `real servers of ${name}` }, real, serverTable),
     fold(`directors ${name}`, `Configured on ${names(directors.map(({ machine }) => machine))}`, directorTable),
   );
 }
@@ -56,7 +56,7 @@ const virtual = (all) => [...grouped(all, ({ name }) => name)].map(([name, direc
 export const balancers = {
   id: 'balancers',
   title: 'Load balancer',
-  things: (overview) => overview.balancers,
+  entries: (overview) => overview.balancers,
   draw: ({ balancers: all }) => [
     paged({ name: 'balancers', what: 'virtual services', size: 6 }, virtual(all), (shown) => shown.map(one)),
     graphs('balancer'),

@@ -1,19 +1,19 @@
-// The top of the window: whose page this is, who looks, and a warning while what it shows is old.
+// The top bar: the cluster, the serving host, the user, and a warning while the data is stale.
 
 import { h } from './dom.js';
 import { clock, duration } from './format.js';
 import { logOut } from './login.js';
 import { mark } from './marks.js';
-import { ageMs, isStale, known } from './store.js';
+import { ageMs, isStale, store } from './store.js';
 import { themeButton } from './theme.js';
 import { quiet } from './widgets.js';
 
 export function bar() {
-  const { session, overview } = known;
+  const { session, overview } = store;
   return [
     h('span', { class: 'brand' }, h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }), h('span', {}, 'Plinth')),
-    h('span', { class: 'whose' }, overview?.cluster && h('b', {}, overview.cluster.name), ' ', quiet(`on ${session.machine}`), overview && h('span', { class: 'moment' }, `, ${clock(known.heardAt)}`)),
-    h('span', { class: 'who quiet' }, session.view_only ? `${session.user} (may only look)` : session.user),
+    h('span', { class: 'whose' }, overview?.cluster && h('b', {}, overview.cluster.name), ' ', quiet(`on ${session.machine}`), overview && h('span', { class: 'moment' }, `, ${clock(store.updatedAt)}`)),
+    h('span', { class: 'who quiet' }, session.view_only ? `${session.user} (view-only)` : session.user),
     themeButton(),
     h('button', { key: 'out', onclick: logOut }, 'Log out'),
   ];
@@ -21,21 +21,21 @@ export function bar() {
 
 const isNumeric = ({ hostname }) => /^\[|^[\d.]+$/.test(hostname);
 
-/** Another machine has said where its page is: that becomes a link only if it is an address of the web. */
-function pageOf({ page, addresses: [address] }) {
+/** The URL of another host's web UI. That host supplies it, so only HTTP and HTTPS URLs are accepted. */
+function webUiUrl({ page, addresses: [address] }) {
   if (!/^https?:\/\//.test(page ?? '') || !URL.canParse(page)) return null;
   const url = new URL(page);
-  // Who came here by a number may have no way to look up the names that the machines know each other by.
+  // A user who connected by IP address may be unable to resolve the cluster's host names.
   if (address && isNumeric(location) && !isNumeric(url)) url.hostname = address.includes(':') ? `[${address}]` : address;
   return url.href;
 }
 
 export function stale() {
   if (!isStale()) return null;
-  const { session, overview, failures } = known;
-  const others = (overview?.machines ?? []).filter((other) => other.name !== session.machine && !other.silent && pageOf(other));
-  const links = others.map((other) => [' ', h('a', { key: other.name, href: pageOf(other), rel: 'noreferrer' }, other.name)]);
-  const age = overview ? `What you see is from ${clock(known.heardAt)}, ${duration(ageMs() / 1000)} ago.` : '';
-  const text = [h('b', {}, `No news from ${session.machine}`), failures.overview ? `: ${failures.overview}. ` : '. ', age, ' The page keeps asking.'];
-  return h('p', {}, mark('bad'), h('span', {}, text, others.length > 0 && [' Look from:', links]));
+  const { session, overview, failures } = store;
+  const others = (overview?.machines ?? []).filter((other) => other.name !== session.machine && !other.silent && webUiUrl(other));
+  const links = others.map((other) => [' ', h('a', { key: other.name, href: webUiUrl(other), rel: 'noreferrer' }, other.name)]);
+  const age = overview ? `The data shown is from ${clock(store.updatedAt)}, ${duration(ageMs() / 1000)} ago.` : '';
+  const text = [h('b', {}, `No response from ${session.machine}`), failures.overview ? `: ${failures.overview}. ` : '. ', age, ' Retrying.'];
+  return h('p', {}, mark('bad'), h('span', {}, text, others.length > 0 && [' Try another host:', links]));
 }

@@ -1,11 +1,11 @@
-// The one dialog. What it shows is a function, which is called again whenever the store changes.
+// The single modal dialog. A function supplies its content, and is called again whenever the store changes.
 
 import { byId, focusNear, h, show } from './dom.js';
 import { watch } from './store.js';
 
 const dialog = byId('dialog');
 let content = null;
-/** What opened it, and the elements around that: an action may take its own button away. */
+/** The element that opened the dialog, and its ancestors, because an action may remove its own button. */
 let opener = [];
 
 function draw() {
@@ -20,7 +20,7 @@ function draw() {
   );
 }
 
-/** The focus begins on the button that changes nothing. */
+/** Opens the dialog with the focus on the dismiss button, which changes nothing. */
 export function openDialog(contentOf) {
   content = contentOf;
   draw();

@@ -1,9 +1,9 @@
-// Elements from plain values, and a way to bring the page up to date that keeps focus, selection and scroll positions.
-// No markup is ever parsed: whatever is not an element becomes a text node.
+// Builds elements from plain values, and updates the DOM while preserving focus, selection and scroll positions.
+// Markup is never parsed: any value that is not an element becomes a text node.
 
 const SVG = 'http://www.w3.org/2000/svg';
 
-/** `key` names an element among its siblings, `onclick` and the like are handlers; null and false are left out. */
+/** `key` identifies an element among its siblings, and `on...` attributes are event handlers. Null and false are skipped. */
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value === null || value === undefined || value === false) continue;
@@ -32,16 +32,16 @@ export const h = (tag, attributes = {}, ...children) => fill(document.createElem
 export const svg = (tag, attributes = {}, ...children) => fill(document.createElementNS(SVG, tag), attributes, children);
 export const byId = (id) => document.getElementById(id);
 
-/** Makes the children of `parent` look like `children`, and keeps the elements that were there. */
+/** Updates the children of `parent` to match `children`, reusing existing elements. */
 export function show(parent, ...children) {
   const focused = parent.contains(document.activeElement) ? document.activeElement : null;
-  const around = [];
-  for (let element = focused; element; element = element.parentElement) around.push(element);
+  const ancestors = [];
+  for (let element = focused; element; element = element.parentElement) ancestors.push(element);
   update(parent, present(children).map((child) => (child instanceof Node ? child : new Text(child))));
-  if (focused && document.activeElement !== focused) focusNear(around);
+  if (focused && document.activeElement !== focused) focusNear(ancestors);
 }
 
-/** The first of these elements that is still there gets the focus, so that the next Tab goes on from there. */
+/** Focuses the first of `elements` that is still visible, so that the next Tab continues from there. */
 export function focusNear(elements) {
   const element = elements.find((one) => one?.isConnected && one.getClientRects().length > 0);
   if (!element) return;
@@ -49,7 +49,7 @@ export function focusNear(elements) {
   element.focus({ preventScroll: true });
 }
 
-/** Siblings without a key are told apart by their tag and class, and by their order among such. */
+/** Indexes siblings by key. Those without a key are identified by their tag, their class and their order. */
 function named(nodes) {
   const seen = new Map();
   return new Map(nodes.map((node) => {

@@ -1,4 +1,4 @@
-// The explanation behind a state.
+// The dialog that explains a state, and the buttons that open it.
 
 import * as api from './api.js';
 import { openDialog } from './dialog.js';
@@ -8,28 +8,28 @@ import { changed } from './store.js';
 import { inShell, note, printed, quiet } from './widgets.js';
 
 function explain(topic) {
-  let body = () => quiet(`Asking ${topic.machine}…`);
-  const ask = async () => {
+  let body = () => quiet(`Querying ${topic.machine}…`);
+  const load = async () => {
     body = await api.explain(topic).then(
       ({ text, command, machine }) => () => [printed(text), inShell(command, machine)],
-      (failure) => () => note('bad', `There is no explanation from ${topic.machine}: ${failure.message}`),
+      (failure) => () => note('bad', `Cannot get an explanation from ${topic.machine}: ${failure.message}`),
     );
     changed();
   };
   openDialog(() => ({
-    title: `${topic.name || `The ${topic.kind}`}, as ${topic.machine} sees it`,
+    title: `${topic.name || `The ${topic.kind === 'machine' ? 'host' : topic.kind}`}, as seen from ${topic.machine}`,
     body: body(),
-    buttons: h('button', { key: 'again', onclick: ask }, 'Ask again'),
+    buttons: h('button', { key: 'again', onclick: load }, 'Refresh'),
     wide: true,
   }));
-  ask();
+  load();
 }
 
-/** The state of something that has a `level` and an `explain`, as a button that tells why. */
-export function state(thing, subject, text) {
+/** Renders the state of an object with a `level` and an `explain` topic, as a button that opens the explanation. */
+export function state(object, subject, text) {
   const label = `${subject}: ${text}. Explain`;
-  const attributes = { class: `state ${levelOf(thing.level)}`, title: 'Explain', 'aria-label': label, 'aria-haspopup': 'dialog' };
-  return h('button', { ...attributes, onclick: () => explain(thing.explain) }, mark(thing.level), h('span', {}, text));
+  const attributes = { class: `state ${levelOf(object.level)}`, title: 'Explain', 'aria-label': label, 'aria-haspopup': 'dialog' };
+  return h('button', { ...attributes, onclick: () => explain(object.explain) }, mark(object.level), h('span', {}, text));
 }
 
 export const why = (topic, subject) =>

@@ -1,4 +1,4 @@
-// File systems and who has them mounted.
+// File systems and their mounts.
 
 import { state } from './explain.js';
 import { bytes, count, plural } from './format.js';
@@ -7,14 +7,14 @@ import { paged, table } from './lists.js';
 import { item } from './widgets.js';
 
 const columns = (name) => [
-  ['Machine', ({ machine }) => machine],
+  ['Host', ({ machine }) => machine],
   ['State', (mount) => state(mount, `${name} on ${mount.machine}`, mount.state), 'bare'],
-  ['At', ({ path }) => path],
+  ['Mount point', ({ path }) => path],
   ['Device', ({ device }) => device],
   ['Journal', ({ journal }) => journal, 'number'],
   ['Glocks', ({ glocks }) => count(glocks), 'number'],
   ['Open files', ({ open_files }) => count(open_files), 'number'],
-  ['Why', ({ why }) => why],
+  ['Reason', ({ why }) => why],
 ];
 
 function one({ name, size_bytes, free_bytes, journals, mounts }) {
@@ -25,6 +25,6 @@ function one({ name, size_bytes, free_bytes, journals, mounts }) {
 export const fileSystems = {
   id: 'file-systems',
   title: 'File systems',
-  things: (overview) => overview.file_systems,
+  entries: (overview) => overview.file_systems,
   draw: ({ file_systems: all }) => [paged({ name: 'file systems', what: 'file systems', size: 6 }, all, (shown) => shown.map(one)), graphs('file_system')],
 };

@@ -1,22 +1,22 @@
-// The actions that were confirmed on this machine, and what came of them.
+// The actions that were confirmed on this host, and their results.
 
 import { openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { clock, day } from './format.js';
 import { mark } from './marks.js';
-import { known } from './store.js';
+import { store } from './store.js';
 import { printed, quiet, status } from './widgets.js';
 
 const SHOWN_MAX = 5;
 const LEVELS = { done: 'ok', failed: 'bad' };
 
 export const outcome = (job) => [
-  h('p', { class: 'outcome' }, status(LEVELS[job.state], job.state), quiet(` · asked for by ${job.user}, ${day(job.at_ms)} ${clock(job.at_ms)}`)),
+  h('p', { class: 'outcome' }, status(LEVELS[job.state], job.state), quiet(` · requested by ${job.user}, ${day(job.at_ms)} ${clock(job.at_ms)}`)),
   job.result && (job.result.trim().includes('\n') ? printed(job.result) : h('p', {}, job.result)),
 ];
 
 function line(job) {
-  const now = () => known.overview?.jobs.find(({ id }) => id === job.id) ?? job;
+  const now = () => store.overview?.jobs.find(({ id }) => id === job.id) ?? job;
   const onclick = () => openDialog(() => ({ title: job.title, body: outcome(now()), wide: true }));
   const title = h('button', { class: 'link', 'aria-haspopup': 'dialog', onclick }, job.title);
   return h('li', { key: job.id }, h('time', {}, clock(job.at_ms)), mark(LEVELS[job.state]), h('span', {}, title, ' ', quiet(`· ${job.state}, ${job.user}`)));
@@ -24,7 +24,7 @@ function line(job) {
 
 export const jobs = {
   id: 'jobs',
-  title: 'Last actions',
-  things: (overview) => overview.jobs,
+  title: 'Recent actions',
+  entries: (overview) => overview.jobs,
   draw: (overview) => h('ol', { class: 'events' }, overview.jobs.slice(0, SHOWN_MAX).map(line)),
 };

@@ -1,18 +1,18 @@
-// Who looks: the form, and the beginning and end of a session.
+// The login form, and the start and end of a session.
 
 import * as api from './api.js';
 import { closeDialog, openDialog } from './dialog.js';
 import { byId } from './dom.js';
 import { sentence } from './format.js';
 import { refresh } from './poll.js';
-import { changed, forget, known } from './store.js';
+import { changed, forget, store } from './store.js';
 import { note } from './widgets.js';
 
-let asking = false;
+let submitting = false;
 
-function enter(session) {
+function startSession(session) {
   forget();
-  known.session = session;
+  store.session = session;
   byId('door').hidden = true;
   byId('page').hidden = false;
   byId('password').value = '';
@@ -21,42 +21,42 @@ function enter(session) {
   refresh();
 }
 
-function leave(why) {
+function showLogin(reason) {
   closeDialog();
   forget();
   changed();
   byId('page').hidden = true;
   byId('door').hidden = false;
-  byId('refusal').textContent = why;
+  byId('refusal').textContent = reason;
   byId(byId('user').value ? 'password' : 'user').focus();
 }
 
-const inWords = (failure) => (failure.status ? sentence(failure.message) : `This machine does not answer: ${failure.message}.`);
+const describe = (failure) => (failure.status ? sentence(failure.message) : `This host is not responding: ${failure.message}.`);
 
 async function submit(event) {
   event.preventDefault();
-  if (asking) return;
-  asking = true;
+  if (submitting) return;
+  submitting = true;
   byId('refusal').textContent = '';
-  await api.logIn(byId('user').value.trim(), byId('password').value).then(enter, (failure) => {
+  await api.logIn(byId('user').value.trim(), byId('password').value).then(startSession, (failure) => {
     byId('password').value = '';
-    leave(inWords(failure));
+    showLogin(describe(failure));
   });
-  asking = false;
+  submitting = false;
 }
 
 export function logOut() {
-  api.logOut().then(() => leave(''), (failure) => {
-    if (failure.status === 401) leave('');
-    else openDialog(() => ({ title: 'You are still logged in', body: note('bad', inWords(failure)) }));
+  api.logOut().then(() => showLogin(''), (failure) => {
+    if (failure.status === 401) showLogin('');
+    else openDialog(() => ({ title: 'You are still logged in', body: note('bad', describe(failure)) }));
   });
 }
 
-/** Goes on with the session that the browser has, or asks for one. */
+/** Resumes the browser's session, or shows the login form. */
 export function begin() {
   byId('login').addEventListener('submit', submit);
   api.sessionEvents.addEventListener('expired', () => {
-    if (known.session) leave('Your session is over: it was too old, or the daemon has started anew.');
+    if (store.session) showLogin('Your session has ended because it expired or the daemon restarted.');
   });
-  api.session().then(enter, (failure) => leave(failure.status === 401 ? '' : inWords(failure)));
+  api.session().then(startSession, (failure) => showLogin(failure.status === 401 ? '' : describe(failure)));
 }

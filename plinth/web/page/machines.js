@@ -1,4 +1,4 @@
-// The quorum, its budgets, and all machines.
+// Quorum, the failover budget, and the list of hosts.
 
 import { actionButton } from './actions.js';
 import { h } from './dom.js';
@@ -7,66 +7,66 @@ import { duration, latency, plural } from './format.js';
 import { paged, table } from './lists.js';
 import { names, quiet, status, tag } from './widgets.js';
 
-const STATES = { unclean: 'lost, not fenced yet' };
+const STATES = { unclean: 'failed, not fenced yet' };
 const ms = (value) => latency(value / 1000);
 
 const tile = (title, value, detail) => h('div', { key: title }, h('dt', {}, title), h('dd', { class: 'value' }, value), h('dd', { class: 'quiet' }, detail));
 
 function quorum(cluster) {
   const { votes, expected_votes, quorum_votes, quorate, may_lose, arbiter, budget } = cluster;
-  const phases = [['notice', budget.detect_ms], ['agree', budget.agree_ms], ['wait', budget.delay_ms], ['fence', budget.fence_ms]].filter(([, time]) => time);
+  const phases = [['detect', budget.detect_ms], ['agree', budget.agree_ms], ['delay', budget.delay_ms], ['fence', budget.fence_ms]].filter(([, time]) => time);
   const total = ms(phases.reduce((sum, [, time]) => sum + time, 0));
-  const spare = Number.isFinite(may_lose) ? [plural(may_lose, 'node'), 'at the same time'] : [plural(Math.max(0, votes - quorum_votes), 'vote'), 'before the quorum is gone'];
+  const spare = Number.isFinite(may_lose) ? [plural(may_lose, 'node'), 'at the same time'] : [plural(Math.max(0, votes - quorum_votes), 'vote'), 'before quorum is lost'];
   return h(
     'dl',
     { class: 'tiles' },
     tile('Quorum', state(cluster, 'Quorum', quorate ? 'quorate' : 'not quorate'), `${votes} of ${expected_votes} votes, ${quorum_votes} needed`),
-    quorate && tile('May still lose', ...spare),
-    tile('Pause after a death', budget.fence_ms === null ? `${total} + fence` : total, phases.map(([name, time]) => `${name} ${ms(time)}`.replaceAll(' ', '\u00a0')).join(', ')),
-    arbiter && tile('Tie-breaker', status(arbiter.level, arbiter.level === 'ok' ? 'in order' : 'in trouble'), [h('span', { class: 'device', title: arbiter.device }, arbiter.device), arbiter.state]),
+    quorate && tile('Can still lose', ...spare),
+    tile('Failover budget', budget.fence_ms === null ? `${total} + fence` : total, phases.map(([name, time]) => `${name} ${ms(time)}`.replaceAll(' ', '\u00a0')).join(', ')),
+    arbiter && tile('Tie-breaker', status(arbiter.level, arbiter.level === 'ok' ? 'online' : 'offline'), [h('span', { class: 'device', title: arbiter.device }, arbiter.device), arbiter.state]),
   );
 }
 
-function drain({ role, name, drained, state: word }) {
+function drain({ role, name, drained, state: membership }) {
   if (role !== 'node') return null;
   if (drained) return actionButton('Undrain', `Undrain ${name}`, [name, { kind: 'undrain', node: name }]);
-  return word === 'member' && actionButton('Drain', `Drain ${name}`, [name, { kind: 'drain', node: name }]);
+  return membership === 'member' && actionButton('Drain', `Drain ${name}`, [name, { kind: 'drain', node: name }]);
 }
 
 const columns = (here) => [
-  ['Machine', ({ name, role }) => [name, role === 'storage' && tag('storage'), name === here && tag('this page')]],
+  ['Host', ({ name, role }) => [name, role === 'storage' && tag('storage'), name === here && tag('this host')]],
   ['State', (machine) => [state(machine, machine.name, STATES[machine.state] ?? machine.state), machine.drained && tag('drained', 'warn')], 'bare'],
   ['Address', ({ addresses }) => addresses.join(', '), 'whole'],
   ['Votes', ({ votes }) => votes, 'number'],
   ['Round trip', ({ round_trip_us }) => round_trip_us !== null && latency(round_trip_us / 1e6), 'number'],
-  ['Up', ({ uptime_s }) => uptime_s !== null && duration(uptime_s), 'number'],
+  ['Uptime', ({ uptime_s }) => uptime_s !== null && duration(uptime_s), 'number'],
   ['Version', ({ version }) => version, 'whole'],
-  ['Fenced by', ({ fence_methods }) => fence_methods.join(', ')],
-  ['If it dies', ({ if_lost }) => if_lost],
+  ['Fence methods', ({ fence_methods }) => fence_methods.join(', ')],
+  ['If it fails', ({ if_lost }) => if_lost],
   ['Actions', drain, 'actions'],
 ];
 
-function unheard(all) {
+function unreachableHosts(all) {
   const silent = all.filter((machine) => machine.silent);
   const line = ({ name, silent: reason }) => h('li', { key: name }, `${name}: ${reason}`);
-  const text = `Nothing is heard of ${names(silent.map(({ name }) => name))}; whatever runs there is left out of this page.`;
+  const text = `No status from ${names(silent.map(({ name }) => name))}. Anything that runs there is not shown.`;
   return silent.length > 0 && h('div', { class: 'unheard' }, text, h('ul', { class: 'quiet' }, silent.map(line)));
 }
 
 export const machines = {
   id: 'machines',
-  title: 'Machines',
-  things: ({ machines: all, cluster }) => [...all, ...(cluster ? [cluster] : [])],
+  title: 'Hosts',
+  entries: ({ machines: all, cluster }) => [...all, ...(cluster ? [cluster] : [])],
   summary({ machines: all, cluster }) {
     const nodes = all.filter(({ role }) => role === 'node');
     const members = nodes.filter((node) => node.state === 'member');
-    return cluster ? `${members.length} of ${plural(nodes.length, 'node')} in the cluster` : 'in no cluster';
+    return cluster ? `${members.length} of ${plural(nodes.length, 'node')} in the cluster` : 'not in a cluster';
   },
   tools: ({ cluster }) =>
     cluster && [quiet(`view ${cluster.generation}, cluster.conf ${cluster.config_version}`), actionButton('Fence drill', 'Fence drill', ['', { kind: 'drill' }])],
   draw: ({ machines: all, cluster, machine }) => [
     cluster && quorum(cluster),
-    paged({ name: 'machines', what: 'machines', size: 20 }, all, (shown) => table('Machines', columns(machine), shown, ({ name }) => name)),
-    unheard(all),
+    paged({ name: 'machines', what: 'hosts', size: 20 }, all, (shown) => table('Hosts', columns(machine), shown, ({ name }) => name)),
+    unreachableHosts(all),
   ],
 };

@@ -1,7 +1,7 @@
-// Puts the page together.
+// The entry point, which assembles the sections.
 //
-// A section has an `id`, a `title` and functions of the overview: `draw`, and where it wants them `things` (whose worst level is its
-// own; without any it is left out, unless `shown` says otherwise), `summary` and `tools`.
+// A section has an `id`, a `title`, and functions that take the overview: `draw`, and optionally `entries`, `shown`, `summary` and
+// `tools`. Its health level is the worst level of its entries. A section with no entries is omitted, unless `shown` overrides that.
 
 import { balancers } from './balancers.js';
 import { bar, stale } from './bar.js';
@@ -15,7 +15,7 @@ import { machines } from './machines.js';
 import { levelOf, mark, worst } from './marks.js';
 import { replicas } from './replicas.js';
 import { services } from './services.js';
-import { changed, isStale, known, watch } from './store.js';
+import { changed, isStale, store, watch } from './store.js';
 import { targets } from './targets.js';
 import { timeline } from './timeline.js';
 import { headline, verdict, verdictLevel } from './verdict.js';
@@ -24,41 +24,41 @@ import { note, quiet } from './widgets.js';
 
 const SECTIONS = [machines, services, targets, replicas, volumes, fileSystems, locks, balancers, disks];
 const SIDE = [jobs, timeline];
-const PLACES = ['bar', 'contents', 'stale', 'verdict', 'sections', 'side', 'spoken'];
+const CONTAINER_IDS = ['bar', 'contents', 'stale', 'verdict', 'sections', 'side', 'spoken'];
 
 function present(sections) {
-  const { overview } = known;
-  return overview ? sections.filter(({ shown, things }) => shown?.(overview) ?? (!things || things(overview).length > 0)) : [];
+  const { overview } = store;
+  return overview ? sections.filter(({ shown, entries }) => shown?.(overview) ?? (!entries || entries(overview).length > 0)) : [];
 }
 
 function card({ id, title, summary, tools, draw }) {
-  const { overview } = known;
+  const { overview } = store;
   const head = [h('h2', { id: `${id}-title` }, title)];
   let body;
   try {
     head.push(summary && quiet(summary(overview)), tools && h('div', { class: 'tools' }, tools(overview)));
     body = draw(overview);
   } catch (error) {
-    // One section that cannot be drawn must not leave all others as they were.
+    // A rendering error in one section must not stop the others from updating.
     console.error(error);
-    body = note('bad', `This cannot be shown: ${error.message}. Load the page anew.`);
+    body = note('bad', `Cannot display this section: ${error.message}. Reload the page.`);
   }
   return h('section', { class: 'card', id, key: id, tabindex: -1, 'aria-labelledby': `${id}-title` }, h('header', {}, head), body);
 }
 
-function link({ id, title, things }) {
-  const level = things && (isStale() ? 'unknown' : worst(things(known.overview)));
-  return h('a', { key: id, href: `#${id}` }, things && mark(level), title);
+function link({ id, title, entries }) {
+  const level = entries && (isStale() ? 'unknown' : worst(entries(store.overview)));
+  return h('a', { key: id, href: `#${id}` }, entries && mark(level), title);
 }
 
 function draw() {
-  if (!known.session) {
-    PLACES.forEach((id) => show(byId(id)));
+  if (!store.session) {
+    CONTAINER_IDS.forEach((id) => show(byId(id)));
     document.title = 'Plinth';
     return;
   }
-  // A hidden tab asks nothing, and so says nothing.
-  const name = known.overview?.cluster?.name ?? known.session.machine;
+  // A hidden tab does not poll, so its title omits the status.
+  const name = store.overview?.cluster?.name ?? store.session.machine;
   document.title = [!document.hidden && headline(), name, 'Plinth'].filter(Boolean).join(' · ');
   if (document.hidden) return;
   byId('state').classList.toggle('stale', isStale());
@@ -73,9 +73,9 @@ function draw() {
 }
 
 watch(draw);
-// Ages count on while no answer comes.
-setInterval(() => known.session && isStale() && changed(), 1000);
-// What gets the focus is not to be hidden behind the bar, however high that is.
+// Keep the displayed ages current while no response arrives.
+setInterval(() => store.session && isStale() && changed(), 1000);
+// Keep the focused element from being hidden behind the top bar, whose height varies.
 new ResizeObserver(() => {
   document.documentElement.style.scrollPaddingTop = `${byId('top').offsetHeight + 12}px`;
 }).observe(byId('top'));

@@ -1,25 +1,25 @@
-// The three levels. Each has a shape and a word of its own, so that none is told by its colour alone.
+// Icons for the health levels. Each has its own shape and label, so that color is never the only cue.
 
 import { svg } from './dom.js';
 
 const LEVELS = {
-  ok: { rank: 0, word: 'well', shape: 'M8 1a7 7 0 1 0 0 14A7 7 0 0 0 8 1z', sign: 'M4.8 8.2 7 10.4l4.2-4.6' },
-  warn: { rank: 1, word: 'needs attention', shape: 'M8 .6 15.8 14.8H.2z', sign: 'M8 6v3.4M8 12.2v.1' },
-  bad: { rank: 2, word: 'at fault', shape: 'M1.5 1.5h13v13h-13z', sign: 'm5.3 5.3 5.4 5.4m0-5.4-5.4 5.4' },
-  unknown: { rank: 1, word: 'not known', shape: 'M8 0l8 8-8 8-8-8z', sign: 'M5.3 8h5.4' },
+  ok: { rank: 0, label: 'healthy', shape: 'M8 1a7 7 0 1 0 0 14A7 7 0 0 0 8 1z', sign: 'M4.8 8.2 7 10.4l4.2-4.6' },
+  warn: { rank: 1, label: 'warning', shape: 'M8 .6 15.8 14.8H.2z', sign: 'M8 6v3.4M8 12.2v.1' },
+  bad: { rank: 2, label: 'fault', shape: 'M1.5 1.5h13v13h-13z', sign: 'm5.3 5.3 5.4 5.4m0-5.4-5.4 5.4' },
+  unknown: { rank: 1, label: 'unknown', shape: 'M8 0l8 8-8 8-8-8z', sign: 'M5.3 8h5.4' },
 };
 
-/** A level of a later release is not taken for a good one. */
+/** Treats a level from a later release as unknown, not as healthy. */
 export const levelOf = (level) => (Object.hasOwn(LEVELS, level) ? level : 'unknown');
-export const wordOf = (level) => LEVELS[levelOf(level)].word;
+export const labelOf = (level) => LEVELS[levelOf(level)].label;
 export const worstFirst = (a, b) => LEVELS[levelOf(b.level)].rank - LEVELS[levelOf(a.level)].rank;
-export const worst = (things) => things.toSorted(worstFirst)[0]?.level ?? 'ok';
+export const worst = (entries) => entries.toSorted(worstFirst)[0]?.level ?? 'ok';
 
 export function mark(level) {
-  const { word, shape, sign } = LEVELS[levelOf(level)];
+  const { label, shape, sign } = LEVELS[levelOf(level)];
   return svg(
     'svg',
-    { class: `mark ${levelOf(level)}`, viewBox: '0 0 16 16', role: 'img', 'aria-label': word },
+    { class: `mark ${levelOf(level)}`, viewBox: '0 0 16 16', role: 'img', 'aria-label': label },
     svg('path', { class: 'shape', d: shape }),
     svg('path', { class: 'sign', d: sign }),
   );

@@ -1,32 +1,32 @@
-// Keeps the store up to date while somebody looks. Of each request, one is under way at most.
+// Polls the daemon while the tab is visible. Each endpoint has at most one request in flight.
 
 import * as api from './api.js';
-import { changed, known } from './store.js';
+import { changed, store } from './store.js';
 
-const PAUSE_MS = { overview: 1500, events: 3000, history: 4000 };
+const POLL_INTERVAL_MS = { overview: 1500, events: 3000, history: 4000 };
 
 const timers = {};
-const underWay = new Set();
+const inFlight = new Set();
 
-async function ask(name) {
-  const { session } = known;
-  if (!session || document.hidden || underWay.has(name)) return;
+async function poll(name) {
+  const { session } = store;
+  if (!session || document.hidden || inFlight.has(name)) return;
   clearTimeout(timers[name]);
-  underWay.add(name);
-  const outcome = await api[name]().then((answer) => ({ answer }), (failure) => ({ failure }));
-  underWay.delete(name);
-  timers[name] = setTimeout(ask, PAUSE_MS[name], name);
-  if (known.session === session) take(name, outcome);
+  inFlight.add(name);
+  const outcome = await api[name]().then((reply) => ({ reply }), (failure) => ({ failure }));
+  inFlight.delete(name);
+  timers[name] = setTimeout(poll, POLL_INTERVAL_MS[name], name);
+  if (store.session === session) record(name, outcome);
 }
 
-function take(name, { answer, failure }) {
-  known.failures[name] = failure?.message;
-  if (name === 'overview' && answer && answer.at_ms !== known.overview?.at_ms) known.heardAt = Date.now();
-  if (answer) known[name] = answer;
+function record(name, { reply, failure }) {
+  store.failures[name] = failure?.message;
+  if (name === 'overview' && reply && reply.at_ms !== store.overview?.at_ms) store.updatedAt = Date.now();
+  if (reply) store[name] = reply;
   changed();
 }
 
-export const refresh = () => Object.keys(PAUSE_MS).forEach(ask);
+export const refresh = () => Object.keys(POLL_INTERVAL_MS).forEach(poll);
 
 document.addEventListener('visibilitychange', () => {
   refresh();

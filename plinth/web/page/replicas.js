@@ -1,4 +1,4 @@
-// Mirrored devices, as each of their sides sees them.
+// Replicated devices, as each of their hosts sees them.
 
 import { actionButton } from './actions.js';
 import { state } from './explain.js';
@@ -16,7 +16,7 @@ function progress({ sides }, name) {
 }
 
 const columns = (name) => [
-  ['Machine', ({ machine }) => machine],
+  ['Host', ({ machine }) => machine],
   ['Connection', (side) => [state(side, `${name} on ${side.machine}`, side.connection), side.suspended && tag('suspended', 'bad')], 'bare'],
   ['Role / peer', ({ role, peer_role }) => [role, quiet(` / ${peer_role}`)]],
   ['Disk / peer', ({ disk, peer_disk }) => [disk, quiet(` / ${peer_disk}`)]],
@@ -30,13 +30,13 @@ function one(replica) {
   const verifier = sides.find(({ connection }) => connection === 'Connected') ?? sides[0];
   const buttons = verifier && actionButton('Verify', `Verify ${resource}`, ['', { kind: 'verify', machine: verifier.machine, resource }]);
   const head = { name, facts: [bytes(size_bytes), progress(replica, name)], buttons };
-  return item(head, table(`Sides of ${name}`, columns(name), sides, ({ machine }) => machine));
+  return item(head, table(`Replicas of ${name}`, columns(name), sides, ({ machine }) => machine));
 }
 
 export const replicas = {
   id: 'replicas',
   title: 'Replicas',
-  things: (overview) => overview.replicas,
+  entries: (overview) => overview.replicas,
   summary: (overview) => plural(overview.replicas.length, 'device'),
   draw: (overview) => [paged({ name: 'replicas', what: 'replicas', size: 6 }, overview.replicas, (shown) => shown.map(one)), graphs('replica')],
 };

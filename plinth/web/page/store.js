@@ -1,20 +1,20 @@
-// What the page knows and what its user has chosen. The page is a function of this, drawn anew at each change.
+// The data from the daemon, and the user's selections. The UI is rendered from this state on every change.
 
-const nothing = () => ({
+const initialState = () => ({
   session: null,
   overview: null,
   history: null,
   events: null,
-  /** By the name of the request, why the last one failed. */
+  /** The error of the last request to each endpoint, if it failed. */
   failures: {},
-  /** When the overview was new, by the browser's clock. */
-  heardAt: Date.now(),
+  /** When the overview was last updated, by the browser's clock. */
+  updatedAt: Date.now(),
 });
 
-/** An overview of this age is not shown as the present, even if no request has failed yet. */
-const FRESH_MS = 10000;
+/** An older overview counts as stale, even if no request has failed yet. */
+const STALE_AFTER_MS = 10000;
 
-export const known = nothing();
+export const store = initialState();
 
 const choices = new Map();
 const watchers = [];
@@ -22,11 +22,11 @@ const watchers = [];
 export const watch = (watcher) => watchers.push(watcher);
 export const changed = () => watchers.forEach((watcher) => watcher());
 
-export const ageMs = () => Date.now() - known.heardAt;
-export const isStale = () => Boolean(known.failures.overview) || ageMs() > FRESH_MS;
+export const ageMs = () => Date.now() - store.updatedAt;
+export const isStale = () => Boolean(store.failures.overview) || ageMs() > STALE_AFTER_MS;
 
-/** What was unfolded, selected or typed. */
-export const chosen = (name, otherwise) => choices.get(name) ?? otherwise;
+/** Returns what the user expanded, selected or typed. */
+export const chosen = (name, fallback) => choices.get(name) ?? fallback;
 
 export function choose(name, value) {
   choices.set(name, value);
@@ -34,6 +34,6 @@ export function choose(name, value) {
 }
 
 export function forget() {
-  Object.assign(known, nothing());
+  Object.assign(store, initialState());
   choices.clear();
 }

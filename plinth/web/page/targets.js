@@ -1,17 +1,17 @@
-// iSCSI targets with their units and sessions.
+// iSCSI targets with their LUNs and sessions.
 
 import { state } from './explain.js';
 import { bytes, plural } from './format.js';
 import { graphs } from './graphs.js';
 import { paged, table } from './lists.js';
-import { known } from './store.js';
+import { store } from './store.js';
 import { fold, item, names, quiet, status } from './widgets.js';
 
 const unitColumns = [
-  ['Unit', ({ lun }) => `LUN ${lun}`, 'whole'],
+  ['LUN', ({ lun }) => `LUN ${lun}`, 'whole'],
   ['State', ({ online }) => (online ? status('ok', 'online') : status('bad', 'offline')), 'bare'],
   ['Size', ({ size_bytes }) => bytes(size_bytes), 'number'],
-  ['Stands on', ({ path }) => path, 'rest'],
+  ['Backing store', ({ path }) => path, 'rest'],
 ];
 
 const sessionColumns = [
@@ -20,23 +20,23 @@ const sessionColumns = [
   ['Session', ({ id }) => id, 'number'],
 ];
 
-/** An initiator's name seldom says which node it is. */
+/** Looks up each session's node by address, because an initiator name rarely identifies it. */
 function withNodes(sessions) {
-  const nodes = new Map(known.overview.machines.flatMap(({ name, addresses }) => addresses.map((address) => [address, name])));
+  const nodes = new Map(store.overview.machines.flatMap(({ name, addresses }) => addresses.map((address) => [address, name])));
   return sessions.map((session) => ({ ...session, node: nodes.get(session.addresses[0]) }));
 }
 
-function one(target, _place, all) {
+function one(target, _index, all) {
   const { name, machine, portals, units, sessions } = target;
   const key = `${name} on ${machine}`;
   const list = (what, columns, rows, keyOf) => {
     const content = () => paged({ name: `${what} ${key}`, what: `${what}s of ${name}` }, rows, (shown) => table(`${what}s of ${key}`, columns, shown, keyOf));
     return rows.length > 0 && fold(`${what} ${key}`, plural(rows.length, what), content, all.length === 1 || target.level !== 'ok');
   };
-  const word = target.level === 'ok' ? 'ready' : 'in trouble';
+  const label = target.level === 'ok' ? 'ready' : 'LUN offline';
   return item(
-    { key, name, state: state(target, key, word), facts: [`on ${machine}`, portals.join(', '), sessions.length === 0 && 'no sessions'] },
-    list('unit', unitColumns, units.map((unit) => ({ ...unit, level: unit.online ? 'ok' : 'bad' })), ({ lun }) => lun),
+    { key, name, state: state(target, key, label), facts: [`on ${machine}`, portals.join(', '), sessions.length === 0 && 'no sessions'] },
+    list('LUN', unitColumns, units.map((unit) => ({ ...unit, level: unit.online ? 'ok' : 'bad' })), ({ lun }) => lun),
     list('session', sessionColumns, withNodes(sessions), ({ id }) => id),
   );
 }
@@ -44,7 +44,7 @@ function one(target, _place, all) {
 export const targets = {
   id: 'targets',
   title: 'Targets',
-  things: (overview) => overview.targets,
+  entries: (overview) => overview.targets,
   summary: ({ targets: all }) => plural(all.reduce((sum, target) => sum + target.sessions.length, 0), 'session'),
   draw: ({ targets: all }) => [graphs('target', true), paged({ name: 'targets', what: 'targets', size: 8 }, all, (shown) => shown.map(one))],
 };

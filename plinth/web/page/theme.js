@@ -1,4 +1,4 @@
-// Dark or light: as the system says, unless the user has said otherwise.
+// The dark or light theme. It follows the system unless the user overrides it.
 
 import { h } from './dom.js';
 import { changed } from './store.js';
@@ -7,8 +7,8 @@ const KEY = 'plinth-theme';
 const system = matchMedia('(prefers-color-scheme: dark)');
 const root = document.documentElement;
 
-/** A browser may refuse to keep anything: the choice then lasts as long as the page. */
-function kept(use) {
+/** If the browser denies access to local storage, the choice lasts only until the page is reloaded. */
+function withStorage(use) {
   try {
     return use(localStorage);
   } catch {
@@ -16,20 +16,20 @@ function kept(use) {
   }
 }
 
-const ofSystem = () => (system.matches ? 'dark' : 'light');
+const systemTheme = () => (system.matches ? 'dark' : 'light');
 
-/** Who goes back to the system's theme follows the system again. */
+/** Selecting the system's theme removes the override. */
 function set(theme) {
-  root.dataset.theme = theme === ofSystem() ? '' : theme;
-  kept((storage) => storage.setItem(KEY, root.dataset.theme));
+  root.dataset.theme = theme === systemTheme() ? '' : theme;
+  withStorage((storage) => storage.setItem(KEY, root.dataset.theme));
   changed();
 }
 
 export function themeButton() {
-  const other = (root.dataset.theme || ofSystem()) === 'dark' ? 'light' : 'dark';
+  const other = (root.dataset.theme || systemTheme()) === 'dark' ? 'light' : 'dark';
   const text = other === 'dark' ? 'Dark' : 'Light';
   return h('button', { key: 'theme', 'aria-label': `${text} theme`, onclick: () => set(other) }, text);
 }
 
-root.dataset.theme = kept((storage) => storage.getItem(KEY)) ?? '';
+root.dataset.theme = withStorage((storage) => storage.getItem(KEY)) ?? '';
 system.addEventListener('change', changed);

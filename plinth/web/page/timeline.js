@@ -1,10 +1,10 @@
-// What happened, the newest first.
+// The event timeline, newest first.
 
 import { h } from './dom.js';
 import { byName, clock, day } from './format.js';
 import { grouped, paged } from './lists.js';
 import { mark } from './marks.js';
-import { choose, chosen, known } from './store.js';
+import { choose, chosen, store } from './store.js';
 import { names, note, quiet, select } from './widgets.js';
 
 const KINDS = {
@@ -19,14 +19,14 @@ const KINDS = {
   view: 'Membership',
 };
 
-/** What several machines saw within this time is said once. */
-const TOGETHER_MS = 3000;
+/** Identical events from several hosts within this window are shown once. */
+const MERGE_WINDOW_MS = 3000;
 
 function merged(events) {
   const [all, last] = [[], new Map()];
   for (const event of events) {
     const same = last.get(event.text);
-    if (same && !event.user && same.at_ms - event.at_ms < TOGETHER_MS && !same.machines.includes(event.machine)) {
+    if (same && !event.user && same.at_ms - event.at_ms < MERGE_WINDOW_MS && !same.machines.includes(event.machine)) {
       same.machines.push(event.machine);
     } else {
       all.push({ ...event, machines: [event.machine] });
@@ -43,21 +43,21 @@ function line({ at_ms, level, text, machine, machines, user }) {
 }
 
 const days = (events) =>
-  [...grouped(events, ({ at_ms }) => day(at_ms))].map(([date, those]) => [
+  [...grouped(events, ({ at_ms }) => day(at_ms))].map(([date, dayEvents]) => [
     h('h3', { class: 'day', key: date }, date),
-    h('ol', { class: 'events', key: date }, those.map(line)),
+    h('ol', { class: 'events', key: date }, dayEvents.map(line)),
   ]);
 
 function draw() {
-  const failure = known.failures.events && !known.failures.overview && note('warn', `Not up to date: ${known.failures.events}`);
-  if (!known.events) return failure || h('p', { class: 'empty' }, 'Loading…');
+  const failure = store.failures.events && !store.failures.overview && note('warn', `Not up to date: ${store.failures.events}`);
+  if (!store.events) return failure || h('p', { class: 'empty' }, 'Loading…');
   const kind = chosen('events', 'all');
-  const events = known.events.events.filter((event) => kind === 'all' || event.kind === kind || (kind === 'trouble' && event.level !== 'ok'));
+  const events = store.events.events.filter((event) => kind === 'all' || event.kind === kind || (kind === 'trouble' && event.level !== 'ok'));
   const list = paged({ name: 'events', what: 'events', size: 25, inOrder: true }, merged(events), days);
-  return [failure, list, events.length === 0 && h('p', { class: 'empty' }, 'No such events.')];
+  return [failure, list, events.length === 0 && h('p', { class: 'empty' }, 'No matching events.')];
 }
 
-const options = [['all', 'Everything'], ['trouble', 'Trouble only'], ...Object.entries(KINDS)];
+const options = [['all', 'All events'], ['trouble', 'Problems only'], ...Object.entries(KINDS)];
 
 export const timeline = {
   id: 'timeline',

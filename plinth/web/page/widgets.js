@@ -1,4 +1,4 @@
-// The small things that all sections are made of.
+// The small widgets that all sections share.
 
 import { h } from './dom.js';
 import { UNKNOWN } from './format.js';
@@ -10,12 +10,12 @@ export const code = (text) => h('code', {}, text);
 export const tag = (text, level) => h('span', { class: `tag ${level ?? ''}` }, text);
 export const names = (list) => list.join(', ') || UNKNOWN;
 
-/** A state that has no explanation of its own. */
+/** A state label without an explain button. */
 export const status = (level, text) => h('span', { class: `status ${levelOf(level)}` }, mark(level), text);
 
 export const note = (level, ...text) => h('p', { class: `note ${levelOf(level)}` }, mark(level), h('span', {}, text));
 
-/** Text with its lines and columns as a command printed them. */
+/** Preformatted command output. */
 export const printed = (text) => h('pre', { tabindex: 0 }, text.trimEnd());
 
 export const inShell = (command, machine) =>
@@ -30,16 +30,16 @@ export function select(label, options, value, onchange) {
   return h('label', { class: 'field', key: label }, quiet(label), list);
 }
 
-/** `content` is made only while it is unfolded. */
-export function fold(name, label, content, unfolded = false) {
-  const open = chosen(`fold ${name}`, unfolded);
+/** A collapsible section. `content` is called only while it is expanded. */
+export function fold(name, label, content, expanded = false) {
+  const open = chosen(`fold ${name}`, expanded);
   const toggle = h('button', { class: 'toggle', 'aria-expanded': String(open), onclick: () => choose(`fold ${name}`, !open) }, label);
   return h('div', { class: 'fold', key: name }, toggle, open && content());
 }
 
-/** A thing of a section: a line with its name, state, facts and buttons, and below it whatever it consists of. */
+/** One entry of a section: a header with its name, state, facts and buttons, followed by its details. */
 export function item({ key, name, state, facts, buttons }, ...parts) {
-  const said = facts.filter(Boolean).map((fact) => h('span', {}, fact));
-  const head = [h('h3', {}, name), state, h('span', { class: 'facts' }, said), buttons];
+  const factElements = facts.filter(Boolean).map((fact) => h('span', {}, fact));
+  const head = [h('h3', {}, name), state, h('span', { class: 'facts' }, factElements), buttons];
   return h('article', { class: 'item', key: key ?? name }, h('div', { class: 'head' }, head), parts);
 }

@@ -47,20 +47,20 @@ impl Jobs {
         let mut all = lock(&self.0);
         let running = || all.iter().filter(|job| job.state == JobState::Running);
         if let Some(same) = running().find(|job| job.title == title) {
-            return Err(ApiError::Refused(format!("{} has begun the same, and it is under way", same.user)));
+            return Err(ApiError::Refused(format!("the same action is already running, started by {}", same.user)));
         }
         if running().count() >= RUNNING_MAX {
             return Err(ApiError::Refused(format!(
-                "{RUNNING_MAX} actions are under way, and no more are possible"
+                "too many running actions; the limit is {RUNNING_MAX}"
             )));
         }
         let id = all.front().map_or(1, |last| last.id + 1);
         let job =
             Job { id, at_ms: now_ms(), user: user.to_owned(), title: title.to_owned(), ..Job::default() };
-        if let Some(over) =
+        if let Some(finished) =
             all.iter().rposition(|job| job.state != JobState::Running).filter(|_| all.len() >= JOBS_MAX)
         {
-            all.remove(over);
+            all.remove(finished);
         }
         all.push_front(job.clone());
         Ok(job)
@@ -82,16 +82,16 @@ fn command(action: &Action) -> Vec<&str> {
 }
 
 /// Plans `action` against the current state, without changing anything.
-pub async fn plan(site: &AppState, action: &Action) -> Result<Plan, ApiError> {
-    site.peers.watch().await;
+pub async fn plan(app: &AppState, action: &Action) -> Result<Plan, ApiError> {
+    app.peers.watch().await;
     let (all, cache, action) =
-        (overview::of(&site.peers.snapshots()), Arc::clone(&site.cache), action.clone());
+        (overview::of(&app.peers.snapshots()), Arc::clone(&app.cache), action.clone());
     let work = move || {
-        let silent = cache.unresponsive_subsystems().remove(pollers::SERVICES);
-        let plan = match (&action, silent) {
-            (Action::Verify { machine, resource }, _) => plan_verify(&all, machine, resource),
+        let stall_reason = cache.unresponsive_subsystems().remove(pollers::SERVICES);
+        let plan = match (&action, stall_reason) {
+            (Action::Verify { machine: host, resource }, _) => plan_verify(&all, host, resource),
             (Action::Drill, _) => plan_drill(&all),
-            (_, Some(why)) => Err(Error::msg(why)),
+            (_, Some(reason)) => Err(Error::msg(reason)),
             (Action::Move { service, to }, _) => plan_move(&cache, &all, service, to),
             (Action::Drain { node }, _) => plan_drain(&cache, &all, node, true),
             (Action::Undrain { node }, _) => plan_drain(&cache, &all, node, false),
@@ -103,7 +103,7 @@ pub async fn plan(site: &AppState, action: &Action) -> Result<Plan, ApiError> {
 
 fn check_node(all: &Overview, name: &str) -> Result<()> {
     let is_known =
-        all.machines.iter().any(|machine| machine.name == name && machine.role == HostRole::Node.name());
+        all.machines.iter().any(|host| host.name == name && host.role == HostRole::Node.name());
     if is_known && !name.starts_with('-') { Ok(()) } else { Err(anyhow!("the cluster has no node {name:?}")) }
 }
 
@@ -117,13 +117,13 @@ fn plan_move(cache: &StatusCache, all: &Overview, service: &str, to: &str) -> Re
     if !all.services.iter().any(|known| known.name == service) {
         bail!("the cluster has no service {service:?}");
     }
-    let wish = AdminRequest::Move { service: service.to_owned(), node: Some(to.to_owned()) };
-    let steps = steps(cache, &PreviewRequest { text: None, wish: Some(wish) })?;
-    let mut warnings = vec!["Its users wait until it has started there.".to_owned()];
+    let request = AdminRequest::Move { service: service.to_owned(), node: Some(to.to_owned()) };
+    let steps = steps(cache, &PreviewRequest { text: None, wish: Some(request) })?;
+    let mut warnings = vec!["The service is unavailable until it has started on the new node.".to_owned()];
     let rm = ha_conf::rm::read(&ask::<String>(cache, op::OUTLINE, &json!({}))?).map(|reading| reading.rm);
     if rm.iter().flat_map(|rm| &rm.services).any(|known| known.name == service && known.tree.is_none()) {
         warnings.push(format!(
-            "No constraint is left: where its scores prefer another node to {to}, it goes back."
+            "The move leaves no constraint: if the service's scores prefer another node to {to}, it moves back."
         ));
     }
     Ok(Plan { title: format!("Move {service} to {to}"), steps, warnings, ..Plan::default() })
@@ -132,77 +132,77 @@ fn plan_move(cache: &StatusCache, all: &Overview, service: &str, to: &str) -> Re
 fn plan_drain(cache: &StatusCache, all: &Overview, node: &str, on: bool) -> Result<Plan> {
     check_node(all, node)?;
     if !all.cluster.as_ref().is_some_and(|cluster| cluster.quorate) {
-        bail!("without quorum the cluster's configuration cannot be changed");
+        bail!("cannot change the cluster configuration without quorum");
     }
     let text: String = ask(cache, op::CONFIGURATION, &json!({}))?;
     let mut draft = Draft::open(&text).map_err(Error::msg)?;
     if draft.is_node_in_mode(node, "standby") == on {
-        bail!("{node} is {}", if on { "drained already" } else { "not drained" });
+        bail!("{node} is {}", if on { "already drained" } else { "not drained" });
     }
     draft.set_node_mode(node, "standby", on);
-    let follow = steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), wish: None })?;
+    let service_steps = steps(cache, &PreviewRequest { text: Some(draft.text().map_err(Error::msg)?), wish: None })?;
     let (title, first) = match on {
         true => (format!("Drain {node}"), format!("put {node} in standby, in cluster.conf on all nodes")),
         false => (
-            format!("Let {node} take services again"),
+            format!("Undrain {node}"),
             format!("take {node} out of standby, in cluster.conf on all nodes"),
         ),
     };
     let mut warnings = Vec::new();
     for service in all.services.iter().filter(|service| on && service.owners == [node]) {
-        let stays = !service.places.is_empty()
-            && !service.places.iter().any(|place| place.allowed && place.node != node);
-        warnings.extend(stays.then(|| format!("{} may run on no other node: it stops.", service.name)));
+        let has_no_alternative = !service.places.is_empty()
+            && !service.places.iter().any(|placement| placement.allowed && placement.node != node);
+        warnings.extend(has_no_alternative.then(|| format!("{} will stop, because it cannot run on any other node.", service.name)));
     }
     warnings.extend(on.then(|| {
-        format!("{node} stays a member. What is no service goes on there: mounts, replicas, real servers.")
+        format!("{node} remains a member. Mounts, replicas and real servers that are not cluster services keep running on it.")
     }));
-    Ok(Plan { title, steps: [vec![first], follow].concat(), warnings, ..Plan::default() })
+    Ok(Plan { title, steps: [vec![first], service_steps].concat(), warnings, ..Plan::default() })
 }
 
-fn plan_verify(all: &Overview, machine: &str, resource: &str) -> Result<Plan> {
-    if machine != all.machine {
-        check_node(all, machine)?;
+fn plan_verify(all: &Overview, host: &str, resource: &str) -> Result<Plan> {
+    if host != all.machine {
+        check_node(all, host)?;
     }
     let mut steps = Vec::new();
     for replica in all.replicas.iter().filter(|replica| replica.resource == resource) {
-        let Some(side) = replica.sides.iter().find(|side| side.machine == machine) else { continue };
+        let Some(side) = replica.sides.iter().find(|side| side.machine == host) else { continue };
         if side.connection != ConnectionState::Connected.to_string() {
-            bail!("{} is {}, and has to be Connected", side.device, side.connection);
+            bail!("cannot verify {}: its connection state is {}, but must be Connected", side.device, side.connection);
         }
         let size = tool::size::text(replica.size_bytes);
         steps.push(format!(
-            "read all {size} of {} on {machine} and on its peer, and compare them",
+            "read all {size} of {} on {host} and on its peer, and compare them",
             side.device
         ));
     }
     if steps.is_empty() {
-        bail!("{machine} tells of no resource {resource:?}");
+        bail!("{host} does not report a resource {resource:?}");
     }
-    steps.push("mark the blocks that differ; nothing is copied".into());
-    let warnings = vec!["The device stays in use, and is slower meanwhile.".into()];
-    Ok(Plan { title: format!("Verify {resource} from {machine}"), steps, warnings, ..Plan::default() })
+    steps.push("mark the blocks that differ, without copying any data".into());
+    let warnings = vec!["The device remains available, but is slower during the verify.".into()];
+    Ok(Plan { title: format!("Verify {resource} from {host}"), steps, warnings, ..Plan::default() })
 }
 
 fn plan_drill(all: &Overview) -> Result<Plan> {
-    all.cluster.as_ref().context("this machine is in no cluster")?;
+    all.cluster.as_ref().context("this host is not in a cluster")?;
     let step = |node: &crate::api::Machine| match node.fence_methods.as_slice() {
-        [] => format!("find no method that would fence {}", node.name),
+        [] => format!("report that {} has no fence method", node.name),
         methods => format!(
-            "ask the devices that would fence {} whether they work: {}",
+            "check the fence devices of {}: {}",
             node.name,
             methods.join(", ")
         ),
     };
     let steps =
-        all.machines.iter().filter(|machine| machine.role == HostRole::Node.name()).map(step).collect();
-    let warnings = vec!["Nobody is fenced.".into()];
+        all.machines.iter().filter(|host| host.role == HostRole::Node.name()).map(step).collect();
+    let warnings = vec!["No node is fenced.".into()];
     Ok(Plan { title: format!("Fence drill from {}", all.machine), steps, warnings, ..Plan::default() })
 }
 
 fn note(cache: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
     let text = format!("{}: {what}", job.title);
-    tracing::info!("web: {}: {}", job.user, base::text::shown(&text));
+    tracing::info!(user = %job.user, action = %base::text::shown(&text), "web UI action");
     cache.timeline.add([Event {
         at_ms: now_ms(),
         user: Some(job.user.clone()),
@@ -212,52 +212,52 @@ fn note(cache: &StatusCache, job: &Job, level: HealthLevel, what: &str) {
 
 /// Starts the action that `user` confirmed, unless its plan has changed since.
 pub async fn begin(
-    site: &Arc<AppState>,
+    app: &Arc<AppState>,
     action: Action,
     confirmed: &Plan,
     user: &str,
     from: IpAddr,
 ) -> Result<Job, ApiError> {
-    if plan(site, &action).await?.steps != confirmed.steps {
+    if plan(app, &action).await?.steps != confirmed.steps {
         return Err(ApiError::Refused(
-            "something else would happen by now; nothing was done: ask for the plan again".into(),
+            "the plan has changed since it was shown, so nothing was done; request a new plan".into(),
         ));
     }
-    let job = site.jobs.add(user, &confirmed.title)?;
-    note(&site.cache, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
-    let (site, begun) = (Arc::clone(site), job.clone());
+    let job = app.jobs.add(user, &confirmed.title)?;
+    note(&app.cache, &job, HealthLevel::Ok, &format!("confirmed from {from}"));
+    let (app, started) = (Arc::clone(app), job.clone());
     tokio::spawn(async move {
-        let result = execute(&site, action).await;
-        let (state, level, word) = match result {
+        let result = execute(&app, action).await;
+        let (state, level, outcome) = match result {
             Ok(_) => (JobState::Done, HealthLevel::Ok, "done"),
             Err(_) => (JobState::Failed, HealthLevel::Bad, "failed"),
         };
         let result = result.unwrap_or_else(|error| format!("{error:#}"));
         note(
-            &site.cache,
+            &app.cache,
             &job,
             level,
-            &format!("{word}. {}", result.trim().lines().last().unwrap_or_default()),
+            &format!("{outcome}. {}", result.trim().lines().last().unwrap_or_default()),
         );
-        if let Some(job) = lock(&site.jobs.0).iter_mut().find(|known| known.id == job.id) {
+        if let Some(job) = lock(&app.jobs.0).iter_mut().find(|known| known.id == job.id) {
             (job.state, job.result) = (state, result.trim().chars().take(RESULT_CHARS_MAX).collect());
         }
     });
-    Ok(begun)
+    Ok(started)
 }
 
-async fn execute(site: &AppState, action: Action) -> Result<String> {
-    if let Action::Verify { machine, resource } = &action {
-        return verify(site, machine, resource).await;
+async fn execute(app: &AppState, action: Action) -> Result<String> {
+    if let Action::Verify { machine: host, resource } = &action {
+        return verify(app, host, resource).await;
     }
-    let cache = Arc::clone(&site.cache);
+    let cache = Arc::clone(&app.cache);
     run_blocking(move || {
-        let (is_done, output) = cache.run(&command(&action), ACTION_TIMEOUT)?;
+        let (succeeded, output) = cache.run(&command(&action), ACTION_TIMEOUT)?;
         match &action {
-            _ if !is_done => Err(Error::msg(output)),
+            _ if !succeeded => Err(Error::msg(output)),
             Action::Move { service, to } => arrived(&cache, service, to),
             Action::Drain { node } => emptied(&cache, node),
-            Action::Undrain { node } => Ok(format!("{node} takes services again.")),
+            Action::Undrain { node } => Ok(format!("{node} can run services again.")),
             Action::Verify { .. } | Action::Drill => Ok(output),
         }
     })
@@ -277,7 +277,7 @@ fn arrived(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
         .services
         .iter()
         .find(|service| service.name == name)
-        .with_context(|| format!("{name} is gone."))?;
+        .with_context(|| format!("{name} no longer exists."))?;
     let owners = if service.owners.is_empty() { "no node".to_owned() } else { service.owners.join(", ") };
     let text = format!("{name} is {} on {owners}.", service.state.word());
     if service.state == ServiceState::Started && service.owners.iter().any(|owner| owner == to) {
@@ -289,31 +289,31 @@ fn arrived(cache: &StatusCache, name: &str, to: &str) -> Result<String> {
 
 fn emptied(cache: &StatusCache, node: &str) -> Result<String> {
     let status = settled(cache)?;
-    let left = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
-    match left.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {
-        [] => Ok(format!("{node} runs no service, and takes none.")),
-        left => Err(anyhow!("{node} is in standby, and still has {}.", left.join(", "))),
+    let remaining = status.services.iter().filter(|service| service.owners.iter().any(|owner| owner == node));
+    match remaining.map(|service| service.name.as_str()).collect::<Vec<_>>().as_slice() {
+        [] => Ok(format!("{node} is in standby and runs no services.")),
+        remaining => Err(anyhow!("{node} is in standby, but still runs {}.", remaining.join(", "))),
     }
 }
 
-async fn verify(site: &AppState, machine: &str, resource: &str) -> Result<String> {
-    site.peers
-        .ask::<()>(machine, PeerRequest::Verify(resource.to_owned()))
+async fn verify(app: &AppState, host: &str, resource: &str) -> Result<String> {
+    app.peers
+        .ask::<()>(host, PeerRequest::Verify(resource.to_owned()))
         .await
         .map_err(|error| Error::msg(error.into_error_message()))?;
-    let mut silences = 0;
+    let mut missed_polls = 0;
     loop {
         tokio::time::sleep(VERIFY_POLL_INTERVAL).await;
-        match site.peers.ask::<Option<u64>>(machine, PeerRequest::Verified(resource.to_owned())).await {
-            Ok(None) => silences = 0,
-            Ok(Some(0)) => return Ok("The comparison has ended, and no block is marked as different.".into()),
+        match app.peers.ask::<Option<u64>>(host, PeerRequest::Verified(resource.to_owned())).await {
+            Ok(None) => missed_polls = 0,
+            Ok(Some(0)) => return Ok("The verify has finished. No blocks are out of sync.".into()),
             Ok(Some(bytes)) => {
                 let size = tool::size::text(bytes);
-                bail!("{size} differ; `plinth replica explain {resource}` says what to do.");
+                bail!("{size} out of sync; run `plinth replica explain {resource}` for the next steps.");
             }
-            Err(ApiError::Unavailable(_)) if silences < MISSED_POLLS_MAX => silences += 1,
-            Err(refusal) => {
-                bail!("It has begun, and has no result: {}", refusal.into_error_message());
+            Err(ApiError::Unavailable(_)) if missed_polls < MISSED_POLLS_MAX => missed_polls += 1,
+            Err(error) => {
+                bail!("The verify started, but its result is unavailable: {}", error.into_error_message());
             }
         }
     }

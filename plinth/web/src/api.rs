@@ -18,7 +18,7 @@
 //!
 //! Times are Unix timestamps in milliseconds, from the clock of the host that made the observation. Later releases may add fields
 //! and values, but never remove any.
-#![allow(missing_docs, reason = "a field has a text where its name does not say it all")]
+#![allow(missing_docs, reason = "a field is documented only if its name does not explain it")]
 
 use serde::{Deserialize, Serialize};
 

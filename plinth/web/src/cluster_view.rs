@@ -47,9 +47,9 @@ fn if_lost(votes: u32, spare: u32, others: u32, needed: u32, is_master: bool) ->
     if votes > spare || others == 0 {
         "quorum is lost"
     } else if is_master && others < needed {
-        "all waits until the tie-breaker has a new master"
+        "the cluster blocks until the tie-breaker has a new master"
     } else {
-        "the cluster goes on"
+        "the cluster keeps running"
     }
 }
 
@@ -60,10 +60,10 @@ pub fn cluster(view: &ClusterFacts, me: &str) -> Cluster {
         level: if disk.online { HealthLevel::Ok } else { HealthLevel::Warn },
         state: disk.state.clone(),
     });
-    let is_whole = cluster.nodes.iter().all(|node| node.standing == NodeStanding::Member);
+    let all_are_members = cluster.nodes.iter().all(|node| node.standing == NodeStanding::Member);
     let level = match quorum.quorate && view.fencing.victims.is_empty() {
         false => HealthLevel::Bad,
-        true if is_whole => arbiter.as_ref().map_or(HealthLevel::Ok, |arbiter| arbiter.level),
+        true if all_are_members => arbiter.as_ref().map_or(HealthLevel::Ok, |arbiter| arbiter.level),
         true => HealthLevel::Warn,
     };
     let fenced =
@@ -97,7 +97,7 @@ fn standing(
 ) -> (&'static str, HealthLevel, Option<(HealthLevel, String)>) {
     let name = &node.name;
     if let Some(victim) = view.fencing.victims.iter().find(|victim| victim.node == node.id) {
-        let text = format!("{name} is lost and not fenced yet: {}", victim.state);
+        let text = format!("{name} has failed and is not fenced yet: {}", victim.state);
         return ("unclean", HealthLevel::Bad, Some((HealthLevel::Bad, text)));
     }
     let last = view.fencing.history.iter().rfind(|record| record.node == node.id);
@@ -106,18 +106,18 @@ fn standing(
             && record.proof != FenceProof::Returned
             && facts.came.get(&node.id).is_none_or(|came| *came <= record.unix)
     });
-    let (word, level, text) = match node.standing {
+    let (state_name, level, text) = match node.standing {
         _ if node.id == view.cluster.me && view.cluster.way == MembershipState::Joining => {
-            ("joining", HealthLevel::Warn, "looks for the other nodes")
+            ("joining", HealthLevel::Warn, "is looking for the other nodes")
         }
         NodeStanding::Member => return ("member", HealthLevel::Ok, None),
         NodeStanding::Stale => {
-            ("stale", HealthLevel::Warn, "is back with old state, and takes part once it has given that up")
+            ("stale", HealthLevel::Warn, "has returned with stale state, and will rejoin after discarding it")
         }
-        NodeStanding::Away if is_fenced => ("fenced", HealthLevel::Bad, "was fenced, and is not back"),
+        NodeStanding::Away if is_fenced => ("fenced", HealthLevel::Bad, "was fenced and has not rejoined"),
         NodeStanding::Away => ("away", HealthLevel::Bad, "is not in the cluster"),
     };
-    (word, level, Some((HealthLevel::Warn, format!("{name} {text}"))))
+    (state_name, level, Some((HealthLevel::Warn, format!("{name} {text}"))))
 }
 
 /// The cluster's nodes and problems.
@@ -132,14 +132,14 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
     if !view.cluster.quorum.quorate {
         problems.push(problem(
             HealthLevel::Bad,
-            format!("there is no quorum: {}", view.cluster.quorum.why),
+            format!("no quorum: {}", view.cluster.quorum.why),
             TopicKind::Cluster,
             "",
         ));
     }
     for node in &view.cluster.nodes {
-        let (state, level, said) = standing(facts, view, node);
-        problems.extend(said.map(|(level, text)| problem(level, text, TopicKind::Node, &node.name)));
+        let (state, level, report) = standing(facts, view, node);
+        problems.extend(report.map(|(level, text)| problem(level, text, TopicKind::Node, &node.name)));
         let others = member_votes(view).iter().sum::<u32>().saturating_sub(node.votes);
         let is_master = view.cluster.disk.as_ref().is_some_and(|disk| disk.master == Some(node.id));
         let spare = spare_votes(view).filter(|_| node.standing == NodeStanding::Member);
@@ -169,7 +169,7 @@ pub fn nodes(facts: &NodeFacts, view: &ClusterFacts, me: &str) -> (Vec<Machine>,
     if let Some(disk) = view.cluster.disk.as_ref().filter(|disk| !disk.online) {
         problems.push(problem(
             HealthLevel::Warn,
-            format!("{} does not vote: {}", disk.device, disk.state),
+            format!("{} is not providing its votes: {}", disk.device, disk.state),
             TopicKind::Cluster,
             "",
         ));
@@ -193,17 +193,17 @@ pub fn state(status: &ManagerStatus, service: &ServiceStatus) -> (&'static str, 
     }
 }
 
-pub fn sentence(name: &str, word: &str) -> String {
-    match word {
-        UNKNOWN => format!("it is not known here whether {name} runs on another node"),
-        word => format!("{name} is {word}"),
+pub fn sentence(name: &str, state_name: &str) -> String {
+    match state_name {
+        UNKNOWN => format!("this node cannot tell whether {name} is running on another node"),
+        state_name => format!("{name} is {state_name}"),
     }
 }
 
 pub fn failure(failure: &FailureStatus) -> String {
     let FailureStatus { resource, node, operation, reason, .. } = failure;
     let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
-    format!("{} of {resource} has failed on {node}{reason}", format!("{operation:?}").to_lowercase())
+    format!("{} of {resource} failed on {node}{reason}", format!("{operation:?}").to_lowercase())
 }
 
 fn places(status: &ManagerStatus, ExplainReply { explanation, deaths, .. }: &ExplainReply) -> Vec<Place> {
@@ -221,7 +221,7 @@ fn places(status: &ManagerStatus, ExplainReply { explanation, deaths, .. }: &Exp
             candidate.terms.iter().filter(|term| term.counted && (allowed || term.score < Score::ZERO));
         let reasons = terms.map(|term| term.why.as_str()).collect::<Vec<_>>().join("; ");
         let why = if allowed && follows {
-            "it can move there together with the resources that it depends on".to_owned()
+            "can move there together with the resources that it depends on".to_owned()
         } else if reasons.is_empty() {
             candidate.verdict.clone()
         } else {
@@ -240,14 +240,14 @@ fn places(status: &ManagerStatus, ExplainReply { explanation, deaths, .. }: &Exp
 pub fn services(facts: &NodeFacts, me: &str) -> Vec<Service> {
     let Some(status) = &facts.services else { return Vec::new() };
     let one = |service: &ServiceStatus| {
-        let (word, level) = state(status, service);
+        let (state_name, level) = state(status, service);
         let explained = facts.places.get(&service.name);
         let is_own = |failed: &&FailureStatus| facts.owners.get(&failed.resource) == Some(&service.name);
         let budget = explained.and_then(|explained| explained.budget);
         Service {
             name: service.name.clone(),
             level,
-            state: word.into(),
+            state: state_name.into(),
             owners: service.owners.clone(),
             frozen: service.frozen,
             changed_ms: (service.changed_unix > 0).then(|| service.changed_unix.saturating_mul(1000)),
@@ -302,9 +302,9 @@ mod tests {
 
     #[test]
     fn tolerated_failures_assume_worst_case_and_leave_one_node() {
-        assert_eq!(may_lose(vec![1; 4], 1), 1, "three of four");
-        assert_eq!(may_lose(vec![1; 4], 3), 3, "with a disk of three votes");
-        assert_eq!(may_lose(vec![1, 3, 1], 2), 0, "one node is the majority");
+        assert_eq!(may_lose(vec![1; 4], 1), 1, "quorum is three of four votes");
+        assert_eq!(may_lose(vec![1; 4], 3), 3, "with a quorum disk of three votes");
+        assert_eq!(may_lose(vec![1, 3, 1], 2), 0, "one node has a majority of the votes");
         assert_eq!(may_lose(vec![1], 5), 0);
     }
 
@@ -312,7 +312,7 @@ mod tests {
     fn cluster_that_needs_the_quorum_disk_waits_if_its_master_dies() {
         assert_eq!(if_lost(1, 1, 2, 3, true), "all waits until the tie-breaker has a new master");
         assert_eq!(if_lost(1, 1, 2, 3, false), "the cluster goes on");
-        assert_eq!(if_lost(1, 2, 3, 3, true), "the cluster goes on", "four nodes do without the disk");
+        assert_eq!(if_lost(1, 2, 3, 3, true), "the cluster goes on", "four nodes do not need the quorum disk");
         assert_eq!(if_lost(1, 0, 1, 2, false), "quorum is lost");
     }
 

@@ -12,13 +12,13 @@ use tool::{ExitError, Table, Terminal, arguments};
 use crate::users::{self, PASSWORD_BYTES_MAX};
 use crate::{GetEndpoint, WebEndpoint};
 
-const NO_USER: &str = "Nobody can log in: `plinth web passwd USER` makes a user.\n";
+const NO_USER: &str = "No users exist, so nobody can log in. Create one with `plinth web passwd USER`.\n";
 
-/// Says where the page of this machine is (`plinthd --web`), and keeps its users.
+/// Show the address of this host's web UI (`plinthd --web`), and manage its users.
 #[derive(Debug, Parser)]
 #[command(name = "plinth web", version)]
 struct Arguments {
-    /// print JSON
+    /// Print JSON
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -27,25 +27,25 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// makes a user, or changes the password of one, whose sessions end
+    /// Create a user, or change a user's password and end their sessions
     Passwd {
-        /// the name to log in with
+        /// Login name
         user: String,
-        /// the user sees everything, and can change nothing
+        /// Let the user view everything but change nothing
         #[arg(long)]
         view_only: bool,
-        /// the user can act, too; a new one can, unless --view-only is given
+        /// Let the user run actions too (the default for a new user)
         #[arg(long, conflicts_with = "view_only")]
         admin: bool,
-        /// read the password as one line of standard input, and ask nothing
+        /// Read the password as one line from standard input instead of prompting
         #[arg(long)]
         stdin: bool,
     },
-    /// lists the users
+    /// List the users
     Users,
-    /// takes a user away, whose sessions end
+    /// Remove a user and end their sessions
     Remove {
-        /// its name
+        /// Login name
         user: String,
     },
 }
@@ -61,7 +61,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    let done = match command {
+    let result = match command {
         None => show(json, t),
         Some(Command::Passwd { user, view_only, admin, stdin }) => {
             passwd(&user, (view_only || admin).then_some(view_only), stdin, json, t)
@@ -69,30 +69,31 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some(Command::Users) => list(json, t),
         Some(Command::Remove { user }) => remove(&user, json, t),
     };
-    t.end("plinth web", done.map(|()| 0))
+    t.end("plinth web", result.map(|()| 0))
 }
 
 fn show(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let listening = match tool::query::<GetEndpoint>(&t.root) {
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => None,
-        answer => answer?,
+        reply => reply?,
     };
     let WebEndpoint { url, fingerprint } =
-        listening.ok_or("the node daemon serves no page; `plinthd --web ADDRESS:PORT` does, and `plinth status` says why where that has failed")?;
+        listening.ok_or("the node daemon is not serving the web UI; enable it with `plinthd --web ADDRESS:PORT`, or run `plinth status` to see \
+                 why it failed to start")?;
     let names: Vec<String> = users::read(&t.root)?.into_keys().collect();
     if as_json {
         return Ok(t.json(&json!({ "url": url, "fingerprint": fingerprint, "users": names }))?);
     }
-    t.print(&format!("The page is at {url}\n"));
+    t.print(&format!("Web UI: {url}\n"));
     if let Some(fingerprint) = fingerprint {
-        t.print(&format!("Its certificate has the SHA-256 fingerprint {fingerprint}\n"));
+        t.print(&format!("Certificate SHA-256 fingerprint: {fingerprint}\n"));
     }
     t.print(&if names.is_empty() { NO_USER.into() } else { format!("Users: {}\n", names.join(", ")) });
     Ok(())
 }
 
 fn rights(view_only: bool) -> &'static str {
-    if view_only { "look" } else { "look and act" }
+    if view_only { "view-only" } else { "admin" }
 }
 
 fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
@@ -102,7 +103,7 @@ fn list(as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             |(name, user): (&String, &users::User)| json!({ "user": name, "view_only": user.view_only });
         return Ok(t.json(&users.iter().map(one).collect::<Vec<_>>())?);
     }
-    let mut table = Table::new(["USER", "MAY"]);
+    let mut table = Table::new(["USER", "ACCESS"]);
     table.extend(users.iter().map(|(name, user)| [name.clone(), rights(user.view_only).to_owned()]));
     t.print(&if users.is_empty() { NO_USER.into() } else { table.to_string() });
     Ok(())
@@ -113,7 +114,7 @@ fn remove(user: &str, as_json: bool, t: &mut Terminal<'_>) -> Result<(), ExitErr
     if as_json {
         return Ok(t.json(&json!({ "removed": user }))?);
     }
-    t.print(&format!("{user} is removed.\n"));
+    t.print(&format!("Removed user {user}.\n"));
     Ok(())
 }
 
@@ -130,7 +131,7 @@ fn passwd(
     if as_json {
         return Ok(t.json(&json!({ "user": user, "view_only": view_only }))?);
     }
-    t.print(&format!("{user} may {} on the page of this machine.\n", rights(view_only)));
+    t.print(&format!("{user} has {} access to the web UI on this host.\n", rights(view_only)));
     Ok(())
 }
 
@@ -138,24 +139,24 @@ fn passwd(
 fn line(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     let mut line = String::new();
     let read = Read::take(&mut *t.input, PASSWORD_BYTES_MAX as u64 + 2).read_line(&mut line);
-    read.map_err(|e| format!("the password: {e}"))?;
+    read.map_err(|e| format!("cannot read the password: {e}"))?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 fn ask(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     if !std::io::stdin().is_terminal() {
         return Err(
-            "there is no terminal to ask at; with --stdin the password is a line of standard input".into()
+            "cannot prompt for the password: standard input is not a terminal; use --stdin to read the password from it".into()
         );
     }
-    let stty = |word: &str| match Process::new("stty").arg(word).stdout(Stdio::null()).status() {
+    let stty = |setting: &str| match Process::new("stty").arg(setting).stdout(Stdio::null()).status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("stty {word}: {status}")),
-        Err(e) => Err(format!("stty, which hides what is typed: {e}")),
+        Ok(status) => Err(format!("stty {setting} failed: {status}")),
+        Err(e) => Err(format!("cannot run stty to hide the password: {e}")),
     };
     stty("-echo")?;
-    let [first, second] = ["Password: ", "Once more: "].map(|question| {
-        t.complain(question);
+    let [first, second] = ["Password: ", "Retype password: "].map(|prompt| {
+        t.complain(prompt);
         let typed = line(t);
         t.complain("\n");
         typed
@@ -165,6 +166,6 @@ fn ask(t: &mut Terminal<'_>) -> Result<String, ExitError> {
     if password == second? {
         Ok(password)
     } else {
-        Err("the two passwords differ; nothing is changed".into())
+        Err("the passwords do not match; nothing was changed".into())
     }
 }

@@ -11,8 +11,8 @@ use crate::facts::{ClusterFacts, ServedTarget};
 use crate::storage_view::is_up;
 use crate::timeline::{EventKind, event};
 
-fn level(is_well: bool) -> HealthLevel {
-    if is_well { HealthLevel::Ok } else { HealthLevel::Warn }
+fn level(is_healthy: bool) -> HealthLevel {
+    if is_healthy { HealthLevel::Ok } else { HealthLevel::Warn }
 }
 
 fn members(view: Option<&ClusterFacts>) -> Vec<&NodeStatus> {
@@ -26,56 +26,56 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
     let Some(view) = now else {
         let me = before.map(|before| before.name_of(before.cluster.me));
         return me
-            .map(|me| event(EventKind::View, HealthLevel::Warn, format!("{me} has left the cluster")))
+            .map(|me| event(EventKind::View, HealthLevel::Warn, format!("{me} left the cluster")))
             .into_iter()
             .collect();
     };
-    let (were, are) = (members(before), members(now));
+    let (previous, current) = (members(before), members(now));
     // Compare the join epoch too, to detect a node that left and rejoined between two polls.
     let lacks = |all: &[&NodeStatus], one: &NodeStatus| {
         !all.iter().any(|n| (n.id, n.joined_at) == (one.id, one.joined_at))
     };
-    let mut news = Vec::new();
-    let mut say = |kind, level, text| news.push(event(kind, level, text));
-    for node in were.iter().filter(|node| lacks(&are, node)) {
-        say(EventKind::View, HealthLevel::Warn, format!("{} has left the cluster", node.name));
+    let mut events = Vec::new();
+    let mut emit = |kind, level, text| events.push(event(kind, level, text));
+    for node in previous.iter().filter(|node| lacks(&current, node)) {
+        emit(EventKind::View, HealthLevel::Warn, format!("{} left the cluster", node.name));
     }
     // If there were no members before, only this node has joined; the others were already there.
     for node in
-        are.iter().filter(|node| lacks(&were, node) && (!were.is_empty() || node.id == view.cluster.me))
+        current.iter().filter(|node| lacks(&previous, node) && (!previous.is_empty() || node.id == view.cluster.me))
     {
-        say(EventKind::View, HealthLevel::Ok, format!("{} has joined the cluster", node.name));
+        emit(EventKind::View, HealthLevel::Ok, format!("{} joined the cluster", node.name));
     }
     let quorum = &view.cluster.quorum;
     if before.is_some_and(|before| before.cluster.quorum.quorate) != quorum.quorate {
-        let names = are.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+        let names = current.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
         match quorum.quorate {
-            true => say(EventKind::View, HealthLevel::Ok, format!("there is quorum for {names}")),
+            true => emit(EventKind::View, HealthLevel::Ok, format!("quorum reached with {names}")),
             false => {
-                say(EventKind::View, HealthLevel::Bad, format!("quorum is lost for {names}: {}", quorum.why));
+                emit(EventKind::View, HealthLevel::Bad, format!("quorum lost for {names}: {}", quorum.why));
             }
         }
     }
     // A node that joins receives the old history, which must not be reported as new events.
     let Some(before) = before.filter(|before| before.cluster.quorum.quorate || before.cluster.has_state)
     else {
-        return news;
+        return events;
     };
     if before.cluster.config_version != view.cluster.config_version {
-        say(
+        emit(
             EventKind::View,
             HealthLevel::Ok,
-            format!("the cluster goes by version {} of cluster.conf", view.cluster.config_version),
+            format!("the cluster now uses version {} of cluster.conf", view.cluster.config_version),
         );
     }
     for record in view.fencing.history.iter().filter(|record| !before.fencing.history.contains(record)) {
         let (node, by) = (view.name_of(record.node), &record.by);
         let (level, text) = match (record.success, record.proof) {
             (true, FenceProof::Returned) => {
-                (HealthLevel::Ok, format!("{node} needs no fencing: it is back without its state"))
+                (HealthLevel::Ok, format!("{node} does not need fencing: it rejoined without its old state"))
             }
             (true, FenceProof::Acknowledged) => {
-                (HealthLevel::Warn, format!("{node} is said to be off: {by}"))
+                (HealthLevel::Warn, format!("{node} was manually confirmed to be off: {by}"))
             }
             (true, FenceProof::Devices) => {
                 (HealthLevel::Warn, format!("{node} was fenced in {} ms: {by}", record.took_ms))
@@ -85,25 +85,25 @@ pub fn cluster(before: Option<&ClusterFacts>, now: Option<&ClusterFacts>) -> Vec
                 format!("{node} could not be fenced: {by}: {}", record.why.as_deref().unwrap_or("?")),
             ),
         };
-        say(EventKind::Fence, level, text);
+        emit(EventKind::Fence, level, text);
     }
-    news
+    events
 }
 
 pub fn services(before: &ManagerStatus, now: &ManagerStatus) -> Vec<Event> {
-    let mut news = Vec::new();
+    let mut events = Vec::new();
     let failures = now.failures.iter().filter(|failure| !before.failures.contains(failure));
-    news.extend(
+    events.extend(
         failures.map(|failure| {
             event(EventKind::Service, HealthLevel::Bad, crate::cluster_view::failure(failure))
         }),
     );
     for service in &now.services {
-        let (word, level) = crate::cluster_view::state(now, service);
+        let (state_name, level) = crate::cluster_view::state(now, service);
         let old = before.services.iter().find(|old| old.name == service.name);
         if old.is_some_and(|old| {
             (crate::cluster_view::state(before, old).0, &old.owners, old.changed_unix)
-                == (word, &service.owners, service.changed_unix)
+                == (state_name, &service.owners, service.changed_unix)
         }) {
             continue;
         }
@@ -114,60 +114,60 @@ pub fn services(before: &ManagerStatus, now: &ManagerStatus) -> Vec<Event> {
         };
         // Skip these transient states, because the state that follows is more informative.
         if ![ServiceState::Starting, ServiceState::Stopping].contains(&service.state) {
-            let text = crate::cluster_view::sentence(&service.name, word) + &on;
-            news.push(event(EventKind::Service, level, text));
+            let text = crate::cluster_view::sentence(&service.name, state_name) + &on;
+            events.push(event(EventKind::Service, level, text));
         }
     }
-    news
+    events
 }
 
 /// Builds an event from a line of `drbdsetup events2`.
-pub fn replica(told: &replicator_engine::api::EventLine) -> Option<Event> {
+pub fn replica(line: &replicator_engine::api::EventLine) -> Option<Event> {
     const WELL: [&str; 6] = ["Connected", "Established", "UpToDate", "Primary", "Secondary", "no"];
-    let (object, rest) = told.text.strip_prefix("change ")?.split_once(' ')?;
-    let pairs = || rest.split(' ').filter_map(|word| word.split_once(':'));
+    let (object, fields) = line.text.strip_prefix("change ")?.split_once(' ')?;
+    let pairs = || fields.split(' ').filter_map(|field| field.split_once(':'));
     let what = |key: &str| match key {
-        "role" if object == "connection" => Some("the peer's role"),
+        "role" if object == "connection" => Some("peer role"),
         "role" => Some("role"),
         "connection" => Some("connection"),
         "replication" => Some("replication"),
         "disk" => Some("disk"),
-        "peer-disk" => Some("the peer's disk"),
+        "peer-disk" => Some("peer disk"),
         "suspended" => Some("suspended"),
         _ => None,
     };
     // Skip connection attempts, because a node without a peer retries continuously.
-    let is_a_try = |value: &str| ["Connecting", "Unconnected"].contains(&value);
+    let is_attempt = |value: &str| ["Connecting", "Unconnected"].contains(&value);
     let changes: Vec<(&str, &str)> = pairs()
         .filter_map(|(key, value)| Some((what(key)?, value)))
-        .filter(|(_, value)| !is_a_try(value))
+        .filter(|(_, value)| !is_attempt(value))
         .collect();
-    let words: Vec<String> = changes.iter().map(|(what, value)| format!("{what} {value}")).collect();
+    let descriptions: Vec<String> = changes.iter().map(|(what, value)| format!("{what} {value}")).collect();
     let volume =
         pairs().find(|&(key, value)| key == "volume" && value != "0").map(|(_, number)| format!("/{number}"));
-    let text = format!("{}{}: {}", told.resource, volume.unwrap_or_default(), words.join(", "));
+    let text = format!("{}{}: {}", line.resource, volume.unwrap_or_default(), descriptions.join(", "));
     let level = level(changes.iter().all(|(_, value)| WELL.contains(value)));
-    (!words.is_empty()).then(|| Event { at_ms: told.at_us / 1000, ..event(EventKind::Replica, level, text) })
+    (!descriptions.is_empty()).then(|| Event { at_ms: line.at_us / 1000, ..event(EventKind::Replica, level, text) })
 }
 
 pub fn mounts(before: &[MountStatus], now: &[MountStatus]) -> Vec<Event> {
     let find = |all: &'_ [MountStatus], one: &MountStatus| {
         all.iter().position(|other| other.options.path == one.options.path)
     };
-    let mut news = Vec::new();
-    let mut say = |mount: &MountStatus, level, what: String| {
-        news.push(event(EventKind::FileSystem, level, format!("{} {what}", mount.options.path)));
+    let mut events = Vec::new();
+    let mut emit = |mount: &MountStatus, level, what: String| {
+        events.push(event(EventKind::FileSystem, level, format!("{} {what}", mount.options.path)));
     };
     before
         .iter()
         .filter(|old| find(now, old).is_none())
-        .for_each(|old| say(old, HealthLevel::Ok, "is unmounted".into()));
+        .for_each(|old| emit(old, HealthLevel::Ok, "is unmounted".into()));
     for mount in now {
         let old = find(before, mount).map(|at| &before[at]);
         if old.is_none_or(|old| old.state != mount.state) {
             match &mount.why {
-                Some(why) => say(mount, HealthLevel::Bad, format!("is {}: {why}", mount.state)),
-                None => say(
+                Some(reason) => emit(mount, HealthLevel::Bad, format!("is {}: {reason}", mount.state)),
+                None => emit(
                     mount,
                     level(mount.mount_state() != Some(MountState::Frozen)),
                     format!("is {}", mount.state),
@@ -175,10 +175,10 @@ pub fn mounts(before: &[MountStatus], now: &[MountStatus]) -> Vec<Event> {
             }
         }
         if old.is_some_and(|old| old.counts.replays < mount.counts.replays) {
-            say(mount, HealthLevel::Ok, "has replayed the journal of a lost node".into());
+            emit(mount, HealthLevel::Ok, "replayed the journal of a failed node".into());
         }
     }
-    news
+    events
 }
 
 pub fn targets(before: &[ServedTarget], now: &[ServedTarget]) -> Vec<Event> {
@@ -186,13 +186,13 @@ pub fn targets(before: &[ServedTarget], now: &[ServedTarget]) -> Vec<Event> {
         let of = all.iter().flat_map(|one| one.target.sessions.iter().map(move |session| (one, session)));
         of.map(|(one, session)| (session.initiator.clone(), one.target.name.clone(), session.id)).collect()
     };
-    let (were, are) = (sessions(before), sessions(now));
-    let gone =
-        were.difference(&are).map(|(who, target, _)| (HealthLevel::Warn, format!("{who} has left {target}")));
-    let come = are
-        .difference(&were)
-        .map(|(who, target, _)| (HealthLevel::Ok, format!("{who} has logged in to {target}")));
-    gone.chain(come).map(|(level, text)| event(EventKind::Session, level, text)).collect()
+    let (previous, current) = (sessions(before), sessions(now));
+    let closed =
+        previous.difference(&current).map(|(initiator, target, _)| (HealthLevel::Warn, format!("{initiator} disconnected from {target}")));
+    let opened = current
+        .difference(&previous)
+        .map(|(initiator, target, _)| (HealthLevel::Ok, format!("{initiator} logged in to {target}")));
+    closed.chain(opened).map(|(level, text)| event(EventKind::Session, level, text)).collect()
 }
 
 pub fn disks(before: &[DiskView], now: &[DiskView]) -> Vec<Event> {
@@ -204,16 +204,16 @@ pub fn disks(before: &[DiskView], now: &[DiskView]) -> Vec<Event> {
             })
             .collect()
     };
-    let were = paths(before);
-    let changed = paths(now).into_iter().filter(|(path, works)| were.get(path) != Some(works));
-    let tell = |(path, works): (String, bool)| {
+    let previous = paths(before);
+    let changed = paths(now).into_iter().filter(|(path, is_usable)| previous.get(path) != Some(is_usable));
+    let to_event = |(path, is_usable): (String, bool)| {
         event(
             EventKind::Session,
-            level(works),
-            format!("the path to {path} {}", if works { "works" } else { "is lost" }),
+            level(is_usable),
+            format!("path to {path} {}", if is_usable { "is up" } else { "is down" }),
         )
     };
-    changed.map(tell).collect()
+    changed.map(to_event).collect()
 }
 
 pub fn balancers(before: &[ServiceReport], now: &[ServiceReport]) -> Vec<Event> {
@@ -224,17 +224,17 @@ pub fn balancers(before: &[ServiceReport], now: &[ServiceReport]) -> Vec<Event> 
             .map(|(key, server)| (format!("{} of {key}", server.view.server.address), is_up(server)))
             .collect()
     };
-    let were = servers(before);
+    let previous = servers(before);
     let changed =
-        servers(now).into_iter().filter(|(server, is_up)| were.get(server).is_some_and(|was| was != is_up));
-    let tell = |(server, is_up): (String, bool)| {
+        servers(now).into_iter().filter(|(server, is_up)| previous.get(server).is_some_and(|was| was != is_up));
+    let to_event = |(server, is_up): (String, bool)| {
         event(
             EventKind::Balancer,
             level(is_up),
-            format!("the server {server} is {}", if is_up { "up" } else { "down" }),
+            format!("real server {server} is {}", if is_up { "up" } else { "down" }),
         )
     };
-    changed.map(tell).collect()
+    changed.map(to_event).collect()
 }
 
 #[cfg(test)]
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn replicator_event_lines_become_timeline_events() {
-        let told = |text: &str| {
+        let parse = |text: &str| {
             let line = replicator_engine::api::EventLine {
                 at_us: 7000,
                 resource: "r0".into(),
@@ -254,14 +254,14 @@ mod tests {
         };
         let peer = "name:r0 peer-node-id:0 conn-name:peer";
         assert_eq!(
-            told(&format!("change connection {peer} connection:Connected role:Secondary")),
+            parse(&format!("change connection {peer} connection:Connected role:Secondary")),
             Some((HealthLevel::Ok, "r0: connection Connected, the peer's role Secondary".into()))
         );
         assert_eq!(
-            told(&format!("change peer-device {peer} volume:1 replication:SyncSource")),
+            parse(&format!("change peer-device {peer} volume:1 replication:SyncSource")),
             Some((HealthLevel::Warn, "r0/1: replication SyncSource".into()))
         );
-        assert_eq!(told(&format!("change connection {peer} connection:Connecting")), None);
-        assert_eq!(told("exists device name:r0 volume:0 minor:0 disk:UpToDate"), None);
+        assert_eq!(parse(&format!("change connection {peer} connection:Connecting")), None);
+        assert_eq!(parse("exists device name:r0 volume:0 minor:0 disk:UpToDate"), None);
     }
 }

@@ -32,7 +32,7 @@ fn command(ExplainTopic { kind, name, .. }: &ExplainTopic) -> (Vec<&str>, &'stat
 }
 
 /// Formats a command with shell quoting.
-pub fn typed(words: &[&str]) -> String {
+pub fn typed(argv: &[&str]) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-+=:,./@".contains(c);
     let word = |word: &&str| {
         if word.chars().all(is_plain) {
@@ -41,7 +41,7 @@ pub fn typed(words: &[&str]) -> String {
             format!("'{}'", word.replace('\'', r"'\''"))
         }
     };
-    words.iter().map(word).collect::<Vec<_>>().join(" ")
+    argv.iter().map(word).collect::<Vec<_>>().join(" ")
 }
 
 /// Extracts one target's section from tgtadm's output, without the CHAP user names.
@@ -49,7 +49,7 @@ fn filter_by_target(output: &str, name: &str) -> String {
     let is_heading = |line: &str| line.starts_with("Target ");
     let mut lines =
         output.lines().skip_while(|line| !(is_heading(line) && line.ends_with(&format!(": {name}"))));
-    let Some(heading) = lines.next() else { return format!("There is no target {name} any more.\n") };
+    let Some(heading) = lines.next() else { return format!("Target {name} no longer exists.\n") };
     let mut is_account = false;
     let is_shown = |line: &&str| {
         if !line.starts_with("        ") {
@@ -63,27 +63,27 @@ fn filter_by_target(output: &str, name: &str) -> String {
 
 pub async fn run(cache: &Arc<StatusCache>, topic: ExplainTopic) -> Result<Explanation> {
     if topic.name.starts_with('-') || !HostReport::of(cache, &topic.machine).has(&topic) {
-        bail!("{} has no such thing now: {:?}", topic.machine, topic.name);
+        bail!("{} has no object of this kind named {:?}", topic.machine, topic.name);
     }
     // If the poller's request is already blocked, another request would block too.
-    let waits = lock(&cache.facts).disk_read_block_reason().filter(|_| topic.kind == TopicKind::VolumeGroup);
-    if let Some(why) = waits.or_else(|| cache.unresponsive_subsystems().remove(command(&topic).1)) {
-        bail!(why);
+    let block_reason = lock(&cache.facts).disk_read_block_reason().filter(|_| topic.kind == TopicKind::VolumeGroup);
+    if let Some(reason) = block_reason.or_else(|| cache.unresponsive_subsystems().remove(command(&topic).1)) {
+        bail!(reason);
     }
-    let turn = Arc::clone(&cache.explain_permits).try_acquire_owned();
-    let turn = turn.map_err(|_| anyhow!("other explanations are being made; ask again in a moment"))?;
+    let permit = Arc::clone(&cache.explain_permits).try_acquire_owned();
+    let permit = permit.map_err(|_| anyhow!("too many explain commands are running; try again in a moment"))?;
     let cache = Arc::clone(cache);
     run_blocking(move || {
-        let (_turn, (words, _)) = (turn, command(&topic));
+        let (_permit, (argv, _)) = (permit, command(&topic));
         // A non-zero exit code only reflects the state, which the text also describes.
-        let (is_well, output) = cache.run(&words, COMMAND_TIMEOUT)?;
-        let output = if topic.kind == TopicKind::Target && is_well {
+        let (succeeded, output) = cache.run(&argv, COMMAND_TIMEOUT)?;
+        let output = if topic.kind == TopicKind::Target && succeeded {
             filter_by_target(&output, &topic.name)
         } else {
             output
         };
         let text = output.chars().take(TEXT_CHARS_MAX).collect();
-        Ok(Explanation { machine: topic.machine.clone(), command: typed(&words), text })
+        Ok(Explanation { machine: topic.machine.clone(), command: typed(&argv), text })
     })
     .await
 }

@@ -38,10 +38,10 @@ impl NodeFacts {
     /// Why reading this node's disks could block indefinitely, if it could. Each attempt would leave another request blocked in
     /// the daemon.
     pub fn disk_read_block_reason(&self) -> Option<String> {
-        let lost = self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));
+        let unreachable_disk = self.disks.iter().flatten().find(|disk| !disk.paths.iter().any(|path| path.is_usable()));
         let suspended = self.replicas.iter().flat_map(|r| &r.volumes).find(|volume| volume.waits());
-        let device = lost.map(|disk| &disk.device).or(suspended.map(|volume| &volume.device))?;
-        Some(format!("requests to {device} wait"))
+        let device = unreachable_disk.map(|disk| &disk.device).or(suspended.map(|volume| &volume.device))?;
+        Some(format!("I/O to {device} is blocked"))
     }
 }
 
@@ -74,8 +74,8 @@ pub struct ClusterFacts {
 
 impl ClusterFacts {
     pub fn name_of(&self, id: NodeId) -> String {
-        let known = self.cluster.nodes.iter().find(|node| node.id == id);
-        known.map_or_else(|| format!("node {id}"), |node| node.name.clone())
+        let found = self.cluster.nodes.iter().find(|node| node.id == id);
+        found.map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 }
 

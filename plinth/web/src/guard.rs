@@ -52,14 +52,14 @@ impl From<std::io::Error> for ApiError {
 impl ApiError {
     pub fn into_error_message(self) -> String {
         match self {
-            ApiError::Invalid(why)
-            | ApiError::NotFound(why)
-            | ApiError::Refused(why)
-            | ApiError::Unavailable(why) => why,
-            ApiError::Login(why) | ApiError::Forbidden(why) => why.into(),
-            ApiError::TooLarge => format!("a body has {BODY_BYTES_MAX} bytes at most"),
+            ApiError::Invalid(reason)
+            | ApiError::NotFound(reason)
+            | ApiError::Refused(reason)
+            | ApiError::Unavailable(reason) => reason,
+            ApiError::Login(reason) | ApiError::Forbidden(reason) => reason.into(),
+            ApiError::TooLarge => format!("the request body exceeds {BODY_BYTES_MAX} bytes"),
             ApiError::Throttled(wait) => {
-                format!("too many wrong logins from this address; try again in {} s", wait.as_secs() + 1)
+                format!("too many failed logins from this address; try again in {} s", wait.as_secs() + 1)
             }
         }
     }
@@ -95,9 +95,9 @@ pub fn json(content: &impl Serialize) -> Response {
 
 pub async fn body<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
     let bytes = tokio::time::timeout(CLIENT_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await;
-    let bytes = bytes.map_err(|_| ApiError::Invalid("the body did not come in time".into()))?;
+    let bytes = bytes.map_err(|_| ApiError::Invalid("timed out reading the request body".into()))?;
     serde_json::from_slice(&bytes.map_err(|_| ApiError::TooLarge)?)
-        .map_err(|e| ApiError::Invalid(format!("the body: {e}")))
+        .map_err(|e| ApiError::Invalid(format!("invalid request body: {e}")))
 }
 
 pub fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
@@ -107,27 +107,27 @@ pub fn text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
 fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(), ApiError> {
     let host = text(headers, "host").unwrap_or_default();
     let (name, _) =
-        ha_conf::server(host).ok_or_else(|| ApiError::Invalid("the header Host is needed".into()))?;
+        ha_conf::server(host).ok_or_else(|| ApiError::Invalid("missing or invalid Host header".into()))?;
     // Prevent DNS rebinding: another site's name could resolve to loopback. With TLS, the browser detects the certificate
     // mismatch.
-    let is_own =
+    let is_loopback =
         name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    if !is_encrypted && !is_own {
-        return Err(ApiError::Forbidden("without TLS the page is served as localhost or 127.0.0.1 alone"));
+    if !is_encrypted && !is_loopback {
+        return Err(ApiError::Forbidden("without TLS, the web UI is served only as localhost or 127.0.0.1"));
     }
-    let own = format!("{}://{host}", if is_encrypted { "https" } else { "http" });
+    let own_origin = format!("{}://{host}", if is_encrypted { "https" } else { "http" });
     if headers
         .get(header::ORIGIN)
-        .is_some_and(|origin| !origin.as_bytes().eq_ignore_ascii_case(own.as_bytes()))
+        .is_some_and(|origin| !origin.as_bytes().eq_ignore_ascii_case(own_origin.as_bytes()))
     {
-        return Err(ApiError::Forbidden("the request comes from another site"));
+        return Err(ApiError::Forbidden("cross-origin requests are not allowed"));
     }
     // A form cannot send this content type, and another site's script needs a preflight request to do so.
     let kind = text(headers, "content-type").and_then(|kind| kind.split(';').next());
     if method == Method::POST
         && !kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
     {
-        return Err(ApiError::Invalid("the body has to be application/json".into()));
+        return Err(ApiError::Invalid("the content type must be application/json".into()));
     }
     Ok(())
 }
@@ -135,7 +135,7 @@ fn check(method: &Method, headers: &HeaderMap, is_encrypted: bool) -> Result<(),
 pub async fn around(State(is_encrypted): State<bool>, request: Request, next: Next) -> Response {
     let mut response = match check(request.method(), request.headers(), is_encrypted) {
         Ok(()) => next.run(request).await,
-        Err(refusal) => refusal.into_response(),
+        Err(error) => error.into_response(),
     };
     for (name, value) in HEADERS {
         response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));

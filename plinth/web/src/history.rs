@@ -65,11 +65,11 @@ impl History {
         counters.truncate(COUNTERS_MAX);
         samples.push((at, counters));
         let mut before = None;
-        samples.retain(|&(then, _)| {
-            let is_near = before.is_some_and(|before| then - before < OLD_SAMPLE_INTERVAL_MS);
-            let stays = at - then <= AGE_MS_MAX && (at - then <= RECENT_MS || !is_near);
-            before = if stays { Some(then) } else { before };
-            stays
+        samples.retain(|&(sampled_at, _)| {
+            let is_near = before.is_some_and(|before| sampled_at - before < OLD_SAMPLE_INTERVAL_MS);
+            let keep = at - sampled_at <= AGE_MS_MAX && (at - sampled_at <= RECENT_MS || !is_near);
+            before = if keep { Some(sampled_at) } else { before };
+            keep
         });
     }
 
@@ -90,10 +90,10 @@ impl History {
         self.0.iter().map(trace).filter(|trace| !trace.samples.is_empty()).collect()
     }
 
-    pub fn series(&self, machine: &str) -> Vec<Series> {
+    pub fn series(&self, host: &str) -> Vec<Series> {
         let one = |((kind, name), samples): (&(String, String), &Vec<Sample>)| Series {
             kind: kind.clone(),
-            machine: machine.to_owned(),
+            machine: host.to_owned(),
             name: name.clone(),
             columns: columns(kind).iter().map(|&column| column.to_owned()).collect(),
             points: samples.windows(2).map(|two| point(columns(kind), &two[0], &two[1])).collect(),
@@ -104,11 +104,11 @@ impl History {
 
 fn point(columns: &[&str], before: &Sample, now: &Sample) -> Vec<Option<f64>> {
     // A counter that decreased was reset, so its rate is unknown.
-    let grown = |at: usize| Some(now.1.get(at)?.checked_sub(*before.1.get(at)?)? as f64);
+    let delta = |at: usize| Some(now.1.get(at)?.checked_sub(*before.1.get(at)?)? as f64);
     let value = |(at, column): (usize, &&str)| {
         let value = match column.ends_with("_us") {
-            true => grown(at)? / 1000.0 / grown(at.checked_sub(2)?).filter(|commands| *commands > 0.0)?,
-            false => grown(at)? * 1000.0 / (now.0 - before.0) as f64,
+            true => delta(at)? / 1000.0 / delta(at.checked_sub(2)?).filter(|commands| *commands > 0.0)?,
+            false => delta(at)? * 1000.0 / (now.0 - before.0) as f64,
         };
         Some((value * 10.0).round() / 10.0)
     };

@@ -29,19 +29,19 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(120);
 /// The delay after accept(2) fails, for example for lack of file descriptors.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, site: Arc<AppState>) {
-    let (seats, router) =
-        (ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX), routes::router(site));
+pub async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, app: Arc<AppState>) {
+    let (limiter, router) =
+        (ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX), routes::router(app));
     loop {
         let Ok((socket, from)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Some(seat) = seats.take(from.ip()) else { continue };
+        let Some(permit) = limiter.take(from.ip()) else { continue };
         let _ = socket.set_nodelay(true);
         let (tls, router) = (tls.clone(), router.clone());
         tokio::spawn(async move {
-            let _seat = seat;
+            let _permit = permit;
             let Some(tls) = tls else { return talk(socket, from, router).await };
             if let Ok(Ok(stream)) = timeout(CLIENT_TIMEOUT, tls.accept(socket)).await {
                 talk(stream, from, router).await;

@@ -109,7 +109,7 @@ pub struct WebServer {
 pub fn address(text: &str) -> Result<SocketAddr> {
     let port = text.parse::<u16>().map(|port| (Ipv4Addr::LOCALHOST, port).into());
     port.or_else(|_| text.parse())
-        .map_err(|_| anyhow!("as in 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443"))
+        .map_err(|_| anyhow!("expected PORT or ADDRESS:PORT, such as 8443, 10.0.0.1:8443, 0.0.0.0:8443 or [::]:8443"))
 }
 
 impl WebServer {
@@ -117,24 +117,24 @@ impl WebServer {
     pub fn start(mut options: WebOptions) -> Result<WebServer> {
         // Commands run in a different working directory, so the root must be absolute.
         options.root = Root::new(std::path::absolute(options.root.dir())?);
-        let asked = options.address;
-        let listener = TcpListener::bind(asked).with_context(|| format!("TCP {asked}"))?;
+        let requested = options.address;
+        let listener = TcpListener::bind(requested).with_context(|| format!("cannot listen on TCP {requested}"))?;
         listener.set_nonblocking(true)?;
         options.address = listener.local_addr()?;
-        let tls = is_encrypted(asked).then(|| tls::load(&options.root, asked.ip())).transpose()?;
+        let tls = is_encrypted(requested).then(|| tls::load(&options.root, requested.ip())).transpose()?;
         let (acceptor, fingerprint) = tls.unzip();
         let cache = Arc::new(StatusCache::new(options)?);
         let url = cache.url(&cache.host);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(BLOCKING_THREADS_MAX)
-            .thread_name("web-waits")
+            .thread_name("web-blocking")
             .on_thread_start(service::panics::isolate_thread)
             .build()?;
-        let site = Arc::new(AppState::new(Arc::clone(&cache)));
+        let app = Arc::new(AppState::new(Arc::clone(&cache)));
         {
-            let _within = runtime.enter();
-            runtime.spawn(http::serve(listener.try_into()?, acceptor, site));
+            let _runtime_guard = runtime.enter();
+            runtime.spawn(http::serve(listener.try_into()?, acceptor, app));
             runtime.spawn(peer_server::serve(Arc::clone(&cache)));
         }
         let (end, ended) = tokio::sync::oneshot::channel();
@@ -178,7 +178,7 @@ fn now_ms() -> u64 {
 /// Generates a random 256-bit token in hex.
 fn token() -> std::io::Result<String> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).map_err(|e| std::io::Error::other(format!("no randomness: {e}")))?;
+    getrandom::fill(&mut bytes).map_err(|e| std::io::Error::other(format!("cannot get random bytes: {e}")))?;
     Ok(base::hex::encode(&bytes))
 }
 

@@ -100,13 +100,13 @@ fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
     });
     let machine = &mut all.machines[at];
     match &snapshot.report {
-        None => machine.silent = Some("it is being asked".into()),
-        Some(Err(why)) => {
-            machine.silent = Some(format!("{why:#}"));
+        None => machine.silent = Some("waiting for its first reply".into()),
+        Some(Err(error)) => {
+            machine.silent = Some(format!("{error:#}"));
             // Do not report silence from a node that is already known to be down.
             if machine.level < HealthLevel::Bad {
                 machine.level = HealthLevel::Warn;
-                let text = format!("{name} does not tell its part: {why:#}");
+                let text = format!("{name} is not reporting its status: {error:#}");
                 all.problems.push(Problem { level: HealthLevel::Warn, text, ..Problem::default() });
             }
         }
@@ -125,10 +125,10 @@ fn add_host_overview(all: &mut Overview, snapshot: &HostSnapshot) {
 
 fn add_storage(all: &mut Overview, groups: &mut Vec<IdentifiedGroup>, report: HostReport) {
     for replica in report.replicas {
-        let is_it = |known: &&mut crate::api::Replica| {
+        let is_same_replica = |known: &&mut crate::api::Replica| {
             (&known.resource, known.volume) == (&replica.resource, replica.volume) && known.sides.len() < 2
         };
-        match all.replicas.iter_mut().find(is_it) {
+        match all.replicas.iter_mut().find(is_same_replica) {
             Some(known) => {
                 (known.level, known.size_bytes) =
                     (known.level.max(replica.level), known.size_bytes.max(replica.size_bytes));
@@ -177,9 +177,9 @@ fn add_storage(all: &mut Overview, groups: &mut Vec<IdentifiedGroup>, report: Ho
 
 /// The problems with storage, locks, services and load balancers. Lesser degradations are in each host's own status lines.
 fn troubles(all: &Overview) -> Vec<Problem> {
-    let mut found = Vec::new();
-    let mut say = |level, machine: Option<&String>, explain: &ExplainTopic, text| {
-        found.push(Problem {
+    let mut problems = Vec::new();
+    let mut add_problem = |level, machine: Option<&String>, explain: &ExplainTopic, text| {
+        problems.push(Problem {
             level,
             machines: machine.into_iter().cloned().collect(),
             text,
@@ -187,30 +187,30 @@ fn troubles(all: &Overview) -> Vec<Problem> {
         });
     };
     for disk in all.disks.iter().filter(|disk| disk.level == HealthLevel::Bad) {
-        say(
+        add_problem(
             HealthLevel::Bad,
             Some(&disk.machine),
             &disk.explain,
-            format!("no path to {} works", disk.device),
+            format!("no usable path to {}", disk.device),
         );
     }
     for target in all.targets.iter().filter(|target| target.level == HealthLevel::Bad) {
-        say(
+        add_problem(
             HealthLevel::Bad,
             Some(&target.machine),
             &target.explain,
-            format!("a unit of {} has no medium", target.name),
+            format!("a LUN of {} is offline (no medium)", target.name),
         );
     }
     for side in
         all.replicas.iter().flat_map(|replica| &replica.sides).filter(|side| side.level == HealthLevel::Bad)
     {
-        let what =
-            if side.suspended { "has its requests wait" } else { "reaches no data that are up to date" };
-        say(HealthLevel::Bad, Some(&side.machine), &side.explain, format!("{} {what}", side.device));
+        let condition =
+            if side.suspended { "has suspended I/O" } else { "has no access to up-to-date data" };
+        add_problem(HealthLevel::Bad, Some(&side.machine), &side.explain, format!("{} {condition}", side.device));
     }
     for group in all.volume_groups.iter().filter(|group| group.level == HealthLevel::Bad) {
-        say(HealthLevel::Bad, None, &group.explain, format!("the volume group {} misses a disk", group.name));
+        add_problem(HealthLevel::Bad, None, &group.explain, format!("volume group {} is missing a physical volume", group.name));
     }
     for mount in all
         .file_systems
@@ -218,12 +218,12 @@ fn troubles(all: &Overview) -> Vec<Problem> {
         .flat_map(|system| &system.mounts)
         .filter(|mount| mount.level > HealthLevel::Ok)
     {
-        let what = if mount.state == MountState::Mounted.name() {
-            "has its users wait".to_owned()
+        let condition = if mount.state == MountState::Mounted.name() {
+            "is blocking I/O".to_owned()
         } else {
             format!("is {}", mount.state)
         };
-        say(mount.level, Some(&mount.machine), &mount.explain, format!("{} {what}", mount.path));
+        add_problem(mount.level, Some(&mount.machine), &mount.explain, format!("{} {condition}", mount.path));
     }
     for system in &all.file_systems {
         let free = system.free_bytes.filter(|free| *free < system.size_bytes / FULL_DIVISOR);
@@ -232,19 +232,19 @@ fn troubles(all: &Overview) -> Vec<Problem> {
             let text = format!(
                 "{path} is nearly full, with {free} free: delete files, or extend its device and run `gfs2_grow {path}`"
             );
-            say(HealthLevel::Warn, Some(&mount.machine), &mount.explain, text);
+            add_problem(HealthLevel::Warn, Some(&mount.machine), &mount.explain, text);
         }
     }
     for wait in all.lock_waits.iter().filter(|wait| wait.level > HealthLevel::Ok) {
-        say(
+        add_problem(
             wait.level,
             None,
             &wait.explain,
-            format!("the lock {} in {} is waited for", wait.resource, wait.lockspace),
+            format!("lock {} in {} has waiters", wait.resource, wait.lockspace),
         );
     }
     for service in all.services.iter().filter(|service| service.level > HealthLevel::Ok) {
-        say(
+        add_problem(
             service.level,
             None,
             &service.explain,
@@ -252,11 +252,11 @@ fn troubles(all: &Overview) -> Vec<Problem> {
         );
     }
     for balancer in all.balancers.iter().filter(|balancer| balancer.level > HealthLevel::Ok) {
-        let what =
-            if balancer.level == HealthLevel::Bad { "has no server" } else { "has a server that is down" };
-        say(balancer.level, Some(&balancer.machine), &balancer.explain, format!("{} {what}", balancer.name));
+        let condition =
+            if balancer.level == HealthLevel::Bad { "has no available real server" } else { "has a real server that is down" };
+        add_problem(balancer.level, Some(&balancer.machine), &balancer.explain, format!("{} {condition}", balancer.name));
     }
-    found
+    problems
 }
 
 /// Adds a host's problem, merging identical lines from several hosts.
@@ -276,18 +276,18 @@ fn add_host_problem(all: &mut Overview, machine: &str, line: &str) {
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(input: &[u8]) {
     drop(serde_json::from_slice::<crate::peer_channel::PeerRequest>(input));
-    let Ok(told) = serde_json::from_slice::<crate::peer_channel::ReportReply>(input) else { return };
+    let Ok(reply) = serde_json::from_slice::<crate::peer_channel::ReportReply>(input) else { return };
     let mut history = crate::history::History::default();
-    history.extend(told.traces);
+    history.extend(reply.traces);
     assert!(
         history.series("a").iter().all(|s| s.points.iter().all(|point| point.len() == s.columns.len() + 1))
     );
-    let events = told.events.unwrap_or_default();
+    let events = reply.events.unwrap_or_default();
     assert!(crate::timeline::merge(vec![("a".into(), events.clone())]).len() <= events.len());
     let snapshot = |name: &str| HostSnapshot {
         name: name.into(),
         role: HostRole::Node,
-        report: Some(Ok(told.report.clone())),
+        report: Some(Ok(reply.report.clone())),
     };
     let all = of(&[snapshot("a"), snapshot("b")]);
     assert!(

@@ -58,23 +58,23 @@ pub enum PeerError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    #[error("this machine has no key of {cluster}")]
+    #[error("this host has no key for cluster {cluster}")]
     NoLocalKey { cluster: String },
-    #[error("it has no key of {cluster}")]
+    #[error("the peer has no key for cluster {cluster}")]
     NoRemoteKey { cluster: String },
-    #[error("no plinthd with --web and the cluster's key listens")]
+    #[error("connection refused; the peer must run plinthd with --web and have the cluster key")]
     NotListening,
-    #[error("it has closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
-    #[error("it speaks another version")]
+    #[error("the peer uses an unsupported protocol version")]
     UnsupportedVersion,
     #[error(transparent)]
     Encode(serde_json::Error),
-    #[error("what it says makes no sense: {0}")]
+    #[error("invalid message from the peer: {0}")]
     Decode(serde_json::Error),
-    #[error("it says more than {BYTES_MAX} bytes at once")]
+    #[error("the peer's message exceeds {BYTES_MAX} bytes")]
     MessageTooLarge,
-    #[error("no answer within {} s", .0.as_secs())]
+    #[error("no reply within {} s", .0.as_secs())]
     TimedOut(Duration),
 }
 
@@ -122,10 +122,10 @@ impl FramedSocket {
                 return Ok(frame);
             }
             self.stream.readable().await?;
-            let mut piece = [0; 8192];
-            match self.stream.try_read(&mut piece) {
+            let mut chunk = [0; 8192];
+            match self.stream.try_read(&mut chunk) {
                 Ok(0) => return Err(PeerError::Closed),
-                Ok(count) => self.frames.put(&piece[..count]),
+                Ok(count) => self.frames.put(&chunk[..count]),
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
                 Err(e) => return Err(e.into()),
             }
@@ -146,9 +146,9 @@ impl PeerChannel {
             ErrorKind::ConnectionRefused => PeerError::NotListening,
             _ => e.into(),
         })?);
-        let (greeting, hello) = ClientHandshake::begin(cluster, key, &mut SystemEntropy)?;
+        let (handshake, hello) = ClientHandshake::begin(cluster, key, &mut SystemEntropy)?;
         socket.write(&hello).await?;
-        let sealed = greeting.finish(&socket.read(first).await?).map_err(|error| match error {
+        let sealed = handshake.finish(&socket.read(first).await?).map_err(|error| match error {
             ChannelError::UnknownCluster(_) => PeerError::NoRemoteKey { cluster: cluster.to_owned() },
             error => error.into(),
         })?;
@@ -171,21 +171,21 @@ impl PeerChannel {
     pub async fn send(&mut self, message: &impl Serialize) -> Result<(), PeerError> {
         let mut bytes = MESSAGE_PREFIX.to_vec();
         serde_json::to_writer(&mut bytes, message).map_err(PeerError::Encode)?;
-        let pieces = bytes.chunks(MESSAGE_BYTES_MAX).chain([&[][..]]);
+        let chunks = bytes.chunks(MESSAGE_BYTES_MAX).chain([&[][..]]);
         let frames: Result<Vec<Vec<u8>>, ChannelError> =
-            pieces.map(|piece| self.sealed.seal(piece)).collect();
+            chunks.map(|chunk| self.sealed.seal(chunk)).collect();
         self.socket.write(&frames?.concat()).await
     }
 
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, PeerError> {
         let mut bytes = Vec::new();
         loop {
-            let piece = self.socket.read(|frames| self.sealed.open(frames)).await?;
-            if piece.is_empty() {
+            let chunk = self.socket.read(|frames| self.sealed.open(frames)).await?;
+            if chunk.is_empty() {
                 let json = bytes.strip_prefix(MESSAGE_PREFIX).ok_or(PeerError::UnsupportedVersion)?;
                 return serde_json::from_slice(json).map_err(PeerError::Decode);
             }
-            bytes.extend(piece);
+            bytes.extend(chunk);
             if bytes.len() > BYTES_MAX {
                 return Err(PeerError::MessageTooLarge);
             }

@@ -90,7 +90,8 @@ pub async fn serve(cache: Arc<StatusCache>) {
             let bound = listen(at).await;
             let port = at.map_or(PEERS_PORT, |at| at.port());
             let problem = bound.as_ref().err().map(|e| {
-                format!("pages of other machines lack this one: TCP port {port}: {e}; `plinthd --web-peers` takes another one")
+                format!("cannot listen on TCP port {port}: {e}; the web UIs of other hosts cannot show this host; choose another port \
+                         with `plinthd --web-peers`")
             });
             cache.set_problem("peers", problem);
             if let Ok(listener) = bound {
@@ -99,37 +100,37 @@ pub async fn serve(cache: Arc<StatusCache>) {
         }
         sleep(RETRY_INTERVAL).await;
     };
-    let seats = ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX);
+    let limiter = ConnectionLimiter::new(CONNECTIONS_MAX, CONNECTIONS_PER_CLIENT_MAX);
     let rings = Arc::<KeyringCache>::default();
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             sleep(http::ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Some(seat) = seats.take(from.ip()) else { continue };
+        let Some(permit) = limiter.take(from.ip()) else { continue };
         let (cache, rings) = (Arc::clone(&cache), Arc::clone(&rings));
         tokio::spawn(async move {
-            let _seat = seat;
-            if let Err(why) = serve_connection(&cache, stream, &rings).await {
-                tracing::debug!("web: {from}: {why:#}");
+            let _permit = permit;
+            if let Err(error) = serve_connection(&cache, stream, &rings).await {
+                tracing::debug!(peer = %from, error = %format_args!("{error:#}"), "web UI peer connection ended");
             }
         });
     }
 }
 
 async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &KeyringCache) -> Result<()> {
-    let late = |_| anyhow!("it has said nothing in time");
+    let timed_out = |_| anyhow!("timed out waiting for the peer");
     let first = rings.now(cache).await;
     let (mut channel, cluster) =
-        timeout(PEER_TIMEOUT, PeerChannel::answer(stream, &first.0)).await.map_err(late)??;
+        timeout(PEER_TIMEOUT, PeerChannel::answer(stream, &first.0)).await.map_err(timed_out)??;
     let key = |ring: &Keyring| ring.0.get(&cluster).map(|key| key.0);
     loop {
-        let request: Value = timeout(PEER_TIMEOUT, channel.receive()).await.map_err(late)??;
+        let request: Value = timeout(PEER_TIMEOUT, channel.receive()).await.map_err(timed_out)??;
         // Recheck on each request, because connections are long-lived: the key may have been removed, or this host may have
         // joined a cluster.
         let ring = rings.now(cache).await;
         if key(&ring) != key(&first) {
-            bail!("its key of {cluster} counts no more");
+            bail!("the peer's key for cluster {cluster} is no longer valid");
         }
         let requester = match &ring.1 {
             Some(own) if *own == cluster => Requester::Own,
@@ -139,10 +140,10 @@ async fn serve_connection(cache: &Arc<StatusCache>, stream: TcpStream, rings: &K
         let answer = match serde_json::from_value(request) {
             Ok(request) => answer(cache, requester, request).await,
             Err(e) => {
-                Err(anyhow!("its plinthd {} does not know the question: {e}", env!("CARGO_PKG_VERSION")))
+                Err(anyhow!("the peer's plinthd {} does not support this request: {e}", env!("CARGO_PKG_VERSION")))
             }
         };
-        timeout(PEER_TIMEOUT, channel.send(&answer.map_err(PeerRefusal::from))).await.map_err(late)??;
+        timeout(PEER_TIMEOUT, channel.send(&answer.map_err(PeerRefusal::from))).await.map_err(timed_out)??;
     }
 }
 
@@ -167,7 +168,7 @@ pub async fn answer(cache: &Arc<StatusCache>, requester: Requester, request: Pee
         PeerRequest::Verified(resource) if requester == Requester::Own => {
             value(run_blocking(move || verified(&own, &resource)).await?)
         }
-        _ => Err(anyhow!("this machine is no node of that cluster: its own page can do that")),
+        _ => Err(anyhow!("this host is not a node of that cluster; use its own web UI instead")),
     }
 }
 
@@ -195,14 +196,14 @@ fn resource(cache: &StatusCache, name: &str) -> Result<ResourceStatus> {
     let all: Vec<ResourceStatus> = tool::view(&cache.options.root, VIEW).map_err(Error::msg)?;
     all.into_iter()
         .find(|resource| resource.name == name)
-        .with_context(|| format!("it has no resource {name}"))
+        .with_context(|| format!("resource {name} does not exist on this host"))
 }
 
 fn verify(cache: &StatusCache, name: &str) -> Result<()> {
     for volume in resource(cache, name)?.volumes {
-        let (is_done, output) =
+        let (succeeded, output) =
             cache.run(&["drbdsetup", "verify", &volume.minor.to_string()], explain::COMMAND_TIMEOUT)?;
-        if !is_done {
+        if !succeeded {
             bail!("{}", output.trim());
         }
     }
@@ -215,8 +216,8 @@ fn verified(cache: &StatusCache, name: &str) -> Result<Option<u64>> {
         return Ok(None);
     }
     match volumes.iter().find(|volume| volume.state.connection != ConnectionState::Connected) {
-        Some(cut) => {
-            Err(anyhow!("the comparison was broken off: {} is {}", cut.device, cut.state.connection))
+        Some(interrupted) => {
+            Err(anyhow!("the verify was interrupted: {} is {}", interrupted.device, interrupted.state.connection))
         }
         None => Ok(volumes.iter().map(|volume| volume.out_of_sync_bytes).sum()),
     }

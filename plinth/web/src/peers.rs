@@ -118,7 +118,7 @@ impl Peers {
 
     fn others(&self) -> Vec<ConfiguredHost> {
         let me = self.cache.name();
-        self.roster().machines.iter().filter(|machine| machine.name != me).cloned().collect()
+        self.roster().machines.iter().filter(|peer| peer.name != me).cloned().collect()
     }
 
     /// Registers a viewer. Starts polling all hosts, and waits briefly for those that were not being polled.
@@ -164,61 +164,61 @@ impl Peers {
         *read = Some(Instant::now());
     }
 
-    async fn call(&self, machine: &ConfiguredHost) -> Result<PeerChannel> {
+    async fn call(&self, peer: &ConfiguredHost) -> Result<PeerChannel> {
         let (roster, port) = (self.roster(), self.cache.options.peers.map_or(PEERS_PORT, |at| at.port()));
-        let mut why = anyhow!("{} has no address", machine.name);
-        for host in machine.hosts.clone() {
+        let mut error = anyhow!("{} has no address", peer.name);
+        for host in peer.hosts.clone() {
             let addresses =
                 run_blocking(move || ha_engine::addresses_of(&host, port, PEER_TIMEOUT).map_err(Error::msg))
                     .await;
-            for address in addresses.map_err(|e| why = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
+            for address in addresses.map_err(|e| error = e).unwrap_or_default().into_iter().take(ADDRESSES_MAX)
             {
                 match within(PEER_TIMEOUT, PeerChannel::call(address, &roster.cluster, &roster.keys)).await {
                     Ok(channel) => return Ok(channel),
-                    Err(e) => why = Error::new(e).context(address),
+                    Err(e) => error = Error::new(e).context(address),
                 }
             }
         }
-        Err(why)
+        Err(error)
     }
 
-    async fn follow(self: Arc<Self>, machine: ConfiguredHost) {
+    async fn follow(self: Arc<Self>, peer: ConfiguredHost) {
         let mut open = None;
-        while self.cache.interest() == ViewerPresence::Here && self.others().contains(&machine) {
-            let known = lock(&self.heard).get(&machine.name).map(|heard| (heard.clock_ms, heard.mark));
+        while self.cache.interest() == ViewerPresence::Here && self.others().contains(&peer) {
+            let known = lock(&self.heard).get(&peer.name).map(|heard| (heard.clock_ms, heard.mark));
             let (clock_ms, mark) = known.unwrap_or_default();
-            let request = PeerRequest::Report { called: machine.name.clone(), clock_ms, mark };
+            let request = PeerRequest::Report { called: peer.name.clone(), clock_ms, mark };
             let reply = async {
                 let mut channel = match open.take() {
                     Some(channel) => channel,
-                    None => self.call(&machine).await?,
+                    None => self.call(&peer).await?,
                 };
                 let reply = within(PEER_TIMEOUT, exchange(&mut channel, &request)).await?;
                 open = Some(channel);
                 anyhow::Ok(reply?)
             };
             let reply = reply.await;
-            self.take(&machine, reply);
+            self.take(&peer, reply);
             sleep(POLL_INTERVAL).await;
         }
-        if let Some(heard) = lock(&self.heard).get_mut(&machine.name) {
+        if let Some(heard) = lock(&self.heard).get_mut(&peer.name) {
             (heard.followed, heard.report) = (None, None);
         }
     }
 
-    fn take(&self, machine: &ConfiguredHost, reply: Result<ReportReply>) {
+    fn take(&self, peer: &ConfiguredHost, reply: Result<ReportReply>) {
         let reply = reply.and_then(|reply| match &reply.report.node {
-            Some(other) if machine.is_node && *other != machine.name => {
-                Err(anyhow!("{other} answers in its place"))
+            Some(other) if peer.is_node && *other != peer.name => {
+                Err(anyhow!("the reply came from {other} instead"))
             }
-            None if machine.is_node && reply.report.instance == self.cache.instance => {
-                lock(&self.cache.facts).name = Some(machine.name.clone());
+            None if peer.is_node && reply.report.instance == self.cache.instance => {
+                lock(&self.cache.facts).name = Some(peer.name.clone());
                 Ok(reply)
             }
             _ => Ok(reply),
         });
         let mut all = lock(&self.heard);
-        let Some(heard) = all.get_mut(&machine.name) else { return };
+        let Some(heard) = all.get_mut(&peer.name) else { return };
         heard.report =
             Some(reply.map_err(Arc::new).map(|ReportReply { report, clock_ms, traces, mark, events }| {
                 (heard.clock_ms, heard.mark) = (Some(clock_ms), Some(mark));
@@ -232,11 +232,11 @@ impl Peers {
 
     /// Calls `what` with each other host's data. A host that has two names in cluster.conf counts once.
     fn each<T>(&self, mut what: impl FnMut(&ConfiguredHost, &PeerData) -> T) -> Vec<T> {
-        let (others, all, unasked) = (self.others(), lock(&self.heard), PeerData::default());
+        let (others, all, no_data) = (self.others(), lock(&self.heard), PeerData::default());
         let mut seen = vec![self.cache.instance.as_str()];
         let mut found = Vec::new();
         for other in &others {
-            let heard = all.get(&other.name).unwrap_or(&unasked);
+            let heard = all.get(&other.name).unwrap_or(&no_data);
             let instance = heard.report.iter().flatten().map(|report| report.instance.as_str()).next();
             if instance.is_none_or(|instance| !seen.contains(&instance)) {
                 found.push(what(other, heard));
@@ -251,9 +251,9 @@ impl Peers {
         let name = self.cache.name();
         let report = HostReport::of(&self.cache, &name);
         let role = if report.node.is_some() { HostRole::Node } else { HostRole::Standalone };
-        let others = self.each(|machine, heard| HostSnapshot {
-            name: machine.name.clone(),
-            role: if machine.is_node { HostRole::Node } else { HostRole::Storage },
+        let others = self.each(|peer, heard| HostSnapshot {
+            name: peer.name.clone(),
+            role: if peer.is_node { HostRole::Node } else { HostRole::Storage },
             report: heard.report.clone(),
         });
         std::iter::once(HostSnapshot { name, role, report: Some(Ok(report)) }).chain(others).collect()
@@ -262,13 +262,13 @@ impl Peers {
     pub fn history(&self) -> api::History {
         let name = self.cache.name();
         let mut series = lock(&self.cache.history).series(&name);
-        series.extend(self.each(|machine, heard| heard.history.series(&machine.name)).concat());
+        series.extend(self.each(|peer, heard| heard.history.series(&peer.name)).concat());
         api::History { at_ms: now_ms(), series }
     }
 
     pub fn events(&self) -> api::Events {
         let mut all = vec![(self.cache.name(), self.cache.timeline.since(None).1.unwrap_or_default())];
-        all.extend(self.each(|machine, heard| (machine.name.clone(), heard.events.clone())));
+        all.extend(self.each(|peer, heard| (peer.name.clone(), heard.events.clone())));
         api::Events { events: timeline::merge(all) }
     }
 
@@ -282,18 +282,18 @@ impl Peers {
         let answer = if name == self.cache.name() {
             peer_server::answer(&self.cache, Requester::Own, request).await.map_err(PeerRefusal::from)
         } else {
-            let machine = self.others().into_iter().find(|machine| machine.name == name);
-            let machine =
-                machine.ok_or_else(|| ApiError::NotFound(format!("there is no machine {name:?}")))?;
-            let asked = async {
-                let mut channel = self.call(&machine).await?;
-                let limit = explain::COMMAND_TIMEOUT + PEER_TIMEOUT;
-                anyhow::Ok(within(limit, exchange::<Value>(&mut channel, &request)).await?)
+            let peer = self.others().into_iter().find(|peer| peer.name == name);
+            let peer =
+                peer.ok_or_else(|| ApiError::NotFound(format!("unknown host {name:?}")))?;
+            let pending_reply = async {
+                let mut channel = self.call(&peer).await?;
+                let time_limit = explain::COMMAND_TIMEOUT + PEER_TIMEOUT;
+                anyhow::Ok(within(time_limit, exchange::<Value>(&mut channel, &request)).await?)
             };
-            asked.await.map_err(|why| ApiError::Unavailable(format!("{name} does not answer: {why:#}")))?
+            pending_reply.await.map_err(|error| ApiError::Unavailable(format!("{name} is not responding: {error:#}")))?
         };
         serde_json::from_value(answer.map_err(|refusal| ApiError::Refused(refusal.to_string()))?)
-            .map_err(|e| ApiError::Unavailable(format!("what {name} says makes no sense: {e}")))
+            .map_err(|e| ApiError::Unavailable(format!("invalid reply from {name}: {e}")))
     }
 }
 
@@ -306,8 +306,8 @@ async fn exchange<T: DeserializeOwned>(
 }
 
 async fn within<T>(
-    limit: Duration,
+    time_limit: Duration,
     work: impl Future<Output = Result<T, PeerError>>,
 ) -> Result<T, PeerError> {
-    timeout(limit, work).await.unwrap_or(Err(PeerError::TimedOut(limit)))
+    timeout(time_limit, work).await.unwrap_or(Err(PeerError::TimedOut(time_limit)))
 }

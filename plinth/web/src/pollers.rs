@@ -47,7 +47,7 @@ pub const BALANCERS: &str = "the load balancer";
 #[derive(Debug, thiserror::Error)]
 enum PollError {
     /// The control socket is not open yet, or has been closed.
-    #[error("the node daemon is starting or ending")]
+    #[error("the node daemon is starting or stopping")]
     Closed,
     #[error("{0}")]
     Request(CallError),
@@ -110,14 +110,14 @@ static POLLERS: [Poller; 11] = [
     when(ViewerPresence::Elsewhere, STATUS, status),
     when(ViewerPresence::Elsewhere, VOLUMES, volumes),
     // These replies are the same on every node, so only the node with the viewer polls them.
-    when(ViewerPresence::Here, "where services may go", places),
+    when(ViewerPresence::Here, "service placement", places),
     when(ViewerPresence::Here, LOCKS, locks),
 ];
 
 pub fn start(cache: &Arc<StatusCache>) -> io::Result<()> {
     POLLERS.iter().try_for_each(|poller| {
         let cache = Arc::clone(cache);
-        task::detach("web-lookout", move || poller.run(&cache))
+        task::detach("web-poller", move || poller.run(&cache))
     })
 }
 
@@ -126,7 +126,7 @@ impl Poller {
         let mut state = PollerState::default();
         loop {
             let mut period = SECOND * self.idle_s;
-            let awakening = cache.look(self.part, |interest| {
+            let wake_count = cache.look(self.part, |interest| {
                 if interest < self.from {
                     return Ok(());
                 }
@@ -136,7 +136,7 @@ impl Poller {
                 }
                 result
             });
-            if !cache.rest(awakening, period) {
+            if !cache.rest(wake_count, period) {
                 return;
             }
         }
@@ -144,10 +144,10 @@ impl Poller {
 }
 
 /// Returns `None` if the node has no such subsystem, or is not in a cluster.
-fn optional_reply<T>(answer: Result<T, CallError>) -> Result<Option<T>, PollError> {
+fn optional_reply<T>(reply: Result<T, CallError>) -> Result<Option<T>, PollError> {
     let absent = [NOT_JOINED, AdminRefusal::Pending.kind(), ha_locks::api::SUSPENDED];
-    match answer {
-        Ok(answer) => Ok(Some(answer)),
+    match reply {
+        Ok(reply) => Ok(Some(reply)),
         Err(CallError::Refused(failure)) if failure.kind == Failure::UNKNOWN_OP => Ok(None),
         Err(CallError::Refused(failure)) if absent.contains(&failure.kind.name()) => Ok(None),
         Err(CallError::NoDaemon { .. }) => Err(PollError::Closed),
@@ -269,7 +269,7 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     let all: Vec<ResourceStatus> =
         match tool::ask(&cache.options.root, replicator_engine::api::VIEW, &(), NO_TIMEOUT) {
             Err(CallError::Refused(_)) => Vec::new(),
-            answer => optional_reply(answer)?.unwrap_or_default(),
+            reply => optional_reply(reply)?.unwrap_or_default(),
         };
     for (resource, volume) in all.iter().flat_map(|r| r.volumes.iter().map(move |v| (r, v))) {
         let done = volume.done;
@@ -280,9 +280,9 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     lock(&cache.facts).replicas = all;
     if has_any {
         let since = EventsRequest { next: state.next, wait_ms: 0 };
-        let told: EventBatch = ask_for(cache, replicator_engine::api::EVENTS, &since)?.unwrap_or_default();
-        state.next = Some(told.next);
-        cache.timeline.add(told.events.iter().filter_map(events::replica));
+        let batch: EventBatch = ask_for(cache, replicator_engine::api::EVENTS, &since)?.unwrap_or_default();
+        state.next = Some(batch.next);
+        cache.timeline.add(batch.events.iter().filter_map(events::replica));
     }
     Ok(())
 }
@@ -292,13 +292,13 @@ fn replicas(cache: &StatusCache, state: &mut PollerState) -> PollResult {
 fn volumes(cache: &StatusCache, state: &mut PollerState) -> PollResult {
     let active: Vec<clvm_engine::api::ActiveVolume> = ask(cache, clvm_engine::api::LIST)?.unwrap_or_default();
     let cache_fingerprint: String = active.iter().map(|volume| volume.uuid.as_str()).collect();
-    let waits = {
+    let block_reason = {
         let mut facts = lock(&cache.facts);
         facts.active = active;
         facts.disk_read_block_reason()
     };
     let is_due = state.due.get(VOLUMES).is_none_or(|due| *due <= Instant::now());
-    if waits.is_none() && (is_due || (state.cache_fingerprint != cache_fingerprint && state.failures == 0)) {
+    if block_reason.is_none() && (is_due || (state.cache_fingerprint != cache_fingerprint && state.failures == 0)) {
         state.problem =
             volume_groups::read(cache).map(|groups| lock(&cache.facts).groups = groups).err().map(Arc::new);
         state.failures = if state.problem.is_some() { (state.failures + 1).min(16) } else { 0 };
@@ -342,7 +342,7 @@ fn disks(cache: &StatusCache, _: &mut PollerState) -> PollResult {
     // If the initiator is not running, the node has no disks, and its status says why.
     let now: Vec<_> = match tool::ask(&cache.options.root, "iscsi.disks", &(), NO_TIMEOUT) {
         Err(CallError::Refused(_)) => Vec::new(),
-        answer => optional_reply(answer)?.unwrap_or_default(),
+        reply => optional_reply(reply)?.unwrap_or_default(),
     };
     let mut facts = lock(&cache.facts);
     cache.timeline.add(events::disks(facts.disks.as_deref().unwrap_or_default(), &now));

@@ -52,7 +52,7 @@ pub fn topic(kind: TopicKind, machine: &str, name: &str) -> ExplainTopic {
 impl HostReport {
     /// Builds the report. `me` is the requester's name for this host.
     pub fn of(cache: &StatusCache, me: &str) -> HostReport {
-        let silent = cache.unresponsive_subsystems().into_values().chain(cache.timeline.problem());
+        let cache_problems = cache.unresponsive_subsystems().into_values().chain(cache.timeline.problem());
         let is_behind = cache.is_behind();
         let facts = lock(&cache.facts);
         let common = facts.view.as_ref().map(|view| {
@@ -73,7 +73,7 @@ impl HostReport {
                 .filter(|e| e.running)
                 .map(|e| e.engine.clone())
                 .collect(),
-            degraded: status().flat_map(|status| status.degraded.clone()).chain(silent).collect(),
+            degraded: status().flat_map(|status| status.degraded.clone()).chain(cache_problems).collect(),
             is_behind,
             common,
             replicas: storage_view::replicas(&facts, me),
@@ -92,7 +92,7 @@ impl HostReport {
     }
 
     /// Whether the report contains this topic. Only names that pass this check reach a command.
-    pub fn has(&self, wanted: &ExplainTopic) -> bool {
+    pub fn has(&self, requested: &ExplainTopic) -> bool {
         let common = || self.common.iter();
         let sides = self.replicas.iter().flat_map(|replica| &replica.sides);
         let mounts = self.file_systems.iter().flat_map(|system| &system.mounts);
@@ -106,6 +106,6 @@ impl HostReport {
             .chain(self.disks.iter().map(|disk| &disk.explain))
             .chain(self.balancers.iter().map(|balancer| &balancer.explain));
         // These topics take no name. A lock wait has often ended by the time it is requested.
-        matches!(wanted.kind, TopicKind::Machine | TopicKind::Locks) || all.any(|known| known == wanted)
+        matches!(requested.kind, TopicKind::Machine | TopicKind::Locks) || all.any(|known| known == requested)
     }
 }

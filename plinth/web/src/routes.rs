@@ -55,18 +55,18 @@ impl AppState {
         SessionCookie::of(headers, is_encrypted(self.cache.options.address))
     }
 
-    fn session(&self, who: AuthenticatedUser) -> Response {
+    fn session(&self, caller: AuthenticatedUser) -> Response {
         json(&api::Session {
-            user: who.name,
-            view_only: who.user.view_only,
-            csrf: who.csrf,
+            user: caller.name,
+            view_only: caller.user.view_only,
+            csrf: caller.csrf,
             machine: self.cache.name(),
             version: env!("CARGO_PKG_VERSION").into(),
         })
     }
 }
 
-pub fn router(site: Arc<AppState>) -> Router {
+pub fn router(app: Arc<AppState>) -> Router {
     let api = Router::new()
         .route("/session", get(session).post(login).delete(logout))
         .route("/overview", get(overview))
@@ -75,14 +75,14 @@ pub fn router(site: Arc<AppState>) -> Router {
         .route("/explain", post(explain))
         .route("/plan", post(plan))
         .route("/confirm", post(confirm));
-    let guard = middleware::from_fn_with_state(is_encrypted(site.cache.options.address), guard::around);
-    Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(site)
+    let guard = middleware::from_fn_with_state(is_encrypted(app.cache.options.address), guard::around);
+    Router::new().nest(PREFIX, api).fallback(get(file)).layer(guard).with_state(app)
 }
 
 /// Logs the error and returns a generic one, so that unauthenticated clients do not learn file paths.
-fn user_store_error(why: impl std::fmt::Display) -> ApiError {
-    tracing::error!("web: nobody can log in: {why:#}");
-    ApiError::Unavailable("the file of users cannot be read; the daemon's log says why".into())
+fn user_store_error(error: impl std::fmt::Display) -> ApiError {
+    tracing::error!(error = %format_args!("{error:#}"), "cannot read the web UI's user file; nobody can log in");
+    ApiError::Unavailable("cannot read the user file; see the daemon's log for the reason".into())
 }
 
 impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
@@ -90,29 +90,29 @@ impl FromRequestParts<Arc<AppState>> for AuthenticatedUser {
 
     async fn from_request_parts(
         parts: &mut Parts,
-        site: &Arc<AppState>,
+        app: &Arc<AppState>,
     ) -> Result<AuthenticatedUser, ApiError> {
-        let token = site.cookie(&parts.headers).read(&parts.headers);
-        let who = token.and_then(|token| lock(&site.sessions).find(token, Instant::now()));
-        let who = who.ok_or(ApiError::Login("log in first"))?;
-        let root = site.cache.options.root.clone();
-        if run_blocking(move || users::read(&root)).await.map_err(user_store_error)?.get(&who.name)
-            != Some(&who.user)
+        let token = app.cookie(&parts.headers).read(&parts.headers);
+        let caller = token.and_then(|token| lock(&app.sessions).find(token, Instant::now()));
+        let caller = caller.ok_or(ApiError::Login("login required"))?;
+        let root = app.cache.options.root.clone();
+        if run_blocking(move || users::read(&root)).await.map_err(user_store_error)?.get(&caller.name)
+            != Some(&caller.user)
         {
-            lock(&site.sessions).end(&who.token);
+            lock(&app.sessions).end(&caller.token);
             return Err(ApiError::Login("the user was changed or removed; log in again"));
         }
         let csrf = guard::text(&parts.headers, CSRF_HEADER).unwrap_or_default();
-        if parts.method != Method::GET && !bool::from(csrf.as_bytes().ct_eq(who.csrf.as_bytes())) {
-            return Err(ApiError::Forbidden("the header X-Plinth-Csrf has to have the session's `csrf`"));
+        if parts.method != Method::GET && !bool::from(csrf.as_bytes().ct_eq(caller.csrf.as_bytes())) {
+            return Err(ApiError::Forbidden("the X-Plinth-Csrf header must contain the session's `csrf` value"));
         }
-        Ok(who)
+        Ok(caller)
     }
 }
 
-fn may_act(who: &AuthenticatedUser) -> Result<(), ApiError> {
-    if who.user.view_only {
-        Err(ApiError::Forbidden("this user may look, and change nothing"))
+fn may_act(caller: &AuthenticatedUser) -> Result<(), ApiError> {
+    if caller.user.view_only {
+        Err(ApiError::Forbidden("this user has view-only access"))
     } else {
         Ok(())
     }
@@ -121,84 +121,84 @@ fn may_act(who: &AuthenticatedUser) -> Result<(), ApiError> {
 async fn file(uri: Uri) -> RouteResult {
     let name = if uri.path() == "/" { "index.html" } else { uri.path().trim_start_matches('/') };
     let (kind, content) =
-        assets::find(name).ok_or_else(|| ApiError::NotFound("there is no such page".into()))?;
+        assets::find(name).ok_or_else(|| ApiError::NotFound("page not found".into()))?;
     Ok(([(header::CONTENT_TYPE, kind)], content).into_response())
 }
 
 async fn login(
-    State(site): AppStateExtractor,
+    State(app): AppStateExtractor,
     Extension(from): Extension<IpAddr>,
     headers: HeaderMap,
-    sent: Body,
+    request_body: Body,
 ) -> RouteResult {
-    let LoginCredentials { user: name, password } = body(sent).await?;
-    lock(&site.logins).begin(from, Instant::now()).map_err(ApiError::Throttled)?;
-    let turn = Arc::clone(&site.hashing).acquire_owned().await;
-    let (root, asked) = (site.cache.options.root.clone(), name.clone());
+    let LoginCredentials { user: name, password } = body(request_body).await?;
+    lock(&app.logins).begin(from, Instant::now()).map_err(ApiError::Throttled)?;
+    let permit = Arc::clone(&app.hashing).acquire_owned().await;
+    let (root, login_name) = (app.cache.options.root.clone(), name.clone());
     let admit = move || {
-        let _turn = turn;
-        users::admit(&root, &asked, &password)
+        let _permit = permit;
+        users::admit(&root, &login_name, &password)
     };
     let Some(user) = run_blocking(admit).await.map_err(user_store_error)? else {
         // Do not log the name, because it may be a password typed in the wrong field.
-        tracing::warn!("web: a wrong login from {from}");
-        return Err(ApiError::Login("the name or the password is wrong"));
+        tracing::warn!(client = %from, "web UI login failed");
+        return Err(ApiError::Login("incorrect user name or password"));
     };
-    lock(&site.logins).record_login_success(from);
-    let who = lock(&site.sessions).begin(&name, user, Instant::now())?;
-    tracing::info!("web: {} has logged in from {from}", shown(&name));
-    Ok((site.cookie(&headers).set(Some(&who.token)), site.session(who)).into_response())
+    lock(&app.logins).record_login_success(from);
+    let caller = lock(&app.sessions).begin(&name, user, Instant::now())?;
+    tracing::info!(user = %shown(&name), client = %from, "web UI login succeeded");
+    Ok((app.cookie(&headers).set(Some(&caller.token)), app.session(caller)).into_response())
 }
 
-async fn session(State(site): AppStateExtractor, who: AuthenticatedUser) -> Response {
-    site.session(who)
+async fn session(State(app): AppStateExtractor, caller: AuthenticatedUser) -> Response {
+    app.session(caller)
 }
 
-async fn logout(State(site): AppStateExtractor, who: AuthenticatedUser, headers: HeaderMap) -> Response {
-    lock(&site.sessions).end(&who.token);
-    (site.cookie(&headers).set(None), json(&serde_json::json!({}))).into_response()
+async fn logout(State(app): AppStateExtractor, caller: AuthenticatedUser, headers: HeaderMap) -> Response {
+    lock(&app.sessions).end(&caller.token);
+    (app.cookie(&headers).set(None), json(&serde_json::json!({}))).into_response()
 }
 
-async fn overview(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {
-    site.peers.watch().await;
-    json(&api::Overview { jobs: site.jobs.list(), ..overview::of(&site.peers.snapshots()) })
+async fn overview(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
+    app.peers.watch().await;
+    json(&api::Overview { jobs: app.jobs.list(), ..overview::of(&app.peers.snapshots()) })
 }
 
-async fn history(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {
-    site.peers.watch().await;
-    json(&site.peers.history())
+async fn history(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
+    app.peers.watch().await;
+    json(&app.peers.history())
 }
 
-async fn events(State(site): AppStateExtractor, _: AuthenticatedUser) -> Response {
-    site.peers.watch().await;
-    json(&site.peers.events())
+async fn events(State(app): AppStateExtractor, _: AuthenticatedUser) -> Response {
+    app.peers.watch().await;
+    json(&app.peers.events())
 }
 
-async fn explain(State(site): AppStateExtractor, _: AuthenticatedUser, sent: Body) -> RouteResult {
-    let topic: ExplainTopic = body(sent).await?;
+async fn explain(State(app): AppStateExtractor, _: AuthenticatedUser, request_body: Body) -> RouteResult {
+    let topic: ExplainTopic = body(request_body).await?;
     let machine = topic.machine.clone();
-    let explanation: api::Explanation = site.peers.ask(&machine, PeerRequest::Explain(topic)).await?;
+    let explanation: api::Explanation = app.peers.ask(&machine, PeerRequest::Explain(topic)).await?;
     Ok(json(&explanation))
 }
 
-async fn plan(State(site): AppStateExtractor, who: AuthenticatedUser, sent: Body) -> RouteResult {
-    may_act(&who)?;
-    let action: Action = body(sent).await?;
-    let plan = actions::plan(&site, &action).await?;
-    Ok(json(&lock(&site.sessions).offer(&who, action, plan, Instant::now())?))
+async fn plan(State(app): AppStateExtractor, caller: AuthenticatedUser, request_body: Body) -> RouteResult {
+    may_act(&caller)?;
+    let action: Action = body(request_body).await?;
+    let plan = actions::plan(&app, &action).await?;
+    Ok(json(&lock(&app.sessions).offer(&caller, action, plan, Instant::now())?))
 }
 
 async fn confirm(
-    State(site): AppStateExtractor,
-    who: AuthenticatedUser,
+    State(app): AppStateExtractor,
+    caller: AuthenticatedUser,
     Extension(from): Extension<IpAddr>,
-    sent: Body,
+    request_body: Body,
 ) -> RouteResult {
-    may_act(&who)?;
-    let Confirm { token } = body(sent).await?;
-    let offered = lock(&site.sessions).redeem(&who, &token, Instant::now());
-    let used =
-        || ApiError::Refused("this plan was carried out already, or is too old; ask for it again".into());
-    let (action, plan) = offered.ok_or_else(used)?;
-    Ok(json(&actions::begin(&site, action, &plan, &who.name, from).await?))
+    may_act(&caller)?;
+    let Confirm { token } = body(request_body).await?;
+    let offered = lock(&app.sessions).redeem(&caller, &token, Instant::now());
+    let unknown_plan =
+        || ApiError::Refused("this plan has already been run or has expired; request a new plan".into());
+    let (action, plan) = offered.ok_or_else(unknown_plan)?;
+    Ok(json(&actions::begin(&app, action, &plan, &caller.name, from).await?))
 }

@@ -95,7 +95,7 @@ impl StatusCache {
     pub fn new(options: WebOptions) -> io::Result<StatusCache> {
         let instance = token()?;
         let timeline = Timeline::open(options.root.join(STATE_DIR).join("timeline"))?;
-        let started = format!("plinthd {} has started", env!("CARGO_PKG_VERSION"));
+        let started = format!("plinthd {} started", env!("CARGO_PKG_VERSION"));
         timeline.add([event(EventKind::Daemon, HealthLevel::Ok, started)]);
         Ok(StatusCache {
             options,
@@ -128,14 +128,14 @@ impl StatusCache {
     }
 
     /// Runs a Plinth command on this node. Returns whether it succeeded, and its output.
-    pub fn run(&self, command: &[&str], limit: Duration) -> Result<(bool, String)> {
+    pub fn run(&self, command: &[&str], timeout: Duration) -> Result<(bool, String)> {
         let root: [(&str, &OsStr); 1] = [(ROOT_VARIABLE, self.options.root.dir().as_os_str())];
         let program = Program {
             path: &self.options.program,
             arguments: command.strip_prefix(&["plinth"]).unwrap_or(command),
             variables: &root,
             input: "",
-            limit,
+            limit: timeout,
             output_bytes_max: OUTPUT_BYTES_MAX as u64,
         };
         let ended = program.run().map_err(|e| anyhow!("`{}`: {e}", command.join(" ")))?;
@@ -143,10 +143,10 @@ impl StatusCache {
     }
 
     /// Sets or clears a problem with the server itself. A new problem is logged once.
-    pub fn set_problem(&self, about: &'static str, problem: Option<String>) {
+    pub fn set_problem(&self, key: &'static str, problem: Option<String>) {
         let mut all = lock(&self.own_problems);
-        let Some(problem) = problem else { return drop(all.remove(about)) };
-        if all.insert(about, problem.clone()).as_ref() != Some(&problem) {
+        let Some(problem) = problem else { return drop(all.remove(key)) };
+        if all.insert(key, problem.clone()).as_ref() != Some(&problem) {
             tracing::error!("web: {problem}");
         }
     }
@@ -188,22 +188,22 @@ impl StatusCache {
         part: &'static str,
         look: impl FnOnce(ViewerPresence) -> Result<(), E>,
     ) -> u64 {
-        let (interest, awakening) = {
+        let (interest, wake_count) = {
             let mut watch = lock(&self.watch);
             watch.looks.entry(part).or_default().began = Some(Instant::now());
             (watch.interest(), watch.interest_increases)
         };
         let problem = look(interest).err().map(|error| error.to_string());
-        lock(&self.watch).looks.insert(part, PollRecord { began: None, answered: Some(awakening), problem });
-        awakening
+        lock(&self.watch).looks.insert(part, PollRecord { began: None, answered: Some(wake_count), problem });
+        wake_count
     }
 
     /// Sleeps until a viewer arrives or the clock reaches a multiple of `period`, so that all pollers wake together. Returns
     /// false if the server has stopped.
-    pub fn rest(&self, awakening: u64, period: Duration) -> bool {
+    pub fn rest(&self, wake_count: u64, period: Duration) -> bool {
         let period = (period.as_millis() as u64).max(1);
         let pause = Duration::from_millis(period - now_ms() % period);
-        let is_quiet = |watch: &mut PollingState| !watch.is_over && watch.interest_increases == awakening;
+        let is_quiet = |watch: &mut PollingState| !watch.is_over && watch.interest_increases == wake_count;
         let waited = self.changed.wait_timeout_while(lock(&self.watch), pause, is_quiet);
         !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
     }
@@ -214,9 +214,9 @@ impl StatusCache {
         let why = |(&part, look): (&&'static str, &PollRecord)| {
             let stuck = look.began.map(|began| began.elapsed()).filter(|waited| *waited > STALL_THRESHOLD);
             let why = stuck
-                .map(|waited| format!("no answer for {} s", waited.as_secs()))
+                .map(|waited| format!("no reply for {} s", waited.as_secs()))
                 .or(look.problem.clone())?;
-            Some((part, format!("what is shown of {part} may be old: {why}")))
+            Some((part, format!("the data for {part} may be stale: {why}")))
         };
         watch.looks.iter().filter_map(why).collect()
     }
@@ -224,7 +224,7 @@ impl StatusCache {
     pub fn end(&self) {
         lock(&self.watch).is_over = true;
         self.changed.notify_all();
-        self.timeline.add([event(EventKind::Daemon, HealthLevel::Warn, "plinthd has ended".into())]);
+        self.timeline.add([event(EventKind::Daemon, HealthLevel::Warn, "plinthd stopped".into())]);
         self.timeline.close();
     }
 }

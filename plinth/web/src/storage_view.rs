@@ -18,11 +18,11 @@ pub fn is_verifying(volume: &VolumeStatus) -> bool {
 
 fn side(resource: &ResourceStatus, volume: &VolumeStatus, me: &str) -> Side {
     let state = &volume.state;
-    let whole = [state.disk, state.peer_disk].iter().filter(|disk| **disk == DiskState::UpToDate).count();
+    let up_to_date_disks = [state.disk, state.peer_disk].iter().filter(|disk| **disk == DiskState::UpToDate).count();
     let is_connected = state.connection == ConnectionState::Connected || is_verifying(volume);
     Side {
         machine: me.to_owned(),
-        level: match whole {
+        level: match up_to_date_disks {
             _ if volume.waits() => HealthLevel::Bad,
             0 => HealthLevel::Bad,
             2 if is_connected && volume.out_of_sync_bytes == Some(0) => HealthLevel::Ok,
@@ -61,7 +61,7 @@ pub fn replicas(facts: &NodeFacts, me: &str) -> Vec<Replica> {
 }
 
 pub fn groups(facts: &NodeFacts, me: &str) -> Vec<IdentifiedGroup> {
-    let share = |hundredths: u32| f64::from(hundredths) / 10_000.0;
+    let to_ratio = |hundredths: u32| f64::from(hundredths) / 10_000.0;
     let mut groups = facts.groups.clone();
     for IdentifiedGroup { group, .. } in &mut groups {
         group.machines = vec![me.to_owned()];
@@ -71,8 +71,8 @@ pub fn groups(facts: &NodeFacts, me: &str) -> Vec<IdentifiedGroup> {
                 continue;
             };
             volume.active_on = vec![me.to_owned()];
-            volume.full = active.data.map(share);
-            volume.copied = active.sync.map(share).filter(|copied| *copied < 1.0);
+            volume.full = active.data.map(to_ratio);
+            volume.copied = active.sync.map(to_ratio).filter(|copied| *copied < 1.0);
             group.level =
                 group.level.max(if active.trouble.is_some() { HealthLevel::Warn } else { HealthLevel::Ok });
         }
@@ -88,8 +88,8 @@ pub fn file_system_name(mount: &MountStatus) -> String {
 pub fn file_systems(facts: &NodeFacts, me: &str) -> Vec<FileSystem> {
     let one = |mount: &MountStatus| {
         let why =
-            mount.why.clone().or_else(|| mount.waits_for.as_ref().map(|what| format!("it waits for {what}")));
-        let why = why.or_else(|| mount.corruption.as_ref().map(|fault| format!("it is corrupt: {fault}")));
+            mount.why.clone().or_else(|| mount.waits_for.as_ref().map(|what| format!("waiting for {what}")));
+        let why = why.or_else(|| mount.corruption.as_ref().map(|fault| format!("corruption detected: {fault}")));
         let level = match (&why, mount.mount_state()) {
             (Some(_), _) => HealthLevel::Bad,
             (None, Some(MountState::Mounted)) => HealthLevel::Ok,

@@ -33,24 +33,24 @@ impl LoginThrottle {
     /// returns how long it must wait.
     pub fn begin(&mut self, from: IpAddr, now: Instant) -> Result<(), Duration> {
         self.0.retain(|_, (_, last)| now - *last < FAILURE_EXPIRY);
-        let has_room = self.0.len() < CLIENTS_MAX || self.0.contains_key(&caller(from));
-        let key = if has_room { caller(from) } else { Ipv4Addr::UNSPECIFIED.into() };
-        let (wrong, last) = self.0.entry(key).or_insert((0, now));
-        if let Some(over) = wrong.checked_sub(FAILURES_BEFORE_DELAY) {
-            let free_at = *last + Duration::from_secs(2 << over.min(16)).min(LOGIN_DELAY_MAX);
+        let has_capacity = self.0.len() < CLIENTS_MAX || self.0.contains_key(&caller(from));
+        let key = if has_capacity { caller(from) } else { Ipv4Addr::UNSPECIFIED.into() };
+        let (failures, last) = self.0.entry(key).or_insert((0, now));
+        if let Some(excess) = failures.checked_sub(FAILURES_BEFORE_DELAY) {
+            let free_at = *last + Duration::from_secs(2 << excess.min(16)).min(LOGIN_DELAY_MAX);
             if now < free_at {
                 return Err(free_at - now);
             }
         }
-        (*wrong, *last) = (wrong.saturating_add(1), now);
+        (*failures, *last) = (failures.saturating_add(1), now);
         Ok(())
     }
 
     /// Takes back one attempt after a successful login. Earlier failures still count, so knowing one password gives no extra
     /// guesses at another.
     pub fn record_login_success(&mut self, from: IpAddr) {
-        if let Some((wrong, _)) = self.0.get_mut(&caller(from)) {
-            *wrong = wrong.saturating_sub(1);
+        if let Some((failures, _)) = self.0.get_mut(&caller(from)) {
+            *failures = failures.saturating_sub(1);
         }
     }
 }
@@ -112,7 +112,7 @@ mod tests {
         }
         logins.begin(ip("2001:db8:1::1"), now).unwrap();
         logins.record_login_success(from);
-        assert!(logins.begin(from, now).is_err(), "one right login does not undo the wrong ones");
+        assert!(logins.begin(from, now).is_err(), "a successful login must not clear earlier failures");
         (0..FAILURES_BEFORE_DELAY).for_each(|_| logins.begin(from, now + FAILURE_EXPIRY).unwrap());
     }
 
@@ -127,11 +127,11 @@ mod tests {
 
     #[test]
     fn connections_are_limited_per_client_and_in_total() {
-        let seats = ConnectionLimiter::new(3, 2);
-        let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| seats.take(ip(from)));
-        let others = ["192.0.2.1", "192.0.2.2"].map(|from| seats.take(ip(from)));
+        let limiter = ConnectionLimiter::new(3, 2);
+        let own = ["127.0.0.1", "127.0.0.2", "::1"].map(|from| limiter.take(ip(from)));
+        let others = ["192.0.2.1", "192.0.2.2"].map(|from| limiter.take(ip(from)));
         assert!(matches!((&own, &others), ([Some(_), Some(_), None], [Some(_), None])));
         drop(own);
-        assert!(seats.take(ip("192.0.2.2")).is_some());
+        assert!(limiter.take(ip("192.0.2.2")).is_some());
     }
 }

@@ -76,13 +76,13 @@ pub struct Timeline {
 
 /// Reads the persisted events. An unreadable file is renamed, so that it does not make the web UI unavailable.
 fn read(path: &Path) -> Vec<Event> {
-    let kept = state::read::<PersistedEvents>(path).unwrap_or_else(|e| {
+    let persisted = state::read::<PersistedEvents>(path).unwrap_or_else(|e| {
         let aside = path.with_extension("unread");
-        let moved = std::fs::rename(path, &aside).map(|()| format!("; it is {} now", aside.display()));
-        tracing::error!("web: the timeline begins anew: {e}{}", moved.unwrap_or_default());
+        let moved = std::fs::rename(path, &aside).map(|()| aside.display().to_string());
+        tracing::error!(error = %e, moved_to = moved.as_deref().ok(), "cannot read the web UI's timeline; starting a new one");
         None
     });
-    kept.unwrap_or_default().events
+    persisted.unwrap_or_default().events
 }
 
 impl Timeline {
@@ -138,9 +138,9 @@ impl Timeline {
         &self,
         inner: MutexGuard<'t, TimelineState>,
         limit: Duration,
-        goes_on: impl FnMut(&mut TimelineState) -> bool,
+        keep_waiting: impl FnMut(&mut TimelineState) -> bool,
     ) -> MutexGuard<'t, TimelineState> {
-        self.changed.wait_timeout_while(inner, limit, goes_on).unwrap_or_else(PoisonError::into_inner).0
+        self.changed.wait_timeout_while(inner, limit, keep_waiting).unwrap_or_else(PoisonError::into_inner).0
     }
 
     fn write(&self, path: &Path) {
@@ -151,10 +151,10 @@ impl Timeline {
             if inner.written == inner.mark && inner.problem.is_none() {
                 continue;
             }
-            let (kept, mark) = (PersistedEvents { events: inner.events.clone() }, inner.mark);
+            let (persisted, mark) = (PersistedEvents { events: inner.events.clone() }, inner.mark);
             drop(inner);
             let problem =
-                state::write(path, &kept, 0o600).err().map(|e| format!("the timeline is not kept: {e}"));
+                state::write(path, &persisted, 0o600).err().map(|e| format!("cannot save the timeline: {e}"));
             inner = lock(&self.inner);
             if let (None, Some(problem)) = (&inner.problem, &problem) {
                 tracing::error!("web: {problem}");
@@ -168,21 +168,21 @@ impl Timeline {
 
 /// Merges the timelines of several hosts, newest first. A cluster event that several hosts saw is attributed to the first of
 /// them.
-pub fn merge(machines: Vec<(String, Vec<Event>)>) -> Vec<Event> {
+pub fn merge(hosts: Vec<(String, Vec<Event>)>) -> Vec<Event> {
     let mut all: Vec<Event> = Vec::new();
-    let mut told: HashMap<String, Vec<u64>> = HashMap::new();
-    for (machine, events) in machines {
+    let mut seen: HashMap<String, Vec<u64>> = HashMap::new();
+    for (machine, events) in hosts {
         let is_common = |e: &Event| {
             [EventKind::View, EventKind::Fence, EventKind::Service].iter().any(|k| k.word() == e.kind)
         };
-        let is_told = |e: &Event| {
-            told.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= MERGE_WINDOW_MS))
+        let is_duplicate = |e: &Event| {
+            seen.get(&e.text).is_some_and(|all| all.iter().any(|at| at.abs_diff(e.at_ms) <= MERGE_WINDOW_MS))
         };
-        let news: Vec<Event> = events.into_iter().filter(|e| !(is_common(e) && is_told(e))).collect();
-        news.iter()
+        let new_events: Vec<Event> = events.into_iter().filter(|e| !(is_common(e) && is_duplicate(e))).collect();
+        new_events.iter()
             .filter(|e| is_common(e))
-            .for_each(|e| told.entry(e.text.clone()).or_default().push(e.at_ms));
-        all.extend(news.into_iter().map(|event| Event { machine: machine.clone(), ..event }));
+            .for_each(|e| seen.entry(e.text.clone()).or_default().push(e.at_ms));
+        all.extend(new_events.into_iter().map(|event| Event { machine: machine.clone(), ..event }));
     }
     all.sort_by_key(|event| (event.at_ms, KINDS.iter().position(|kind| *kind == event.kind)));
     all.into_iter().rev().take(EVENTS_MAX).collect()
@@ -198,8 +198,8 @@ mod tests {
 
     #[test]
     fn event_flood_of_one_kind_does_not_evict_other_kinds() {
-        let folder = world::TestDir::new();
-        let timeline = Timeline::open(folder.path("/timeline")).unwrap();
+        let dir = world::TestDir::new();
+        let timeline = Timeline::open(dir.path("/timeline")).unwrap();
         timeline.add([at(1, EventKind::Action, "drain")]);
         timeline.add((0..1000).map(|n| at(n, EventKind::Session, &"x".repeat(5000))));
         let (mark, events) = timeline.since(None);

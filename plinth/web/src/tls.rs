@@ -32,18 +32,18 @@ pub fn load(root: &Root, address: IpAddr) -> Result<(TlsAcceptor, String)> {
     }
     let chain: Result<Vec<_>, _> = CertificateDer::pem_file_iter(&certificate).and_then(Iterator::collect);
     let chain =
-        chain.map_err(|e| anyhow!("{}: {e}; a certificate in PEM is needed", certificate.display()))?;
-    let first = chain.first().with_context(|| format!("{}: no certificate in PEM", certificate.display()))?;
+        chain.map_err(|e| anyhow!("{}: {e}; expected a PEM certificate", certificate.display()))?;
+    let first = chain.first().with_context(|| format!("{}: no PEM certificate found", certificate.display()))?;
     let fingerprint: Vec<String> = Sha256::digest(first).iter().map(|byte| format!("{byte:02X}")).collect();
     let secret = PrivateKeyDer::from_pem_file(&key)
-        .map_err(|e| anyhow!("{}: {e}; a key in PEM without a passphrase is needed", key.display()))?;
+        .map_err(|e| anyhow!("{}: {e}; expected a PEM private key without a passphrase", key.display()))?;
     #[allow(deprecated, reason = "it lacks post-quantum key exchange, and the other provider needs cmake")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, secret)
-        .with_context(|| format!("{} with {}", certificate.display(), key.display()))?;
+        .with_context(|| format!("cannot use certificate {} with key {}", certificate.display(), key.display()))?;
     Ok((Arc::new(config).into(), fingerprint.join(":")))
 }
 

@@ -43,10 +43,10 @@ pub(crate) fn read(root: &Root) -> Result<BTreeMap<String, User>> {
 }
 
 fn change(root: &Root, edit: impl FnOnce(&mut BTreeMap<String, User>) -> Result<()>) -> Result<()> {
-    let began = Instant::now();
-    let _alone = loop {
+    let started_at = Instant::now();
+    let _lock = loop {
         match service::lock::take(&root.join(LOCK)) {
-            Err(LockError::Taken { .. }) if began.elapsed() < LOCK_TIMEOUT => {
+            Err(LockError::Taken { .. }) if started_at.elapsed() < LOCK_TIMEOUT => {
                 std::thread::sleep(tool::POLL_INTERVAL);
             }
             taken => break taken.map_err(Error::msg)?,
@@ -62,7 +62,7 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(anyhow!("a user's name has 1 to {NAME_BYTES_MAX} letters, digits or signs of ._-@"))
+    Err(anyhow!("invalid user name: expected 1 to {NAME_BYTES_MAX} characters, using only letters, digits and ._-@"))
 }
 
 /// Creates a user or changes a password. If `view_only` is `None`, an existing user's rights are unchanged, and a new user gets
@@ -70,15 +70,15 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
 pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> Result<bool> {
     check_name(name)?;
     if password.chars().count() < PASSWORD_CHARS_MIN || password.len() > PASSWORD_BYTES_MAX {
-        bail!("a password has {PASSWORD_CHARS_MIN} signs at least, and {PASSWORD_BYTES_MAX} bytes at most");
+        bail!("the password must have at least {PASSWORD_CHARS_MIN} characters and at most {PASSWORD_BYTES_MAX} bytes");
     }
     let mut salt = [0; 16];
-    getrandom::fill(&mut salt).map_err(|e| anyhow!("no randomness: {e}"))?;
+    getrandom::fill(&mut salt).map_err(|e| anyhow!("cannot get random bytes: {e}"))?;
     let mut user = User { hash: hash(password, &salt)?, view_only: false };
     change(root, |users| {
         let old = users.get(name).map(|old| old.view_only);
         if old.is_none() && users.len() >= USERS_MAX {
-            bail!("there are {USERS_MAX} users, and no more are possible");
+            bail!("cannot add a user: the limit of {USERS_MAX} users has been reached");
         }
         user.view_only = view_only.or(old).unwrap_or(false);
         users.insert(name.to_owned(), user.clone());
@@ -90,8 +90,8 @@ pub fn set(root: &Root, name: &str, password: &str, view_only: Option<bool>) -> 
 /// Removes a user.
 pub fn remove(root: &Root, name: &str) -> Result<()> {
     change(root, |users| {
-        let gone = users.remove(name).map(drop);
-        gone.with_context(|| format!("there is no user {name:?}; `plinth web users` lists them"))
+        let removed = users.remove(name).map(drop);
+        removed.with_context(|| format!("unknown user {name:?}; list the users with `plinth web users`"))
     })
 }
 
@@ -106,7 +106,7 @@ pub(crate) fn admit(root: &Root, name: &str, password: &str) -> Result<Option<Us
     let Some(user) = read(root)?.remove(name) else {
         return hash(password, &[0; 16]).map(|_| None);
     };
-    let hash = PasswordHash::new(&user.hash).map_err(|e| anyhow!("{FILE}: the hash of {name}: {e}"))?;
-    let fits = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
-    Ok(fits.then_some(user))
+    let hash = PasswordHash::new(&user.hash).map_err(|e| anyhow!("{FILE}: invalid password hash for {name}: {e}"))?;
+    let is_correct = Argon2::default().verify_password(password.as_bytes(), &hash).is_ok();
+    Ok(is_correct.then_some(user))
 }

@@ -20,7 +20,7 @@ struct LvmReports {
 }
 
 fn rows(cache: &StatusCache, command: &str, fields: &str) -> Result<Vec<Row>> {
-    let words = [
+    let argv = [
         command,
         "--readonly",
         "--reportformat",
@@ -32,12 +32,12 @@ fn rows(cache: &StatusCache, command: &str, fields: &str) -> Result<Vec<Row>> {
         "-o",
         fields,
     ];
-    let (_, output) = cache.run(&words, LVM_COMMAND_TIMEOUT)?;
+    let (_, output) = cache.run(&argv, LVM_COMMAND_TIMEOUT)?;
     // Filter out warnings between the JSON lines, so that an unreadable group does not hide the others.
     let json: String =
         output.lines().filter(|line| line.trim_start().starts_with(['{', '}', ']', '"'])).collect();
     let reports: LvmReports = serde_json::from_str(&json)
-        .map_err(|_| anyhow!("`{command}` says: {}", output.lines().next().unwrap_or("nothing").trim()))?;
+        .map_err(|_| anyhow!("`{command}` failed: {}", output.lines().next().unwrap_or("no output").trim()))?;
     Ok(reports.report.into_iter().flat_map(BTreeMap::into_values).flatten().collect())
 }
 

@@ -34,13 +34,13 @@ pub fn main(_: &[OsString]) -> i32 {
 }
 
 fn run() -> Result<()> {
-    ensure!(getpid().is_init(), "this is for the machines of `plinth demo --cluster` alone");
+    ensure!(getpid().is_init(), "this command only runs as the init process of a `plinth demo --cluster` machine");
     let socket = UnixDatagram::bind("/dev/log").context("/dev/log")?;
     socket.set_nonblocking(true)?;
     say!("up");
-    let (cord, mut message) = (std::io::stdin(), vec![0; MESSAGE_BYTES_MAX]);
+    let (stdin, mut message) = (std::io::stdin(), vec![0; MESSAGE_BYTES_MAX]);
     loop {
-        let mut ready = [PollFd::new(&cord, PollFlags::IN), PollFd::new(&socket, PollFlags::IN)];
+        let mut ready = [PollFd::new(&stdin, PollFlags::IN), PollFd::new(&socket, PollFlags::IN)];
         if poll(&mut ready, Some(&REAP_INTERVAL)).is_ok() && !ready[0].revents().is_empty() {
             return power_off();
         }
@@ -73,8 +73,8 @@ fn power_off() -> Result<()> {
     let _ = kill_process_group(Pid::INIT, Signal::KILL);
     let is_other =
         |entry: fs::DirEntry| entry.file_name().to_string_lossy().parse().is_ok_and(|n: u32| n > 1);
-    let until = Instant::now() + KILL_TIMEOUT;
-    while fs::read_dir("/proc")?.flatten().any(is_other) && Instant::now() < until {
+    let deadline = Instant::now() + KILL_TIMEOUT;
+    while fs::read_dir("/proc")?.flatten().any(is_other) && Instant::now() < deadline {
         reap();
         std::thread::sleep(Duration::from_millis(5));
     }

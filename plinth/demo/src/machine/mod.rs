@@ -27,9 +27,9 @@ impl MachineHandle {
         command
     }
 
-    /// Runs the command `words` on the machine.
-    pub fn run(self, words: &[&str], input: &[u8], limit: Duration) -> Result<CommandOutput> {
-        process::run(self.command().args(words), input, limit)
+    /// Runs the command `argv` on the machine.
+    pub fn run(self, argv: &[&str], input: &[u8], timeout: Duration) -> Result<CommandOutput> {
+        process::run(self.command().args(argv), input, timeout)
     }
 }
 
@@ -42,7 +42,7 @@ pub fn boot(folder: &DemoDir, name: &str, program: &Path) -> Result<(ChildGuard,
     command.arg(root.canonicalize()?).arg(name).arg(program).stderr(service::lock::take(&console)?);
     let mut power = ChildGuard::start(&mut command)?;
     let pid = power.line().and_then(|line| line.parse().ok()).filter(|_| power.line().is_some());
-    let said = || std::fs::read_to_string(&console).unwrap_or_default();
-    let pid = pid.with_context(|| format!("{name} does not boot: {}", said().trim_end()))?;
+    let console_output = || std::fs::read_to_string(&console).unwrap_or_default();
+    let pid = pid.with_context(|| format!("{name} failed to boot: {}", console_output().trim_end()))?;
     Ok((power, MachineHandle(pid)))
 }
