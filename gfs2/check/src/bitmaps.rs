@@ -78,7 +78,7 @@ impl AllocationMap {
 
     /// The on-disk state of a data block.
     pub fn state(&self, at: u64) -> Option<BlockState> {
-        self.part(at).map(|(part, place)| resource_group::state(&self.parts[part].found, place))
+        self.part(at).map(|(part, slot)| resource_group::state(&self.parts[part].found, slot))
     }
 
     /// The next inode generation of the group that contains the block.
@@ -88,12 +88,12 @@ impl AllocationMap {
 
     /// Marks a block as owned.
     pub fn mark(&mut self, at: u64, state: BlockState) -> MarkResult {
-        let Some((part, place)) = self.part(at) else { return MarkResult::Outside };
+        let Some((part, slot)) = self.part(at) else { return MarkResult::Outside };
         let reached = &mut self.parts[part].reached;
-        if resource_group::state(reached, place) != BlockState::Free {
+        if resource_group::state(reached, slot) != BlockState::Free {
             return MarkResult::Again;
         }
-        resource_group::set_state(reached, place, state);
+        resource_group::set_state(reached, slot, state);
         MarkResult::New
     }
 
@@ -103,11 +103,11 @@ impl AllocationMap {
         for part in &self.parts {
             let bytes = part.found.iter().zip(&part.reached).enumerate();
             for (byte, _) in bytes.filter(|(_, (found, reached))| **found & 0xaa != 0 && found != reached) {
-                for place in byte as u32 * 4..(byte as u32 * 4 + 4).min(part.index.data) {
-                    let found = resource_group::state(&part.found, place);
+                for slot in byte as u32 * 4..(byte as u32 * 4 + 4).min(part.index.data) {
+                    let found = resource_group::state(&part.found, slot);
                     let is_inode = matches!(found, BlockState::Dinode | BlockState::Unlinked);
-                    if is_inode && resource_group::state(&part.reached, place) == BlockState::Free {
-                        all.push(part.index.data0 + u64::from(place));
+                    if is_inode && resource_group::state(&part.reached, slot) == BlockState::Free {
+                        all.push(part.index.data0 + u64::from(slot));
                     }
                 }
             }
@@ -117,18 +117,18 @@ impl AllocationMap {
 
     /// The differences between the on-disk and rebuilt bitmaps.
     pub fn differences(&self) -> impl Iterator<Item = FieldFault> {
-        let differing = |part: &'_ GroupBitmaps, place: u32| {
+        let differing = |part: &'_ GroupBitmaps, slot: u32| {
             let (found, reached) =
-                (resource_group::state(&part.found, place), resource_group::state(&part.reached, place));
-            let mut faults = BlockFaults::of(part.index.data0 + u64::from(place));
+                (resource_group::state(&part.found, slot), resource_group::state(&part.reached, slot));
+            let mut faults = BlockFaults::of(part.index.data0 + u64::from(slot));
             faults.rule("the state in the bitmap", found as u64, found == reached, || {
-                let why = match reached {
-                    BlockState::Free => "nobody has the block",
+                let reason = match reached {
+                    BlockState::Free => "the block is unreferenced",
                     BlockState::Used => "the block is in use",
-                    BlockState::Unlinked => "it is an inode without a name",
-                    BlockState::Dinode => "it is an inode",
+                    BlockState::Unlinked => "the block is an unlinked inode",
+                    BlockState::Dinode => "the block is an inode",
                 };
-                format!("has to be {}: {why}", reached as u64)
+                format!("must be {} because {reason}", reached as u64)
             });
             faults.list()
         };
@@ -137,7 +137,7 @@ impl AllocationMap {
             let bytes =
                 bytes.filter(|(_, (found, reached))| found != reached).map(|(byte, _)| byte as u32 * 4);
             bytes.flat_map(move |first| {
-                (first..(first + 4).min(part.index.data)).flat_map(move |place| differing(part, place))
+                (first..(first + 4).min(part.index.data)).flat_map(move |slot| differing(part, slot))
             })
         })
     }

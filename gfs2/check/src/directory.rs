@@ -60,8 +60,8 @@ impl Checker<'_> {
                 }
                 let wanted = 1u32 << dinode.depth.saturating_sub(head.depth).min(17);
                 if next == leaf && (pointers != wanted || place % wanted != 0) {
-                    let right = format!("has to fit its {pointers} places in the table, from {place} on");
-                    self.fault(next, "lf_depth", head.depth.into(), right);
+                    let expected = format!("must match the leaf's {pointers} hash table slots, starting at slot {place}");
+                    self.fault(next, "lf_depth", head.depth.into(), expected);
                 }
                 next = head.next;
             }
@@ -88,12 +88,12 @@ impl Checker<'_> {
                 )?;
             }
             if found.entries != dinode.entries {
-                self.fault(at, "di_entries", dinode.entries.into(), format!("has to be {}", found.entries));
+                self.fault(at, "di_entries", dinode.entries.into(), format!("must be {}", found.entries));
             }
             for name in [&b"."[..], b".."] {
                 if !found.names.contains(name) {
-                    let right = format!("has to be there: {}", String::from_utf8_lossy(name));
-                    self.fault(at, "a name", 0, right);
+                    let expected = format!("must be 1 for \"{}\"", String::from_utf8_lossy(name));
+                    self.fault(at, "the directory entry count", 0, expected);
                 }
             }
         }
@@ -122,7 +122,7 @@ impl Checker<'_> {
                 self.names(at, parent, &DirentBlock { at: next, prefix }, &block, Leaf::BYTES, found)?;
                 let here = found.entries - before;
                 if here != u32::from(head.entries) {
-                    self.fault(next, "lf_entries", head.entries.into(), format!("has to be {here}"));
+                    self.fault(next, "lf_entries", head.entries.into(), format!("must be {here}"));
                 }
                 next = head.next;
             }
@@ -146,8 +146,8 @@ impl Checker<'_> {
                     self.name(directory, parent, place, &entry)?;
                     if !found.names.insert(entry.name.to_vec()) {
                         let name = String::from_utf8_lossy(entry.name);
-                        let right = format!("has to be there once: {}", name.escape_debug());
-                        self.fault(place.at, "a name", entry.dirent.hash.into(), right);
+                        let expected = format!("belongs to a duplicate directory entry: {}", name.escape_debug());
+                        self.fault(place.at, "the name hash", entry.dirent.hash.into(), expected);
                     }
                 }
                 Ok(_) => {}
@@ -170,40 +170,40 @@ impl Checker<'_> {
         let dirent = entry.dirent;
         let (hash, (prefix, bits)) = (dirents::hash(entry.name), place.prefix);
         if dirent.hash != hash {
-            self.fault(place.at, "de_hash", dirent.hash.into(), format!("has to be {hash}"));
+            self.fault(place.at, "de_hash", dirent.hash.into(), format!("must be {hash}"));
         } else if bits > 0 && hash >> (32 - u32::from(bits)) != prefix {
-            let right = format!("has to begin with the {bits} bits of its leaf, {prefix:#x}");
-            self.fault(place.at, "de_hash", hash.into(), right);
+            let expected = format!("must start with the leaf's {bits}-bit prefix {prefix:#x}");
+            self.fault(place.at, "de_hash", hash.into(), expected);
         }
-        let own = match entry.name {
+        let dot_target = match entry.name {
             b"." => Some(directory),
             b".." => Some(parent),
             _ => None,
         };
-        if let Some(right) = own.filter(|right| *right != dirent.inum.addr) {
+        if let Some(expected) = dot_target.filter(|expected| *expected != dirent.inum.addr) {
             let name = String::from_utf8_lossy(entry.name);
-            let right = format!("has to be {right} for {name} in the directory at block {directory}");
-            self.fault(place.at, "de_inum.no_addr", dirent.inum.addr, right);
+            let expected = format!("must be {expected} for {name} in the directory at block {directory}");
+            self.fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
             return Ok(());
         }
         if entry.name.contains(&b'/') || entry.name.contains(&0) {
-            self.fault(place.at, "a name", hash.into(), "can have no / and no byte 0");
+            self.fault(place.at, "the name hash", hash.into(), "belongs to a name that contains a slash or a NUL byte");
         }
         let kind = InodeType::ALL.into_iter().find(|kind| *kind as u16 == dirent.kind);
         self.reach(place.at, dirent.inum, kind, directory)?;
-        if own.is_none() && self.has_other_parent(directory, dirent.inum.addr, kind) {
-            let right = "can be the second name of a file, and not of a directory";
-            self.fault(place.at, "de_inum.no_addr", dirent.inum.addr, right);
+        if dot_target.is_none() && self.has_other_parent(directory, dirent.inum.addr, kind) {
+            let expected = "must not be a second link to a directory";
+            self.fault(place.at, "de_inum.no_addr", dirent.inum.addr, expected);
         }
-        if let Some(seen) = self.inodes.get_mut(&dirent.inum.addr) {
-            seen.names += 1;
+        if let Some(visited) = self.inodes.get_mut(&dirent.inum.addr) {
+            visited.names += 1;
         }
         Ok(())
     }
 
     /// Whether `at` is a directory that was first found under a parent other than `directory`.
     fn has_other_parent(&self, directory: u64, at: u64, kind: Option<InodeType>) -> bool {
-        let waits = self.directories.iter().any(|(found, parent)| *found == at && *parent == directory);
-        kind == Some(InodeType::Directory) && !waits
+        let is_queued = self.directories.iter().any(|(found, parent)| *found == at && *parent == directory);
+        kind == Some(InodeType::Directory) && !is_queued
     }
 }

@@ -17,8 +17,8 @@ impl Checker<'_> {
         let marked = self.map.mark(at, state);
         match marked {
             MarkResult::New => {}
-            MarkResult::Again => self.fault(from, field, at, "has to name a block that nobody else has"),
-            MarkResult::Outside => self.fault(from, field, at, "has to name a block of a resource group"),
+            MarkResult::Again => self.fault(from, field, at, "must not point to a block that has another owner"),
+            MarkResult::Outside => self.fault(from, field, at, "must point to a block within a resource group"),
         }
         marked == MarkResult::New
     }
@@ -35,14 +35,14 @@ impl Checker<'_> {
         if !self.inodes.contains_key(&inum.addr) {
             self.inode(inum.addr, inum, BlockState::Dinode, parent)?;
         }
-        let Some(seen) = self.inodes.get(&inum.addr).copied() else { return Ok(()) };
-        if seen.formal != inum.formal {
-            let right = format!("has to be {}, as in the inode at block {}", seen.formal, inum.addr);
-            self.fault(from, "de_inum.no_formal_ino", inum.formal, right);
+        let Some(visited) = self.inodes.get(&inum.addr).copied() else { return Ok(()) };
+        if visited.formal != inum.formal {
+            let expected = format!("must be {}, as in the inode at block {}", visited.formal, inum.addr);
+            self.fault(from, "de_inum.no_formal_ino", inum.formal, expected);
         }
-        if seen.kind != kind {
-            let right = format!("has to say what the inode at block {} is: {:?}", inum.addr, seen.kind);
-            self.fault(from, "de_type", kind.map_or(0, |kind| kind as u64), right);
+        if visited.kind != kind {
+            let expected = format!("must match the type of the inode at block {}: {:?}", inum.addr, visited.kind);
+            self.fault(from, "de_type", kind.map_or(0, |kind| kind as u64), expected);
         }
         Ok(())
     }
@@ -50,7 +50,7 @@ impl Checker<'_> {
     /// Checks an inode that has not been visited yet.
     pub fn inode(&mut self, at: u64, inum: Inum, state: BlockState, parent: u64) -> Result<(), FsReadError> {
         if at == 0 || at >= self.blocks {
-            self.fault(parent, "de_inum.no_addr", at, "has to name a block of the file system");
+            self.fault(parent, "de_inum.no_addr", at, "must point to a block within the file system");
             return Ok(());
         }
         let block = self.files.block(at)?;
@@ -61,14 +61,14 @@ impl Checker<'_> {
         if !self.claim(parent, "de_inum.no_addr", at, state) || !MetaType::Dinode.is(&block) {
             return Ok(());
         }
-        let seen = VisitedInode {
+        let visited = VisitedInode {
             formal: dinode.inum.formal,
             kind: dinode.kind(),
             generation: dinode.generation,
             links: dinode.links,
             names: 0,
         };
-        self.inodes.insert(at, seen);
+        self.inodes.insert(at, visited);
         self.fields(at, inum, &dinode);
         if !is_usable {
             return Ok(());
@@ -79,7 +79,7 @@ impl Checker<'_> {
             blocks += self.leaves(at, &dinode)?;
         }
         if dinode.blocks != blocks {
-            self.fault(at, "di_blocks", dinode.blocks, format!("has to be {blocks}"));
+            self.fault(at, "di_blocks", dinode.blocks, format!("must be {blocks}"));
         }
         if !dinode.has(DinodeFlags::SYSTEM) {
             *self.report.usage.entry(Owner::User(dinode.uid)).or_default() += blocks;
@@ -92,13 +92,13 @@ impl Checker<'_> {
     fn fields(&mut self, at: u64, inum: Inum, dinode: &Dinode) {
         for (field, goal) in [("di_goal_meta", dinode.goal_meta), ("di_goal_data", dinode.goal_data)] {
             if goal == 0 || goal >= self.blocks {
-                self.fault(at, field, goal, format!("can be 1 to {}", self.blocks - 1));
+                self.fault(at, field, goal, format!("must be 1 to {}", self.blocks - 1));
             }
         }
-        let given = self.map.generation(at);
-        if dinode.generation != 0 && dinode.generation >= given {
-            let right = format!("has to be below {given}, the next one of its group");
-            self.fault(at, "di_generation", dinode.generation, right);
+        let next_generation = self.map.generation(at);
+        if dinode.generation != 0 && dinode.generation >= next_generation {
+            let expected = format!("must be less than {next_generation}, the next generation of its resource group");
+            self.fault(at, "di_generation", dinode.generation, expected);
         }
         // Kernels record the payload format only for linear directories, so 0 is accepted too.
         let payload = match Some(inum) {
@@ -112,7 +112,7 @@ impl Checker<'_> {
                 at,
                 "di_payload_format",
                 dinode.payload_format.into(),
-                format!("has to be {payload} or 0"),
+                format!("must be {payload} or 0"),
             );
         }
     }

@@ -27,8 +27,8 @@ impl Checker<'_> {
     fn journal(&mut self, jid: usize, addr: u64) -> Result<(), FsReadError> {
         let journal = JournalLocation::open(self.files.disk, self.files.geometry, addr);
         let Some(journal) = self.heed(journal)? else { return Ok(()) };
-        let judged = check_journal_headers(self.files.disk, self.files.geometry, &journal, jid);
-        let Some((head, faults)) = self.heed(judged)? else { return Ok(()) };
+        let checked = check_journal_headers(self.files.disk, self.files.geometry, &journal, jid);
+        let Some((head, faults)) = self.heed(checked)? else { return Ok(()) };
         self.report.add(faults);
         if head.flags & log::CLEAN == 0 {
             self.report.dirty.push(jid);
@@ -46,7 +46,7 @@ pub fn check_journal_headers(
 ) -> Result<(LogHeader, Vec<FieldFault>), FsReadError> {
     let mut head: Option<LogHeader> = None;
     let mut headers = Vec::new();
-    let mut wrong = Vec::new();
+    let mut journal_faults = Vec::new();
     journal.scan(disk, geometry, |blkno, block| {
         // Other blocks are obsolete and may be partly overwritten.
         if MetaType::of(block) != Some(MetaType::LogHeader) {
@@ -65,7 +65,7 @@ pub fn check_journal_headers(
                 head = head.filter(|head| head.sequence > header.sequence).or(Some(header));
             }
             false if is_torn() => {}
-            false => wrong.extend(faults),
+            false => journal_faults.extend(faults),
         }
     })?;
     // If no header is valid, let `JournalLocation::head` report the error.
@@ -73,19 +73,19 @@ pub fn check_journal_headers(
     // Sort from the oldest header to the newest, starting after the head and wrapping around.
     headers.sort_by_key(|(blkno, _)| (*blkno + journal.len() - head.blkno - 1) % journal.len());
     for pair in headers.windows(2).filter(|pair| pair[0].1 >= pair[1].1) {
-        let right = format!("has to be above {}, that of the header before it", pair[0].1);
-        wrong.push(FieldFault {
+        let expected = format!("must be greater than {}, the sequence number of the previous header", pair[0].1);
+        journal_faults.push(FieldFault {
             block: journal.blocks[pair[1].0 as usize],
             field: "lh_sequence",
             found: pair[1].1,
-            right,
+            right: expected,
         });
     }
     if head.flags & log::CLEAN == 0 {
         let at = journal.blocks[head.blkno as usize];
-        let right =
-            format!("has to have 1: journal {jid} has transactions that are not in their places; replay it");
-        wrong.push(FieldFault { block: at, field: "lh_flags", found: head.flags.into(), right });
+        let expected =
+            format!("must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place; replay it");
+        journal_faults.push(FieldFault { block: at, field: "lh_flags", found: head.flags.into(), right: expected });
     }
-    Ok((head, wrong))
+    Ok((head, journal_faults))
 }

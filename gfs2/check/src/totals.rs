@@ -12,7 +12,7 @@ impl Checker<'_> {
         let content = self.files.content(inum.addr);
         let Some(content) = self.heed(content)? else { return Ok(None) };
         if content.len() != size {
-            self.fault(inum.addr, "di_size", content.len() as u64, format!("has to be {size}"));
+            self.fault(inum.addr, "di_size", content.len() as u64, format!("must be {size}"));
             return Ok(None);
         }
         Ok(Some(content))
@@ -49,15 +49,15 @@ impl Checker<'_> {
         }
         let (total, free, dinodes) = self.map.totals;
         let statfs = self.own.statfs.map_or(0, |inum| inum.addr);
-        for (field, found, right) in [
+        for (field, found, expected) in [
             ("sc_total", sums.total, total),
             ("sc_free", sums.free, free),
             ("sc_dinodes", sums.dinodes, dinodes),
         ] {
-            if found != right {
-                let right =
-                    format!("has to be {right} with what the nodes have of their own, as the groups say");
-                self.fault(statfs, field, found as u64, right);
+            if found != expected {
+                let expected =
+                    format!("must be {expected}, including the nodes' local changes, to match the resource groups");
+                self.fault(statfs, field, found as u64, expected);
             }
         }
         self.numbers(&ranges)?;
@@ -67,8 +67,8 @@ impl Checker<'_> {
                 Err(error) => return self.heed(Err::<(), _>(error)).map(drop),
             };
             if !dinode.size.is_multiple_of(Quota::BYTES as u64) {
-                let right = format!("has to be a multiple of {}", Quota::BYTES);
-                self.fault(quota.addr, "di_size", dinode.size, right);
+                let expected = format!("must be a multiple of {}", Quota::BYTES);
+                self.fault(quota.addr, "di_size", dinode.size, expected);
             }
         }
         Ok(())
@@ -81,14 +81,14 @@ impl Checker<'_> {
             None => return Ok(()),
         };
         let at = self.own.inum.map_or(0, |inum| inum.addr);
-        let numbered = self.inodes.values().filter(|seen| seen.is_from_inum_file()).map(|seen| seen.formal);
+        let numbered = self.inodes.values().filter(|visited| visited.is_from_inum_file()).map(|visited| visited.formal);
         let used = numbered.max().unwrap_or(0);
         if next <= used {
             self.fault(
                 at,
                 "the next inode number",
                 next,
-                format!("has to be above {used}, which an inode has"),
+                format!("must be greater than {used}, which is already assigned to an inode"),
             );
         }
         let mut free: Vec<_> = ranges.iter().filter(|(_, range)| range.length > 0).collect();
@@ -97,16 +97,16 @@ impl Checker<'_> {
             let end = range.start.saturating_add(range.length);
             let limit = free.get(number + 1).map_or(next, |(_, next)| next.start);
             if end > limit {
-                let right = format!("has to end at {limit} or before, where the next numbers begin");
-                self.fault(*at, "ir_start", range.start, right);
+                let expected = format!("must start a range that ends at or before {limit}, where the next range starts");
+                self.fault(*at, "ir_start", range.start, expected);
             }
             let taken = self
                 .inodes
                 .values()
-                .find(|seen| seen.is_from_inum_file() && (range.start..end).contains(&seen.formal));
-            if let Some(seen) = taken {
-                let right = format!("has to be above {}, which an inode has", seen.formal);
-                self.fault(*at, "ir_start", range.start, right);
+                .find(|visited| visited.is_from_inum_file() && (range.start..end).contains(&visited.formal));
+            if let Some(visited) = taken {
+                let expected = format!("must be greater than {}, which is already assigned to an inode", visited.formal);
+                self.fault(*at, "ir_start", range.start, expected);
             }
         }
         Ok(())
@@ -123,7 +123,7 @@ impl Checker<'_> {
                     inum.addr,
                     "a pointer",
                     0,
-                    "has to name a block: a quota_change file has no holes",
+                    "must point to a block, because a quota_change file cannot have holes",
                 );
                 return Ok(());
             }

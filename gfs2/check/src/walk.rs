@@ -79,8 +79,8 @@ impl<'a> Checker<'a> {
         })
     }
 
-    pub fn fault(&mut self, block: u64, field: &'static str, found: u64, right: impl Into<String>) {
-        self.report.add([FieldFault { block, field, found, right: right.into() }]);
+    pub fn fault(&mut self, block: u64, field: &'static str, found: u64, expected: impl Into<String>) {
+        self.report.add([FieldFault { block, field, found, right: expected.into() }]);
     }
 
     /// Records corruption or a missing file as a fault. Passes I/O errors on.
@@ -92,7 +92,7 @@ impl<'a> Checker<'a> {
                 Ok(None)
             }
             Err(FsReadError::Missing { name, directory }) => {
-                self.fault(directory, "a name", 0, format!("has to be there: {name}"));
+                self.fault(directory, "the directory entry count", 0, format!("must be 1 for {name}"));
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -132,8 +132,8 @@ impl<'a> Checker<'a> {
         };
         for name in ["jindex", "per_node", "inum", "statfs", "rindex", "quota"] {
             if find(name).is_none() {
-                let right = format!("has to be in the master directory: {name}");
-                self.fault(self.superblock.master.addr, "a name", 0, right);
+                let expected = format!("must be 1 for {name} in the master directory");
+                self.fault(self.superblock.master.addr, "the directory entry count", 0, expected);
             }
         }
         Ok(())
@@ -144,8 +144,8 @@ impl<'a> Checker<'a> {
         let content = self.files.content(rindex.addr);
         let content = self.heed(content)?.unwrap_or_default();
         if content.is_empty() || content.len() % Index::BYTES != 0 {
-            let right = format!("has to be a multiple of {} in the index of the groups", Index::BYTES);
-            self.fault(rindex.addr, "di_size", content.len() as u64, right);
+            let expected = format!("must be a multiple of {} in the resource group index", Index::BYTES);
+            self.fault(rindex.addr, "di_size", content.len() as u64, expected);
         }
         let mut groups: Vec<Index> = content.chunks_exact(Index::BYTES).map(Index::read).collect();
         groups.sort_by_key(|group| group.addr);
@@ -153,13 +153,13 @@ impl<'a> Checker<'a> {
         groups.retain(|group| {
             let mut faults = group.check(rindex.addr, self.files.geometry, self.blocks);
             faults.rule("ri_addr", group.addr, group.addr >= end, || {
-                format!("has to be at least {end}, where the group before it ends")
+                format!("must be at least {end}, where the previous resource group ends")
             });
             let faults = faults.list();
-            let is_right = faults.is_empty();
+            let is_valid = faults.is_empty();
             self.report.add(faults);
-            end = if is_right { group.end() } else { end };
-            is_right
+            end = if is_valid { group.end() } else { end };
+            is_valid
         });
         for (number, group) in groups.iter().enumerate() {
             let next = groups.get(number + 1).map(|next| next.addr);
@@ -192,7 +192,7 @@ impl<'a> Checker<'a> {
             )?;
             match is_unlinked {
                 true => self.report.unlinked.push(at),
-                false => self.fault(at, "names of the inode", 0, "has to have one"),
+                false => self.fault(at, "the number of links to the inode", 0, "must be at least 1"),
             }
             // An unlinked directory contains only "." and "..".
             self.directories.retain(|(directory, _)| !is_unlinked || *directory != at);
@@ -202,26 +202,26 @@ impl<'a> Checker<'a> {
     }
 
     fn links(&mut self) {
-        let mut wrong: Vec<FieldFault> = Vec::new();
+        let mut link_faults: Vec<FieldFault> = Vec::new();
         let mut formal: Vec<(u64, u64)> = Vec::with_capacity(self.inodes.len());
-        for (at, seen) in &self.inodes {
+        for (at, visited) in &self.inodes {
             let mut faults = BlockFaults::of(*at);
-            faults.equal("di_nlink", seen.links, seen.names);
-            wrong.extend(faults.list());
-            if seen.is_from_inum_file() {
-                formal.push((seen.formal, *at));
+            faults.equal("di_nlink", visited.links, visited.names);
+            link_faults.extend(faults.list());
+            if visited.is_from_inum_file() {
+                formal.push((visited.formal, *at));
             }
         }
         formal.sort_unstable();
         for pair in formal.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
-            wrong.push(FieldFault {
+            link_faults.push(FieldFault {
                 block: pair[1].1,
                 field: "di_num.no_formal_ino",
                 found: pair[1].0,
-                right: format!("has to be another one than that of the inode in block {}", pair[0].1),
+                right: format!("must differ from that of the inode at block {}", pair[0].1),
             });
         }
-        wrong.sort_by_key(|fault| fault.block);
-        self.report.add(wrong);
+        link_faults.sort_by_key(|fault| fault.block);
+        self.report.add(link_faults);
     }
 }

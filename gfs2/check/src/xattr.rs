@@ -17,7 +17,7 @@ impl Checker<'_> {
                     at,
                     "di_eattr",
                     0,
-                    "has to name a block, since di_flags says that there are pointers",
+                    "must point to a block, because di_flags indicates indirect attributes",
                 );
             }
             return Ok(0);
@@ -49,7 +49,7 @@ impl Checker<'_> {
             return Ok(0);
         }
         let mut count = 0;
-        let each = self.files.geometry.bytes_after_header();
+        let bytes_per_block = self.files.geometry.bytes_after_header();
         for entry in xattr::entries(at, &block, self.superblock.format) {
             let entry = match entry {
                 Ok(entry) => entry,
@@ -60,11 +60,11 @@ impl Checker<'_> {
             };
             let length = u64::from(entry.attribute.value_len);
             if length > xattr::VALUE_BYTES_MAX as u64 {
-                self.fault(at, "ea_data_len", length, format!("can be up to {}", xattr::VALUE_BYTES_MAX));
+                self.fault(at, "ea_data_len", length, format!("must be at most {}", xattr::VALUE_BYTES_MAX));
             }
             let blocks = entry.blocks().count() as u64;
-            if blocks > 0 && blocks != length.div_ceil(each) {
-                self.fault(at, "ea_num_ptrs", blocks, format!("has to be {}", length.div_ceil(each)));
+            if blocks > 0 && blocks != length.div_ceil(bytes_per_block) {
+                self.fault(at, "ea_num_ptrs", blocks, format!("must be {}", length.div_ceil(bytes_per_block)));
             }
             for to in entry.blocks().filter(|to| *to != 0) {
                 if self.claim(at, "a pointer", to, BlockState::Used) {

@@ -56,7 +56,7 @@ impl LocalAccounting {
     /// Loads the changes from the dinode of `statfs_change` and the blocks of `quota_change`.
     pub fn new(geometry: Geometry, statfs: (u64, Arc<[u8]>), changes: &[(u64, Vec<u8>)]) -> Self {
         let local = StatfsChange::read(&statfs.1[Dinode::BYTES..]);
-        let each = (geometry.block_bytes - HEADER_BYTES) / QuotaChange::BYTES;
+        let slots_per_block = (geometry.block_bytes - HEADER_BYTES) / QuotaChange::BYTES;
         let mut accounts = LocalAccounting {
             local,
             noted: local,
@@ -65,29 +65,29 @@ impl LocalAccounting {
             free: BTreeSet::new(),
             unused: 0,
             blocks: changes.iter().map(|(at, _)| *at).collect(),
-            each,
+            each: slots_per_block,
             touched: BTreeSet::new(),
             unlimited: BTreeSet::new(),
             is_quota_file_overdue: false,
         };
         let all = changes.iter().enumerate().flat_map(|(number, (_, block))| {
-            recorded_quota_changes(block).map(move |(place, record)| (number * each + place, record))
+            recorded_quota_changes(block).map(move |(slot, record)| (number * slots_per_block + slot, record))
         });
-        for (place, record) in all {
-            accounts.free.extend(accounts.unused..place);
-            accounts.unused = place + 1;
+        for (slot, record) in all {
+            accounts.free.extend(accounts.unused..slot);
+            accounts.unused = slot + 1;
             // If an owner has two records, merge them into the first.
             match accounts.quotas.get_mut(&record.owner()) {
                 Some((first, change)) => {
                     *change = change.saturating_add(record.change);
-                    accounts.touched.extend([*first / each, place / each]);
+                    accounts.touched.extend([*first / slots_per_block, slot / slots_per_block]);
                 }
                 None => {
-                    accounts.quotas.insert(record.owner(), (place, record.change));
+                    accounts.quotas.insert(record.owner(), (slot, record.change));
                     continue;
                 }
             }
-            accounts.free.insert(place);
+            accounts.free.insert(slot);
         }
         accounts
     }
@@ -130,8 +130,8 @@ impl LocalAccounting {
     pub fn count(&mut self, totals: StatfsChange, quotas: BTreeMap<Owner, i64>) {
         self.local = self.local.plus(totals);
         for (owner, blocks) in quotas {
-            let place = match self.quotas.get(&owner) {
-                Some((place, _)) => *place,
+            let slot = match self.quotas.get(&owner) {
+                Some((slot, _)) => *slot,
                 None if blocks == 0 => continue,
                 None => self.free.pop_first().unwrap_or_else(|| {
                     self.unused += 1;
@@ -139,12 +139,12 @@ impl LocalAccounting {
                 }),
             };
             let change = self.quota(owner).saturating_add(blocks);
-            self.touched.insert(place / self.each);
+            self.touched.insert(slot / self.each);
             if change == 0 {
                 self.quotas.remove(&owner);
-                self.free.insert(place);
+                self.free.insert(slot);
             } else {
-                self.quotas.insert(owner, (place, change));
+                self.quotas.insert(owner, (slot, change));
             }
         }
     }
@@ -170,9 +170,9 @@ impl LocalAccounting {
             MetaType::QuotaChange.begin(&mut block);
             blocks.insert(*number, block);
         }
-        for (owner, (place, change)) in &self.quotas {
-            if let Some(block) = blocks.get_mut(&(place / self.each)) {
-                let at = HEADER_BYTES + place % self.each * QuotaChange::BYTES;
+        for (owner, (slot, change)) in &self.quotas {
+            if let Some(block) = blocks.get_mut(&(slot / self.each)) {
+                let at = HEADER_BYTES + slot % self.each * QuotaChange::BYTES;
                 QuotaChange::of(*owner, *change).write(&mut block[at..]);
             }
         }

@@ -26,8 +26,8 @@ struct Acl(Vec<u8>);
 impl Acl {
     fn new(value: &[u8]) -> OpResult<Acl> {
         let acl = Acl(value.to_vec());
-        let is_whole = value.starts_with(&VERSION) && value.len() % 8 == 4 && acl.places().is_some();
-        if is_whole { Ok(acl) } else { Err(UserError::Invalid.into()) }
+        let is_valid = value.starts_with(&VERSION) && value.len() % 8 == 4 && acl.places().is_some();
+        if is_valid { Ok(acl) } else { Err(UserError::Invalid.into()) }
     }
 
     fn of(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Option<Acl>> {
@@ -40,19 +40,19 @@ impl Acl {
     /// The offsets of the permissions that the mode mirrors: owner, group class and others.
     fn places(&self) -> Option<[usize; 3]> {
         let find = |tag: u16| {
-            let place = self.0.get(4..)?.chunks_exact(8).position(|entry| entry[..2] == tag.to_le_bytes())?;
-            Some(4 + place * 8 + 2)
+            let position = self.0.get(4..)?.chunks_exact(8).position(|entry| entry[..2] == tag.to_le_bytes())?;
+            Some(4 + position * 8 + 2)
         };
         Some([find(ACL_USER_OBJ)?, find(ACL_MASK).or(find(ACL_GROUP_OBJ))?, find(ACL_OTHER)?])
     }
 
     fn permissions(&self) -> u32 {
-        self.places().into_iter().flatten().fold(0, |all, place| all << 3 | u32::from(self.0[place] & 7))
+        self.places().into_iter().flatten().fold(0, |all, position| all << 3 | u32::from(self.0[position] & 7))
     }
 
     fn permit(&mut self, mode: u32) {
-        for (place, shift) in self.places().into_iter().flatten().zip([6, 3, 0]) {
-            self.0[place] = (mode >> shift & 7) as u8;
+        for (position, shift) in self.places().into_iter().flatten().zip([6, 3, 0]) {
+            self.0[position] = (mode >> shift & 7) as u8;
         }
     }
 
@@ -85,15 +85,15 @@ pub fn create(
     change.inode(inode.inum.addr)
 }
 
-/// Sets an inode's [`ACCESS_ACL`] ACL and updates the mode to match. Clears the mode bits in `loses`.
-pub fn set_access_acl(change: &mut FsChange<'_>, at: u64, value: &[u8], loses: u32) -> OpResult<()> {
+/// Sets an inode's [`ACCESS_ACL`] ACL and updates the mode to match. Clears the mode bits in `cleared_bits`.
+pub fn set_access_acl(change: &mut FsChange<'_>, at: u64, value: &[u8], cleared_bits: u32) -> OpResult<()> {
     let acl = Acl::new(value)?;
     if !acl.is_plain() {
         xattr::set(change, at, ACCESS_ACL, value, XattrPrecondition::Any)?;
     } else if Acl::of(change, at, ACCESS_ACL)?.is_some() {
         xattr::remove(change, at, ACCESS_ACL)?;
     }
-    let mode = change.inode(at)?.mode & !0o777 & !loses | acl.permissions();
+    let mode = change.inode(at)?.mode & !0o777 & !cleared_bits | acl.permissions();
     crate::file_data::set(
         change,
         at,

@@ -88,35 +88,35 @@ impl ResourceGroups {
     }
 
     pub fn index(&self, number: usize) -> Option<&Index> {
-        self.list.get(number).map(|known| &known.index)
+        self.list.get(number).map(|summary| &summary.index)
     }
 
     /// The group that contains a block, or else the group before the block.
     fn number(&self, at: u64) -> usize {
-        self.list.partition_point(|known| known.index.addr <= at).saturating_sub(1)
+        self.list.partition_point(|summary| summary.index.addr <= at).saturating_sub(1)
     }
 
     fn of(&mut self, at: u64) -> Option<&mut GroupSummary> {
         let number = self.number(at);
-        self.list.get_mut(number).filter(|known| at < known.index.end())
+        self.list.get_mut(number).filter(|summary| at < summary.index.end())
     }
 
     pub fn hold(&mut self, at: u64) {
-        if let Some(known) = self.of(at) {
-            known.held += 1;
+        if let Some(summary) = self.of(at) {
+            summary.held += 1;
         }
     }
 
     pub fn release(&mut self, at: u64) {
-        if let Some(known) = self.of(at) {
-            known.held = known.held.saturating_sub(1);
+        if let Some(summary) = self.of(at) {
+            summary.held = summary.held.saturating_sub(1);
         }
     }
 
     /// Records the free count from a modified group header.
     pub fn look(&mut self, at: u64, block: &Arc<[u8]>) {
-        if let Some(known) = self.of(at).filter(|known| known.index.addr == at) {
-            known.free = Some(Group::read(block).free);
+        if let Some(summary) = self.of(at).filter(|summary| summary.index.addr == at) {
+            summary.free = Some(Group::read(block).free);
         }
     }
 
@@ -127,29 +127,29 @@ impl ResourceGroups {
 
     /// Records that this node has been granted a group's glock.
     pub fn granted(&mut self, at: u64) {
-        self.of(at).into_iter().for_each(|known| (known.free, known.lost) = (None, 0));
+        self.of(at).into_iter().for_each(|summary| (summary.free, summary.lost) = (None, 0));
     }
 
     /// Records that another node wants a group's glock.
     pub fn lost(&mut self, at: u64) {
         self.losses += 1;
         let losses = self.losses;
-        self.of(at).into_iter().for_each(|known| {
-            (known.lost, known.spared) = (losses, 0);
-            known.spare.clear();
+        self.of(at).into_iter().for_each(|summary| {
+            (summary.lost, summary.spared) = (losses, 0);
+            summary.spare.clear();
         });
     }
 
     /// Forgets which groups are full, because another node may have freed blocks in them.
     pub fn doubt(&mut self) {
-        self.list.iter_mut().for_each(|known| known.free = None);
+        self.list.iter_mut().for_each(|summary| summary.free = None);
     }
 }
 
 impl FsChange<'_> {
     fn group(&self, at: u64) -> OpResult<Index> {
         let index = self.fs.groups.around(at);
-        index.ok_or_else(|| damaged(at, "a pointer", at, "has to name a block of a resource group"))
+        index.ok_or_else(|| damaged(at, "a pointer", at, "must point to a block within a resource group"))
     }
 
     fn is_held(&self, at: u64) -> bool {
@@ -171,9 +171,9 @@ impl FsChange<'_> {
 
     /// Whether this node can allocate from a group without contending with another node, as far as it knows.
     fn is_ours(&self, number: usize) -> bool {
-        self.fs.groups.list.get(number).is_some_and(|known| {
-            self.fs.right(Glock::Group(known.index.addr)) == Some(GlockMode::Exclusive)
-                || known.lost == 0 && self.fs.groups.own.contains(&number)
+        self.fs.groups.list.get(number).is_some_and(|summary| {
+            self.fs.right(Glock::Group(summary.index.addr)) == Some(GlockMode::Exclusive)
+                || summary.lost == 0 && self.fs.groups.own.contains(&number)
         })
     }
 
@@ -206,13 +206,13 @@ impl FsChange<'_> {
             return Ok(None);
         }
         let header = Group::read(self.metadata(index.addr, index.addr, MetaType::Group)?);
-        let is_closed = header.flags & resource_group::NO_ALLOCATION != 0;
-        if (header.free == 0 || is_closed) && !self.has(index.addr) {
+        let is_noalloc = header.flags & resource_group::NO_ALLOCATION != 0;
+        if (header.free == 0 || is_noalloc) && !self.has(index.addr) {
             self.fs.groups.list[number].free = Some(0);
         }
         let held = held + self.freed.range(index.data0..index.end()).count() as u32;
         *is_waiting |= held > 0;
-        if header.free <= held || is_closed {
+        if header.free <= held || is_noalloc {
             return Ok(None);
         }
         let from = if (index.data0..index.end()).contains(&goal) { goal } else { index.data0 };
@@ -227,8 +227,8 @@ impl FsChange<'_> {
             None => self.first_spare(number, from)?.map(|at| (at, 1)),
             found => found,
         };
-        let right = "has to be as many as the bitmap has";
-        let (at, count) = found.ok_or_else(|| damaged(index.addr, "rg_free", header.free.into(), right))?;
+        let expected = "must match the number of free blocks in the bitmap";
+        let (at, count) = found.ok_or_else(|| damaged(index.addr, "rg_free", header.free.into(), expected))?;
         Ok(Some((index, at, count)))
     }
 
@@ -281,31 +281,31 @@ impl FsChange<'_> {
     fn search(
         &self,
         index: &Index,
-        among: Range<u64>,
+        range: Range<u64>,
         want: u32,
-        but: &BTreeSet<u64>,
+        excluded: &BTreeSet<u64>,
     ) -> OpResult<Option<(u64, u32)>> {
         let geometry = self.geometry();
-        let Range { start: mut at, end: to } = among;
-        while let Some((block, place)) = index.place(geometry, at).filter(|_| at < to) {
+        let Range { start: mut at, end: to } = range;
+        while let Some((block, slot)) = index.place(geometry, at).filter(|_| at < to) {
             let part = (block - index.addr) as u32;
             let kind = if part == 0 { MetaType::Group } else { MetaType::Bitmap };
             let (first, count) = index.part(geometry, part);
             let bitmap = resource_group::bitmap(self.metadata(index.addr, block, kind)?, part == 0);
             let end = u64::from(count).min(to - first) as u32;
-            let mut place = place;
-            while let Some(free) = resource_group::find_free(bitmap, place, end) {
-                let is_ours = |place: &u32| {
-                    let at = first + u64::from(*place);
-                    resource_group::state(bitmap, *place) == BlockState::Free
+            let mut slot = slot;
+            while let Some(free) = resource_group::find_free(bitmap, slot, end) {
+                let is_ours = |slot: &u32| {
+                    let at = first + u64::from(*slot);
+                    resource_group::state(bitmap, *slot) == BlockState::Free
                         && !self.is_held(at)
-                        && !but.contains(&at)
+                        && !excluded.contains(&at)
                 };
                 let count = (free..end.min(free.saturating_add(want))).take_while(is_ours).count() as u32;
                 if count > 0 {
                     return Ok(Some((first + u64::from(free), count)));
                 }
-                place = free + 1;
+                slot = free + 1;
             }
             at = first + u64::from(count);
         }
@@ -326,11 +326,11 @@ impl FsChange<'_> {
         while let Some((block, first)) = index.place(geometry, at).filter(|_| at < end) {
             let is_first = block == index.addr;
             let kind = if is_first { MetaType::Group } else { MetaType::Bitmap };
-            let (_, places) = index.part(geometry, (block - index.addr) as u32);
-            let last = u64::from(places).min(u64::from(first) + end - at) as u32;
+            let (_, slots) = index.part(geometry, (block - index.addr) as u32);
+            let last = u64::from(slots).min(u64::from(first) + end - at) as u32;
             let bitmap = resource_group::bitmap_mut(self.edit_metadata(index.addr, block, kind)?, is_first);
             before = Some(resource_group::state(bitmap, first));
-            (first..last).for_each(|place| resource_group::set_state(bitmap, place, state));
+            (first..last).for_each(|slot| resource_group::set_state(bitmap, slot, state));
             at += u64::from(last.saturating_sub(first).max(1));
         }
         Ok(before)
@@ -359,7 +359,7 @@ impl FsChange<'_> {
                 at,
                 "the state in the bitmap",
                 0,
-                "has to be another one: the block is in use",
+                "must not be 0 (free), because the block is in use",
             ));
         }
         let block = self.edit_metadata(index.addr, index.addr, MetaType::Group)?;
@@ -374,9 +374,9 @@ impl FsChange<'_> {
         Ok(())
     }
 
-    /// Discards runs of at least `least` free blocks between `from` and `end`, within one group. Returns the number of blocks
+    /// Discards runs of at least `min_blocks` free blocks between `from` and `end`, within one group. Returns the number of blocks
     /// discarded and the block at which to continue.
-    pub fn trim(&mut self, from: u64, end: u64, least: u64) -> OpResult<(u64, Option<u64>)> {
+    pub fn trim(&mut self, from: u64, end: u64, min_blocks: u64) -> OpResult<(u64, Option<u64>)> {
         let number = self.fs.groups.number(from);
         let Some(index) = self.fs.groups.index(number).copied() else { return Ok((0, None)) };
         self.own(Glock::Group(index.addr))?;
@@ -395,7 +395,7 @@ impl FsChange<'_> {
             TRIMMED_MAX => runs.pop().map(|run| run.start),
             _ => self.fs.groups.index(number + 1).map(|next| next.addr).filter(|next| *next < end),
         };
-        runs.retain(|run| run.end - run.start >= least);
+        runs.retain(|run| run.end - run.start >= min_blocks);
         runs.iter()
             .for_each(|run| self.put(run.start * bytes, WriteSource::Nothing((run.end - run.start) * bytes)));
         Ok((runs.iter().map(|run| run.end - run.start).sum(), next))

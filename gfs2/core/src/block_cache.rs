@@ -108,7 +108,7 @@ impl BlockCache {
                 Ok(&cached.bytes)
             }
             _ if at > 0 && at < self.blocks => Err(OpError::Missing(vec![(owner, at)])),
-            _ => Err(damaged(at, "a pointer", at, "has to name a block of the file system")),
+            _ => Err(damaged(at, "a pointer", at, "must point to a block within the file system")),
         }
     }
 
@@ -199,7 +199,7 @@ impl BlockCache {
         }
         all.retain(|at| !self.is_needed(*at));
         all.into_iter().for_each(|at| self.remove(at));
-        self.expected.values_mut().filter(|whose| **whose == Some(owner)).for_each(|whose| *whose = None);
+        self.expected.values_mut().filter(|glock| **glock == Some(owner)).for_each(|glock| *glock = None);
     }
 
     pub fn put(&mut self, owner: Glock, at: u64, bytes: Arc<[u8]>, class: BlockClass) {

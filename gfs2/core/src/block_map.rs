@@ -99,7 +99,7 @@ pub fn find(view: &dyn BlockView, inode: &Dinode, index: u64) -> OpResult<Extent
         }
         let blocks = view.file_system().system.blocks;
         if at >= blocks {
-            return Err(damaged(at, "a pointer", at, "has to name a block of the file system"));
+            return Err(damaged(at, "a pointer", at, "must point to a block within the file system"));
         }
         if level == 0 {
             return Ok(Extent {
@@ -253,8 +253,8 @@ impl FsChange<'_> {
         let from = (range.start.saturating_sub(first) / span).min(pointers.len() as u64) as usize;
         let to = range.end.saturating_sub(first).div_ceil(span).min(pointers.len() as u64) as usize;
         if level > 0 {
-            let there = pointers[from..to.max(from)].iter().copied().filter(|to| *to != 0);
-            gather(self, inode.inum.addr, &there.take(INDIRECT_READ_BATCH).collect::<Vec<_>>())?;
+            let mapped = pointers[from..to.max(from)].iter().copied().filter(|to| *to != 0);
+            gather(self, inode.inum.addr, &mapped.take(INDIRECT_READ_BATCH).collect::<Vec<_>>())?;
         }
         let mut rest = pointers.iter().filter(|to| **to != 0).count();
         for (place, below) in

@@ -5,7 +5,7 @@ use gfs2_ondisk::{Disk, FieldFault};
 
 use crate::change::{DataWrite, FsChange, WriteSource};
 use crate::error::{OpError, OpResult, UserError};
-use crate::file_data::{self, DataLocation as Place};
+use crate::file_data::{self, DataLocation};
 use crate::glock::Glock;
 use crate::log::{BlockWrite, CommitReason, JournalCommit};
 use crate::mount::{FileSystem, FsOptions, MountError, Replays};
@@ -92,18 +92,18 @@ impl<D: Disk> BlockingMount<D> {
                     self.fs.tidy();
                     return Ok(value);
                 }
-                Err(stop) => self.heed(stop)?,
+                Err(error) => self.heed(error)?,
             }
         }
     }
 
-    /// Runs a modifying operation. `given` is the buffer that its data writes refer to.
+    /// Runs a modifying operation. `buffer` is the buffer that its data writes refer to.
     pub fn change<T>(
         &mut self,
-        given: &[u8],
+        buffer: &[u8],
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
     ) -> Result<T, BlockingOpError> {
-        let mut has_room = false;
+        let mut has_committed = false;
         loop {
             let is_privileged = self.is_privileged;
             let done = self.fs.change(self.now, |change| {
@@ -112,7 +112,7 @@ impl<D: Disk> BlockingMount<D> {
             });
             match done {
                 Ok((value, puts)) => {
-                    puts.into_iter().try_for_each(|put| self.put(put, given))?;
+                    puts.into_iter().try_for_each(|put| self.put(put, buffer))?;
                     self.fs.tidy();
                     if self.fs.wants_commit() {
                         self.sync()?;
@@ -123,17 +123,17 @@ impl<D: Disk> BlockingMount<D> {
                     return Ok(value);
                 }
                 // Another commit cannot free any more space.
-                Err(OpError::Commit) if has_room => return Err(UserError::NoSpace.into()),
-                Err(stop) => {
-                    has_room |= stop == OpError::Commit;
-                    self.heed(stop)?;
+                Err(OpError::Commit) if has_committed => return Err(UserError::NoSpace.into()),
+                Err(error) => {
+                    has_committed |= error == OpError::Commit;
+                    self.heed(error)?;
                 }
             }
         }
     }
 
-    fn heed(&mut self, stop: OpError) -> Result<(), BlockingOpError> {
-        match stop {
+    fn heed(&mut self, error: OpError) -> Result<(), BlockingOpError> {
+        match error {
             OpError::Missing(blocks) => self.load(&blocks),
             // There is no lock manager.
             OpError::Lock(..) => Err(UserError::Unsupported.into()),
@@ -155,9 +155,9 @@ impl<D: Disk> BlockingMount<D> {
         Ok(())
     }
 
-    fn put(&mut self, put: DataWrite, given: &[u8]) -> Result<(), BlockingOpError> {
+    fn put(&mut self, put: DataWrite, buffer: &[u8]) -> Result<(), BlockingOpError> {
         match put.source {
-            WriteSource::Given(range) => self.disk.write(put.at, &given[range])?,
+            WriteSource::Given(range) => self.disk.write(put.at, &buffer[range])?,
             WriteSource::Bytes(bytes) => self.disk.write(put.at, &bytes)?,
             // `Disk` has no discard operation.
             WriteSource::Nothing(_) => {}
@@ -180,8 +180,8 @@ impl<D: Disk> BlockingMount<D> {
         Ok(())
     }
 
-    fn commit(&mut self, why: CommitReason) -> Result<(), BlockingOpError> {
-        let Some(JournalCommit { blocks, header, .. }) = self.fs.commit(self.now, why) else { return Ok(()) };
+    fn commit(&mut self, reason: CommitReason) -> Result<(), BlockingOpError> {
+        let Some(JournalCommit { blocks, header, .. }) = self.fs.commit(self.now, reason) else { return Ok(()) };
         let done = self.write_all(&blocks).and_then(|()| {
             self.disk.flush()?;
             self.write_all(std::slice::from_ref(&header))?;
@@ -233,8 +233,8 @@ impl<D: Disk> BlockingMount<D> {
     }
 
     /// Frees an inode that has lost its last link. The inode must not be open.
-    pub fn release(&mut self, gone: Option<u64>) -> Result<(), BlockingOpError> {
-        gone.map_or(Ok(()), |at| self.until_done(|change| crate::orphans::reap(change, at)))
+    pub fn release(&mut self, unlinked: Option<u64>) -> Result<(), BlockingOpError> {
+        unlinked.map_or(Ok(()), |at| self.until_done(|change| crate::orphans::reap(change, at)))
     }
 
     /// Reads up to `len` bytes of a file.
@@ -245,9 +245,9 @@ impl<D: Disk> BlockingMount<D> {
             let start = out.len();
             out.resize(start + piece.len as usize, 0);
             match piece.from {
-                Place::Zeroes => {}
-                Place::Disk(at) => self.disk.read(at, &mut out[start..])?,
-                Place::Memory(block, from) => {
+                DataLocation::Zeroes => {}
+                DataLocation::Disk(at) => self.disk.read(at, &mut out[start..])?,
+                DataLocation::Memory(block, from) => {
                     out[start..].copy_from_slice(&block[from..from + piece.len as usize]);
                 }
             }
@@ -294,7 +294,7 @@ impl<D: Disk> BlockingMount<D> {
             match self.fs.grow(self.now, blocks) {
                 Ok(true) => return Ok(self.fs.system().groups.len() - before),
                 Ok(false) => {}
-                Err(stop) => self.heed(stop)?,
+                Err(error) => self.heed(error)?,
             }
         }
     }

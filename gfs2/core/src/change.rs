@@ -161,7 +161,7 @@ impl<'a> FsChange<'a> {
         self.own(owner)?;
         let made = match self.made.entry(at) {
             Entry::Occupied(made) => made.into_mut(),
-            Entry::Vacant(place) => place.insert((self.fs.store.copy(owner, at)?, class, owner)),
+            Entry::Vacant(vacant) => vacant.insert((self.fs.store.copy(owner, at)?, class, owner)),
         };
         Ok(Arc::make_mut(&mut made.0))
     }
@@ -243,27 +243,27 @@ impl<'a> FsChange<'a> {
         if blocks > 0 && self.fs.options.quotas == QuotaMode::On && !is_exempt {
             let quota = crate::quota::of(&SharedModeView(self), owner)?;
             self.fs.accounts.cache_has_limit(owner, quota.limit);
-            let here = self.quotas.get(&owner).copied().unwrap_or(0);
-            let value = quota.value.saturating_add(here).saturating_add(blocks);
-            let is_beyond = |level: u64| level > 0 && value > level.min(i64::MAX as u64) as i64;
-            if is_beyond(quota.limit) || is_beyond(quota.warn) {
-                self.fs.beyond = Some((owner, is_beyond(quota.limit)));
+            let pending = self.quotas.get(&owner).copied().unwrap_or(0);
+            let value = quota.value.saturating_add(pending).saturating_add(blocks);
+            let exceeds = |level: u64| level > 0 && value > level.min(i64::MAX as u64) as i64;
+            if exceeds(quota.limit) || exceeds(quota.warn) {
+                self.fs.beyond = Some((owner, exceeds(quota.limit)));
             }
-            if is_beyond(quota.limit) {
+            if exceeds(quota.limit) {
                 return Err(UserError::Quota.into());
             }
             // Other nodes must see the usage in time, so the unmerged amount shrinks as the limit gets closer.
-            let untold = self.fs.accounts.quota(owner);
-            if quota.limit > 0 && self.fs.options.is_shared && untold > 0 {
+            let unmerged = self.fs.accounts.quota(owner);
+            if quota.limit > 0 && self.fs.options.is_shared && unmerged > 0 {
                 let left = quota.limit.saturating_sub(value.max(0) as u64);
                 let share = left / (2 * self.fs.system.journals.len() as u64);
-                if untold as u64 > share.min(UNMERGED_QUOTA_BYTES_MAX / self.geometry().bytes()) {
+                if unmerged as u64 > share.min(UNMERGED_QUOTA_BYTES_MAX / self.geometry().bytes()) {
                     return Err(OpError::Quotas);
                 }
             }
         }
-        let here = self.quotas.entry(owner).or_default();
-        *here = here.saturating_add(blocks);
+        let pending = self.quotas.entry(owner).or_default();
+        *pending = pending.saturating_add(blocks);
         Ok(())
     }
 

@@ -57,7 +57,7 @@ pub(crate) fn chain(view: &dyn BlockView, inode: u64, first: u64) -> OpResult<Ve
     let (mut all, mut next) = (Vec::new(), first);
     while next != 0 || all.is_empty() {
         if all.len() >= CHAIN_MAX {
-            return Err(damaged(next, "lf_next", next, "has to end: the leaves go on for ever"));
+            return Err(damaged(next, "lf_next", next, "must end the leaf chain, which loops or is too long"));
         }
         all.push(next);
         next = Leaf::read(view.metadata(inode, next, MetaType::Leaf)?).next;
@@ -67,7 +67,7 @@ pub(crate) fn chain(view: &dyn BlockView, inode: u64, first: u64) -> OpResult<Ve
 
 fn kind(entry: &ParsedDirent<'_>, block: u64) -> OpResult<InodeType> {
     let found = InodeType::ALL.into_iter().find(|kind| *kind as u16 == entry.dirent.kind);
-    found.ok_or_else(|| damaged(block, "de_type", entry.dirent.kind.into(), "has to name a kind of file"))
+    found.ok_or_else(|| damaged(block, "de_type", entry.dirent.kind.into(), "must be a valid file type"))
 }
 
 /// The blocks that may hold an entry with this hash, and the offset of the first record in each.
@@ -116,8 +116,8 @@ pub fn read(view: &dyn BlockView, at: u64, cookie: u64, wanted: usize) -> OpResu
         let leaves = chain(view, at, first)?;
         collect(view, at, &leaves, Leaf::BYTES, cookie, &mut names)?;
         let depth = Leaf::read(view.block(at, first)?).depth.min(inode.depth);
-        let places = 1u64 << (inode.depth - depth);
-        next = next / places * places + places;
+        let slots = 1u64 << (inode.depth - depth);
+        next = next / slots * slots + slots;
     }
     Ok(names)
 }
@@ -131,14 +131,14 @@ fn collect(
     cookie: u64,
     names: &mut Vec<DirEntry>,
 ) -> OpResult<()> {
-    let mut here = Vec::new();
+    let mut entries = Vec::new();
     for block in blocks {
         for entry in dirents::entries(*block, view.block(at, *block)?, start) {
             let entry = entry?;
             if entry.is_used() {
                 let kind = kind(&entry, *block)?;
                 let hash = u64::from(entry.dirent.hash);
-                here.push(DirEntry {
+                entries.push(DirEntry {
                     name: entry.name.to_vec(),
                     inum: entry.dirent.inum,
                     kind,
@@ -147,14 +147,14 @@ fn collect(
             }
         }
     }
-    here.sort_by(|a, b| (a.cookie, &a.name).cmp(&(b.cookie, &b.name)));
+    entries.sort_by(|a, b| (a.cookie, &a.name).cmp(&(b.cookie, &b.name)));
     let (mut last, mut same) = (u64::MAX, 0);
-    for named in &mut here {
-        same = if named.cookie == last { same + 1 } else { 1 };
-        last = named.cookie;
-        named.cookie += same;
+    for listed in &mut entries {
+        same = if listed.cookie == last { same + 1 } else { 1 };
+        last = listed.cookie;
+        listed.cookie += same;
     }
-    names.extend(here.into_iter().filter(|named| named.cookie > cookie));
+    names.extend(entries.into_iter().filter(|listed| listed.cookie > cookie));
     Ok(())
 }
 

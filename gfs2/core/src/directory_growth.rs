@@ -108,16 +108,16 @@ impl FsChange<'_> {
     /// Moves the lower half of a leaf's slots, and their entries, to a new leaf.
     fn split(&mut self, inode: &mut Dinode, index: u64, old: u64) -> OpResult<()> {
         let head = Leaf::read(self.metadata(inode.inum.addr, old, MetaType::Leaf)?);
-        let places = 1u64 << (inode.depth - head.depth);
-        let start = index / places * places;
-        let middle = start + places / 2;
+        let slots = 1u64 << (inode.depth - head.depth);
+        let start = index / slots * slots;
+        let middle = start + slots / 2;
         let all = names(self, inode.inum.addr, old, Leaf::BYTES)?;
         let is_low = |name: &[u8]| crate::directory::index(inode, dirents::hash(name)) < middle;
         let (low, high): (BlockEntries, BlockEntries) =
             all.into_iter().partition(|(_, _, name)| is_low(name));
         let new = self.new_leaf(inode, head.depth + 1, 1, &low)?;
         self.fill_leaf(inode.inum.addr, old, Leaf { depth: head.depth + 1, ..head }, &high)?;
-        let pointers = new.to_be_bytes().repeat((places / 2) as usize);
+        let pointers = new.to_be_bytes().repeat((slots / 2) as usize);
         write_bytes(self, inode, start * 8, &pointers)
     }
 
@@ -136,10 +136,10 @@ impl FsChange<'_> {
         let pointers =
             table.chunks_exact(8).map(|bytes| bytes.first_chunk().map_or(0, |b| u64::from_be_bytes(*b)));
         let mut leaves: Vec<(u64, u64, u64)> = Vec::new();
-        for (place, leaf) in (0..).zip(pointers) {
+        for (slot, leaf) in (0..).zip(pointers) {
             match leaves.last_mut() {
                 Some((last, _, count)) if *last == leaf => *count += 1,
-                _ => leaves.push((leaf, place, 1)),
+                _ => leaves.push((leaf, slot, 1)),
             }
         }
         leaves.retain(|(leaf, ..)| *leaf != 0);
@@ -148,14 +148,14 @@ impl FsChange<'_> {
             inode.inum.addr,
             &leaves.iter().take(LEAVES_MAX).map(|(leaf, ..)| *leaf).collect::<Vec<_>>(),
         )?;
-        for (leaf, place, count) in leaves.iter().take(LEAVES_MAX) {
+        for (leaf, slot, count) in leaves.iter().take(LEAVES_MAX) {
             if self.is_large() {
                 return Ok(false);
             }
             for at in chain(self, inode.inum.addr, *leaf)? {
                 self.give_back(inode, at)?;
             }
-            write_bytes(self, inode, place * 8, &vec![0; *count as usize * 8])?;
+            write_bytes(self, inode, slot * 8, &vec![0; *count as usize * 8])?;
         }
         Ok(leaves.len() <= LEAVES_MAX)
     }

@@ -8,46 +8,46 @@ use crate::glock::{Glock, GlockMode};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UserError {
     /// ENOENT
-    #[error("there is no such file or directory")]
+    #[error("no such file or directory")]
     NotFound,
     /// EEXIST
-    #[error("the name is taken")]
+    #[error("file exists")]
     Exists,
     /// ENOTEMPTY
-    #[error("the directory is not empty")]
+    #[error("directory not empty")]
     NotEmpty,
     /// ENOTDIR
-    #[error("it is not a directory")]
+    #[error("not a directory")]
     NotDirectory,
     /// EISDIR
-    #[error("it is a directory")]
+    #[error("is a directory")]
     IsDirectory,
     /// EINVAL
-    #[error("that is not possible with this kind of file")]
+    #[error("invalid operation for this file type")]
     Invalid,
     /// ENOSPC
-    #[error("the file system is full")]
+    #[error("no space left on the file system")]
     NoSpace,
     /// EDQUOT
-    #[error("the owner has as many blocks as the quota allows")]
+    #[error("disk quota exceeded")]
     Quota,
     /// ENAMETOOLONG
-    #[error("the name is too long")]
+    #[error("file name too long")]
     NameTooLong,
     /// EFBIG
-    #[error("the file would be too large")]
+    #[error("file too large")]
     TooLarge,
     /// EMLINK
-    #[error("the file has as many names as it can have")]
+    #[error("too many links")]
     TooManyLinks,
     /// ENODATA
-    #[error("there is no such attribute")]
+    #[error("no such attribute")]
     NoAttribute,
     /// E2BIG
-    #[error("the value of an attribute can have 65536 bytes, and less where blocks are small")]
+    #[error("attribute value too large: the limit is 65536 bytes, or less with small block sizes")]
     ValueTooLarge,
     /// EPERM
-    #[error("only the owner of the file may do that")]
+    #[error("operation permitted only for the file's owner")]
     NotOwner,
     /// EACCES
     #[error("permission denied")]
@@ -56,19 +56,19 @@ pub enum UserError {
     #[error("the file is marked as immutable or append-only")]
     Immutable,
     /// EOPNOTSUPP
-    #[error("this format of the file system does not have that")]
+    #[error("operation not supported by this file system format")]
     Unsupported,
     /// ESTALE
-    #[error("the file is gone, and its block has another one")]
+    #[error("stale file handle: the file was deleted and its block was reused")]
     Stale,
     /// EROFS
-    #[error("the file system is mounted for reading")]
+    #[error("the file system is mounted read-only")]
     ReadOnly,
     /// The caller waits until the file system is thawed.
     #[error("the file system is frozen")]
     Frozen,
     /// EIO, until the file system is mounted again.
-    #[error("the file system was withdrawn from this node")]
+    #[error("the file system has been withdrawn on this node")]
     Withdrawn,
 }
 

@@ -115,20 +115,20 @@ pub(crate) fn read_bytes(view: &dyn BlockView, inode: &Dinode, offset: u64, len:
     let mut out = vec![0; len];
     if inode.is_stuffed() {
         let content = &view.metadata(inode.inum.addr, inode.inum.addr, MetaType::Dinode)?[Dinode::BYTES..];
-        let there = content.get(offset as usize..).unwrap_or_default();
-        let len = there.len().min(len);
-        out[..len].copy_from_slice(&there[..len]);
+        let available = content.get(offset as usize..).unwrap_or_default();
+        let len = available.len().min(len);
+        out[..len].copy_from_slice(&available[..len]);
         return Ok(out);
     }
     let payload = JournalingMode::of(inode);
-    let each = payload.bytes(view.geometry());
-    let header = view.geometry().block_bytes - each as usize;
+    let bytes_per_block = payload.bytes(view.geometry());
+    let header = view.geometry().block_bytes - bytes_per_block as usize;
     let mut done = 0;
     while done < len {
         let at = offset + done as u64;
-        let within = (at % each) as usize;
-        let now = (each as usize - within).min(len - done);
-        if let Some(block) = block_map::find(view, inode, at / each)?.block {
+        let within = (at % bytes_per_block) as usize;
+        let now = (bytes_per_block as usize - within).min(len - done);
+        if let Some(block) = block_map::find(view, inode, at / bytes_per_block)?.block {
             let block = if payload == JournalingMode::Table {
                 view.metadata(inode.inum.addr, block, MetaType::Table)?
             } else {
@@ -159,29 +159,29 @@ pub(crate) fn write_bytes(
         block[start..start + bytes.len()].copy_from_slice(bytes);
     }
     let payload = JournalingMode::of(inode);
-    let each = payload.bytes(geometry);
-    let header = geometry.block_bytes - each as usize;
+    let bytes_per_block = payload.bytes(geometry);
+    let header = geometry.block_bytes - bytes_per_block as usize;
     let mut done = if inode.is_stuffed() { bytes.len() } else { 0 };
     while done < bytes.len() {
         let at = offset + done as u64;
-        let within = (at % each) as usize;
-        let now = (each as usize - within).min(bytes.len() - done);
-        let place = change.map_or_allocate(inode, at / each, 1)?;
-        let block = match (payload, place.is_new) {
-            (JournalingMode::Table, true) => change.make(inode.inum.addr, place.block, MetaType::Table)?,
+        let within = (at % bytes_per_block) as usize;
+        let now = (bytes_per_block as usize - within).min(bytes.len() - done);
+        let run = change.map_or_allocate(inode, at / bytes_per_block, 1)?;
+        let block = match (payload, run.is_new) {
+            (JournalingMode::Table, true) => change.make(inode.inum.addr, run.block, MetaType::Table)?,
             (JournalingMode::Table, false) => {
-                change.edit_metadata(inode.inum.addr, place.block, MetaType::Table)?
+                change.edit_metadata(inode.inum.addr, run.block, MetaType::Table)?
             }
             (_, true) => {
                 change.add_block_with(
                     inode.inum.addr,
-                    place.block,
+                    run.block,
                     vec![0; geometry.block_bytes],
                     BlockClass::Content,
                 )?;
-                change.edit(inode.inum.addr, place.block, BlockClass::Content)?
+                change.edit(inode.inum.addr, run.block, BlockClass::Content)?
             }
-            (_, false) => change.edit(inode.inum.addr, place.block, BlockClass::Content)?,
+            (_, false) => change.edit(inode.inum.addr, run.block, BlockClass::Content)?,
         };
         block[header + within..header + within + now].copy_from_slice(&bytes[done..done + now]);
         done += now;
@@ -191,14 +191,14 @@ pub(crate) fn write_bytes(
 }
 
 /// Reads an inode and checks that its data may be changed.
-fn writable(view: &dyn BlockView, at: u64, keeps: Option<u64>) -> OpResult<Dinode> {
+fn writable(view: &dyn BlockView, at: u64, modified_from: Option<u64>) -> OpResult<Dinode> {
     let inode = view.inode(at)?;
     match inode.kind() {
         Some(InodeType::File) => {}
         Some(InodeType::Directory) => return Err(UserError::IsDirectory.into()),
         _ => return Err(UserError::Invalid.into()),
     }
-    let only_grows = inode.has(DinodeFlags::APPEND_ONLY) && keeps.is_none_or(|from| from < inode.size);
+    let only_grows = inode.has(DinodeFlags::APPEND_ONLY) && modified_from.is_none_or(|from| from < inode.size);
     if inode.has(DinodeFlags::IMMUTABLE) || only_grows {
         return Err(UserError::Immutable.into());
     }
@@ -228,14 +228,14 @@ pub fn write_from(
 ) -> OpResult<usize> {
     let mut inode = writable(change, at, Some(offset))?;
     let geometry = change.geometry();
-    let most = BLOCKS_MAX as usize / 4 * geometry.block_bytes;
+    let max_bytes = BLOCKS_MAX as usize / 4 * geometry.block_bytes;
     // One change may use only a fraction of the journal.
-    let most = if inode.has(DinodeFlags::JDATA) {
-        most.min(change.fs.log.len() / 8 * geometry.block_bytes)
+    let max_bytes = if inode.has(DinodeFlags::JDATA) {
+        max_bytes.min(change.fs.log.len() / 8 * geometry.block_bytes)
     } else {
-        most
+        max_bytes
     };
-    let mut len = len.min(most);
+    let mut len = len.min(max_bytes);
     let end =
         offset.checked_add(len as u64).filter(|end| *end <= i64::MAX as u64).ok_or(UserError::TooLarge)?;
     fill_gap(change, &mut inode, offset)?;
@@ -270,8 +270,8 @@ fn fill_gap(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64) -> OpRes
 /// Zeroes the preallocated blocks between a file's last block and `until`. Returns true when finished.
 pub fn zero_gap(change: &mut FsChange<'_>, at: u64, until: u64) -> OpResult<bool> {
     let (inode, bytes) = (change.inode(at)?, change.geometry().bytes());
-    let known = change.fs.zeroed.get(&at).copied().unwrap_or(0);
-    let mut next = known.max(inode.size.next_multiple_of(bytes));
+    let zeroed_until = change.fs.zeroed.get(&at).copied().unwrap_or(0);
+    let mut next = zeroed_until.max(inode.size.next_multiple_of(bytes));
     // Journaled data is committed together with the size, so it leaves no stale bytes.
     let is_plain = !inode.is_stuffed() && JournalingMode::of(&inode) == JournalingMode::Plain;
     for _ in 0..EXTENTS_MAX {
@@ -327,12 +327,12 @@ fn write_unjournaled(change: &mut FsChange<'_>, inode: &mut Dinode, offset: u64,
         let at = offset + done;
         let (index, within) = (at / bytes, at % bytes);
         let want = end.div_ceil(bytes) - index;
-        let place = change.map_or_allocate(inode, index, want.min(BLOCKS_MAX.into()) as u32)?;
-        let now = (place.count * bytes - within).min(len - done);
-        let start = place.block * bytes;
-        if place.is_new {
+        let run = change.map_or_allocate(inode, index, want.min(BLOCKS_MAX.into()) as u32)?;
+        let now = (run.count * bytes - within).min(len - done);
+        let start = run.block * bytes;
+        if run.is_new {
             change.put(start, WriteSource::Zeroes(within));
-            change.put(start + within + now, WriteSource::Zeroes(place.count * bytes - within - now));
+            change.put(start + within + now, WriteSource::Zeroes(run.count * bytes - within - now));
         }
         change.put(start + within, WriteSource::Given(done as usize..(done + now) as usize));
         done += now;
@@ -360,15 +360,15 @@ pub fn allocate(
     let mut left = u64::from(BLOCKS_MAX / 4);
     while index < last && left > 0 && !inode.is_stuffed() && !change.is_large() {
         let want = (last - index).min(left) as u32;
-        let place = change.map_or_allocate(&mut inode, index, want)?;
-        if place.is_new && inode.has(DinodeFlags::JDATA) {
-            for block in place.block..place.block + place.count {
+        let run = change.map_or_allocate(&mut inode, index, want)?;
+        if run.is_new && inode.has(DinodeFlags::JDATA) {
+            for block in run.block..run.block + run.count {
                 change.add_block_with(at, block, vec![0; geometry.block_bytes], BlockClass::Content)?;
             }
-        } else if place.is_new {
-            change.put(place.block * bytes, WriteSource::Zeroes(place.count * bytes));
+        } else if run.is_new {
+            change.put(run.block * bytes, WriteSource::Zeroes(run.count * bytes));
         }
-        (index, left) = (index + place.count, left.saturating_sub(place.count));
+        (index, left) = (index + run.count, left.saturating_sub(run.count));
     }
     let done = if inode.is_stuffed() || index >= last { end } else { index * bytes };
     if !keeps_size {
@@ -405,8 +405,8 @@ pub fn truncate(change: &mut FsChange<'_>, at: u64, size: u64) -> OpResult<bool>
     if size > i64::MAX as u64 {
         return Err(UserError::TooLarge.into());
     }
-    let is_cut = size < inode.size;
-    if is_cut {
+    let is_shrinking = size < inode.size;
+    if is_shrinking {
         let end = size.next_multiple_of(geometry.bytes()).min(inode.size);
         let end = if inode.is_stuffed() { inode.size } else { end };
         zero(change, &inode, size, end)?;
@@ -418,7 +418,7 @@ pub fn truncate(change: &mut FsChange<'_>, at: u64, size: u64) -> OpResult<bool>
     }
     inode.size = size;
     touch(&mut inode, change.now);
-    if !is_cut || inode.is_stuffed() {
+    if !is_shrinking || inode.is_stuffed() {
         change.put_inode(&inode)?;
         return Ok(true);
     }
@@ -508,11 +508,11 @@ pub fn set_flags(change: &mut FsChange<'_>, at: u64, flags: u32) -> OpResult<()>
     let mut inode = change.inode(at)?;
     let other = (inode.flags ^ flags) & SETTABLE_FLAGS;
     let is_directory = inode.is_directory();
-    let is_wrong = is_directory && other & DinodeFlags::JDATA != 0
+    let is_invalid = is_directory && other & DinodeFlags::JDATA != 0
         || !is_directory && flags & (DinodeFlags::INHERIT_JDATA | DinodeFlags::TOP_DIRECTORY) != 0
         || other & DinodeFlags::JDATA != 0 && !inode.is_stuffed()
         || flags & !SETTABLE_FLAGS != 0;
-    if is_wrong {
+    if is_invalid {
         return Err(UserError::Invalid.into());
     }
     inode.flags ^= other;

@@ -116,9 +116,9 @@ impl FileSystem {
         if !self.options.is_shared {
             return Some(GlockMode::Exclusive);
         }
-        let right = self.rights.get(&glock)?;
-        right.uses.set(right.uses.get().wrapping_add(1));
-        right.mode
+        let grant = self.rights.get(&glock)?;
+        grant.uses.set(grant.uses.get().wrapping_add(1));
+        grant.mode
     }
 
     /// Takes the list of glocks that upcoming new inodes will need.
@@ -128,7 +128,7 @@ impl FileSystem {
 
     /// A counter that changes whenever an operation asks for the glock.
     pub fn uses(&self, glock: Glock) -> u32 {
-        self.rights.get(&glock).map_or(0, |right| right.uses.get())
+        self.rights.get(&glock).map_or(0, |grant| grant.uses.get())
     }
 
     /// If the glock is not held in mode `needed`, stops the operation and requests mode `wanted`.
@@ -138,8 +138,8 @@ impl FileSystem {
 
     /// Lets operations use a glock. `era` must change if the glock's inode may have been freed since the previous grant.
     pub fn grant(&mut self, glock: Glock, mode: GlockMode, era: u64) {
-        let right = self.rights.entry(glock).or_default();
-        (right.mode, right.era) = (Some(mode), era);
+        let grant = self.rights.entry(glock).or_default();
+        (grant.mode, grant.era) = (Some(mode), era);
         if let Glock::Group(at) = glock {
             self.groups.granted(at);
         }
@@ -147,13 +147,13 @@ impl FileSystem {
 
     /// The `era` last passed to [`FileSystem::grant`].
     pub fn era(&self, glock: Glock) -> u64 {
-        self.rights.get(&glock).map_or(0, |right| right.era)
+        self.rights.get(&glock).map_or(0, |grant| grant.era)
     }
 
     /// Limits operations to `mode`. The glock may be demoted only after [`FileSystem::settled`] has reached
     /// [`FileSystem::dirtied`]: a block must be live in at most one journal.
     pub fn restrict(&mut self, glock: Glock, mode: Option<GlockMode>) {
-        self.rights.entry(glock).and_modify(|right| right.mode = mode);
+        self.rights.entry(glock).and_modify(|grant| grant.mode = mode);
         if let Glock::Group(at) = glock {
             self.groups.lost(at);
         }
@@ -161,7 +161,7 @@ impl FileSystem {
 
     /// The last commit that contains changes made under a glock.
     pub fn dirtied(&self, glock: Glock) -> u64 {
-        self.rights.get(&glock).map_or(0, |right| right.dirtied)
+        self.rights.get(&glock).map_or(0, |grant| grant.dirtied)
     }
 
     /// Forgets a glock and drops its cached blocks, because other nodes may now change them.
@@ -171,6 +171,6 @@ impl FileSystem {
     }
 
     pub(crate) fn dirty(&mut self, glock: Glock, commit: u64) {
-        self.rights.entry(glock).and_modify(|right| right.dirtied = commit);
+        self.rights.entry(glock).and_modify(|grant| grant.dirtied = commit);
     }
 }

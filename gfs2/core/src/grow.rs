@@ -30,9 +30,9 @@ impl FileSystem {
         let Some(last) = groups.last().copied() else { return Ok(true) };
         let largest = groups.iter().map(|index| index.end() - index.addr).max().unwrap_or(0);
         // Blocks left over before the new group stay unused, as between all groups.
-        let room = blocks.saturating_sub(last.end()).min(largest.max(GROUP_BLOCKS_MIN));
-        let index = u32::try_from(room).ok().and_then(|room| Index::plan(geometry, last.end(), room));
-        let Some(index) = index.filter(|_| room >= GROUP_BLOCKS_MIN) else { return Ok(true) };
+        let group_blocks = blocks.saturating_sub(last.end()).min(largest.max(GROUP_BLOCKS_MIN));
+        let index = u32::try_from(group_blocks).ok().and_then(|group_blocks| Index::plan(geometry, last.end(), group_blocks));
+        let Some(index) = index.filter(|_| group_blocks >= GROUP_BLOCKS_MIN) else { return Ok(true) };
         self.store.grow(blocks);
         self.system.blocks = self.system.blocks.max(blocks);
         self.change(now, |change| add_group(change, &last, &index))?;
@@ -127,9 +127,9 @@ pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
     }
     let geometry = change.geometry();
     let (first, end) = (inode.size / geometry.bytes(), bytes / geometry.bytes());
-    let place = change.map_or_allocate(&mut inode, first, (end - first).min(BLOCKS_MAX.into()) as u32)?;
+    let run = change.map_or_allocate(&mut inode, first, (end - first).min(BLOCKS_MAX.into()) as u32)?;
     let mut content = Vec::new();
-    for (blkno, addr) in (first as u32..).zip(place.block..place.block + place.count) {
+    for (blkno, addr) in (first as u32..).zip(run.block..run.block + run.count) {
         let header = LogHeader {
             sequence: u64::from(blkno) + 1,
             flags: log::CLEAN | log::USERSPACE,
@@ -145,8 +145,8 @@ pub fn fill_journal(change: &mut FsChange<'_>, bytes: u64) -> OpResult<bool> {
         header.seal(&mut block);
         content.extend(block);
     }
-    change.put(place.block * geometry.bytes(), WriteSource::Bytes(content));
-    inode.size = (first + place.count) * geometry.bytes();
+    change.put(run.block * geometry.bytes(), WriteSource::Bytes(content));
+    inode.size = (first + run.count) * geometry.bytes();
     change.put_inode(&inode)?;
     Ok(inode.size >= bytes)
 }
@@ -174,14 +174,14 @@ pub fn finish_journal(change: &mut FsChange<'_>) -> OpResult<usize> {
     let (geometry, mut next) = (change.geometry(), 0);
     while next < QUOTA_CHANGE_BYTES / geometry.bytes() {
         let left = QUOTA_CHANGE_BYTES / geometry.bytes() - next;
-        let place = change.map_or_allocate(&mut quota, next, left as u32)?;
-        for at in place.block..place.block + place.count {
+        let run = change.map_or_allocate(&mut quota, next, left as u32)?;
+        for at in run.block..run.block + run.count {
             let mut block = vec![0; geometry.block_bytes];
             MetaType::QuotaChange.begin(&mut block);
             QuotaChange::default().write(&mut block[gfs2_ondisk::HEADER_BYTES..]);
             change.add_block_with(quota.inum.addr, at, block, BlockClass::Metadata)?;
         }
-        next += place.count;
+        next += run.count;
     }
     quota.size = QUOTA_CHANGE_BYTES;
     change.put_inode(&quota)?;

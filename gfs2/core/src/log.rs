@@ -178,8 +178,8 @@ impl FileSystem {
     }
 
     /// Starts a commit of all changes and returns its writes. Returns `None` if there is nothing to do or a commit is in flight.
-    pub fn commit(&mut self, now: Timestamp, why: CommitReason) -> Option<JournalCommit> {
-        let is_needed = match why {
+    pub fn commit(&mut self, now: Timestamp, commit_reason: CommitReason) -> Option<JournalCommit> {
+        let is_needed = match commit_reason {
             CommitReason::Changes => self.is_changed(),
             CommitReason::Room => self.is_changed() || self.log.used() > 1,
             CommitReason::End => true,
@@ -216,10 +216,10 @@ impl FileSystem {
         let settled =
             log.commits.keys().next().map_or(log.number - u64::from(!is_empty), |oldest| oldest - 1);
         // A clean header would prevent the replay of blocks that are still live.
-        let why = if why == CommitReason::End && !(is_empty && log.commits.is_empty()) {
+        let commit_reason = if commit_reason == CommitReason::End && !(is_empty && log.commits.is_empty()) {
             CommitReason::Room
         } else {
-            why
+            commit_reason
         };
         let revokes = transaction.revokes;
         log.under_way = Some(InFlightCommit { number: log.number, first, tail, settled, revokes });
@@ -230,14 +230,14 @@ impl FileSystem {
                 None => freed.push(*at..at + 1),
             }
         }
-        Some(JournalCommit { blocks, header: self.header(now, why, tail), freed })
+        Some(JournalCommit { blocks, header: self.header(now, commit_reason, tail), freed })
     }
 
-    fn header(&mut self, now: Timestamp, why: CommitReason, tail: u32) -> BlockWrite {
+    fn header(&mut self, now: Timestamp, commit_reason: CommitReason, tail: u32) -> BlockWrite {
         let local = self.accounts.local();
         let log = &mut self.log;
         let (node, block) = (self.system.nodes[self.options.jid], log.journal.blocks[log.head as usize]);
-        let reason = match why {
+        let reason = match commit_reason {
             CommitReason::Changes => log::NORMAL | log::SYNC,
             CommitReason::Room => log::NORMAL,
             CommitReason::End => log::CLEAN | log::SHUTDOWN,

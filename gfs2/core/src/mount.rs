@@ -59,7 +59,7 @@ pub enum MountError {
     Trouble(#[from] FsReadError),
     /// The requested journal does not exist.
     #[error(
-        "there is no journal {jid}: the file system has {journals}, one for each node; gfs2_jadd adds more"
+        "journal {jid} does not exist: the file system has {journals}, and each node needs its own; add more with gfs2_jadd"
     )]
     NoJournal {
         /// The requested journal ID.
@@ -68,7 +68,7 @@ pub enum MountError {
         journals: usize,
     },
     /// fsck.gfs2 is running or was interrupted.
-    #[error("the lock protocol is {0}: a check is under way, or was cut off; run fsck.gfs2 to its end")]
+    #[error("the lock protocol is {0}: a file system check is running or was interrupted; run fsck.gfs2 to completion")]
     Checked(String),
 }
 

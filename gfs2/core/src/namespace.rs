@@ -30,8 +30,8 @@ pub struct NewInode {
     pub target: Vec<u8>,
 }
 
-/// Reads a directory and checks that `name` may be added to it or, if `loses` is set, removed from it.
-fn open(view: &dyn BlockView, at: u64, name: &[u8], loses: bool) -> OpResult<Dinode> {
+/// Reads a directory and checks that `name` may be added to it or, if `is_removal` is set, removed from it.
+fn open(view: &dyn BlockView, at: u64, name: &[u8], is_removal: bool) -> OpResult<Dinode> {
     let parent = directory(view, at)?;
     if name.len() > NAME_BYTES_MAX {
         return Err(UserError::NameTooLong.into());
@@ -39,7 +39,7 @@ fn open(view: &dyn BlockView, at: u64, name: &[u8], loses: bool) -> OpResult<Din
     if name.is_empty() || name == b"." || name == b".." || name.contains(&b'/') || name.contains(&0) {
         return Err(UserError::Invalid.into());
     }
-    let is_fixed = parent.has(DinodeFlags::IMMUTABLE) || loses && parent.has(DinodeFlags::APPEND_ONLY);
+    let is_fixed = parent.has(DinodeFlags::IMMUTABLE) || is_removal && parent.has(DinodeFlags::APPEND_ONLY);
     match parent.links {
         _ if is_fixed => Err(UserError::Immutable.into()),
         // The directory was removed while it was open.
@@ -78,13 +78,13 @@ pub(crate) fn create_with(
     let is_directory = kind == InodeType::Directory;
     let (addr, generation) = change.allocate_inode(&parent, is_directory)?;
     let inum = Inum { formal: generation, addr };
-    let of_group = parent.mode & SETGID != 0;
+    let inherits_group = parent.mode & SETGID != 0;
     let inherits = parent.has(DinodeFlags::INHERIT_JDATA);
     let mut inode = Dinode {
         inum,
-        mode: new.mode | if of_group && is_directory { SETGID } else { 0 },
+        mode: new.mode | if inherits_group && is_directory { SETGID } else { 0 },
         uid: new.uid,
-        gid: if of_group { parent.gid } else { new.gid },
+        gid: if inherits_group { parent.gid } else { new.gid },
         links: if is_directory { 2 } else { 1 },
         size: if is_directory { geometry.stuffed_bytes() } else { new.target.len() as u64 },
         blocks: 1,
@@ -167,8 +167,8 @@ fn found(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Dinode> {
     let (inum, _) = directory::lookup(view, at, name)?.ok_or(UserError::NotFound)?;
     let inode = view.inode(inum.addr)?;
     if inode.inum != inum {
-        let right = "has to be that of the inode";
-        return Err(damaged(at, "de_inum.no_formal_ino", inum.formal, right));
+        let expected = "must match the inode's formal number";
+        return Err(damaged(at, "de_inum.no_formal_ino", inum.formal, expected));
     }
     Ok(inode)
 }
@@ -215,7 +215,7 @@ fn check_no_rename_loop(view: &dyn BlockView, moved: u64, into: u64) -> OpResult
         let (parent, _) = directory::lookup(view, at, b"..")?.ok_or(UserError::NotFound)?;
         at = parent.addr;
     }
-    Err(damaged(into, "a name", 0, "has to lead to the root: its parents go in a circle"))
+    Err(damaged(into, "the number of paths to the root directory", 0, "must be 1, but the parent directories form a cycle"))
 }
 
 /// Updates a moved inode's ctime and, for a directory, its ".." entry.
@@ -233,7 +233,7 @@ pub fn rename(
     change: &mut FsChange<'_>,
     (from, old): (u64, &[u8]),
     (to, new): (u64, &[u8]),
-    taken: RenameMode,
+    mode: RenameMode,
 ) -> OpResult<Option<u64>> {
     open(change, from, old, true)?;
     open(change, to, new, false)?;
@@ -245,34 +245,34 @@ pub fn rename(
     if inode.is_directory() && from != to {
         check_no_rename_loop(&SharedModeView(change), inode.inum.addr, to)?;
     }
-    let there = match directory::lookup(change, to, new)? {
-        Some(_) if taken == RenameMode::Refuse => return Err(UserError::Exists.into()),
+    let existing = match directory::lookup(change, to, new)? {
+        Some(_) if mode == RenameMode::Refuse => return Err(UserError::Exists.into()),
         Some(_) => Some(found(change, to, new)?),
-        None if taken == RenameMode::Exchange => return Err(UserError::NotFound.into()),
+        None if mode == RenameMode::Exchange => return Err(UserError::NotFound.into()),
         None => None,
     };
-    if there.is_some() {
+    if existing.is_some() {
         open(change, to, new, true)?;
     }
-    let mut gone = None;
-    match there {
+    let mut unlinked = None;
+    match existing {
         // Both names link to the same inode, so POSIX requires that nothing happens.
-        Some(there) if there.inum == inode.inum => return Ok(None),
-        Some(there) if taken == RenameMode::Exchange => {
-            return exchange(change, (from, old, &inode), (to, new, &there)).map(|()| None);
+        Some(existing) if existing.inum == inode.inum => return Ok(None),
+        Some(existing) if mode == RenameMode::Exchange => {
+            return exchange(change, (from, old, &inode), (to, new, &existing)).map(|()| None);
         }
-        Some(mut there) => {
-            match (inode.is_directory(), there.is_directory()) {
+        Some(mut existing) => {
+            match (inode.is_directory(), existing.is_directory()) {
                 (true, false) => return Err(UserError::NotDirectory.into()),
                 (false, true) => return Err(UserError::IsDirectory.into()),
-                (true, true) if there.entries > 2 => return Err(UserError::NotEmpty.into()),
+                (true, true) if existing.entries > 2 => return Err(UserError::NotEmpty.into()),
                 _ => {}
             }
             let mut parent = change.inode(to)?;
             directory::replace(change, &parent, new, inode.inum, kind)?;
-            parent.links = parent.links.saturating_sub(there.is_directory().into());
+            parent.links = parent.links.saturating_sub(existing.is_directory().into());
             change.put_inode(&parent)?;
-            gone = lose(change, &mut there)?;
+            unlinked = lose(change, &mut existing)?;
         }
         None => {
             let mut parent = change.inode(to)?;
@@ -284,7 +284,7 @@ pub fn rename(
     directory::remove(change, &mut parent, old)?;
     change.put_inode(&parent)?;
     moved(change, &inode, from, to)?;
-    Ok(gone)
+    Ok(unlinked)
 }
 
 /// Updates link counts and times in both directories and in the inode after a move.
@@ -304,21 +304,21 @@ fn moved(change: &mut FsChange<'_>, inode: &Dinode, from: u64, to: u64) -> OpRes
 fn exchange(
     change: &mut FsChange<'_>,
     (from, old, inode): (u64, &[u8], &Dinode),
-    (to, new, there): (u64, &[u8], &Dinode),
+    (to, new, existing): (u64, &[u8], &Dinode),
 ) -> OpResult<()> {
-    if there.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) {
+    if existing.has(DinodeFlags::IMMUTABLE | DinodeFlags::APPEND_ONLY) {
         return Err(UserError::Immutable.into());
     }
-    if there.is_directory() && from != to {
-        check_no_rename_loop(&SharedModeView(change), there.inum.addr, from)?;
+    if existing.is_directory() && from != to {
+        check_no_rename_loop(&SharedModeView(change), existing.inum.addr, from)?;
     }
-    for (at, name, inode) in [(from, old, there), (to, new, inode)] {
+    for (at, name, inode) in [(from, old, existing), (to, new, inode)] {
         let kind = inode.kind().ok_or(UserError::Invalid)?;
         let parent = change.inode(at)?;
         directory::replace(change, &parent, name, inode.inum, kind)?;
     }
     moved(change, inode, from, to)?;
-    moved(change, there, to, from)
+    moved(change, existing, to, from)
 }
 
 /// Whether an inode has lost its last link.

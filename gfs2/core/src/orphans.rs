@@ -25,7 +25,7 @@ pub fn reap(change: &mut FsChange<'_>, at: u64) -> OpResult<bool> {
     }
     match is_done {
         true if inode.blocks != 1 => {
-            return Err(damaged(at, "di_blocks", inode.blocks, "has to be 1 once all other blocks are free"));
+            return Err(damaged(at, "di_blocks", inode.blocks, "must be 1 after all other blocks have been freed"));
         }
         true => change.give_back(&mut inode, at)?,
         false => change.put_inode(&inode)?,
@@ -49,12 +49,12 @@ pub fn unlinked(view: &dyn BlockView, number: usize) -> OpResult<Vec<u64>> {
 /// can look like a dinode.
 pub fn is_inode(view: &dyn BlockView, at: u64) -> OpResult<bool> {
     let Some(index) = view.file_system().groups.around(at) else { return Ok(false) };
-    let Some((block, place)) = index.place(view.geometry(), at) else { return Ok(false) };
+    let Some((block, slot)) = index.place(view.geometry(), at) else { return Ok(false) };
     let is_first = block == index.addr;
     let bytes =
         view.metadata(index.addr, block, if is_first { MetaType::Group } else { MetaType::Bitmap })?;
     Ok(matches!(
-        resource_group::state(resource_group::bitmap(bytes, is_first), place),
+        resource_group::state(resource_group::bitmap(bytes, is_first), slot),
         BlockState::Dinode | BlockState::Unlinked
     ))
 }

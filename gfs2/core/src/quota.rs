@@ -60,15 +60,15 @@ pub fn set_value(change: &mut FsChange<'_>, owner: Owner, value: i64) -> OpResul
 pub fn list(view: &dyn BlockView, from: u64) -> OpResult<(QuotaRecords, Option<u64>)> {
     let at = view.file_system().system.quota.addr;
     let Some(data) = crate::file_data::seek(view, at, from, true)? else { return Ok((Vec::new(), None)) };
-    let each = Quota::BYTES as u64;
-    let (first, end) = (data / each, (data + view.geometry().bytes()).div_ceil(each));
+    let record_bytes = Quota::BYTES as u64;
+    let (first, end) = (data / record_bytes, (data + view.geometry().bytes()).div_ceil(record_bytes));
     let mut found = Vec::new();
     for number in first..end.min(2 << 32) {
         let id = (number / 2) as u32;
         let owner = if number % 2 == 0 { Owner::User(id) } else { Owner::Group(id) };
         found.extend(Some((owner, of(view, owner)?)).filter(|(_, quota)| *quota != Quota::default()));
     }
-    Ok((found, Some(end * each).filter(|_| end < 2 << 32)))
+    Ok((found, Some(end * record_bytes).filter(|_| end < 2 << 32)))
 }
 
 /// Merges this node's quota changes into the shared quota file. Returns true when finished.
@@ -77,8 +77,8 @@ pub fn fold(change: &mut FsChange<'_>) -> OpResult<bool> {
     for (owner, blocks) in changes.iter().take(OWNERS_MAX) {
         let quota = record(change, *owner)?;
         write(change, *owner, &Quota { value: quota.value.saturating_add(*blocks), ..quota })?;
-        let here = change.quotas.entry(*owner).or_default();
-        *here = here.saturating_sub(*blocks);
+        let pending = change.quotas.entry(*owner).or_default();
+        *pending = pending.saturating_sub(*blocks);
     }
     Ok(changes.len() <= OWNERS_MAX)
 }
@@ -117,25 +117,25 @@ pub fn merge_departed_node(change: &mut FsChange<'_>, jid: usize) -> OpResult<bo
         blocks.extend(block_map::find(change, &file, index)?.block);
     }
     let mut left = OWNERS_MAX;
-    for some in blocks.chunks(QUOTA_READ_BATCH) {
-        gather(change, file.inum.addr, some)?;
+    for batch in blocks.chunks(QUOTA_READ_BATCH) {
+        gather(change, file.inum.addr, batch)?;
     }
     for block in blocks {
         let records =
             recorded_quota_changes(change.metadata(file.inum.addr, block, MetaType::QuotaChange)?);
-        for (place, noted) in records.collect::<Vec<_>>() {
+        for (slot, recorded) in records.collect::<Vec<_>>() {
             if left == 0 {
                 return Ok(false);
             }
             left -= 1;
-            let quota = record(change, noted.owner())?;
+            let quota = record(change, recorded.owner())?;
             write(
                 change,
-                noted.owner(),
-                &Quota { value: quota.value.saturating_add(noted.change), ..quota },
+                recorded.owner(),
+                &Quota { value: quota.value.saturating_add(recorded.change), ..quota },
             )?;
             let records = change.edit_after_header(file.inum.addr, block, MetaType::QuotaChange)?;
-            QuotaChange::default().write(&mut records[place * QuotaChange::BYTES..]);
+            QuotaChange::default().write(&mut records[slot * QuotaChange::BYTES..]);
         }
     }
     let local = StatfsChange::read(&change.metadata(at, at, MetaType::Dinode)?[Dinode::BYTES..]);

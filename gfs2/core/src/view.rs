@@ -57,12 +57,12 @@ pub(crate) fn owner(of: u64, kind: MetaType) -> Glock {
 fn wrong_metatype_error(at: u64, kind: MetaType, block: &[u8]) -> OpError {
     match kind.check(at, block).first() {
         Err(fault) => fault.into(),
-        Ok(()) => damaged(at, "mh_type", 0, "has to be of another kind"),
+        Ok(()) => damaged(at, "mh_type", 0, "must be the expected metadata type"),
     }
 }
 
-pub(crate) fn damaged(block: u64, field: &'static str, found: u64, right: &str) -> OpError {
-    OpError::Damaged(FieldFault { block, field, found, right: right.into() })
+pub(crate) fn damaged(block: u64, field: &'static str, found: u64, expected: &str) -> OpError {
+    OpError::Damaged(FieldFault { block, field, found, right: expected.into() })
 }
 
 /// Requests all missing blocks of `blocks` at once. Otherwise the operation would be retried once per block.

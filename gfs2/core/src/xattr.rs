@@ -49,11 +49,11 @@ fn blocks(view: &dyn BlockView, inode: &Dinode) -> OpResult<Vec<u64>> {
     }
 }
 
-/// Calls `each` for every attribute until it returns a value.
+/// Calls `visit` for every attribute until it returns a value.
 fn search<T>(
     view: &dyn BlockView,
     inode: &Dinode,
-    mut each: impl FnMut(u64, XattrNamespace, &XattrEntry<'_>) -> OpResult<Option<T>>,
+    mut visit: impl FnMut(u64, XattrNamespace, &XattrEntry<'_>) -> OpResult<Option<T>>,
 ) -> OpResult<Option<T>> {
     for block in blocks(view, inode)? {
         for entry in
@@ -61,7 +61,7 @@ fn search<T>(
         {
             let entry = entry?;
             let Some(space) = entry.space else { continue };
-            let found = each(block, space, &entry)?;
+            let found = visit(block, space, &entry)?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -76,7 +76,7 @@ fn value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -
     }
     let length = entry.attribute.value_len as usize;
     if length > VALUE_BYTES_MAX {
-        return Err(damaged(block, "ea_data_len", length as u64, "can be up to 65536"));
+        return Err(damaged(block, "ea_data_len", length as u64, "must be at most 65536"));
     }
     gather(view, inode, &entry.blocks().collect::<Vec<_>>())?;
     let mut value = Vec::with_capacity(length);
@@ -88,7 +88,7 @@ fn value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -
             block,
             "ea_num_ptrs",
             entry.attribute.pointers.into(),
-            "has to be enough for the value",
+            "must be large enough to hold the value",
         ));
     }
     value.truncate(length);
@@ -99,8 +99,8 @@ fn value(view: &dyn BlockView, inode: u64, block: u64, entry: &XattrEntry<'_>) -
 pub fn get(view: &dyn BlockView, at: u64, name: &[u8]) -> OpResult<Vec<u8>> {
     let (space, name) = split(view, name)?;
     let found = search(view, &view.inode(at)?, |block, found, entry| {
-        let is_it = found == space && entry.name == name;
-        if is_it { value(view, at, block, entry).map(Some) } else { Ok(None) }
+        let is_match = found == space && entry.name == name;
+        if is_match { value(view, at, block, entry).map(Some) } else { Ok(None) }
     })?;
     found.ok_or_else(|| UserError::NoAttribute.into())
 }
@@ -118,8 +118,8 @@ pub fn list(view: &dyn BlockView, at: u64) -> OpResult<Vec<Vec<u8>>> {
 /// Removes an attribute and frees the blocks of its value. Returns whether the attribute existed.
 fn take(change: &mut FsChange<'_>, inode: &mut Dinode, space: XattrNamespace, name: &[u8]) -> OpResult<bool> {
     let found = search(change, inode, |block, found, entry| {
-        let is_it = found == space && entry.name == name;
-        Ok(is_it.then(|| (block, entry.at, entry.blocks().collect::<Vec<u64>>())))
+        let is_match = found == space && entry.name == name;
+        Ok(is_match.then(|| (block, entry.at, entry.blocks().collect::<Vec<u64>>())))
     })?;
     let Some((block, at, values)) = found else { return Ok(false) };
     for value in values.into_iter().filter(|value| *value != 0) {
@@ -170,10 +170,10 @@ pub fn set(
         _ => {}
     }
     let geometry = change.geometry();
-    let each = geometry.bytes_after_header() as usize;
+    let visit = geometry.bytes_after_header() as usize;
     let mut values = Vec::new();
     if xattr::value_blocks(geometry, name.len(), value.len()) > 0 {
-        for part in value.chunks(each) {
+        for part in value.chunks(visit) {
             let block = change.allocate_metadata_block(&mut inode, MetaType::AttributeData)?;
             change.edit_after_header(inode.inum.addr, block, MetaType::AttributeData)?[..part.len()]
                 .copy_from_slice(part);

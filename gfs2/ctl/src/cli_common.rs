@@ -16,8 +16,8 @@ pub fn version(name: &str) -> String {
 
 pub fn uuid_text(uuid: &[u8; 16]) -> String {
     let mut text = String::new();
-    for (place, byte) in uuid.iter().enumerate() {
-        let dash = if [4, 6, 8, 10].contains(&place) { "-" } else { "" };
+    for (slot, byte) in uuid.iter().enumerate() {
+        let dash = if [4, 6, 8, 10].contains(&slot) { "-" } else { "" };
         _ = write!(text, "{dash}{byte:02x}");
     }
     text
@@ -25,17 +25,17 @@ pub fn uuid_text(uuid: &[u8; 16]) -> String {
 
 pub fn uuid(text: &str) -> anyhow::Result<[u8; 16]> {
     let digits = text.replace('-', "");
-    let is_shaped = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-    let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_shaped && !digits.starts_with('+'));
+    let is_well_formed = text.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
+    let number = u128::from_str_radix(&digits, 16).ok().filter(|_| is_well_formed && !digits.starts_with('+'));
     number.map(u128::to_be_bytes).with_context(|| {
-        format!("{text:?} is no UUID; one has 8-4-4-4-12 hexadecimal digits, with these dashes between them")
+        format!("invalid UUID {text:?}: expected 8-4-4-4-12 hexadecimal digits, separated by dashes")
     })
 }
 
 /// Encodes a text field of the superblock. Validated text always fits.
 pub fn field(text: &str) -> [u8; 64] {
     let mut field = [0; 64];
-    field.iter_mut().take(63).zip(text.bytes()).for_each(|(place, byte)| *place = byte);
+    field.iter_mut().take(63).zip(text.bytes()).for_each(|(slot, byte)| *slot = byte);
     field
 }
 
@@ -44,14 +44,14 @@ pub fn check_protocol(protocol: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     bail!(
-        "Invalid lock protocol: {protocol}\nThere are lock_dlm, for a cluster, and lock_nolock, for one node."
+        "Invalid lock protocol: {protocol}\nUse lock_dlm for a cluster, or lock_nolock for a single node."
     )
 }
 
 pub fn check_table(table: &str) -> anyhow::Result<()> {
-    let odd = table.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_:".contains(*c));
-    let why = match (odd, table.split_once(':')) {
-        (Some(odd), _) => format!("invalid character '{odd}'"),
+    let invalid = table.chars().find(|c| !c.is_ascii_alphanumeric() && !"-_:".contains(*c));
+    let reason = match (invalid, table.split_once(':')) {
+        (Some(invalid), _) => format!("invalid character '{invalid}'"),
         _ if table.len() > CLUSTER_BYTES_MAX + 1 + NAME_BYTES_MAX => "too long".into(),
         (_, None) => "missing colon".into(),
         (_, Some(("", _))) => "cluster name is missing".into(),
@@ -62,8 +62,8 @@ pub fn check_table(table: &str) -> anyhow::Result<()> {
         _ => return Ok(()),
     };
     bail!(
-        "Invalid lock table: {why}\nIt is CLUSTER:NAME, of letters, digits, - and _: up to {CLUSTER_BYTES_MAX} for the cluster, up to \
-         {NAME_BYTES_MAX} for the name."
+        "Invalid lock table: {reason}\nExpected CLUSTER:NAME, using letters, digits, - and _, with up to {CLUSTER_BYTES_MAX} characters \
+         in CLUSTER and up to {NAME_BYTES_MAX} in NAME."
     )
 }
 
@@ -100,18 +100,18 @@ pub fn exit_with(code: i32) -> impl Fn(anyhow::Error) -> tool::ExitError {
 
 /// Ends a command like gfs2-utils does: prints the error message without the command's name in front.
 pub fn end(t: &mut tool::Terminal<'_>, done: Result<i32, tool::ExitError>) -> i32 {
-    done.unwrap_or_else(|stop| {
-        if !stop.message.is_empty() {
-            t.complain(&format!("{}\n", stop.message));
+    done.unwrap_or_else(|error| {
+        if !error.message.is_empty() {
+            t.complain(&format!("{}\n", error.message));
         }
-        stop.code
+        error.code
     })
 }
 
 /// Asks until the answer is yes or no. Returns `None` at the end of input.
-pub fn is_sure(t: &mut tool::Terminal<'_>, question: &str) -> Option<bool> {
+pub fn is_sure(t: &mut tool::Terminal<'_>, prompt: &str) -> Option<bool> {
     loop {
-        t.print(question);
+        t.print(prompt);
         _ = t.out.flush();
         if t.input.fill_buf().map_or(true, <[u8]>::is_empty) {
             t.print("\n");

@@ -46,17 +46,17 @@ pub struct DeviceOpenError {
 }
 
 impl DeviceOpenError {
-    fn busy(who: &str) -> DeviceOpenError {
+    fn busy(usage: &str) -> DeviceOpenError {
         DeviceOpenError {
             is_busy: true,
             why: format!(
-                "Device or resource busy: {who}; unmount it on all nodes, and end what else uses it"
+                "Device or resource busy: {usage}; unmount it on all nodes and stop anything else that uses it"
             ),
         }
     }
 
-    fn other(why: impl Into<String>) -> DeviceOpenError {
-        DeviceOpenError { is_busy: false, why: why.into() }
+    fn other(reason: impl Into<String>) -> DeviceOpenError {
+        DeviceOpenError { is_busy: false, why: reason.into() }
     }
 }
 
@@ -126,9 +126,9 @@ impl ToolDevice {
                 }
             };
             let claim = crate::claim::acquire(root, name, &Superblock::read(&bytes));
-            device.claim = claim.map_err(|why| DeviceOpenError {
+            device.claim = claim.map_err(|reason| DeviceOpenError {
                 is_busy: true,
-                why: format!("Device or resource busy: {why:#}"),
+                why: format!("Device or resource busy: {reason:#}"),
             })?;
         }
         Ok(device)
@@ -139,24 +139,24 @@ impl ToolDevice {
         let known = match tool::view::<Vec<ListedDevice>>(root, "devices") {
             Ok(all) => all.into_iter().find(|known| known.is_named(name)),
             Err(CallError::NoDaemon { .. } | CallError::Refused(_)) => None,
-            Err(silent) => {
+            Err(call_error) => {
                 return Err(DeviceOpenError::other(format!(
-                    "the node daemon does not say who uses it: {silent}"
+                    "cannot query the node daemon for the device's users: {call_error}"
                 )));
             }
         };
         if access != DeviceAccess::Look
-            && let Some(place) = crate::mounts::of_device(name)
+            && let Some(mount_point) = crate::mounts::of_device(name)
         {
-            return Err(DeviceOpenError::busy(&format!("it is mounted at {}", place.display())));
+            return Err(DeviceOpenError::busy(&format!("it is mounted at {}", mount_point.display())));
         }
         let Some(known) = known else { return ToolDevice::of_path(Path::new(name), access) };
         if access != DeviceAccess::Look && !known.users.is_empty() {
-            return Err(DeviceOpenError::busy(&format!("it is used by {}", known.users.join(", "))));
+            return Err(DeviceOpenError::busy(&format!("it is in use by {}", known.users.join(", "))));
         }
         if access == DeviceAccess::Change && known.read_only {
             return Err(DeviceOpenError::other(
-                "it is read-only on this node, as a replica in the secondary role is",
+                "the device is read-only on this node, for example because it is a secondary replica",
             ));
         }
         if let Some(path) = &known.attached {
@@ -164,9 +164,9 @@ impl ToolDevice {
         }
         let client =
             ControlClient::connect(root).map_err(|error| DeviceOpenError::other(error.to_string()))?;
-        let way = DeviceBackend::Daemon(client, known.name);
+        let backend = DeviceBackend::Daemon(client, known.name);
         Ok(ToolDevice {
-            way,
+            way: backend,
             size_bytes: known.size_bytes,
             sector_bytes: known.block_bytes,
             said: None,
@@ -181,19 +181,19 @@ impl ToolDevice {
             return Err(io::Error::from(Errno::ISDIR).into());
         }
         if !is_block && !known.is_file() {
-            return Err(DeviceOpenError::other("it is neither a block device nor a file"));
+            return Err(DeviceOpenError::other("not a block device or a regular file"));
         }
-        let is_alone = access != DeviceAccess::Look;
+        let is_exclusive = access != DeviceAccess::Look;
         let mut flags =
             OFlags::CLOEXEC | if access == DeviceAccess::Change { OFlags::RDWR } else { OFlags::RDONLY };
         flags.set(OFlags::DIRECT, is_block);
-        flags.set(OFlags::EXCL, is_block && is_alone);
+        flags.set(OFlags::EXCL, is_block && is_exclusive);
         let mut file =
             File::from(rustix::fs::open(path, flags, Mode::empty()).map_err(|errno| match errno {
-                Errno::BUSY => DeviceOpenError::busy("it is mounted, or another device lies on it"),
+                Errno::BUSY => DeviceOpenError::busy("it is mounted, or another device is stacked on it"),
                 other => io::Error::from(other).into(),
             })?);
-        if is_alone {
+        if is_exclusive {
             rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).or_else(
                 |errno| match errno {
                     // udev holds a shared lock while it probes a disk. For block devices, O_EXCL provides the exclusion.
@@ -205,11 +205,11 @@ impl ToolDevice {
                 },
             )?;
         }
-        if is_alone
+        if is_exclusive
             && !is_block
             && let Some(device) = used_loop(&known)
         {
-            return Err(DeviceOpenError::busy(&format!("{} lies on it, and is in use", device.display())));
+            return Err(DeviceOpenError::busy(&format!("it backs the loop device {}, which is in use", device.display())));
         }
         let size_bytes = file.seek(SeekFrom::End(0))?;
         if !is_block {
@@ -252,7 +252,7 @@ impl ToolDevice {
 
     /// Whether the device supports [`ToolDevice::discard`].
     pub fn discards(&self) -> bool {
-        self.queue("discard_max_bytes").is_some_and(|most| most > 0)
+        self.queue("discard_max_bytes").is_some_and(|max| max > 0)
     }
 
     /// Discards the first `bytes` bytes.
@@ -272,7 +272,7 @@ impl ToolDevice {
 
     /// Formats `error` together with the node daemon's message, if any.
     pub fn explain(&self, error: &dyn std::fmt::Display) -> String {
-        self.said.as_ref().map_or_else(|| error.to_string(), |said| format!("{error}: {said}"))
+        self.said.as_ref().map_or_else(|| error.to_string(), |daemon_error| format!("{error}: {daemon_error}"))
     }
 
     fn within(&self, at: u64, bytes: usize) -> Result<(), IoError> {
@@ -280,8 +280,8 @@ impl ToolDevice {
         if is_covered_by { Ok(()) } else { Err(IoError::at(IoErrorKind::OutOfRange, at)) }
     }
 
-    fn refused(&mut self, at: u64, said: String) -> IoError {
-        self.said = Some(said);
+    fn refused(&mut self, at: u64, daemon_error: String) -> IoError {
+        self.said = Some(daemon_error);
         IoError::at(IoErrorKind::Other, at)
     }
 }
@@ -327,8 +327,8 @@ fn used_loop(file: &fs::Metadata) -> Option<PathBuf> {
         let below = fs::read_to_string(entry.path().join("loop/backing_file")).ok()?;
         let below = fs::metadata(below.trim_end_matches('\n')).ok()?;
         let device = Path::new("/dev").join(entry.file_name());
-        let is_it = (below.dev(), below.ino()) == (file.dev(), file.ino());
-        (is_it && clvm_store::is_used(&device).ok()?).then_some(device)
+        let is_match = (below.dev(), below.ino()) == (file.dev(), file.ino());
+        (is_match && clvm_store::is_used(&device).ok()?).then_some(device)
     })
 }
 
@@ -353,9 +353,9 @@ fn with_aligned_sectors(
 ) -> io::Result<()> {
     let skip = (at % u64::from(sector)) as usize;
     let whole = (skip + bytes).next_multiple_of(sector as usize);
-    let mut room = vec![0; whole + PAGE_BYTES];
-    let first = room.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
-    work(at - skip as u64, &mut room[first..first + whole], skip)
+    let mut buffer = vec![0; whole + PAGE_BYTES];
+    let first = buffer.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
+    work(at - skip as u64, &mut buffer[first..first + whole], skip)
 }
 
 impl Disk for ToolDevice {
@@ -365,7 +365,7 @@ impl Disk for ToolDevice {
 
     fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
         self.within(at, bytes.len())?;
-        let said = match &mut self.way {
+        let daemon_error = match &mut self.way {
             DeviceBackend::File(file) => return file.read_exact_at(bytes, at).map_err(failed(at)),
             DeviceBackend::Direct(file, _) => {
                 let read =
@@ -387,23 +387,23 @@ impl Disk for ToolDevice {
                     let piece: DeviceRange =
                         client.call(api::READ, &wanted, DAEMON_IO_TIMEOUT).map_err(|e| e.to_string())?;
                     hex_encoding::decode(&piece.data, part)
-                        .ok_or("the node daemon's answer has not these bytes")?;
+                        .ok_or("the node daemon's reply does not contain the requested data")?;
                     at += wanted.bytes;
                     Ok(())
                 })
             }
         };
-        said.map_err(|said| self.refused(at, said))
+        daemon_error.map_err(|daemon_error| self.refused(at, daemon_error))
     }
 
     fn write(&mut self, mut at: u64, bytes: &[u8]) -> Result<(), IoError> {
         self.within(at, bytes.len())?;
         if self.claim.as_ref().is_some_and(|claim| !claim.is_held()) {
-            let why =
+            let reason =
                 "this node has left its cluster, so other nodes may use the device; run the command again";
-            return Err(self.refused(at, why.into()));
+            return Err(self.refused(at, reason.into()));
         }
-        let said = match &mut self.way {
+        let daemon_error = match &mut self.way {
             DeviceBackend::File(file) => return file.write_all_at(bytes, at).map_err(failed(at)),
             DeviceBackend::Direct(file, _) => {
                 let written =
@@ -432,7 +432,7 @@ impl Disk for ToolDevice {
                 })
             }
         };
-        said.map_err(|said| self.refused(at, said))
+        daemon_error.map_err(|daemon_error| self.refused(at, daemon_error))
     }
 
     fn flush(&mut self) -> Result<(), IoError> {

@@ -26,22 +26,22 @@ const JSON_FINDINGS_MAX: usize = 10_000;
 
 const HELP: &str = " [-afhnpqvVy] [--json] <device>
 
-Checks and repairs a GFS2 file system that is mounted on no node. Without -n, -p or -y it asks before each repair.
+Check and repair a GFS2 file system that is not mounted on any node. Without -n, -p or -y, prompt before each repair.
 
 Options:
-  -a      the same as -p
-  -f      with -p: checks also where the journals are clean, or are those of a cluster
-  -h      prints this
-  -n      changes nothing; journals are replayed in memory
-  -p      repairs without asking, and ends at the first repair that gives something up
-  -q      prints no more than questions and errors
-  -v      prints how much each pass looked at
-  -V      prints the version
-  -y      repairs without asking
-  --json  prints the findings as JSON; with -n, -p or -y
+  -a      Same as -p
+  -f      With -p, force a check even if the journals are clean or the file system is clustered
+  -h      Print this help
+  -n      Make no changes; replay journals in memory only
+  -p      Repair without prompting, but stop at the first repair that would discard data
+  -q      Print only prompts and errors
+  -v      Print the number of items that each pass checked
+  -V      Print the version
+  -y      Repair without prompting
+  --json  Print the findings as JSON; requires -n, -p or -y
 
 Exit codes:
-  0 nothing is wrong, 1 all was repaired, 4 something is left, 8 it could not be checked, 16 wrong use, 32 cancelled
+  0 no errors, 1 all errors repaired, 4 errors remain, 8 could not be checked, 16 usage error, 32 cancelled
 ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,9 +67,9 @@ struct TerminalPrompter<'a, 't> {
 
 fn name_of(pass: RepairPass) -> (&'static str, &'static str) {
     match pass {
-        RepairPass::Replay => ("Looking at the journals", "journals"),
+        RepairPass::Replay => ("Checking journals", "journals"),
         RepairPass::Groups => ("Validating resource group index", "resource groups"),
-        RepairPass::Survey => ("Gathering all references", "inodes"),
+        RepairPass::Survey => ("Collecting references", "inodes"),
         RepairPass::Inodes => ("Checking inodes and their blocks", "inodes"),
         RepairPass::Directories => ("Checking directories", "directories"),
         RepairPass::System => ("Checking system files, lost inodes and link counts", "steps"),
@@ -111,7 +111,7 @@ impl TerminalPrompter<'_, '_> {
 impl RepairPrompter for TerminalPrompter<'_, '_> {
     fn ask(&mut self, finding: &Finding) -> RepairDecision {
         let Finding { fault, remedy, is_risky } = finding;
-        let answer = match self.manner {
+        let decision = match self.manner {
             RepairMode::Ask => {
                 self.bar.take().map(Progress::done);
                 match cli_common::is_sure(self.t, &format!("{fault}.\n  {remedy}? (y/n) ")) {
@@ -122,7 +122,7 @@ impl RepairPrompter for TerminalPrompter<'_, '_> {
             }
             RepairMode::Preen if *is_risky => {
                 self.bar.take().map(Progress::done);
-                self.t.complain(&format!("{fault}.\n  {remedy}: not without being asked.\n"));
+                self.t.complain(&format!("{fault}.\n  {remedy}: requires confirmation.\n"));
                 RepairDecision::Stop
             }
             _ => {
@@ -130,28 +130,28 @@ impl RepairPrompter for TerminalPrompter<'_, '_> {
                 RepairDecision::Yes
             }
         };
-        self.has_declined |= answer == RepairDecision::No;
-        self.note(finding, answer == RepairDecision::Yes);
-        answer
+        self.has_declined |= decision == RepairDecision::No;
+        self.note(finding, decision == RepairDecision::Yes);
+        decision
     }
 
     fn tell(&mut self, finding: &Finding) {
         if std::mem::take(&mut self.has_declined) {
-            self.say("What follows may depend on a repair that was declined: it is told, and not done.\n");
+            self.say("The remaining repairs may depend on one that was declined, so they are only reported.\n");
         }
         self.say(&format!("{}.\n  {}: not done\n", finding.fault, finding.remedy));
         self.note(finding, false);
     }
 
     fn progress(&mut self, pass: RepairPass, done: u64, all: u64) {
-        let (title, things) = name_of(pass);
+        let (title, unit) = name_of(pass);
         if self.pass.is_none_or(|(before, _)| before != pass) {
             self.end_pass();
             self.say(&format!("{title}.\n"));
         }
         self.pass = Some((pass, all));
         if done.is_multiple_of(64) {
-            let bar = self.bar.get_or_insert_with(|| Progress::steps(things, self.is_quiet));
+            let bar = self.bar.get_or_insert_with(|| Progress::steps(unit, self.is_quiet));
             bar.of(all.max(done));
             bar.at(done);
         }
@@ -169,7 +169,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
 fn manner(given: &ParsedArgs) -> Result<RepairMode, ExitError> {
     match (given.has('p') || given.has('a'), given.has('y'), given.has('n')) {
         (false, false, false) if given.has(JSON) => {
-            Err(ExitError::new(USAGE, "--json asks no questions; give -n, -p or -y with it"))
+            Err(ExitError::new(USAGE, "--json cannot prompt for repairs; use it with -n, -p or -y"))
         }
         (false, false, false) => Ok(RepairMode::Ask),
         (true, false, false) => Ok(RepairMode::Preen),
@@ -192,35 +192,35 @@ fn quick_status(device: &mut ToolDevice) -> Result<(String, bool), FsReadError> 
 
 /// Whether `-p` has nothing to do. `-p` runs at boot, when other nodes may have the file system mounted.
 fn can_skip_preen(device: &mut ToolDevice, name: &str) -> Result<bool, ExitError> {
-    let glanced = quick_status(device);
-    if glanced.as_ref().is_ok_and(|(protocol, is_clean)| *is_clean && protocol.starts_with("lock_")) {
+    let status = quick_status(device);
+    if status.as_ref().is_ok_and(|(protocol, is_clean)| *is_clean && protocol.starts_with("lock_")) {
         return Ok(true);
     }
     let protocol = SystemFiles::superblock(device).map(|(superblock, ..)| text(&superblock.lock_protocol));
     if protocol.is_ok_and(|protocol| protocol.ends_with("_nolock")) {
         return Ok(false);
     }
-    let why = glanced.map_or_else(
-        |trouble| device.explain(&trouble),
-        |_| "a journal is in use, or a check was cut off".into(),
+    let reason = status.map_or_else(
+        |error| device.explain(&error),
+        |_| "a journal is in use, or a check was interrupted".into(),
     );
-    let way = "unmount it on all nodes, and run fsck.gfs2 without -a and -p, or with -f";
-    Err(ExitError::new(ERROR, format!("{name}: {why}. Other nodes may have it mounted: {way}.")))
+    let remedy = "unmount it on all nodes, then run fsck.gfs2 without -a or -p, or add -f";
+    Err(ExitError::new(ERROR, format!("{name}: {reason}. Other nodes may have it mounted: {remedy}.")))
 }
 
 /// Opens a device unless it holds something other than GFS2.
 fn open(root: &base::Root, name: &str, access: DeviceAccess) -> Result<ToolDevice, ExitError> {
-    let mut device = ToolDevice::open(root, name, access).map_err(|unopened| {
+    let mut device = ToolDevice::open(root, name, access).map_err(|error| {
         ExitError::new(
-            if unopened.is_busy { ERROR } else { USAGE },
-            format!("Unable to open device: {name}\n{}", unopened.why),
+            if error.is_busy { ERROR } else { USAGE },
+            format!("Unable to open device: {name}\n{}", error.why),
         )
     })?;
-    let signatures = device.signatures().map_err(|why| ExitError::new(ERROR, format!("{name}: {why:#}")))?;
+    let signatures = device.signatures().map_err(|reason| ExitError::new(ERROR, format!("{name}: {reason:#}")))?;
     if let Some(other) = signatures.first().filter(|_| !signatures.contains(&"gfs2")) {
-        let words =
-            format!("{name} has no superblock of GFS2, and looks like {other}: a repair would destroy that");
-        return Err(ExitError::new(ERROR, words));
+        let message =
+            format!("{name} has no GFS2 superblock and appears to contain {other}, which a repair would destroy");
+        return Err(ExitError::new(ERROR, message));
     }
     Ok(device)
 }
@@ -241,7 +241,7 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         _ => return Err(ExitError::new(USAGE, "More than one device specified (Please use '-h' for help)")),
     };
     let (is_quiet, is_verbose) = (given.has('q') || given.has(JSON), given.has('v'));
-    let mut user = TerminalPrompter {
+    let mut prompter = TerminalPrompter {
         t,
         manner,
         is_quiet,
@@ -251,14 +251,14 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         bar: None,
         has_declined: false,
     };
-    user.say("Initializing fsck\n");
-    let root = user.t.root.clone();
+    prompter.say("Initializing fsck\n");
+    let root = prompter.t.root.clone();
     if manner == RepairMode::Preen
         && !given.has('f')
         && can_skip_preen(&mut open(&root, name, DeviceAccess::Check)?, name)?
     {
         if given.has(JSON) {
-            user.t.json(&json!({ "device": name, "exit_code": 0, "checked": false, "findings": [] }))?;
+            prompter.t.json(&json!({ "device": name, "exit_code": 0, "checked": false, "findings": [] }))?;
         }
         return Err(ExitError::new(0, if is_quiet { String::new() } else { format!("{name}: clean.") }));
     }
@@ -270,41 +270,41 @@ fn check(command: &str, given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32,
         uuid: [0; 16],
     };
     SystemEntropy.fill(&mut options.uuid);
-    let done = gfs2_repair::repair(&mut device, options, &mut user);
-    user.end_pass();
+    let done = gfs2_repair::repair(&mut device, options, &mut prompter);
+    prompter.end_pass();
     let protocol = SystemFiles::superblock(&mut device).map(|(superblock, ..)| superblock.lock_protocol);
     if manner != RepairMode::No && protocol.is_ok_and(|protocol| protocol.starts_with(b"fsck_")) {
-        user.t.complain(&format!(
-            "{name} is half repaired, and cannot be mounted until fsck.gfs2 has made all of its repairs.\n"
+        prompter.t.complain(&format!(
+            "{name} is only partly repaired, and cannot be mounted until fsck.gfs2 has completed all repairs.\n"
         ));
     }
-    let ended = match &done {
-        Ok(outcome) => Ok(conclude(&mut user, name, outcome)),
+    let result = match &done {
+        Ok(outcome) => Ok(conclude(&mut prompter, name, outcome)),
         Err(RepairError::Stopped) if manner == RepairMode::Preen => {
-            Err(ExitError::new(UNCORRECTED, format!("{name}: run fsck.gfs2 without -a and -p")))
+            Err(ExitError::new(UNCORRECTED, format!("{name}: run fsck.gfs2 without -a or -p")))
         }
         Err(failure @ RepairError::Stopped) => Err(ExitError::new(CANCELLED, format!("{name}: {failure}"))),
         Err(failure) => Err(ExitError::new(ERROR, format!("{name}: {}", device.explain(failure)))),
     };
     if given.has(JSON) {
         let outcome = done.ok();
-        user.t.json(&json!({
-            "device": name, "exit_code": ended.as_ref().map_or_else(|stop| stop.code, |code| *code), "checked": outcome.is_some(),
+        prompter.t.json(&json!({
+            "device": name, "exit_code": result.as_ref().map_or_else(|error| error.code, |code| *code), "checked": outcome.is_some(),
             "repaired": outcome.map(|outcome| outcome.repaired), "left": outcome.map(|outcome| outcome.left),
             "blocks": outcome.map(|outcome| outcome.totals.total), "free_blocks": outcome.map(|outcome| outcome.totals.free),
-            "inodes": outcome.map(|outcome| outcome.totals.dinodes), "findings": user.listed,
+            "inodes": outcome.map(|outcome| outcome.totals.dinodes), "findings": prompter.listed,
         }))?;
     }
-    ended
+    result
 }
 
-fn conclude(user: &mut TerminalPrompter<'_, '_>, name: &str, outcome: &RepairOutcome) -> i32 {
+fn conclude(prompter: &mut TerminalPrompter<'_, '_>, name: &str, outcome: &RepairOutcome) -> i32 {
     let RepairOutcome { repaired, left, totals, .. } = *outcome;
     let (inodes, used, total) = (totals.dinodes, totals.total - totals.free, totals.total);
-    user.say(&format!(
+    prompter.say(&format!(
         "{name}: {inodes} inodes, {used} of {total} blocks in use; {repaired} repaired, {left} left\n"
     ));
-    user.say("fsck.gfs2 complete\n");
+    prompter.say("fsck.gfs2 complete\n");
     match (left, repaired) {
         (0, 0) => 0,
         (0, _) => CORRECTED,

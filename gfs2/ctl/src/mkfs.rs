@@ -18,34 +18,35 @@ const BLOCKS_MIN: u64 = 8192;
 
 const HELP: &str = "Usage: mkfs.gfs2 [options] <device> [blocks]
 
-Makes a GFS2 file system on a file, a block device or a device of the node; on all of it, or on its first blocks.
+Create a GFS2 file system on a file, a block device or a device of the node daemon.
+Use the whole device, or only the given number of blocks.
 
 Options:
-  -b <bytes>          size of a block: 512 to 4096 (4096)
-  -c <MiB>            size of each node's quota change file: 1 to 64 (1)
-  -D                  prints what is planned
-  -h                  prints this
-  -J <MiB>            size of each journal: 8 to 1024 (by the size of the device)
-  -j <number>         journals: one for each node that mounts it (1)
-  -K                  does not discard what is on the device
-  -O                  does not ask
-  -o <key=value,...>  see -o help
-  -p <protocol>       lock_dlm for a cluster, lock_nolock for one node (lock_dlm)
-  -q                  prints warnings and errors alone
-  -r <MiB>            size of a resource group: 32 to 2048 (256)
-  -t <cluster:name>   the lock table, which lock_dlm needs
-  -U <UUID>           instead of a random one
-  -u <MiB>            taken for old scripts; the format has no unlinked tag file
-  -V                  prints the version
-  --json              prints the summary as JSON
+  -b <bytes>          Block size: 512 to 4096 (default: 4096)
+  -c <MiB>            Size of each node's quota change file: 1 to 64 (default: 1)
+  -D                  Print the planned layout
+  -h                  Print this help
+  -J <MiB>            Size of each journal: 8 to 1024 (default: depends on the device size)
+  -j <number>         Number of journals, one for each node that mounts the file system (default: 1)
+  -K                  Do not discard the device's contents
+  -O                  Do not ask for confirmation
+  -o <key=value,...>  Extended options; see -o help
+  -p <protocol>       lock_dlm for a cluster, or lock_nolock for a single node (default: lock_dlm)
+  -q                  Print only warnings and errors
+  -r <MiB>            Resource group size: 32 to 2048 (default: 256)
+  -t <cluster:name>   Lock table, required for lock_dlm
+  -U <UUID>           File system UUID (default: random)
+  -u <MiB>            Accepted for old scripts and ignored; the format has no unlinked tag file
+  -V                  Print the version
+  --json              Print the summary as JSON
 ";
 
 const EXTENDED_HELP: &str = "Extended options:
-  help         prints this
-  sunit=N      bytes of a stripe unit, instead of what the device says
-  swidth=N     bytes of a whole stripe
-  align=[0|1]  whether resource groups begin with a stripe unit (1)
-  format=N     1801, or 1802 with trusted.* attributes (1802)
+  help         Print this help
+  sunit=N      Stripe unit in bytes, overriding the value that the device reports
+  swidth=N     Stripe width in bytes
+  align=[0|1]  Align resource groups to stripe units (default: 1)
+  format=N     Format version: 1801, or 1802, which supports trusted.* attributes (default: 1802)
 ";
 
 fn refuse<T>(message: impl Into<String>) -> Result<T, ExitError> {
@@ -67,16 +68,16 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
     cli_common::end(t, done)
 }
 
-fn number(given: &ParsedArgs, letter: char, range: (u64, u64), bad: &str) -> Result<Option<u64>, ExitError> {
+fn number(given: &ParsedArgs, letter: char, range: (u64, u64), heading: &str) -> Result<Option<u64>, ExitError> {
     let Some(text) = given.option(letter) else { return Ok(None) };
     let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
     match number.filter(|number| (range.0..=range.1).contains(number)) {
-        None => refuse(format!("{bad}\n-{letter} takes {} to {}, not {text}.", range.0, range.1)),
+        None => refuse(format!("{heading}\n-{letter} must be between {} and {}, not {text}.", range.0, range.1)),
         number => Ok(number),
     }
 }
 
-fn extended(given: &ParsedArgs, wishes: &mut MkfsArgs) -> Result<(), ExitError> {
+fn extended(given: &ParsedArgs, args: &mut MkfsArgs) -> Result<(), ExitError> {
     let (mut unit, mut width) = (None, None);
     let lists = given.options.iter().filter(|(letter, _)| *letter == 'o');
     for option in lists.flat_map(|(_, list)| list.split(',')) {
@@ -85,7 +86,7 @@ fn extended(given: &ParsedArgs, wishes: &mut MkfsArgs) -> Result<(), ExitError> 
             let sectors = value.strip_suffix('s').and_then(|n| n.parse::<u64>().ok()?.checked_mul(512));
             sectors
                 .map_or_else(|| value.parse().map(|Size(bytes)| bytes), Ok)
-                .map_err(|why| ExitError::new(FAILED, format!("Value of '{key}' is invalid\n{why}")))
+                .map_err(|cause| ExitError::new(FAILED, format!("Value of '{key}' is invalid\n{cause}")))
         };
         match (key, value) {
             ("sunit" | "swidth" | "align" | "format", "") => {
@@ -93,16 +94,16 @@ fn extended(given: &ParsedArgs, wishes: &mut MkfsArgs) -> Result<(), ExitError> 
             }
             ("sunit", _) => unit = Some(bytes()?),
             ("swidth", _) => width = Some(bytes()?),
-            ("align", "0" | "1") => wishes.is_aligned = value == "1",
+            ("align", "0" | "1") => args.is_aligned = value == "1",
             ("align", _) => return refuse("Option 'align' must be either 1 or 0"),
-            ("format", "1801") => wishes.options.format = FORMAT_OLD,
-            ("format", "1802") => wishes.options.format = FORMAT_XATTR,
+            ("format", "1801") => args.options.format = FORMAT_OLD,
+            ("format", "1802") => args.options.format = FORMAT_XATTR,
             ("format", _) => {
-                return refuse(format!("Invalid filesystem format: {value}\nThere are 1801 and 1802."));
+                return refuse(format!("Invalid filesystem format: {value}\nSupported formats are 1801 and 1802."));
             }
             _ => {
                 return refuse(format!(
-                    "Invalid extended option (specified with -o): '{key}'\n-o help lists them."
+                    "Invalid extended option (specified with -o): '{key}'\nUse -o help to list the extended options."
                 ));
             }
         }
@@ -110,14 +111,14 @@ fn extended(given: &ParsedArgs, wishes: &mut MkfsArgs) -> Result<(), ExitError> 
     if unit.is_some() != width.is_some() {
         return refuse("Stripe unit and stripe width must be specified together");
     }
-    wishes.stripe_bytes = unit.zip(width);
+    args.stripe_bytes = unit.zip(width);
     Ok(())
 }
 
-fn wishes(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
-    let mut wishes = MkfsArgs { options: MkfsOptions::default(), stripe_bytes: None, is_aligned: true };
-    extended(given, &mut wishes)?;
-    let options = &mut wishes.options;
+fn parse_args(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
+    let mut args = MkfsArgs { options: MkfsOptions::default(), stripe_bytes: None, is_aligned: true };
+    extended(given, &mut args)?;
+    let options = &mut args.options;
     let blocks = given.operands.get(1).map(|blocks| blocks.parse());
     if given.operands.len() > 2 || blocks.as_ref().is_some_and(Result::is_err) {
         return refuse("More than one device specified (try -h for help)");
@@ -132,7 +133,7 @@ fn wishes(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
     match (options.lock_table.as_str(), options.lock_protocol.as_str()) {
         ("", "lock_dlm") => {
             return refuse(
-                "No lock table specified.\nA cluster needs -t CLUSTER:NAME; one node alone -p lock_nolock.",
+                "No lock table specified.\nUse -t CLUSTER:NAME for a cluster, or -p lock_nolock for a single node.",
             );
         }
         ("", _) => {}
@@ -144,12 +145,12 @@ fn wishes(given: &ParsedArgs) -> Result<MkfsArgs, ExitError> {
     options.journal_mib = number(given, 'J', (8, 1024), "Bad journal size")?;
     options.quota_change_mib = number(given, 'c', (1, 64), "Bad quota change size")?.unwrap_or(1);
     number(given, 'u', (1, 1024), "Bad unlinked size")?;
-    Ok(wishes)
+    Ok(args)
 }
 
 /// Resolves the options that depend on the device, and plans the layout.
-fn plan(given: &ParsedArgs, wishes: MkfsArgs, device: &ToolDevice) -> Result<MkfsPlan, ExitError> {
-    let MkfsArgs { mut options, stripe_bytes, is_aligned } = wishes;
+fn plan(given: &ParsedArgs, args: MkfsArgs, device: &ToolDevice) -> Result<MkfsPlan, ExitError> {
+    let MkfsArgs { mut options, stripe_bytes, is_aligned } = args;
     let page = rustix::param::page_size() as u32;
     let block = given.option('b').map_or(Some(4096), |bytes| bytes.parse().ok());
     let Some(geometry) = block.filter(|bytes| *bytes <= page).and_then(Geometry::new) else {
@@ -164,7 +165,7 @@ fn plan(given: &ParsedArgs, wishes: MkfsArgs, device: &ToolDevice) -> Result<Mkf
     options.block_bytes = block as u32;
     options.uuid = match given.option('U') {
         Some(text) => {
-            cli_common::uuid(text).or_else(|why| refuse(format!("Failed to parse UUID option.\n{why:#}")))?
+            cli_common::uuid(text).or_else(|cause| refuse(format!("Failed to parse UUID option.\n{cause:#}")))?
         }
         None => {
             let mut uuid = [0; 16];
@@ -174,31 +175,31 @@ fn plan(given: &ParsedArgs, wishes: MkfsArgs, device: &ToolDevice) -> Result<Mkf
             uuid
         }
     };
-    let there = device.size_bytes() / block;
-    let blocks = options.blocks.unwrap_or(there);
-    if blocks > there {
+    let device_blocks = device.size_bytes() / block;
+    let blocks = options.blocks.unwrap_or(device_blocks);
+    if blocks > device_blocks {
         return refuse(format!(
             "Specified size is bigger than the device.Device size: {}",
-            size(there, block)
+            size(device_blocks, block)
         ));
     }
-    let each = blocks / u64::from(options.journals);
-    let most = (each * block / 2) >> 20;
+    let blocks_per_journal = blocks / u64::from(options.journals);
+    let max_journal_mib = (blocks_per_journal * block / 2) >> 20;
     match options.journal_mib {
-        None if each < BLOCKS_MIN => {
+        None if blocks_per_journal < BLOCKS_MIN => {
             return refuse(format!(
-                "gfs2 will not fit on this device.\nIt has {each} blocks for each journal, and needs {BLOCKS_MIN}."
+                "gfs2 will not fit on this device.\nThe device has {blocks_per_journal} blocks per journal, but needs {BLOCKS_MIN}."
             ));
         }
-        Some(mib) if mib > most && most >= 8 => {
+        Some(mib) if mib > max_journal_mib && max_journal_mib >= 8 => {
             let journals = options.journals;
             return refuse(format!(
-                "gfs2 will not fit on this device.\nMaximum size for {journals} journals on this device is {most}MB."
+                "gfs2 will not fit on this device.\nMaximum size for {journals} journals on this device is {max_journal_mib}MB."
             ));
         }
-        Some(mib) if mib > most => {
+        Some(mib) if mib > max_journal_mib => {
             return refuse(
-                "gfs2 will not fit on this device.\nJournals may take half of it, and have 8 MiB at least.",
+                "gfs2 will not fit on this device.\nJournals may use at most half of the device, and each needs at least 8 MiB.",
             );
         }
         _ => {}
@@ -212,14 +213,14 @@ fn plan(given: &ParsedArgs, wishes: MkfsArgs, device: &ToolDevice) -> Result<Mkf
         }
         _ => {}
     }
-    let told =
+    let reported =
         device.stripe().filter(|(unit, width)| unit.is_multiple_of(block) && width.is_multiple_of(*unit));
-    let stripe = stripe_bytes.or(told).filter(|_| is_aligned);
+    let stripe = stripe_bytes.or(reported).filter(|_| is_aligned);
     options.stripe = stripe.map(|(unit, width)| (unit / block, width / block));
     options.now = tool::time::now() as i64;
     options.sequence = SystemEntropy.below(1 << 32) + 1;
     MkfsPlan::new(device.size_bytes(), options)
-        .or_else(|why| refuse(format!("gfs2 will not fit on this device.\n{why}")))
+        .or_else(|cause| refuse(format!("gfs2 will not fit on this device.\n{cause}")))
 }
 
 fn size(blocks: u64, block_bytes: u64) -> String {
@@ -236,21 +237,21 @@ fn content(device: &mut ToolDevice) -> anyhow::Result<String> {
 }
 
 fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
-    let asked = [(given.has('h'), HELP.into()), (given.has('V'), cli_common::version("mkfs.gfs2"))];
-    let mut asked = asked.into_iter().chain([(given.option('o') == Some("help"), EXTENDED_HELP.into())]);
-    if let Some((_, text)) = asked.find(|(is_asked, _)| *is_asked) {
+    let info_texts = [(given.has('h'), HELP.into()), (given.has('V'), cli_common::version("mkfs.gfs2"))];
+    let mut info_texts = info_texts.into_iter().chain([(given.option('o') == Some("help"), EXTENDED_HELP.into())]);
+    if let Some((_, text)) = info_texts.find(|(is_requested, _)| *is_requested) {
         t.print(&text);
         return Ok(0);
     }
-    let wishes = wishes(given)?;
+    let args = parse_args(given)?;
     let name = &given.operands[0];
     let opened = ToolDevice::open(&t.root, name, DeviceAccess::Change);
-    let mut device = opened.map_err(|unopened| ExitError::new(1, format!("{name}: {}", unopened.why)))?;
+    let mut device = opened.map_err(|open_error| ExitError::new(1, format!("{name}: {}", open_error.why)))?;
     // With `--json`, standard output carries only the summary.
     let warn =
         |t: &mut Terminal<'_>, text: &str| if given.has(JSON) { t.complain(text) } else { t.print(text) };
-    warn(t, &content(&mut device).or_else(|why| refuse(format!("{name}: {why:#}")))?);
-    let plan = plan(given, wishes, &device)?;
+    warn(t, &content(&mut device).or_else(|cause| refuse(format!("{name}: {cause:#}")))?);
+    let plan = plan(given, args, &device)?;
     if given.has('D') {
         warn(t, &planned(&plan));
     }
@@ -268,9 +269,9 @@ fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if !given.has('K') && device.discards() {
         say(t, "Discarding device contents (may take a while on large devices): ");
         let done = device.discard(plan.blocks * plan.geometry.bytes());
-        say(t, &done.map_or_else(|error| format!("left out: {error}\n"), |()| "Done\n".into()));
+        say(t, &done.map_or_else(|error| format!("skipped: {error}\n"), |()| "Done\n".into()));
     }
-    let bar = Progress::steps("pieces written", is_quiet);
+    let bar = Progress::steps("writes", is_quiet);
     let written = plan.write(&mut device, &mut |step| {
         let (MkfsProgress::Files(done, all) | MkfsProgress::Groups(done, all)) = step;
         bar.of(all as u64);
@@ -278,7 +279,7 @@ fn make(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     });
     bar.done();
     if let Err(error) = written {
-        return refuse(format!("{name}: {}; it has no file system now", device.explain(&error)));
+        return refuse(format!("{name}: {}; the device now has no valid file system", device.explain(&error)));
     }
     for step in [
         "Adding journals",
@@ -311,12 +312,12 @@ fn planned(plan: &MkfsPlan) -> String {
     text
 }
 
-fn summary(t: &mut Terminal<'_>, given: &ParsedArgs, plan: &MkfsPlan, there: u64) -> Result<(), ExitError> {
+fn summary(t: &mut Terminal<'_>, given: &ParsedArgs, plan: &MkfsPlan, device_blocks: u64) -> Result<(), ExitError> {
     let (options, name, block) = (&plan.options, &given.operands[0], plan.geometry.bytes());
     let uuid = cli_common::uuid_text(&options.uuid);
     if given.has(JSON) {
         return Ok(t.json(&serde_json::json!({
-            "device": name, "block_bytes": block, "device_blocks": there, "blocks": plan.blocks,
+            "device": name, "block_bytes": block, "device_blocks": device_blocks, "blocks": plan.blocks,
             "journals": options.journals, "journal_mib": plan.journal_mib, "resource_groups": plan.groups().len(),
             "lock_protocol": options.lock_protocol, "lock_table": options.lock_table, "uuid": uuid,
         }))?);
@@ -324,7 +325,7 @@ fn summary(t: &mut Terminal<'_>, given: &ParsedArgs, plan: &MkfsPlan, there: u64
     let lines = [
         ("Device:", name.clone()),
         ("Block size:", block.to_string()),
-        ("Device size:", size(there, block)),
+        ("Device size:", size(device_blocks, block)),
         ("Filesystem size:", size(plan.blocks, block)),
         ("Journals:", options.journals.to_string()),
         ("Journal size:", format!("{}MB", plan.journal_mib)),

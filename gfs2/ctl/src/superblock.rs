@@ -22,7 +22,7 @@ impl OpenSuperblock {
     pub fn open(t: &Terminal<'_>, name: &str, access: DeviceAccess) -> anyhow::Result<OpenSuperblock> {
         let opened = ToolDevice::open(&t.root, name, access);
         let mut device =
-            opened.map_err(|unopened| anyhow!("Unable to open device {name}: {}", unopened.why))?;
+            opened.map_err(|open_error| anyhow!("Unable to open device {name}: {}", open_error.why))?;
         let mut bytes = [0; 512];
         if device.size_bytes() >= SUPERBLOCK_AT + 512 {
             device
@@ -31,7 +31,8 @@ impl OpenSuperblock {
         }
         if !MetaType::Superblock.is(&bytes) {
             bail!(
-                "Device does not contain a GFS or GFS2 file system\n{name} has no superblock at byte {SUPERBLOCK_AT}; fsck.gfs2 makes a lost one anew."
+                "Device does not contain a GFS or GFS2 file system\n{name} has no superblock at byte {SUPERBLOCK_AT}; fsck.gfs2 can \
+                 rebuild a lost superblock."
             );
         }
         Ok(OpenSuperblock { device, bytes, superblock: Superblock::read(&bytes) })
@@ -40,7 +41,7 @@ impl OpenSuperblock {
     pub fn write(&mut self) -> anyhow::Result<()> {
         self.superblock.write(&mut self.bytes);
         let written = self.device.write(SUPERBLOCK_AT, &self.bytes).and_then(|()| self.device.flush());
-        written.map_err(|error| anyhow!("The superblock was not written: {}", self.device.explain(&error)))
+        written.map_err(|error| anyhow!("Cannot write the superblock: {}", self.device.explain(&error)))
     }
 }
 
@@ -75,10 +76,10 @@ pub fn run(operands: &[String], is_sure: bool, t: &mut Terminal<'_>) -> Result<(
         return Ok(());
     };
     change(&mut opened.superblock, field, value).map_err(cli_common::exit_with(1))?;
-    let question =
+    let prompt =
         "You shouldn't change any of these values if the filesystem is mounted.\n\nAre you sure? [y/n] ";
     if !is_sure {
-        if cli_common::is_sure(t, question) != Some(true) {
+        if cli_common::is_sure(t, prompt) != Some(true) {
             return Err("aborted".into());
         }
         t.print("\n");
@@ -113,15 +114,15 @@ fn change(superblock: &mut Superblock, field: &str, value: &str) -> anyhow::Resu
             superblock.lock_table = cli_common::field(value);
         }
         ("ondisk", Some(FORMAT_OLD)) if superblock.format == FORMAT_XATTR => {
-            bail!("a file system of format 1802 may have attributes that 1801 has not; it stays 1802");
+            bail!("cannot downgrade from format 1802: the file system may have attributes that 1801 does not support");
         }
         ("ondisk", Some(format @ (FORMAT_OLD | FORMAT_XATTR))) => superblock.format = format,
         ("ondisk", _) => {
-            bail!("no ondisk format {value}; there are {FORMAT_OLD} and {FORMAT_XATTR}");
+            bail!("invalid ondisk format {value}: expected {FORMAT_OLD} or {FORMAT_XATTR}");
         }
         ("multihost", Some(MULTIHOST_FORMAT)) => superblock.multihost_format = MULTIHOST_FORMAT,
         ("multihost", _) => {
-            bail!("no multihost format {value}; there is {MULTIHOST_FORMAT} alone");
+            bail!("invalid multihost format {value}: expected {MULTIHOST_FORMAT}");
         }
         _ => superblock.uuid = cli_common::uuid(value)?,
     }

@@ -17,17 +17,17 @@ const IO: i32 = 74;
 const SYNOPSIS: &str =
     "Usage: tunegfs2 [-hlV] [-L <label>] [-U <UUID>] [-o <mount options>] [-r <version>] <device>\n";
 const HELP: &str = "
-Shows and changes the superblock of a GFS2 file system. For a change it is mounted nowhere.
+Show or change the superblock of a GFS2 file system. Before a change, unmount it on all nodes.
 
 Options:
-  -h                  prints this
-  -l                  lists the superblock, after the changes
-  -L <cluster:name>   sets the lock table, which is the label
-  -o <key=value,...>  sets lockproto and locktable
-  -r <version>        raises the format from 1801 to 1802
-  -U <UUID>           sets the UUID
-  -V                  prints the version
-  --json              lists the superblock as JSON
+  -h                  Print this help
+  -l                  List the superblock, after applying any changes
+  -L <cluster:name>   Set the lock table, which is also the label
+  -o <key=value,...>  Set lockproto and locktable
+  -r <version>        Upgrade the format from 1801 to 1802
+  -U <UUID>           Set the UUID
+  -V                  Print the version
+  --json              List the superblock as JSON
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -35,7 +35,7 @@ pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
         Some(given) => tune(&given, t),
         None => Err(ExitError::said(USAGE)),
     };
-    if done.as_ref().is_err_and(|stop| stop.code == USAGE) {
+    if done.as_ref().is_err_and(|error| error.code == USAGE) {
         t.print(SYNOPSIS);
     }
     cli_common::end(t, done)
@@ -64,7 +64,7 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
             _ => {
                 return Err(ExitError::new(
                     USAGE,
-                    format!("-o takes lockproto=NAME and locktable=CLUSTER:NAME, not {option}"),
+                    format!("invalid option {option} for -o: expected lockproto=NAME or locktable=CLUSTER:NAME"),
                 ));
             }
         }
@@ -86,8 +86,8 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         }
         superblock.lock_table = cli_common::field(table);
     }
-    if let Some(wished) = given.option('r') {
-        superblock.format = match wished.parse() {
+    if let Some(requested) = given.option('r') {
+        superblock.format = match requested.parse() {
             Ok(FORMAT_OLD) if superblock.format == FORMAT_XATTR => {
                 return Err(ExitError::new(DATA, "Regressing the filesystem format is not supported"));
             }
@@ -95,7 +95,7 @@ fn tune(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
             _ => {
                 return Err(ExitError::new(
                     DATA,
-                    format!("Invalid format option '{wished}'\nThere are 1801 and 1802."),
+                    format!("Invalid format option '{requested}'\nSupported formats are 1801 and 1802."),
                 ));
             }
         };

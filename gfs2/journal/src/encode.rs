@@ -61,9 +61,9 @@ impl Transaction {
     }
 }
 
-fn list(place: &mut [u8], numbers: &[u64]) {
-    for (place, number) in place.chunks_exact_mut(8).zip(numbers) {
-        place.copy_from_slice(&number.to_be_bytes());
+fn list(slot: &mut [u8], numbers: &[u64]) {
+    for (slot, number) in slot.chunks_exact_mut(8).zip(numbers) {
+        slot.copy_from_slice(&number.to_be_bytes());
     }
 }
 
@@ -72,7 +72,7 @@ fn describe(geometry: Geometry, kind: u32, copies: &[(u64, Arc<[u8]>)], out: &mu
     MetaType::LogDescriptor.begin(&mut block);
     let count = copies.len() as u32;
     Descriptor { kind, length: count + 1, count }.write(&mut block);
-    let place = out.len();
+    let slot = out.len();
     let mut entries = Vec::new();
     for (target, bytes) in copies {
         entries.push(*target);
@@ -84,5 +84,5 @@ fn describe(geometry: Geometry, kind: u32, copies: &[(u64, Arc<[u8]>)], out: &mu
         out.push(if is_escaped { [&[0; 4], &bytes[4..]].concat().into() } else { Arc::clone(bytes) });
     }
     list(&mut block[Descriptor::BYTES..], &entries);
-    out.insert(place, block.into());
+    out.insert(slot, block.into());
 }

@@ -19,7 +19,7 @@ pub enum FsReadError {
     Damaged(#[from] FieldFault),
     /// A system directory lacks a required entry.
     #[error(
-        "no {name} in the directory at block {directory}: the file system is damaged; fsck.gfs2 makes it anew"
+        "{name} is missing from the directory at block {directory}: the file system is corrupt; run fsck.gfs2 to recreate it"
     )]
     Missing {
         /// The missing name.
@@ -57,16 +57,16 @@ impl FileReader<'_> {
     pub fn dinode(&mut self, at: u64) -> Result<(Dinode, Vec<u8>), FsReadError> {
         let (dinode, block) = self.dinode_of_any_size(at)?;
         let is_short = dinode.size <= SYSTEM_BYTES_MAX;
-        let right = || format!("can be up to {SYSTEM_BYTES_MAX} in a file of the file system's own");
+        let expected = || format!("must be at most {SYSTEM_BYTES_MAX} for a system file");
         if !is_short {
-            return Err(FieldFault { block: at, field: "di_size", found: dinode.size, right: right() }.into());
+            return Err(FieldFault { block: at, field: "di_size", found: dinode.size, right: expected() }.into());
         }
         Ok((dinode, block))
     }
 
-    /// The addresses of a file's data blocks, with 0 for a hole. Each block holds `each` bytes of data.
-    pub fn blocks(&mut self, dinode: &Dinode, block: &[u8], each: u64) -> Result<Vec<u64>, FsReadError> {
-        let wanted = dinode.size.div_ceil(each) as usize;
+    /// The addresses of a file's data blocks, with 0 for a hole. Each block holds `bytes_per_block` bytes of data.
+    pub fn blocks(&mut self, dinode: &Dinode, block: &[u8], bytes_per_block: u64) -> Result<Vec<u64>, FsReadError> {
+        let wanted = dinode.size.div_ceil(bytes_per_block) as usize;
         let mut level: Vec<u64> = pointers(&block[Dinode::BYTES..]).collect();
         for height in (1..dinode.height).rev() {
             // The number of data blocks that one pointer at this level covers.
@@ -97,11 +97,11 @@ impl FileReader<'_> {
             return Ok(block[Dinode::BYTES..].iter().copied().take(size).collect());
         }
         let header = if dinode.is_directory() { HEADER_BYTES } else { 0 };
-        let each = self.geometry.block_bytes - header;
+        let bytes_per_block = self.geometry.block_bytes - header;
         let mut content = Vec::with_capacity(size);
-        for at in self.blocks(&dinode, &block, each as u64)? {
+        for at in self.blocks(&dinode, &block, bytes_per_block as u64)? {
             match at {
-                0 => content.resize(content.len() + each, 0),
+                0 => content.resize(content.len() + bytes_per_block, 0),
                 at => content.extend(&self.block(at)?[header..]),
             }
         }

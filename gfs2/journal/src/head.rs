@@ -24,21 +24,21 @@ impl JournalLocation {
     pub fn open(disk: &mut dyn Disk, geometry: Geometry, addr: u64) -> Result<JournalLocation, FsReadError> {
         let mut files = FileReader { disk, geometry };
         let (dinode, block) = files.dinode(addr)?;
-        let right = || "has to be 8 MiB to 1 GiB, in whole blocks".to_owned();
+        let expected = || "must be a whole number of blocks between 8 MiB and 1 GiB".to_owned();
         if dinode.size < 8 << 20 || !dinode.size.is_multiple_of(geometry.bytes()) || dinode.is_stuffed() {
-            let fault = FieldFault { block: addr, field: "di_size", found: dinode.size, right: right() };
+            let fault = FieldFault { block: addr, field: "di_size", found: dinode.size, right: expected() };
             return Err(fault.into());
         }
         let blocks = files.blocks(&dinode, &block, geometry.bytes())?;
         if let Some(hole) = blocks.iter().position(|block| *block == 0) {
-            let right =
-                format!("has to be a block: a journal has no holes, and here is one at its block {hole}");
-            return Err(FieldFault { block: addr, field: "a pointer", found: 0, right }.into());
+            let expected =
+                format!("must point to a block, because a journal cannot have holes (journal block {hole})");
+            return Err(FieldFault { block: addr, field: "a pointer", found: 0, right: expected }.into());
         }
         let end = disk.size_bytes() / geometry.bytes();
         if let Some(found) = blocks.iter().copied().find(|block| *block >= end) {
-            let right = format!("has to name a block of the file system, which ends at {end}");
-            return Err(FieldFault { block: addr, field: "a pointer", found, right }.into());
+            let expected = format!("must point to a block within the file system, which ends at block {end}");
+            return Err(FieldFault { block: addr, field: "a pointer", found, right: expected }.into());
         }
         Ok(JournalLocation { addr, blocks })
     }
@@ -71,11 +71,11 @@ impl JournalLocation {
         geometry: Geometry,
         mut each: impl FnMut(u32, &[u8]),
     ) -> Result<(), FsReadError> {
-        let most = PIECE_BYTES / geometry.block_bytes;
+        let max_blocks = PIECE_BYTES / geometry.block_bytes;
         let mut bytes = vec![0; PIECE_BYTES];
         let mut from = 0;
         while from < self.blocks.len() {
-            let run = self.blocks[from..].windows(2).take(most - 1).take_while(|pair| pair[0] + 1 == pair[1]);
+            let run = self.blocks[from..].windows(2).take(max_blocks - 1).take_while(|pair| pair[0] + 1 == pair[1]);
             let count = run.count() + 1;
             let piece = &mut bytes[..count * geometry.block_bytes];
             disk.read(self.blocks[from].saturating_mul(geometry.bytes()), piece)?;
@@ -89,20 +89,20 @@ impl JournalLocation {
 
     /// The newest valid log header.
     pub fn head(&self, disk: &mut dyn Disk, geometry: Geometry) -> Result<LogHeader, FsReadError> {
-        let mut claims = BinaryHeap::new();
+        let mut candidates = BinaryHeap::new();
         self.scan(disk, geometry, |blkno, block| {
-            claims.extend(MetaType::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
+            candidates.extend(MetaType::LogHeader.is(block).then(|| (LogHeader::read(block).sequence, blkno)));
         })?;
         // Verify from the newest down, because checksums are slow and the newest header is valid unless a crash tore it.
-        while let Some((_, blkno)) = claims.pop() {
+        while let Some((_, blkno)) = candidates.pop() {
             let block = self.read(disk, geometry, blkno)?;
             let header = LogHeader::read(&block);
             if header.check(self.blocks[blkno as usize], &block, blkno, self.len()).first().is_ok() {
                 return Ok(header);
             }
         }
-        let right = "has to be followed by a journal with a whole header; fsck.gfs2 makes a new one".into();
-        Err(FieldFault { block: self.addr, field: "di_num.no_addr", found: self.addr, right }.into())
+        let expected = "must refer to a journal with a valid log header; run fsck.gfs2 to recreate the journal".into();
+        Err(FieldFault { block: self.addr, field: "di_num.no_addr", found: self.addr, right: expected }.into())
     }
 }
 
@@ -126,18 +126,18 @@ pub(crate) fn write_header(
     Ok(header)
 }
 
-/// Writes a clean header after `head`, with the reason flags `why`, and returns it. `now` is the time in seconds and nanoseconds.
+/// Writes a clean header after `head`, with the reason flags `reason`, and returns it. `now` is the time in seconds and nanoseconds.
 pub fn write_clean(
     disk: &mut dyn Disk,
     geometry: Geometry,
     journal: &JournalLocation,
     head: &LogHeader,
-    why: u32,
+    reason: u32,
     now: (i64, u32),
 ) -> Result<LogHeader, FsReadError> {
     let blkno = journal.after(head.blkno);
     let (seconds, nanoseconds) = now;
-    let flags = log::CLEAN | log::USERSPACE | why;
+    let flags = log::CLEAN | log::USERSPACE | reason;
     write_header(
         disk,
         geometry,

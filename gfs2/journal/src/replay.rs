@@ -43,9 +43,9 @@ impl JournalScan<'_> {
         self.journal.read(self.disk, self.system.geometry, blkno)
     }
 
-    fn fault(&self, distance: u32, field: &'static str, found: u64, right: &str) -> FsReadError {
+    fn fault(&self, distance: u32, field: &'static str, found: u64, expected: &str) -> FsReadError {
         let block = self.journal.blocks[((self.tail + distance) % self.journal.len()) as usize];
-        FieldFault { block, field, found, right: right.into() }.into()
+        FieldFault { block, field, found, right: expected.into() }.into()
     }
 
     fn live(&mut self, end: u32) -> Result<ActiveRegion, FsReadError> {
@@ -59,34 +59,34 @@ impl JournalScan<'_> {
             }
             let descriptor = Descriptor::read(&block);
             if !MetaType::LogDescriptor.is(&block) {
-                let right = "has to be 8 or 9, for a header or a descriptor, in the live part of a journal";
-                return Err(self.fault(at, "mh_type", descriptor_type(&block), right));
+                let expected = "must be 8 (log header) or 9 (log descriptor) in the active region of a journal";
+                return Err(self.fault(at, "mh_type", descriptor_type(&block), expected));
             }
             if descriptor.length == 0 || descriptor.length > end - at {
-                let right = "has to end before the transaction's header";
-                return Err(self.fault(at, "ld_length", descriptor.length.into(), right));
+                let expected = "must not extend past the transaction's header";
+                return Err(self.fault(at, "ld_length", descriptor.length.into(), expected));
             }
             match descriptor.kind {
                 log::REVOKES => self.revokes(at, &descriptor, &block, &mut live)?,
                 log::METADATA | log::CONTENT => {
-                    let most = Descriptor::entries_max(descriptor.kind, self.system.geometry);
-                    if descriptor.count as usize > most.min(descriptor.length as usize - 1) {
-                        let right = "can be as many as blocks follow";
-                        return Err(self.fault(at, "ld_data1", descriptor.count.into(), right));
+                    let max_entries = Descriptor::entries_max(descriptor.kind, self.system.geometry);
+                    if descriptor.count as usize > max_entries.min(descriptor.length as usize - 1) {
+                        let expected = "must not exceed the number of blocks that follow";
+                        return Err(self.fault(at, "ld_data1", descriptor.count.into(), expected));
                     }
                     for index in 0..descriptor.count {
                         let target = descriptor.entry(&block, index as usize);
                         if target == 0 || target >= self.system.blocks {
-                            let right = "has to be a block of the file system";
-                            return Err(self.fault(at, "the target of a copy", target, right));
+                            let expected = "must be a block within the file system";
+                            return Err(self.fault(at, "the target of a logged block", target, expected));
                         }
                         let is_escaped = descriptor.is_escaped(&block, index as usize);
                         live.copies.push((at + 1 + index, target, is_escaped));
                     }
                 }
                 other => {
-                    let right = "has to be 300 for metadata, 301 for revokes or 302 for content";
-                    return Err(self.fault(at, "ld_type", other.into(), right));
+                    let expected = "must be 300 (metadata), 301 (revokes) or 302 (journaled data)";
+                    return Err(self.fault(at, "ld_type", other.into(), expected));
                 }
             }
             at += descriptor.length;
@@ -104,9 +104,9 @@ impl JournalScan<'_> {
         let geometry = self.system.geometry;
         let mut left = descriptor.count as usize;
         let first = Descriptor::entries_max(log::REVOKES, geometry);
-        let room = first + (descriptor.length as usize - 1) * Descriptor::revokes_per_continuation(geometry);
-        if left > room {
-            return Err(self.fault(at, "ld_data1", left as u64, "can be as many as fit into its blocks"));
+        let capacity = first + (descriptor.length as usize - 1) * Descriptor::revokes_per_continuation(geometry);
+        if left > capacity {
+            return Err(self.fault(at, "ld_data1", left as u64, "must not exceed the number of revokes that fit in the descriptor's blocks"));
         }
         for more in 0..descriptor.length {
             let (continued, start) = match more {

@@ -58,13 +58,13 @@ impl SystemFiles {
             return Err(fault.into());
         }
         let block = superblock.block();
-        let wrong = FieldFault {
+        let invalid_size = FieldFault {
             block,
             field: "sb_bsize",
             found: superblock.block_bytes.into(),
-            right: "has to be a power of two".into(),
+            right: "must be a power of two".into(),
         };
-        Ok((superblock, superblock.geometry().ok_or(wrong)?, blocks))
+        Ok((superblock, superblock.geometry().ok_or(invalid_size)?, blocks))
     }
 
     /// Reads the superblock and locates all system files.
@@ -128,9 +128,9 @@ impl SystemFiles {
         for group in &groups {
             group.check(self.rindex.addr, self.geometry, self.blocks).first()?;
             if group.addr < end {
-                let right = format!("has to be at least {end}, where the group before it ends");
+                let expected = format!("must be at least {end}, where the previous resource group ends");
                 let block = self.rindex.addr;
-                return Err(FieldFault { block, field: "ri_addr", found: group.addr, right }.into());
+                return Err(FieldFault { block, field: "ri_addr", found: group.addr, right: expected }.into());
             }
             end = group.end();
         }

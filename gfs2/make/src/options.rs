@@ -65,7 +65,7 @@ impl Default for MkfsOptions {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MkfsError {
     /// A number is out of its range.
-    #[error("{what} cannot be {found}; it can be {right}")]
+    #[error("invalid {what}: {found}; expected {right}")]
     Range {
         /// The parameter.
         what: &'static str,
@@ -75,11 +75,12 @@ pub enum MkfsError {
         right: String,
     },
     /// The lock protocol is unknown.
-    #[error("no lock protocol {0:?}; there are lock_dlm, for a cluster, and lock_nolock, for one node")]
+    #[error("unknown lock protocol {0:?}: use lock_dlm for a cluster, or lock_nolock for a single node")]
     Protocol(String),
     /// The lock table is not a valid `CLUSTER:NAME`.
     #[error(
-        "{0:?} is no lock table; it has to be CLUSTER:NAME, of letters, digits, - and _: up to 32 for the cluster, up to 30 for the name"
+        "invalid lock table {0:?}: expected CLUSTER:NAME, using letters, digits, - and _, with up to 32 characters in CLUSTER and up \
+         to 30 in NAME"
     )]
     Table(String),
     /// The device is too small.
@@ -100,12 +101,12 @@ pub enum MkfsError {
     },
 }
 
-fn within(what: &'static str, found: u64, least: u64, most: u64) -> Result<(), MkfsError> {
-    let right = || format!("{least} to {most}");
-    if (least..=most).contains(&found) {
+fn within(what: &'static str, found: u64, min: u64, max: u64) -> Result<(), MkfsError> {
+    let expected = || format!("{min} to {max}");
+    if (min..=max).contains(&found) {
         Ok(())
     } else {
-        Err(MkfsError::Range { what, found, right: right() })
+        Err(MkfsError::Range { what, found, right: expected() })
     }
 }
 
@@ -113,25 +114,25 @@ impl MkfsOptions {
     /// Validates the options, and returns the resulting geometry.
     pub(crate) fn check(&self) -> Result<Geometry, MkfsError> {
         let geometry = Geometry::new(self.block_bytes).ok_or_else(|| MkfsError::Range {
-            what: "the size of a block",
+            what: "block size",
             found: self.block_bytes.into(),
-            right: "a power of two from 512 to 65536; most kernels take up to 4096".into(),
+            right: "a power of two from 512 to 65536 (most kernels support up to 4096)".into(),
         })?;
-        within("the number of journals", self.journals.into(), 1, JOURNALS_MAX.into())?;
-        self.journal_mib.map_or(Ok(()), |mib| within("the size of a journal in MiB", mib, 8, 1024))?;
-        self.group_mib.map_or(Ok(()), |mib| within("the size of a resource group in MiB", mib, 32, 2048))?;
-        within("the size of the quota change file in MiB", self.quota_change_mib, 1, 64)?;
-        within("the format", self.format.into(), FORMAT_OLD.into(), FORMAT_XATTR.into())?;
+        within("number of journals", self.journals.into(), 1, JOURNALS_MAX.into())?;
+        self.journal_mib.map_or(Ok(()), |mib| within("journal size in MiB", mib, 8, 1024))?;
+        self.group_mib.map_or(Ok(()), |mib| within("resource group size in MiB", mib, 32, 2048))?;
+        within("quota change file size in MiB", self.quota_change_mib, 1, 64)?;
+        within("format", self.format.into(), FORMAT_OLD.into(), FORMAT_XATTR.into())?;
         if let Some((unit, width)) = self.stripe {
-            within("the stripe unit in blocks", unit, 1, STRIPE_BYTES_MAX / geometry.bytes())?;
-            within("the stripe width in blocks", width, unit, STRIPE_BYTES_MAX / geometry.bytes())?;
+            within("stripe unit in blocks", unit, 1, STRIPE_BYTES_MAX / geometry.bytes())?;
+            within("stripe width in blocks", width, unit, STRIPE_BYTES_MAX / geometry.bytes())?;
         }
         if !LOCK_PROTOCOLS.contains(&self.lock_protocol.as_str()) {
             return Err(MkfsError::Protocol(self.lock_protocol.clone()));
         }
-        let is_word = |word: &str, most| {
+        let is_word = |word: &str, max| {
             let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            !word.is_empty() && word.len() <= most && word.chars().all(is_plain)
+            !word.is_empty() && word.len() <= max && word.chars().all(is_plain)
         };
         let is_table = self.lock_table.split_once(':').is_some_and(|(cluster, name)| {
             is_word(cluster, CLUSTER_BYTES_MAX) && is_word(name, NAME_BYTES_MAX)

@@ -70,11 +70,11 @@ impl MkfsPlan {
     /// Plans a file system for a device of `device_bytes` bytes.
     pub fn new(device_bytes: u64, options: MkfsOptions) -> Result<MkfsPlan, MkfsError> {
         let geometry = options.check()?;
-        let there = device_bytes / geometry.bytes();
-        let blocks = options.blocks.unwrap_or(there);
-        if blocks > there {
-            let right = format!("up to {there}, which the device has");
-            return Err(MkfsError::Range { what: "the number of blocks", found: blocks, right });
+        let device_blocks = device_bytes / geometry.bytes();
+        let blocks = options.blocks.unwrap_or(device_blocks);
+        if blocks > device_blocks {
+            let expected = format!("at most {device_blocks}, the size of the device");
+            return Err(MkfsError::Range { what: "number of blocks", found: blocks, right: expected });
         }
         let journal_mib = options.journal_mib.unwrap_or_else(|| options.journal_mib_for(blocks));
         let mut plan = MkfsPlan {
@@ -140,10 +140,10 @@ impl MkfsPlan {
         {
             mib *= 2;
         }
-        let wished = mib * MIB / geometry.bytes();
-        let count = rest.div_ceil(wished).max(1);
+        let target_blocks = mib * MIB / geometry.bytes();
+        let count = rest.div_ceil(target_blocks).max(1);
         // The stock mkfs.gfs2 leaves one block unused if its groups are smaller than requested.
-        let shared = if rest.is_multiple_of(wished) { rest } else { rest - 1 };
+        let shared = if rest.is_multiple_of(target_blocks) { rest } else { rest - 1 };
         for number in 0..count {
             let size = shared / count + u64::from(number < shared % count);
             let size = match stripe {

@@ -62,8 +62,8 @@ impl PointerTree {
     }
 }
 
-fn list(place: &mut [u8], first: u64, count: u64) {
-    for (place, at) in place.chunks_exact_mut(8).zip(first..first + count) {
-        place.copy_from_slice(&at.to_be_bytes());
+fn list(slot: &mut [u8], first: u64, count: u64) {
+    for (slot, at) in slot.chunks_exact_mut(8).zip(first..first + count) {
+        slot.copy_from_slice(&at.to_be_bytes());
     }
 }

@@ -46,19 +46,19 @@ impl CoalescingWriter<'_> {
 }
 
 impl MkfsPlan {
-    /// Writes the file system, and reports progress to `tell`. Everything is on stable storage when this returns.
-    pub fn write(&self, disk: &mut dyn Disk, tell: &mut dyn FnMut(MkfsProgress)) -> Result<(), IoError> {
+    /// Writes the file system, and reports progress to `on_progress`. Everything is on stable storage when this returns.
+    pub fn write(&self, disk: &mut dyn Disk, on_progress: &mut dyn FnMut(MkfsProgress)) -> Result<(), IoError> {
         // Erase the old signatures and superblock first, so that they are gone even if the rest is interrupted.
         disk.write(0, &vec![0; SUPERBLOCK_AT as usize])?;
         disk.write(SUPERBLOCK_AT, &vec![0; self.geometry.block_bytes])?;
         disk.flush()?;
         let mut writer = CoalescingWriter { disk, at: 0, bytes: Vec::new() };
         for (number, piece) in self.pieces.iter().enumerate() {
-            tell(MkfsProgress::Files(number, self.pieces.len()));
+            on_progress(MkfsProgress::Files(number, self.pieces.len()));
             self.write_piece(&mut writer, piece)?;
         }
         for number in 0..self.groups.len() {
-            tell(MkfsProgress::Groups(number, self.groups.len()));
+            on_progress(MkfsProgress::Groups(number, self.groups.len()));
             self.write_group(&mut writer, number)?;
         }
         writer.finish()?;

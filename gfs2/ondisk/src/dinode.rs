@@ -160,7 +160,7 @@ impl Dinode {
         }
         faults.equal("di_num.no_addr", self.inum.addr, at);
         faults.rule("di_mode", self.mode, self.kind().is_some(), || {
-            "has to name a file, a directory, a link or a special file".into()
+            "must specify a regular file, directory, symbolic link or special file".into()
         });
         faults.within("di_height", self.height, 0..=HEIGHT_MAX.into());
         faults.within("di_size", self.size, 0..=i64::MAX as u64);
@@ -182,10 +182,10 @@ impl Dinode {
         }
         faults.join(self.check_structure(at, block, geometry));
         faults.rule("di_num.no_formal_ino", self.inum.formal, self.inum.formal > 0, || {
-            "has to be above 0".into()
+            "must be greater than 0".into()
         });
         faults.rule("di_flags", self.flags, self.flags & !DinodeFlags::KNOWN == 0, || {
-            format!("can have no bit outside of {:#x}", DinodeFlags::KNOWN)
+            format!("must not have bits set outside {:#x}", DinodeFlags::KNOWN)
         });
         for (field, nanoseconds) in [
             ("di_atime_nsec", self.atime_ns),
@@ -212,19 +212,19 @@ impl Dinode {
             faults.equal("di_entries", self.entries, 0u32);
             faults.equal("di_depth", self.depth, 0u32);
             faults.rule("di_flags", self.flags, !self.has(DinodeFlags::EXHASH), || {
-                "can have the bit of hashed directories (2) in directories alone".into()
+                "must not have the hashed directory flag (2) set on a non-directory".into()
             });
         }
         faults
     }
 }
 
-/// The smallest tree height that covers `bytes` of data, if each block holds `each` bytes.
-pub fn height_for(geometry: Geometry, bytes: u64, each: u64) -> u16 {
+/// The smallest tree height that covers `bytes` of data, if each block holds `bytes_per_block` bytes.
+pub fn height_for(geometry: Geometry, bytes: u64, bytes_per_block: u64) -> u16 {
     if bytes <= geometry.stuffed_bytes() {
         return 0;
     }
-    let blocks = bytes.div_ceil(each);
+    let blocks = bytes.div_ceil(bytes_per_block);
     (1..HEIGHT_MAX).find(|height| geometry.reach(*height) >= blocks).unwrap_or(HEIGHT_MAX)
 }
 

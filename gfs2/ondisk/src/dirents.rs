@@ -87,7 +87,7 @@ impl<'a> Iterator for DirentIter<'a> {
         let (length, name_len) = (usize::from(dirent.record_len), usize::from(dirent.name_len));
         let name = rest.get(Dirent::BYTES..Dirent::BYTES + name_len);
         let entry = ParsedDirent { at, dirent, name: name.unwrap_or_default() };
-        let flaw = if length < Dirent::BYTES || !length.is_multiple_of(8) || length > rest.len() {
+        let error = if length < Dirent::BYTES || !length.is_multiple_of(8) || length > rest.len() {
             DirentError::Length
         } else if at > self.start && !entry.is_used() {
             DirentError::Unused
@@ -97,7 +97,7 @@ impl<'a> Iterator for DirentIter<'a> {
             self.next = at + length;
             return Some(Ok(entry));
         };
-        Some(Err(self.end(flaw)))
+        Some(Err(self.end(error)))
     }
 }
 
@@ -111,25 +111,25 @@ enum DirentError {
 
 impl DirentIter<'_> {
     #[cold]
-    fn end(&mut self, flaw: DirentError) -> FieldFault {
+    fn end(&mut self, error: DirentError) -> FieldFault {
         let at = std::mem::replace(&mut self.next, self.block.len());
         let Dirent { record_len, name_len, inum, .. } = Dirent::read(&self.block[at..]);
-        let (field, found, right) = match flaw {
+        let (field, found, expected) = match error {
             DirentError::Length => (
                 "de_rec_len",
                 record_len.into(),
-                format!("has to be a multiple of 8 from 40 to {}", self.block.len() - at),
+                format!("must be a multiple of 8 from 40 to {}", self.block.len() - at),
             ),
             DirentError::Unused => {
-                ("de_inum.no_addr", inum.addr, "can be 0 in a block's first record alone".into())
+                ("de_inum.no_addr", inum.addr, "may be 0 only in the first record of a block".into())
             }
             DirentError::Name => (
                 "de_name_len",
                 name_len.into(),
-                format!("can be 1 to {}", usize::from(record_len) - Dirent::BYTES),
+                format!("must be 1 to {}", usize::from(record_len) - Dirent::BYTES),
             ),
         };
-        FieldFault { block: self.number, field, found, right: format!("{right} (record at byte {at})") }
+        FieldFault { block: self.number, field, found, right: format!("{expected} (record at byte {at})") }
     }
 }
 
@@ -151,25 +151,25 @@ pub fn has_room(block: &[u8], start: usize, name_len: usize) -> bool {
 /// Inserts an entry into a block of valid records. Returns false if there is no space.
 pub fn insert(block: &mut [u8], start: usize, inum: Inum, kind: InodeType, name: &[u8]) -> bool {
     let length = needed(name.len());
-    let mut room = entries(0, block, start).flatten();
-    let found = room.find(|entry| usize::from(entry.dirent.record_len) >= entry.used_bytes() + length);
+    let mut records = entries(0, block, start).flatten();
+    let found = records.find(|entry| usize::from(entry.dirent.record_len) >= entry.used_bytes() + length);
     let Some(ParsedDirent { at, dirent, .. }) = found else { return false };
     let keep = found.map_or(0, |entry| entry.used_bytes());
     if keep > 0 {
         (keep as u16).write(block, at + 20);
     }
-    let place = &mut block[at + keep..at + usize::from(dirent.record_len)];
-    place.fill(0);
+    let record = &mut block[at + keep..at + usize::from(dirent.record_len)];
+    record.fill(0);
     let new = Dirent {
         inum,
         hash: hash(name),
-        record_len: place.len() as u16,
+        record_len: record.len() as u16,
         name_len: name.len() as u16,
         kind: kind as u16,
         ahead: 0,
     };
-    new.write(place);
-    place[Dirent::BYTES..Dirent::BYTES + name.len()].copy_from_slice(name);
+    new.write(record);
+    record[Dirent::BYTES..Dirent::BYTES + name.len()].copy_from_slice(name);
     true
 }
 

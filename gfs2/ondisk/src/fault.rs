@@ -37,17 +37,17 @@ impl BlockFaults {
         BlockFaults { block, list: Vec::new() }
     }
 
-    /// Adds a fault unless the field equals `right`.
-    pub fn equal(&mut self, field: &'static str, found: impl Into<u64>, right: impl Into<u64>) {
-        let (found, right) = (found.into(), right.into());
-        self.rule(field, found, found == right, || format!("has to be {right}"));
+    /// Adds a fault unless the field equals `expected`.
+    pub fn equal(&mut self, field: &'static str, found: impl Into<u64>, expected: impl Into<u64>) {
+        let (found, expected) = (found.into(), expected.into());
+        self.rule(field, found, found == expected, || format!("must be {expected}"));
     }
 
     /// Adds a fault unless the field is in `range`.
     pub fn within(&mut self, field: &'static str, found: impl Into<u64>, range: RangeInclusive<u64>) {
         let found = found.into();
         self.rule(field, found, range.contains(&found), || {
-            format!("can be {} to {}", range.start(), range.end())
+            format!("must be {} to {}", range.start(), range.end())
         });
     }
 
@@ -57,10 +57,10 @@ impl BlockFaults {
         field: &'static str,
         found: impl Into<u64>,
         holds: bool,
-        right: impl FnOnce() -> String,
+        expected: impl FnOnce() -> String,
     ) {
         if !holds {
-            self.list.push(FieldFault { block: self.block, field, found: found.into(), right: right() });
+            self.list.push(FieldFault { block: self.block, field, found: found.into(), right: expected() });
         }
     }
 

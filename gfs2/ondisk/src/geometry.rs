@@ -20,9 +20,9 @@ pub struct Geometry {
 impl Geometry {
     /// Returns `None` if the block size is invalid.
     pub fn new(block_bytes: u32) -> Option<Self> {
-        let is_right =
+        let is_valid =
             block_bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=BLOCK_BYTES_MAX).contains(&block_bytes);
-        is_right.then_some(Geometry { block_bytes: block_bytes as usize })
+        is_valid.then_some(Geometry { block_bytes: block_bytes as usize })
     }
 
     /// The block size in bytes.

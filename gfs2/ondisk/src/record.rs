@@ -27,8 +27,8 @@ impl<const N: usize> FieldCodec for [u8; N] {
     }
 
     fn write(self, bytes: &mut [u8], at: usize) {
-        if let Some(place) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
-            *place = self;
+        if let Some(slot) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
+            *slot = self;
         }
     }
 }

@@ -105,7 +105,7 @@ fn find(
     from: u32,
     end: u32,
     may_have: impl Fn(u8) -> bool,
-    is_it: impl Fn(BlockState) -> bool,
+    is_match: impl Fn(BlockState) -> bool,
 ) -> Option<u32> {
     let mut at = from;
     while at < end {
@@ -114,7 +114,7 @@ fn find(
             at += rest.iter().position(|byte| may_have(*byte))? as u32 * 4;
         }
         let until = (at / 4 * 4 + 4).min(end);
-        if let Some(found) = (at..until).find(|at| is_it(state(bitmap, *at))) {
+        if let Some(found) = (at..until).find(|at| is_match(state(bitmap, *at))) {
             return Some(found);
         }
         at = until.max(at);
@@ -127,7 +127,7 @@ pub fn count(bitmap: &[u8], blocks: u32) -> [u32; 4] {
     let mut counts = [0; 4];
     let whole = (blocks / 4) as usize;
     for byte in &bitmap[..whole.min(bitmap.len())] {
-        (0..4).for_each(|place| counts[usize::from(byte >> (place * 2) & 3)] += 1);
+        (0..4).for_each(|slot| counts[usize::from(byte >> (slot * 2) & 3)] += 1);
     }
     (blocks / 4 * 4..blocks).for_each(|index| counts[state(bitmap, index) as usize] += 1);
     counts
@@ -171,18 +171,18 @@ impl Index {
     /// The data blocks that the group's bitmap block number `part` describes: the first one, and their count.
     pub fn part(&self, geometry: Geometry, part: u32) -> (u64, u32) {
         let (first, others) = (geometry.bitmap_blocks(true), geometry.bitmap_blocks(false));
-        let (skip, room) = match part {
+        let (skip, capacity) = match part {
             0 => (0, first),
             _ => (first.saturating_add((part - 1).saturating_mul(others)), others),
         };
-        (self.data0 + u64::from(skip), self.data.saturating_sub(skip).min(room))
+        (self.data0 + u64::from(skip), self.data.saturating_sub(skip).min(capacity))
     }
 
     /// The unlinked inodes in one bitmap block.
     pub fn unlinked(&self, geometry: Geometry, part: u32, block: &[u8]) -> Vec<u64> {
         let (first, count) = self.part(geometry, part);
         let next = |from| find_unlinked(bitmap(block, part == 0), from, count);
-        std::iter::successors(next(0), |last| next(last + 1)).map(|place| first + u64::from(place)).collect()
+        std::iter::successors(next(0), |last| next(last + 1)).map(|slot| first + u64::from(slot)).collect()
     }
 
     /// The first block after the group.
@@ -193,16 +193,16 @@ impl Index {
     /// Checks this entry, and attributes faults to block `at` of the index. `blocks` is the size of the device in blocks.
     pub fn check(&self, at: u64, geometry: Geometry, blocks: u64) -> BlockFaults {
         let mut faults = BlockFaults::of(at);
-        let room = u64::from(geometry.bitmap_blocks(true))
+        let capacity = u64::from(geometry.bitmap_blocks(true))
             + u64::from(geometry.bitmap_blocks(false)) * u64::from(self.length.saturating_sub(1));
         let after = crate::SUPERBLOCK_AT / geometry.bytes() + 1;
         faults.within("ri_addr", self.addr, after..=blocks.saturating_sub(2).max(after));
         faults.within("ri_length", self.length, 1..=blocks.min(u32::MAX.into()));
         faults.equal("ri_data0", self.data0, self.addr.saturating_add(self.length.into()));
-        faults.within("ri_data", self.data, 1..=room.min(blocks));
+        faults.within("ri_data", self.data, 1..=capacity.min(blocks));
         faults.equal("ri_bitbytes", self.bitmap_bytes, self.data.div_ceil(4));
         faults.rule("ri_data", self.data, self.end() <= blocks, || {
-            format!("has to end with the device, at block {blocks}")
+            format!("must not extend past the end of the device at block {blocks}")
         });
         faults
     }
@@ -230,7 +230,7 @@ impl Group {
         }
         faults.equal("rg_crc", self.crc, Group::sum(block));
         faults.rule("rg_flags", self.flags, self.flags & !FLAGS_KNOWN == 0, || {
-            format!("can have no bit outside of {FLAGS_KNOWN:#x}")
+            format!("must not have bits set outside {FLAGS_KNOWN:#x}")
         });
         faults.equal("rg_data0", self.data0, index.data0);
         faults.equal("rg_data", self.data, index.data);

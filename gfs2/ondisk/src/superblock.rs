@@ -71,14 +71,14 @@ impl Superblock {
         faults.within("sb_fs_format", self.format, FORMAT_OLD.into()..=FORMAT_XATTR.into());
         faults.equal("sb_multihost_format", self.multihost_format, MULTIHOST_FORMAT);
         faults.rule("sb_bsize", self.block_bytes, self.geometry().is_some(), || {
-            "has to be a power of two from 512 to 65536".into()
+            "must be a power of two from 512 to 65536".into()
         });
         if self.geometry().is_some() {
             faults.equal("sb_bsize_shift", self.block_shift, self.block_bytes.trailing_zeros());
         }
         for (field, inum) in [("sb_master_dir", self.master), ("sb_root_dir", self.root)] {
             faults.rule(field, inum.addr, inum.addr > at && inum.addr < blocks && inum.formal > 0, || {
-                format!("has to name an inode in a block from {} to {}", at + 1, blocks.saturating_sub(1))
+                format!("must point to an inode between blocks {} and {}", at + 1, blocks.saturating_sub(1))
             });
         }
         let protocol = text(&self.lock_protocol);
@@ -86,12 +86,12 @@ impl Superblock {
         faults.rule("sb_lockproto", self.lock_protocol[0], is_known, || {
             let found = protocol.escape_debug();
             match protocol.strip_prefix("fsck_") {
-                Some(_) => format!("says {found:?}: a check was cut off; run fsck.gfs2 to its end"),
-                None => format!("says {found:?}, and has to say lock_nolock or lock_dlm"),
+                Some(_) => format!("reads {found:?}, so a check was interrupted; run fsck.gfs2 to completion"),
+                None => format!("reads {found:?}, but must be lock_nolock or lock_dlm"),
             }
         });
         faults.rule("sb_locktable", self.lock_table[0], is_text(&self.lock_table), || {
-            "has to be printable text with a 0 behind it, and nothing else".into()
+            "must be printable text followed only by NUL bytes".into()
         });
         faults
     }

@@ -134,30 +134,30 @@ impl<'a> Iterator for XattrEntries<'a> {
         let rest = self.block.get(at..).filter(|rest| !rest.is_empty())?;
         let attribute = Attribute::read(rest);
         let length = attribute.record_len as usize;
-        let fault = |field, found: u64, right: String| {
+        let fault = |field, found: u64, expected: String| {
             Some(Err(FieldFault {
                 block: self.number,
                 field,
                 found,
-                right: format!("{right} (record at byte {at})"),
+                right: format!("{expected} (record at byte {at})"),
             }))
         };
         self.next = self.block.len();
         if length < Attribute::BYTES || !length.is_multiple_of(8) || length > rest.len() {
-            let right = format!("has to be a multiple of 8 from 16 to {}", rest.len());
-            return fault("ea_rec_len", length as u64, right);
+            let expected = format!("must be a multiple of 8 from 16 to {}", rest.len());
+            return fault("ea_rec_len", length as u64, expected);
         }
         let space = XattrNamespace::ALL.into_iter().find(|space| *space as u8 == attribute.kind);
         if attribute.kind != 0 && !space.is_some_and(|space| space.is_in(self.format)) {
             let max = if self.format > FORMAT_OLD { 4 } else { 3 };
-            return fault("ea_type", attribute.kind.into(), format!("can be 0 to {max}"));
+            return fault("ea_type", attribute.kind.into(), format!("must be 0 to {max}"));
         }
         let is_last = attribute.flags & EAFLAG_LAST != 0;
         if is_last != (length == rest.len()) {
             return fault(
                 "ea_flags",
                 attribute.flags.into(),
-                "has to have 1 in a block's last record alone".into(),
+                "must have the last-record flag (1) set in the last record of a block, and in no other".into(),
             );
         }
         let name_end = Attribute::BYTES + usize::from(attribute.name_len);
@@ -172,7 +172,7 @@ impl<'a> Iterator for XattrEntries<'a> {
             (None, _) => (&[][..], &[][..]),
             (_, Some(content)) => (&rest[Attribute::BYTES..name_end], content),
             _ => {
-                return fault("ea_data_len", attribute.value_len.into(), "has to fit into its record".into());
+                return fault("ea_data_len", attribute.value_len.into(), "must fit in its record".into());
             }
         };
         self.next = at + length;
@@ -182,10 +182,10 @@ impl<'a> Iterator for XattrEntries<'a> {
 
 /// Turns everything after the block's header into one unused record.
 pub fn clear(block: &mut [u8]) {
-    let room = &mut block[HEADER_BYTES..];
-    room.fill(0);
-    let record_len = room.len() as u32;
-    Attribute { record_len, flags: EAFLAG_LAST, ..Attribute::default() }.write(room);
+    let records = &mut block[HEADER_BYTES..];
+    records.fill(0);
+    let record_len = records.len() as u32;
+    Attribute { record_len, flags: EAFLAG_LAST, ..Attribute::default() }.write(records);
 }
 
 /// How a record stores its value.
@@ -217,55 +217,55 @@ pub fn insert(
         XattrStorage::Stuffed(value) => stuffed(name.len(), value.len()),
         XattrStorage::Blocks(_, blocks) => unstuffed_record_bytes(name.len(), blocks.len()),
     };
-    let mut room = entries(0, block, format).flatten();
-    let found = room.find(|entry| entry.attribute.record_len as usize >= entry.used_bytes() + length);
+    let mut records = entries(0, block, format).flatten();
+    let found = records.find(|entry| entry.attribute.record_len as usize >= entry.used_bytes() + length);
     let Some((at, old, keep)) = found.map(|entry| (entry.at, entry.attribute, entry.used_bytes())) else {
         return false;
     };
     if keep > 0 {
         Attribute { record_len: keep as u32, flags: old.flags & !EAFLAG_LAST, ..old }.write(&mut block[at..]);
     }
-    let place = &mut block[at + keep..at + old.record_len as usize];
-    place.fill(0);
+    let record = &mut block[at + keep..at + old.record_len as usize];
+    record.fill(0);
     let mut new = Attribute {
-        record_len: place.len() as u32,
+        record_len: record.len() as u32,
         name_len: name.len() as u8,
         kind: space as u8,
         flags: old.flags & EAFLAG_LAST,
         ..Attribute::default()
     };
     let end = Attribute::BYTES + name.len();
-    place[Attribute::BYTES..end].copy_from_slice(name);
+    record[Attribute::BYTES..end].copy_from_slice(name);
     match content {
         XattrStorage::Stuffed(value) => {
             new.value_len = value.len() as u32;
-            place[end..end + value.len()].copy_from_slice(value);
+            record[end..end + value.len()].copy_from_slice(value);
         }
         XattrStorage::Blocks(bytes, blocks) => {
             (new.value_len, new.pointers) = (bytes, blocks.len() as u8);
             let pointers = end.next_multiple_of(8);
-            blocks.iter().enumerate().for_each(|(i, block)| block.write(place, pointers + i * 8));
+            blocks.iter().enumerate().for_each(|(i, block)| block.write(record, pointers + i * 8));
         }
     }
-    new.write(place);
+    new.write(record);
     true
 }
 
 /// Removes the record at byte `at` from a block of valid records.
 pub fn remove(block: &mut [u8], format: u32, at: usize) {
-    let gone = Attribute::read(&block[at..]);
+    let removed = Attribute::read(&block[at..]);
     let before = entries(0, block, format).flatten().take_while(|entry| entry.at < at).last();
     match before.map(|before| (before.at, before.attribute)) {
         Some((at, before)) => Attribute {
-            record_len: before.record_len + gone.record_len,
-            flags: before.flags | gone.flags & EAFLAG_LAST,
+            record_len: before.record_len + removed.record_len,
+            flags: before.flags | removed.flags & EAFLAG_LAST,
             ..before
         }
         .write(&mut block[at..]),
         None => {
             Attribute {
-                record_len: gone.record_len,
-                flags: gone.flags & EAFLAG_LAST,
+                record_len: removed.record_len,
+                flags: removed.flags & EAFLAG_LAST,
                 ..Attribute::default()
             }
             .write(&mut block[at..]);

@@ -53,33 +53,33 @@ impl AllocationMap {
     }
 
     pub fn found(&self, at: u64) -> Option<BlockState> {
-        self.place(at).map(|(number, place)| resource_group::state(&self.parts[number].found, place))
+        self.place(at).map(|(number, slot)| resource_group::state(&self.parts[number].found, slot))
     }
 
     pub fn is_seen(&self, at: u64) -> bool {
-        self.place(at).is_some_and(|(number, place)| {
-            resource_group::state(&self.parts[number].seen, place) != BlockState::Free
+        self.place(at).is_some_and(|(number, slot)| {
+            resource_group::state(&self.parts[number].seen, slot) != BlockState::Free
         })
     }
 
     pub fn is_kept(&self, at: u64) -> bool {
-        self.place(at).is_some_and(|(number, place)| {
-            resource_group::state(&self.parts[number].kept, place) != BlockState::Free
+        self.place(at).is_some_and(|(number, slot)| {
+            resource_group::state(&self.parts[number].kept, slot) != BlockState::Free
         })
     }
 
     /// Claims a block. Returns whether this is its first claim.
     pub fn see(&mut self, at: u64) -> bool {
-        let Some((number, place)) = self.place(at) else { return true };
+        let Some((number, slot)) = self.place(at) else { return true };
         let seen = &mut self.parts[number].seen;
-        let is_new = resource_group::state(seen, place) == BlockState::Free;
-        resource_group::set_state(seen, place, BlockState::Used);
+        let is_new = resource_group::state(seen, slot) == BlockState::Free;
+        resource_group::set_state(seen, slot, BlockState::Used);
         is_new
     }
 
     pub fn keep(&mut self, at: u64, state: BlockState) {
-        if let Some((number, place)) = self.place(at) {
-            resource_group::set_state(&mut self.parts[number].kept, place, state);
+        if let Some((number, slot)) = self.place(at) {
+            resource_group::set_state(&mut self.parts[number].kept, slot, state);
         }
     }
 
@@ -87,12 +87,12 @@ impl AllocationMap {
     pub fn unseen(&self, number: usize, states: &[BlockState]) -> Vec<u64> {
         let GroupBitmaps { index, found, seen, .. } = &self.parts[number];
         let bytes = (0u32..).zip(found).filter(|(_, byte)| **byte != 0);
-        let places = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
-        let is_it = |place: &u32| {
-            states.contains(&resource_group::state(found, *place))
-                && resource_group::state(seen, *place) == BlockState::Free
+        let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
+        let is_match = |slot: &u32| {
+            states.contains(&resource_group::state(found, *slot))
+                && resource_group::state(seen, *slot) == BlockState::Free
         };
-        places.filter(is_it).map(|place| index.data0 + u64::from(place)).collect()
+        slots.filter(is_match).map(|slot| index.data0 + u64::from(slot)).collect()
     }
 
     /// Allocates `count` unclaimed blocks, or none at all. Prefers blocks that the on-disk bitmap marks as free.
@@ -106,22 +106,22 @@ impl AllocationMap {
                     self.cursor = (1, 0, 0);
                     continue;
                 }
-                for (number, place) in taken.iter().filter_map(|at| self.place(*at)).collect::<Vec<_>>() {
-                    resource_group::set_state(&mut self.parts[number].seen, place, BlockState::Free);
+                for (number, slot) in taken.iter().filter_map(|at| self.place(*at)).collect::<Vec<_>>() {
+                    resource_group::set_state(&mut self.parts[number].seen, slot, BlockState::Free);
                 }
                 self.cursor = before;
                 return Err(RepairError::Full(count));
             };
-            let Some(place) = resource_group::find_free(&part.seen, from, part.index.data)
+            let Some(slot) = resource_group::find_free(&part.seen, from, part.index.data)
                 .filter(|_| part.allows_allocation)
             else {
                 self.cursor = (round, number + 1, 0);
                 continue;
             };
-            self.cursor.2 = place + 1;
-            if round > 0 || resource_group::state(&part.found, place) == BlockState::Free {
-                resource_group::set_state(&mut part.seen, place, BlockState::Used);
-                taken.push(part.index.data0 + u64::from(place));
+            self.cursor.2 = slot + 1;
+            if round > 0 || resource_group::state(&part.found, slot) == BlockState::Free {
+                resource_group::set_state(&mut part.seen, slot, BlockState::Used);
+                taken.push(part.index.data0 + u64::from(slot));
             }
         }
         taken.iter().for_each(|at| self.keep(*at, BlockState::Used));

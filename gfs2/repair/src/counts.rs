@@ -15,22 +15,22 @@ impl RepairRun<'_> {
 
     pub fn repair_link_counts(&mut self) -> RepairResult {
         let mut below: HashMap<u64, u32> = HashMap::new();
-        for known in
-            self.inodes.values().filter(|known| known.kind == InodeType::Directory && known.names > 0)
+        for summary in
+            self.inodes.values().filter(|summary| summary.kind == InodeType::Directory && summary.names > 0)
         {
-            *below.entry(known.parent.0).or_default() += 1;
+            *below.entry(summary.parent.0).or_default() += 1;
         }
         let mut after = 0;
-        while let Some((at, known)) = self.next_inode(after) {
+        while let Some((at, summary)) = self.next_inode(after) {
             after = at;
             // An inode that is still lost keeps one link, or the next run would free it.
-            let links = if known.kind == InodeType::Directory {
+            let links = if summary.kind == InodeType::Directory {
                 2 + below.get(&at).unwrap_or(&0)
             } else {
-                known.names.max(1)
+                summary.names.max(1)
             };
-            if links != known.links
-                && self.offer(fault(at, "di_nlink", known.links, format!("has to be {links}")))?
+            if links != summary.links
+                && self.offer(fault(at, "di_nlink", summary.links, format!("must be {links}")))?
             {
                 self.change_dinode(at, |dinode, _| dinode.links = links)?;
             }
@@ -39,26 +39,26 @@ impl RepairRun<'_> {
     }
 
     /// Ensures that the inode numbers still to be assigned are unused, and that no two nodes' ranges overlap.
-    pub fn repair_inum_ranges(&mut self, own: &SystemInodes) -> RepairResult {
-        let Some(inum) = own.inum else { return Ok(()) };
-        let numbered = self.inodes.values().filter(|known| known.formal != known.generation);
-        let mut used: Vec<u64> = numbered.map(|known| known.formal).collect();
+    pub fn repair_inum_ranges(&mut self, system: &SystemInodes) -> RepairResult {
+        let Some(inum) = system.inum else { return Ok(()) };
+        let numbered = self.inodes.values().filter(|summary| summary.formal != summary.generation);
+        let mut used: Vec<u64> = numbered.map(|summary| summary.formal).collect();
         used.sort_unstable();
         let found = pointers(&self.small(inum)?).next().unwrap_or(0);
-        let least = used.last().unwrap_or(&0) + 1;
-        let next = if (least..=NUMBER_MAX).contains(&found) { found } else { least };
+        let min_next = used.last().unwrap_or(&0) + 1;
+        let next = if (min_next..=NUMBER_MAX).contains(&found) { found } else { min_next };
         if next != found
             && self.offer(fault(
                 inum,
                 "the next inode number",
                 found,
-                format!("has to be {least} or some more"),
+                format!("must be {min_next} or slightly greater"),
             ))?
         {
             self.change_dinode(inum, |_, content| content[..8].copy_from_slice(&next.to_be_bytes()))?;
         }
         let mut ranges = Vec::new();
-        for at in &own.inum_ranges {
+        for at in &system.inum_ranges {
             ranges.push((InumRange::read(&self.small(*at)?), *at));
         }
         ranges.retain(|(range, _)| range.length > 0);
@@ -75,7 +75,7 @@ impl RepairRun<'_> {
                 at,
                 "ir_length",
                 range.length,
-                "has to be 0: others have these numbers, or will get them",
+                "must be 0, because these inode numbers are in use or will be assigned elsewhere",
             ))? {
                 self.change_dinode(at, |_, content| InumRange::default().write(content))?;
             }
@@ -83,23 +83,23 @@ impl RepairRun<'_> {
         Ok(())
     }
 
-    pub fn repair_statfs(&mut self, own: &SystemInodes) -> RepairResult {
-        let Some(statfs) = own.statfs else { return Ok(()) };
+    pub fn repair_statfs(&mut self, system: &SystemInodes) -> RepairResult {
+        let Some(statfs) = system.statfs else { return Ok(()) };
         let mut sums = StatfsChange::default();
-        for at in own.statfs_changes.iter().chain([&statfs]) {
+        for at in system.statfs_changes.iter().chain([&statfs]) {
             sums = sums.plus(StatfsChange::read(&self.small(*at)?));
         }
         let totals = self.outcome.totals;
-        let (mut found, mut right) = ([0; StatfsChange::BYTES], [0; StatfsChange::BYTES]);
+        let (mut found, mut expected) = ([0; StatfsChange::BYTES], [0; StatfsChange::BYTES]);
         sums.write(&mut found);
-        totals.write(&mut right);
-        let Some(wrong) = differences(statfs, StatfsChange::FIELDS, &found, &right).into_iter().next() else {
+        totals.write(&mut expected);
+        let Some(mismatch) = differences(statfs, StatfsChange::FIELDS, &found, &expected).into_iter().next() else {
             return Ok(());
         };
-        if !self.offer(wrong)? {
+        if !self.offer(mismatch)? {
             return Ok(());
         }
-        for at in &own.statfs_changes {
+        for at in &system.statfs_changes {
             if StatfsChange::read(&self.small(*at)?) != StatfsChange::default() {
                 self.change_dinode(*at, |_, content| StatfsChange::default().write(content))?;
             }

@@ -15,23 +15,23 @@ fn shown(name: &[u8]) -> String {
 
 impl RepairRun<'_> {
     pub fn inum(&self, addr: u64) -> Inum {
-        Inum { formal: self.inodes.get(&addr).map_or(0, |known| known.formal), addr }
+        Inum { formal: self.inodes.get(&addr).map_or(0, |summary| summary.formal), addr }
     }
 
     /// Rereads a directory that the survey found.
     pub fn directory(&mut self, at: u64) -> RepairResult<RecoveredDirectory> {
-        let known = self.inodes.get(&at).copied();
-        let known = known.ok_or_else(|| {
-            RepairError::Hopeless(fault(at, "mh_type", 0u64, "has to be that of a directory's inode"))
+        let summary = self.inodes.get(&at).copied();
+        let summary = summary.ok_or_else(|| {
+            RepairError::Hopeless(fault(at, "mh_type", 0u64, "must be the type of a directory inode"))
         })?;
-        let inode = self.inode(at, known)?;
+        let inode = self.inode(at, summary)?;
         self.read_directory(inode)
     }
 
     fn directories(&self) -> Vec<u64> {
         self.inodes
             .iter()
-            .filter(|(_, known)| known.kind == InodeType::Directory)
+            .filter(|(_, summary)| summary.kind == InodeType::Directory)
             .map(|(at, _)| *at)
             .collect()
     }
@@ -70,59 +70,59 @@ impl RepairRun<'_> {
             if self.is_own(at, block) {
                 self.map.keep(block, BlockState::Used);
             } else if !directory.is_broken {
-                directory.broken(fault(at, "a pointer", block, "has to name a block that nobody else has"));
+                directory.broken(fault(at, "a pointer", block, "must not point to a block that has another owner"));
             }
         }
-        for wrong in std::mem::take(&mut directory.faults) {
+        for problem in std::mem::take(&mut directory.faults) {
             match directory.is_broken {
                 true => self.offer_risky_repair(
-                    wrong,
-                    "Build the directory anew, from the names that can be found",
+                    problem,
+                    "Rebuild the directory from the recoverable entries",
                 )?,
-                false => self.settle(wrong, "Write the block's names anew")?,
+                false => self.settle(problem, "Rewrite the block's directory entries")?,
             }
         }
         let mut taken: HashMap<Vec<u8>, Inum> = HashMap::new();
         let mut names = std::mem::take(&mut directory.names);
         names.sort_by_key(|name| name.is_salvaged);
         for mut name in names {
-            let said = (name.inum, name.kind);
-            let stays = match taken.get(&name.name) {
+            let original = (name.inum, name.kind);
+            let is_kept = match taken.get(&name.name) {
                 Some(first) if *first == name.inum && name.is_salvaged => false,
                 Some(_) => {
-                    let right = format!("has to be the only one of {} in its directory", shown(&name.name));
+                    let expected = format!("belongs to a duplicate directory entry: {}", shown(&name.name));
                     self.offer_risky_repair(
-                        fault(name.home, "de_inum.no_addr", name.inum.addr, right),
-                        "Remove the name",
+                        fault(name.home, "de_inum.no_addr", name.inum.addr, expected),
+                        "Remove the entry",
                     )?;
                     false
                 }
                 None => self.repair_dirent(at, &mut name)?,
             };
-            if !stays || said != (name.inum, name.kind) {
+            if !is_kept || original != (name.inum, name.kind) {
                 directory.dirty.insert(name.home);
             }
-            if stays {
+            if is_kept {
                 taken.insert(name.name.clone(), name.inum);
                 directory.names.push(name);
             }
         }
         for dots in [&b"."[..], b".."].into_iter().filter(|dots| !taken.contains_key(*dots)) {
             self.settle(
-                fault(at, "the number of its names", 0u64, format!("has to be 1 for {}", shown(dots))),
-                "Add it",
+                fault(at, "the directory entry count", 0u64, format!("must be 1 for {}", shown(dots))),
+                "Add the entry",
             )?;
             directory.add(dots, self.dots(at, dots).unwrap_or(self.inum(at)), InodeType::Directory);
         }
         let (entries, blocks) =
             (directory.names.len() as u64, self.overhead(at) + directory.blocks.len() as u64);
         if self.outcome == before {
-            for (field, found, right) in [
+            for (field, found, expected) in [
                 ("di_entries", directory.dinode.entries.into(), entries),
                 ("di_blocks", directory.dinode.blocks, blocks),
             ] {
-                if found != right {
-                    self.settle(fault(at, field, found, format!("has to be {right}")), "Set it")?;
+                if found != expected {
+                    self.settle(fault(at, field, found, format!("must be {expected}")), "Correct the value")?;
                 }
             }
         }
@@ -138,35 +138,35 @@ impl RepairRun<'_> {
 
     /// Corrects a directory entry. Returns whether it is kept.
     fn repair_dirent(&mut self, directory: u64, name: &mut RecoveredEntry) -> RepairResult<bool> {
-        let (home, at, text) = (name.home, name.inum.addr, shown(&name.name));
+        let (entry_block, at, text) = (name.home, name.inum.addr, shown(&name.name));
         let (inum, kind) = if name.name == b"." || name.name == b".." {
             (self.dots(directory, &name.name).unwrap_or(name.inum), InodeType::Directory)
         } else {
-            let known = self.inodes.get(&at).copied();
-            let why = match known {
-                None => Some("has to name an inode"),
-                Some(known) if known.kind == InodeType::Directory => {
-                    let is_it = known.parent == (directory, dirents::hash(&name.name)) && known.names == 0;
-                    (!is_it).then_some("can name no directory that has another name, or is above it")
+            let summary = self.inodes.get(&at).copied();
+            let reason = match summary {
+                None => Some("must point to an inode"),
+                Some(summary) if summary.kind == InodeType::Directory => {
+                    let is_parent_link = summary.parent == (directory, dirents::hash(&name.name)) && summary.names == 0;
+                    (!is_parent_link).then_some("must not point to a directory that has another link or is an ancestor")
                 }
-                Some(known) if known.formal == name.inum.formal && !name.is_salvaged => None,
-                Some(known) => {
+                Some(summary) if summary.formal == name.inum.formal && !name.is_salvaged => None,
+                Some(summary) => {
                     let is_missed =
-                        known.sure < known.links && (!name.is_salvaged || known.formal == name.inum.formal);
-                    (!is_missed).then_some("has to name an inode that has this number and misses a name")
+                        summary.sure < summary.links && (!name.is_salvaged || summary.formal == name.inum.formal);
+                    (!is_missed).then_some("must point to an inode that has this formal number and lacks a link")
                 }
             };
-            let Some(known) = known.filter(|_| why.is_none()) else {
-                let right =
-                    format!("{} ({text} in the directory at block {directory})", why.unwrap_or_default());
+            let Some(summary) = summary.filter(|_| reason.is_none()) else {
+                let expected =
+                    format!("{} ({text} in the directory at block {directory})", reason.unwrap_or_default());
                 return self
-                    .offer_risky_repair(fault(home, "de_inum.no_addr", at, right), "Remove the name")
+                    .offer_risky_repair(fault(entry_block, "de_inum.no_addr", at, expected), "Remove the entry")
                     .map(|()| false);
             };
-            self.update_inode_summary(at, |known| known.names = known.names.saturating_add(1));
-            (self.inum(at), known.kind)
+            self.update_inode_summary(at, |summary| summary.names = summary.names.saturating_add(1));
+            (self.inum(at), summary.kind)
         };
-        for (field, found, right) in [
+        for (field, found, expected) in [
             ("de_inum.no_addr", at, inum.addr),
             (
                 "de_inum.no_formal_ino",
@@ -175,9 +175,9 @@ impl RepairRun<'_> {
             ),
             ("de_type", name.kind.into(), kind as u64),
         ] {
-            if found != right {
-                let right = format!("has to be {right} for {text} in the directory at block {directory}");
-                self.settle(fault(home, field, found, right), "Set it")?;
+            if found != expected {
+                let expected = format!("must be {expected} for {text} in the directory at block {directory}");
+                self.settle(fault(entry_block, field, found, expected), "Correct the value")?;
             }
         }
         (name.inum, name.kind) = (inum, kind as u16);
@@ -191,15 +191,15 @@ impl RepairRun<'_> {
             directory.add(
                 name,
                 self.inum(*inode),
-                self.inodes.get(inode).map_or(InodeType::File, |known| known.kind),
+                self.inodes.get(inode).map_or(InodeType::File, |summary| summary.kind),
             );
         }
         self.write_directory(directory)?;
         for (name, inode) in new {
-            self.update_inode_summary(*inode, |known| {
-                (known.names, known.parent) = (known.names + 1, (at, dirents::hash(name)));
+            self.update_inode_summary(*inode, |summary| {
+                (summary.names, summary.parent) = (summary.names + 1, (at, dirents::hash(name)));
             });
-            if self.inodes.get(inode).is_some_and(|known| known.kind == InodeType::Directory) {
+            if self.inodes.get(inode).is_some_and(|summary| summary.kind == InodeType::Directory) {
                 let (mut below, parent) = (self.directory(*inode)?, self.inum(at));
                 if below.find(b"..") != Some(parent) {
                     below.remove(b"..");
@@ -217,8 +217,8 @@ impl RepairRun<'_> {
         let Some(inum) = directory.find(name) else { return Ok(()) };
         directory.remove(name);
         self.write_directory(directory)?;
-        self.update_inode_summary(inum.addr, |known| {
-            (known.names, known.parent) = (known.names.saturating_sub(1), (0, 0));
+        self.update_inode_summary(inum.addr, |summary| {
+            (summary.names, summary.parent) = (summary.names.saturating_sub(1), (0, 0));
         });
         Ok(())
     }

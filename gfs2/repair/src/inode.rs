@@ -96,9 +96,9 @@ impl RepairRun<'_> {
             return Ok(None);
         }
         let named_kind =
-            named.and_then(|(_, kind)| InodeType::ALL.into_iter().find(|known| *known as u16 == kind));
+            named.and_then(|(_, kind)| InodeType::ALL.into_iter().find(|summary| *summary as u16 == kind));
         let (formal, generation) = self.numbers(at, &raw, named.map_or(0, |(formal, _)| formal));
-        let mut known = InodeSummary {
+        let mut summary = InodeSummary {
             formal,
             generation,
             kind: kind_of(at, &raw, &block, named_kind),
@@ -113,10 +113,10 @@ impl RepairRun<'_> {
             parent: (0, 0),
             dots: 0,
         };
-        if known.kind != InodeType::Directory {
-            known.height = self.height(at, &raw, &block)?;
+        if summary.kind != InodeType::Directory {
+            summary.height = self.height(at, &raw, &block)?;
         }
-        Ok(Some(LoadedInode { dinode: self.normal(at, &raw, &block, &known), known, block }))
+        Ok(Some(LoadedInode { dinode: self.normal(at, &raw, &block, &summary), known: summary, block }))
     }
 
     /// The inode's correct formal number and generation.
@@ -128,18 +128,18 @@ impl RepairRun<'_> {
             [raw.inum.formal, raw.generation, named]
         };
         let formal = formal.into_iter().find(is_possible).unwrap_or(1);
-        let given = self.map.part(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
-        (formal, if raw.generation == 0 || raw.generation < given { raw.generation } else { formal })
+        let next_generation = self.map.part(at).and_then(|part| part.generation).unwrap_or(NUMBER_MAX).min(NUMBER_MAX);
+        (formal, if raw.generation == 0 || raw.generation < next_generation { raw.generation } else { formal })
     }
 
     /// The inode's height. If the recorded height does not fit the block count, finds one that does.
     fn height(&mut self, at: u64, raw: &Dinode, block: &[u8]) -> RepairResult<u16> {
-        let least = height_for(self.geometry, raw.size, self.geometry.bytes());
-        if raw.height == least || raw.height <= HEIGHT_MAX && raw.has(DinodeFlags::TRUNCATING) {
+        let min_height = height_for(self.geometry, raw.size, self.geometry.bytes());
+        if raw.height == min_height || raw.height <= HEIGHT_MAX && raw.has(DinodeFlags::TRUNCATING) {
             return Ok(raw.height);
         }
         for height in
-            [raw.height, least].into_iter().chain(0..=HEIGHT_MAX).filter(|height| *height <= HEIGHT_MAX)
+            [raw.height, min_height].into_iter().chain(0..=HEIGHT_MAX).filter(|height| *height <= HEIGHT_MAX)
         {
             let mut walk = TreeWalk::new(WalkMode::Count);
             self.content(&mut walk, at, height, &mut block.to_vec())?;
@@ -148,24 +148,24 @@ impl RepairRun<'_> {
                 return Ok(height);
             }
         }
-        Ok(if raw.height <= HEIGHT_MAX { raw.height } else { least })
+        Ok(if raw.height <= HEIGHT_MAX { raw.height } else { min_height })
     }
 
     /// Corrects all fields that do not depend on another block.
-    fn normal(&self, at: u64, raw: &Dinode, block: &[u8], known: &InodeSummary) -> Dinode {
+    fn normal(&self, at: u64, raw: &Dinode, block: &[u8], summary: &InodeSummary) -> Dinode {
         let stuffed = self.geometry.stuffed_bytes();
         let end = self.map.parts.last().map_or(self.blocks, |last| last.index.end());
         let goal =
             |goal: u64| if goal > self.first() && goal <= end && goal < self.blocks { goal } else { at };
         let nanoseconds = |found: u32| if found < 1_000_000_000 { found } else { 0 };
-        let is_device = matches!(known.kind, InodeType::Character | InodeType::Block);
+        let is_device = matches!(summary.kind, InodeType::Character | InodeType::Block);
         let mut dinode = Dinode {
-            inum: Inum { formal: known.formal, addr: at },
-            generation: known.generation,
-            mode: raw.mode & 0o7777 | (known.kind as u32) << 12,
+            inum: Inum { formal: summary.formal, addr: at },
+            generation: summary.generation,
+            mode: raw.mode & 0o7777 | (summary.kind as u32) << 12,
             flags: raw.flags
                 & DinodeFlags::KNOWN
-                & !if known.kind == InodeType::File { 0 } else { DinodeFlags::TRUNCATING },
+                & !if summary.kind == InodeType::File { 0 } else { DinodeFlags::TRUNCATING },
             major: if is_device { raw.major } else { 0 },
             minor: if is_device { raw.minor } else { 0 },
             goal_meta: goal(raw.goal_meta),
@@ -173,10 +173,10 @@ impl RepairRun<'_> {
             atime_ns: nanoseconds(raw.atime_ns),
             mtime_ns: nanoseconds(raw.mtime_ns),
             ctime_ns: nanoseconds(raw.ctime_ns),
-            height: known.height,
+            height: summary.height,
             ..*raw
         };
-        if known.kind == InodeType::Directory {
+        if summary.kind == InodeType::Directory {
             let signs = [raw.has(DinodeFlags::EXHASH), raw.depth > 0, raw.size != stuffed];
             if signs.iter().filter(|sign| **sign).count() < 2 || has_own_dot_entry(at, block) {
                 let flags = dinode.flags & !DinodeFlags::EXHASH;
@@ -192,7 +192,7 @@ impl RepairRun<'_> {
             let payload_format = if raw.payload_format == DIRENT_FORMAT { DIRENT_FORMAT } else { 0 };
             return Dinode { flags: dinode.flags | DinodeFlags::EXHASH, payload_format, ..dinode };
         }
-        if !known.is_system || ![RINDEX_FORMAT, QUOTA_FORMAT].contains(&raw.payload_format) {
+        if !summary.is_system || ![RINDEX_FORMAT, QUOTA_FORMAT].contains(&raw.payload_format) {
             dinode.payload_format = 0;
         }
         if dinode.is_stuffed() && raw.size > stuffed {
@@ -203,9 +203,9 @@ impl RepairRun<'_> {
     }
 
     /// Rereads an inode that the survey found.
-    pub fn inode(&mut self, at: u64, known: InodeSummary) -> RepairResult<LoadedInode> {
+    pub fn inode(&mut self, at: u64, summary: InodeSummary) -> RepairResult<LoadedInode> {
         let block = self.store.block(at)?;
-        Ok(LoadedInode { dinode: self.normal(at, &Dinode::read(&block), &block, &known), known, block })
+        Ok(LoadedInode { dinode: self.normal(at, &Dinode::read(&block), &block, &summary), known: summary, block })
     }
 
     /// Whether a leaf claims to belong to another hashed directory.
@@ -220,7 +220,7 @@ impl RepairRun<'_> {
 
     /// The first inode after block `after`.
     pub fn next_inode(&self, after: u64) -> Option<(u64, InodeSummary)> {
-        self.inodes.range(after + 1..).next().map(|(at, known)| (*at, *known))
+        self.inodes.range(after + 1..).next().map(|(at, summary)| (*at, *summary))
     }
 
     pub fn update_inode_summary(&mut self, at: u64, change: impl FnOnce(&mut InodeSummary)) {
@@ -240,9 +240,9 @@ impl RepairRun<'_> {
         if Dinode::read(&block).blocks != dinode.blocks {
             self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
         }
-        self.update_inode_summary(at, |known| {
-            (known.blocks, known.height, known.links) = (dinode.blocks, dinode.height, dinode.links);
-            known.is_system = dinode.has(DinodeFlags::SYSTEM);
+        self.update_inode_summary(at, |summary| {
+            (summary.blocks, summary.height, summary.links) = (dinode.blocks, dinode.height, dinode.links);
+            summary.is_system = dinode.has(DinodeFlags::SYSTEM);
         });
         MetaType::Dinode.begin(&mut block);
         dinode.write(&mut block);
@@ -251,53 +251,53 @@ impl RepairRun<'_> {
 
     pub fn repair_inodes(&mut self) -> RepairResult {
         let (mut after, mut done) = (0, 0);
-        while let Some((at, known)) = self.next_inode(after) {
+        while let Some((at, summary)) = self.next_inode(after) {
             self.progress(RepairPass::Inodes, done, self.inodes.len());
-            self.repair_inode(at, known)?;
+            self.repair_inode(at, summary)?;
             (after, done) = (at, done + 1);
         }
         Ok(())
     }
 
-    fn repair_inode(&mut self, at: u64, known: InodeSummary) -> RepairResult {
-        let LoadedInode { mut dinode, mut block, .. } = self.inode(at, known)?;
+    fn repair_inode(&mut self, at: u64, summary: InodeSummary) -> RepairResult {
+        let LoadedInode { mut dinode, mut block, .. } = self.inode(at, summary)?;
         self.map.keep(at, BlockState::Dinode);
         let before = self.outcome;
         let mut faults = MetaType::Dinode.check(at, &block).list();
-        let mut right = block.clone();
-        dinode.write(&mut right);
-        faults.extend(differences(at, Dinode::FIELDS, &block, &right));
+        let mut expected = block.clone();
+        dinode.write(&mut expected);
+        faults.extend(differences(at, Dinode::FIELDS, &block, &expected));
         self.settle_all(faults)?;
         let mut walk = TreeWalk::new(WalkMode::Mend);
         self.attributes(&mut walk, at, &mut dinode)?;
         let attribute_blocks = walk.blocks as u32;
-        self.update_inode_summary(at, |known| known.attribute_blocks = attribute_blocks);
-        if known.kind != InodeType::Directory {
-            let is_cut = dinode.has(DinodeFlags::TRUNCATING);
-            if is_cut {
+        self.update_inode_summary(at, |summary| summary.attribute_blocks = attribute_blocks);
+        if summary.kind != InodeType::Directory {
+            let is_truncating = dinode.has(DinodeFlags::TRUNCATING);
+            if is_truncating {
                 self.settle(
-                    fault(at, "di_flags", dinode.flags, "says that a truncate was cut off"),
-                    "Finish it",
+                    fault(at, "di_flags", dinode.flags, "indicates an interrupted truncation"),
+                    "Complete the truncation",
                 )?;
                 walk.end = Some(dinode.size.div_ceil(self.geometry.bytes()));
             }
             self.content(&mut walk, at, dinode.height, &mut block)?;
             dinode.flags &= !DinodeFlags::TRUNCATING;
-            if is_cut && dinode.size == 0 {
+            if is_truncating && dinode.size == 0 {
                 dinode.height = 0;
             }
             if dinode.size > i64::MAX as u64 {
                 let size = walk.reached.saturating_mul(self.geometry.bytes()).min(i64::MAX as u64);
                 self.settle(
-                    fault(at, "di_size", dinode.size, format!("can be {size}, where its blocks end")),
-                    "Set it",
+                    fault(at, "di_size", dinode.size, format!("must be {size}, where the file's blocks end")),
+                    "Correct the value",
                 )?;
                 dinode.size = size;
             }
-            if dinode.blocks != walk.blocks + 1 && !walk.has_skipped_pointers && !is_cut {
+            if dinode.blocks != walk.blocks + 1 && !walk.has_skipped_pointers && !is_truncating {
                 self.settle(
-                    fault(at, "di_blocks", dinode.blocks, format!("has to be {}", walk.blocks + 1)),
-                    "Set it",
+                    fault(at, "di_blocks", dinode.blocks, format!("must be {}", walk.blocks + 1)),
+                    "Correct the value",
                 )?;
             }
             dinode.blocks = walk.blocks + 1;

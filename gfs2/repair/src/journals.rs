@@ -19,8 +19,8 @@ fn heed<T>(at: u64, done: Result<T, FsReadError>) -> RepairResult<Result<T, Fiel
     match done {
         Ok(value) => Ok(Ok(value)),
         Err(FsReadError::Io(error)) => Err(error.into()),
-        Err(FsReadError::Damaged(wrong)) => Ok(Err(wrong)),
-        Err(other) => Ok(Err(fault(at, "a name", 0u64, other.to_string()))),
+        Err(FsReadError::Damaged(problem)) => Ok(Err(problem)),
+        Err(other) => Ok(Err(fault(at, "the directory entry count", 0u64, other.to_string()))),
     }
 }
 
@@ -61,12 +61,12 @@ impl RepairRun<'_> {
             .unwrap_or_default();
         let mut count = jid + 1;
         for inum in [statfs, changes] {
-            let is_right = self.inode_at(inum.addr, None)?.is_some_and(|inode| {
+            let is_valid = self.inode_at(inum.addr, None)?.is_some_and(|inode| {
                 let dinode = Dinode::read(&inode.block);
                 dinode.check_structure(inum.addr, &inode.block, self.geometry).first().is_ok()
                     && (dinode.inum, dinode.size, dinode.height) == (inum, StatfsChange::BYTES as u64, 0)
             });
-            count = if is_right { count } else { 0 };
+            count = if is_valid { count } else { 0 };
         }
         let none = Inum::default();
         Ok(SystemFiles {
@@ -96,24 +96,24 @@ impl RepairRun<'_> {
             let Some(journal) = self.journal(at, &walk) else { continue };
             let Ok(head) = heed(at, journal.head(&mut self.store, self.geometry))? else { continue };
             if head.flags & log::CLEAN == 0 {
-                let right =
-                    format!("has to have 1: journal {jid} has transactions that may not be in their places");
+                let expected =
+                    format!("must have the clean flag (1) set: journal {jid} has transactions that may not have been written in place");
                 self.settle(
-                    fault(journal.blocks[head.blkno as usize], "lh_flags", head.flags, right),
-                    "Replay it",
+                    fault(journal.blocks[head.blkno as usize], "lh_flags", head.flags, expected),
+                    "Replay the journal",
                 )?;
                 let system = self.system_info_for_replay(jid)?;
                 let done = gfs2_journal::replay(&mut self.store, &system, &journal, jid, self.options.now);
-                if let Err(wrong) = heed(at, done)? {
-                    self.offer_risky_repair(wrong, "Go on without what the journal has")?;
+                if let Err(problem) = heed(at, done)? {
+                    self.offer_risky_repair(problem, "Continue without the journal's contents")?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Repairs a journal and returns its size. `usual` is the size of another journal.
-    pub fn repair_journal(&mut self, at: u64, jid: usize, usual: Option<u64>) -> RepairResult<u64> {
+    /// Repairs a journal and returns its size. `peer_size` is the size of another journal.
+    pub fn repair_journal(&mut self, at: u64, jid: usize, peer_size: Option<u64>) -> RepairResult<u64> {
         let block = self.store.block(at)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
         let walk = self.list(&dinode, &block)?;
@@ -125,7 +125,7 @@ impl RepairRun<'_> {
         };
         // mkfs makes the first group just as large as a journal needs.
         let first = self.map.parts.first().map_or(1, |part| u64::from(part.index.data) * bytes);
-        let fresh = usual.unwrap_or((1 << first.ilog2()).clamp(BYTES_MIN, 128 * MIB));
+        let fresh = peer_size.unwrap_or((1 << first.ilog2()).clamp(BYTES_MIN, 128 * MIB));
         let size = match &whole {
             Some(journal) if dinode.size == u64::from(journal.len()) * bytes => dinode.size,
             _ => [dinode.size, walk.reached.saturating_mul(bytes)]
@@ -133,24 +133,24 @@ impl RepairRun<'_> {
                 .find(is_possible)
                 .unwrap_or(fresh),
         };
-        let judged = whole
+        let checked = whole
             .map(|journal| gfs2_check::check_journal_headers(&mut self.store, self.geometry, &journal, jid));
-        let (head, mut faults) = match judged.map(|judged| heed(at, judged)).transpose()? {
+        let (head, mut faults) = match checked.map(|checked| heed(at, checked)).transpose()? {
             Some(Ok((head, faults))) => (Some(head), faults),
-            Some(Err(wrong)) => (None, vec![wrong]),
+            Some(Err(problem)) => (None, vec![problem]),
             None => (None, Vec::new()),
         };
         let count = walk.content.len() as u64;
         if dinode.size != size || count * bytes != size || walk.unbroken() as u64 != count {
-            let right = format!("has to be {size} for journal {jid}, without holes; it has {count} blocks");
-            faults.insert(0, fault(at, "di_size", dinode.size, right));
+            let expected = format!("must be {size} for journal {jid}, without holes; the journal has {count} blocks");
+            faults.insert(0, fault(at, "di_size", dinode.size, expected));
         }
-        let Some(wrong) = faults.into_iter().next() else { return Ok(size) };
+        let Some(problem) = faults.into_iter().next() else { return Ok(size) };
         match head.is_some_and(|head| head.flags & log::CLEAN != 0) {
-            true => self.settle(wrong, "Write the journal anew")?,
+            true => self.settle(problem, "Rewrite the journal")?,
             false => self.offer_risky_repair(
-                wrong,
-                "Write the journal anew; what it may have had to replay is lost",
+                problem,
+                "Rewrite the journal, discarding any transactions that were not replayed",
             )?,
         }
         // Make every new header newer than all old ones, so that a partly rewritten journal is clean too.
@@ -164,8 +164,8 @@ impl RepairRun<'_> {
         }
         let sequence = head.map_or(newest, |head| head.sequence) % NUMBER_MAX + 1;
         let (flags, seconds) = (log::CLEAN | log::USERSPACE, self.options.now.0);
-        self.rebuild_system_file(at, size, &|place, addr, block| {
-            let (blkno, sequence) = (place as u32, sequence + place);
+        self.rebuild_system_file(at, size, &|position, addr, block| {
+            let (blkno, sequence) = (position as u32, sequence + position);
             LogHeader {
                 sequence,
                 flags,

@@ -47,7 +47,7 @@ pub const OVERLAY_BYTES_MAX: u64 = 2 << 30;
 /// The options of a repair run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairOptions {
-    /// Write nothing and ask no questions.
+    /// Write nothing and do not prompt.
     pub is_dry_run: bool,
     /// The current time, in seconds since 1970 and nanoseconds.
     pub now: (i64, u32),
@@ -129,33 +129,33 @@ pub enum RepairError {
     Io(#[from] IoError),
     /// Nothing on the disk looks like GFS2.
     #[error(
-        "no GFS2 file system: there is neither a superblock at byte 65536, nor inodes in resource groups behind it"
+        "no GFS2 file system found: no superblock at byte 65536, and no inodes in resource groups after it"
     )]
     NoFileSystem,
     /// Any repair would cause more damage.
     #[error("{0}")]
     Hopeless(FieldFault),
     /// A repair needs more free blocks than there are.
-    #[error("a repair needs {0} free blocks, and the file system has fewer")]
+    #[error("not enough free space: a repair needs {0} free blocks")]
     Full(u64),
     /// The unwritten repairs exceed [`OVERLAY_BYTES_MAX`].
     #[error(
-        "what would be replayed and repaired is more than {OVERLAY_BYTES_MAX} bytes, too much to look at without writing it"
+        "journal replay and repairs exceed {OVERLAY_BYTES_MAX} bytes, which is too much to simulate in memory without writing"
     )]
     TooMuch,
     /// The process cannot allocate this many bytes.
     #[error("not enough memory: checking this file system needs at least {} MiB; add memory or swap, or raise the limit", .0.div_ceil(1 << 20))]
     OutOfMemory(u64),
-    /// The judge stopped the run.
-    #[error("stopped; what was not looked at may be damaged, too")]
+    /// The prompter stopped the run.
+    #[error("check stopped; the unchecked parts may also be corrupt")]
     Stopped,
 }
 
-/// Finds the faults in the file system on `disk`, and makes the repairs that `judge` accepts.
+/// Finds the faults in the file system on `disk`, and makes the repairs that `prompter` accepts.
 pub fn repair(
     disk: &mut dyn Disk,
     options: RepairOptions,
-    judge: &mut dyn RepairPrompter,
+    prompter: &mut dyn RepairPrompter,
 ) -> Result<RepairOutcome, RepairError> {
-    run::RepairRun::new(disk, options, judge)?.finish()
+    run::RepairRun::new(disk, options, prompter)?.finish()
 }

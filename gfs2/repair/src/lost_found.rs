@@ -16,9 +16,9 @@ impl RepairRun<'_> {
                 let block = self.store.block(at)?;
                 let dinode = Dinode::read(&block);
                 if MetaType::Dinode.is(&block) && dinode.inum.addr == at {
-                    let right =
-                        "says that the inode was unlinked while it was open, and its blocks are still in use";
-                    self.settle(fault(at, "di_nlink", dinode.links, right), "Free them")?;
+                    let expected =
+                        "indicates that the inode was unlinked while open, and its blocks are still allocated";
+                    self.settle(fault(at, "di_nlink", dinode.links, expected), "Free the blocks")?;
                     self.touched.extend([Owner::User(dinode.uid), Owner::Group(dinode.gid)]);
                 }
             }
@@ -30,7 +30,7 @@ impl RepairRun<'_> {
     pub fn lost(&self) -> Vec<u64> {
         self.inodes
             .iter()
-            .filter(|(at, known)| known.names == 0 && !self.is_master_or_root(**at))
+            .filter(|(at, summary)| summary.names == 0 && !self.is_master_or_root(**at))
             .map(|(at, _)| *at)
             .collect()
     }
@@ -47,12 +47,12 @@ impl RepairRun<'_> {
             return Ok(false);
         }
         self.settle(
-            fault(at, "the number of its names", 0u64, "has to be 1 for a file of the file system's own"),
-            "Free it",
+            fault(at, "the number of links to the inode", 0u64, "must be 1 for a system file"),
+            "Free the inode",
         )?;
         let walk = self.list(&dinode, &block)?;
         let content = walk.content.iter().map(|(_, to)| to);
-        content.chain(&walk.indirect).chain([&at]).for_each(|gone| self.map.keep(*gone, BlockState::Free));
+        content.chain(&walk.indirect).chain([&at]).for_each(|freed| self.map.keep(*freed, BlockState::Free));
         self.put_inode(&Dinode { links: 0, ..dinode }, block)?;
         self.inodes.remove(&at);
         Ok(true)
@@ -63,8 +63,8 @@ impl RepairRun<'_> {
         for at in self.lost() {
             if !self.discard(at)? {
                 self.settle(
-                    fault(at, "the number of its names", 0u64, "has to be 1 or more"),
-                    "Give it one in lost+found",
+                    fault(at, "the number of links to the inode", 0u64, "must be at least 1"),
+                    "Link the inode into lost+found",
                 )?;
                 lost.push(at);
             }
@@ -81,7 +81,7 @@ impl RepairRun<'_> {
         let mut name = b"lost+found".to_vec();
         for number in 1u64.. {
             let Some(inum) = directory.find(&name) else { break };
-            if self.inodes.get(&inum.addr).is_some_and(|known| known.kind == InodeType::Directory) {
+            if self.inodes.get(&inum.addr).is_some_and(|summary| summary.kind == InodeType::Directory) {
                 return Ok(inum.addr);
             }
             name = format!("lost+found.{number}").into_bytes();
@@ -92,18 +92,18 @@ impl RepairRun<'_> {
     }
 
     fn adopt(&mut self, lost: &[u64]) -> RepairResult {
-        let home = self.lost_and_found()?;
-        let taken: HashSet<Vec<u8>> = self.directory(home)?.names.into_iter().map(|name| name.name).collect();
+        let lost_found = self.lost_and_found()?;
+        let taken: HashSet<Vec<u8>> = self.directory(lost_found)?.names.into_iter().map(|name| name.name).collect();
         let mut names = Vec::new();
-        for (at, known) in lost.iter().filter_map(|at| Some((*at, *self.inodes.get(at)?))).collect::<Vec<_>>()
+        for (at, summary) in lost.iter().filter_map(|at| Some((*at, *self.inodes.get(at)?))).collect::<Vec<_>>()
         {
-            if known.is_system {
+            if summary.is_system {
                 self.change_dinode(at, |dinode, _| {
                     dinode.flags &= !DinodeFlags::SYSTEM;
                     dinode.payload_format = if dinode.is_directory() { dinode.payload_format } else { 0 };
                 })?;
             }
-            let kind = match known.kind {
+            let kind = match summary.kind {
                 InodeType::Directory => "dir",
                 InodeType::File => "file",
                 InodeType::Link => "link",
@@ -121,6 +121,6 @@ impl RepairRun<'_> {
             }
             names.push((name, at));
         }
-        self.link(home, &names)
+        self.link(lost_found, &names)
     }
 }

@@ -11,11 +11,11 @@ use crate::{DUPLICATE_CLAIMS_MAX, RepairError};
 /// The reason why a pointer to a metadata block is invalid. The message says what was expected.
 #[derive(Debug, thiserror::Error)]
 pub enum BadPointer {
-    #[error("has to name a block of a resource group")]
+    #[error("must point to a block within a resource group")]
     OutsideGroups,
-    #[error("has to name a block whose mh_type is {0}")]
+    #[error("must point to a block whose mh_type is {0}")]
     WrongType(u32),
-    #[error("has to name a block that its inode does not have already")]
+    #[error("must not point to a block that the inode already references")]
     Duplicate,
 }
 
@@ -63,7 +63,7 @@ impl TreeWalk {
 
     /// The number of data blocks before the first hole.
     pub fn unbroken(&self) -> usize {
-        (0..).zip(&self.content).take_while(|(wanted, (place, _))| wanted == place).count()
+        (0..).zip(&self.content).take_while(|(wanted, (logical_block, _))| wanted == logical_block).count()
     }
 }
 
@@ -72,11 +72,11 @@ impl RepairRun<'_> {
     pub fn leave_out(
         &mut self,
         walk: &mut TreeWalk,
-        wrong: FieldFault,
+        problem: FieldFault,
         remedy: &'static str,
     ) -> RepairResult {
         walk.has_skipped_pointers = true;
-        if walk.mode == WalkMode::Mend { self.offer_risky_repair(wrong, remedy) } else { Ok(()) }
+        if walk.mode == WalkMode::Mend { self.offer_risky_repair(problem, remedy) } else { Ok(()) }
     }
 
     pub fn see(&mut self, at: u64) -> RepairResult {
@@ -85,12 +85,12 @@ impl RepairRun<'_> {
             self.shared.1 += 1;
         }
         if self.shared.1 > DUPLICATE_CLAIMS_MAX {
-            let right = format!("can be up to {DUPLICATE_CLAIMS_MAX}: nobody can tell whose all these are");
+            let expected = format!("must be at most {DUPLICATE_CLAIMS_MAX}, or block ownership cannot be determined");
             return Err(RepairError::Hopeless(fault(
                 at,
-                "the number of second claims of blocks",
+                "the number of duplicate block references",
                 self.shared.1 as u64,
-                right,
+                expected,
             )));
         }
         Ok(())
@@ -147,12 +147,12 @@ impl RepairRun<'_> {
             changed.map_or(Ok(()), |block| self.store.put(at, block))?;
             return Ok(at);
         }
-        let wrong = fault(from, "a pointer", at, "has to name a block that nobody else has");
+        let problem = fault(from, "a pointer", at, "must not point to a block that has another owner");
         let Ok(new) = self.map.allocate(1) else {
             walk.blocks -= 1;
-            return self.leave_out(walk, wrong, "Clear it, since there is no room for a copy").map(|()| 0);
+            return self.leave_out(walk, problem, "Clear the pointer, because there is no free space to copy the block").map(|()| 0);
         };
-        self.offer_risky_repair(wrong, "Give it a copy; one of the two inodes has what is not its own")?;
+        self.offer_risky_repair(problem, "Clone the block (one of the two inodes will contain the other's data)")?;
         let block = changed.map_or_else(|| self.store.block(at), |block| Ok(block.to_vec()))?;
         self.store.write_new_blocks(new[0], &block)?;
         Ok(new[0])
@@ -190,11 +190,11 @@ impl RepairRun<'_> {
             if to == 0 {
                 continue;
             }
-            let place = first.saturating_add(number.saturating_mul(span));
+            let logical_block = first.saturating_add(number.saturating_mul(span));
             let new = match below {
-                _ if walk.end.is_some_and(|end| place >= end) => 0,
-                0 => self.leaf_of_tree(walk, from, to, place)?,
-                _ => self.branch(walk, from, to, below - 1, place)?,
+                _ if walk.end.is_some_and(|end| logical_block >= end) => 0,
+                0 => self.leaf_of_tree(walk, from, to, logical_block)?,
+                _ => self.branch(walk, from, to, below - 1, logical_block)?,
             };
             is_changed |= new != to;
             *pointer = new.to_be_bytes();
@@ -208,41 +208,41 @@ impl RepairRun<'_> {
         from: u64,
         to: u64,
         below: u16,
-        place: u64,
+        logical_block: u64,
     ) -> RepairResult<u64> {
         let (mut block, mut is_changed) = match self.metadata(walk, to, MetaType::Indirect)? {
             Ok(found) => found,
-            Err(right) => {
-                let remedy = "Clear it; what was below it reads as zeroes";
+            Err(expected) => {
+                let remedy = "Clear the pointer (the data below it will read as zeroes)";
                 return self
-                    .leave_out(walk, fault(from, "a pointer", to, right.to_string()), remedy)
+                    .leave_out(walk, fault(from, "a pointer", to, expected.to_string()), remedy)
                     .map(|()| 0);
             }
         };
-        is_changed |= self.branches(walk, to, &mut block[HEADER_BYTES..], below, place)?;
+        is_changed |= self.branches(walk, to, &mut block[HEADER_BYTES..], below, logical_block)?;
         if walk.mode == WalkMode::List {
             walk.indirect.push(to);
         }
         self.take(walk, from, to, is_changed.then_some(&block))
     }
 
-    fn leaf_of_tree(&mut self, walk: &mut TreeWalk, from: u64, to: u64, place: u64) -> RepairResult<u64> {
-        let is_others = walk.mode == WalkMode::Mend
+    fn leaf_of_tree(&mut self, walk: &mut TreeWalk, from: u64, to: u64, logical_block: u64) -> RepairResult<u64> {
+        let is_foreign = walk.mode == WalkMode::Mend
             && self.shared.0.contains(&to)
             && (self.inodes.contains_key(&to) || self.held.contains_key(&to));
-        if is_others || !self.is_in_data_area(to) {
-            let right = if is_others {
-                "can name no inode and no block of a directory"
+        if is_foreign || !self.is_in_data_area(to) {
+            let expected = if is_foreign {
+                "must not point to an inode or a directory block"
             } else {
-                "has to name a block of a resource group"
+                "must point to a block within a resource group"
             };
             return self
-                .leave_out(walk, fault(from, "a pointer", to, right), "Clear it; the block reads as zeroes")
+                .leave_out(walk, fault(from, "a pointer", to, expected), "Clear the pointer (the block will read as zeroes)")
                 .map(|()| 0);
         }
-        walk.reached = place.saturating_add(1);
+        walk.reached = logical_block.saturating_add(1);
         if walk.mode == WalkMode::List {
-            walk.content.push((place, to));
+            walk.content.push((logical_block, to));
         }
         self.take(walk, from, to, None)
     }

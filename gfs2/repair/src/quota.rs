@@ -19,19 +19,19 @@ const VALUE_AT: u64 = 16;
 type UnmergedChanges = BTreeMap<Owner, (i64, Vec<u64>)>;
 
 impl RepairRun<'_> {
-    fn pending(&mut self, own: &SystemInodes) -> RepairResult<UnmergedChanges> {
+    fn pending(&mut self, system: &SystemInodes) -> RepairResult<UnmergedChanges> {
         let mut pending = UnmergedChanges::new();
-        for file in &own.quota_changes {
+        for file in &system.quota_changes {
             let block = self.store.block(*file)?;
             for (_, at) in self.list(&Dinode::read(&block), &block)?.content {
                 let block = self.store.block(at)?;
-                let places = (at * self.geometry.bytes() + HEADER_BYTES as u64..).step_by(QuotaChange::BYTES);
-                for (place, bytes) in places.zip(block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES)) {
+                let offsets = (at * self.geometry.bytes() + HEADER_BYTES as u64..).step_by(QuotaChange::BYTES);
+                for (disk_offset, bytes) in offsets.zip(block[HEADER_BYTES..].chunks_exact(QuotaChange::BYTES)) {
                     if bytes[..8] != [0; 8] {
                         let record = QuotaChange::read(bytes);
-                        let (sum, places) = pending.entry(record.owner()).or_default();
+                        let (sum, offsets) = pending.entry(record.owner()).or_default();
                         *sum = sum.saturating_add(record.change);
-                        places.push(place);
+                        offsets.push(disk_offset);
                     }
                 }
             }
@@ -39,13 +39,13 @@ impl RepairRun<'_> {
         Ok(pending)
     }
 
-    pub fn repair_quotas(&mut self, own: &SystemInodes) -> RepairResult {
-        let Some(file) = own.quota else { return Ok(()) };
+    pub fn repair_quotas(&mut self, system: &SystemInodes) -> RepairResult {
+        let Some(file) = system.quota else { return Ok(()) };
         let block = self.store.block(file)?;
         let (dinode, bytes) = (Dinode::read(&block), self.geometry.bytes());
         let blocks: BTreeMap<u64, u64> = self.list(&dinode, &block)?.content.into_iter().collect();
         // Maps a file offset to a disk offset.
-        let place = |byte: u64| match dinode.is_stuffed() {
+        let disk_offset = |byte: u64| match dinode.is_stuffed() {
             true => Some(file * bytes + Dinode::BYTES as u64 + byte),
             false => blocks.get(&(byte / bytes)).map(|at| at * bytes + byte % bytes),
         };
@@ -60,43 +60,43 @@ impl RepairRun<'_> {
             blocks.keys().flat_map(in_block).collect()
         };
         let mut usage: BTreeMap<Owner, i64> = BTreeMap::new();
-        for known in self.inodes.values().filter(|known| !known.is_system) {
-            for owner in [Owner::User(known.owner.0), Owner::Group(known.owner.1)] {
+        for summary in self.inodes.values().filter(|summary| !summary.is_system) {
+            for owner in [Owner::User(summary.owner.0), Owner::Group(summary.owner.1)] {
                 let sum = usage.entry(owner).or_default();
-                *sum = sum.saturating_add_unsigned(known.blocks);
+                *sum = sum.saturating_add_unsigned(summary.blocks);
             }
         }
-        let pending = self.pending(own)?;
+        let pending = self.pending(system)?;
         let mut last = (0, Vec::new());
         for number in records {
-            let Some(value_at) = place(number * RECORD + VALUE_AT) else { continue };
+            let Some(value_at) = disk_offset(number * RECORD + VALUE_AT) else { continue };
             let mut fields = [0; 24];
             for (offset, field) in (0..).step_by(8).zip(fields.chunks_exact_mut(8)) {
-                let Some(byte) = place(number * RECORD + offset) else { continue };
+                let Some(byte) = disk_offset(number * RECORD + offset) else { continue };
                 if last.0 != byte / bytes {
                     last = (byte / bytes, self.store.block(byte / bytes)?);
                 }
                 field.copy_from_slice(&last.1[(byte % bytes) as usize..][..8]);
             }
             let (id, quota) = ((number / 2) as u32, Quota::read(&fields));
-            let (owner, word) =
+            let (owner, kind) =
                 if number % 2 == 0 { (Owner::User(id), "user") } else { (Owner::Group(id), "group") };
-            let (more, places) = pending.get(&owner).map_or((0, &[][..]), |(sum, places)| (*sum, places));
-            let (found, right) = (quota.value.saturating_add(more), usage.get(&owner).copied().unwrap_or(0));
+            let (more, offsets) = pending.get(&owner).map_or((0, &[][..]), |(sum, offsets)| (*sum, offsets));
+            let (found, expected) = (quota.value.saturating_add(more), usage.get(&owner).copied().unwrap_or(0));
             let matters = quota.limit != 0 || quota.warn != 0 || found != 0 && self.touched.contains(&owner);
-            let is_wrong = found != right && (id != 0 && matters || found.unsigned_abs() > self.blocks);
+            let is_wrong = found != expected && (id != 0 && matters || found.unsigned_abs() > self.blocks);
             if is_wrong
                 && self.offer(fault(
                     value_at / bytes,
                     "qu_value",
                     found as u64,
-                    format!("has to be {right} for {word} {id}"),
+                    format!("must be {expected} for {kind} {id}"),
                 ))?
             {
-                for place in places {
-                    self.store.write(*place, &[0; QuotaChange::BYTES])?;
+                for disk_offset in offsets {
+                    self.store.write(*disk_offset, &[0; QuotaChange::BYTES])?;
                 }
-                self.store.write(value_at, &right.to_be_bytes())?;
+                self.store.write(value_at, &expected.to_be_bytes())?;
             }
         }
         Ok(())

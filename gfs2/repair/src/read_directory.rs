@@ -59,19 +59,19 @@ fn hashed_name(block: &[u8], at: usize, tries_all: bool) -> Option<&[u8]> {
 }
 
 /// Finds records from byte `from` on whose hashes match their names. With `follows`, trusts plausible record lengths.
-fn salvage(block: &[u8], from: usize, doubted: Option<usize>, follows: bool) -> Vec<(usize, &[u8])> {
+fn salvage(block: &[u8], from: usize, suspect: Option<usize>, follows: bool) -> Vec<(usize, &[u8])> {
     let (mut found, mut at) = (Vec::new(), from);
     while at + Dirent::BYTES < block.len() {
-        let Some(name) = hashed_name(block, at, doubted == Some(at)) else {
+        let Some(name) = hashed_name(block, at, suspect == Some(at)) else {
             at += 8;
             continue;
         };
         found.push((at, name));
-        let (least, said) = (dirents::needed(name.len()), usize::from(Dirent::read(&block[at..]).record_len));
-        at += if follows && said.is_multiple_of(8) && (least..=block.len() - at).contains(&said) {
-            said
+        let (min_len, record_len) = (dirents::needed(name.len()), usize::from(Dirent::read(&block[at..]).record_len));
+        at += if follows && record_len.is_multiple_of(8) && (min_len..=block.len() - at).contains(&record_len) {
+            record_len
         } else {
-            least
+            min_len
         };
     }
     found
@@ -101,28 +101,28 @@ impl RecoveredDirectory {
         });
     }
 
-    fn note(&mut self, home: u64, wrong: FieldFault) {
-        self.dirty.insert(home);
+    fn note(&mut self, entry_block: u64, problem: FieldFault) {
+        self.dirty.insert(entry_block);
         if self.faults.len() < FAULTS_MAX {
-            self.faults.push(wrong);
+            self.faults.push(problem);
         }
     }
 
-    pub fn broken(&mut self, wrong: FieldFault) {
+    pub fn broken(&mut self, problem: FieldFault) {
         self.is_broken = true;
-        self.note(self.at(), wrong);
+        self.note(self.at(), problem);
     }
 
-    /// Collects the entries of block `home` from byte `start` on, and returns their number. `expected` is the count that the
+    /// Collects the entries of block `entry_block` from byte `start` on, and returns their number. `expected` is the count that the
     /// block claims.
-    pub fn records(&mut self, home: u64, block: &[u8], start: usize, expected: usize) -> usize {
-        let (mut chained, mut next, mut doubted) = (Vec::new(), start, None);
-        for entry in dirents::entries(home, block, start) {
+    pub fn records(&mut self, entry_block: u64, block: &[u8], start: usize, expected: usize) -> usize {
+        let (mut chained, mut next, mut suspect) = (Vec::new(), start, None);
+        for entry in dirents::entries(entry_block, block, start) {
             let entry = match entry {
                 Ok(entry) => entry,
-                Err(wrong) => {
-                    self.note(home, wrong);
-                    doubted = Some(next);
+                Err(problem) => {
+                    self.note(entry_block, problem);
+                    suspect = Some(next);
                     break;
                 }
             };
@@ -134,12 +134,12 @@ impl RecoveredDirectory {
             let hash = dirents::hash(name);
             if hash != entry.dirent.hash || name != entry.name {
                 self.note(
-                    home,
+                    entry_block,
                     fault(
-                        home,
+                        entry_block,
                         "de_hash",
                         entry.dirent.hash,
-                        format!("has to be {hash} (record at byte {})", entry.at),
+                        format!("must be {hash} (record at byte {})", entry.at),
                     ),
                 );
                 name = hashed_name(block, entry.at, true).unwrap_or(name);
@@ -147,19 +147,19 @@ impl RecoveredDirectory {
             chained.push((entry.at, name));
         }
         let mut more = Vec::new();
-        if doubted.is_some() || chained.len() < expected {
-            more = salvage(block, start, doubted, false);
+        if suspect.is_some() || chained.len() < expected {
+            more = salvage(block, start, suspect, false);
             more.retain(|(at, _)| chained.iter().all(|(other, _)| at != other));
             if chained.len() + more.len() != expected {
-                more = doubted.map_or_else(Vec::new, |at| salvage(block, at, doubted, true));
-            } else if let Some((at, _)) = more.first().filter(|_| doubted.is_none()) {
+                more = suspect.map_or_else(Vec::new, |at| salvage(block, at, suspect, true));
+            } else if let Some((at, _)) = more.first().filter(|_| suspect.is_none()) {
                 self.note(
-                    home,
+                    entry_block,
                     fault(
-                        home,
-                        "the place of a name that no record leads to",
+                        entry_block,
+                        "the offset of an unreachable directory entry",
                         *at as u64,
-                        "has to be in the chain",
+                        "must be part of the record chain",
                     ),
                 );
             }
@@ -175,15 +175,15 @@ impl RecoveredDirectory {
                 name.iter().map(|byte| if [b'/', 0].contains(byte) { b'_' } else { *byte }).collect();
             if plain != name {
                 self.note(
-                    home,
-                    fault(home, "a name", dirent.hash, "can have no / and no byte 0, and gets _ for them"),
+                    entry_block,
+                    fault(entry_block, "the name hash", dirent.hash, "belongs to a name that contains a slash or a NUL byte, which will be replaced with _"),
                 );
             }
             self.names.push(RecoveredEntry {
                 name: plain,
                 inum: dirent.inum,
                 kind: dirent.kind,
-                home,
+                home: entry_block,
                 is_salvaged,
             });
         }
@@ -225,17 +225,17 @@ impl RepairRun<'_> {
             return Ok(directory);
         }
         let table = self.table(&mut directory)?;
-        let (mut visited, mut place) = (HashSet::new(), 0);
+        let (mut visited, mut slot) = (HashSet::new(), 0);
         for run in table.chunk_by(|a, b| a == b) {
             let (mut from, mut next) = (at, run[0]);
             while next != 0 || from == at {
-                let Some(head) = self.leaf(&mut directory, from, next, (place, run.len()), &mut visited)?
+                let Some(head) = self.leaf(&mut directory, from, next, (slot, run.len()), &mut visited)?
                 else {
                     break;
                 };
                 (from, next) = (next, head.next);
             }
-            place += run.len();
+            slot += run.len();
         }
         if directory.is_broken {
             for leaf in self.orphaned_leaves.get(&at).cloned().unwrap_or_default() {
@@ -257,9 +257,9 @@ impl RepairRun<'_> {
     /// The pointers of a hash table. If the table does not match its inode, returns everything that could be a pointer.
     fn table(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<Vec<u64>> {
         let (at, dinode) = (directory.at(), directory.dinode);
-        for wrong in dinode.check_structure(at, &directory.block, self.geometry).list() {
-            if wrong.field.starts_with("di_") {
-                directory.broken(wrong);
+        for problem in dinode.check_structure(at, &directory.block, self.geometry).list() {
+            if problem.field.starts_with("di_") {
+                directory.broken(problem);
             }
         }
         let mut table: Vec<u64> = Vec::new();
@@ -273,11 +273,11 @@ impl RepairRun<'_> {
                 || walk.unbroken() != count
                 || count as u64 != dinode.size.div_ceil(each)
             {
-                let right = format!(
-                    "has to be {}, without holes and with pointers that are right",
+                let expected = format!(
+                    "must be {}, without holes or invalid pointers",
                     dinode.size.div_ceil(each)
                 );
-                directory.broken(fault(at, "the number of blocks of its table", count as u64, right));
+                directory.broken(fault(at, "the number of hash table blocks", count as u64, expected));
             }
             directory.blocks.extend(walk.indirect);
             for (_, part) in walk.content.into_iter().take((8u64 << DEPTH_MAX).div_ceil(each) as usize) {
@@ -287,7 +287,7 @@ impl RepairRun<'_> {
                     .list()
                     .into_iter()
                     .take(1)
-                    .for_each(|wrong| directory.broken(wrong));
+                    .for_each(|problem| directory.broken(problem));
                 if resembles(MetaType::Table, &block) {
                     directory.blocks.push(part);
                     table.extend(pointers(&block[HEADER_BYTES..]));
@@ -308,7 +308,7 @@ impl RepairRun<'_> {
         directory: &mut RecoveredDirectory,
         from: u64,
         at: u64,
-        (place, count): (usize, usize),
+        (slot, count): (usize, usize),
         visited: &mut HashSet<u64>,
     ) -> RepairResult<Option<Leaf>> {
         let is_new = self.is_in_data_area(at) && visited.insert(at);
@@ -321,7 +321,7 @@ impl RepairRun<'_> {
                     from,
                     field,
                     at,
-                    "has to name a leaf of this directory that has no other place in it",
+                    "must point to a leaf of this directory that is not referenced elsewhere in it",
                 ));
             }
             return Ok(None);
@@ -329,31 +329,31 @@ impl RepairRun<'_> {
         let depth = directory.dinode.depth.min(DEPTH_MAX);
         let bits = head.depth.min(depth);
         let wanted = 1 << (depth - bits);
-        if !directory.is_broken && (head.depth > depth || count != wanted || place % wanted != 0) {
+        if !directory.is_broken && (head.depth > depth || count != wanted || slot % wanted != 0) {
             directory.broken(fault(
                 at,
                 "lf_depth",
                 head.depth,
-                format!("has to fit its {count} places in the table, from {place} on"),
+                format!("must match the leaf's {count} hash table slots, starting at slot {slot}"),
             ));
         }
         head.check(at, &block, u16::MAX, u64::MAX)
             .list()
             .into_iter()
-            .for_each(|wrong| directory.note(at, wrong));
-        let (before, first) = (directory.names.len(), (place / wanted) as u32);
+            .for_each(|problem| directory.note(at, problem));
+        let (before, first) = (directory.names.len(), (slot / wanted) as u32);
         let here = directory.records(at, &block, Leaf::BYTES, head.entries.into());
         if here != usize::from(head.entries) {
-            directory.note(at, fault(at, "lf_entries", head.entries, format!("has to be {here}")));
+            directory.note(at, fault(at, "lf_entries", head.entries, format!("must be {here}")));
         }
         let mut hashes = directory.names[before..].iter().map(|name| dirents::hash(&name.name));
         if let Some(hash) = hashes.find(|hash| prefix(*hash, bits) != first).filter(|_| !directory.is_broken)
         {
             directory.broken(fault(
                 at,
-                "the hash of a name",
+                "the name hash",
                 hash,
-                format!("has to begin with the {bits} bits of its leaf, {first:#x}"),
+                format!("must start with the leaf's {bits}-bit prefix {first:#x}"),
             ));
         }
         directory.blocks.push(at);

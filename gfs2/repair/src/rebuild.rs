@@ -27,27 +27,27 @@ fn bytes_of(names: &[&RecoveredEntry]) -> usize {
 fn split<'n>(
     names: &'n [&'n RecoveredEntry],
     bits: u16,
-    room: usize,
+    capacity: usize,
     chains: &mut Vec<(u16, Vec<&'n [&'n RecoveredEntry]>)>,
 ) {
-    if bytes_of(names) > room && bits < DEPTH_MAX {
+    if bytes_of(names) > capacity && bits < DEPTH_MAX {
         let (low, high) = names
             .split_at(names.partition_point(|name| prefix(dirents::hash(&name.name), bits + 1) & 1 == 0));
-        split(low, bits + 1, room, chains);
-        return split(high, bits + 1, room, chains);
+        split(low, bits + 1, capacity, chains);
+        return split(high, bits + 1, capacity, chains);
     }
     let (mut chain, mut rest) = (Vec::new(), names);
     while chain.is_empty() || !rest.is_empty() {
-        let count = (1..=rest.len()).take_while(|count| bytes_of(&rest[..*count]) <= room).count();
+        let count = (1..=rest.len()).take_while(|count| bytes_of(&rest[..*count]) <= capacity).count();
         chain.push(&rest[..count]);
         rest = &rest[count..];
     }
     chains.push((bits, chain));
 }
 
-fn list(place: &mut [u8], pointers: &[u64]) {
-    place.fill(0);
-    place.as_chunks_mut::<8>().0.iter_mut().zip(pointers).for_each(|(place, to)| *place = to.to_be_bytes());
+fn list(slot: &mut [u8], pointers: &[u64]) {
+    slot.fill(0);
+    slot.as_chunks_mut::<8>().0.iter_mut().zip(pointers).for_each(|(slot, to)| *slot = to.to_be_bytes());
 }
 
 impl RepairRun<'_> {
@@ -80,7 +80,7 @@ impl RepairRun<'_> {
 
     /// The number of an inode's blocks that its dinode and attributes occupy.
     pub fn overhead(&self, at: u64) -> u64 {
-        1 + self.inodes.get(&at).map_or(0, |known| u64::from(known.attribute_blocks))
+        1 + self.inodes.get(&at).map_or(0, |summary| u64::from(summary.attribute_blocks))
     }
 
     /// Whether a directory may use the block, because the block is unshared or was assigned to it.
@@ -110,9 +110,9 @@ impl RepairRun<'_> {
             names.sort_by_cached_key(|name| dirents::hash(&name.name));
             blocks += self.write_exhash_directory(&names, &mut dinode, &mut block)?;
         }
-        for gone in old {
-            if self.is_own(at, gone) {
-                self.map.keep(gone, BlockState::Free);
+        for freed in old {
+            if self.is_own(at, freed) {
+                self.map.keep(freed, BlockState::Free);
             }
         }
         self.orphaned_leaves.remove(&at);
@@ -123,33 +123,33 @@ impl RepairRun<'_> {
     fn write_leaves(&mut self, directory: &mut RecoveredDirectory) -> RepairResult<bool> {
         for name in directory.names.iter_mut().filter(|name| name.home == 0) {
             let hash = dirents::hash(&name.name);
-            let place = directory.leaves.partition_point(|(_, first, bits)| *first < prefix(hash, *bits));
-            let Some((leaf, ..)) = directory.leaves.get(place) else { return Ok(false) };
+            let slot = directory.leaves.partition_point(|(_, first, bits)| *first < prefix(hash, *bits));
+            let Some((leaf, ..)) = directory.leaves.get(slot) else { return Ok(false) };
             name.home = *leaf;
             directory.dirty.insert(*leaf);
         }
         let at = directory.at();
-        let mut homes: BTreeMap<u64, Vec<&RecoveredEntry>> = directory
+        let mut by_block: BTreeMap<u64, Vec<&RecoveredEntry>> = directory
             .dirty
             .iter()
-            .filter(|home| ![0, at].contains(home))
-            .map(|home| (*home, Vec::new()))
+            .filter(|entry_block| ![0, at].contains(entry_block))
+            .map(|entry_block| (*entry_block, Vec::new()))
             .collect();
         for name in &directory.names {
-            homes.entry(name.home).and_modify(|names| names.push(name));
+            by_block.entry(name.home).and_modify(|names| names.push(name));
         }
-        if homes.values().any(|names| bytes_of(names) > self.geometry.block_bytes - Leaf::BYTES) {
+        if by_block.values().any(|names| bytes_of(names) > self.geometry.block_bytes - Leaf::BYTES) {
             return Ok(false);
         }
-        for (home, names) in homes {
-            let mut block = self.store.block(home)?;
+        for (entry_block, names) in by_block {
+            let mut block = self.store.block(entry_block)?;
             let old = Leaf::read(&block);
             MetaType::Leaf.begin(&mut block);
             let changed_ns = old.changed_ns % 1_000_000_000;
             Leaf { entries: names.len() as u16, dirent_format: DIRENT_FORMAT, changed_ns, ..old }
                 .write(&mut block);
             fill(&mut block, Leaf::BYTES, &names);
-            self.store.put(home, &block)?;
+            self.store.put(entry_block, &block)?;
         }
         Ok(true)
     }
@@ -163,17 +163,17 @@ impl RepairRun<'_> {
     ) -> RepairResult<u64> {
         let mut chains = Vec::new();
         split(names, 0, self.geometry.block_bytes - Leaf::BYTES, &mut chains);
-        let least = self.geometry.table_pointers().trailing_zeros() as u16;
-        let depth = chains.iter().map(|(bits, _)| *bits).fold(least, u16::max);
-        let parts = if depth == least { 0 } else { (1usize << depth).div_ceil(self.geometry.pointers()) };
+        let min_depth = self.geometry.table_pointers().trailing_zeros() as u16;
+        let depth = chains.iter().map(|(bits, _)| *bits).fold(min_depth, u16::max);
+        let parts = if depth == min_depth { 0 } else { (1usize << depth).div_ceil(self.geometry.pointers()) };
         let count = chains.iter().map(|(_, chain)| chain.len()).sum::<usize>()
             + parts
             + self.indirect_blocks_for(parts);
         let mut spare = self.map.allocate(count as u64)?;
         let mut table = Vec::new();
         for (bits, chain) in chains {
-            let places = spare.split_off(spare.len() - chain.len());
-            table.resize(table.len() + (1 << (depth - bits)), places[0]);
+            let addrs = spare.split_off(spare.len() - chain.len());
+            table.resize(table.len() + (1 << (depth - bits)), addrs[0]);
             for (number, names) in chain.into_iter().enumerate() {
                 let mut leaf = self.store.empty();
                 MetaType::Leaf.begin(&mut leaf);
@@ -181,7 +181,7 @@ impl RepairRun<'_> {
                     depth: bits,
                     entries: names.len() as u16,
                     dirent_format: DIRENT_FORMAT,
-                    next: places.get(number + 1).copied().unwrap_or(0),
+                    next: addrs.get(number + 1).copied().unwrap_or(0),
                     inode: dinode.inum.addr,
                     distance: number as u32 + 1,
                     changed: self.options.now.0,
@@ -189,7 +189,7 @@ impl RepairRun<'_> {
                 };
                 head.write(&mut leaf);
                 fill(&mut leaf, Leaf::BYTES, names);
-                self.store.write_new_blocks(places[number], &leaf)?;
+                self.store.write_new_blocks(addrs[number], &leaf)?;
             }
         }
         *dinode = Dinode {
@@ -204,14 +204,14 @@ impl RepairRun<'_> {
             list(&mut block[Dinode::BYTES..], &table);
             return Ok(count as u64);
         }
-        let places = spare.split_off(spare.len() - parts);
-        for (at, part) in places.iter().zip(table.chunks(self.geometry.pointers())) {
+        let addrs = spare.split_off(spare.len() - parts);
+        for (at, part) in addrs.iter().zip(table.chunks(self.geometry.pointers())) {
             let mut new = self.store.empty();
             MetaType::Table.begin(&mut new);
             list(&mut new[HEADER_BYTES..], part);
             self.store.write_new_blocks(*at, &new)?;
         }
-        dinode.height = self.point(places, &mut spare, block)?;
+        dinode.height = self.point(addrs, &mut spare, block)?;
         Ok(count as u64)
     }
 
@@ -231,22 +231,22 @@ impl RepairRun<'_> {
         } else {
             size.div_ceil(self.geometry.bytes()) as usize
         };
-        let mut places = vec![0; count];
-        let (stay, go): (Vec<_>, Vec<_>) = old.content.iter().partition(|(place, _)| *place < count as u64);
-        stay.iter().for_each(|(place, to)| places[*place as usize] = *to);
+        let mut addrs = vec![0; count];
+        let (stay, go): (Vec<_>, Vec<_>) = old.content.iter().partition(|(slot, _)| *slot < count as u64);
+        stay.iter().for_each(|(slot, to)| addrs[*slot as usize] = *to);
         let is_same = stay.len() == count && go.is_empty() && count > 0;
         let indirect = if is_same { old.indirect.len() } else { self.indirect_blocks_for(count) };
         let mut spare =
             self.map.allocate((count - stay.len() + if is_same { 0 } else { indirect }) as u64)?;
         let mut new = spare.split_off(spare.len() - (count - stay.len())).into_iter();
-        places.iter_mut().filter(|to| **to == 0).zip(&mut new).for_each(|(place, to)| *place = to);
-        let (each, mut place) = (self.geometry.block_bytes, 0);
-        let written = if self.store.is_dry_run && size >= 8 << 20 { &[][..] } else { &places };
+        addrs.iter_mut().filter(|to| **to == 0).zip(&mut new).for_each(|(slot, to)| *slot = to);
+        let (each, mut slot) = (self.geometry.block_bytes, 0);
+        let written = if self.store.is_dry_run && size >= 8 << 20 { &[][..] } else { &addrs };
         for run in written.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(PIECE_BYTES / each)) {
             let mut piece = vec![0; run.len() * each];
             for (to, part) in run.iter().zip(piece.chunks_exact_mut(each)) {
-                content(place, *to, part);
-                place += 1;
+                content(slot, *to, part);
+                slot += 1;
             }
             self.store.write_new_blocks(run[0], &piece)?;
         }
@@ -255,13 +255,13 @@ impl RepairRun<'_> {
             content(0, at, &mut block[Dinode::BYTES..]);
             dinode.height = 0;
         } else if !is_same {
-            dinode.height = self.point(places, &mut spare, &mut block)?;
+            dinode.height = self.point(addrs, &mut spare, &mut block)?;
         }
         if !is_same {
             go.iter()
                 .map(|(_, to)| to)
                 .chain(&old.indirect)
-                .for_each(|gone| self.map.keep(*gone, BlockState::Free));
+                .for_each(|freed| self.map.keep(*freed, BlockState::Free));
         }
         let blocks = self.overhead(at) + (count + indirect) as u64;
         self.put_inode(&Dinode { size, blocks, ..dinode }, block)
@@ -274,12 +274,12 @@ impl RepairRun<'_> {
         self.map.keep(at, BlockState::Dinode);
         let index =
             self.map.part(at).map(|part| (part.generation.unwrap_or(0), part.index.data0..part.index.end()));
-        let (given, range) = index.unwrap_or((0, 0..0));
+        let (next_generation, range) = index.unwrap_or((0, 0..0));
         let generation = self
             .inodes
             .range(range)
-            .map(|(_, known)| known.generation + 1)
-            .fold(given.clamp(1, 1 << 61), u64::max);
+            .map(|(_, summary)| summary.generation + 1)
+            .fold(next_generation.clamp(1, 1 << 61), u64::max);
         let (inum, kind) =
             (Inum { formal: generation, addr: at }, InodeType::of(mode).unwrap_or(InodeType::File));
         let (now, links) = (self.options.now.0, 1 + u32::from(kind == InodeType::Directory));
@@ -316,7 +316,7 @@ impl RepairRun<'_> {
         MetaType::Dinode.begin(&mut block);
         dinode.write(&mut block);
         self.store.write_new_blocks(at, &block)?;
-        let known = InodeSummary {
+        let summary = InodeSummary {
             formal: generation,
             generation,
             kind,
@@ -331,7 +331,7 @@ impl RepairRun<'_> {
             parent: (0, 0),
             dots: if parent == 0 { at } else { parent },
         };
-        self.inodes.insert(at, known);
+        self.inodes.insert(at, summary);
         Ok(inum)
     }
 }

@@ -31,19 +31,19 @@ struct GroupLayout(BTreeMap<u64, LocatedGroup>);
 
 impl GroupLayout {
     /// Adds a group unless it overlaps another one.
-    fn add(&mut self, placed: LocatedGroup) -> bool {
-        let before = self.0.range(..placed.index.end()).next_back();
-        let is_free = before.is_none_or(|(_, other)| other.index.end() <= placed.index.addr);
-        is_free && self.0.insert(placed.index.addr, placed).is_none()
+    fn add(&mut self, group: LocatedGroup) -> bool {
+        let before = self.0.range(..group.index.end()).next_back();
+        let is_free = before.is_none_or(|(_, other)| other.index.end() <= group.index.addr);
+        is_free && self.0.insert(group.index.addr, group).is_none()
     }
 
     fn data(&self) -> u64 {
-        self.0.values().map(|placed| u64::from(placed.index.data)).sum()
+        self.0.values().map(|group| u64::from(group.index.data)).sum()
     }
 
     /// The median distance between consecutive groups.
     fn stride(&self, journals: &[(u64, u64)]) -> Option<u64> {
-        let plain = self.0.values().filter(|placed| journals.iter().all(|(at, _)| *at != placed.index.data0));
+        let plain = self.0.values().filter(|group| journals.iter().all(|(at, _)| *at != group.index.data0));
         let mut all: Vec<u64> = plain
             .map(|LocatedGroup { index, next, .. }| {
                 next.filter(|next| *next >= index.end()).unwrap_or(index.end()) - index.addr
@@ -64,9 +64,9 @@ fn described(geometry: Geometry, addr: u64, block: &[u8]) -> Option<LocatedGroup
     let length = u32::try_from(header.data0.checked_sub(addr)?).ok()?;
     let index =
         Index { addr, length, data0: header.data0, data: header.data, bitmap_bytes: header.bitmap_bytes };
-    let is_right = index.check(addr, geometry, u64::MAX).first().is_ok()
+    let is_valid = index.check(addr, geometry, u64::MAX).first().is_ok()
         && length <= rgrp_header_blocks_for(geometry, index.data) + 1;
-    is_right.then_some(LocatedGroup { index, next: Some(addr + u64::from(header.skip)), is_guessed: false })
+    is_valid.then_some(LocatedGroup { index, next: Some(addr + u64::from(header.skip)), is_guessed: false })
 }
 
 /// The number of header and bitmap blocks that `data` data blocks need.
@@ -96,10 +96,10 @@ impl RepairRun<'_> {
 
     /// Adds a group that was found by its header, and the groups that its `rg_skip` chain leads to.
     fn follow(&mut self, layout: &mut GroupLayout, mut next: Option<LocatedGroup>) -> RepairResult {
-        while let Some(placed) =
-            next.filter(|placed| placed.index.end() <= self.blocks && layout.add(*placed))
+        while let Some(group) =
+            next.filter(|group| group.index.end() <= self.blocks && layout.add(*group))
         {
-            next = self.header_at(placed.next.unwrap_or(0))?;
+            next = self.header_at(group.next.unwrap_or(0))?;
         }
         Ok(())
     }
@@ -111,34 +111,35 @@ impl RepairRun<'_> {
         for index in entries {
             let header = self.header_at(index.addr)?;
             match header {
-                Some(placed) if placed.index == *index && index.end() > self.blocks => {
-                    let right = format!(
-                        "has to end with the device, at block {}: the device is smaller than its file system; give it its size back",
+                Some(group) if group.index == *index && index.end() > self.blocks => {
+                    let expected = format!(
+                        "must not be past the end of the device at block {}: the device is smaller than its file system; restore its \
+                         original size",
                         self.blocks
                     );
                     return Err(RepairError::Hopeless(fault(
                         index.addr,
-                        "the end of the group",
+                        "the end of the resource group",
                         index.end(),
-                        right,
+                        expected,
                     )));
                 }
-                Some(placed) if placed.index == *index => _ = layout.add(placed),
+                Some(group) if group.index == *index => _ = layout.add(group),
                 _ => {
-                    let is_right = index.check(0, self.geometry, self.blocks).first().is_ok();
-                    others.extend(is_right.then_some(LocatedGroup {
+                    let is_valid = index.check(0, self.geometry, self.blocks).first().is_ok();
+                    others.extend(is_valid.then_some(LocatedGroup {
                         index: *index,
                         next: None,
                         is_guessed: false,
                     }));
-                    others.extend(header.filter(|placed| placed.index.end() <= self.blocks));
+                    others.extend(header.filter(|group| group.index.end() <= self.blocks));
                 }
             }
         }
         others.sort_by_key(|LocatedGroup { index, .. }| (index.data % 4, u32::MAX - index.data));
-        others.into_iter().for_each(|placed| _ = layout.add(placed));
+        others.into_iter().for_each(|group| _ = layout.add(group));
         let is_complete = !entries.is_empty() && layout.0.len() == entries.len();
-        for next in layout.0.values().filter_map(|placed| placed.next).collect::<Vec<_>>() {
+        for next in layout.0.values().filter_map(|group| group.next).collect::<Vec<_>>() {
             if !layout.0.contains_key(&next) {
                 let header = self.header_at(next)?;
                 self.follow(layout, header)?;
@@ -151,18 +152,18 @@ impl RepairRun<'_> {
     fn gaps(&self, layout: &GroupLayout, total: Option<u64>) -> Vec<(u64, u64)> {
         let mut gaps = Vec::new();
         let (mut end, mut next) = (self.first() + 1, None);
-        for placed in layout.0.values() {
-            let addr = placed.index.addr;
+        for group in layout.0.values() {
+            let addr = group.index.addr;
             let start = next.filter(|next| (end..=addr).contains(next)).unwrap_or(end);
             gaps.extend((addr - start >= PADDING_BLOCKS).then_some((start, addr)));
-            (end, next) = (placed.index.end(), placed.next);
+            (end, next) = (group.index.end(), group.next);
         }
         let is_last = next.is_some_and(|next| next < end);
         let start = next.filter(|next| (end..self.blocks).contains(next)).unwrap_or(end);
-        let lacking = total.map(|total| total.saturating_sub(layout.data()));
-        if !is_last && lacking != Some(0) && self.blocks - start >= PADDING_BLOCKS {
+        let missing = total.map(|total| total.saturating_sub(layout.data()));
+        if !is_last && missing != Some(0) && self.blocks - start >= PADDING_BLOCKS {
             // Headers take at most one block in two thousand.
-            let most = lacking.map_or(self.blocks, |blocks| start + blocks + blocks / 500 + PADDING_BLOCKS);
+            let most = missing.map_or(self.blocks, |blocks| start + blocks + blocks / 500 + PADDING_BLOCKS);
             gaps.push((start, most.min(self.blocks)));
         }
         gaps
@@ -178,15 +179,15 @@ impl RepairRun<'_> {
             for addr in
                 layout.stride(&[]).into_iter().flat_map(|stride| start + stride - 1..=start + stride + 1)
             {
-                found = found.or(self.header_at(addr)?.filter(|placed| placed.index.end() <= end));
+                found = found.or(self.header_at(addr)?.filter(|group| group.index.end() <= end));
             }
-            let first = self.header_at(start)?.filter(|placed| placed.index.end() <= end);
+            let first = self.header_at(start)?.filter(|group| group.index.end() <= end);
             let found = match first.or(found) {
                 Some(found) => Some(found),
                 None => {
                     let until = end.min(start + 2 * GROUP_BYTES_MAX / geometry.bytes());
                     self.scan(start, until, |at, block| {
-                        described(geometry, at, block).filter(|placed| placed.index.end() <= end)
+                        described(geometry, at, block).filter(|group| group.index.end() <= end)
                     })?
                 }
             };
@@ -283,12 +284,12 @@ impl RepairRun<'_> {
     pub fn read_groups(&mut self, entries: &[Index], total: Option<u64>) -> RepairResult {
         let mut layout = GroupLayout::default();
         let is_complete = self.told(entries, &mut layout)?;
-        let goes_on = layout
+        let may_continue = layout
             .0
             .values()
             .next_back()
             .is_some_and(|last| last.next.is_none_or(|next| next >= last.index.end()));
-        if !is_complete || goes_on && total.is_some_and(|total| total >= layout.data() + PADDING_BLOCKS) {
+        if !is_complete || may_continue && total.is_some_and(|total| total >= layout.data() + PADDING_BLOCKS) {
             self.search(&mut layout, total)?;
             if layout.0.is_empty() && self.superblock.master.addr == 0 {
                 return Err(RepairError::NoFileSystem);
@@ -300,9 +301,9 @@ impl RepairRun<'_> {
         let map_bytes = layout.data() / 4 * 3;
         crate::run::require_memory(0, map_bytes)?;
         let mut parts = Vec::with_capacity(count);
-        for placed in layout.0.into_values() {
+        for group in layout.0.into_values() {
             self.progress(RepairPass::Groups, parts.len(), count);
-            parts.push(self.read_group(placed)?);
+            parts.push(self.read_group(group)?);
         }
         let inodes: u64 =
             parts.iter().map(|part| u64::from(resource_group::count(&part.found, part.index.data)[3])).sum();

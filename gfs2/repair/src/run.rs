@@ -1,4 +1,4 @@
-//! The state of a repair run, the order of its steps, and its questions to the judge.
+//! The state of a repair run, the order of its steps, and its calls to the prompter.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -44,8 +44,8 @@ pub struct RepairRun<'a> {
     pub outcome: RepairOutcome,
 }
 
-pub fn fault(block: u64, field: &'static str, found: impl Into<u64>, right: impl Into<String>) -> FieldFault {
-    FieldFault { block, field, found: found.into(), right: right.into() }
+pub fn fault(block: u64, field: &'static str, found: impl Into<u64>, expected: impl Into<String>) -> FieldFault {
+    FieldFault { block, field, found: found.into(), right: expected.into() }
 }
 
 pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
@@ -54,19 +54,19 @@ pub fn pointers(bytes: &[u8]) -> impl Iterator<Item = u64> {
 
 /// Whether at least two of the three fields in a block's header match this kind.
 pub fn resembles(kind: MetaType, block: &[u8]) -> bool {
-    let says = |at: usize, word: u32| u8::from(block[at..].starts_with(&word.to_be_bytes()));
-    says(0, MAGIC) + says(4, kind as u32) + says(16, kind.format()) >= 2
+    let has_word = |at: usize, word: u32| u8::from(block[at..].starts_with(&word.to_be_bytes()));
+    has_word(0, MAGIC) + has_word(4, kind as u32) + has_word(16, kind.format()) >= 2
 }
 
 /// A fault for each field of a structure in block `at` that differs from its correct value.
-pub fn differences(at: u64, fields: &[Field], found: &[u8], right: &[u8]) -> Vec<FieldFault> {
+pub fn differences(at: u64, fields: &[Field], found: &[u8], expected: &[u8]) -> Vec<FieldFault> {
     let number = |bytes: &[u8]| bytes.iter().fold(0, |all, byte| all << 8 | u64::from(*byte));
     let mut faults = Vec::new();
     for field in fields {
         let range = field.at..field.at + field.bytes;
-        let mut words = found[range.clone()].chunks(8).zip(right[range].chunks(8));
-        if let Some((found, right)) = words.find(|(found, right)| found != right) {
-            faults.push(fault(at, field.name, number(found), format!("has to be {}", number(right))));
+        let mut words = found[range.clone()].chunks(8).zip(expected[range].chunks(8));
+        if let Some((found, expected)) = words.find(|(found, expected)| found != expected) {
+            faults.push(fault(at, field.name, number(found), format!("must be {}", number(expected))));
         }
     }
     faults
@@ -84,7 +84,7 @@ impl<'a> RepairRun<'a> {
     pub fn new(
         disk: &'a mut dyn Disk,
         options: RepairOptions,
-        judge: &'a mut dyn RepairPrompter,
+        prompter: &'a mut dyn RepairPrompter,
     ) -> RepairResult<Self> {
         let (superblock, geometry) = superblock::find(disk)?;
         Ok(RepairRun {
@@ -92,7 +92,7 @@ impl<'a> RepairRun<'a> {
             store: RepairDisk::new(disk, geometry, options.is_dry_run),
             geometry,
             options,
-            judge,
+            judge: prompter,
             was_repair_interrupted: superblock.lock_protocol.starts_with(FSCK_PREFIX),
             superblock,
             map: AllocationMap::default(),
@@ -140,13 +140,13 @@ impl<'a> RepairRun<'a> {
         self.repair_directories()?;
         self.progress(RepairPass::System, 0, 1);
         self.create_master_and_root()?;
-        let own = self.repair_system_files()?;
+        let system = self.repair_system_files()?;
         self.link_into_lost_found()?;
         self.repair_link_counts()?;
-        self.repair_inum_ranges(&own)?;
-        self.repair_quotas(&own)?;
+        self.repair_inum_ranges(&system)?;
+        self.repair_quotas(&system)?;
         self.repair_bitmaps()?;
-        self.repair_statfs(&own)
+        self.repair_statfs(&system)
     }
 
     fn verify(&mut self) -> RepairResult {
@@ -157,7 +157,7 @@ impl<'a> RepairRun<'a> {
             Ok(report) => report.faults,
             Err(FsReadError::Io(error)) => return Err(error.into()),
             Err(FsReadError::Damaged(fault)) => vec![fault],
-            Err(missing) => vec![fault(self.superblock.block(), "a name", 0u64, missing.to_string())],
+            Err(missing) => vec![fault(self.superblock.block(), "the directory entry count", 0u64, missing.to_string())],
         };
         faults.into_iter().for_each(|fault| self.give_up(fault, "Run fsck.gfs2 again"));
         Ok(())
@@ -167,15 +167,15 @@ impl<'a> RepairRun<'a> {
         self.judge.progress(pass, done as u64, all as u64);
     }
 
-    /// Asks the judge, and returns whether the repair is to be written to the disk.
+    /// Asks the prompter, and returns whether the repair is to be written to the disk.
     fn ask(&mut self, finding: &Finding) -> RepairResult<bool> {
-        let answer = if self.store.is_dry_run {
+        let decision = if self.store.is_dry_run {
             self.judge.tell(finding);
             RepairDecision::No
         } else {
             self.judge.ask(finding)
         };
-        match answer {
+        match decision {
             RepairDecision::Stop => return Err(RepairError::Stopped),
             RepairDecision::No => self.outcome.left += 1,
             RepairDecision::Yes => {
@@ -185,7 +185,7 @@ impl<'a> RepairRun<'a> {
                 self.outcome.repaired += 1;
             }
         }
-        Ok(answer == RepairDecision::Yes)
+        Ok(decision == RepairDecision::Yes)
     }
 
     /// Asks about a repair that the caller makes in any case. After a refusal, it is made in memory.
@@ -202,12 +202,12 @@ impl<'a> RepairRun<'a> {
 
     /// Like `settle`, for fields that are set to their expected values.
     pub fn settle_all(&mut self, faults: Vec<FieldFault>) -> RepairResult {
-        faults.into_iter().try_for_each(|fault| self.settle(fault, "Set it"))
+        faults.into_iter().try_for_each(|fault| self.settle(fault, "Correct the value"))
     }
 
     /// Asks about a count that nothing depends on. Returns whether to correct it.
     pub fn offer(&mut self, fault: FieldFault) -> RepairResult<bool> {
-        self.ask(&Finding { fault, remedy: "Set it", is_risky: false })
+        self.ask(&Finding { fault, remedy: "Correct the value", is_risky: false })
     }
 
     pub fn give_up(&mut self, fault: FieldFault, remedy: &'static str) {
@@ -218,8 +218,8 @@ impl<'a> RepairRun<'a> {
     /// Reports that the repair at block `at` ran out of space, and lets the run continue.
     pub fn tolerate_no_space<T>(&mut self, at: u64, done: RepairResult<T>) -> RepairResult<Option<T>> {
         let Err(RepairError::Full(needed)) = done else { return done.map(Some) };
-        let wrong = fault(at, "the need of its repair for blocks", needed, "can be no more than are free");
-        self.give_up(wrong, "Remove files or grow the file system, and run fsck.gfs2 again");
+        let problem = fault(at, "the number of blocks needed for the repair", needed, "must not exceed the number of free blocks");
+        self.give_up(problem, "Remove files or grow the file system, and run fsck.gfs2 again");
         Ok(None)
     }
 

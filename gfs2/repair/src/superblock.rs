@@ -13,10 +13,10 @@ use crate::run::{PIECE_BYTES, RepairResult, RepairRun, differences, fault, resem
 /// How far to search for an inode that reveals the block size. The first journal's inode is near the start.
 const SEARCHED_BYTES_MAX: u64 = 64 << 20;
 
-/// The block size, if the bytes at offset `place` start a dinode whose own address matches that offset.
-fn block_size_from_dinode(place: u64, bytes: &[u8]) -> Option<Geometry> {
+/// The block size, if the bytes at offset `offset` start a dinode whose own address matches that offset.
+fn block_size_from_dinode(offset: u64, bytes: &[u8]) -> Option<Geometry> {
     let addr = MetaType::Dinode.is(bytes).then(|| Dinode::read(bytes).inum.addr)?;
-    let size = place.checked_div(addr).filter(|size| size * addr == place)?;
+    let size = offset.checked_div(addr).filter(|size| size * addr == offset)?;
     Geometry::new(size.try_into().ok()?)
 }
 
@@ -30,10 +30,10 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
     disk.read(SUPERBLOCK_AT, &mut sector)?;
     let superblock = Superblock::read(&sector);
     for inum in [superblock.master, superblock.root] {
-        let place = inum.addr.saturating_mul(superblock.block_bytes.into());
-        if place <= size - 512 {
-            disk.read(place, &mut sector)?;
-            if let Some(geometry) = block_size_from_dinode(place, &sector) {
+        let offset = inum.addr.saturating_mul(superblock.block_bytes.into());
+        if offset <= size - 512 {
+            disk.read(offset, &mut sector)?;
+            if let Some(geometry) = block_size_from_dinode(offset, &sector) {
                 return Ok((superblock, geometry));
             }
         }
@@ -43,7 +43,7 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
         let mut piece = vec![0; (end - first).min(PIECE_BYTES as u64) as usize];
         disk.read(first, &mut piece)?;
         let mut sectors = (first..).step_by(512).zip(piece.chunks_exact(512));
-        if let Some(geometry) = sectors.find_map(|(place, sector)| block_size_from_dinode(place, sector)) {
+        if let Some(geometry) = sectors.find_map(|(offset, sector)| block_size_from_dinode(offset, sector)) {
             return Ok((superblock, geometry));
         }
     }
@@ -53,7 +53,7 @@ pub fn find(disk: &mut dyn Disk) -> RepairResult<(Superblock, Geometry)> {
 fn field(text: &[u8]) -> [u8; 64] {
     let mut field = [0; 64];
     let printable = text.iter().take_while(|byte| (0x20..0x7f).contains(*byte));
-    field.iter_mut().take(63).zip(printable).for_each(|(place, byte)| *place = *byte);
+    field.iter_mut().take(63).zip(printable).for_each(|(offset, byte)| *offset = *byte);
     field
 }
 
@@ -79,8 +79,8 @@ impl RepairRun<'_> {
     /// Finds the master or root directory: the one in the superblock, or a better candidate from the bitmaps. Returns 0 if there
     /// is none.
     fn find_master_or_root(&mut self, named: u64, is_master: bool) -> RepairResult<u64> {
-        let said = self.top(named)?;
-        if said == Some((true, is_master)) {
+        let candidate = self.top(named)?;
+        if candidate == Some((true, is_master)) {
             return Ok(named);
         }
         if self.map.parts.is_empty() {
@@ -93,7 +93,7 @@ impl RepairRun<'_> {
                 }
             }
         }
-        Ok(if said.is_some_and(|(_, is_system)| is_system == is_master) { named } else { 0 })
+        Ok(if candidate.is_some_and(|(_, is_system)| is_system == is_master) { named } else { 0 })
     }
 
     pub fn find_master(&mut self) -> RepairResult {
@@ -112,13 +112,13 @@ impl RepairRun<'_> {
         let at = self.first();
         let found = self.store.block(at)?;
         let old = Superblock::read(&found);
-        let inum = |addr: u64| Inum { formal: self.inodes.get(&addr).map_or(0, |known| known.formal), addr };
+        let inum = |addr: u64| Inum { formal: self.inodes.get(&addr).map_or(0, |summary| summary.formal), addr };
         let protocol = text(&old.lock_protocol).replacen("fsck_", "lock_", 1);
         let table = field(&old.lock_table);
         let is_known = LOCK_PROTOCOLS.contains(&protocol.as_str());
         let (master, root) = (inum(self.superblock.master.addr), inum(self.superblock.root.addr));
         // If in doubt, choose lock_dlm. A mount that demands a cluster is less harmful than nodes that write without locks.
-        let is_alone = match is_known {
+        let is_nolock = match is_known {
             true => protocol == LOCK_PROTOCOLS[0],
             false => {
                 old.lock_protocol[5..].starts_with(b"nolock")
@@ -133,28 +133,28 @@ impl RepairRun<'_> {
             block_shift: self.geometry.block_bytes.trailing_zeros(),
             master,
             root,
-            lock_protocol: field(LOCK_PROTOCOLS[usize::from(!is_alone)].as_bytes()),
+            lock_protocol: field(LOCK_PROTOCOLS[usize::from(!is_nolock)].as_bytes()),
             lock_table: if is_lost && !is_known { [0; 64] } else { table },
             uuid: if is_lost && !is_known { self.options.uuid } else { old.uuid },
         };
         let before = self.outcome;
         if is_lost {
-            let wrong = fault(
+            let problem = fault(
                 at,
                 "the number of superblocks",
                 0u64,
-                "has to be 1; tunegfs2 sets the lock table of a new one",
+                "must be 1; use tunegfs2 to set the lock table of a new superblock",
             );
-            self.offer_risky_repair(wrong, "Make one")?;
+            self.offer_risky_repair(problem, "Create a new superblock")?;
             return self.put_superblock();
         }
-        let mut right = found.clone();
+        let mut expected = found.clone();
         // A missing directory is reported later, when one can be created.
         let named = |new: Inum, old| if new.addr == 0 { old } else { new };
         Superblock { master: named(master, old.master), root: named(root, old.root), ..self.superblock }
-            .write(&mut right);
+            .write(&mut expected);
         let mut faults = MetaType::Superblock.check(at, &found).list();
-        faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &right));
+        faults.extend(differences(at, &Superblock::FIELDS[..6], &found, &expected));
         self.settle_all(faults)?;
         // By now, this run may have set the `fsck_` prefix itself.
         let lock_protocol =
@@ -165,12 +165,12 @@ impl RepairRun<'_> {
             lock_table: old.lock_table,
             ..self.superblock
         };
-        for wrong in seen.check(&found, self.blocks).list() {
-            match (wrong.field, is_known, is_alone) {
-                ("sb_lockproto", true, _) => self.settle(wrong, "Set it back when this run is over")?,
-                ("sb_lockproto", _, true) => self.offer_risky_repair(wrong, "Set it to lock_nolock")?,
-                ("sb_lockproto", ..) => self.offer_risky_repair(wrong, "Set it to lock_dlm")?,
-                ("sb_locktable", ..) => self.offer_risky_repair(wrong, "Keep what is text of it")?,
+        for problem in seen.check(&found, self.blocks).list() {
+            match (problem.field, is_known, is_nolock) {
+                ("sb_lockproto", true, _) => self.settle(problem, "Restore the lock protocol when this run completes")?,
+                ("sb_lockproto", _, true) => self.offer_risky_repair(problem, "Set the lock protocol to lock_nolock")?,
+                ("sb_lockproto", ..) => self.offer_risky_repair(problem, "Set the lock protocol to lock_dlm")?,
+                ("sb_locktable", ..) => self.offer_risky_repair(problem, "Truncate the lock table to its printable text")?,
                 _ => {}
             }
         }

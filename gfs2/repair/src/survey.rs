@@ -54,7 +54,7 @@ impl RepairRun<'_> {
             self.enter(&mut survey, inode)?;
         }
         for top in [&mut self.superblock.master, &mut self.superblock.root] {
-            if self.inodes.get(&top.addr).is_none_or(|known| known.kind != InodeType::Directory) {
+            if self.inodes.get(&top.addr).is_none_or(|summary| summary.kind != InodeType::Directory) {
                 top.addr = 0;
             }
         }
@@ -68,8 +68,9 @@ impl RepairRun<'_> {
             self.scan_unclaimed_blocks(&mut survey)?;
         }
         if let Some(at) = self.map.misplaced {
-            let right = "has to be 0: the index and the header of a resource group are gone, and where its neighbours say that it begins is in use";
-            return Err(RepairError::Hopeless(fault(at, "the number of its users", 1u64, right)));
+            let expected = "must be 0: a resource group has lost its index entry and its header, and the start block inferred from its \
+                     neighbors is in use";
+            return Err(RepairError::Hopeless(fault(at, "the number of references to the block", 1u64, expected)));
         }
         survey.rivals.into_iter().for_each(|claim| self.weigh(claim));
         self.resolve_duplicate_inums();
@@ -85,14 +86,14 @@ impl RepairRun<'_> {
     }
 
     fn enter(&mut self, survey: &mut Survey, inode: Option<LoadedInode>) -> RepairResult {
-        let Some(LoadedInode { known, mut dinode, mut block }) = inode else { return Ok(()) };
+        let Some(LoadedInode { known: summary, mut dinode, mut block }) = inode else { return Ok(()) };
         let at = dinode.inum.addr;
         self.progress(RepairPass::Survey, self.inodes.len(), survey.expected);
-        self.inodes.insert(at, known);
+        self.inodes.insert(at, summary);
         self.see(at)?;
         let mut walk = TreeWalk::new(WalkMode::Survey);
         self.attributes(&mut walk, at, &mut dinode)?;
-        match known.kind {
+        match summary.kind {
             InodeType::Directory => survey.todo.push(at),
             _ => self.content(&mut walk, at, dinode.height, &mut block)?,
         }
@@ -115,7 +116,7 @@ impl RepairRun<'_> {
         match &name.name[..] {
             b"." => return Ok(()),
             b".." => {
-                self.update_inode_summary(directory, |known| known.dots = at);
+                self.update_inode_summary(directory, |summary| summary.dots = at);
                 return Ok(());
             }
             _ => {}
@@ -125,26 +126,26 @@ impl RepairRun<'_> {
             let inode = self.inode_at(at, Some((name.inum.formal, name.kind)))?;
             self.enter(survey, inode)?;
         }
-        let Some(known) = self.inodes.get_mut(&at) else {
+        let Some(summary) = self.inodes.get_mut(&at) else {
             survey.is_lacking = true;
             return Ok(());
         };
-        let is_same = known.formal == name.inum.formal;
+        let is_same = summary.formal == name.inum.formal;
         let claim = DirectoryLink {
             of: at,
             parent: (directory, dirents::hash(&name.name)),
             is_sure: is_same && !name.is_salvaged,
         };
         survey.is_lacking |= !is_same;
-        match known.kind {
+        match summary.kind {
             _ if name.is_salvaged && !is_same => {}
             InodeType::Directory if is_new => {
-                (known.parent, known.sure) = (claim.parent, claim.is_sure.into());
+                (summary.parent, summary.sure) = (claim.parent, claim.is_sure.into());
             }
             InodeType::Directory => {
                 survey.rivals.extend((survey.rivals.len() < DUPLICATE_LINKS_MAX).then_some(claim));
             }
-            _ => known.sure = known.sure.saturating_add(claim.is_sure.into()),
+            _ => summary.sure = summary.sure.saturating_add(claim.is_sure.into()),
         }
         Ok(())
     }
@@ -190,14 +191,14 @@ impl RepairRun<'_> {
 
     /// Places a directory under the parent with the most credible entry, unless that parent is one of its descendants.
     fn weigh(&mut self, claim: DirectoryLink) {
-        let Some(known) = self.inodes.get(&claim.of) else { return };
-        let weight = |parent: u64, is_sure: bool| (parent != 0, is_sure, parent == known.dots);
-        let is_better = weight(claim.parent.0, claim.is_sure) > weight(known.parent.0, known.sure > 0);
+        let Some(summary) = self.inodes.get(&claim.of) else { return };
+        let weight = |parent: u64, is_sure: bool| (parent != 0, is_sure, parent == summary.dots);
+        let is_better = weight(claim.parent.0, claim.is_sure) > weight(summary.parent.0, summary.sure > 0);
         let mut above =
-            std::iter::successors(Some(claim.parent.0), |at| self.inodes.get(at).map(|known| known.parent.0));
+            std::iter::successors(Some(claim.parent.0), |at| self.inodes.get(at).map(|summary| summary.parent.0));
         if is_better && !self.is_master_or_root(claim.of) && above.all(|at| at != claim.of) {
-            self.update_inode_summary(claim.of, |known| {
-                (known.parent, known.sure) = (claim.parent, claim.is_sure.into());
+            self.update_inode_summary(claim.of, |summary| {
+                (summary.parent, summary.sure) = (claim.parent, claim.is_sure.into());
             });
         }
     }
@@ -209,12 +210,12 @@ impl RepairRun<'_> {
     /// If two inodes share a formal number, makes it the generation of one of them, because numbers of that kind need not be
     /// unique.
     fn resolve_duplicate_inums(&mut self) {
-        let numbered = self.inodes.iter().filter(|(_, known)| known.formal != known.generation);
+        let numbered = self.inodes.iter().filter(|(_, summary)| summary.formal != summary.generation);
         let mut numbered: Vec<_> =
-            numbered.map(|(at, known)| (known.formal, known.generation, *at)).collect();
+            numbered.map(|(at, summary)| (summary.formal, summary.generation, *at)).collect();
         numbered.sort_unstable();
         for pair in numbered.windows(2).filter(|pair| pair[0].0 == pair[1].0) {
-            self.update_inode_summary(pair[1].2, |known| known.generation = known.formal);
+            self.update_inode_summary(pair[1].2, |summary| summary.generation = summary.formal);
         }
     }
 }

@@ -36,8 +36,8 @@ pub struct SystemInodes {
 }
 
 impl RepairRun<'_> {
-    /// Reads up to `most` bytes of a file in the master directory, as far as it is readable.
-    pub fn peek_system_file(&mut self, name: &[u8], most: u64) -> RepairResult<Vec<u8>> {
+    /// Reads up to `max_bytes` bytes of a file in the master directory, as far as it is readable.
+    pub fn peek_system_file(&mut self, name: &[u8], max_bytes: u64) -> RepairResult<Vec<u8>> {
         let master = self.peek_directory(self.superblock.master.addr)?;
         let Some(inum) = master.and_then(|master| master.find(name)) else { return Ok(Vec::new()) };
         let Some(inode) = self.inode_at(inum.addr, Some((inum.formal, InodeType::File as u16)))? else {
@@ -46,17 +46,17 @@ impl RepairRun<'_> {
         if inode.known.kind != InodeType::File {
             return Ok(Vec::new());
         }
-        self.bytes(&inode.dinode, &inode.block, most)
+        self.bytes(&inode.dinode, &inode.block, max_bytes)
     }
 
-    fn bytes(&mut self, dinode: &Dinode, block: &[u8], most: u64) -> RepairResult<Vec<u8>> {
-        let size = dinode.size.min(most) as usize;
+    fn bytes(&mut self, dinode: &Dinode, block: &[u8], max_bytes: u64) -> RepairResult<Vec<u8>> {
+        let size = dinode.size.min(max_bytes) as usize;
         if dinode.is_stuffed() {
             return Ok(block[Dinode::BYTES..].iter().take(size).copied().collect());
         }
         let (mut bytes, each) = (vec![0; size], self.geometry.block_bytes);
-        for (place, at) in self.list(dinode, block)?.content {
-            if let Some(part) = bytes.chunks_mut(each).nth(place as usize) {
+        for (slot, at) in self.list(dinode, block)?.content {
+            if let Some(part) = bytes.chunks_mut(each).nth(slot as usize) {
                 part.copy_from_slice(&self.store.block(at)?[..part.len()]);
             }
         }
@@ -69,8 +69,8 @@ impl RepairRun<'_> {
             let is_master = flags != 0;
             if (if is_master { self.superblock.master } else { self.superblock.root }).addr == 0 {
                 self.offer_risky_repair(
-                    fault(self.first(), field, 0u64, "has to name a directory, and none was found"),
-                    "Make one",
+                    fault(self.first(), field, 0u64, "must point to a directory, but none was found"),
+                    "Create the directory",
                 )?;
                 let inum = self.create(0o40_755, flags | DinodeFlags::JDATA, 0)?;
                 *if is_master { &mut self.superblock.master } else { &mut self.superblock.root } = inum;
@@ -86,14 +86,14 @@ impl RepairRun<'_> {
         self.prune(master, &MASTER_ENTRIES.map(String::from))?;
         let jindex = self.own(master, "jindex", SystemFileRole::Journals)?;
         let per_node = self.own(master, "per_node", SystemFileRole::PerNode)?;
-        let mut own = SystemInodes {
+        let mut system = SystemInodes {
             inum: self.own(master, "inum", SystemFileRole::Small(8))?,
             statfs: self.own(master, "statfs", SystemFileRole::Small(StatfsChange::BYTES))?,
             quota: self.own(master, "quota", SystemFileRole::Quota)?,
             ..SystemInodes::default()
         };
         self.own(master, "rindex", SystemFileRole::Rindex)?;
-        let (Some(jindex), Some(per_node)) = (jindex, per_node) else { return Ok(own) };
+        let (Some(jindex), Some(per_node)) = (jindex, per_node) else { return Ok(system) };
         let (journals, others) = (self.directory(jindex)?.names.len(), self.directory(per_node)?.names.len());
         let count = journals.saturating_sub(2).max(others.saturating_sub(1) / 3).clamp(1, JOURNALS_MAX);
         let numbered = |names: &[&str]| {
@@ -105,17 +105,17 @@ impl RepairRun<'_> {
         self.prune(per_node, &numbered(&PER_NODE_ENTRIES))?;
         let mut size = None;
         for jid in 0..count {
-            own.inum_ranges.extend(self.own(
+            system.inum_ranges.extend(self.own(
                 per_node,
                 &format!("inum_range{jid}"),
                 SystemFileRole::Small(InumRange::BYTES),
             )?);
-            own.statfs_changes.extend(self.own(
+            system.statfs_changes.extend(self.own(
                 per_node,
                 &format!("statfs_change{jid}"),
                 SystemFileRole::Small(StatfsChange::BYTES),
             )?);
-            own.quota_changes.extend(self.own(
+            system.quota_changes.extend(self.own(
                 per_node,
                 &format!("quota_change{jid}"),
                 SystemFileRole::QuotaChange,
@@ -125,7 +125,7 @@ impl RepairRun<'_> {
                 size = self.tolerate_no_space(at, done)?.or(size);
             }
         }
-        Ok(own)
+        Ok(system)
     }
 
     /// Removes entries that do not belong in a system directory.
@@ -133,13 +133,13 @@ impl RepairRun<'_> {
         for name in self.directory(at)?.names {
             if name.name != b"."
                 && name.name != b".."
-                && !wanted.iter().any(|known| known.as_bytes() == name.name)
+                && !wanted.iter().any(|summary| summary.as_bytes() == name.name)
             {
-                let right = format!(
-                    "has to be 0 for {:?} in this directory of the file system's own",
+                let expected = format!(
+                    "must be 0 for {:?} in this system directory",
                     String::from_utf8_lossy(&name.name)
                 );
-                self.settle(fault(at, "the number of its names", 1u64, right), "Remove the name")?;
+                self.settle(fault(at, "the directory entry count", 1u64, expected), "Remove the entry")?;
                 let done = self.unlink(at, &name.name);
                 self.tolerate_no_space(at, done)?;
             }
@@ -164,31 +164,31 @@ impl RepairRun<'_> {
         };
         let found = self.directory(directory)?.find(name.as_bytes()).map(|inum| inum.addr);
         if let Some(at) =
-            found.filter(|at| self.inodes.get(at).is_some_and(|known| known.kind == kind && known.names == 1))
+            found.filter(|at| self.inodes.get(at).is_some_and(|summary| summary.kind == kind && summary.names == 1))
         {
             return Ok(at);
         }
         let mut spare = None;
         for at in self.lost() {
             if spare.is_none()
-                && self.inodes.get(&at).is_some_and(|known| known.is_system && known.kind == kind)
+                && self.inodes.get(&at).is_some_and(|summary| summary.is_system && summary.kind == kind)
                 && self.fits(at, role)?
             {
                 spare = Some(at);
             }
         }
-        let wrong = fault(
+        let problem = fault(
             directory,
-            "the number of its names",
+            "the directory entry count",
             0u64,
-            format!("has to be 1 for the file system's {name}"),
+            format!("must be 1 for the system inode {name}"),
         );
         match (spare, role) {
-            (Some(_), _) => self.settle(wrong, "Give the name to the inode that lost it")?,
+            (Some(_), _) => self.settle(problem, "Relink the lost inode")?,
             (_, SystemFileRole::Quota | SystemFileRole::Journal) => {
-                self.offer_risky_repair(wrong, "Make an empty one")?;
+                self.offer_risky_repair(problem, "Create an empty file")?;
             }
-            _ => self.settle(wrong, "Make it anew")?,
+            _ => self.settle(problem, "Recreate the inode")?,
         }
         self.unlink(directory, name.as_bytes())?;
         let flags = DinodeFlags::SYSTEM
@@ -256,12 +256,12 @@ impl RepairRun<'_> {
         if !dinode.is_directory() && dinode.payload_format != 0 {
             dinode.payload_format = format.map_or(0, |(_, format)| format);
         }
-        let mut right = found.clone();
-        dinode.write(&mut right);
-        if right == found {
+        let mut expected = found.clone();
+        dinode.write(&mut expected);
+        if expected == found {
             return Ok(());
         }
-        self.settle_all(differences(at, Dinode::FIELDS, &found, &right))?;
+        self.settle_all(differences(at, Dinode::FIELDS, &found, &expected))?;
         self.put_inode(&dinode, found)
     }
 
@@ -271,25 +271,25 @@ impl RepairRun<'_> {
         match role {
             SystemFileRole::Small(size) if dinode.size != size as u64 || !dinode.is_stuffed() => {
                 self.settle(
-                    fault(at, "di_size", dinode.size, format!("has to be {size}, all of it in the inode")),
-                    "Write the file anew",
+                    fault(at, "di_size", dinode.size, format!("must be {size}, with all data stuffed in the inode")),
+                    "Rewrite the file",
                 )?;
                 self.rebuild_system_file(at, size as u64, &|_, _, _| ())
             }
             SystemFileRole::Quota if dinode.size == 0 => {
                 self.settle(
-                    fault(at, "di_size", 0u64, "has to have room for the records of root"),
-                    "Write the file anew",
+                    fault(at, "di_size", 0u64, "must be large enough for root's quota records"),
+                    "Rewrite the file",
                 )?;
                 self.rebuild_system_file(at, 2 * Quota::BYTES as u64, &|_, _, _| ())
             }
             SystemFileRole::Quota if !dinode.size.is_multiple_of(Quota::BYTES as u64) => {
                 let each = Quota::BYTES as u64;
-                let most = if dinode.is_stuffed() { self.geometry.stuffed_bytes() } else { i64::MAX as u64 };
-                let size = dinode.size.next_multiple_of(each).min(most / each * each);
+                let max_bytes = if dinode.is_stuffed() { self.geometry.stuffed_bytes() } else { i64::MAX as u64 };
+                let size = dinode.size.next_multiple_of(each).min(max_bytes / each * each);
                 self.settle(
-                    fault(at, "di_size", dinode.size, format!("has to be a multiple of {each}: {size}")),
-                    "Set it",
+                    fault(at, "di_size", dinode.size, format!("must be {size}, a multiple of {each}")),
+                    "Correct the value",
                 )?;
                 self.change_dinode(at, |dinode, _| dinode.size = size)
             }
@@ -301,36 +301,36 @@ impl RepairRun<'_> {
 
     fn repair_rindex(&mut self, dinode: &Dinode, block: &[u8]) -> RepairResult {
         let at = dinode.inum.addr;
-        let mut right = vec![0; self.map.parts.len() * Index::BYTES];
-        right
+        let mut expected = vec![0; self.map.parts.len() * Index::BYTES];
+        expected
             .chunks_exact_mut(Index::BYTES)
             .zip(&self.map.parts)
-            .for_each(|(place, part)| part.index.write(place));
-        let found = self.bytes(dinode, block, right.len() as u64)?;
-        let entries = found.chunks_exact(Index::BYTES).zip(right.chunks_exact(Index::BYTES));
-        let first = entries.enumerate().find_map(|(number, (found, right))| {
-            let wrong = differences(at, Index::FIELDS, found, right).into_iter().next()?;
-            Some(fault(at, wrong.field, wrong.found, format!("{} for resource group {number}", wrong.right)))
+            .for_each(|(slot, part)| part.index.write(slot));
+        let found = self.bytes(dinode, block, expected.len() as u64)?;
+        let entries = found.chunks_exact(Index::BYTES).zip(expected.chunks_exact(Index::BYTES));
+        let first = entries.enumerate().find_map(|(number, (found, expected))| {
+            let problem = differences(at, Index::FIELDS, found, expected).into_iter().next()?;
+            Some(fault(at, problem.field, problem.found, format!("{} for resource group {number}", problem.right)))
         });
         let size = fault(
             at,
             "di_size",
             dinode.size,
-            format!("has to be {} for {} resource groups", right.len(), self.map.parts.len()),
+            format!("must be {} for {} resource groups", expected.len(), self.map.parts.len()),
         );
-        let Some(wrong) = (dinode.size != right.len() as u64).then_some(size).or(first) else {
+        let Some(problem) = (dinode.size != expected.len() as u64).then_some(size).or(first) else {
             return Ok(());
         };
         match self.map.parts.iter().any(|part| part.is_guessed) {
             true => self.offer_risky_repair(
-                wrong,
-                "Write the index anew, by the groups' headers and, where these are gone, their places",
+                problem,
+                "Rebuild the index from the resource group headers, inferring the locations of lost ones",
             )?,
-            false => self.settle(wrong, "Write the index anew, by the groups' headers")?,
+            false => self.settle(problem, "Rebuild the index from the resource group headers")?,
         }
         let each = self.geometry.block_bytes;
-        self.rebuild_system_file(at, right.len() as u64, &|place, _, block| {
-            block.iter_mut().zip(&right[place as usize * each..]).for_each(|(place, byte)| *place = *byte);
+        self.rebuild_system_file(at, expected.len() as u64, &|slot, _, block| {
+            block.iter_mut().zip(&expected[slot as usize * each..]).for_each(|(slot, byte)| *slot = *byte);
         })
     }
 
@@ -338,15 +338,15 @@ impl RepairRun<'_> {
         let (at, bytes) = (dinode.inum.addr, self.geometry.bytes());
         let walk = self.list(dinode, block)?;
         let size = (walk.reached.saturating_mul(bytes)).clamp(MIB, 64 * MIB).next_multiple_of(MIB);
-        let mut wrong = (dinode.size != size || walk.unbroken() as u64 * bytes != size)
-            .then(|| fault(at, "di_size", dinode.size, format!("has to be {size}, without holes")));
+        let mut problem = (dinode.size != size || walk.unbroken() as u64 * bytes != size)
+            .then(|| fault(at, "di_size", dinode.size, format!("must be {size}, without holes")));
         for (_, part) in &walk.content {
-            if wrong.is_none() {
-                wrong = MetaType::QuotaChange.check(*part, &self.store.block(*part)?).first().err();
+            if problem.is_none() {
+                problem = MetaType::QuotaChange.check(*part, &self.store.block(*part)?).first().err();
             }
         }
-        let Some(wrong) = wrong else { return Ok(()) };
-        self.settle(wrong, "Write the node's file of quota changes anew")?;
+        let Some(problem) = problem else { return Ok(()) };
+        self.settle(problem, "Rewrite the node's quota change file")?;
         self.rebuild_system_file(at, size, &|_, _, block| MetaType::QuotaChange.begin(block))
     }
 }

@@ -13,22 +13,22 @@ const FLAGS_KNOWN: u32 = 0x1f;
 /// A fault for the first block with a wrong state, which also counts the others.
 fn bitmap_state_fault(GroupBitmaps { index, found, kept, .. }: &GroupBitmaps) -> Option<FieldFault> {
     let bytes = (0u32..).zip(found.iter().zip(kept)).filter(|(_, (found, kept))| found != kept);
-    let places = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
-    let mut places =
-        places.filter(|place| resource_group::state(found, *place) != resource_group::state(kept, *place));
-    let first = places.next()?;
-    let right = match resource_group::state(kept, first) {
-        BlockState::Free => "0: nobody has the block",
-        BlockState::Used => "1: the block is in use",
-        BlockState::Unlinked | BlockState::Dinode => "3: it is an inode",
+    let slots = bytes.flat_map(|(byte, _)| byte * 4..(byte * 4 + 4).min(index.data));
+    let mut slots =
+        slots.filter(|slot| resource_group::state(found, *slot) != resource_group::state(kept, *slot));
+    let first = slots.next()?;
+    let expected = match resource_group::state(kept, first) {
+        BlockState::Free => "0 because the block is unreferenced",
+        BlockState::Used => "1 because the block is in use",
+        BlockState::Unlinked | BlockState::Dinode => "3 because the block is an inode",
     };
-    let right =
-        format!("has to be {right} ({} more differ in the group at block {})", places.count(), index.addr);
+    let expected =
+        format!("must be {expected} ({} more blocks differ in the resource group at block {})", slots.count(), index.addr);
     Some(fault(
         index.data0 + u64::from(first),
         "the state in the bitmap",
         resource_group::state(found, first) as u64,
-        right,
+        expected,
     ))
 }
 
@@ -50,11 +50,11 @@ impl RepairRun<'_> {
         let GroupBitmaps { index, generation, kept, .. } = &self.map.parts[number];
         let [free, _, _, dinodes] = resource_group::count(kept, index.data);
         let used =
-            self.inodes.range(index.data0..index.end()).map(|(_, known)| known.generation).max().unwrap_or(0);
+            self.inodes.range(index.data0..index.end()).map(|(_, summary)| summary.generation).max().unwrap_or(0);
         let given = if old.generation < NUMBER_MAX { old.generation } else { 0 };
-        let is_believed = generation.is_some() && old.flags & !FLAGS_KNOWN == 0;
+        let is_trusted = generation.is_some() && old.flags & !FLAGS_KNOWN == 0;
         Group {
-            flags: if is_believed { old.flags } else { 0 },
+            flags: if is_trusted { old.flags } else { 0 },
             free,
             dinodes,
             skip: self.map.parts.get(number + 1).map_or(0, |next| (next.index.addr - index.addr) as u32),
@@ -70,22 +70,22 @@ impl RepairRun<'_> {
         let index: Index = self.map.parts[number].index;
         let states = bitmap_state_fault(&self.map.parts[number]);
         let is_changed = states.is_some();
-        if let Some(wrong) = states {
-            self.settle(wrong, "Set the group's bitmap by the references")?;
+        if let Some(problem) = states {
+            self.settle(problem, "Rebuild the resource group's bitmap from the block references")?;
         }
         let mut done = 0;
         for part in 0..index.length {
             let (at, kind) =
                 (index.addr + u64::from(part), if part == 0 { MetaType::Group } else { MetaType::Bitmap });
             let found = self.store.block(at)?;
-            let is_there = resembles(kind, &found);
+            let is_present = resembles(kind, &found);
             let mut faults = kind.check(at, &found).list();
-            let mut block = if is_there { found.clone() } else { self.store.empty() };
+            let mut block = if is_present { found.clone() } else { self.store.empty() };
             if !faults.is_empty() {
                 kind.begin(&mut block);
             }
             let length = index.part(self.geometry, part).1.div_ceil(4) as usize;
-            if is_changed || !is_there {
+            if is_changed || !is_present {
                 resource_group::bitmap_mut(&mut block, part == 0)[..length]
                     .copy_from_slice(&self.map.parts[number].kept[done..done + length]);
             }
@@ -96,22 +96,22 @@ impl RepairRun<'_> {
                 let (total, free, dinodes) = (index.data.into(), header.free.into(), header.dinodes.into());
                 self.outcome.totals = self.outcome.totals.plus(StatfsChange { total, free, dinodes });
                 header.write(&mut block);
-                let follows = |wrong: &FieldFault| {
-                    is_changed && ["rg_free", "rg_dinodes", "rg_igeneration"].contains(&wrong.field)
+                let follows = |problem: &FieldFault| {
+                    is_changed && ["rg_free", "rg_dinodes", "rg_igeneration"].contains(&problem.field)
                 };
                 faults.extend(
                     differences(at, Group::FIELDS, &found, &block)
                         .into_iter()
-                        .filter(|wrong| !follows(wrong)),
+                        .filter(|problem| !follows(problem)),
                 );
                 if faults.is_empty() && old.crc != Group::sum(&found) {
-                    faults.push(fault(at, "rg_crc", old.crc, format!("has to be {}", Group::sum(&found))));
+                    faults.push(fault(at, "rg_crc", old.crc, format!("must be {}", Group::sum(&found))));
                 }
                 header.flags &= if is_changed { !TRIMMED } else { u32::MAX };
                 header.seal(&mut block);
             }
-            match faults.first().filter(|_| !is_there) {
-                Some(first) => self.settle(first.clone(), "Write this block of the resource group anew")?,
+            match faults.first().filter(|_| !is_present) {
+                Some(first) => self.settle(first.clone(), "Rewrite this resource group block")?,
                 None => self.settle_all(faults)?,
             }
             if block != found && !self.store.is_dry_run {

@@ -29,8 +29,8 @@ impl RepairRun<'_> {
             | if is_indirect && dinode.attributes != 0 { DinodeFlags::EA_INDIRECT } else { 0 };
         if flags != dinode.flags && dinode.attributes == first && walk.mode == WalkMode::Mend {
             self.settle(
-                fault(at, "di_flags", dinode.flags, format!("has to be {flags}, by what di_eattr names")),
-                "Set it",
+                fault(at, "di_flags", dinode.flags, format!("must be {flags} to match the block that di_eattr points to")),
+                "Correct the value",
             )?;
         }
         dinode.flags = flags;
@@ -40,9 +40,9 @@ impl RepairRun<'_> {
     fn attribute_pointers(&mut self, walk: &mut TreeWalk, from: u64, at: u64) -> RepairResult<u64> {
         let (mut block, mut is_changed) = match self.metadata(walk, at, MetaType::Indirect)? {
             Ok(found) => found,
-            Err(right) => {
+            Err(expected) => {
                 return self
-                    .leave_out(walk, fault(from, "di_eattr", at, right.to_string()), "Give its attributes up")
+                    .leave_out(walk, fault(from, "di_eattr", at, expected.to_string()), "Discard the inode's extended attributes")
                     .map(|()| 0);
             }
         };
@@ -55,7 +55,7 @@ impl RepairRun<'_> {
         new.retain(|to| *to != 0);
         let gap = old.iter().position(|to| *to == 0).filter(|gap| old[*gap..].iter().any(|to| *to != 0));
         if gap.is_some() && walk.mode == WalkMode::Mend {
-            self.settle(fault(at, "a pointer", 0u64, "can be 0 behind the last one alone"), "Close the gap")?;
+            self.settle(fault(at, "a pointer", 0u64, "may be 0 only after the last pointer"), "Close the gap")?;
         }
         if new.is_empty() && old.iter().any(|to| *to != 0) {
             return Ok(0);
@@ -75,9 +75,9 @@ impl RepairRun<'_> {
     ) -> RepairResult<u64> {
         let (block, mut is_changed) = match self.metadata(walk, at, MetaType::Attributes)? {
             Ok(found) => found,
-            Err(right) => {
+            Err(expected) => {
                 return self
-                    .leave_out(walk, fault(from, field, at, right.to_string()), "Give these attributes up")
+                    .leave_out(walk, fault(from, field, at, expected.to_string()), "Discard these extended attributes")
                     .map(|()| 0);
             }
         };
@@ -86,8 +86,8 @@ impl RepairRun<'_> {
         for entry in xattr::entries(at, &block, FORMAT_XATTR) {
             let entry = match entry {
                 Ok(entry) => entry,
-                Err(wrong) => {
-                    self.leave_out(walk, wrong, "Give up the attributes of the block from there on")?;
+                Err(problem) => {
+                    self.leave_out(walk, problem, "Discard the remaining extended attributes in the block")?;
                     is_changed = true;
                     break;
                 }
@@ -96,20 +96,20 @@ impl RepairRun<'_> {
                 if entry.attribute.pointers == 0 {
                     continue;
                 }
-                let wrong = fault(
+                let problem = fault(
                     at,
                     "ea_num_ptrs",
                     entry.attribute.pointers,
-                    "has to be 0 in a record without an attribute",
+                    "must be 0 in an unused record",
                 );
-                self.leave_out(walk, wrong, "Clear the record")?;
+                self.leave_out(walk, problem, "Clear the record")?;
                 is_changed = true;
                 continue;
             };
             let blocks = match self.value(walk, at, &entry)? {
                 Ok(blocks) => blocks,
-                Err(wrong) => {
-                    self.leave_out(walk, wrong, "Give the attribute up")?;
+                Err(problem) => {
+                    self.leave_out(walk, problem, "Discard the extended attribute")?;
                     is_changed = true;
                     continue;
                 }
@@ -139,25 +139,25 @@ impl RepairRun<'_> {
                 at,
                 "ea_type",
                 entry.attribute.kind,
-                "can be 0 to 3 in format 1801; tunegfs2 -r 1802 keeps it",
+                "must be 0 to 3 in format 1801; run tunegfs2 -r 1802 to keep the attribute",
             )));
         }
         if entry.name.is_empty() {
-            return Ok(Err(fault(at, "ea_name_len", 0u64, "has to be above 0")));
+            return Ok(Err(fault(at, "ea_name_len", 0u64, "must be greater than 0")));
         }
         if length > VALUE_BYTES_MAX as u64 || count > 0 && count != needed {
             return Ok(Err(fault(
                 at,
                 "ea_data_len",
                 length,
-                format!("has to fit its {count} blocks, and be up to {VALUE_BYTES_MAX}"),
+                format!("must match the value's {count} blocks, and be at most {VALUE_BYTES_MAX}"),
             )));
         }
         let mut found = Vec::new();
         for to in entry.blocks() {
             match self.metadata(walk, to, MetaType::AttributeData)? {
                 Ok((block, is_changed)) => found.push((to, is_changed.then_some(block))),
-                Err(right) => return Ok(Err(fault(at, "a pointer", to, right.to_string()))),
+                Err(expected) => return Ok(Err(fault(at, "a pointer", to, expected.to_string()))),
             }
         }
         found

@@ -18,23 +18,23 @@ pub fn places() -> Result<Vec<MountEntry>, OcfError> {
 }
 
 pub fn check_no_hidden_mounts(directory: &Path) -> Result<(), OcfError> {
-    let Some(other) = places()?.into_iter().find(|place| place.at.starts_with(directory)) else {
+    let Some(other) = places()?.into_iter().find(|entry| entry.at.starts_with(directory)) else {
         return Ok(());
     };
     Err(OcfError(
         OcfCode::Installed,
-        format!("{} is mounted at {}, and would be hidden", other.kind, other.at.display()),
+        format!("the mount would hide the {} file system mounted at {}", other.kind, other.at.display()),
     ))
 }
 
-/// Runs another command of this binary, and returns its warnings. Fails if the exit code is `bad` or higher.
-pub fn command(words: &[&str], last: impl AsRef<OsStr>, bad: i32) -> Result<String, OcfError> {
-    program(words[0], Command::new("/proc/self/exe").args(words).arg(last), bad)
+/// Runs another command of this binary, and returns its warnings. Fails if the exit code is `failure_code` or higher.
+pub fn command(args: &[&str], last: impl AsRef<OsStr>, failure_code: i32) -> Result<String, OcfError> {
+    program(args[0], Command::new("/proc/self/exe").args(args).arg(last), failure_code)
 }
 
 /// Like `command`, for any program. Standard error goes to a file, because a mount(8) helper that keeps running would hold a pipe
 /// open.
-pub fn program(name: &str, command: &mut Command, bad: i32) -> Result<String, OcfError> {
+pub fn program(name: &str, command: &mut Command, failure_code: i32) -> Result<String, OcfError> {
     let mut run = || {
         let mut file = service::program::scratch("")?;
         let status = command
@@ -43,17 +43,17 @@ pub fn program(name: &str, command: &mut Command, bad: i32) -> Result<String, Oc
             .stdout(Stdio::null())
             .stderr(file.try_clone()?)
             .status()?;
-        let mut said = Vec::new();
-        io::Seek::rewind(&mut file).and_then(|()| io::Read::read_to_end(&mut file, &mut said))?;
-        io::Result::Ok((status, String::from_utf8_lossy(&said).into_owned()))
+        let mut stderr = Vec::new();
+        io::Seek::rewind(&mut file).and_then(|()| io::Read::read_to_end(&mut file, &mut stderr))?;
+        io::Result::Ok((status, String::from_utf8_lossy(&stderr).into_owned()))
     };
-    let (status, said) = run().map_err(|e| generic(format!("{name}: {e}")))?;
-    if status.code().is_some_and(|code| code < bad) {
-        return Ok(said);
+    let (status, stderr) = run().map_err(|e| generic(format!("{name}: {e}")))?;
+    if status.code().is_some_and(|code| code < failure_code) {
+        return Ok(stderr);
     }
     // The failure reason must be a single line.
-    let said = said.lines().map(str::trim).collect::<Vec<_>>().join(" ");
-    Err(generic(if said.is_empty() { format!("{name}: {status}") } else { said }))
+    let stderr = stderr.lines().map(str::trim).collect::<Vec<_>>().join(" ");
+    Err(generic(if stderr.is_empty() { format!("{name}: {status}") } else { stderr }))
 }
 
 pub fn check_write_and_read(path: &Path) -> Result<(), OcfError> {
@@ -63,7 +63,7 @@ pub fn check_write_and_read(path: &Path) -> Result<(), OcfError> {
         let mut file = File::create(path)?;
         file.write_all(TEXT)?;
         file.sync_all()?;
-        if fs::read(path)? == TEXT { Ok(()) } else { Err(io::Error::other("it is not what was written")) }
+        if fs::read(path)? == TEXT { Ok(()) } else { Err(io::Error::other("the data read back differs from the data written")) }
     };
     check().map_err(|e| generic(format!("{}: {e}", path.display())))
 }

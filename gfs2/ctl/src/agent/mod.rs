@@ -40,7 +40,7 @@ fn act(action: &str, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let is_new = match action {
         "start" | "validate-all" => true,
         "stop" | "monitor" | "status" => false,
-        _ => return Err(OcfError(OcfCode::Unimplemented, format!("there is no action {action}"))),
+        _ => return Err(OcfError(OcfCode::Unimplemented, format!("unsupported action {action}"))),
     };
     let p = if is_new { Parameters::checked(t)? } else { Parameters::read(t)? };
     match (action, is_gfs2(&p, is_new, t)?) {
@@ -60,8 +60,8 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
     if p.is_bind() || !["", "auto"].contains(&p.kind.as_str()) {
         return Ok(!p.is_bind() && ["gfs2", TYPE].contains(&p.kind.as_str()));
     }
-    if let Some(place) = places()?.into_iter().find(|place| place.at == p.directory) {
-        return Ok(place.kind == TYPE || gfs2_mount_at(&p.directory)?.is_some());
+    if let Some(entry) = places()?.into_iter().find(|entry| entry.at == p.directory) {
+        return Ok(entry.kind == TYPE || gfs2_mount_at(&p.directory)?.is_some());
     }
     if is_new {
         return Ok(OpenSuperblock::open(t, &p.device, DeviceAccess::Look).is_ok());
@@ -74,18 +74,18 @@ fn is_gfs2(p: &Parameters, is_new: bool, t: &Terminal<'_>) -> Result<bool, OcfEr
 }
 
 fn gfs2_mount_at(directory: &Path) -> Result<Option<MountEntry>, OcfError> {
-    Ok(places()?.into_iter().rfind(|place| place.at == directory && place.kind == TYPE))
+    Ok(places()?.into_iter().rfind(|entry| entry.at == directory && entry.kind == TYPE))
 }
 
 fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
-    if let Some(place) = gfs2_mount_at(&p.directory)? {
-        return working(&place, t).map(|_| OcfCode::Success);
+    if let Some(entry) = gfs2_mount_at(&p.directory)? {
+        return working(&entry, t).map(|_| OcfCode::Success);
     }
     check_no_hidden_mounts(&p.directory)?;
     tool::query::<api::ListMounts>(&t.root).map_err(|e| generic(e.to_string()))?;
     let opened = OpenSuperblock::open(t, &p.device, DeviceAccess::Look);
     let superblock = opened
-        .map_err(|why| OcfError(OcfCode::Installed, format!("{why:#}").replace('\n', ": ")))?
+        .map_err(|reason| OcfError(OcfCode::Installed, format!("{reason:#}").replace('\n', ": ")))?
         .superblock;
     p.suits(&gfs2_ondisk::text(&superblock.lock_protocol))?;
     if p.run_fsck == "force" {
@@ -98,28 +98,28 @@ fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 }
 
 /// Returns the daemon's status of a mount, or fails if the mount is no longer usable.
-fn working(place: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
+fn working(entry: &MountEntry, t: &Terminal<'_>) -> Result<api::MountStatus, OcfError> {
     let mount =
-        online::mount_point::Gfs2MountPoint(place.clone()).mount(t).map_err(|stop| generic(stop.message))?;
+        online::mount_point::Gfs2MountPoint(entry.clone()).mount(t).map_err(|error| generic(error.message))?;
     match mount.mount_state() {
         Some(MountState::Mounted | MountState::Frozen) => Ok(mount),
         Some(MountState::Unresponsive) => {
-            Err(generic(format!("{}: its thread in the daemon does not answer", place.at.display())))
+            Err(generic(format!("{}: the daemon's thread for this mount is not responding", entry.at.display())))
         }
         _ => {
-            let why = mount.why.map(|why| format!(": {why}")).unwrap_or_default();
-            Err(generic(format!("{} is {}{why}", place.at.display(), mount.state)))
+            let reason = mount.why.map(|reason| format!(": {reason}")).unwrap_or_default();
+            Err(generic(format!("{} is {}{reason}", entry.at.display(), mount.state)))
         }
     }
 }
 
 fn monitor(p: &Parameters, t: &Terminal<'_>) -> Result<OcfCode, OcfError> {
-    let Some(place) = gfs2_mount_at(&p.directory)? else { return Ok(OcfCode::NotRunning) };
-    let mount = working(&place, t)?;
+    let Some(entry) = gfs2_mount_at(&p.directory)? else { return Ok(OcfCode::NotRunning) };
+    let mount = working(&entry, t)?;
     match p.depth()? {
         10 => drop(
             OpenSuperblock::open(t, &p.device, DeviceAccess::Look)
-                .map_err(|why| generic(format!("{why:#}")))?,
+                .map_err(|reason| generic(format!("{reason:#}")))?,
         ),
         // A write would block until the thaw, and a freeze for a backup is not a failure.
         20 if mount.mount_state() != Some(MountState::Frozen) => check_write_and_read(&p.status_file)?,

@@ -7,57 +7,61 @@ use tool::ocf::{AgentMetadata, AgentParameter, OcfCode, OcfError, is_true, meta}
 
 const USAGE: &str = "usage: Filesystem ACTION
 
-The resource agent ocf:plinth:Filesystem. The cluster manager calls it, with its parameters in OCF_RESKEY_... variables.
+The resource agent ocf:plinth:Filesystem. The cluster manager calls it with its parameters in OCF_RESKEY_... variables.
 
-start mounts a file system; stop ends the processes that use it, and unmounts it.
+start mounts the file system. stop terminates the processes that use it, and unmounts it.
 
-monitor says whether it is mounted, and fails where a GFS2 is withdrawn or its daemon has ended. With OCF_CHECK_LEVEL=10 it also reads
-the device; with 20 it writes a file.
+monitor reports whether it is mounted, and fails if a GFS2 mount is withdrawn or its daemon has exited. With OCF_CHECK_LEVEL=10 it also
+reads from the device, and with 20 it writes a file.
 
 validate-all checks the parameters, and meta-data describes them.
 ";
 
 pub const DESCRIPTION: AgentMetadata = AgentMetadata {
     name: "Filesystem",
-    short: "A mounted file system",
-    long: "A file system of any type, or a bind mount. A GFS2 may be a clone on all nodes; for it plinthd has to run, and for lock_dlm to be in its cluster.",
+    short: "Mounts a file system",
+    long: "Manages a file system of any type, or a bind mount. GFS2 can run as a clone on all nodes. GFS2 requires plinthd to be \
+             running, and with lock_dlm the node must have joined its cluster.",
     usage: USAGE,
     parameters: &[
         AgentParameter::required(
             "device",
-            "What has the file system: one of `plinth devices`, a block device, a file, -U UUID or UUID=, -L LABEL or LABEL=, what a server exports, or the folder of a bind mount.",
+            "The source to mount: a device listed by `plinth devices`, a block device, a file, -U UUID or UUID=, -L LABEL or LABEL=, a \
+             network export, or the source directory of a bind mount.",
         ),
-        AgentParameter::required("directory", "Where it is mounted. A start makes it."),
+        AgentParameter::required("directory", "The mount point. The start action creates it."),
         AgentParameter::text(
             "fstype",
             "auto",
-            "The type: with auto the device tells it. gfs2 and fuse.gfs2 are the same here.",
+            "The file system type. With auto, it is detected from the device. gfs2 and fuse.gfs2 are equivalent.",
         ),
-        AgentParameter::text("options", "", "Options of the mount, with commas between them."),
+        AgentParameter::text("options", "", "Comma-separated mount options."),
         AgentParameter::text(
             "statusfile_prefix",
             ".Filesystem_status/",
-            "How the name of the file begins that a monitor of depth 20 writes, from the directory on.",
+            "The path prefix of the status file that a depth 20 monitor writes, relative to the mount point.",
         ),
         AgentParameter::text(
             "run_fsck",
             "auto",
-            "Whether a start checks it first: with force it does, with auto only where it has no journal, with no never. A clone cannot have force.",
+            "Whether to run fsck before mounting: force (always), auto (only for file systems without a journal) or no (never). A \
+             clone cannot use force.",
         ),
         AgentParameter::flag(
             "fast_stop",
             false,
-            "A stop gives users six seconds, and not its whole timeout.",
+            "Give processes six seconds to exit during a stop, instead of the whole timeout.",
         ),
         AgentParameter::flag(
             "force_clones",
             false,
-            "Lets a clone write without locks: right only where each node has a device of its own.",
+            "Allow a clone to write without cluster locks. Safe only if each node has its own device.",
         ),
         AgentParameter::text(
             "force_unmount",
             "true",
-            "What a stop does to users: with true, safe or move they get SIGTERM, then SIGKILL, and then lose the mount. With false it waits for them.",
+            "How a stop handles processes that use the mount. With true, safe or move, it sends SIGTERM, then SIGKILL, and then \
+             unmounts by force. With false, it waits for them.",
         ),
     ],
     actions: &[
@@ -86,8 +90,8 @@ pub struct Parameters {
     pub is_shared: bool,
 }
 
-pub fn wrong(why: String) -> OcfError {
-    OcfError(OcfCode::Configured, why)
+pub fn wrong(reason: String) -> OcfError {
+    OcfError(OcfCode::Configured, reason)
 }
 
 /// Translates the device specifiers of mount(8), such as `UUID=`, into udev's symbolic links.
@@ -103,13 +107,13 @@ fn device_of(given: &str) -> String {
         ("PARTLABEL=", "partlabel"),
         ("ID=", "id"),
     ];
-    let spelled = |c: char| match c.is_ascii_alphanumeric() || !c.is_ascii() || "#+-.:=@_".contains(c) {
+    let escape = |c: char| match c.is_ascii_alphanumeric() || !c.is_ascii() || "#+-.:=@_".contains(c) {
         true => c.to_string(),
         false => format!("\\x{:02x}", u32::from(c)),
     };
     let link = |(option, kind)| {
         let name = given.strip_prefix(option)?.trim_start_matches([' ', '=']).trim_matches(['"', '\'']);
-        Some(format!("/dev/disk/by-{kind}/{}", name.chars().map(spelled).collect::<String>()))
+        Some(format!("/dev/disk/by-{kind}/{}", name.chars().map(escape).collect::<String>()))
     };
     KINDS.into_iter().find_map(link).unwrap_or_else(|| given.to_owned())
 }
@@ -133,7 +137,7 @@ impl Parameters {
         let given = |name: &str| DESCRIPTION.given(t, name);
         let directory = given("directory");
         if directory.is_empty() {
-            return Err(wrong("directory is not given".into()));
+            return Err(wrong("the directory parameter is required".into()));
         }
         // Remove a trailing slash, which would make path resolution ask the mount whether it is a directory.
         let directory = real(&Path::new("/").join(directory).components().collect::<PathBuf>());
@@ -143,7 +147,7 @@ impl Parameters {
         };
         let instance = t.variable("OCF_RESOURCE_INSTANCE").unwrap_or(DESCRIPTION.name);
         let status_file = format!("{}{instance}_{node}", given("statusfile_prefix").trim_start_matches('/'));
-        let is_clone = meta(t, &["clone_max"]).is_some_and(|most| most != "0");
+        let is_clone = meta(t, &["clone_max"]).is_some_and(|max| max != "0");
         Ok(Parameters {
             device: device_of(&given("device")),
             status_file: directory.join(status_file),
@@ -162,29 +166,29 @@ impl Parameters {
     pub fn checked(t: &Terminal<'_>) -> Result<Parameters, OcfError> {
         let (p, directory) = (Parameters::read(t)?, DESCRIPTION.given(t, "directory"));
         if !directory.starts_with('/') {
-            return Err(wrong(format!("directory is '{directory}'; a whole path is right")));
+            return Err(wrong(format!("invalid directory '{directory}': expected an absolute path")));
         }
         let force = DESCRIPTION.given(t, "force_unmount");
         if ends_users(&force).is_none() {
-            return Err(wrong(format!("force_unmount is '{force}'; true, safe, move and false are right")));
+            return Err(wrong(format!("invalid force_unmount '{force}': expected true, safe, move or false")));
         }
         match p.run_fsck.as_str() {
             "force" if p.is_shared => {
-                return Err(wrong("run_fsck=force would check what other nodes have mounted".into()));
+                return Err(wrong("run_fsck=force is not allowed for a clone: it would check a file system that other nodes have mounted".into()));
             }
             "" | "auto" | "no" | "force" => {}
-            other => return Err(wrong(format!("run_fsck is '{other}'; auto, force and no are right"))),
+            other => return Err(wrong(format!("invalid run_fsck '{other}': expected auto, force or no"))),
         }
         Ok(p)
     }
 
     pub fn check_gfs2(&self) -> Result<(), OcfError> {
         if !self.device.starts_with('/') {
-            return Err(wrong(format!("device is '{}'; a whole path is right", self.device)));
+            return Err(wrong(format!("invalid device '{}': expected an absolute path", self.device)));
         }
         let tried =
             super::command(&["mount.gfs2", "-f", "-o", &self.options, &self.device], &self.directory, 1);
-        tried.map(drop).map_err(|OcfError(_, why)| wrong(why))
+        tried.map(drop).map_err(|OcfError(_, reason)| wrong(reason))
     }
 
     /// The monitor depth from `OCF_CHECK_LEVEL`.
@@ -193,7 +197,7 @@ impl Parameters {
             "" | "0" => Ok(0),
             "10" => Ok(10),
             "20" => Ok(20),
-            other => Err(wrong(format!("OCF_CHECK_LEVEL is {other}; 0, 10 and 20 are right"))),
+            other => Err(wrong(format!("invalid OCF_CHECK_LEVEL {other}: expected 0, 10 or 20"))),
         }
     }
 
@@ -213,7 +217,7 @@ impl Parameters {
         let lockproto = given.unwrap_or(lockproto);
         if self.is_shared && lockproto != "lock_dlm" && !self.only_reads() {
             return Err(wrong(format!(
-                "a clone with {lockproto} would destroy {}; it needs lock_dlm",
+                "running as a clone with {lockproto} would corrupt {}; use lock_dlm",
                 self.device
             )));
         }

@@ -31,17 +31,17 @@ fn left(directory: &Path, t: &Terminal<'_>) -> Result<StopProgress, OcfError> {
         Err(CallError::NoDaemon { .. }) => Ok(Vec::new()),
         listed => listed,
     };
-    let known = listed.iter().flatten().rfind(|mount| directory == Path::new(&mount.options.path));
-    let answers = known.is_some_and(|mount| mount.mount_state() == Some(MountState::Mounted));
-    let held = known
+    let status = listed.iter().flatten().rfind(|mount| directory == Path::new(&mount.options.path));
+    let answers = status.is_some_and(|mount| mount.mount_state() == Some(MountState::Mounted));
+    let held = status
         .filter(|mount| mount.mount_state() != Some(MountState::Unmounting))
         .and_then(|mount| mount.number);
-    Ok(match (gfs2_mount_at(directory)?.map(|place| place.number).or(held), known, &listed) {
+    Ok(match (gfs2_mount_at(directory)?.map(|entry| entry.number).or(held), status, &listed) {
         (Some(number), ..) => StopProgress::Open { number, answers },
         (None, Some(mount), _) => {
             StopProgress::Closing(format!("{} is still {}", directory.display(), mount.state))
         }
-        (None, None, Err(silent)) => StopProgress::Closing(silent.to_string()),
+        (None, None, Err(error)) => StopProgress::Closing(error.to_string()),
         (None, None, Ok(_)) => StopProgress::Nothing,
     })
 }
@@ -54,32 +54,32 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     }
     loop {
         let is_late = eviction.has_grace_period_expired();
-        let why = match left(&p.directory, t)? {
+        let reason = match left(&p.directory, t)? {
             StopProgress::Nothing => return Ok(OcfCode::Success),
-            StopProgress::Closing(why) => why,
+            StopProgress::Closing(reason) => reason,
             StopProgress::Open { number, .. } => {
                 let mounts = blocking_entries(&p.directory, number)?;
                 let done = unmount(&mounts, p.ends_users && is_late);
-                if !mounts.is_empty() && places()?.iter().all(|place| !mounts.contains(place)) {
+                if !mounts.is_empty() && places()?.iter().all(|entry| !mounts.contains(entry)) {
                     // A withdrawn file system is unmounted even though closing it fails.
-                    done.unwrap_or_else(|OcfError(_, why)| t.complain(&format!("{why}\n")));
+                    done.unwrap_or_else(|OcfError(_, reason)| t.complain(&format!("{reason}\n")));
                     continue;
                 }
                 let elsewhere =
                     || format!("{} is still mounted in another namespace.", p.directory.display());
-                let why = done.map_or_else(|OcfError(_, why)| why, |()| elsewhere());
+                let reason = done.map_or_else(|OcfError(_, reason)| reason, |()| elsewhere());
                 let users = users::users_of_mounts(Some(number), &mounts);
-                let (are_gone, why) =
-                    (!users.iter().any(|user| eviction.may_kill(user)), eviction.evict(&users, why, t));
-                if p.ends_users && mounts.is_empty() && (are_gone || is_late) {
+                let (have_exited, reason) =
+                    (!users.iter().any(|user| eviction.may_kill(user)), eviction.evict(&users, reason, t));
+                if p.ends_users && mounts.is_empty() && (have_exited || is_late) {
                     // If this fails, the timeout reports the problem.
                     let _ = std::fs::write(format!("/sys/fs/fuse/connections/{}/abort", number.1), "1");
                 }
-                why
+                reason
             }
         };
         if eviction.has_deadline_passed() {
-            return Err(generic(why));
+            return Err(generic(reason));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -88,29 +88,29 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 /// All mounts of the file system and all mounts below its directory, newest first.
 fn blocking_entries(directory: &Path, number: DeviceNumber) -> Result<Vec<MountEntry>, OcfError> {
     let all = places()?;
-    let own = all.iter().position(|place| place.number == number && place.at == directory);
-    let is_on_it = |index: usize, place: &MountEntry| {
-        own.is_some_and(|own| index > own) && place.at.starts_with(directory)
+    let own = all.iter().position(|entry| entry.number == number && entry.at == directory);
+    let is_submount = |index: usize, entry: &MountEntry| {
+        own.is_some_and(|own| index > own) && entry.at.starts_with(directory)
     };
     let found = all.into_iter().enumerate().rev();
     Ok(found
-        .filter(|(index, place)| place.number == number || is_on_it(*index, place))
-        .map(|(_, place)| place)
+        .filter(|(index, entry)| entry.number == number || is_submount(*index, entry))
+        .map(|(_, entry)| entry)
         .collect())
 }
 
 fn unmount(all: &[MountEntry], by_force: bool) -> Result<(), OcfError> {
-    for (index, place) in all.iter().enumerate() {
-        if place.kind == TYPE && all[index + 1..].iter().all(|other| other.number != place.number) {
+    for (index, entry) in all.iter().enumerate() {
+        if entry.kind == TYPE && all[index + 1..].iter().all(|other| other.number != entry.number) {
             command(
                 if by_force { &["umount.fuse.gfs2", "-f"] } else { &["umount.fuse.gfs2"] },
-                &place.at,
+                &entry.at,
                 1,
             )?;
         } else {
             let flags = if by_force { UnmountFlags::DETACH } else { UnmountFlags::empty() };
-            rustix::mount::unmount(&place.at, flags)
-                .map_err(|e| generic(format!("{}: {}.", place.at.display(), std::io::Error::from(e))))?;
+            rustix::mount::unmount(&entry.at, flags)
+                .map_err(|e| generic(format!("{}: {}.", entry.at.display(), std::io::Error::from(e))))?;
         }
     }
     Ok(())

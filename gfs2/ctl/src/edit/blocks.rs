@@ -152,8 +152,8 @@ fn branches(
 ) -> EditResult {
     let span = (target.geometry.pointers() as u64).saturating_pow((tree.height - level - 1).into());
     for (number, (slot, to)) in pointers(bytes).into_iter().enumerate() {
-        let place = first.saturating_add(slot.saturating_mul(span));
-        let (byte, indent) = (place.saturating_mul(target.geometry.bytes()), "   ".repeat(level.into()));
+        let logical_block = first.saturating_add(slot.saturating_mul(span));
+        let (byte, indent) = (logical_block.saturating_mul(target.geometry.bytes()), "   ".repeat(level.into()));
         let (unit, shift) = [('T', 40), ('G', 30), ('M', 20)]
             .into_iter()
             .find(|(_, shift)| byte > 1 << shift)
@@ -161,11 +161,11 @@ fn branches(
         let size = byte as f64 / (1u64 << shift) as f64;
         target.say(&format!("{indent}{number}: {slot:#x} => {to:#x} / {to}     (data offset {byte:#x} / {byte} / {size:6.2}{unit})   \n"));
         if level + 1 == tree.height {
-            tree.content.iter_mut().for_each(|content| _ = content.insert(place, to));
+            tree.content.iter_mut().for_each(|content| _ = content.insert(logical_block, to));
         } else if to < target.blocks && tree.visited.insert(to) {
             let block = target.block(to)?;
             if MetaType::Indirect.is(&block) {
-                branches(target, tree, &block[HEADER_BYTES..], level + 1, place)?;
+                branches(target, tree, &block[HEADER_BYTES..], level + 1, logical_block)?;
             }
         }
     }
@@ -182,7 +182,7 @@ fn leaves(target: &mut InspectedFs<'_, '_>, at: u64) -> EditResult {
             target.say(&format!("{number}: {slot:#x} => {next:#x} / {next}\n"));
             let block = if next < target.blocks { target.block(next)? } else { Vec::new() };
             if !MetaType::Leaf.is(&block) {
-                target.say("   this is no leaf\n");
+                target.say("   not a leaf block\n");
                 break;
             }
             target.say(&names(next, &block, Leaf::BYTES, Leaf::read(&block)));
@@ -213,15 +213,15 @@ fn quotas(
             .for_each(|(number, record)| print(target, number, record));
     }
     let mut next = 0;
-    for place in content.keys().filter(|place| **place < 1 << 40) {
+    for logical_block in content.keys().filter(|logical_block| **logical_block < 1 << 40) {
         let mut three = Vec::new();
-        for near in [place.wrapping_sub(1), *place, place + 1] {
+        for near in [logical_block.wrapping_sub(1), *logical_block, logical_block + 1] {
             three.extend(
                 content.get(&near).map_or_else(|| Ok(vec![0; bytes as usize]), |at| target.block(*at))?,
             );
         }
-        for number in next.max(place * bytes / each)..((place + 1) * bytes).div_ceil(each) {
-            print(target, number, &three[(number * each + bytes - place * bytes) as usize..]);
+        for number in next.max(logical_block * bytes / each)..((logical_block + 1) * bytes).div_ceil(each) {
+            print(target, number, &three[(number * each + bytes - logical_block * bytes) as usize..]);
             next = number + 1;
         }
     }

@@ -55,7 +55,7 @@ impl<'a, 't> InspectedFs<'a, 't> {
         let geometry = geometry.ok_or_else(|| {
             ExitError::new(
                 255,
-                "there is no superblock of GFS2 at byte 65536; fsck.gfs2 makes a lost one anew",
+                "no GFS2 superblock at byte 65536; fsck.gfs2 can rebuild a lost superblock",
             )
         })?;
         Ok(InspectedFs {
@@ -78,14 +78,14 @@ impl<'a, 't> InspectedFs<'a, 't> {
         work: impl FnOnce(&mut FileReader<'_>) -> Result<T, FsReadError>,
     ) -> EditResult<T> {
         let done = work(&mut FileReader { disk: &mut self.device, geometry: self.geometry });
-        done.map_err(|trouble| ExitError::new(255, self.device.explain(&trouble)))
+        done.map_err(|error| ExitError::new(255, self.device.explain(&error)))
     }
 
     pub fn block(&mut self, at: u64) -> EditResult<Vec<u8>> {
         if at >= self.blocks {
             return Err(ExitError::new(
                 255,
-                format!("there is no block {at}: the device has {}", self.blocks),
+                format!("block {at} is out of range: the device has {} blocks", self.blocks),
             ));
         }
         self.read(|files| Ok(files.block(at)?))
@@ -102,13 +102,13 @@ impl<'a, 't> InspectedFs<'a, 't> {
     }
 
     /// The block that a keyword such as `root` refers to, or `None` if the word is not a keyword.
-    pub fn place(&mut self, word: &str) -> EditResult<Option<u64>> {
-        Ok(Some(match word {
+    pub fn place(&mut self, keyword: &str) -> EditResult<Option<u64>> {
+        Ok(Some(match keyword {
             "sb" | "superblock" => self.superblock.block(),
             "master" => self.superblock.master.addr,
             "root" | "rootdir" => self.superblock.root.addr,
             "jindex" | "per_node" | "inum" | "statfs" | "rindex" | "quota" => {
-                self.named(self.superblock.master.addr, word)?
+                self.named(self.superblock.master.addr, keyword)?
             }
             _ => return Ok(None),
         }))
@@ -129,7 +129,7 @@ impl<'a, 't> InspectedFs<'a, 't> {
         let all = self.groups()?;
         let found = usize::try_from(number).ok().and_then(|number| all.get(number)).copied();
         found.ok_or_else(|| {
-            format!("there is no resource group {number}: the file system has {}, from 0 on", all.len())
+            format!("resource group {number} does not exist: the file system has {}, numbered from 0", all.len())
                 .into()
         })
     }

@@ -55,7 +55,7 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
     let mut last = 0;
     for (blkno, at) in journal.blocks.iter().enumerate() {
         let block = target.block(*at)?;
-        let place = format!("{at:#x} (j+{blkno:4x})");
+        let location = format!("{at:#x} (j+{blkno:4x})");
         let numbers =
             |start: usize| block[start..].chunks_exact(8).map(value).take_while(|number| *number != 0);
         match MetaType::of(&block) {
@@ -64,24 +64,24 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
                 if sequence < std::mem::replace(&mut last, sequence) {
                     target.say(&format!("{0:-<96}\nJournal wrapped here.\n{0:-<96}\n", ""));
                 }
-                let why: Vec<&str> = (0..)
+                let flag_names: Vec<&str> = (0..)
                     .zip(LOG_FLAG_NAMES)
                     .filter(|(bit, _)| flags >> bit & 1u32 == 1)
-                    .map(|(_, word): (u32, _)| word)
+                    .map(|(_, label): (u32, _)| label)
                     .collect();
                 target.say(&format!(
-                    "{place}: Log header: Seq: {sequence:#x}, tail: {tail:#x}, blk: {blkno:#x} [{}]\n",
-                    why.join("/")
+                    "{location}: Log header: Seq: {sequence:#x}, tail: {tail:#x}, blk: {blkno:#x} [{}]\n",
+                    flag_names.join("/")
                 ));
             }
             Some(MetaType::LogDescriptor) => {
                 let Descriptor { kind, length, count } = Descriptor::read(&block);
-                let words = [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::CONTENT, "Jdata")];
-                let word = words.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, word)| word);
-                let most = (count as usize).saturating_mul(if kind == log::CONTENT { 2 } else { 1 });
+                let type_names = [(log::METADATA, "Metadata"), (log::REVOKES, "Revoke"), (log::CONTENT, "Jdata")];
+                let label = type_names.iter().find(|(known, _)| *known == kind).map_or("Unknown", |(_, label)| label);
+                let max_entries = (count as usize).saturating_mul(if kind == log::CONTENT { 2 } else { 1 });
                 let mut entries = Vec::new();
                 for (index, number) in
-                    block[Descriptor::BYTES..].chunks_exact(8).map(value).take(most).enumerate()
+                    block[Descriptor::BYTES..].chunks_exact(8).map(value).take(max_entries).enumerate()
                 {
                     let copy = journal.blocks[(blkno + 1 + index) % journal.blocks.len()];
                     let of = if kind == log::METADATA { MetaType::of(&target.block(copy)?) } else { None };
@@ -91,14 +91,14 @@ pub fn dump(target: &mut InspectedFs<'_, '_>, jid: u64) -> EditResult {
                     ));
                 }
                 target.say(&format!(
-                    "{place}: Log descriptor, type {kind} ({word}) len:{length}, data1: {count}\n{}",
+                    "{location}: Log descriptor, type {kind} ({label}) len:{length}, data1: {count}\n{}",
                     rows(&entries)
                 ));
             }
             Some(MetaType::LogBlock) => {
                 let entries: Vec<String> =
                     numbers(HEADER_BYTES).map(|number| format!("{number:#x}")).collect();
-                target.say(&format!("{place}: Log descriptor continuation block\n{}", rows(&entries)));
+                target.say(&format!("{location}: Log descriptor continuation block\n{}", rows(&entries)));
             }
             _ => {}
         }

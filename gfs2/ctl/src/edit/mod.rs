@@ -12,23 +12,23 @@ use crate::cli_common;
 use crate::device::{DeviceAccess, ToolDevice};
 use inspected_fs::{BLOCK_TYPE_NAMES, EditResult, InspectedFs};
 
-const HELP: &str = "Usage: gfs2_edit [-x] [identify] -p <what>... [<question>] <device>
+const HELP: &str = "Usage: gfs2_edit [-x] [identify] -p <what>... [<query>] <device>
 
-Prints structures of a GFS2 file system. <what> is a block's number, or one of sb, size, master, root, jindex, journals,
+Print the on-disk structures of a GFS2 file system. <what> is a block number, or one of sb, size, master, root, jindex, journals,
 journalN, per_node, inum, statfs, rindex, rg N, rgs, rgcount, rgflags N, quota.
 
 Options:
-  -h  prints this
-  -p  prints what follows
-  -V  prints the version
-  -x  prints blocks in hexadecimal digits
+  -h  Print this help
+  -p  Print the structures that follow
+  -V  Print the version
+  -x  Print blocks in hexadecimal
 
-Questions about a block:
-  blocktype    what its header says it is
-  blockalloc   its state in the bitmap
-  blockrg      the first block of its resource group
-  blockbits    the block that has its state
-  field NAME   one of its fields
+Block queries:
+  blocktype    The block type, according to its header
+  blockalloc   The block's allocation state in the bitmap
+  blockrg      The first block of its resource group
+  blockbits    The bitmap block that holds its state
+  field NAME   The value of one field
 ";
 const UNSUPPORTED_KEYWORDS: [&str; 8] =
     ["savemeta", "savemetaslow", "savergs", "restoremeta", "printsavedmeta", "rgrepair", "rgbitmaps", "find"];
@@ -49,19 +49,20 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
         t.print(&if has("-h") { HELP.into() } else { cli_common::version("gfs2_edit") });
         return Ok(());
     }
-    if let Some(absent) = UNSUPPORTED_KEYWORDS.into_iter().find(|word| has(word)) {
-        return Err(format!("gfs2_edit: {absent} is not there; that of gfs2-utils works on the same disks, and fsck.gfs2 repairs").into());
+    if let Some(keyword) = UNSUPPORTED_KEYWORDS.into_iter().find(|word| has(word)) {
+        return Err(format!("gfs2_edit: {keyword} is not supported; use gfs2_edit from gfs2-utils, which works on the same disks, or fsck.gfs2 for \
+                 repairs").into());
     }
-    let words: Vec<&str> =
+    let operands: Vec<&str> =
         args.iter().map(String::as_str).filter(|arg| !["-p", "-x", "identify"].contains(arg)).collect();
-    let Some((name, mut rest)) = words.split_last().filter(|(_, rest)| !rest.is_empty()) else {
+    let Some((name, mut rest)) = operands.split_last().filter(|(_, rest)| !rest.is_empty()) else {
         return Err(format!(
-            "gfs2_edit: there is no editor for a screen; say what to print with -p, and a device\n\n{HELP}"
+            "gfs2_edit: interactive mode is not supported; specify what to print with -p, and a device\n\n{HELP}"
         )
         .into());
     };
     let device = ToolDevice::open(&t.root, name, DeviceAccess::Look)
-        .map_err(|unopened| ExitError::new(255, format!("can't open {name}: {}", unopened.why)))?;
+        .map_err(|error| ExitError::new(255, format!("can't open {name}: {}", error.why)))?;
     let mut target = InspectedFs::new(device, t, has("-x"), has("identify"))?;
     while let Some((what, after)) = rest.split_first() {
         let (group, after) = match (*what, after) {
@@ -74,8 +75,8 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
         };
         rest = after;
         match (*what, at, after) {
-            (_, Some(at), [question, more @ ..]) if QUERIES.contains(question) => {
-                return ask(&mut target, at, question, more);
+            (_, Some(at), [query, more @ ..]) if QUERIES.contains(query) => {
+                return ask(&mut target, at, query, more);
             }
             ("rg", Some(at), _) => blocks::group(&mut target, group.unwrap_or(0), at)?,
             ("rgflags", Some(at), []) => {
@@ -104,15 +105,15 @@ fn edit(args: &[String], t: &mut Terminal<'_>) -> EditResult {
 }
 
 fn edit_unsupported_error() -> ExitError {
-    "gfs2_edit: this one takes no new values; tunegfs2 changes the superblock, and fsck.gfs2 repairs".into()
+    "gfs2_edit: changing values is not supported; use tunegfs2 to change the superblock, or fsck.gfs2 for repairs".into()
 }
 
-fn ask(target: &mut InspectedFs<'_, '_>, at: u64, question: &str, more: &[&str]) -> EditResult {
+fn ask(target: &mut InspectedFs<'_, '_>, at: u64, query: &str, more: &[&str]) -> EditResult {
     let block = target.block(at)?;
-    let answer = match (question, more) {
+    let output = match (query, more) {
         ("field", [name]) => field(&block, name)
             .ok_or_else(|| format!("block {at} has no field {name}; -p {at} lists its fields"))?,
-        ("field", []) => return Err("gfs2_edit: field needs the name of one, such as di_size".into()),
+        ("field", []) => return Err("gfs2_edit: field requires a field name, such as di_size".into()),
         (_, [_, ..]) => return Err(edit_unsupported_error()),
         ("blocktype", _) => match MetaType::of(&block) {
             Some(kind) => {
@@ -121,17 +122,17 @@ fn ask(target: &mut InspectedFs<'_, '_>, at: u64, question: &str, more: &[&str])
             None => format!("0 (Block {at} has no header)"),
         },
         _ if at == target.superblock.block() => {
-            format!("{} (the superblock is not in the bitmap)", if question == "blockalloc" { 3 } else { 0 })
+            format!("{} (the superblock is not in the bitmap)", if query == "blockalloc" { 3 } else { 0 })
         }
         _ => {
             let index = target.groups()?.into_iter().find(|index| (index.addr..index.end()).contains(&at));
-            match (question, index, index.and_then(|index| index.place(target.geometry, at))) {
+            match (query, index, index.and_then(|index| index.place(target.geometry, at))) {
                 ("blockrg", Some(index), _) => index.addr.to_string(),
                 ("blockbits", _, Some((part, _))) => part.to_string(),
-                ("blockalloc", Some(index), Some((part, place))) => {
+                ("blockalloc", Some(index), Some((part, slot))) => {
                     let state = resource_group::state(
                         resource_group::bitmap(&target.block(part)?, part == index.addr),
-                        place,
+                        slot,
                     );
                     let word = match state {
                         BlockState::Free => "Free ",
@@ -148,7 +149,7 @@ fn ask(target: &mut InspectedFs<'_, '_>, at: u64, question: &str, more: &[&str])
             }
         }
     };
-    target.say(&format!("{answer}\n"));
+    target.say(&format!("{output}\n"));
     Ok(())
 }
 

@@ -40,6 +40,7 @@ pub fn mount_with(
         }
     }
     Err(io::Error::other(format!(
-        "minor={minor}: another file system has the device number 0:{minor} (`findmnt -o MAJ:MIN,TARGET`); take a higher one, on all nodes"
+        "minor={minor}: device number 0:{minor} is in use by another file system (see `findmnt -o MAJ:MIN,TARGET`); use a higher \
+         number on all nodes"
     )))
 }

@@ -10,7 +10,7 @@ use crate::cli_common;
 const GROW_USAGE: &str = "Usage:
     gfs2_grow [options] <device|mount point>
 
-Gives a mounted file system what its device has grown by. Other nodes follow by themselves.
+Expand a mounted file system to fill its device. Other nodes pick up the new size automatically.
 
 Options:
     -h  Display this usage information
@@ -21,12 +21,12 @@ Options:
 const JADD_USAGE: &str = "Usage:
     gfs2_jadd [options] <device|mount point>
 
-Adds journals to a mounted file system: each node needs one.
+Add journals to a mounted file system. Each node needs its own journal.
 
 Options:
     -c <size>    Size of quota change file, in megabytes (1)
     -h           Display this help, then exit
-    -J <size>    Size of journals, in megabytes (8 to 1024; as the others)
+    -J <size>    Size of journals, in megabytes (8 to 1024; default: same as existing journals)
     -j <number>  Number of journals (1)
     -q           Don't print anything
     -V           Display version information, then exit
@@ -64,14 +64,14 @@ pub fn jadd(args: &[String], t: &mut Terminal<'_>) -> i32 {
 }
 
 fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let (place, _) = Gfs2MountPoint::of(path)?;
-    place.order::<()>(t, AdminCommand::Measure)?;
-    let mount = place.mount(t)?;
+    let (mount_point, _) = Gfs2MountPoint::of(path)?;
+    mount_point.order::<()>(t, AdminCommand::Measure)?;
+    let mount = mount_point.mount(t)?;
     let (bytes, blocks) = (u64::from(mount.superblock.block_bytes), mount.device_blocks);
     let is_quiet = given.has('q');
     let line = |label: &str, value: String| format!("{label:<27}{value}\n");
     if !is_quiet {
-        t.print(&line("FS: Mount point:", place.at.display().to_string()));
+        t.print(&line("FS: Mount point:", mount_point.at.display().to_string()));
         t.print(&line("FS: Device:", mount.options.device.clone()));
         t.print(&line("FS: Size:", format!("{0} ({0:#x})", mount.end)));
         t.print(&line("DEV: Length:", format!("{blocks} ({blocks:#x})")));
@@ -80,7 +80,7 @@ fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Res
         true => (mount.end, if blocks >= mount.end + GROUP_MIN { blocks } else { mount.end }),
         false => {
             let bar = Progress::bytes(Some(blocks.saturating_sub(mount.end) * bytes), is_quiet);
-            let grown = place.request_with_progress(t, AdminCommand::Grow, |end| {
+            let grown = mount_point.request_with_progress(t, AdminCommand::Grow, |end| {
                 bar.at(end.saturating_sub(mount.end * bytes));
             });
             bar.done();
@@ -89,19 +89,19 @@ fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Res
     };
     if after == before {
         return Err(format!(
-            "the device has no room behind the file system; extend {} first",
+            "the device has no unused space after the file system; extend {} first",
             mount.options.device
         )
         .into());
     }
     if !is_quiet {
-        let (will, test) = if given.has('T') {
+        let (verb, test) = if given.has('T') {
             ("would grow", " (Test mode - file system not changed)")
         } else {
             ("grew", "")
         };
         t.print(&format!(
-            "The file system {will} by {}MB.\ngfs2_grow complete.{test}\n",
+            "The file system {verb} by {}MB.\ngfs2_grow complete.{test}\n",
             (after - before) * bytes / MIB
         ));
     }
@@ -111,35 +111,35 @@ fn grow_file_system(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Res
 fn add(given: &ParsedArgs, path: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let number = |letter: char, range: std::ops::RangeInclusive<u64>| {
         let read = |text: &str| {
-            let wrong =
-                || format!("-{letter} cannot be {text:?}; it can be {} to {}", range.start(), range.end());
+            let invalid =
+                || format!("invalid value {text:?} for -{letter}: expected {} to {}", range.start(), range.end());
             let number = if letter == 'j' { text.parse().ok() } else { cli_common::megabytes(text) };
-            number.filter(|number| range.contains(number)).ok_or_else(wrong)
+            number.filter(|number| range.contains(number)).ok_or_else(invalid)
         };
         given.option(letter).map(read).transpose()
     };
     let (count, mib) = (number('j', 1..=256)?.unwrap_or(1), number('J', 8..=1024)?);
     number('c', 1..=1)?;
-    let (place, _) = Gfs2MountPoint::of(path)?;
-    let (mount, old) = (place.mount(t)?, place.order::<Vec<u64>>(t, AdminCommand::Journals)?);
+    let (mount_point, _) = Gfs2MountPoint::of(path)?;
+    let (mount, old) = (mount_point.mount(t)?, mount_point.order::<Vec<u64>>(t, AdminCommand::Journals)?);
     let mib = mib.unwrap_or_else(|| old.last().map_or(128, |bytes| bytes / MIB));
-    place.order::<()>(t, AdminCommand::Sync)?;
-    let [_, free, _]: [i64; 3] = place.order(t, AdminCommand::Totals)?;
+    mount_point.order::<()>(t, AdminCommand::Sync)?;
+    let [_, free, _]: [i64; 3] = mount_point.order(t, AdminCommand::Totals)?;
     let free = free.max(0) as u64 * u64::from(mount.superblock.block_bytes) / MIB;
     // Allow for the journal's indirect blocks and the node's other files.
     let needed = count * (mib + mib / 32 + 2);
     if free < needed {
-        let way = format!("extend {}, then run `gfs2_grow {}`", mount.options.device, place.at.display());
-        return Err(format!("not enough space: {needed} MB are needed and {free} MB are free; {way}").into());
+        let remedy = format!("extend {}, then run `gfs2_grow {}`", mount.options.device, mount_point.at.display());
+        return Err(format!("not enough space: {needed} MB are needed and {free} MB are free; {remedy}").into());
     }
     let mut journals = old.len();
     for _ in 0..count {
-        journals = place.order::<usize>(t, AdminCommand::AddJournal(mib))? + 1;
+        journals = mount_point.order::<usize>(t, AdminCommand::AddJournal(mib))? + 1;
     }
     if !given.has('q') {
         t.print(&format!(
             "Filesystem: {}\nOld journals: {}\nNew journals: {journals}\n",
-            place.at.display(),
+            mount_point.at.display(),
             old.len()
         ));
     }

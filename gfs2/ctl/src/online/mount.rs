@@ -26,25 +26,26 @@ const WAIT_REPORT_SECONDS: u32 = 3;
 
 const HELP: &str = "Usage: mount.gfs2 DEVICE DIRECTORY [-fnrsvw] [-o OPTION,...]
 
-Mounts a GFS2; plinthd has to run. DEVICE is a file, a block device, or one of `plinth devices`.
+Mount a GFS2 file system. plinthd must be running. DEVICE is a file, a block device, or a device listed by `plinth devices`.
 
-  lockproto=lock_dlm|lock_nolock, locktable=CLUSTER:NAME   in place of the superblock's
-  hostdata=jid=N        takes that journal
-  spectator             reads only, without a journal
-  localflocks           locks of fcntl and flock count on this node alone
-  acl, suiddir          POSIX ACLs; new files are their directory's owner's
-  quota=off|account|on  and quota_quantum=SECONDS (60)
-  commit=SECONDS        how long changes may be in memory alone (5)
-  statfs_quantum=SECONDS  until other nodes' df knows of them (30)
-  minor=N               its files have the device number 0:N, as NFS handles need it on all nodes
-  discard               tells the device of blocks that are freed
-  pagecache             in a cluster, caches files that are opened read-only
-  context=LABEL         for SELinux; also fscontext, defcontext, rootcontext
+  lockproto=lock_dlm|lock_nolock, locktable=CLUSTER:NAME   Override the values in the superblock
+  hostdata=jid=N          Use journal N
+  spectator               Mount read-only, without a journal
+  localflocks             Keep fcntl and flock locks local to this node
+  acl                     Enable POSIX ACLs
+  suiddir                 Give new files the owner of their directory
+  quota=off|account|on    Quota mode; see also quota_quantum=SECONDS (default: 60)
+  commit=SECONDS          Maximum time that changes stay only in memory (default: 5)
+  statfs_quantum=SECONDS  Maximum time until df on other nodes reflects changes (default: 30)
+  minor=N                 Use device number 0:N; NFS file handles need the same number on all nodes
+  discard                 Discard freed blocks on the device
+  pagecache               In a cluster, cache files that are opened read-only
+  context=LABEL           SELinux context; also fscontext, defcontext, rootcontext
   ro, noatime, strictatime, nodiratime, nodev, nosuid, noexec, nosymfollow, sync, dirsync, remount
 ";
 
-pub fn failed(words: impl Into<String>) -> ExitError {
-    ExitError::new(FAILED, words)
+pub fn failed(message: impl Into<String>) -> ExitError {
+    ExitError::new(FAILED, message)
 }
 
 pub fn mount(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -74,17 +75,17 @@ fn has_selinux() -> bool {
 fn other_mount_point(number: DeviceNumber, path: &Path) -> Option<Gfs2MountPoint> {
     let all = crate::mounts::all().ok()?;
     let is_visible =
-        |place: &&crate::mounts::MountEntry| all.iter().rfind(|top| top.at == place.at) == Some(*place);
+        |entry: &&crate::mounts::MountEntry| all.iter().rfind(|top| top.at == entry.at) == Some(*entry);
     let points = || {
-        all.iter().filter(|place| place.number == number && place.root == Path::new("/")).filter(is_visible)
+        all.iter().filter(|entry| entry.number == number && entry.root == Path::new("/")).filter(is_visible)
     };
-    points().next().filter(|_| points().all(|place| place.at != path)).cloned().map(Gfs2MountPoint)
+    points().next().filter(|_| points().all(|entry| entry.at != path)).cloned().map(Gfs2MountPoint)
 }
 
 fn announce(given: &ParsedArgs, device: &str, (source, path): (&Path, &Path), t: &mut Terminal<'_>) {
     if let Err(e) = utab::note(&t.root, path, Some(source)) {
         t.complain(&format!(
-            "mount.gfs2: warning: /run/mount/utab: {e}; `umount {}` may return before all is written\n",
+            "mount.gfs2: warning: cannot update /run/mount/utab: {e}; `umount {}` may return before all data is written\n",
             path.display()
         ));
     }
@@ -114,14 +115,14 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     }
     if options.is_remount {
         return Gfs2MountPoint::of(at)
-            .and_then(|(place, _)| remount::remount(&text, &place, t))
-            .map_err(|stop| failed(stop.message));
+            .and_then(|(entry, _)| remount::remount(&text, &entry, t))
+            .map_err(|error| failed(error.message));
     }
     let path = std::fs::canonicalize(at).map_err(|e| failed(format!("mount point {at}: {e}")))?;
     match std::fs::metadata(&path) {
-        Ok(known) if known.is_dir() => {}
+        Ok(metadata) if metadata.is_dir() => {}
         Ok(_) => return Err(failed(format!("mount point {at} is not a directory"))),
-        Err(e) => return Err(failed(format!("mount point {at}: {e}; unmount what is there first"))),
+        Err(e) => return Err(failed(format!("mount point {at}: {e}; unmount the file system that is mounted there first"))),
     }
     let source = std::path::absolute(device).map_err(|e| failed(format!("{device}: {e}")))?;
     let source = gfs2_fs::autoclear_backing_file(&source).unwrap_or(source);
@@ -143,16 +144,16 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
         Ok((mounted, number, PathBuf::from(name)))
     };
     let mut details = FailureDetails::default();
-    let asked = request_mount(&request, t, hand_over, &mut details);
+    let result = request_mount(&request, t, hand_over, &mut details);
     if let Some(first) =
-        details.existing_mount.and_then(|number| other_mount_point(number, &path)).filter(|_| asked.is_err())
+        details.existing_mount.and_then(|number| other_mount_point(number, &path)).filter(|_| result.is_err())
     {
         remount::bind(&text, &first, &path, t)
-            .map_err(|stop| failed(format!("{}: {}", shown(device), stop.message)))?;
+            .map_err(|error| failed(format!("{}: {}", shown(device), error.message)))?;
         announce(given, device, (&first.source, &path), t);
         return Ok(());
     }
-    let (mounted, number, source) = asked.map_err(|e| {
+    let (mounted, number, source) = result.map_err(|e| {
         failed(if details.names_device { format!("{e:#}") } else { format!("{}: {e:#}", shown(device)) })
     })?;
     // Close this descriptor, so that the FUSE connection ends if the daemon dies.
@@ -161,7 +162,7 @@ fn mount_at(given: &ParsedArgs, device: &str, at: &str, t: &mut Terminal<'_>) ->
     let placed = rustix::fs::fstat(&root).and_then(|_| {
         rustix::mount::move_mount(&root, "", CWD, &path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
     });
-    placed.map_err(|e| failed(format!("{} cannot be put at {at}: {e}", shown(device))))?;
+    placed.map_err(|e| failed(format!("cannot attach {} to mount point {at}: {e}", shown(device))))?;
     // If sysfs is read-only, reads just use smaller requests.
     let _ = std::fs::write(format!("/sys/class/bdi/{}:{}/read_ahead_kb", number.0, number.1), READ_AHEAD);
     announce(given, device, (&source, &path), t);
@@ -201,5 +202,5 @@ fn request_mount<T>(
     let mounted = client.request_with::<api::Mount>(request, LONG_REQUEST_TIMEOUT, progress);
     let handed = handed.transpose().map_err(|e| anyhow!("{e}"))?;
     mounted.map_err(|e| anyhow!("{e}"))?;
-    handed.context("the node daemon did not ask for the kernel's connection")
+    handed.context("the node daemon did not request the FUSE connection")
 }

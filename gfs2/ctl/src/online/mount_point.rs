@@ -23,15 +23,15 @@ impl std::ops::Deref for Gfs2MountPoint {
 /// Finds the mount that contains `path`, or whose device is `path`. Also returns the path's components below the file system's
 /// root.
 fn within(all: &[mounts::MountEntry], path: &Path) -> Option<(Gfs2MountPoint, Vec<String>)> {
-    if let Some(place) = all.iter().rfind(|place| place.kind == TYPE && place.source == path) {
-        return Some((Gfs2MountPoint(place.clone()), Vec::new()));
+    if let Some(entry) = all.iter().rfind(|entry| entry.kind == TYPE && entry.source == path) {
+        return Some((Gfs2MountPoint(entry.clone()), Vec::new()));
     }
-    let above = all.iter().filter(|place| path.starts_with(&place.at));
-    let place = above.max_by_key(|place| place.at.components().count()).filter(|place| place.kind == TYPE)?;
-    let inside = place.root.join(path.strip_prefix(&place.at).ok()?);
+    let above = all.iter().filter(|entry| path.starts_with(&entry.at));
+    let entry = above.max_by_key(|entry| entry.at.components().count()).filter(|entry| entry.kind == TYPE)?;
+    let inside = entry.root.join(path.strip_prefix(&entry.at).ok()?);
     let names = inside.components().filter(|part| !matches!(part, Component::RootDir | Component::CurDir));
     Some((
-        Gfs2MountPoint(place.clone()),
+        Gfs2MountPoint(entry.clone()),
         names.map(|name| name.as_os_str().to_string_lossy().into_owned()).collect(),
     ))
 }
@@ -45,15 +45,15 @@ impl Gfs2MountPoint {
         found.ok_or_else(|| format!("{} is not a mounted gfs2 file system", base::text::shown(path)).into())
     }
 
-    /// Sends a request for this mount to the daemon. `tell` receives progress reports.
+    /// Sends a request for this mount to the daemon. `on_progress` receives progress reports.
     pub fn request_with_progress<T: DeserializeOwned>(
         &self,
         t: &Terminal<'_>,
-        order: AdminCommand,
-        tell: impl Fn(u64),
+        command: AdminCommand,
+        on_progress: impl Fn(u64),
     ) -> Result<T, ExitError> {
-        let request = AdminRequest { number: self.number, order };
-        let progress = |done: serde_json::Value| done.as_u64().into_iter().for_each(&tell);
+        let request = AdminRequest { number: self.number, order: command };
+        let progress = |done: serde_json::Value| done.as_u64().into_iter().for_each(&on_progress);
         let done = ControlClient::connect(&t.root).and_then(|mut client| {
             client.request_with::<api::Administer>(&request, LONG_REQUEST_TIMEOUT, progress)
         });
@@ -64,16 +64,16 @@ impl Gfs2MountPoint {
         done.and_then(parse).map_err(|e| format!("{}: {e}", self.at.display()).into())
     }
 
-    pub fn order<T: DeserializeOwned>(&self, t: &Terminal<'_>, order: AdminCommand) -> Result<T, ExitError> {
-        self.request_with_progress(t, order, |_| ())
+    pub fn order<T: DeserializeOwned>(&self, t: &Terminal<'_>, command: AdminCommand) -> Result<T, ExitError> {
+        self.request_with_progress(t, command, |_| ())
     }
 
     /// The daemon's status of this mount.
     pub fn mount(&self, t: &Terminal<'_>) -> Result<api::MountStatus, ExitError> {
         let all = tool::query::<api::ListMounts>(&t.root).map_err(|e| e.to_string())?;
-        let gone = "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again";
+        let reason = "the node daemon has restarted and no longer serves this mount; unmount it and mount it again";
         let found = all.into_iter().rfind(|mount| mount.number == Some(self.number));
-        found.ok_or_else(|| format!("{}: {gone}", self.at.display()).into())
+        found.ok_or_else(|| format!("{}: {reason}", self.at.display()).into())
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
               4 1 0:51 /www /srv rw - fuse.gfs2 /dev/vg/lv rw\n",
         );
         let found =
-            |path: &str| within(&all, Path::new(path)).map(|(place, names)| (place.number, names.join("/")));
+            |path: &str| within(&all, Path::new(path)).map(|(entry, names)| (entry.number, names.join("/")));
         assert_eq!(found("/mnt/a b/x/y"), Some(((0, 51), "x/y".into())));
         assert_eq!(found("/srv/index"), Some(((0, 51), "www/index".into())));
         assert_eq!(found("/dev/vg/lv"), Some(((0, 51), String::new())));

@@ -61,7 +61,7 @@ const OPTIONS: &[(&str, OptionEffect)] = &[
     ("quota quota=on quota=quiet", Flag(|o| o.wish.quota = QuotaOption::On)),
     ("quota=account", Flag(|o| o.wish.quota = QuotaOption::Account)),
     ("noquota quota=off", Flag(|o| o.wish.quota = QuotaOption::Off)),
-    ("quota=", Rejected("it can be off, account or on")),
+    ("quota=", Rejected("expected off, account or on")),
     ("lockproto=", Value(|o, value| store(&mut o.wish.lockproto, value))),
     ("locktable=", Value(|o, value| store(&mut o.wish.locktable, value))),
     ("hostdata=", Value(ParsedMountOptions::set_host_data)),
@@ -83,12 +83,12 @@ const OPTIONS: &[(&str, OptionEffect)] = &[
     // These tune or debug the kernel's GFS2, or are obsolete there too.
     ("iversion noiversion lazytime nolazytime silent loud debug nodebug", Ignored),
     ("ignore_local_fs localcaching upgrade rgrplvb norgrplvb loccookie noloccookie", Ignored),
-    ("data=writeback", Warning("content is always written before the transaction that refers to it")),
+    ("data=writeback", Warning("data is always written before the transaction that references it")),
     ("nobarrier", Warning("the device's cache is always flushed")),
-    ("errors=panic", Warning("an error withdraws this mount, and other nodes go on without a fence")),
-    ("statfs_percent statfs_percent=", Warning("other nodes learn the totals every statfs_quantum seconds")),
-    ("loop loop=", Warning("a file is mounted as it is")),
-    ("meta", Rejected("the file system's own files are not shown; `gfs2_edit -p master` prints them")),
+    ("errors=panic", Warning("an error withdraws this mount, and other nodes continue without fencing this one")),
+    ("statfs_percent statfs_percent=", Warning("statfs totals are shared with other nodes every statfs_quantum seconds")),
+    ("loop loop=", Warning("image files are mounted directly")),
+    ("meta", Rejected("the metadata file system is not supported; use `gfs2_edit -p master` to inspect system files")),
 ];
 
 /// The parsed `-o` options.
@@ -104,7 +104,7 @@ pub struct ParsedMountOptions {
 }
 
 fn store<T: std::str::FromStr>(field: &mut Option<T>, value: &str) -> anyhow::Result<()> {
-    *field = Some(value.parse().map_err(|_| anyhow!("{value:?} is no whole number"))?);
+    *field = Some(value.parse().map_err(|_| anyhow!("{value:?} is not a whole number"))?);
     Ok(())
 }
 
@@ -116,7 +116,7 @@ fn split(text: &str) -> anyhow::Result<Vec<&str>> {
         c == ',' && !is_quoted
     };
     let options = text.split(is_separator).filter(|option| !option.is_empty()).collect();
-    ensure!(!is_quoted, "a closing quote is missing in the options {text:?}");
+    ensure!(!is_quoted, "missing closing quote in options {text:?}");
     Ok(options)
 }
 
@@ -129,9 +129,9 @@ fn effect(option: &str) -> Option<&'static OptionEffect> {
 impl ParsedMountOptions {
     /// Applies `text` to `current`, the options of an existing mount or the defaults. With `is_sloppy`, unknown options are warnings.
     pub fn read(text: &str, current: MountRequest, is_sloppy: bool) -> anyhow::Result<ParsedMountOptions> {
-        let wish = MountRequest { ro: false, ..current };
+        let request = MountRequest { ro: false, ..current };
         let mut options = ParsedMountOptions {
-            wish,
+            wish: request,
             restrictions: Attributes::empty(),
             minor: None,
             is_remount: false,
@@ -145,16 +145,16 @@ impl ParsedMountOptions {
                     set(&mut options, value.trim_matches('"')).with_context(|| option.to_owned())?;
                 }
                 Some(Ignored) => {}
-                Some(Warning(instead)) => options.warnings.push(format!("{option} has no effect: {instead}")),
-                Some(Rejected(why)) => bail!("{option}: {why}"),
-                None if is_sloppy => options.warnings.push(format!("ignoring the unknown option {option:?}")),
-                None => bail!("there is no option {option:?}; `mount.gfs2 -h` lists them"),
+                Some(Warning(behavior)) => options.warnings.push(format!("{option} has no effect: {behavior}")),
+                Some(Rejected(reason)) => bail!("{option}: {reason}"),
+                None if is_sloppy => options.warnings.push(format!("ignoring unknown option {option:?}")),
+                None => bail!("unknown option {option:?}; `mount.gfs2 -h` lists the options"),
             }
         }
         if options.wish.localflocks {
             options
                 .warnings
-                .push("localflocks: other nodes do not see the locks that programs take here".into());
+                .push("localflocks: file locks taken on this node are not visible to other nodes".into());
         }
         Ok(options)
     }
@@ -171,7 +171,7 @@ impl ParsedMountOptions {
     fn set_minor(&mut self, value: &str) -> anyhow::Result<()> {
         store(&mut self.minor, value)?;
         let is_valid = self.minor.is_some_and(|minor| (1..=MINOR_MAX).contains(&minor));
-        ensure!(is_valid, "it can be 1 to {MINOR_MAX}");
+        ensure!(is_valid, "expected 1 to {MINOR_MAX}");
         Ok(())
     }
 

@@ -14,20 +14,20 @@ const QUOTA_MERGE_DELAY: std::time::Duration = std::time::Duration::from_secs(3)
 
 const HELP: &str = "Usage: gfs2_quota ACTION [OPTION...] -f DIRECTORY
 
-  list              all users and groups that have blocks or limits
-  get               the one that -u or -g names
-  limit, warn       sets its limit, or the level of a warning, to -l; 0 for none
-  sync              tells other nodes what this one has counted
-  check             compares the quotas with the files, while nobody changes any
-  init              makes them say what the files have
-  reset             removes all limits and counts
+  list               List all users and groups that have usage or limits
+  get                Show the quota of the user or group given with -u or -g
+  limit, warn        Set the hard limit or the warning level to the value of -l; 0 means none
+  sync               Make this node's usage changes visible to other nodes
+  check              Compare recorded usage with the files; run it while no files are changing
+  init               Set recorded usage from the files
+  reset              Remove all limits and usage counts
 
-  -u USER, -g GROUP  by name or number
-  -l SIZE           in MiB (-m), KiB (-k), sectors (-s) or blocks of the file system (-b)
-  -n                numbers instead of names
-  --json            list and get, in blocks
+  -u USER, -g GROUP  User or group, by name or ID
+  -l SIZE            Size in MiB (-m), KiB (-k), sectors (-s) or file system blocks (-b)
+  -n                 Print IDs instead of names
+  --json             Print the output of list and get as JSON, in blocks
 
-Quotas count on a mount with -o quota=account, and limits hold with -o quota=on.
+Mount with -o quota=account to track usage, or with -o quota=on to also enforce limits.
 ";
 
 /// Looks up the name and ID of a user or group with getent(1), which covers /etc/passwd, /etc/group and other sources.
@@ -48,7 +48,7 @@ fn owner(given: &ParsedArgs) -> Result<QuotaOwner, ExitError> {
     match (given.option('u'), given.option('g')) {
         (Some(user), None) => Ok(QuotaOwner::User(id(true, user)?)),
         (None, Some(group)) => Ok(QuotaOwner::Group(id(false, group)?)),
-        _ => Err("name one user (-u) or one group (-g)".into()),
+        _ => Err("specify either one user (-u) or one group (-g)".into()),
     }
 }
 
@@ -74,8 +74,8 @@ impl QuotaContext<'_> {
             QuotaOwner::User(id) => ("user ", id),
             QuotaOwner::Group(id) => ("group", id),
         };
-        let known = (!self.given.has('n')).then(|| entry(kind == "user ", &id.to_string())).flatten();
-        let name = known.map_or_else(|| id.to_string(), |(name, _)| name);
+        let account = (!self.given.has('n')).then(|| entry(kind == "user ", &id.to_string())).flatten();
+        let name = account.map_or_else(|| id.to_string(), |(name, _)| name);
         let [limit, warn, value] =
             [quota.limit.into(), quota.warn.into(), quota.value.into()].map(|n| self.size(n));
         format!("{kind} {name:>10}:  limit: {limit:<10} warn: {warn:<10} value: {value:<10}\n")
@@ -93,7 +93,7 @@ impl QuotaContext<'_> {
         let text = self.given.option('l').ok_or("need a new value: -l SIZE")?;
         let bytes = text.parse::<u64>().ok().and_then(|size| size.checked_mul(self.unit_bytes));
         let blocks =
-            bytes.ok_or_else(|| format!("-l: {text:?} is no size; it is a whole number of units"))?;
+            bytes.ok_or_else(|| format!("invalid size {text:?} for -l: expected a whole number of units"))?;
         Ok(blocks.div_ceil(self.block_bytes))
     }
 
@@ -108,8 +108,8 @@ impl QuotaContext<'_> {
         }
         Ok(all
             .into_iter()
-            .filter(|(_, (said, has))| *said != *has as i64)
-            .map(|(of, (said, has))| (of, said, has))
+            .filter(|(_, (recorded, actual))| *recorded != *actual as i64)
+            .map(|(of, (recorded, actual))| (of, recorded, actual))
             .collect())
     }
 
@@ -127,20 +127,20 @@ impl QuotaContext<'_> {
             "init" => self
                 .mismatches(t)?
                 .into_iter()
-                .try_for_each(|(of, _, has)| set(t, of, [None, None, Some(has)]))?,
+                .try_for_each(|(of, _, actual)| set(t, of, [None, None, Some(actual)]))?,
             "check" => {
-                let wrong = self.mismatches(t)?;
-                for (owner, said, has) in &wrong {
+                let mismatches = self.mismatches(t)?;
+                for (owner, recorded, actual) in &mismatches {
                     let owner = match owner {
                         QuotaOwner::User(id) => format!("user {id}"),
                         QuotaOwner::Group(id) => format!("group {id}"),
                     };
-                    t.print(&format!("mismatch: {owner}: scan = {has}, quotafile = {said}\n"));
+                    t.print(&format!("mismatch: {owner}: scan = {actual}, quotafile = {recorded}\n"));
                 }
-                return Ok((!wrong.is_empty()).into());
+                return Ok((!mismatches.is_empty()).into());
             }
             _ => {
-                if cli_common::is_sure(t, "This removes all limits and counts of quotas. Continue? [y/n] ")
+                if cli_common::is_sure(t, "This removes all quota limits and usage counts. Continue? [y/n] ")
                     != Some(true)
                 {
                     return Ok(1);
@@ -171,7 +171,7 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     const ACTIONS: [&str; 8] = ["list", "sync", "get", "limit", "warn", "check", "init", "reset"];
     let action = match &given.operands[..] {
         [action] if ACTIONS.contains(&action.as_str()) => action,
-        _ => return Err(format!("name one action of {}; -h tells more", ACTIONS.join(", ")).into()),
+        _ => return Err(format!("expected one of these actions: {}; use -h for help", ACTIONS.join(", ")).into()),
     };
     // `reset -u anna` must not remove everybody's limits.
     let takes = |letter| match letter {
@@ -181,12 +181,12 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
     if let Some(letter) = ['u', 'g', 'l'].into_iter().find(|letter| given.has(*letter) && !takes(*letter)) {
         return Err(format!("{action} does not take -{letter}; `gfs2_quota -h` lists the options").into());
     }
-    let (place, _) =
+    let (mount_point, _) =
         Gfs2MountPoint::of(given.option('f').ok_or("need a filesystem to work on: -f DIRECTORY")?)?;
-    let mount = place.mount(t)?;
+    let mount = mount_point.mount(t)?;
     if mount.options.quota != QuotaOption::On && ["limit", "warn"].contains(&action.as_str()) {
         t.complain(
-            "gfs2_quota: warning: limits do not hold on this node: it is not mounted with -o quota=on\n",
+            "gfs2_quota: warning: limits are not enforced on this node, because the file system is not mounted with -o quota=on\n",
         );
     }
     if mount.options.lockproto.as_deref() == Some("lock_dlm") && ["check", "init"].contains(&action.as_str())
@@ -202,5 +202,5 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<i32, ExitError> {
         _ => None,
     };
     let unit_bytes = given.options.iter().rev().find_map(unit).unwrap_or(1 << 20);
-    QuotaContext { given, place, block_bytes, unit_bytes }.act(action, t)
+    QuotaContext { given, place: mount_point, block_bytes, unit_bytes }.act(action, t)
 }

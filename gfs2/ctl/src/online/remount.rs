@@ -12,18 +12,18 @@ use super::options::ParsedMountOptions;
 /// The options that are in effect, and those that result from applying `text` to them.
 fn apply(
     text: &str,
-    place: &Gfs2MountPoint,
+    mount_point: &Gfs2MountPoint,
     mount: MountStatus,
 ) -> Result<(MountRequest, ParsedMountOptions), ExitError> {
-    let at = place.at.display();
-    if let Some(why) = mount.why {
-        return Err(format!("{at} is withdrawn: {why}; run `umount {at}` first").into());
+    let at = mount_point.at.display();
+    if let Some(reason) = mount.why {
+        return Err(format!("{at} is withdrawn: {reason}; run `umount {at}` first").into());
     }
     let old = MountRequest { jid: mount.jid, ..mount.options };
     // The caller has reported unknown options.
     let new = ParsedMountOptions::read(text, old.clone(), true).map_err(crate::cli_common::exit_with(1))?;
-    match new.changed_immutable_option(&old, place.number.1) {
-        Some(name) => Err(format!("{at}: {name} cannot change while it is mounted; unmount it first").into()),
+    match new.changed_immutable_option(&old, mount_point.number.1) {
+        Some(name) => Err(format!("{at}: cannot change {name} while the file system is mounted; unmount it first").into()),
         None => Ok((old, new)),
     }
 }
@@ -47,30 +47,30 @@ fn set_attributes(at: &Path, attributes: Attributes) -> Result<(), ExitError> {
     rustix::mount::mount_remount(at, flags, "").map_err(|e| format!("{}: {e}", at.display()).into())
 }
 
-fn access_times(wish: &MountRequest) -> AccessTimes {
-    AccessTimes { noatime: wish.noatime, strictatime: wish.strictatime, nodiratime: wish.nodiratime }
+fn access_times(request: &MountRequest) -> AccessTimes {
+    AccessTimes { noatime: request.noatime, strictatime: request.strictatime, nodiratime: request.nodiratime }
 }
 
 /// Changes the flags of the mount point, access times and quotas. Any other change is an error.
-pub fn remount(text: &str, place: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
-    let (old, new) = apply(text, place, place.mount(t)?)?;
-    set_attributes(&place.at, new.attributes())?;
-    place.order::<()>(
+pub fn remount(text: &str, mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
+    let (old, new) = apply(text, mount_point, mount_point.mount(t)?)?;
+    set_attributes(&mount_point.at, new.attributes())?;
+    mount_point.order::<()>(
         t,
         AdminCommand::SetAccessTimes { times: access_times(&new.wish), is_read_only: new.wish.ro },
     )?;
     if new.wish.quota != old.quota {
-        place.order::<()>(t, AdminCommand::SetQuotas(new.wish.quota))?;
+        mount_point.order::<()>(t, AdminCommand::SetQuotas(new.wish.quota))?;
     }
-    place.order(t, AdminCommand::Sync)
+    mount_point.order(t, AdminCommand::Sync)
 }
 
 /// `umount -r`. The other flags of the mount point stay.
-pub fn make_read_only(place: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
+pub fn make_read_only(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> Result<(), ExitError> {
     let table = std::fs::read("/proc/self/mountinfo").map_err(|e| format!("/proc/self/mountinfo: {e}"))?;
-    let (table, id) = (String::from_utf8_lossy(&table), format!("{} ", place.id));
+    let (table, id) = (String::from_utf8_lossy(&table), format!("{} ", mount_point.id));
     let flags = table.lines().find(|line| line.starts_with(&id)).and_then(|line| line.split(' ').nth(5));
-    remount(&format!("{},ro", flags.ok_or("it is not mounted any more")?), place, t)
+    remount(&format!("{},ro", flags.ok_or("the file system is no longer mounted")?), mount_point, t)
 }
 
 /// Shows the file system at `first` at `path` too. Only the flags of the mount point may differ.
@@ -79,7 +79,7 @@ pub fn bind(text: &str, first: &Gfs2MountPoint, path: &Path, t: &Terminal<'_>) -
     let at = first.at.display();
     if new.wish.quota != old.quota || access_times(&new.wish) != access_times(&old) {
         return Err(format!(
-            "it is mounted at {at} with other quota or atime options; use the same ones here"
+            "already mounted at {at} with different quota or atime options; use the same options here"
         )
         .into());
     }

@@ -11,7 +11,7 @@ const GRAMMAR: OptionSpec = OptionSpec {
 };
 const HELP: &str = "Usage: plinth gfs2 status [--watch] [--json]
 
-The file systems that are mounted on this node: journals, glocks, times, and what they wait for.
+Show the GFS2 file systems mounted on this node: their journals, glocks, latencies, and what they are waiting for.
 ";
 const WATCH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(1);
 
@@ -20,14 +20,14 @@ fn explain(mount: &MountStatus) -> Option<String> {
     let path = &mount.options.path;
     Some(match mount.mount_state()? {
         MountState::Withdrawn => format!(
-            "{}; all requests fail here, other nodes go on: `umount {path}`, and mount it again",
+            "{}; all requests fail on this node, while other nodes continue; run `umount {path}` and mount it again",
             mount.why.as_ref()?
         ),
         MountState::Frozen => {
-            format!("who changes anything waits, on all nodes, until `gfs2_tool unfreeze {path}` on this one")
+            format!("writes block on all nodes until you run `gfs2_tool unfreeze {path}` on this node")
         }
-        MountState::Mounting => "it takes a journal, and replays those that nobody has".into(),
-        MountState::Unmounting => "all that it has in memory goes to the device".into(),
+        MountState::Mounting => "acquiring a journal and replaying unowned journals".into(),
+        MountState::Unmounting => "flushing cached changes to the device".into(),
         MountState::Mounted | MountState::Unresponsive => return None,
     })
 }
@@ -38,7 +38,7 @@ fn text(mount: &MountStatus) -> String {
         [&options.lockproto, &options.locktable].map(|text| text.as_deref().unwrap_or_default()).join(" ");
     let hits =
         |misses: u64| 100.0 - 100.0 * misses.min(counts.requests) as f64 / counts.requests.max(1) as f64;
-    let times = |(usual, long): (u64, u64)| format!("half within {usual} us, 99% within {long} us");
+    let times = |(p50, p99): (u64, u64)| format!("p50 {p50} us, p99 {p99} us");
     let journal = mount.jid.map_or_else(
         || format!("none of {}", mount.journals),
         |jid| {
@@ -50,7 +50,7 @@ fn text(mount: &MountStatus) -> String {
         },
     );
     let glocks = format!(
-        "{}, given up {} times; {:.1}% of requests without a wait",
+        "{}, released {} times; {:.1}% of requests did not wait",
         mount.glocks,
         counts.lock_moves,
         hits(counts.lock_waits)
@@ -58,12 +58,12 @@ fn text(mount: &MountStatus) -> String {
     let is_shared = options.lockproto.as_deref() == Some("lock_dlm");
     let lines = [
         ("state", explain(mount)),
-        ("waits for", mount.waits_for.clone()),
+        ("waiting for", mount.waits_for.clone()),
         ("journal", Some(journal)),
         ("requests", Some(format!("{}, {}", counts.requests, times(counts.request_us)))),
         ("glocks", is_shared.then_some(glocks)),
-        ("their waits", is_shared.then(|| format!("{}, {}", counts.lock_waits, times(counts.lock_wait_us)))),
-        ("metadata", Some(format!("{} blocks in memory, {} read", mount.cached_blocks, counts.blocks_read))),
+        ("glock waits", is_shared.then(|| format!("{}, {}", counts.lock_waits, times(counts.lock_wait_us)))),
+        ("metadata", Some(format!("{} blocks cached, {} read", mount.cached_blocks, counts.blocks_read))),
         ("files", Some(format!("{} known to the kernel, {} open", mount.inodes, mount.open_files))),
     ];
     let lines: String =
@@ -82,7 +82,7 @@ fn show(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
         let all: Vec<MountStatus> = tool::query::<api::ListMounts>(&t.root)?;
         match &all[..] {
             _ if given.has(JSON) => t.json(&all)?,
-            [] => t.print("No GFS2 is mounted on this node.\n"),
+            [] => t.print("No GFS2 file system is mounted on this node.\n"),
             all => t.print(&all.iter().map(text).collect::<Vec<_>>().join("\n")),
         }
         if !given.has('w') || t.out.flush().is_err() || tool::output::is_stdout_closed() {

@@ -13,21 +13,21 @@ use crate::{cli_common, superblock};
 
 const HELP: &str = "Usage: gfs2_tool ACTION ... [--json]
 
-  df DIRECTORY                  locking, journals and space; -k in KiB, -H with units
-  journals DIRECTORY            the journals and their sizes
-  list                          the file systems that are mounted
-  getargs DIRECTORY             the options of a mount
-  gettune DIRECTORY             its times
-  settune DIRECTORY NAME VALUE  quota_account and quota_enforce
-  freeze DIRECTORY              stops changes on all nodes: the device can be copied
-  unfreeze DIRECTORY            on the node that froze it
-  sync DIRECTORY                returns when this node's changes are on the device
-  glock why PATH                who has the glock of a file, and who waits for it
-  lockdump DIRECTORY            this node's glocks
-  withdraw DIRECTORY            takes the mount away from this node
-  setflag FLAG FILE...          also clearflag: jdata, immutable, appendonly, noatime, sync, topdir
-  sb DEVICE FIELD [VALUE]       proto, table, ondisk, multihost, uuid or all; -O does not ask
-  version
+  df DIRECTORY                  Show locking, journals and space usage; -k in KiB, -H with units
+  journals DIRECTORY            List the journals and their sizes
+  list                          List the mounted file systems
+  getargs DIRECTORY             Show the mount options
+  gettune DIRECTORY             Show the tunable parameters
+  settune DIRECTORY NAME VALUE  Set quota_account or quota_enforce
+  freeze DIRECTORY              Block writes on all nodes, so that the device can be copied
+  unfreeze DIRECTORY            Resume writes; run it on the node that froze the file system
+  sync DIRECTORY                Flush this node's changes to the device, and wait for completion
+  glock why PATH                Show who holds a file's glock and who is waiting for it
+  lockdump DIRECTORY            List this node's glocks
+  withdraw DIRECTORY            Withdraw the mount on this node
+  setflag FLAG FILE...          Set a flag (clearflag clears it): jdata, immutable, appendonly, noatime, sync, topdir
+  sb DEVICE FIELD [VALUE]       Show or set a superblock field: proto, table, ondisk, multihost, uuid or all; -O skips the prompt
+  version                       Print the version
 ";
 
 pub fn run(args: &[String], t: &mut Terminal<'_>) -> i32 {
@@ -55,7 +55,7 @@ fn show<T: serde::Serialize>(
 
 fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
     let operands: Vec<&str> = given.operands.iter().map(String::as_str).collect();
-    let place = |path: &str| Gfs2MountPoint::of(path).map(|(place, _)| place);
+    let mount_point = |path: &str| Gfs2MountPoint::of(path).map(|(mount_point, _)| mount_point);
     match operands[..] {
         _ if given.has('h') => t.print(HELP),
         _ if given.has('V') => t.print(&superblock::version()),
@@ -73,9 +73,9 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
             show(given, &all, |all| all.iter().map(line).collect(), t)?;
         }
         ["df", path] => {
-            let place = place(path)?;
-            let all = (place.mount(t)?, place.order::<[i64; 3]>(t, AdminCommand::Totals)?);
-            show(given, &all, |(mount, totals)| df(given, &place, mount, *totals), t)?;
+            let mount_point = mount_point(path)?;
+            let all = (mount_point.mount(t)?, mount_point.order::<[i64; 3]>(t, AdminCommand::Totals)?);
+            show(given, &all, |(mount, totals)| df(given, &mount_point, mount, *totals), t)?;
         }
         ["journals", path] => {
             let line = |(jid, bytes): (usize, &u64)| format!("journal{jid} - {}MB\n", bytes >> 20);
@@ -86,41 +86,41 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
                     all.len()
                 )
             };
-            show(given, &place(path)?.order(t, AdminCommand::Journals)?, text, t)?;
+            show(given, &mount_point(path)?.order(t, AdminCommand::Journals)?, text, t)?;
         }
-        ["getargs", path] => show(given, &place(path)?.mount(t)?.options, arguments, t)?,
-        ["gettune", path] => show(given, &place(path)?.mount(t)?.options, times, t)?,
-        ["settune", path, name, value] => tune(&place(path)?, name, value, t)?,
+        ["getargs", path] => show(given, &mount_point(path)?.mount(t)?.options, arguments, t)?,
+        ["gettune", path] => show(given, &mount_point(path)?.mount(t)?.options, times, t)?,
+        ["settune", path, name, value] => tune(&mount_point(path)?, name, value, t)?,
         ["freeze", path] => {
-            let place = place(path)?;
-            place.order::<()>(t, AdminCommand::Freeze)?;
-            place.order::<()>(t, AdminCommand::StayFrozen)?;
+            let mount_point = mount_point(path)?;
+            mount_point.order::<()>(t, AdminCommand::Freeze)?;
+            mount_point.order::<()>(t, AdminCommand::StayFrozen)?;
         }
         ["unfreeze", path] => {
-            if !place(path)?.order::<bool>(t, AdminCommand::Thaw)? {
+            if !mount_point(path)?.order::<bool>(t, AdminCommand::Thaw)? {
                 return Err(
-                    format!("{path}: this node has not frozen it; it is thawed where it was frozen").into()
+                    format!("{path}: not frozen by this node; unfreeze it on the node that froze it").into()
                 );
             }
         }
-        ["sync", path] => place(path)?.order(t, AdminCommand::Sync)?,
-        ["withdraw", path] => place(path)?.order(t, AdminCommand::Withdraw)?,
+        ["sync", path] => mount_point(path)?.order(t, AdminCommand::Sync)?,
+        ["withdraw", path] => mount_point(path)?.order(t, AdminCommand::Withdraw)?,
         ["lockdump", path] => show(
             given,
-            &place(path)?.order(t, AdminCommand::Glocks)?,
+            &mount_point(path)?.order(t, AdminCommand::Glocks)?,
             |all: &Vec<GlockInfo>| all.iter().map(dump).collect(),
             t,
         )?,
         ["glock", "why", path] => {
-            let (place, names) = Gfs2MountPoint::of(path)?;
-            show(given, &place.order(t, AdminCommand::Why(names))?, why, t)?;
+            let (mount_point, names) = Gfs2MountPoint::of(path)?;
+            show(given, &mount_point.order(t, AdminCommand::Why(names))?, why, t)?;
         }
         [action @ ("setflag" | "clearflag"), flag, _, ..] => {
             operands[2..].iter().try_for_each(|path| set_flag(path, flag, action == "setflag"))?;
         }
         _ => {
             return Err(
-                format!("{:?} is no action with what it needs; -h lists them", operands.join(" ")).into()
+                format!("unknown action or wrong arguments: {:?}; use -h for help", operands.join(" ")).into()
             );
         }
     }
@@ -129,14 +129,14 @@ fn work(given: &ParsedArgs, t: &mut Terminal<'_>) -> Result<(), ExitError> {
 
 fn df(
     given: &ParsedArgs,
-    place: &Gfs2MountPoint,
+    mount_point: &Gfs2MountPoint,
     mount: &MountStatus,
     [total, free, inodes]: [i64; 3],
 ) -> String {
     let (sb, options) = (&mount.superblock, &mount.options);
     let quoted = |text: &Option<String>| format!("{:?}", text.as_deref().unwrap_or_default());
     let flag = |is_set: bool| if is_set { "TRUE" } else { "FALSE" }.to_owned();
-    let is_alone = options.lockproto.as_deref() == Some("lock_nolock");
+    let is_nolock = options.lockproto.as_deref() == Some("lock_nolock");
     let lines = [
         ("SB lock proto", format!("{:?}", sb.lockproto)),
         ("SB lock table", format!("{:?}", sb.locktable)),
@@ -150,8 +150,8 @@ fn df(
         ("Mounted host data", quoted(&mount.jid.map(|jid| format!("jid={jid}")))),
         ("Journal number", mount.jid.map_or_else(|| "-1".into(), |jid| jid.to_string())),
         ("Lock module flags", "0".into()),
-        ("Local flocks", flag(options.localflocks || is_alone)),
-        ("Local caching", flag(is_alone)),
+        ("Local flocks", flag(options.localflocks || is_nolock)),
+        ("Local caching", flag(is_nolock)),
     ];
     let amount = |blocks: i64| {
         let bytes = (blocks.max(0) as u64).saturating_mul(sb.block_bytes.into());
@@ -186,7 +186,7 @@ fn df(
     );
     format!(
         "{}:\n{lines}\n{heading}{}{}",
-        place.at.display(),
+        mount_point.at.display(),
         row("data", total, total - free),
         row("inodes", inodes + free, inodes)
     )
@@ -217,22 +217,22 @@ fn times(options: &api::MountRequest) -> String {
     lines.iter().map(|(name, value)| format!("{name} = {value}\n")).collect()
 }
 
-fn tune(place: &Gfs2MountPoint, name: &str, value: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
-    let now = place.mount(t)?.options.quota;
+fn tune(mount_point: &Gfs2MountPoint, name: &str, value: &str, t: &Terminal<'_>) -> Result<(), ExitError> {
+    let current = mount_point.mount(t)?.options.quota;
     let quotas =
         match (name, value) {
             ("quota_account", "0") => QuotaOption::Off,
             ("quota_enforce", "1") => QuotaOption::On,
-            ("quota_account", "1") if now == QuotaOption::Off => QuotaOption::Account,
-            ("quota_enforce", "0") if now == QuotaOption::On => QuotaOption::Account,
-            ("quota_account", "1") | ("quota_enforce", "0") => now,
-            ("quota_account" | "quota_enforce", _) => return Err(format!("{name} can be 0 or 1").into()),
+            ("quota_account", "1") if current == QuotaOption::Off => QuotaOption::Account,
+            ("quota_enforce", "0") if current == QuotaOption::On => QuotaOption::Account,
+            ("quota_account", "1") | ("quota_enforce", "0") => current,
+            ("quota_account" | "quota_enforce", _) => return Err(format!("{name} must be 0 or 1").into()),
             _ => return Err(format!(
-                "{name} cannot be set: commit=, statfs_quantum= and quota_quantum= are options of the mount"
+                "cannot set {name}: use the mount options commit=, statfs_quantum= and quota_quantum= instead"
             )
             .into()),
         };
-    place.order(t, AdminCommand::SetQuotas(quotas))
+    mount_point.order(t, AdminCommand::SetQuotas(quotas))
 }
 
 fn dump(glock: &GlockInfo) -> String {
@@ -248,28 +248,28 @@ fn why(why: &PathLockInfo) -> String {
     let glock = &why.glock;
     let mut text = format!("{}: glock {}\n", shown(&why.path), glock.name);
     let Some(cluster) = &why.cluster else {
-        return text + "  no other node has this file system (lock_nolock)\n";
+        return text + "  the file system is local to this node (lock_nolock)\n";
     };
     let mode = |mode: Option<&'static str>| mode.map_or("UN", |name| if name == "PR" { "SH" } else { name });
-    let mut line = |words: String| _ = writeln!(text, "  {words}");
+    let mut line = |content: String| _ = writeln!(text, "  {content}");
     match &glock.target {
         Some(target) => line(format!(
-            "this node has waited for {target} for {:.0} s, with {} requests",
+            "this node has been waiting for mode {target} for {:.0} s, with {} requests queued",
             glock.seconds, glock.waiters
         )),
-        None => line(format!("this node has it {}, and has given it up {} times", glock.state, glock.moves)),
+        None => line(format!("this node holds it in mode {} and has released it {} times", glock.state, glock.moves)),
     }
     let holders = cluster.holders.iter().filter(|party| party.mode.is_some_and(|mode| mode.name() != "NL"));
     holders.for_each(|party| line(format!("held {} by {party}", mode(party.mode.map(|mode| mode.name())))));
     cluster
         .waiters
         .iter()
-        .for_each(|party| line(format!("wanted {} by {party}", mode(party.wanted.map(|mode| mode.name())))));
+        .for_each(|party| line(format!("requested {} by {party}", mode(party.wanted.map(|mode| mode.name())))));
     cluster
         .waits_for
         .iter()
-        .for_each(|what| line(format!("its master, node {}, waits for {what}", cluster.master)));
-    why.waits_for.iter().for_each(|what| line(format!("the file system waits for {what}")));
+        .for_each(|what| line(format!("the lock master, node {}, is waiting for {what}", cluster.master)));
+    why.waits_for.iter().for_each(|what| line(format!("the file system is waiting for {what}")));
     text
 }
 
@@ -283,7 +283,7 @@ fn set_flag(path: &str, name: &str, is_set: bool) -> Result<(), ExitError> {
             "sync" => IFlags::SYNC,
             "topdir" => IFlags::TOPDIR,
             _ => return Err(format!(
-                "unrecognized flag {name}; there are jdata, immutable, appendonly, noatime, sync and topdir"
+                "unrecognized flag {name}; expected jdata, immutable, appendonly, noatime, sync or topdir"
             )
             .into()),
         };

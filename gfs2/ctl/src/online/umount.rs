@@ -25,20 +25,20 @@ pub fn umount(args: &[String], t: &mut Terminal<'_>) -> i32 {
     };
     let usage = "Usage: umount.fuse.gfs2 DIRECTORY [-flrv]";
     if given.has('h') || given.has('V') {
-        let help = format!("{usage}\n\nUnmounts a GFS2, and returns when all of it is on the device.\n");
+        let help = format!("{usage}\n\nUnmount a GFS2 file system, and wait until all changes are written to the device.\n");
         t.print(&if given.has('h') { help } else { cli_common::version("umount.fuse.gfs2") });
         return 0;
     }
     let done = match &given.operands[..] {
-        [at] => unmount(&given, at, t).map_err(|stop| failed(stop.message)),
+        [at] => unmount(&given, at, t).map_err(|error| failed(error.message)),
         _ => Err(ExitError::new(USAGE, usage)),
     };
     t.end("umount", done.map(|()| 0))
 }
 
 /// Returns false after a timeout. A mount that fails to sync is withdrawn, and has reported that itself.
-fn sync_with_timeout(place: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
-    let (root, request) = (t.root.clone(), AdminRequest { number: place.number, order: AdminCommand::Sync });
+fn sync_with_timeout(mount_point: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
+    let (root, request) = (t.root.clone(), AdminRequest { number: mount_point.number, order: AdminCommand::Sync });
     let (sender, finished) = sync_channel(1);
     let sync = move || {
         let result = tool::request::<api::Administer>(&root, &request, SYNC_TIMEOUT);
@@ -49,30 +49,30 @@ fn sync_with_timeout(place: &Gfs2MountPoint, t: &Terminal<'_>) -> bool {
 }
 
 fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), ExitError> {
-    let (place, _) = Gfs2MountPoint::of(at)?;
-    let known = place.mount(t).ok();
-    if given.has('f') && known.is_some() && !sync_with_timeout(&place, t) {
+    let (mount_point, _) = Gfs2MountPoint::of(at)?;
+    let status = mount_point.mount(t).ok();
+    if given.has('f') && status.is_some() && !sync_with_timeout(&mount_point, t) {
         t.complain(&format!(
-            "umount: warning: {at} does not respond; changes that were not synced may be lost\n"
+            "umount: warning: {at} is not responding; unsynced changes may be lost\n"
         ));
     }
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::FORCE, given.has('f'));
     // A forced unmount aborts the connection even if it is in use, so there is no reason to keep the mount.
     flags.set(UnmountFlags::DETACH, given.has('l') || given.has('f'));
-    let target = if Path::new(at) == place.source { place.at.as_path() } else { Path::new(at) };
+    let target = if Path::new(at) == mount_point.source { mount_point.at.as_path() } else { Path::new(at) };
     let unmounted = rustix::mount::unmount(target, flags);
     if unmounted == Err(rustix::io::Errno::BUSY)
         && given.has('r')
-        && remount::make_read_only(&place, t).is_ok()
+        && remount::make_read_only(&mount_point, t).is_ok()
     {
         t.complain(&format!("umount: {at} busy - remounted read-only\n"));
         return Ok(());
     }
-    unmounted.map_err(|e| match (e, &known) {
+    unmounted.map_err(|e| match (e, &status) {
         (rustix::io::Errno::BUSY, Some(mount)) if mount.open_files > 0 => {
             format!(
-                "{at}: target is busy: {} files are open; `fuser -vm {at}` lists by whom.",
+                "{at}: target is busy: {} files are open; `fuser -vm {at}` lists the processes.",
                 mount.open_files
             )
         }
@@ -80,9 +80,9 @@ fn unmount(given: &ParsedArgs, at: &str, t: &mut Terminal<'_>) -> Result<(), Exi
         _ => format!("{at}: {}.", io::Error::from(e)),
     })?;
     // If the entry stays, the next mount replaces it.
-    let _ = utab::note(&t.root, &place.at, None);
+    let _ = utab::note(&t.root, &mount_point.at, None);
     // If the daemon has exited, there is nothing to wait for.
-    known.map_or(Ok(()), |_| place.order(t, AdminCommand::Await))?;
+    status.map_or(Ok(()), |_| mount_point.order(t, AdminCommand::Await))?;
     if given.has('v') {
         t.print(&format!("umount: {at} unmounted\n"));
     }

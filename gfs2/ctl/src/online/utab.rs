@@ -34,14 +34,14 @@ mod tests {
 
     #[test]
     fn entries_of_other_mounts_are_preserved() {
-        let (folder, other) = (world::TestDir::new(), "SRC=server:/a TARGET=/mnt/a ROOT=/ OPTS=user\n");
-        let (path, at) = (folder.put(FILE, other), Path::new("/mnt/a b"));
+        let (dir, other) = (world::TestDir::new(), "SRC=server:/a TARGET=/mnt/a ROOT=/ OPTS=user\n");
+        let (path, at) = (dir.put(FILE, other), Path::new("/mnt/a b"));
         for device in ["/dev/old", "/dev/vg/lv"] {
-            note(folder.root(), at, Some(Path::new(device))).unwrap();
+            note(dir.root(), at, Some(Path::new(device))).unwrap();
         }
         let own = "SRC=/dev/vg/lv TARGET=/mnt/a\\040b ROOT=/ OPTS=_netdev\n";
         assert_eq!(fs::read_to_string(&path).unwrap(), [other, own].concat());
-        note(folder.root(), at, None).unwrap();
+        note(dir.root(), at, None).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), other);
     }
 }

@@ -54,9 +54,9 @@ fn records(p: &Parameters, t: &Terminal<'_>) -> Vec<(PathBuf, MountedDisk)> {
 
 impl MountedDisk {
     /// Returns `None` if the mount is not on a block device that can be opened.
-    pub fn of(place: &MountEntry, p: &Parameters) -> Option<MountedDisk> {
-        let number = number_of(&place.source).filter(|number| is_on(place, *number))?;
-        let (directory, given, device) = (p.directory.clone(), p.device.clone(), place.source.clone());
+    pub fn of(entry: &MountEntry, p: &Parameters) -> Option<MountedDisk> {
+        let number = number_of(&entry.source).filter(|number| is_on(entry, *number))?;
+        let (directory, given, device) = (p.directory.clone(), p.device.clone(), entry.source.clone());
         MountedDisk { directory, given, device, number, sequence: sequence(number), _open: None }.opened()
     }
 
@@ -65,11 +65,11 @@ impl MountedDisk {
         records(p, t).into_iter().filter_map(|(_, disk)| disk.opened()).find(MountedDisk::is_held)
     }
 
-    /// Whether the disk of `place` is recorded. Does not open any device.
-    pub fn is_noted(place: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> bool {
+    /// Whether the disk of `entry` is recorded. Does not open any device.
+    pub fn is_noted(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> bool {
         records(p, t)
             .iter()
-            .any(|(_, disk)| is_on(place, disk.number) && disk.sequence == sequence(disk.number))
+            .any(|(_, disk)| is_on(entry, disk.number) && disk.sequence == sequence(disk.number))
     }
 
     fn opened(self) -> Option<MountedDisk> {
@@ -81,9 +81,9 @@ impl MountedDisk {
 
     /// Records the disk. An error is only logged, because a full /run is no reason to fence the node.
     pub fn note(&self, t: &mut Terminal<'_>) {
-        let folder = t.root.join(RECORD_DIRECTORY);
-        let file = folder.join(format!("{}:{}", self.number.0, self.number.1));
-        if let Err(e) = fs::create_dir_all(folder).and_then(|()| fs::write(&file, serde_json::to_vec(self)?))
+        let record_dir = t.root.join(RECORD_DIRECTORY);
+        let file = record_dir.join(format!("{}:{}", self.number.0, self.number.1));
+        if let Err(e) = fs::create_dir_all(record_dir).and_then(|()| fs::write(&file, serde_json::to_vec(self)?))
         {
             t.complain(&format!("{}: {e}\n", file.display()));
         }

@@ -37,29 +37,29 @@ fn is_local(p: &Parameters) -> bool {
 }
 
 /// Whether a mount is on `disk`. A btrfs mount reports a device number that differs from its disk's.
-fn is_on(place: &MountEntry, disk: DeviceNumber) -> bool {
-    place.number == disk || (place.kind == BTRFS && number_of(&place.source) == Some(disk))
+fn is_on(entry: &MountEntry, disk: DeviceNumber) -> bool {
+    entry.number == disk || (entry.kind == BTRFS && number_of(&entry.source) == Some(disk))
 }
 
 /// The mount at the resource's directory, unless it is a mount of another disk.
 fn mounted(p: &Parameters, t: &Terminal<'_>) -> Result<Option<MountEntry>, OcfError> {
     let wanted = is_local(p).then(|| number_of(Path::new(&p.device))).flatten();
-    let is_served = !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
-    let fits = |place: &MountEntry| match wanted {
+    let is_network_fs = !is_local(p) && !p.is_bind() && (p.device.contains(':') || p.device.starts_with("//"));
+    let fits = |entry: &MountEntry| match wanted {
         Some(disk) => {
-            place.number == disk || number_of(&place.source) == wanted || MountedDisk::is_noted(place, p, t)
+            entry.number == disk || number_of(&entry.source) == wanted || MountedDisk::is_noted(entry, p, t)
         }
         // Only file systems without a disk get major number 0.
-        None => !is_served || (place.number.0 == 0 && place.kind != BTRFS),
+        None => !is_network_fs || (entry.number.0 == 0 && entry.kind != BTRFS),
     };
-    Ok(places()?.into_iter().rfind(|place| place.at == p.directory && fits(place)))
+    Ok(places()?.into_iter().rfind(|entry| entry.at == p.directory && fits(entry)))
 }
 
 /// Whether the resource owns the whole file system, rather than one additional mount of it. Each btrfs subvolume may be a
 /// separate resource.
 fn is_whole(own: &MountEntry, all: &[MountEntry], p: &Parameters) -> bool {
-    let mut rivals = all.iter().take_while(|place| *place != own || own.kind == BTRFS);
-    is_local(p) && rivals.all(|place| place == own || place.number != own.number)
+    let mut others = all.iter().take_while(|entry| *entry != own || own.kind == BTRFS);
+    is_local(p) && others.all(|entry| entry == own || entry.number != own.number)
 }
 
 /// Records the disk of a mount. Skips btrfs, because another resource may come to hold the same disk.
@@ -76,11 +76,11 @@ fn note(own: &MountEntry, p: &Parameters, t: &mut Terminal<'_>) -> Result<(), Oc
 
 pub fn validate(p: &Parameters) -> Result<(), OcfError> {
     if p.device.is_empty() {
-        return Err(wrong("device is not given".into()));
+        return Err(wrong("the device parameter is required".into()));
     }
     if p.is_shared && is_local(p) && !p.only_reads() && !CLUSTER_FS_TYPES.contains(&p.kind.as_str()) {
         return Err(wrong(format!(
-            "a clone would destroy {}: several nodes cannot write to its file system",
+            "running as a clone would corrupt {}: its file system does not support writes from several nodes",
             p.device
         )));
     }
@@ -92,14 +92,14 @@ fn source(p: &Parameters, t: &Terminal<'_>) -> Result<PathBuf, OcfError> {
     if !is_local(p) || Path::new(&p.device).exists() {
         return Ok(PathBuf::from(&p.device));
     }
-    let absent = |why: String| OcfError(OcfCode::Installed, format!("there is no {}: {why}", p.device));
+    let absent = |reason: String| OcfError(OcfCode::Installed, format!("device {} not found: {reason}", p.device));
     let attached: serde_json::Value = t
         .ask("attach", &serde_json::json!({ "name": p.device }), tool::LONG_REQUEST_TIMEOUT)
         .map_err(|e| absent(e.to_string()))?;
     attached["path"]
         .as_str()
         .map(PathBuf::from)
-        .ok_or_else(|| absent("the daemon names no block device".into()))
+        .ok_or_else(|| absent("the daemon did not return a block device".into()))
 }
 
 pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
@@ -111,8 +111,8 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
     check_no_hidden_mounts(&p.directory)?;
     let source = source(p, t)?;
     let number = is_local(p).then(|| number_of(&source)).flatten();
-    if let Some(other) = places()?.iter().find(|place| Some(place.number) == number) {
-        return Err(generic(format!("{} is mounted at {} already", p.device, other.at.display())));
+    if let Some(other) = places()?.iter().find(|entry| Some(entry.number) == number) {
+        return Err(generic(format!("{} is already mounted at {}", p.device, other.at.display())));
     }
     let kind = Some(p.kind.as_str()).filter(|kind| !["", "auto"].contains(kind)).map(|kind| ["-t", kind]);
     let checks =
@@ -135,25 +135,25 @@ pub fn start(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> 
     t.complain(&program("mount", mount.arg("--source").arg(&source).arg("--target").arg(&p.directory), 1)?);
     // With `nofail` or `bg`, mount(8) can succeed without mounting anything.
     let own = mounted(p, t)?;
-    let own = own.ok_or_else(|| generic(format!("mount has left nothing at {}", p.directory.display())))?;
+    let own = own.ok_or_else(|| generic(format!("mount succeeded, but nothing is mounted at {}", p.directory.display())))?;
     MountedDisk::forget(p, t)?;
     note(&own, p, t).map(|()| OcfCode::Success)
 }
 
 pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
-    let Some(place) = mounted(p, t)? else {
+    let Some(entry) = mounted(p, t)? else {
         return match MountedDisk::held(p, t) {
             Some(_) => {
-                Err(generic(format!("{} has left {}, and is still in use", p.device, p.directory.display())))
+                Err(generic(format!("{} is no longer mounted at {}, but is still in use", p.device, p.directory.display())))
             }
             None => MountedDisk::forget(p, t).map(|()| OcfCode::NotRunning),
         };
     };
-    note(&place, p, t)?;
-    check_attachment(&place, p, t)?;
+    note(&entry, p, t)?;
+    check_attachment(&entry, p, t)?;
     match p.depth()? {
-        10 if number_of(&place.source).is_some() => {
-            read(&place.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
+        10 if number_of(&entry.source).is_some() => {
+            read(&entry.source).map_err(|e| generic(format!("{}: {e}", p.device)))?;
         }
         20 => check_write_and_read(&p.status_file)?,
         _ => {}
@@ -163,8 +163,8 @@ pub fn monitor(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError
 
 /// Fails if the mount is on a block device that the daemon has detached by force, as it does after a crash or an eviction. The mount
 /// stays in the kernel's table, but all I/O fails until the file system is mounted again.
-fn check_attachment(place: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Result<(), OcfError> {
-    let source = place.source.to_string_lossy();
+fn check_attachment(entry: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Result<(), OcfError> {
+    let source = entry.source.to_string_lossy();
     if !["/dev/loop", "/dev/nbd"].iter().any(|kind| source.starts_with(kind)) {
         return Ok(());
     }
@@ -177,7 +177,7 @@ fn check_attachment(place: &MountEntry, p: &Parameters, t: &Terminal<'_>) -> Res
     }
     // The device may also be another program's loop or NBD device, which is readable. A forced detach may have removed the device
     // node too.
-    read(&place.source).map_err(|e| {
+    read(&entry.source).map_err(|e| {
         let directory = p.directory.display();
         generic(format!(
             "{directory} is mounted from {source}, which is no longer connected to {}: {e}",
@@ -192,7 +192,7 @@ fn read(device: &Path) -> std::io::Result<()> {
     const BLOCK: usize = 4096;
 
     let file = rustix::fs::open(device, OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?;
-    let mut room = vec![0; 2 * BLOCK];
-    let at = room.as_ptr().align_offset(BLOCK);
-    fs::File::from(file).read_exact(&mut room[at..at + BLOCK])
+    let mut buffer = vec![0; 2 * BLOCK];
+    let at = buffer.as_ptr().align_offset(BLOCK);
+    fs::File::from(file).read_exact(&mut buffer[at..at + BLOCK])
 }

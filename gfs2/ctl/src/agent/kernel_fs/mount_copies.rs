@@ -31,7 +31,7 @@ impl MountCopies {
         };
         let holder = |process: Process| {
             let mut all = service::mounts::of_process(&process.folder()).ok()?;
-            all.retain(|place| super::is_on(place, disk));
+            all.retain(|entry| super::is_on(entry, disk));
             (!all.is_empty()).then_some((process, all))
         };
         MountCopies(Process::all().filter(|process| seen.insert(view(process))).filter_map(holder).collect())
@@ -41,18 +41,18 @@ impl MountCopies {
         self.0.iter().flat_map(|(_, all)| all).cloned().collect()
     }
 
-    /// Describes which processes have a copy. If `takes` is set, also unmounts the copies.
-    pub fn tell(&self, takes: bool) -> String {
-        let mut said = String::new();
+    /// Describes which processes have a copy. If `should_unmount` is set, also unmounts the copies.
+    pub fn tell(&self, should_unmount: bool) -> String {
+        let mut description = String::new();
         for (process, all) in &self.0 {
             let MountEntry { at, number: (major, minor), .. } = &all[0];
-            said.push_str(&format!(" Process {process} has it mounted at {}.", at.display()));
+            description.push_str(&format!(" Process {process} has it mounted at {}.", at.display()));
             let (pid, number) = (process.0.to_string(), format!("{major}:{minor}"));
-            if let Some(Err(failed)) = takes.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1)) {
-                said.push_str(&format!(" {}.", failed.1));
+            if let Some(Err(failed)) = should_unmount.then(|| command(&["ocf-filesystem", ACTION, &pid], number, 1)) {
+                description.push_str(&format!(" {}.", failed.1));
             }
         }
-        said
+        description
     }
 }
 
@@ -65,16 +65,16 @@ pub fn unmount(pid: &str, number: &str) -> io::Result<()> {
     let mut table = Vec::new();
     File::from(rustix::fs::openat(own, "mountinfo", OFlags::RDONLY, Mode::empty())?)
         .read_to_end(&mut table)?;
-    for place in service::mounts::places(&table).iter().rev() {
-        if format!("{}:{}", place.number.0, place.number.1) != number || place.at == Path::new("/") {
+    for entry in service::mounts::places(&table).iter().rev() {
+        if format!("{}:{}", entry.number.0, entry.number.1) != number || entry.at == Path::new("/") {
             continue;
         }
         // Another mount may hide this one at the same path.
         let flags = AtFlags::STATX_DONT_SYNC | AtFlags::NO_AUTOMOUNT | AtFlags::SYMLINK_NOFOLLOW;
-        if rustix::fs::statx(CWD, &place.at, flags, StatxFlags::empty())
-            .is_ok_and(|top| top.stx_mnt_id == place.id)
+        if rustix::fs::statx(CWD, &entry.at, flags, StatxFlags::empty())
+            .is_ok_and(|top| top.stx_mnt_id == entry.id)
         {
-            rustix::mount::unmount(&place.at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+            rustix::mount::unmount(&entry.at, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
         }
     }
     Ok(())

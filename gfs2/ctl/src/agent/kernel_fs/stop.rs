@@ -24,19 +24,19 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     let mut held = MountedDisk::held(p, t);
     while let Some(own) = mounted(p, t)? {
         let all = places()?;
-        let later = all.iter().skip_while(|place| **place != own).skip(1);
-        let below: Vec<&MountEntry> = later.filter(|place| place.at.starts_with(&own.at)).collect();
+        let later = all.iter().skip_while(|entry| **entry != own).skip(1);
+        let below: Vec<&MountEntry> = later.filter(|entry| entry.at.starts_with(&own.at)).collect();
         let is_whole = is_whole(&own, &all, p);
         if !is_whole
             && !below.is_empty()
-            && all.iter().any(|place| *place != own && place.number == own.number)
+            && all.iter().any(|entry| *entry != own && entry.number == own.number)
         {
             // These submounts may have propagated from the file system's other mounts, and unmounting them would propagate back.
             mount_change(&own.at, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
                 .map_err(|e| generic(format!("{}: {}", own.at.display(), std::io::Error::from(e))))?;
         }
-        for place in below.into_iter().rev() {
-            take_away(place, true, p, &mut eviction, t)?;
+        for entry in below.into_iter().rev() {
+            take_away(entry, true, p, &mut eviction, t)?;
         }
         match is_whole.then(|| MountedDisk::of(&own, p)).flatten() {
             Some(disk) => {
@@ -51,7 +51,7 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
             // If several subvolumes are stopped concurrently, the last stop waits for the disk.
             None if own.kind == BTRFS && is_local(p) => {
                 take_away(&own, false, p, &mut eviction, t)?;
-                if places()?.iter().all(|place| place.number != own.number) {
+                if places()?.iter().all(|entry| entry.number != own.number) {
                     held = MountedDisk::of(&own, p);
                 }
             }
@@ -63,15 +63,15 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
     while let Some(disk) = held.as_ref().filter(|disk| disk.is_held()) {
         let copies = MountCopies::of(disk.number);
         let users = users::users_of_mounts(Some(disk.number), &copies.places());
-        let takes =
+        let should_unmount =
             p.ends_users && (users.is_empty() || copies.places().iter().all(|copy| copy.kind != BTRFS));
-        let mut why = format!("{} is still in use.{}", p.device, copies.tell(takes));
+        let mut reason = format!("{} is still in use.{}", p.device, copies.tell(should_unmount));
         if users.is_empty() {
-            why += " No process uses it; a loop device, swap or an NFS export may.";
+            reason += " No process is using it, but a loop device, swap or an NFS export may be.";
         }
-        let why = eviction.evict(&users, why, t);
+        let reason = eviction.evict(&users, reason, t);
         if eviction.has_deadline_passed() {
-            return Err(generic(why));
+            return Err(generic(reason));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -80,29 +80,29 @@ pub fn stop(p: &Parameters, t: &mut Terminal<'_>) -> Result<OcfCode, OcfError> {
 
 /// Unmounts one mount. With `may_linger`, detaches it lazily if its users do not exit or new ones keep arriving.
 fn take_away(
-    place: &MountEntry,
+    entry: &MountEntry,
     may_linger: bool,
     p: &Parameters,
     eviction: &mut UserTermination,
     t: &mut Terminal<'_>,
 ) -> Result<(), OcfError> {
-    let (one, may_linger) = (std::slice::from_ref(place), may_linger && p.ends_users);
+    let (one, may_linger) = (std::slice::from_ref(entry), may_linger && p.ends_users);
     let mut first = None;
-    while places()?.contains(place) {
-        let Err(e) = unmount(&place.at, UnmountFlags::empty()) else { continue };
+    while places()?.contains(entry) {
+        let Err(e) = unmount(&entry.at, UnmountFlags::empty()) else { continue };
         let users = users::users_of_mounts(None, one);
         let first = first.get_or_insert_with(|| users.clone());
-        let have_gone = users.iter().all(|user| !first.contains(user) || !eviction.may_kill(user));
-        let why = eviction.evict(&users, format!("{}: {}.", place.at.display(), std::io::Error::from(e)), t);
-        if may_linger && (have_gone || eviction.has_grace_period_expired()) {
+        let have_exited = users.iter().all(|user| !first.contains(user) || !eviction.may_kill(user));
+        let reason = eviction.evict(&users, format!("{}: {}.", entry.at.display(), std::io::Error::from(e)), t);
+        if may_linger && (have_exited || eviction.has_grace_period_expired()) {
             // A forced unmount aborts requests that wait for a server, through all mounts of the file system.
-            let force = if have_gone || p.is_bind() { UnmountFlags::empty() } else { UnmountFlags::FORCE };
-            if unmount(&place.at, UnmountFlags::DETACH | force).is_ok() {
+            let force = if have_exited || p.is_bind() { UnmountFlags::empty() } else { UnmountFlags::FORCE };
+            if unmount(&entry.at, UnmountFlags::DETACH | force).is_ok() {
                 continue;
             }
         }
         if eviction.has_deadline_passed() {
-            return Err(generic(why));
+            return Err(generic(reason));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
