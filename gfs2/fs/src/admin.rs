@@ -24,7 +24,7 @@ const FREEZE_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     #[error(
-        "the node daemon does not know this mount: it was restarted since; unmount it, and mount it again"
+        "the node daemon was restarted and no longer serves this mount; unmount it and mount it again"
     )]
     UnknownMount,
     #[error(transparent)]
@@ -37,7 +37,7 @@ pub enum AdminError {
     Device(#[from] block::IoError),
     #[error(transparent)]
     Thread(#[from] std::io::Error),
-    #[error("it was thawed meanwhile")]
+    #[error("the file system was thawed before the freeze was confirmed")]
     Thawed,
 }
 
@@ -72,36 +72,36 @@ fn glock(view: &GlockView) -> api::GlockInfo {
     }
 }
 
-/// Resolves a path from the root without taking the last component's glock. Records its progress in `at`.
-async fn walk(node: &Node, names: Vec<String>, at: Arc<Mutex<(usize, FileId)>>) -> Result<(), NodeError> {
+/// Resolves a path from the root without taking the last component's glock. Records its progress in `position`.
+async fn walk(node: &Node, names: Vec<String>, position: Arc<Mutex<(usize, FileId)>>) -> Result<(), NodeError> {
     let mut file = node.root();
-    for (place, name) in names.iter().enumerate() {
-        let near = node.list(file, u64::from(dirents::hash(name.as_bytes())) << 16, 1, false).await?;
-        let (named, _) =
-            near.iter().find(|(named, _)| named.name == name.as_bytes()).ok_or(UserError::NotFound)?;
-        file = FileId::of(named.inum);
-        *at.lock().unwrap_or_else(PoisonError::into_inner) = (place + 1, file);
+    for (index, name) in names.iter().enumerate() {
+        let entries = node.list(file, u64::from(dirents::hash(name.as_bytes())) << 16, 1, false).await?;
+        let (entry, _) =
+            entries.iter().find(|(entry, _)| entry.name == name.as_bytes()).ok_or(UserError::NotFound)?;
+        file = FileId::of(entry.inum);
+        *position.lock().unwrap_or_else(PoisonError::into_inner) = (index + 1, file);
     }
     Ok(())
 }
 
 fn why(mounted: &MountHandle, names: &[String]) -> Result<api::PathLockInfo, AdminError> {
-    let at = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
-    let (theirs, way) = (Arc::clone(&at), names.to_vec());
+    let position = Arc::new(Mutex::new((0, mounted.look(Node::root)?)));
+    let (shared, components) = (Arc::clone(&position), names.to_vec());
     if let Ok(Err(e)) =
-        mounted.begin(async move |node| walk(node, way, theirs).await).recv_timeout(PATH_WALK_TIMEOUT)
+        mounted.begin(async move |node| walk(node, components, shared).await).recv_timeout(PATH_WALK_TIMEOUT)
     {
         return Err(AdminError::PathLookup(names.join("/"), e));
     }
-    let (count, file) = *at.lock().unwrap_or_else(PoisonError::into_inner);
-    let (own, waits_for) =
+    let (count, file) = *position.lock().unwrap_or_else(PoisonError::into_inner);
+    let (local_glocks, waits_for) =
         mounted.look(move |node| (node.glocks(|view| view.glock == file.glock()), node.waits_for()))?;
     let unknown =
         || api::GlockInfo { name: file.glock().to_string(), state: "UN".into(), ..api::GlockInfo::default() };
     let cluster = mounted.lockspace.as_ref().map(|space| space.locks.why(&space.name, &file.glock().name()));
     Ok(api::PathLockInfo {
         path: format!("/{}", names[..count].join("/")),
-        glock: own.first().map_or_else(unknown, glock),
+        glock: local_glocks.first().map_or_else(unknown, glock),
         cluster: cluster.transpose()?,
         waits_for,
     })
@@ -112,22 +112,22 @@ fn grow(mounted: &MountHandle, report: &mut dyn FnMut(u64)) -> Result<(u64, u64)
     let size = device.refresh()?.size_bytes;
     let bytes = mounted.look(|node| node.system(|system| system.geometry.bytes()))?;
     let done = Arc::new(AtomicU64::new(0));
-    let theirs = Arc::clone(&done);
-    let mut beat = || report(done.load(Ordering::Relaxed) * bytes);
-    Ok(mounted.run(&mut beat, async move |node| {
-        node.grow(size / bytes, |end| theirs.store(end, Ordering::Relaxed)).await
+    let shared = Arc::clone(&done);
+    let mut report_progress = || report(done.load(Ordering::Relaxed) * bytes);
+    Ok(mounted.run(&mut report_progress, async move |node| {
+        node.grow(size / bytes, |end| shared.store(end, Ordering::Relaxed)).await
     })?)
 }
 
-fn wait_until_closed(mounted: &MountHandle, beat: &mut dyn FnMut()) -> Result<(), NodeCallError> {
+fn wait_until_closed(mounted: &MountHandle, report_progress: &mut dyn FnMut()) -> Result<(), NodeCallError> {
     loop {
         match mounted.wait_until_closed(FUSE_CLOSE_TIMEOUT) {
             Some(ended) => return ended,
             // The file system is also mounted at another path or in another namespace.
             None if mounted.state().phase == MountPhase::Mounted => {
-                return mounted.run(beat, async |node| node.commit().await);
+                return mounted.run(report_progress, async |node| node.commit().await);
             }
-            None => beat(),
+            None => report_progress(),
         }
     }
 }
@@ -136,8 +136,8 @@ async fn write_back_unless_frozen(node: &Node) -> Result<(), NodeError> {
     if node.status().is_frozen { Ok(()) } else { node.write_back_mappings().await }
 }
 
-fn freeze(mounted: &Arc<MountHandle>, beat: &mut dyn FnMut()) -> Result<(), AdminError> {
-    mounted.run(beat, async |node| {
+fn freeze(mounted: &Arc<MountHandle>, report_progress: &mut dyn FnMut()) -> Result<(), AdminError> {
+    mounted.run(report_progress, async |node| {
         write_back_unless_frozen(node).await?;
         node.freeze().await
     })?;
@@ -147,7 +147,7 @@ fn freeze(mounted: &Arc<MountHandle>, beat: &mut dyn FnMut()) -> Result<(), Admi
         std::thread::sleep(FREEZE_CONFIRM_TIMEOUT);
         let is_unconfirmed = mounted.state().freezes == count;
         if is_unconfirmed && mounted.look(Node::thaw) == Ok(true) {
-            tracing::warn!("GFS2: {} is thawed: who froze it has gone", mounted.options.path);
+            tracing::warn!(path = %mounted.options.path, "GFS2: thawed the file system because its freeze was not confirmed in time");
         }
     };
     Ok(task::detach("gfs2-freeze", body)?)
@@ -161,9 +161,9 @@ pub fn run(
     if command == AdminCommand::Grow {
         return grow(mounted, report).map(|ends| json!(ends));
     }
-    let beat = &mut || report(0);
+    let report_progress = &mut || report(0);
     match command {
-        AdminCommand::Freeze => freeze(mounted, beat).map(|()| Value::Null),
+        AdminCommand::Freeze => freeze(mounted, report_progress).map(|()| Value::Null),
         AdminCommand::StayFrozen => {
             mounted.state().freezes += 1;
             let is_frozen = mounted.look(|node| node.status().is_frozen)?;
@@ -180,9 +180,9 @@ pub fn run(
             mounted.state().access_times = Some(times);
             Ok(Value::Null)
         }
-        AdminCommand::Await => Ok(wait_until_closed(mounted, beat).map(|()| Value::Null)?),
-        AdminCommand::Why(names) => why(mounted, &names).map(|why| json!(why)),
-        command => Ok(mounted.run(beat, async move |node| on_node(node, command).await)?),
+        AdminCommand::Await => Ok(wait_until_closed(mounted, report_progress).map(|()| Value::Null)?),
+        AdminCommand::Why(names) => why(mounted, &names).map(|info| json!(info)),
+        command => Ok(mounted.run(report_progress, async move |node| on_node(node, command).await)?),
     }
 }
 
@@ -192,7 +192,7 @@ async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError>
         AdminCommand::Withdraw => {
             // If the commit fails, the changes are lost either way.
             if let Err(e) = node.commit().await {
-                tracing::warn!("GFS2: cannot commit before the requested withdraw: {e}");
+                tracing::warn!(error = %e, "GFS2: cannot commit before the requested withdraw");
             }
             node.withdraw("withdrawing from cluster at user's request");
             node.left().await;
@@ -213,14 +213,14 @@ async fn on_node(node: &Node, command: AdminCommand) -> Result<Value, NodeError>
         AdminCommand::Quotas => {
             return Ok(json!(node.quotas().await?.into_iter().map(quota).collect::<Vec<_>>()));
         }
-        AdminCommand::Quota(of) => return Ok(json!(quota((owner(of), node.quota(owner(of)).await?)))),
-        AdminCommand::SetQuota(of, numbers) => node.set_quota(owner(of), numbers).await?,
+        AdminCommand::Quota(quota_owner) => return Ok(json!(quota((owner(quota_owner), node.quota(owner(quota_owner)).await?)))),
+        AdminCommand::SetQuota(quota_owner, numbers) => node.set_quota(owner(quota_owner), numbers).await?,
         AdminCommand::Usage => {
             return Ok(json!(
-                node.usage().await?.into_iter().map(|(of, has)| (api_owner(of), has)).collect::<Vec<_>>()
+                node.usage().await?.into_iter().map(|(quota_owner, blocks)| (api_owner(quota_owner), blocks)).collect::<Vec<_>>()
             ));
         }
-        AdminCommand::SetQuotas(given) => node.set_quotas(quotas(given)),
+        AdminCommand::SetQuotas(mode) => node.set_quotas(quotas(mode)),
         AdminCommand::Glocks => {
             let mut all = node.glocks(|view| view.held.is_some() || view.asked.is_some());
             all.sort_by_key(|view| view.asked.is_none() && view.wanted.is_none());

@@ -55,7 +55,7 @@ pub enum QuotaOption {
 /// A mount request. The fields are the options of mount.gfs2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[expect(missing_docs, reason = "docs/how-to/use-gfs2.md has the options")]
+#[expect(missing_docs, reason = "the options are documented in docs/how-to/use-gfs2.md")]
 pub struct MountRequest {
     pub device: String,
     pub path: String,
@@ -92,7 +92,7 @@ pub fn pid_namespace() -> Option<u64> {
 
 /// The options of a [`MountRequest`] that say when access times are updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "docs/how-to/use-gfs2.md has the options")]
+#[expect(missing_docs, reason = "the options are documented in docs/how-to/use-gfs2.md")]
 pub struct AccessTimes {
     pub noatime: bool,
     pub strictatime: bool,
@@ -246,7 +246,7 @@ pub struct MountStatistics {
 /// A user or a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[expect(missing_docs, reason = "the names say it")]
+#[expect(missing_docs, reason = "the variant names are self-explanatory")]
 pub enum QuotaOwner {
     User(u32),
     Group(u32),

@@ -27,33 +27,33 @@ impl Dispatcher {
     async fn set(
         &self,
         file: FileId,
-        given: &fuse::wire::AttributeChanges,
-        who: CallingProcess,
+        changes: &fuse::wire::AttributeChanges,
+        caller: CallingProcess,
     ) -> Result<Dinode, NodeError> {
-        let (times, now) = ([given.atime, given.mtime], self.host.time());
+        let (times, now) = ([changes.atime, changes.mtime], self.host.time());
         let has_explicit_times = times.iter().any(|when| matches!(when, Some(TimeOrNow::At(_))));
         let [atime, mtime] = times.map(|when| convert::time(when, now));
-        let settings = InodeAttributes { mode: given.mode, uid: given.uid, gid: given.gid, atime, mtime };
-        let (size, takes_privileges) = (given.size, given.takes_privileges);
+        let settings = InodeAttributes { mode: changes.mode, uid: changes.uid, gid: changes.gid, atime, mtime };
+        let (size, takes_privileges) = (changes.size, changes.takes_privileges);
         self.node
-            .set(file, &SetattrRequest { settings, size, has_explicit_times, takes_privileges }, &who)
+            .set(file, &SetattrRequest { settings, size, has_explicit_times, takes_privileges }, &caller)
             .await
     }
 
     pub fn dispatch_attribute_op(self: &Rc<Self>, request: &Request<'_>, reply: Reply) {
         let (file, uid) = (self.numbers.file(request.node), request.uid);
-        let (numbers, who) = (self.numbers, CallingProcess::of(request));
+        let (numbers, caller) = (self.numbers, CallingProcess::of(request));
         match request.operation {
             Operation::Getattr => self.task(async move |c| {
-                end(reply, c.getattr(file, who.pid).await, |reply, (inode, may_cache)| {
+                end(reply, c.getattr(file, caller.pid).await, |reply, (inode, may_cache)| {
                     let valid = if may_cache { c.host.attribute_timeout() } else { Duration::ZERO };
                     reply.attributes(&numbers.attributes(&inode), valid);
                 });
             }),
-            Operation::Setattr(given) => self.task(async move |c| {
+            Operation::Setattr(changes) => self.task(async move |c| {
                 // The kernel applies this reply even if an invalidation overtakes it.
                 let valid = if c.is_shared() { Duration::ZERO } else { LONG_CACHE_TIMEOUT };
-                end(reply, c.set(file, &given, who).await, |r, inode| {
+                end(reply, c.set(file, &changes, caller).await, |r, inode| {
                     r.attributes(&numbers.attributes(&inode), valid);
                 });
             }),
@@ -69,11 +69,11 @@ impl Dispatcher {
             }
             Operation::Listxattr { size } => self.task(async move |c| {
                 end(reply, c.node.attributes(file).await, |reply, names| {
-                    let shown = names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
+                    let visible = names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted."));
                     sized(
                         reply,
                         size,
-                        &shown.flat_map(|name| name.into_iter().chain([0])).collect::<Vec<u8>>(),
+                        &visible.flat_map(|name| name.into_iter().chain([0])).collect::<Vec<u8>>(),
                     );
                 });
             }),
@@ -85,26 +85,26 @@ impl Dispatcher {
                 };
                 let (name, value) = (name.to_vec(), value.to_vec());
                 self.task(async move |c| {
-                    done(reply, c.node.set_attribute(file, (&name, &value), expect, &who).await);
+                    done(reply, c.node.set_attribute(file, (&name, &value), expect, &caller).await);
                 });
             }
             Operation::Removexattr { name } => {
                 let name = name.to_vec();
-                self.task(async move |c| done(reply, c.node.remove_attribute(file, &name, &who).await));
+                self.task(async move |c| done(reply, c.node.remove_attribute(file, &name, &caller).await));
             }
             Operation::Ioctl { command, input, size } => {
                 let input = input.to_vec();
-                self.task(async move |c| c.ioctl(file, command, (&input, size), who, reply).await);
+                self.task(async move |c| c.ioctl(file, command, (&input, size), caller, reply).await);
             }
             _ => self.dispatch_file_op(request, reply),
         }
     }
 
     /// Handles FITRIM. Replies with the start offset, the number of bytes discarded and the minimum length.
-    async fn trim(&self, [start, len, least]: [u64; 3], reply: Reply) {
-        let trimmed = self.node.trim(start..start.saturating_add(len), least).await;
+    async fn trim(&self, [start, len, min_len]: [u64; 3], reply: Reply) {
+        let trimmed = self.node.trim(start..start.saturating_add(len), min_len).await;
         end(reply, trimmed, |reply, len| {
-            reply.ioctl([start, len, least].map(u64::to_ne_bytes).as_flattened());
+            reply.ioctl([start, len, min_len].map(u64::to_ne_bytes).as_flattened());
         });
     }
 
@@ -114,7 +114,7 @@ impl Dispatcher {
         file: FileId,
         command: u32,
         (input, size): (&[u8], u32),
-        who: CallingProcess,
+        caller: CallingProcess,
         reply: Reply,
     ) {
         const GET_FLAGS: u32 = 0x6601;
@@ -128,10 +128,10 @@ impl Dispatcher {
             reply.ioctl(&[]);
         };
         match (command & 0xffff, input.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes))) {
-            (TRIM, _) if !who.is_admin() => reply.error(libc::EPERM),
+            (TRIM, _) if !caller.is_admin() => reply.error(libc::EPERM),
             (TRIM, _) if !self.can_discard => reply.error(libc::EOPNOTSUPP),
             (TRIM, _) => match input.as_chunks().0 {
-                [start, len, least] => self.trim([*start, *len, *least].map(u64::from_ne_bytes), reply).await,
+                [start, len, min_len] => self.trim([*start, *len, *min_len].map(u64::from_ne_bytes), reply).await,
                 _ => reply.error(libc::EINVAL),
             },
             (get @ (GET_FLAGS | GET_XFLAGS), _) if size >= 4 => {
@@ -143,7 +143,7 @@ impl Dispatcher {
                 });
             }
             (_, Some(flags)) if command == SET_FLAGS => {
-                let set = self.node.update_flags(file, |inode| convert::to_dinode_flags(inode, flags), &who);
+                let set = self.node.update_flags(file, |inode| convert::to_dinode_flags(inode, flags), &caller);
                 end(reply, set.await, flags_set);
             }
             (_, Some(xflags)) if command == SET_XFLAGS => {
@@ -151,7 +151,7 @@ impl Dispatcher {
                 let is_plain = [1, 3, 4].iter().all(|field| input.as_chunks().0.get(*field) == Some(&[0; 4]));
                 let flags =
                     |inode: &Dinode| convert::dinode_flags_from_xflags(inode, xflags).filter(|_| is_plain);
-                end(reply, self.node.update_flags(file, flags, &who).await, flags_set);
+                end(reply, self.node.update_flags(file, flags, &caller).await, flags_set);
             }
             _ => reply.error(libc::ENOTTY),
         }

@@ -95,7 +95,7 @@ impl Caller for CallingProcess {
             let is_borrowed = field(&status, "Uid:")
                 .split_whitespace()
                 .nth(3)
-                .is_some_and(|own| own.parse() != Ok(self.uid));
+                .is_some_and(|fsuid| fsuid.parse() != Ok(self.uid));
             is_borrowed || field(&status, "Groups:").split_whitespace().any(|group| group.parse() == Ok(gid))
         }
     }

@@ -95,9 +95,9 @@ pub fn to_dinode_flags(inode: &Dinode, flags: u32) -> Option<u32> {
         || FLAGS.into_iter().chain([(journals_data(inode), FS_JOURNAL_DATA_FL, 0), (0, FS_INDEX_FL, 0)]);
     let unknown = all().fold(flags, |left, (_, flag, _)| left & !flag);
     // A directory's own content is always journaled.
-    let kept = if inode.is_directory() { inode.flags & DinodeFlags::JDATA } else { 0 };
+    let retained = if inode.is_directory() { inode.flags & DinodeFlags::JDATA } else { 0 };
     (unknown == 0)
-        .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(kept, |own, (flag, ..)| own | flag))
+        .then(|| all().filter(|(_, flag, _)| flags & flag != 0).fold(retained, |own, (flag, ..)| own | flag))
 }
 
 /// The inode's flags after FS_IOC_FSSETXATTR with these. Flags that this call cannot express stay.
@@ -111,15 +111,15 @@ pub fn dinode_flags_from_xflags(inode: &Dinode, xflags: u32) -> Option<u32> {
 }
 
 pub fn errno(error: &NodeError) -> i32 {
-    let refused = match error {
-        NodeError::Refused(refused) => refused,
+    let user_error = match error {
+        NodeError::Refused(user_error) => user_error,
         NodeError::Io(e) if e.kind == IoErrorKind::NoSpace => return libc::ENOSPC,
         NodeError::Busy => return libc::EAGAIN,
         NodeError::Interrupted => return libc::EINTR,
         NodeError::TooManyLocks => return libc::ENOLCK,
         _ => return libc::EIO,
     };
-    match refused {
+    match user_error {
         UserError::NotFound => libc::ENOENT,
         UserError::Exists => libc::EEXIST,
         UserError::NotEmpty => libc::ENOTEMPTY,

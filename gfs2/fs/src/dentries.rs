@@ -25,24 +25,24 @@ pub struct DentryTracker {
 
 impl DentryTracker {
     /// Records where the kernel now has a directory.
-    pub fn put(&mut self, file: FileId, place: DentryLocation) {
+    pub fn put(&mut self, file: FileId, location: DentryLocation) {
         self.remove(file);
-        if let Some(other) = self.at.insert(place.clone(), file) {
+        if let Some(other) = self.at.insert(location.clone(), file) {
             self.of.remove(&other);
         }
-        self.of.insert(file, place);
+        self.of.insert(file, location);
     }
 
     pub fn remove(&mut self, file: FileId) -> Option<DentryLocation> {
-        self.of.remove(&file).inspect(|place| _ = self.at.remove(place))
+        self.of.remove(&file).inspect(|location| _ = self.at.remove(location))
     }
 
     /// Records a rename that this node's kernel performed.
     pub fn renamed(&mut self, from: DentryLocation, to: DentryLocation, is_exchange: bool) {
-        let [moved, other] = [&from, &to].map(|place| self.at.get(place).copied());
-        for (file, place) in [(other, is_exchange.then_some(from)), (moved, Some(to))] {
-            match (file, place) {
-                (Some(file), Some(place)) => self.put(file, place),
+        let [moved, other] = [&from, &to].map(|location| self.at.get(location).copied());
+        for (file, location) in [(other, is_exchange.then_some(from)), (moved, Some(to))] {
+            match (file, location) {
+                (Some(file), Some(location)) => self.put(file, location),
                 (Some(file), None) => _ = self.remove(file),
                 _ => {}
             }
@@ -51,13 +51,13 @@ impl DentryTracker {
 
     /// Whether the kernel may have the directory under a parent other than `parent`.
     pub fn is_elsewhere(&self, file: FileId, parent: FileId) -> bool {
-        self.of.get(&file).is_some_and(|place| place.0 != parent) || self.leaves(file).is_some()
+        self.of.get(&file).is_some_and(|location| location.0 != parent) || self.leaves(file).is_some()
     }
 
     /// Starts invalidation call `number`, and returns the dentry to invalidate. Returns `None` if an invalidation is already in
     /// flight.
     pub fn leave(&mut self, file: FileId, number: u64) -> Option<DentryLocation> {
-        self.remove(file).inspect(|place| _ = self.leaving.insert(file, (number, place.0)))
+        self.remove(file).inspect(|location| _ = self.leaving.insert(file, (number, location.0)))
     }
 
     /// The old parent of a directory whose dentry is being invalidated.
@@ -67,11 +67,11 @@ impl DentryTracker {
 
     /// Whether a dentry in directory `parent` is being invalidated.
     pub fn is_invalidating_dentry(&self, parent: FileId) -> bool {
-        self.leaving.values().any(|(_, own)| *own == parent)
+        self.leaving.values().any(|(_, old_parent)| *old_parent == parent)
     }
 
     pub fn left(&mut self, number: u64) {
-        self.leaving.retain(|_, (own, _)| *own != number);
+        self.leaving.retain(|_, (call, _)| *call != number);
     }
 }
 
@@ -82,16 +82,16 @@ mod tests {
     #[test]
     fn invalidation_skips_dentry_reused_by_another_directory() {
         let [a, b, x, y] = [1, 2, 3, 4].map(FileId);
-        let (mut places, name) = (DentryTracker::default(), |parent| (parent, b"name".to_vec()));
-        places.put(x, name(a));
-        places.put(y, name(b));
-        places.renamed(name(a), name(b), true);
-        assert!(places.is_elsewhere(x, a) && !places.is_elsewhere(x, b) && !places.is_elsewhere(y, a));
-        places.put(y, name(b));
-        assert_eq!(places.leave(x, 7), None);
-        assert_eq!(places.leave(y, 8), Some(name(b)));
-        assert!(places.is_elsewhere(y, a));
-        places.left(8);
-        assert!(!places.is_elsewhere(y, a));
+        let (mut tracker, name) = (DentryTracker::default(), |parent| (parent, b"name".to_vec()));
+        tracker.put(x, name(a));
+        tracker.put(y, name(b));
+        tracker.renamed(name(a), name(b), true);
+        assert!(tracker.is_elsewhere(x, a) && !tracker.is_elsewhere(x, b) && !tracker.is_elsewhere(y, a));
+        tracker.put(y, name(b));
+        assert_eq!(tracker.leave(x, 7), None);
+        assert_eq!(tracker.leave(y, 8), Some(name(b)));
+        assert!(tracker.is_elsewhere(y, a));
+        tracker.left(8);
+        assert!(!tracker.is_elsewhere(y, a));
     }
 }

@@ -20,11 +20,11 @@ const PIECE_BYTES: usize = 1 << 20;
 /// A device path cannot be opened. The message begins with the path.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
-    #[error("{0}: {1}; `plinth devices` lists the node's own")]
+    #[error("{0}: {1}; run `plinth devices` to list this node's devices")]
     Missing(String, io::Error),
-    #[error("{0}: it is neither a block device nor a file")]
+    #[error("{0}: not a block device or a regular file")]
     WrongType(String),
-    #[error("{0}: it is mounted already, or another program uses it")]
+    #[error("{0}: already mounted, or in use by another program")]
     Locked(String),
     #[error("{0}: {1}")]
     Io(String, io::Error),
@@ -56,7 +56,7 @@ pub enum DeviceSharing {
 
 /// Reads a sysfs attribute of a block device.
 fn about(path: &Path, name: &str) -> Option<String> {
-    let device = std::fs::metadata(path).ok().filter(|known| known.file_type().is_block_device())?.rdev();
+    let device = std::fs::metadata(path).ok().filter(|metadata| metadata.file_type().is_block_device())?.rdev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     Some(
         std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{name}"))
@@ -76,51 +76,51 @@ fn loop_backing_file(path: &Path) -> Option<PathBuf> {
 
 /// The backing file of an autoclear loop device, such as mount(8) creates for a file. The file itself is mounted instead.
 pub fn autoclear_backing_file(path: &Path) -> Option<PathBuf> {
-    let is_lent = about(path, "loop/autoclear")? == "1" && about(path, "loop/sizelimit")? == "0";
-    loop_backing_file(path).filter(|_| is_lent)
+    let is_autoclear = about(path, "loop/autoclear")? == "1" && about(path, "loop/sizelimit")? == "0";
+    loop_backing_file(path).filter(|_| is_autoclear)
 }
 
 /// Whether the path is write-protected.
 pub fn is_protected(path: &str) -> bool {
-    let is_fixed = || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
-    about(Path::new(path), "ro").map_or_else(is_fixed, |is_protected| is_protected == "1")
+    let is_on_read_only_fs = || rustix::fs::access(path, rustix::fs::Access::WRITE_OK) == Err(rustix::io::Errno::ROFS);
+    about(Path::new(path), "ro").map_or_else(is_on_read_only_fs, |is_protected| is_protected == "1")
 }
 
 /// Opens a file or a kernel block device. The returned `File` holds a lock that keeps out mkfs.gfs2 and fsck.gfs2.
 pub fn open(
     path: &str,
-    others: DeviceSharing,
+    sharing: DeviceSharing,
     is_read_only: bool,
 ) -> Result<(Arc<dyn BlockDevice>, Option<File>), DeviceError> {
     let failed = |e| DeviceError::Io(path.to_owned(), e);
-    let known = std::fs::metadata(path).map_err(|e| DeviceError::Missing(path.to_owned(), e))?;
-    let is_block = known.file_type().is_block_device();
-    if !is_block && !known.is_file() {
+    let metadata = std::fs::metadata(path).map_err(|e| DeviceError::Missing(path.to_owned(), e))?;
+    let is_block = metadata.file_type().is_block_device();
+    if !is_block && !metadata.is_file() {
         return Err(DeviceError::WrongType(path.to_owned()));
     }
     let file = File::open(path).map_err(failed)?;
     let sector =
         if is_block { rustix::fs::ioctl_blksszget(&file).map_err(|e| failed(e.into()))? } else { 512 };
     // Other users of a loop device's backing file lock that file.
-    let below = loop_backing_file(Path::new(path))
-        .filter(|_| others != DeviceSharing::Unknown)
+    let backing_file = loop_backing_file(Path::new(path))
+        .filter(|_| sharing != DeviceSharing::Unknown)
         .map(File::open)
         .transpose()
         .map_err(failed)?;
-    let locked = below.or(Some(file).filter(|_| others == DeviceSharing::Nodes));
-    let how = match others {
+    let locked = backing_file.or(Some(file).filter(|_| sharing == DeviceSharing::Nodes));
+    let operation = match sharing {
         DeviceSharing::None if !is_read_only => FlockOperation::NonBlockingLockExclusive,
         _ => FlockOperation::NonBlockingLockShared,
     };
-    if locked.as_ref().is_some_and(|file| rustix::fs::flock(file, how).is_err()) {
+    if locked.as_ref().is_some_and(|file| rustix::fs::flock(file, operation).is_err()) {
         return Err(DeviceError::Locked(path.to_owned()));
     }
     let options = FileOptions {
         // Writes by other nodes do not update this host's page cache.
-        direct: is_block && others != DeviceSharing::None,
+        direct: is_block && sharing != DeviceSharing::None,
         read_only: is_read_only,
         block_bytes: sector,
-        exclusive: others == DeviceSharing::None,
+        exclusive: sharing == DeviceSharing::None,
         ..FileOptions::default()
     };
     let device =
@@ -150,23 +150,23 @@ impl<F: Fn() -> Option<bool>> Disk for BlockingDisk<F> {
         self.device.geometry().size_bytes
     }
 
-    fn read(&mut self, mut at: u64, bytes: &mut [u8]) -> Result<(), IoError> {
-        for piece in bytes.chunks_mut(PIECE_BYTES) {
-            let skip = (at % self.sector()) as usize;
+    fn read(&mut self, mut offset: u64, bytes: &mut [u8]) -> Result<(), IoError> {
+        for chunk in bytes.chunks_mut(PIECE_BYTES) {
+            let skip = (offset % self.sector()) as usize;
             let read = self
                 .device
-                .read(at - skip as u64, (skip + piece.len()).next_multiple_of(self.sector() as usize))?;
-            piece.copy_from_slice(&read[skip..skip + piece.len()]);
-            at += piece.len() as u64;
+                .read(offset - skip as u64, (skip + chunk.len()).next_multiple_of(self.sector() as usize))?;
+            chunk.copy_from_slice(&read[skip..skip + chunk.len()]);
+            offset += chunk.len() as u64;
         }
         Ok(())
     }
 
-    fn write(&mut self, at: u64, bytes: &[u8]) -> Result<(), IoError> {
-        while !(self.may_write)().ok_or(IoError::at(IoErrorKind::Fenced, at))? {
+    fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), IoError> {
+        while !(self.may_write)().ok_or(IoError::at(IoErrorKind::Fenced, offset))? {
             std::thread::sleep(SUSPEND_POLL_INTERVAL);
         }
-        self.device.write(at, bytes, false)
+        self.device.write(offset, bytes, false)
     }
 
     fn flush(&mut self) -> Result<(), IoError> {

@@ -59,10 +59,10 @@ impl Drop for FuseAdapter {
     }
 }
 
-/// Calls `answer` on success, and replies with the errno on failure.
-pub fn end<T>(reply: Reply, result: Result<T, NodeError>, answer: impl FnOnce(Reply, T)) {
+/// Calls `on_success` with the value, or replies with the errno of the error.
+pub fn end<T>(reply: Reply, result: Result<T, NodeError>, on_success: impl FnOnce(Reply, T)) {
     match result {
-        Ok(value) => answer(reply, value),
+        Ok(value) => on_success(reply, value),
         Err(e) => reply.error(errno(&e)),
     }
 }
@@ -78,12 +78,12 @@ impl Dispatcher {
 
     /// Spawns a task for a request, and runs it until it blocks.
     pub fn task(self: &Rc<Self>, task: impl AsyncFnOnce(&Dispatcher) + 'static) {
-        let (calls, began, asker) = (Rc::clone(self), clock::now(), self.asker.take());
+        let (dispatcher, started_at, asker) = (Rc::clone(self), clock::now(), self.asker.take());
         let number = self.node.spawn(async move {
-            let _counted = calls.host.requests.enter();
-            task(&calls).await;
-            asker.map(|(unique, _)| calls.waiting.borrow_mut().remove(&unique));
-            calls.times.borrow_mut().record(clock::now().since(began));
+            let _counted = dispatcher.host.requests.enter();
+            task(&dispatcher).await;
+            asker.map(|(unique, _)| dispatcher.waiting.borrow_mut().remove(&unique));
+            dispatcher.times.borrow_mut().record(clock::now().since(started_at));
         });
         self.node.run();
         if let Some((unique, process)) = asker.filter(|_| self.node.has_task(number)) {
@@ -111,9 +111,9 @@ impl Dispatcher {
         reply: Reply,
     ) {
         let (directory, name) = (self.numbers.file(request.node), name.to_vec());
-        let making = CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
+        let create_request = CreateRequest { new: NewInode { uid: request.uid, gid: request.gid, ..new }, umask };
         self.task(async move |c| {
-            end(reply, c.node.create(directory, &name, &making).await, |r, found| {
+            end(reply, c.node.create(directory, &name, &create_request).await, |r, found| {
                 r.entry(&c.entry(directory, &name, &found));
             });
         });
@@ -151,10 +151,10 @@ impl Dispatcher {
     async fn wait_while(
         &self,
         limit: Duration,
-        waits: impl Fn(&DentryTracker) -> bool,
+        is_pending: impl Fn(&DentryTracker) -> bool,
     ) -> Result<(), NodeError> {
         let end = clock::now() + limit;
-        while waits(&self.host.places.borrow()) && clock::now() < end {
+        while is_pending(&self.host.places.borrow()) && clock::now() < end {
             self.node.sleep(DENTRY_POLL_INTERVAL).await?;
         }
         Ok(())
@@ -162,7 +162,7 @@ impl Dispatcher {
 
     pub async fn getattr(&self, file: FileId, thread: u32) -> Result<(Dinode, bool), NodeError> {
         if self.host.places.borrow().is_invalidating_dentry(file) {
-            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.is_invalidating_dentry(file)).await?;
+            self.wait_while(OLD_PARENT_TIMEOUT, |dentries| dentries.is_invalidating_dentry(file)).await?;
         }
         self.node.getattr(file, thread).await
     }
@@ -173,13 +173,13 @@ impl Dispatcher {
         if self.is_elsewhere(directory, name, &found) {
             self.host.invalidate_dir_entry(file);
             self.forget(file, 1);
-            self.wait_while(NEW_NAME_TIMEOUT, |places| places.leaves(file).is_some()).await?;
+            self.wait_while(NEW_NAME_TIMEOUT, |dentries| dentries.leaves(file).is_some()).await?;
             if let Some(parent) = self.host.places.borrow().leaves(file) {
                 self.host.forget_attributes(parent);
             }
         } else if self.host.places.borrow().is_invalidating_dentry(file) {
             self.forget(file, 1);
-            self.wait_while(OLD_PARENT_TIMEOUT, |places| places.is_invalidating_dentry(file)).await?;
+            self.wait_while(OLD_PARENT_TIMEOUT, |dentries| dentries.is_invalidating_dentry(file)).await?;
         } else {
             return Ok(Some(found));
         }
@@ -200,20 +200,20 @@ impl Dispatcher {
             if range.flags & libc::O_NOATIME as u32 == 0 {
                 self.node.touch_atime(directory);
             }
-            let mut folder = DirentBuffer::new(range.len, plus);
-            for (named, inode) in names {
+            let mut buffer = DirentBuffer::new(range.len, plus);
+            for (dirent, inode) in names {
                 let attributes = Attributes {
-                    ino: named.inum.addr,
-                    mode: (named.kind as u32) << 12,
+                    ino: dirent.inum.addr,
+                    mode: (dirent.kind as u32) << 12,
                     ..Attributes::default()
                 };
                 let found = inode.map(|inode| self.node.listed(directory, inode));
-                let told = found.filter(|found| !self.is_elsewhere(directory, &named.name, found));
+                let reported = found.filter(|found| !self.is_elsewhere(directory, &dirent.name, found));
                 let entry =
-                    told.map_or(Entry { attributes, ..Entry::default() }, |told| self.plain_entry(&told));
-                let fits = folder.push(&named.name, named.cookie, &entry);
-                match (found, told) {
-                    (_, Some(told)) if fits => _ = self.entry(directory, &named.name, &told),
+                    reported.map_or(Entry { attributes, ..Entry::default() }, |reported| self.plain_entry(&reported));
+                let fits = buffer.push(&dirent.name, dirent.cookie, &entry);
+                match (found, reported) {
+                    (_, Some(reported)) if fits => _ = self.entry(directory, &dirent.name, &reported),
                     (Some(found), _) => self.forget(FileId::of(found.inode.inum), 1),
                     _ => {}
                 }
@@ -221,7 +221,7 @@ impl Dispatcher {
                     break;
                 }
             }
-            reply.folder(&folder);
+            reply.folder(&buffer);
         });
     }
 
@@ -317,7 +317,7 @@ impl Dispatcher {
                 self.task(async move |c| done(reply, c.node.remove(file, &name, is_directory).await));
             }
             Operation::Rename { name, to, new_name, flags } => {
-                let taken = match flags {
+                let rename_mode = match flags {
                     0 => RenameMode::Replace,
                     libc::RENAME_NOREPLACE => RenameMode::Refuse,
                     libc::RENAME_EXCHANGE => RenameMode::Exchange,
@@ -325,7 +325,7 @@ impl Dispatcher {
                 };
                 let (old, to, new) = (name.to_vec(), self.numbers.file(to), new_name.to_vec());
                 self.task(async move |c| {
-                    let renamed = c.node.rename((file, &old), (to, &new), taken, uid).await;
+                    let renamed = c.node.rename((file, &old), (to, &new), rename_mode, uid).await;
                     if renamed.is_ok() {
                         c.host.places.borrow_mut().renamed(
                             (file, old),
@@ -384,8 +384,8 @@ impl fuse::FileSystem for FuseAdapter {
         if let Err(e) = self.0.recheck_access(request) {
             return reply.error(errno(&e));
         }
-        let gives_up = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
-        self.0.asker.set((!gives_up).then_some((request.unique, CallingProcess::of(request))));
+        let is_closing = matches!(request.operation, Operation::Flush { .. } | Operation::Release { .. });
+        self.0.asker.set((!is_closing).then_some((request.unique, CallingProcess::of(request))));
         self.0.dispatch_namespace_op(request, reply);
     }
 
@@ -400,8 +400,8 @@ impl fuse::FileSystem for FuseAdapter {
     }
 
     fn interrupt(&self, unique: u64) {
-        let calls = Rc::clone(&self.0);
-        calls.node.interrupt(unique);
-        self.0.node.spawn(async move { calls.watch(unique).await });
+        let dispatcher = Rc::clone(&self.0);
+        dispatcher.node.interrupt(unique);
+        self.0.node.spawn(async move { dispatcher.watch(unique).await });
     }
 }

@@ -60,45 +60,45 @@ fn is_kept(glock: Glock) -> bool {
     matches!(glock, Glock::Inode(_) | Glock::Group(_) | Glock::Freeze | Glock::Owners)
 }
 
-fn lock_of(ask: &LockSessionRequest) -> Option<LockId> {
-    match *ask {
+fn lock_of(request: &LockSessionRequest) -> Option<LockId> {
+    match *request {
         LockSessionRequest::Convert { lock, .. } | LockSessionRequest::Unlock { lock, .. } => Some(lock),
         _ => None,
     }
 }
 
 impl DlmGlocks {
-    fn begin(&mut self, then: OnCompletion, make: impl FnOnce(u64) -> LockSessionRequest) {
+    fn begin(&mut self, on_completion: OnCompletion, make: impl FnOnce(u64) -> LockSessionRequest) {
         self.token = self.token % TOKEN_MAX + 1;
-        let ask = make(self.token);
-        self.open.insert(self.token, (ask, then));
-        match lock_of(&ask).map(|lock| (lock, self.busy.get_mut(&lock))) {
-            Some((_, Some(waiting))) => return waiting.push_back(ask),
+        let request = make(self.token);
+        self.open.insert(self.token, (request, on_completion));
+        match lock_of(&request).map(|lock| (lock, self.busy.get_mut(&lock))) {
+            Some((_, Some(waiting))) => return waiting.push_back(request),
             Some((lock, None)) => _ = self.busy.insert(lock, VecDeque::new()),
             None => {}
         }
-        self.asks.push(ask);
+        self.asks.push(request);
     }
 
-    fn unlock(&mut self, lock: LockId, then: OnCompletion) {
+    fn unlock(&mut self, lock: LockId, on_completion: OnCompletion) {
         self.glocks.remove(&lock);
-        self.begin(then, |token| LockSessionRequest::Unlock { lock, flags: Flags::NONE, token, value: None });
+        self.begin(on_completion, |token| LockSessionRequest::Unlock { lock, flags: Flags::NONE, token, value: None });
     }
 
     /// Handles a request from the node. Returns an event if the result is known immediately.
-    pub fn wish(&mut self, wish: GlockRequest) -> Option<NodeEvent> {
-        match wish {
+    pub fn wish(&mut self, request: GlockRequest) -> Option<NodeEvent> {
+        match request {
             GlockRequest::Get(glock, wanted) | GlockRequest::Try(glock, wanted) => {
-                let flags = if matches!(wish, GlockRequest::Try(..)) {
+                let flags = if matches!(request, GlockRequest::Try(..)) {
                     Flags::VALBLK | Flags::NOQUEUE
                 } else {
                     Flags::VALBLK
                 };
-                let (then, mode) = (OnCompletion::Granted(glock, wanted), mode(Some(wanted)));
+                let (on_completion, mode) = (OnCompletion::Granted(glock, wanted), mode(Some(wanted)));
                 if let Some(&(lock, true)) = self.locks.get(&glock) {
                     let flags = if is_kept(glock) { Flags::VALBLK } else { flags };
                     self.upgrades.insert(lock, false);
-                    self.begin(then, |token| LockSessionRequest::Convert {
+                    self.begin(on_completion, |token| LockSessionRequest::Convert {
                         lock,
                         mode,
                         flags,
@@ -107,7 +107,7 @@ impl DlmGlocks {
                     });
                 } else {
                     let name = ResourceName::new(glock.name().as_bytes())?;
-                    self.begin(then, |token| LockSessionRequest::Lock { name, mode, flags, token });
+                    self.begin(on_completion, |token| LockSessionRequest::Lock { name, mode, flags, token });
                 }
             }
             GlockRequest::Lower(glock, to, value) => {
@@ -131,8 +131,8 @@ impl DlmGlocks {
     }
 
     /// Handles an event from the lock manager.
-    pub fn hear(&mut self, now: Mono, heard: LockSessionEvent) -> Option<NodeEvent> {
-        match heard {
+    pub fn hear(&mut self, now: Mono, event: LockSessionEvent) -> Option<NodeEvent> {
+        match event {
             LockSessionEvent::Waits { .. } => None,
             LockSessionEvent::Done(Completion { status: LockStatus::Lost, .. }) | LockSessionEvent::Lost => {
                 Some(NodeEvent::Lost)
@@ -148,22 +148,22 @@ impl DlmGlocks {
                 status: LockStatus::Full | LockStatus::Deadlock | LockStatus::Cancelled,
                 ..
             }) => {
-                self.again.extend(self.open.get(&token).map(|(ask, _)| *ask));
+                self.again.extend(self.open.get(&token).map(|(request, _)| *request));
                 self.lock_retry_at = now + RETRY_DELAY;
                 None
             }
-            LockSessionEvent::Refused { why, .. } => {
-                if why != LockRefusal::NoMember {
-                    tracing::error!("the lock manager refuses a glock: {why}");
+            LockSessionEvent::Refused { why: refusal, .. } => {
+                if refusal != LockRefusal::NoMember {
+                    tracing::error!(error = %refusal, "the lock manager refused a glock request");
                 }
                 Some(NodeEvent::Lost)
             }
             LockSessionEvent::Done(done) => self.end(&done),
             LockSessionEvent::Blocks { lock, mode, .. } => {
                 let glock = *self.glocks.get(&lock)?;
-                if let Some(is_in_the_way) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex)
+                if let Some(is_blocking) = self.upgrades.get_mut(&lock).filter(|_| mode == ha_dlm::Mode::Ex)
                 {
-                    *is_in_the_way = true;
+                    *is_blocking = true;
                     // This has no effect if the upgrade is still queued behind an earlier request.
                     self.asks.push(LockSessionRequest::Cancel { lock });
                 }
@@ -177,17 +177,17 @@ impl DlmGlocks {
     }
 
     fn end(&mut self, done: &Completion) -> Option<NodeEvent> {
-        let (ask, then) = self.open.remove(&done.token)?;
-        if let Some(lock) = lock_of(&ask) {
+        let (request, on_completion) = self.open.remove(&done.token)?;
+        if let Some(lock) = lock_of(&request) {
             match self.busy.get_mut(&lock).and_then(VecDeque::pop_front) {
                 Some(next) => self.asks.push(next),
                 None => _ = self.busy.remove(&lock),
             }
         }
-        if matches!(then, OnCompletion::Granted(..)) {
+        if matches!(on_completion, OnCompletion::Granted(..)) {
             self.upgrades.remove(&done.lock);
         }
-        match then {
+        match on_completion {
             OnCompletion::Granted(glock, _) if done.status == LockStatus::Again => {
                 Some(NodeEvent::Busy(glock))
             }
@@ -210,8 +210,8 @@ impl DlmGlocks {
         if self.deadline() <= now {
             self.asks.append(&mut self.again);
         }
-        for ask in &mut self.asks {
-            match ask {
+        for request in &mut self.asks {
+            match request {
                 LockSessionRequest::Convert { lock, mode: ha_dlm::Mode::Ex, flags, .. }
                     if self.upgrades.get(lock) == Some(&true) =>
                 {
@@ -235,10 +235,10 @@ mod tests {
     const GLOCK: Glock = Glock::Inode(0x8117);
     const NOW: Mono = Mono::ZERO;
 
-    fn end(locks: &mut DlmGlocks, ask: LockSessionRequest, id: u64, status: LockStatus) -> Option<NodeEvent> {
+    fn end(locks: &mut DlmGlocks, request: LockSessionRequest, id: u64, status: LockStatus) -> Option<NodeEvent> {
         let (LockSessionRequest::Lock { token, .. }
         | LockSessionRequest::Convert { token, .. }
-        | LockSessionRequest::Unlock { token, .. }) = ask
+        | LockSessionRequest::Unlock { token, .. }) = request
         else {
             panic!()
         };
@@ -258,9 +258,9 @@ mod tests {
     }
 
     fn only(locks: &mut DlmGlocks, now: Mono) -> LockSessionRequest {
-        let asks = locks.take(now);
-        assert_eq!(asks.len(), 1, "{asks:?}");
-        asks[0]
+        let requests = locks.take(now);
+        assert_eq!(requests.len(), 1, "{requests:?}");
+        requests[0]
     }
 
     #[test]
@@ -279,12 +279,12 @@ mod tests {
         assert_eq!(locks.hear(NOW, blocks()), Some(NodeEvent::Wanted(GLOCK, GlockMode::Exclusive)));
         locks.wish(GlockRequest::Lower(GLOCK, None, None));
         let lower = only(&mut locks, NOW);
-        assert_eq!(locks.hear(NOW, blocks()), None, "it was on its way");
+        assert_eq!(locks.hear(NOW, blocks()), None, "the lock is already being released");
         locks.wish(GlockRequest::Get(GLOCK, GlockMode::Shared));
         let second = only(&mut locks, NOW);
         assert!(matches!(second, LockSessionRequest::Lock { .. }));
         end(&mut locks, second, 2, LockStatus::Granted);
-        assert!(locks.take(NOW).is_empty(), "the old one is still busy");
+        assert!(locks.take(NOW).is_empty(), "the old lock still has a request in flight");
         assert_eq!(end(&mut locks, lower, 1, LockStatus::Granted), None);
         assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Unlock { lock: LockId(1), .. }));
     }
@@ -296,11 +296,11 @@ mod tests {
         let first = only(&mut locks, NOW);
         end(&mut locks, first, 1, LockStatus::Granted);
         locks.wish(GlockRequest::Try(GLOCK, GlockMode::Exclusive));
-        let more = only(&mut locks, NOW);
-        assert!(matches!(more, LockSessionRequest::Convert { flags: Flags::VALBLK, .. }));
+        let upgrade = only(&mut locks, NOW);
+        assert!(matches!(upgrade, LockSessionRequest::Convert { flags: Flags::VALBLK, .. }));
         locks.hear(NOW, LockSessionEvent::Blocks { lock: LockId(1), token: 0, mode: ha_dlm::Mode::Ex });
         assert!(matches!(only(&mut locks, NOW), LockSessionRequest::Cancel { lock: LockId(1) }));
-        assert_eq!(end(&mut locks, more, 1, LockStatus::Cancelled), Some(NodeEvent::Busy(GLOCK)));
+        assert_eq!(end(&mut locks, upgrade, 1, LockStatus::Cancelled), Some(NodeEvent::Busy(GLOCK)));
     }
 
     #[test]
@@ -310,8 +310,8 @@ mod tests {
         only(&mut locks, NOW);
         assert_eq!(locks.hear(NOW, LockSessionEvent::Refused { token: 1, why: LockRefusal::NoQuorum }), None);
         assert!(locks.take(NOW).is_empty());
-        let again = only(&mut locks, NOW + RETRY_DELAY);
-        assert_eq!(end(&mut locks, again, 1, LockStatus::Again), Some(NodeEvent::Busy(GLOCK)));
+        let retry = only(&mut locks, NOW + RETRY_DELAY);
+        assert_eq!(end(&mut locks, retry, 1, LockStatus::Again), Some(NodeEvent::Busy(GLOCK)));
         assert_eq!(locks.wish(GlockRequest::Drop(GLOCK)), Some(NodeEvent::Gone(GLOCK)));
     }
 }

@@ -36,9 +36,9 @@ pub(crate) struct HandoverReceiver {
 }
 
 impl HandoverReceiver {
-    pub fn bind(folder: &Path, name: u64) -> io::Result<HandoverReceiver> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        let path = folder.join(name.to_string());
+    pub fn bind(directory: &Path, name: u64) -> io::Result<HandoverReceiver> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        let path = directory.join(name.to_string());
         // A killed daemon may have left the socket behind.
         let _ = std::fs::remove_file(&path);
         Ok(HandoverReceiver { socket: UnixDatagram::bind(&path)?, path })
@@ -55,9 +55,9 @@ impl HandoverReceiver {
             RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
             _ => None,
         });
-        let word = |place: usize| u32::from_le_bytes(bytes.as_chunks().0[place]);
+        let word = |index: usize| u32::from_le_bytes(bytes.as_chunks().0[index]);
         let fuse = fuse.filter(|_| word(0) == VERSION);
-        Ok((fuse.ok_or_else(|| io::Error::other("what came is no connection of FUSE"))?, (word(1), word(2))))
+        Ok((fuse.ok_or_else(|| io::Error::other("the received message does not contain a FUSE connection"))?, (word(1), word(2))))
     }
 }
 

@@ -50,19 +50,19 @@ impl Inbox {
         Inbox { mail: Arc::default(), home, is_lost: Arc::default() }
     }
 
-    pub fn put(&self, more: impl IntoIterator<Item = NodeMessage>) {
+    pub fn put(&self, messages: impl IntoIterator<Item = NodeMessage>) {
         let mut mail = self.mail.lock().unwrap_or_else(PoisonError::into_inner);
         let was_empty = mail.is_empty();
-        mail.extend(more);
+        mail.extend(messages);
         drop(mail);
         // Wake the thread. If its reactor's queue is full, it is already awake.
         let _ = was_empty && self.home.run(|_| ());
     }
 
-    pub fn hear(&self, heard: &[LockSessionEvent]) {
-        self.is_lost.fetch_or(heard.contains(&LockSessionEvent::Lost), Ordering::AcqRel);
+    pub fn hear(&self, events: &[LockSessionEvent]) {
+        self.is_lost.fetch_or(events.contains(&LockSessionEvent::Lost), Ordering::AcqRel);
         self.put(
-            heard
+            events
                 .iter()
                 .filter(|one| !matches!(one, LockSessionEvent::Waits { .. }))
                 .cloned()
@@ -179,9 +179,9 @@ impl ReactorHost {
 
     /// Submits the lock requests of this loop iteration as one batch.
     fn submit(&self, now: Mono) {
-        let asks = self.locks.borrow_mut().take(now);
-        if !asks.is_empty() {
-            self.with_session(|session| session.submit(asks));
+        let requests = self.locks.borrow_mut().take(now);
+        if !requests.is_empty() {
+            self.with_session(|session| session.submit(requests));
         }
     }
 }
@@ -197,12 +197,12 @@ impl gfs2_node::NodeHost for ReactorHost {
     }
 
     fn may_act(&self) -> bool {
-        let is_in = |session: &Arc<Session>| clock::now() < session.acts_until();
-        !self.inbox.is_lost.load(Ordering::Acquire) && self.session.borrow().as_ref().is_some_and(is_in)
+        let has_lease = |session: &Arc<Session>| clock::now() < session.acts_until();
+        !self.inbox.is_lost.load(Ordering::Acquire) && self.session.borrow().as_ref().is_some_and(has_lease)
     }
 
-    fn ask(&self, wish: GlockRequest) {
-        self.told.borrow_mut().extend(self.locks.borrow_mut().wish(wish));
+    fn ask(&self, request: GlockRequest) {
+        self.told.borrow_mut().extend(self.locks.borrow_mut().wish(request));
     }
 
     fn say(&self, bytes: Vec<u8>) {
@@ -224,8 +224,8 @@ impl gfs2_node::NodeHost for ReactorHost {
         let name = self.name.clone();
         let body = move || {
             let may_write = || {
-                let may = session.as_ref().is_none_or(|session| clock::now() < session.acts_until());
-                (!inbox.is_lost.load(Ordering::Acquire)).then_some(may)
+                let has_lease = session.as_ref().is_none_or(|session| clock::now() < session.acts_until());
+                (!inbox.is_lost.load(Ordering::Acquire)).then_some(has_lease)
             };
             // Another node may have added groups to a device that has grown.
             let opened = device
@@ -234,13 +234,13 @@ impl gfs2_node::NodeHost for ReactorHost {
                 .and_then(|_| BlockingDisk::open(device, may_write));
             match opened {
                 Ok(mut disk) => job(&mut disk),
-                Err(e) => tracing::error!("{name}: {e}"),
+                Err(e) => tracing::error!(error = %e, "{name}: cannot open the device for a disk job"),
             }
             drop(session);
             inbox.put([NodeMessage::Told(NodeEvent::Done(number))]);
         };
         if let Err(e) = task::detach("gfs2-job", body) {
-            tracing::error!("{}: {e}", self.name);
+            tracing::error!(error = %e, "{}: cannot start a thread for a disk job", self.name);
             self.told.borrow_mut().push_back(NodeEvent::Done(number));
         }
     }
@@ -304,11 +304,11 @@ impl Handler for NodeRunner {
     fn event(&mut self, _: Mono, _: Event) {}
 
     fn turn(&mut self, now: Mono) -> bool {
-        let mail = self.host.inbox.take();
-        let mut any = !mail.is_empty();
-        for mail in mail {
-            let told = match mail {
-                NodeMessage::Heard(heard) => self.host.locks.borrow_mut().hear(now, heard),
+        let messages = self.host.inbox.take();
+        let mut any = !messages.is_empty();
+        for message in messages {
+            let event = match message {
+                NodeMessage::Heard(lock_event) => self.host.locks.borrow_mut().hear(now, lock_event),
                 NodeMessage::Told(NodeEvent::Forgotten(number)) if number & INVALIDATE_ENTRY_BIT != 0 => {
                     self.host.places.borrow_mut().left(number);
                     None
@@ -319,16 +319,16 @@ impl Handler for NodeRunner {
                         number & FAILED_BIT == 0,
                     ))
                 }
-                NodeMessage::Told(told) => Some(told),
-                NodeMessage::Broken(why) => {
-                    self.node.withdraw(&why);
+                NodeMessage::Told(event) => Some(event),
+                NodeMessage::Broken(reason) => {
+                    self.node.withdraw(&reason);
                     None
                 }
             };
-            told.into_iter().for_each(|told| self.node.hear(told));
+            event.into_iter().for_each(|event| self.node.hear(event));
         }
-        for told in self.host.told.take() {
-            self.node.hear(told);
+        for event in self.host.told.take() {
+            self.node.hear(event);
         }
         if self.host.has_lease_expired(now) {
             self.node.lease_expired();
@@ -340,9 +340,9 @@ impl Handler for NodeRunner {
     }
 
     fn deadline(&self) -> Mono {
-        let own =
+        let host_deadline =
             self.host.lease_end.get().unwrap_or(Mono::NEVER).min(self.host.writeback.borrow().deadline());
-        self.node.deadline().min(self.host.locks.borrow().deadline()).min(own)
+        self.node.deadline().min(self.host.locks.borrow().deadline()).min(host_deadline)
     }
 }
 

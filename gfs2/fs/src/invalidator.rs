@@ -53,33 +53,33 @@ fn say(socket: impl AsFd, words: &[u64]) -> io::Result<()> {
 pub(crate) struct Invalidator(Arc<OwnedFd>);
 
 impl Invalidator {
-    /// Starts the helper. A separate thread calls `hear` with the number of each finished call, and with `None` when the process
+    /// Starts the helper. A separate thread calls `on_reply` with the number of each finished call, and with `None` when the process
     /// has gone.
     pub fn start(
         fuse: &OwnedFd,
         number: DeviceNumber,
-        hear: impl Fn(Option<u64>) + Send + 'static,
+        on_reply: impl Fn(Option<u64>) + Send + 'static,
     ) -> io::Result<Self> {
-        let (ours, theirs) =
+        let (daemon_end, helper_end) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let mut command = Command::new("/proc/self/exe");
         command
             .args([COMMAND, &number.0.to_string(), &number.1.to_string()])
             .current_dir("/")
             .process_group(0);
-        let mut child = command.stdin(theirs).stdout(fuse.try_clone()?).spawn()?;
-        let ours = Arc::new(ours);
-        let (socket, registration) = (Arc::clone(&ours), Registration::new(number));
+        let mut child = command.stdin(helper_end).stdout(fuse.try_clone()?).spawn()?;
+        let daemon_end = Arc::new(daemon_end);
+        let (socket, registration) = (Arc::clone(&daemon_end), Registration::new(number));
         task::detach("gfs2-pages", move || {
             while let Some(words) = receive(&socket, &mut [0; 8]) {
-                hear(words.first().copied());
+                on_reply(words.first().copied());
             }
             drop(registration);
-            hear(None);
+            on_reply(None);
             // Reap the process. Its exit status adds nothing.
             let _ = child.wait();
         })?;
-        Ok(Invalidator(ours))
+        Ok(Invalidator(daemon_end))
     }
 
     pub fn forget(&self, number: u64, node: u64, ranges: &[Range<u64>]) -> io::Result<()> {
@@ -130,46 +130,46 @@ fn forget_pages(node: u64, bytes: &Range<u64>) {
         // Kernels return these errors for a connection that has ended, and therefore has no pages.
         Ok(_) | Err(Errno::NODEV | Errno::INVAL | Errno::PERM) => {}
         Err(e) => {
-            eprintln!("{COMMAND}: the kernel does not forget pages: {e}");
+            eprintln!("{COMMAND}: cannot invalidate the kernel's cached pages: {e}");
             // This reaches the daemon even if a thread here is still waiting for one of its replies.
             let _ = rustix::net::shutdown(stdin(), Shutdown::Write);
         }
     }
 }
 
-fn perform(device: DeviceNumber, number: u64, node: u64, what: &[u64]) {
+fn perform(device: DeviceNumber, number: u64, node: u64, payload: &[u64]) {
     // If the daemon has gone, the main thread ends the process.
-    let answer = |is_done: bool| _ = say(stdin(), &[if is_done { number } else { number | FAILED_BIT }]);
-    match *what {
-        [size] if number & GROW_BIT != 0 => resize::grow(node, size, answer),
-        [thread] if number & RELOAD_BIT != 0 => answer(resize::reload(device, node, thread as u32)),
+    let reply = |is_done: bool| _ = say(stdin(), &[if is_done { number } else { number | FAILED_BIT }]);
+    match *payload {
+        [size] if number & GROW_BIT != 0 => resize::grow(node, size, reply),
+        [thread] if number & RELOAD_BIT != 0 => reply(resize::reload(device, node, thread as u32)),
         _ if number & INVALIDATE_ENTRY_BIT != 0 => {
-            let name: Vec<u8> = what.iter().map(|byte| *byte as u8).collect();
+            let name: Vec<u8> = payload.iter().map(|byte| *byte as u8).collect();
             // If this fails, the stale entry only makes a rename retry once.
             let _ = fuse::notify::inval_entry(stdout(), node, &name);
-            answer(true);
+            reply(true);
         }
         _ => {
-            for [start, end] in what.as_chunks().0 {
+            for [start, end] in payload.as_chunks().0 {
                 forget_pages(node, &(*start..*end));
             }
-            answer(true);
+            reply(true);
         }
     }
 }
 
-fn work((calls, more): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
+fn work((pending, work_available): &(Mutex<InvalidationQueue>, Condvar), device: DeviceNumber) {
     loop {
-        let all = calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = pending.lock().unwrap_or_else(PoisonError::into_inner);
         let mut all =
-            more.wait_while(all, |all| all.waiting.is_empty()).unwrap_or_else(PoisonError::into_inner);
+            work_available.wait_while(all, |all| all.waiting.is_empty()).unwrap_or_else(PoisonError::into_inner);
         let words = all.waiting.pop_front().unwrap_or_default();
         all.busy += 1;
         drop(all);
-        if let [number, node, what @ ..] = &words[..] {
-            perform(device, *number, *node, what);
+        if let [number, node, payload @ ..] = &words[..] {
+            perform(device, *number, *node, payload);
         }
-        calls.lock().unwrap_or_else(PoisonError::into_inner).busy -= 1;
+        pending.lock().unwrap_or_else(PoisonError::into_inner).busy -= 1;
     }
 }
 
@@ -191,7 +191,7 @@ fn watch(daemon: u32, number: DeviceNumber) {
     // A daemon that exits completely closes its socket, which ends this process first.
     std::thread::sleep(DAEMON_CHECK_INTERVAL);
     if let Some(Err(e)) = (state() == Some(true)).then(|| fuse::abort(number)) {
-        eprintln!("{COMMAND}: {e}");
+        eprintln!("{COMMAND}: cannot abort the FUSE connection: {e}");
     }
 }
 
@@ -201,7 +201,7 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let numbers: Option<Vec<u32>> =
         arguments.iter().skip(1).map(|word| word.to_str()?.parse().ok()).collect();
     let Some(&[major, minor]) = numbers.as_deref() else {
-        eprintln!("{COMMAND}: the node daemon runs this for a mounted GFS2; it is of no use by hand");
+        eprintln!("{COMMAND}: internal command that the node daemon runs for each GFS2 mount; do not run it manually");
         return 2;
     };
     let daemon = std::os::unix::process::parent_id();
@@ -212,19 +212,19 @@ pub fn main(arguments: &[OsString]) -> i32 {
     let shared = Arc::new((Mutex::<InvalidationQueue>::default(), Condvar::new()));
     let mut bytes = vec![0; WORDS_MAX * 8];
     while let Some(words) = receive(stdin(), &mut bytes) {
-        let mut calls = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
-        calls.waiting.push_back(words);
-        if calls.busy + calls.waiting.len() > calls.threads && calls.threads < THREADS_MAX {
-            let theirs = Arc::clone(&shared);
+        let mut pending = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pending.waiting.push_back(words);
+        if pending.busy + pending.waiting.len() > pending.threads && pending.threads < THREADS_MAX {
+            let queue = Arc::clone(&shared);
             let thread = std::thread::Builder::new()
                 .stack_size(128 << 10)
-                .spawn(move || work(&theirs, (major, minor)));
-            calls.threads += usize::from(thread.is_ok());
+                .spawn(move || work(&queue, (major, minor)));
+            pending.threads += usize::from(thread.is_ok());
         }
         shared.1.notify_one();
     }
-    let mut calls = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
-    calls.waiting.clear();
+    let mut pending = shared.0.lock().unwrap_or_else(PoisonError::into_inner);
+    pending.waiting.clear();
     // A call in flight keeps the file system alive, so the device number is still its own.
-    i32::from(calls.busy > 0 && fuse::abort((major, minor)).is_err())
+    i32::from(pending.busy > 0 && fuse::abort((major, minor)).is_err())
 }

@@ -42,7 +42,7 @@ pub enum NodeCallError {
     Node(#[from] NodeError),
     #[error(transparent)]
     Reactor(#[from] ReactorCallError),
-    #[error("it is not mounted any more")]
+    #[error("the file system is no longer mounted")]
     Unmounted,
 }
 
@@ -136,7 +136,7 @@ fn settings(options: &MountRequest, node: Option<base::NodeId>) -> NodeOptions {
         quota_quantum,
     } = *options;
     let usual = NodeOptions::default();
-    let seconds = |given: Option<u32>, usual| given.map_or(usual, |given| Duration::from_secs(given.into()));
+    let seconds = |configured: Option<u32>, usual| configured.map_or(usual, |configured| Duration::from_secs(configured.into()));
     NodeOptions {
         node,
         jid,
@@ -171,27 +171,27 @@ impl MountHandle {
         if sector > block_bytes {
             return Err(MountSetupError::SectorSize { block_bytes, sector_bytes: sector });
         }
-        let home = ReactorThread::start("gfs2").map_err(MountSetupError::Thread)?;
-        let (inbox, own) = (Inbox::new(home.clone()), Arc::clone(&device));
+        let reactor_thread = ReactorThread::start("gfs2").map_err(MountSetupError::Thread)?;
+        let (inbox, own) = (Inbox::new(reactor_thread.clone()), Arc::clone(&device));
         let open = |Lockspace { locks, name }: &Lockspace| {
             let inbox = inbox.clone();
             locks
-                .open(name, MASTER_IGNORED_DIGITS, move |heard, _| inbox.hear(heard))
+                .open(name, MASTER_IGNORED_DIGITS, move |events, _| inbox.hear(events))
                 .map_err(|e| MountSetupError::Lockspace(name.clone(), e))
         };
-        let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| home.stop())?;
+        let session = lockspace.as_ref().map(open).transpose().inspect_err(|_| reactor_thread.stop())?;
         let mut settings = settings(&options, lockspace.as_ref().map(|lockspace| lockspace.locks.me()));
         let can_discard = device.features().discard;
         let table = options.locktable.as_deref().filter(|table| !table.is_empty());
         let name = format!("GFS2: fsid={}", table.unwrap_or(&options.device));
         if settings.discards && !can_discard {
-            tracing::warn!("{name}: discard has no effect: the device does not take that");
+            tracing::warn!("{name}: ignoring the discard option because the device does not support discard");
             settings.discards = false;
         }
         let has_locks = session.is_some() && !options.localflocks;
         let probes = MountProbes::new(&options);
         let disk_probe = probes.disk.clone();
-        let runner = home.install(REACTOR_CALL_TIMEOUT, move |context, _| {
+        let runner = reactor_thread.install(REACTOR_CALL_TIMEOUT, move |context, _| {
             let numbers = AttrConverter { root: FileId::of(system.superblock.root), block_bytes };
             let channel = own.open(&context.ring().channel_context()).map_err(io::Error::other)?;
             let channel: Rc<dyn block::Channel> = Rc::new(health::ProbedChannel(channel, disk_probe));
@@ -199,7 +199,7 @@ impl MountHandle {
             let node =
                 Node::new(host.clone(), (channel, context.ring().pool().clone(), sector), system, settings);
             let (handles, times, asker, waiting) = Default::default();
-            let calls = Rc::new(Dispatcher {
+            let dispatcher = Rc::new(Dispatcher {
                 node: Rc::clone(&node),
                 host: Rc::clone(&host),
                 numbers,
@@ -210,9 +210,9 @@ impl MountHandle {
                 asker,
                 waiting,
             });
-            Ok(NodeRunner { node, host, calls })
+            Ok(NodeRunner { node, host, calls: dispatcher })
         });
-        let runner = runner.inspect_err(|_| home.stop())?;
+        let runner = runner.inspect_err(|_| reactor_thread.stop())?;
         let state = Mutex::new(LifecycleState {
             device: Some((device, lock)),
             lockspace_user,
@@ -276,14 +276,14 @@ impl MountHandle {
         let unanswered = probes.mount.begin();
         let Ok((withdrawn, longest_wait)) = self.begin(check).recv() else {
             let is_mounted = self.state().phase == MountPhase::Mounted;
-            let failure = is_mounted.then(|| probes::withdrawn(&self.options, "its thread has ended"));
+            let failure = is_mounted.then(|| probes::withdrawn(&self.options, "the mount's thread has exited"));
             return probes.mount.set_failure(failure);
         };
         drop(unanswered);
         if let Some(wait) = longest_wait {
             probes.glocks.set_oldest(wait.and_then(|wait| Instant::now().checked_sub(wait)));
         }
-        let withdrawn = withdrawn.map(|why| probes::withdrawn(&self.options, &why));
+        let withdrawn = withdrawn.map(|reason| probes::withdrawn(&self.options, &reason));
         probes
             .mount
             .set_failure(withdrawn.or_else(|| (!is_same_device()).then(|| probes::replaced(&self.options))));
@@ -309,13 +309,13 @@ impl MountHandle {
             self.begin(async |node| node.statfs().await.ok().map(|totals| totals.free.max(0) as u64))
         });
         let result = request.recv_timeout(STATFS_TIMEOUT);
-        let known = &mut self.state().free_blocks;
+        let cached = &mut self.state().free_blocks;
         match result {
-            Ok(free) => known.0 = free,
-            Err(RecvTimeoutError::Timeout) => known.1 = Some(request),
+            Ok(free) => cached.0 = free,
+            Err(RecvTimeoutError::Timeout) => cached.1 = Some(request),
             Err(RecvTimeoutError::Disconnected) => {}
         }
-        known.0
+        cached.0
     }
 
     pub fn state(&self) -> MutexGuard<'_, LifecycleState> {
@@ -331,27 +331,27 @@ impl MountHandle {
         &self,
         work: impl AsyncFnOnce(&Node) -> T + Send + 'static,
     ) -> Receiver<T> {
-        let (tell, told) = sync_channel(1);
+        let (sender, receiver) = sync_channel(1);
         // If the thread has gone, the sender is dropped, which the receiver sees.
         let _ = self.runner.tell(move |runner| {
             let node = Rc::clone(&runner.node);
             // The caller may have stopped waiting.
-            runner.node.spawn(async move { _ = tell.try_send(work(&node).await) });
+            runner.node.spawn(async move { _ = sender.try_send(work(&node).await) });
         });
-        told
+        receiver
     }
 
-    /// Like `begin`, but waits for the result. Calls `beat` periodically while it waits.
+    /// Like `begin`, but waits for the result. Calls `report_progress` periodically while it waits.
     pub fn run<T: Send + 'static>(
         &self,
-        beat: &mut dyn FnMut(),
+        report_progress: &mut dyn FnMut(),
         work: impl AsyncFnOnce(&Node) -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeCallError> {
-        let told = self.begin(work);
+        let receiver = self.begin(work);
         loop {
-            match told.recv_timeout(PROGRESS_INTERVAL) {
+            match receiver.recv_timeout(PROGRESS_INTERVAL) {
                 Ok(done) => return Ok(done?),
-                Err(RecvTimeoutError::Timeout) => beat(),
+                Err(RecvTimeoutError::Timeout) => report_progress(),
                 Err(RecvTimeoutError::Disconnected) => return Err(NodeCallError::Unmounted),
             }
         }
@@ -374,16 +374,16 @@ impl MountHandle {
             .runner
             .ask(REACTOR_CALL_TIMEOUT, |runner| runner.host.inbox.clone())
             .map_err(io::Error::other)?;
-        let hear = move |number: Option<u64>| {
+        let on_reply = move |number: Option<u64>| {
             let gone =
-                || NodeMessage::Broken("the process that has the kernel forget pages has ended".into());
+                || NodeMessage::Broken("the helper process that invalidates cached pages has exited".into());
             inbox.put([number.map_or_else(gone, |number| NodeMessage::Told(NodeEvent::Forgotten(number)))]);
         };
-        let forgetter = Invalidator::start(&fuse, number, hear)?;
+        let forgetter = Invalidator::start(&fuse, number, on_reply)?;
         let server = self
             .runner
             .home()
-            .install(REACTOR_CALL_TIMEOUT, |context, lane| Ok(fuse::FuseServer::new(context, lane)))?;
+            .install(REACTOR_CALL_TIMEOUT, |context, tokens| Ok(fuse::FuseServer::new(context, tokens)))?;
         let mut state = self.state();
         (state.phase, state.number, state.fuse) =
             (MountPhase::Mounted, Some(number), Some((Arc::clone(&fuse), server.clone())));
@@ -400,7 +400,7 @@ impl MountHandle {
             })
         };
         let is_added = self.runner.ask(REACTOR_CALL_TIMEOUT, add).map_err(io::Error::other)?;
-        if is_added { Ok(()) } else { Err(io::Error::other("its thread does not answer")) }
+        if is_added { Ok(()) } else { Err(io::Error::other("the mount's thread is not responding")) }
     }
 
     /// Closes the file system on a separate thread. Remaining users of the mount get errors from now on.
@@ -413,7 +413,7 @@ impl MountHandle {
         let (fuse, me) = (state.fuse.take(), Arc::clone(self));
         drop(state);
         if let Err(e) = task::detach("gfs2-unmount", move || me.end(fuse)) {
-            tracing::error!("{}: it is not closed: {e}", self.options.device);
+            tracing::error!(device = %self.options.device, error = %e, "GFS2: cannot start a thread to close the file system");
         }
     }
 
@@ -432,17 +432,17 @@ impl MountHandle {
         drop(memberships);
         let (device, failed) = (self.state().device.take(), closed.err().filter(|_| !was_withdrawn));
         drop(device);
-        tracing::info!("GFS2: {} is not mounted any more", self.options.device);
+        tracing::info!(device = %self.options.device, "GFS2: unmounted");
         self.state().phase = MountPhase::Over(failed);
         self.ended.notify_all();
     }
 
     /// Waits until the file system is closed, and returns the result of closing it. Returns `None` if `limit` expires first.
     pub fn wait_until_closed(&self, limit: Duration) -> Option<Result<(), NodeCallError>> {
-        let is_there = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Over(_));
+        let is_open = |state: &mut LifecycleState| !matches!(state.phase, MountPhase::Over(_));
         let (state, _) = self
             .ended
-            .wait_timeout_while(self.state(), limit, is_there)
+            .wait_timeout_while(self.state(), limit, is_open)
             .unwrap_or_else(PoisonError::into_inner);
         let MountPhase::Over(failed) = &state.phase else { return None };
         Some(failed.clone().map_or(Ok(()), Err))
@@ -450,9 +450,9 @@ impl MountHandle {
 
     /// The mount's current status.
     pub fn view(&self) -> api::MountStatus {
-        let seen = self.runner.ask(REACTOR_CALL_TIMEOUT, |runner| view(&runner.node, &runner.calls));
+        let reported = self.runner.ask(REACTOR_CALL_TIMEOUT, |runner| view(&runner.node, &runner.calls));
         let free_blocks = self.free_blocks();
-        let (state, mut view) = (self.state(), api::MountStatus { free_blocks, ..seen.unwrap_or_default() });
+        let (state, mut view) = (self.state(), api::MountStatus { free_blocks, ..reported.unwrap_or_default() });
         let size = state.device.as_ref().map_or(0, |(device, _)| device.geometry().size_bytes);
         view.device_blocks = size / u64::from(view.superblock.block_bytes.max(1));
         (view.options, view.number) =
@@ -474,8 +474,8 @@ thread_local! {
     static PENDING_ADAPTER: std::cell::RefCell<Option<FuseAdapter>> = const { std::cell::RefCell::new(None) };
 }
 
-fn view(node: &Node, calls: &Dispatcher) -> api::MountStatus {
-    let (status, times) = (node.status(), calls.times.borrow());
+fn view(node: &Node, dispatcher: &Dispatcher) -> api::MountStatus {
+    let (status, times) = (node.status(), dispatcher.times.borrow());
     let (own, usual) =
         (&status.counts, |times: &base::Histogram| (times.quantile_us(0.5), times.quantile_us(0.99)));
     let counts = api::MountStatistics {

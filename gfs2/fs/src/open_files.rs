@@ -89,17 +89,17 @@ impl Dispatcher {
         &self,
         directory: FileId,
         name: &[u8],
-        making: &CreateRequest,
+        request: &CreateRequest,
         (flags, thread): (u32, u32),
         reply: Reply,
     ) {
-        let made = self.node.create(directory, name, making).await.map_err(|e| match e {
+        let created = self.node.create(directory, name, request).await.map_err(|e| match e {
             // Another node created the file first. ESTALE makes the kernel repeat the lookup and check permissions on that file.
             NodeError::Refused(UserError::Exists) if !has(flags, libc::O_EXCL) => UserError::Stale.into(),
             e => e,
         });
-        end(reply, made, |reply, found| {
-            let opened = self.opening(flags, making.new.uid);
+        end(reply, created, |reply, found| {
+            let opened = self.opening(flags, request.new.uid);
             self.node.opened(FileId::of(found.inode.inum), opened.handle & HANDLE_MAPPABLE != 0);
             self.node.record_opener_thread(FileId::of(found.inode.inum), thread);
             reply.created(&self.plain_entry(&found), &opened);
@@ -148,11 +148,11 @@ impl Dispatcher {
                 });
             }),
             Operation::Create { name, flags, mode, umask } => {
-                let (name, making) = (
+                let (name, create_request) = (
                     name.to_vec(),
                     CreateRequest { new: NewInode { mode, uid, gid, ..NewInode::default() }, umask },
                 );
-                self.task(async move |c| c.create(file, &name, &making, (flags, pid), reply).await);
+                self.task(async move |c| c.create(file, &name, &create_request, (flags, pid), reply).await);
             }
             // A single-node mount replies ENOSYS instead. The kernel then opens directories without a request, and caches their
             // listings.

@@ -127,7 +127,7 @@ impl Dispatcher {
     pub async fn write(&self, file: FileId, range: Range, data: Bufs, thread: u32, reply: Reply) {
         let arrival = clock::now();
         let (is_mapped, appends) = (range.how & Range::MAPPED != 0, has(range.flags, libc::O_APPEND));
-        let mut how = WriteOptions {
+        let mut options = WriteOptions {
             appends: appends && !is_mapped && self.is_shared(),
             is_cached: range.how & Range::DIRECT == 0,
             is_mapped,
@@ -143,9 +143,9 @@ impl Dispatcher {
         } else {
             self.node.record_opener_thread(file, thread);
         }
-        let may_be_asynchronous = has(range.flags, libc::O_DIRECT) && !how.is_cached;
-        if self.node.needs_write_call(file, (range.offset, range.len.into()), &how) {
-            how.call = self.write_call(thread, may_be_asynchronous).await;
+        let may_be_asynchronous = has(range.flags, libc::O_DIRECT) && !options.is_cached;
+        if self.node.needs_write_call(file, (range.offset, range.len.into()), &options) {
+            options.call = self.write_call(thread, may_be_asynchronous).await;
         }
         let timeout = if may_be_asynchronous { ASYNC_BLOCK_TIMEOUT } else { SYNC_BLOCK_TIMEOUT };
         let placement = async || {
@@ -154,9 +154,9 @@ impl Dispatcher {
             placement.unwrap_or(Placement::Unknown)
         };
         let written = async {
-            let written = self.node.write_with_placement(file, range.offset, data, how, placement).await?;
+            let written = self.node.write_with_placement(file, range.offset, data, options, placement).await?;
             // The kernel sends FSYNC itself only after a write through the page cache.
-            if !how.is_cached && has(range.flags, libc::O_DSYNC) {
+            if !options.is_cached && has(range.flags, libc::O_DSYNC) {
                 self.node.sync(file, range.flags as i32 & libc::O_SYNC != libc::O_SYNC).await?;
             }
             Ok(written)

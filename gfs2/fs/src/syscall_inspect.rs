@@ -47,7 +47,7 @@ pub fn start<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Re
     if in_flight < THREADS_MAX
         && let Err(e) = task::detach("gfs2-inspect", body)
     {
-        tracing::warn!("cannot start a thread to inspect a system call: {e}");
+        tracing::warn!(error = %e, "cannot start a thread to inspect a system call");
     }
     receiver
 }
@@ -94,7 +94,7 @@ pub fn check_access() -> Result<(), InspectionDenied> {
     let own =
         std::fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == &*std::process::id().to_string());
     let scope = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
-    let missing = if !own {
+    let remedy = if !own {
         "mount the /proc of its PID namespace"
     } else if !capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_PTRACE)) {
         "give it CAP_SYS_PTRACE"
@@ -103,7 +103,7 @@ pub fn check_access() -> Result<(), InspectionDenied> {
     } else {
         return Ok(());
     };
-    Err(InspectionDenied(missing))
+    Err(InspectionDenied(remedy))
 }
 
 pub fn read(thread: u32, name: &str) -> Option<String> {
@@ -187,7 +187,7 @@ pub fn is_io_uring_thread(thread: u32) -> bool {
 /// Whether `thread` is asleep outside of FUSE after a short pause.
 fn is_idle(thread: u32) -> bool {
     std::thread::sleep(Duration::from_millis(5));
-    state(thread) == Some('S') && read(thread, "wchan").is_some_and(|place| !is_fuse_wait(&place))
+    state(thread) == Some('S') && read(thread, "wchan").is_some_and(|function| !is_fuse_wait(&function))
 }
 
 /// Where the write that `thread` has requested is meant to go.

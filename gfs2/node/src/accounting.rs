@@ -25,34 +25,34 @@ impl Node {
 
     /// Logs an exceeded warning level or limit. Called after each attempt of a change.
     pub(crate) fn warn_of_quota(&self, stop: Option<&OpError>) {
-        let is_over = matches!(stop, None | Some(OpError::Refused(UserError::Quota)));
-        let Some((owner, is_refused)) = self.fs.borrow_mut().take_quota_excess().filter(|_| is_over) else {
+        let is_final = matches!(stop, None | Some(OpError::Refused(UserError::Quota)));
+        let Some((owner, is_refused)) = self.fs.borrow_mut().take_quota_excess().filter(|_| is_final) else {
             return;
         };
         let (now, mut warned) = (self.host.now(), self.warned.borrow_mut());
         warned.retain(|_, when| now.since(*when) < QUOTA_WARNING_INTERVAL);
         if warned.len() < QUOTA_WARNINGS_MAX && !warned.contains_key(&(owner, is_refused)) {
             warned.insert((owner, is_refused), now);
-            let what = if is_refused { "exceeded" } else { "warning" };
+            let severity = if is_refused { "exceeded" } else { "warning" };
             let (kind, id) = match owner {
                 Owner::User(id) => ("user", id),
                 Owner::Group(id) => ("group", id),
             };
-            self.log(LogLevel::Warning, format!("quota {what} for {kind} {id}"));
+            self.log(LogLevel::Warning, format!("quota {severity} for {kind} {id}"));
         }
     }
 
     /// The background task that merges this node's statfs and quota changes.
     pub(crate) async fn run_accounting_task(&self) -> Result<(), NodeError> {
-        let mut fails = [false; 2];
-        let mut tell = |which: usize, folded: Result<(), NodeError>| {
+        let mut is_failing = [false; 2];
+        let mut report = |which: usize, merged: Result<(), NodeError>| {
             if let (false, Err(e), Ok(())) =
-                (std::mem::replace(&mut fails[which], folded.is_err()), folded, self.alive())
+                (std::mem::replace(&mut is_failing[which], merged.is_err()), merged, self.alive())
             {
-                let what = ["quotas", "totals"][which];
+                let subject = ["quotas", "totals"][which];
                 self.log(
                     LogLevel::Warning,
-                    format!("other nodes do not hear of this one's changes of {what}: {e}"),
+                    format!("cannot merge this node's changes to the {subject}, so other nodes do not see them: {e}"),
                 );
             }
         };
@@ -65,11 +65,11 @@ impl Node {
             let is_enforced = self.is_shared() && self.fs.borrow().options().quotas == QuotaMode::On;
             if quotas && (is_enforced || now.since(quotas_at) >= self.settings.quota_quantum) {
                 quotas_at = now;
-                tell(0, self.merge_quota_changes().await);
+                report(0, self.merge_quota_changes().await);
             }
             if totals && now.since(totals_at) >= self.settings.statfs_quantum {
                 totals_at = now;
-                tell(1, self.change(OpContext::OWN, quota::merge_statfs_changes).await);
+                report(1, self.change(OpContext::OWN, quota::merge_statfs_changes).await);
             }
         }
     }
@@ -78,11 +78,11 @@ impl Node {
     /// ignores the per-node totals, so it would treat a copy with unmerged changes as corrupt.
     pub(crate) async fn merge_before_freeze(&self) -> Result<(), NodeError> {
         self.entry(Glock::Freeze, |entry| entry.launders = true);
-        let folded = self.merge_unless_blocked().await;
+        let merged = self.merge_unless_blocked().await;
         self.entry(Glock::Freeze, |entry| entry.launders = false);
-        if let Err(e) = folded {
+        if let Err(e) = merged {
             self.alive()?;
-            self.log(LogLevel::Warning, format!("this node's sums stay in its files: {e}"));
+            self.log(LogLevel::Warning, format!("cannot merge this node's statfs changes; they remain in its per-node files: {e}"));
         }
         Ok(())
     }
@@ -98,7 +98,7 @@ impl Node {
             }
             match fs.change(self.host.time(), quota::merge_statfs_changes) {
                 Err(OpError::Lock(glock, mode)) => Ok(Some((glock, mode))),
-                folded => folded.map(|_| None),
+                merged => merged.map(|_| None),
             }
         };
         while let Some((glock, mode)) =

@@ -28,19 +28,19 @@ impl Node {
             self.begin(OpContext::OWN, quota::merge_statfs_changes).await?;
         }
         if self.is_frozen.replace(true) {
-            return Err(NodeError::Other("it is frozen already; `gfs2_tool unfreeze` thaws it".into()));
+            return Err(NodeError::Other("the file system is already frozen; run `gfs2_tool unfreeze` to thaw it".into()));
         }
         self.fs.borrow_mut().freeze(true);
         self.clean_journal().await?;
-        let bars = || self.recovery.borrow().bars();
+        let is_blocked = || self.recovery.borrow().bars();
         while self.is_shared() {
             self.acquire(&mut PinnedGlocks::new(self), Glock::Freeze, GlockMode::Exclusive, None).await?;
             // A node that shared the glock may have failed, and its journal may still need replay.
-            if !bars() {
+            if !is_blocked() {
                 self.entry(Glock::Freeze, |entry| entry.is_kept = self.is_frozen.get());
                 break;
             }
-            self.until(WaitTopic::State, || !bars()).await?;
+            self.until(WaitTopic::State, || !is_blocked()).await?;
         }
         Ok(())
     }
@@ -66,7 +66,7 @@ impl Node {
         work: impl Future<Output = Result<T, NodeError>>,
     ) -> Result<T, NodeError> {
         self.writable()?;
-        let whole = async {
+        let layout_change = async {
             self.run_recovery_barrier().await?;
             self.until(WaitTopic::State, || !self.recovery.borrow().bars() && !self.recovery.borrow().grows)
                 .await?;
@@ -80,18 +80,18 @@ impl Node {
             self.fs.borrow_mut().adopt(&system);
             done
         };
-        self.with_control_glock(whole).await
+        self.with_control_glock(layout_change).await
     }
 
     /// Grows the file system to the first `blocks` blocks of its device. Returns the old and new end blocks, and reports the
-    /// current end to `tell`.
-    pub async fn grow(&self, blocks: u64, mut tell: impl FnMut(u64)) -> Result<(u64, u64), NodeError> {
+    /// current end to `report`.
+    pub async fn grow(&self, blocks: u64, mut report: impl FnMut(u64)) -> Result<(u64, u64), NodeError> {
         let end = || self.fs.borrow().system().groups.last().map_or(0, |last| last.end());
         let work = async {
             let before = end();
             while !self.attempt(OpContext::OWN, |fs| fs.grow(self.host.time(), blocks)).await? {
                 self.changed();
-                tell(end());
+                report(end());
             }
             Ok((before, end()))
         };
@@ -117,21 +117,21 @@ impl Node {
         self.with_layout_change(added).await
     }
 
-    /// Discards free runs of at least `least` bytes within the range `bytes`. Returns the number of bytes discarded.
-    pub async fn trim(&self, bytes: Range<u64>, least: u64) -> Result<u64, NodeError> {
-        let each = self.system(|system| system.geometry.bytes());
-        if bytes.start / each >= self.system(|system| system.blocks) || bytes.end - bytes.start < each {
+    /// Discards free runs of at least `min_bytes` bytes within the range `bytes`. Returns the number of bytes discarded.
+    pub async fn trim(&self, bytes: Range<u64>, min_bytes: u64) -> Result<u64, NodeError> {
+        let block_bytes = self.system(|system| system.geometry.bytes());
+        if bytes.start / block_bytes >= self.system(|system| system.blocks) || bytes.end - bytes.start < block_bytes {
             return Err(UserError::Invalid.into());
         }
-        let (mut next, mut blocks) = (Some(bytes.start.div_ceil(each)), 0);
+        let (mut next, mut blocks) = (Some(bytes.start.div_ceil(block_bytes)), 0);
         while let Some(from) = next {
-            let trim = |change: &mut FsChange<'_>| change.trim(from, bytes.end / each, least.div_ceil(each));
+            let trim = |change: &mut FsChange<'_>| change.trim(from, bytes.end / block_bytes, min_bytes.div_ceil(block_bytes));
             let ((count, more), puts, _) = self.begin(OpContext::default(), trim).await?;
             self.put(puts, &mut block::Bufs::new(), false).await?;
             self.tasks.fate.set(CancelState::Open);
             (next, blocks) = (more, blocks + count);
         }
-        Ok(blocks * each)
+        Ok(blocks * block_bytes)
     }
 
     /// The size of each journal in bytes.
@@ -198,17 +198,17 @@ impl Node {
                 names => names?,
             };
             directories.extend(names.last().map(|(last, _)| (at, last.cookie)));
-            for (named, inode) in names.iter().filter(|(named, _)| named.name != b"." && named.name != b"..")
+            for (entry, inode) in names.iter().filter(|(entry, _)| entry.name != b"." && entry.name != b"..")
             {
                 let find = |view: &dyn BlockView| {
                     self.inode(view, at)?;
-                    directory::lookup(view, at.block(), &named.name)?
+                    directory::lookup(view, at.block(), &entry.name)?
                         .map(|(inum, _)| view.inode(inum.addr))
                         .transpose()
                 };
                 let inode = if inode.is_some() { *inode } else { self.look(find).await? };
-                if inode.as_ref().is_some_and(&mut count) && named.kind == InodeType::Directory {
-                    directories.push((FileId::of(named.inum), 0));
+                if inode.as_ref().is_some_and(&mut count) && entry.kind == InodeType::Directory {
+                    directories.push((FileId::of(entry.inum), 0));
                 }
             }
         }

@@ -61,8 +61,8 @@ impl Drop for GlockHold<'_> {
     }
 }
 
-fn may_continue(len: u64, how: &WriteOptions) -> bool {
-    len >= FULL_REQUEST_MIN || how.is_cached
+fn may_continue(len: u64, options: &WriteOptions) -> bool {
+    len >= FULL_REQUEST_MIN || options.is_cached
 }
 
 impl Node {
@@ -72,13 +72,13 @@ impl Node {
     }
 
     /// Whether [`WriteOptions::call`] matters for this request: it may begin or continue an append of several requests.
-    pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), how: &WriteOptions) -> bool {
+    pub fn needs_write_call(&self, file: FileId, (offset, len): (u64, u64), options: &WriteOptions) -> bool {
         let matters = self.known(file, |known| {
-            let extends = how.appends || offset.saturating_add(len) > known.size.low;
+            let extends = options.appends || offset.saturating_add(len) > known.size.low;
             known.open_call.is_some()
-                || may_continue(len, how) && (extends || known.size.may_be_stale_end(offset))
+                || may_continue(len, options) && (extends || known.size.may_be_stale_end(offset))
         });
-        self.is_shared() && !how.is_mapped && matters == Some(true)
+        self.is_shared() && !options.is_mapped && matters == Some(true)
     }
 
     /// Lets the next request of an open call pass. A new call waits if the glock is about to go to another node.
@@ -100,8 +100,8 @@ impl Node {
     }
 
     /// Records that a request of `len` bytes was written, and that its call may send another one.
-    pub(crate) fn note_write_call(&self, file: FileId, len: u64, how: &WriteOptions) {
-        let call = how.call.filter(|_| may_continue(len, how) && holds(SafetyRule::HoldAppend));
+    pub(crate) fn note_write_call(&self, file: FileId, len: u64, options: &WriteOptions) {
+        let call = options.call.filter(|_| may_continue(len, options) && holds(SafetyRule::HoldAppend));
         self.known(file, |known| {
             let late_requests = known.open_call.map_or(0, |open| open.late_requests);
             known.open_call = call.map(|call| OpenCall { call, late_requests });

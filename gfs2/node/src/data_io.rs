@@ -42,10 +42,10 @@ pub(crate) struct InFlightRanges {
 }
 
 impl InFlightRanges {
-    fn is_free(&self, turn: u64) -> bool {
-        let Some((own, writes)) = self.all.get(&turn) else { return true };
-        let meets = |other: &Range<u64>| own.iter().any(|own| own.start < other.end && other.start < own.end);
-        !self.all.range(..turn).any(|(_, (other, also))| (*writes || *also) && other.iter().any(meets))
+    fn is_free(&self, sequence: u64) -> bool {
+        let Some((own, writes)) = self.all.get(&sequence) else { return true };
+        let overlaps = |other: &Range<u64>| own.iter().any(|own| own.start < other.end && other.start < own.end);
+        !self.all.range(..sequence).any(|(_, (other, other_writes))| (*writes || *other_writes) && other.iter().any(overlaps))
     }
 }
 
@@ -66,9 +66,9 @@ fn len(put: &DataWrite) -> u64 {
 /// Fills `to` from a sequence of buffers, starting at byte `from`.
 pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
     for buf in bufs {
-        let there = buf.get(from..).unwrap_or_default();
-        let (now, rest) = to.split_at_mut(there.len().min(to.len()));
-        now.copy_from_slice(&there[..now.len()]);
+        let available = buf.get(from..).unwrap_or_default();
+        let (now, rest) = to.split_at_mut(available.len().min(to.len()));
+        now.copy_from_slice(&available[..now.len()]);
         (from, to) = (from.saturating_sub(buf.len()), rest);
     }
 }
@@ -76,9 +76,9 @@ pub(crate) fn copy_out(bufs: &Bufs, mut from: usize, mut to: &mut [u8]) {
 impl WriteRun {
     /// Whether the writes overwrite the whole sector.
     fn covers(&self, sector: &Range<u64>) -> bool {
-        let mut in_flight_ranges: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
-        in_flight_ranges.sort_by_key(|span| span.start);
-        let reach = in_flight_ranges
+        let mut ranges: Vec<_> = self.puts.iter().map(|put| put.at..put.at + len(put)).collect();
+        ranges.sort_by_key(|span| span.start);
+        let reach = ranges
             .iter()
             .fold(sector.start, |at, span| if span.start <= at { at.max(span.end) } else { at });
         reach >= sector.end
@@ -93,19 +93,19 @@ impl Node {
     /// Runs `work` once all earlier conflicting I/O on these ranges has finished.
     async fn in_sequence<T>(
         &self,
-        in_flight_ranges: Vec<Range<u64>>,
+        ranges: Vec<Range<u64>>,
         writes: bool,
         work: impl Future<Output = T>,
     ) -> T {
-        let turn = {
+        let sequence = {
             let all = &mut *self.in_flight_ranges.borrow_mut();
             all.next += 1;
-            all.all.insert(all.next, (in_flight_ranges, writes));
+            all.all.insert(all.next, (ranges, writes));
             all.next
         };
-        self.wait(WaitTopic::Content, || self.in_flight_ranges.borrow().is_free(turn)).await;
+        self.wait(WaitTopic::Content, || self.in_flight_ranges.borrow().is_free(sequence)).await;
         let value = work.await;
-        self.in_flight_ranges.borrow_mut().all.remove(&turn);
+        self.in_flight_ranges.borrow_mut().all.remove(&sequence);
         self.tasks.wake(WaitTopic::Content);
         value
     }
@@ -123,10 +123,10 @@ impl Node {
             Place::Disk(at) => Some(self.sectors(at, piece.len)),
             _ => None,
         };
-        let in_flight_ranges: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
+        let ranges: Vec<Range<u64>> = pieces.iter().filter_map(on_disk).collect();
         let mut read = Vec::new();
-        if !in_flight_ranges.is_empty() {
-            let requests = in_flight_ranges
+        if !ranges.is_empty() {
+            let requests = ranges
                 .iter()
                 .map(|span| self.read_request(span.start, (span.end - span.start) as usize));
             let requests = requests.collect();
@@ -135,7 +135,7 @@ impl Node {
                 // If the lease expired in the meantime, the blocks may now belong to another file.
                 self.acting().await.map(|()| read)
             };
-            read = self.in_sequence(in_flight_ranges, false, work).await?;
+            read = self.in_sequence(ranges, false, work).await?;
         }
         let mut read = read.into_iter().filter_map(|mut request| request.bufs.pop());
         let chunk = |DataRange { len, from }| match from {
@@ -157,12 +157,12 @@ impl Node {
         for (order, put) in puts {
             let span = self.sectors(put.at, len(&put));
             // Long runs of zeroes get their own request, so that they need no buffer.
-            let report_peer_lost =
+            let is_long_zero_run =
                 |put: &DataWrite| matches!(put.source, WriteSource::Zeroes(len) if len > ZEROES_MAX);
             let joins = |(last, puts): &&mut (Range<u64>, Vec<(usize, DataWrite)>)| {
-                let has_many =
-                    || report_peer_lost(&put) || puts.last().is_some_and(|(_, put)| report_peer_lost(put));
-                span.start < last.end || span.start == last.end && !has_many()
+                let has_long_zero_run =
+                    || is_long_zero_run(&put) || puts.last().is_some_and(|(_, put)| is_long_zero_run(put));
+                span.start < last.end || span.start == last.end && !has_long_zero_run()
             };
             match runs.last_mut().filter(joins) {
                 Some((last, puts)) => {
@@ -179,33 +179,33 @@ impl Node {
         runs.into_iter().map(run).collect()
     }
 
-    /// Performs the data writes of a change. Takes `given` if all of it goes into one request. `is_new` means that the file did
+    /// Performs the data writes of a change. Takes `data` if all of it goes into one request. `is_new` means that the file did
     /// not have these bytes before.
     pub(crate) async fn put(
         &self,
         puts: Vec<DataWrite>,
-        given: &mut Bufs,
+        data: &mut Bufs,
         is_new: bool,
     ) -> Result<(), NodeError> {
         if puts.is_empty() {
             return Ok(());
         }
         let runs = self.runs(puts);
-        let in_flight_ranges = runs.iter().map(|run| run.span.clone()).collect();
+        let ranges = runs.iter().map(|run| run.span.clone()).collect();
         let work = async {
-            let written = self.write_runs(runs, given).await;
+            let written = self.write_runs(runs, data).await;
             if let (Err(NodeError::Io(e)), true) = (&written, is_new) {
                 // Withdraw, because a commit would expose another file's old data.
-                self.withdraw(&format!("new content cannot be written: {e}"));
+                self.withdraw(&format!("cannot write new file data: {e}"));
             }
             written
         };
-        self.in_sequence(in_flight_ranges, true, work).await
+        self.in_sequence(ranges, true, work).await
     }
 
-    async fn write_runs(&self, runs: Vec<WriteRun>, given: &mut Bufs) -> Result<(), NodeError> {
-        let all: usize = given.iter().map(|buf| buf.len()).sum();
-        let is_aligned = given.iter().all(|buf| (buf.view().start | buf.len()) % self.sector as usize == 0);
+    async fn write_runs(&self, runs: Vec<WriteRun>, data: &mut Bufs) -> Result<(), NodeError> {
+        let all: usize = data.iter().map(|buf| buf.len()).sum();
+        let is_aligned = data.iter().all(|buf| (buf.view().start | buf.len()) % self.sector as usize == 0);
         let (mut requests, is_one) = (Vec::new(), runs.len() == 1);
         for run in runs {
             let (at, bytes) = (run.span.start, run.span.end - run.span.start);
@@ -217,16 +217,16 @@ impl Node {
                 [DataWrite { source: WriteSource::Given(range), .. }]
                     if is_one && is_aligned && range.len() == all && all as u64 == bytes =>
                 {
-                    Request::write(at, std::mem::take(given), false)
+                    Request::write(at, std::mem::take(data), false)
                 }
-                _ => Request::write(at, std::iter::once(self.compose(&run, given).await?).collect(), false),
+                _ => Request::write(at, std::iter::once(self.compose(&run, data).await?).collect(), false),
             });
         }
         self.perform(requests).await.map(drop)
     }
 
     /// Builds the buffer of a run. Reads the sectors that its writes cover only in part.
-    async fn compose(&self, run: &WriteRun, given: &Bufs) -> Result<Buf, NodeError> {
+    async fn compose(&self, run: &WriteRun, data: &Bufs) -> Result<Buf, NodeError> {
         let mut buf = self.pool.get((run.span.end - run.span.start) as usize);
         let ends = run.puts.iter().flat_map(|put| [put.at, put.at + len(put)]);
         let mut edges: Vec<_> =
@@ -247,7 +247,7 @@ impl Node {
         for put in &run.puts {
             let to = &mut buf[(put.at - run.span.start) as usize..][..len(put) as usize];
             match &put.source {
-                WriteSource::Given(range) => copy_out(given, range.start, to),
+                WriteSource::Given(range) => copy_out(data, range.start, to),
                 WriteSource::Zeroes(_) | WriteSource::Nothing(_) => to.fill(0),
                 WriteSource::Bytes(bytes) => to.copy_from_slice(bytes),
             }

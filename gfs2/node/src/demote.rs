@@ -37,8 +37,8 @@ impl Node {
             // No new directory entry is cached from now on.
             entry.dentry_lease_until = entry.dentry_lease_until.min(self.host.now() + DENTRY_EXPIRY);
             entry.wanted = entry.wanted.max(Some(mode));
-            let needs_one = is_cached(glock) || glock == Glock::Live;
-            std::mem::replace(&mut entry.has_task, needs_one) || !needs_one
+            let needs_task = is_cached(glock) || glock == Glock::Live;
+            std::mem::replace(&mut entry.has_task, needs_task) || !needs_task
         });
         if has_task {
             return self.tasks.wake(WaitTopic::Glock(glock));
@@ -95,7 +95,7 @@ impl Node {
             self.entry(glock, |entry| entry.is_due = true);
             self.before(topic, self.host.now() + PIN_TIMEOUT, || self.peek(glock, |e| e.pins == 0)).await?;
             self.await_release(glock).await?;
-            let began = self.host.now();
+            let started_at = self.host.now();
             let to = self.peek(glock, |entry| {
                 entry.wanted.filter(|mode| *mode == GlockMode::Shared && entry.is_usable)
             });
@@ -117,7 +117,7 @@ impl Node {
                     entry.value.get_or_insert(value);
                 }
                 (entry.is_due, entry.moves) = (false, (entry.moves.0.saturating_add(1), now));
-                entry.hold = (now.since(began) * 2).min(HOLD_TIME_MAX);
+                entry.hold = (now.since(started_at) * 2).min(HOLD_TIME_MAX);
             });
             self.give(glock, to);
             if let (Glock::Inode(at), None) = (glock, to) {
@@ -174,15 +174,15 @@ impl Node {
         if glocks.all.len() <= self.settings.glocks || std::mem::replace(&mut glocks.shrinks, true) {
             return;
         }
-        let dispatch_file_op =
+        let droppable =
             glocks.all.iter().filter(|(glock, _)| matches!(glock, Glock::Inode(_) | Glock::Ranges(_)));
-        let mut all: Vec<_> = dispatch_file_op.map(|(glock, entry)| (entry.since, *glock)).collect();
+        let mut all: Vec<_> = droppable.map(|(glock, entry)| (entry.since, *glock)).collect();
         all.sort_unstable();
         all.truncate(glocks.all.len() - self.settings.glocks / 8 * 7);
         self.start(async move |node| {
-            for some in all.chunks(CONCURRENT_DROPS_MAX) {
-                some.iter().for_each(|(_, glock)| node.wanted(*glock, GlockMode::Exclusive));
-                for (_, glock) in some {
+            for batch in all.chunks(CONCURRENT_DROPS_MAX) {
+                batch.iter().for_each(|(_, glock)| node.wanted(*glock, GlockMode::Exclusive));
+                for (_, glock) in batch {
                     if node
                         .until(WaitTopic::Glock(*glock), || !node.peek(*glock, |e| e.has_task))
                         .await

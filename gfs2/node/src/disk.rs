@@ -89,11 +89,11 @@ impl Node {
         let bytes = self.block_bytes() as u64;
         let request =
             |run: &Range<u64>| Request::new(Op::Discard, run.start * bytes, (run.end - run.start) * bytes);
-        for some in runs.chunks(QUEUE_DEPTH) {
-            match self.perform(some.iter().map(request).collect()).await {
+        for batch in runs.chunks(QUEUE_DEPTH) {
+            match self.perform(batch.iter().map(request).collect()).await {
                 Err(NodeError::Io(e)) => {
                     if !self.is_discard_failing.replace(true) {
-                        self.log(LogLevel::Warning, format!("blocks that were freed are not discarded: {e}"));
+                        self.log(LogLevel::Warning, format!("cannot discard freed blocks: {e}"));
                     }
                     break;
                 }
@@ -115,10 +115,10 @@ impl Node {
     pub(crate) async fn load(&self, blocks: &[(Glock, u64)]) -> Result<(), NodeError> {
         let bytes = self.block_bytes();
         let is_new = |(owner, at): &&(Glock, u64)| self.fs.borrow_mut().expect(*owner, *at);
-        let mut own: Vec<u64> = blocks.iter().filter(is_new).map(|(_, at)| *at).collect();
-        own.sort_unstable();
-        self.counts.borrow_mut().blocks_read += own.len() as u64;
-        let runs = own.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RUN_BYTES_MAX / bytes));
+        let mut to_read: Vec<u64> = blocks.iter().filter(is_new).map(|(_, at)| *at).collect();
+        to_read.sort_unstable();
+        self.counts.borrow_mut().blocks_read += to_read.len() as u64;
+        let runs = to_read.chunk_by(|a, b| a + 1 == *b).flat_map(|run| run.chunks(RUN_BYTES_MAX / bytes));
         let mut result = Ok(());
         for runs in runs.collect::<Vec<_>>().chunks(QUEUE_DEPTH) {
             let requests = runs.iter().map(|run| self.read_request(run[0] * bytes as u64, run.len() * bytes));
@@ -128,8 +128,8 @@ impl Node {
             });
             for (number, run) in runs.iter().enumerate() {
                 let all = read.get(number).and_then(|request| request.bufs.first());
-                for (place, at) in run.iter().enumerate() {
-                    self.fs.borrow_mut().load(*at, all.map(|all| all[place * bytes..][..bytes].into()));
+                for (index, at) in run.iter().enumerate() {
+                    self.fs.borrow_mut().load(*at, all.map(|all| all[index * bytes..][..bytes].into()));
                     self.tasks.wake(WaitTopic::Block(*at));
                 }
             }
@@ -166,16 +166,16 @@ impl Node {
     ) -> Result<T, NodeError> {
         self.acting().await?;
         let (number, result) = (self.begin_disk_request(), Arc::new(Mutex::new(None)));
-        let theirs = Arc::clone(&result);
+        let job_result = Arc::clone(&result);
         let job = move |disk: &mut dyn Disk| {
             let value = work(disk);
-            *theirs.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+            *job_result.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
         };
         self.host.start(number, Box::new(job));
         self.end_of(number).await;
         self.alive()?;
         let value = result.lock().unwrap_or_else(PoisonError::into_inner).take();
         value
-            .ok_or_else(|| NodeError::Other("the device cannot be opened once more; the log says why".into()))
+            .ok_or_else(|| NodeError::Other("cannot reopen the device; see the log for the cause".into()))
     }
 }

@@ -122,20 +122,20 @@ impl Executor {
         (limit, now): (Mono, impl Fn() -> Mono),
         mut holds: impl FnMut() -> bool,
     ) -> bool {
-        let (me, is_timed, mut has_waited) = (self.current.get(), limit != Mono::NEVER, false);
+        let (task_id, is_timed, mut has_waited) = (self.current.get(), limit != Mono::NEVER, false);
         poll_fn(|_| {
             let holds = holds();
             if holds || is_timed && now() >= limit {
                 if has_waited {
-                    self.waiting.borrow_mut().remove(&(topic, me));
-                    self.timers.borrow_mut().remove(&(limit, me));
+                    self.waiting.borrow_mut().remove(&(topic, task_id));
+                    self.timers.borrow_mut().remove(&(limit, task_id));
                 }
                 return Poll::Ready(holds);
             }
             has_waited = true;
-            self.waiting.borrow_mut().insert((topic, me));
+            self.waiting.borrow_mut().insert((topic, task_id));
             if is_timed {
-                self.timers.borrow_mut().insert((limit, me));
+                self.timers.borrow_mut().insert((limit, task_id));
             }
             Poll::Pending
         })

@@ -81,9 +81,9 @@ fn placeholders(ranges: &[RangeLock]) -> impl Iterator<Item = RangeLock> {
         is_exclusive: all.is_exclusive || next.is_exclusive,
         ..all
     };
-    let constraints_of_kind =
+    let covering_lock =
         move |is_flock| ranges.iter().filter(|range| range.holder.is_flock == is_flock).copied().reduce(join);
-    [false, true].into_iter().filter_map(constraints_of_kind)
+    [false, true].into_iter().filter_map(covering_lock)
 }
 
 /// The part of `ranges` that begins at `offset`.
@@ -118,8 +118,8 @@ impl RangeLock {
     }
 
     fn excludes(&self, other: &RangeLock) -> bool {
-        let meets = self.start <= other.end && other.start <= self.end;
-        meets && self.holder.is_flock == other.holder.is_flock && (self.is_exclusive || other.is_exclusive)
+        let overlaps = self.start <= other.end && other.start <= self.end;
+        overlaps && self.holder.is_flock == other.holder.is_flock && (self.is_exclusive || other.is_exclusive)
     }
 }
 
@@ -226,8 +226,8 @@ impl FileLockTable {
 }
 
 fn decode(bytes: &[u8]) -> Option<(FileLockMessage, Option<Continuation>)> {
-    let (word, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
-    Some((word, rest.strip_prefix(&[VERSION]).and_then(|rest| postcard::from_bytes(rest).ok())))
+    let (message, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
+    Some((message, rest.strip_prefix(&[VERSION]).and_then(|rest| postcard::from_bytes(rest).ok())))
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -251,9 +251,9 @@ impl Node {
     /// Returns at a moment when this node holds the glock that lets it decide a file's locks.
     async fn acquire_ranges_glock(&self, file: FileId) -> Result<(), NodeError> {
         let glock = Glock::Ranges(file.0);
-        let lacks = || OpError::Lock(glock, GlockMode::Exclusive);
+        let missing_glock = || OpError::Lock(glock, GlockMode::Exclusive);
         self.attempt(OpContext::default(), |fs| {
-            fs.right(glock).filter(|mode| *mode == GlockMode::Exclusive).ok_or_else(lacks)
+            fs.right(glock).filter(|mode| *mode == GlockMode::Exclusive).ok_or_else(missing_glock)
         })
         .await
         .map(drop)
@@ -270,7 +270,7 @@ impl Node {
         let fits = own.len() <= RANGES_MAX;
         // Locks keep their order, so this finds every published lock that was released or changed.
         let mut remaining = own.iter();
-        let has_released = fits && !locks.told.iter().all(|told| remaining.any(|own| own == told));
+        let has_released = fits && !locks.told.iter().all(|published| remaining.any(|own| own == published));
         if fits {
             locks.own = own;
         }
@@ -340,9 +340,9 @@ impl Node {
 
     /// Releases all locks that were taken through an open file.
     pub async fn unlock_handle(&self, file: FileId, handle: u64) -> Result<(), NodeError> {
-        let is_it = |own: &RangeLock| own.holder.handle == handle;
-        self.release_range_locks(file, is_it, |locks| {
-            locks.own.iter().filter(|own| !is_it(own)).copied().collect()
+        let uses_handle = |own: &RangeLock| own.holder.handle == handle;
+        self.release_range_locks(file, uses_handle, |locks| {
+            locks.own.iter().filter(|own| !uses_handle(own)).copied().collect()
         })
         .await
     }
@@ -367,8 +367,8 @@ impl Node {
         self.tasks.wake(WaitTopic::Words);
         self.until(WaitTopic::Words, || !files.iter().any(|file| self.ranges.borrow().untold.contains(file)))
             .await?;
-        let said = self.ranges.borrow().said;
-        self.until(WaitTopic::Words, || self.ranges.borrow().heard >= said).await
+        let last_sent = self.ranges.borrow().said;
+        self.until(WaitTopic::Words, || self.ranges.borrow().heard >= last_sent).await
     }
 
     pub(crate) async fn publish_before_demote(&self, file: FileId) -> Result<(), NodeError> {
@@ -378,8 +378,8 @@ impl Node {
 
     /// Publishes all locks again, for a node that has just joined.
     pub(crate) async fn republish_locks(&self) -> Result<(), NodeError> {
-        let told = |(file, locks): (&FileId, &FileLocks)| (!locks.told.is_empty()).then_some(*file);
-        let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(told).collect();
+        let published = |(file, locks): (&FileId, &FileLocks)| (!locks.told.is_empty()).then_some(*file);
+        let files: Vec<FileId> = self.ranges.borrow().files.iter().filter_map(published).collect();
         self.publish(&files).await
     }
 
@@ -396,8 +396,8 @@ impl Node {
         }
     }
 
-    fn say(&self, word: &FileLockMessage) {
-        self.host.say(encode(word));
+    fn say(&self, message: &FileLockMessage) {
+        self.host.say(encode(message));
     }
 
     /// Announces that this node's locks have ended.
@@ -430,7 +430,7 @@ impl Node {
             None => {
                 self.log(
                     LogLevel::Error,
-                    format!("node {from} tells of locks in a form that is not known here"),
+                    format!("cannot decode a file lock message from node {from}: unknown format"),
                 );
             }
         }

@@ -96,8 +96,8 @@ impl Node {
 
     /// Requires an exclusive glock if the file can be mapped for writing, because its cached pages can become dirty at any time.
     pub(crate) fn mapped(&self, view: &dyn BlockView, file: FileId) -> OpResult<()> {
-        let lacks = view.file_system().right(file.glock()) != Some(GlockMode::Exclusive);
-        if lacks && self.known(file, |known| known.writable_map_opens > 0) == Some(true) {
+        let lacks_glock = view.file_system().right(file.glock()) != Some(GlockMode::Exclusive);
+        if lacks_glock && self.known(file, |known| known.writable_map_opens > 0) == Some(true) {
             return Err(OpError::Lock(file.glock(), GlockMode::Exclusive));
         }
         Ok(())
@@ -188,19 +188,19 @@ impl Node {
         changes: &SetattrRequest,
         caller: &dyn Caller,
     ) -> Result<Dinode, NodeError> {
-        let (at, doer) =
+        let (at, context) =
             (file.block(), OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() });
         let has_new_owner = Cell::new(false);
-        let is_done = self.change(doer, |change| {
+        let is_done = self.change(context, |change| {
             let inode = self.inode(change, file)?;
             let settings = &self.judge(caller, &inode, changes)?;
-            let is_explicitly_set = settings.uid.is_some() || settings.gid.is_some();
+            let changes_owner = settings.uid.is_some() || settings.gid.is_some();
             if inode.has(DinodeFlags::APPEND_ONLY)
-                && (is_explicitly_set || settings.mode.is_some() || changes.has_explicit_times)
+                && (changes_owner || settings.mode.is_some() || changes.has_explicit_times)
             {
                 return Err(UserError::Immutable.into());
             }
-            if is_explicitly_set || changes.size.is_some() || changes.takes_privileges {
+            if changes_owner || changes.size.is_some() || changes.takes_privileges {
                 remove_privileges(change, &inode, changes.takes_privileges)?;
             }
             let is_done = changes.size.map_or(Ok(true), |size| file_data::truncate(change, at, size))?;
@@ -212,7 +212,7 @@ impl Node {
             Ok(is_done)
         });
         if !is_done.await? {
-            self.go_on(doer, at, None).await?;
+            self.go_on(context, at, None).await?;
         }
         if has_new_owner.get() {
             self.await_owner_cache_expiry(file).await?;
@@ -237,11 +237,11 @@ impl Node {
         keeps_size: bool,
         uid: u32,
     ) -> Result<(), NodeError> {
-        let (doer, end) =
+        let (context, end) =
             (OpContext { is_privileged: uid == 0, ..OpContext::default() }, offset.saturating_add(len));
         let mut next = Some(offset);
         while let Some(from) = next {
-            let step = self.change(doer, |change| {
+            let step = self.change(context, |change| {
                 self.inode(change, file)?;
                 file_data::allocate(change, file.block(), from, end - from, keeps_size)
             });

@@ -115,17 +115,17 @@ impl Node {
     }
 
     /// Reads a glock's entry, or a default entry if there is none.
-    pub(crate) fn peek<T>(&self, glock: Glock, look: impl FnOnce(&GlockEntry) -> T) -> T {
+    pub(crate) fn peek<T>(&self, glock: Glock, read: impl FnOnce(&GlockEntry) -> T) -> T {
         match self.glocks.borrow().all.get(&glock) {
-            Some(entry) => look(entry),
-            None => look(&GlockEntry::default()),
+            Some(entry) => read(entry),
+            None => read(&GlockEntry::default()),
         }
     }
 
-    fn ask(&self, glock: Glock, mode: GlockMode, wish: fn(Glock, GlockMode) -> GlockRequest) {
+    fn ask(&self, glock: Glock, mode: GlockMode, make_request: fn(Glock, GlockMode) -> GlockRequest) {
         self.entry(glock, |entry| entry.asked = Some((mode, self.host.now())));
         self.counts.borrow_mut().requests += 1;
-        self.host.ask(wish(glock, mode));
+        self.host.ask(make_request(glock, mode));
     }
 
     /// Requests a glock, unless a request is in flight or the glock is being demoted. Returns whether operations can use it now.
@@ -165,24 +165,24 @@ impl Node {
         launders: Option<Glock>,
     ) -> Result<(), NodeError> {
         pins.unpin_from(glock);
-        let began = self.host.now();
+        let started_at = self.host.now();
         self.entry(glock, |entry| entry.waiters += 1);
-        let is_there = || {
+        let is_ready = || {
             self.request(glock, mode)
                 || self.is_killed()
                 || launders == Some(glock) && self.peek(glock, |e| e.launders)
         };
-        let mut waited = self.before(WaitTopic::Glock(glock), began + SLOW_WAIT_THRESHOLD, is_there).await;
+        let mut waited = self.before(WaitTopic::Glock(glock), started_at + SLOW_WAIT_THRESHOLD, is_ready).await;
         if waited == Ok(false) {
-            let why = self.waits_for().unwrap_or_else(|| "`gfs2_tool glock why` tells who has it".into());
+            let cause = self.waits_for().unwrap_or_else(|| "run `gfs2_tool glock why` to see its holder".into());
             self.log(
                 LogLevel::Warning,
-                format!("glock {glock} has been waited for {} s: {why}", SLOW_WAIT_THRESHOLD.as_secs()),
+                format!("still waiting for glock {glock} after {} s: {cause}", SLOW_WAIT_THRESHOLD.as_secs()),
             );
-            waited = self.before(WaitTopic::Glock(glock), Mono::NEVER, is_there).await;
+            waited = self.before(WaitTopic::Glock(glock), Mono::NEVER, is_ready).await;
         }
         self.entry(glock, |entry| entry.waiters -= 1);
-        self.counts.borrow_mut().waits.record(self.host.now().since(began));
+        self.counts.borrow_mut().waits.record(self.host.now().since(started_at));
         pins.add(glock);
         self.shrink();
         waited.map(drop)
@@ -261,16 +261,16 @@ impl Node {
         self.tasks.wake(WaitTopic::Glock(glock));
     }
 
-    /// Acquires an uncached glock, by waiting or by a try request as `wish` says. Returns whether it is held.
+    /// Acquires an uncached glock, by waiting or by a try request as `make_request` says. Returns whether it is held.
     pub(crate) async fn take(
         &self,
         glock: Glock,
         mode: GlockMode,
-        wish: fn(Glock, GlockMode) -> GlockRequest,
+        make_request: fn(Glock, GlockMode) -> GlockRequest,
     ) -> Result<bool, NodeError> {
         self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
         if self.peek(glock, |entry| entry.held < Some(mode)) {
-            self.ask(glock, mode, wish);
+            self.ask(glock, mode, make_request);
             self.until(WaitTopic::Glock(glock), || self.peek(glock, |entry| entry.asked.is_none())).await?;
         }
         let has_it = self.peek(glock, |entry| entry.held >= Some(mode));
@@ -288,13 +288,13 @@ impl Node {
     /// Demotes a glock at the lock manager.
     pub(crate) fn give(&self, glock: Glock, to: Option<GlockMode>) {
         let value = self.entry(glock, |entry| {
-            let was_alone = entry.held == Some(GlockMode::Exclusive);
+            let was_exclusive = entry.held == Some(GlockMode::Exclusive);
             entry.held = to;
             entry.wanted.take_if(|wanted| {
                 to.is_none() || *wanted == GlockMode::Shared || !holds(SafetyRule::KeepWish)
             });
             entry.is_usable &= to.is_some();
-            entry.value.filter(|_| was_alone)
+            entry.value.filter(|_| was_exclusive)
         });
         self.host.ask(GlockRequest::Lower(glock, to, value));
     }

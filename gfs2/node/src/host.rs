@@ -59,7 +59,7 @@ pub enum NodeEvent {
 
 /// The severity of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "those of every log")]
+#[expect(missing_docs, reason = "the standard log levels")]
 pub enum LogLevel {
     Info,
     Warning,
@@ -75,7 +75,7 @@ pub trait NodeHost {
     /// Whether this node holds a valid lease, so that no other node can have its glocks.
     fn may_act(&self) -> bool;
     /// Sends a request to the lock manager.
-    fn ask(&self, wish: GlockRequest);
+    fn ask(&self, request: GlockRequest);
     /// Broadcasts a message to all nodes, including this one.
     fn say(&self, bytes: Vec<u8>);
     /// Releases all glocks, because this node has finished with the file system.

@@ -184,11 +184,11 @@ impl Node {
 
     /// Drops `lookups` of the kernel's references to a file.
     pub fn forget(&self, file: FileId, lookups: u64) {
-        let is_over = self.known(file, |known| {
+        let is_unreferenced = self.known(file, |known| {
             known.lookups = known.lookups.saturating_sub(lookups);
             known.lookups == 0
         });
-        if is_over != Some(true) || file == self.root() {
+        if is_unreferenced != Some(true) || file == self.root() {
             return;
         }
         let known = self.files.borrow_mut().known.remove(&file);

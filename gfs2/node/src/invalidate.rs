@@ -92,9 +92,9 @@ impl Node {
     pub(crate) fn may_have_stale_dentry(&self, file: FileId) -> bool {
         let Some(Some((directory, since))) = self.known(file, |known| known.lent) else { return false };
         let has_moved = self.peek(directory, |entry| entry.moves.0 > 0 && entry.moves.1 >= since);
-        let may_be = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
-        self.known(file, |known| known.lent.take_if(|_| may_be));
-        may_be
+        let may_be_stale = has_moved && self.host.now() < since + DENTRY_START_DELAY_MAX;
+        self.known(file, |known| known.lent.take_if(|_| may_be_stale));
+        may_be_stale
     }
 
     /// Returns when no other node's kernel can still use a file's previous owner. That is the case once the entries cached before
@@ -102,9 +102,9 @@ impl Node {
     /// briefly, and none waits for a failed node.
     pub(crate) async fn await_owner_cache_expiry(&self, file: FileId) -> Result<(), NodeError> {
         let is_private = self.known(file, |known| known.is_private) == Some(true);
-        let over = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
-        if self.is_shared() && !is_private && self.host.now() < over && holds(SafetyRule::AwaitOwner) {
-            self.before(WaitTopic::Glock(Glock::Owners), over, || {
+        let expires_at = self.peek(file.glock(), |entry| entry.since) + DENTRY_EXPIRY;
+        if self.is_shared() && !is_private && self.host.now() < expires_at && holds(SafetyRule::AwaitOwner) {
+            self.before(WaitTopic::Glock(Glock::Owners), expires_at, || {
                 self.request(Glock::Owners, GlockMode::Exclusive)
             })
             .await?;
@@ -204,21 +204,21 @@ impl Node {
     /// Like `drop_pages`, for the pages that contain `bytes`.
     pub(crate) async fn drop_range(&self, file: FileId, bytes: Range<u64>) -> Result<(), NodeError> {
         let bytes = pages_of(bytes);
-        let (mut passes, mut passed) = (vec![self.pass(file, vec![bytes.clone()])], Vec::new());
+        let (mut invalidations, mut skipped) = (vec![self.pass(file, vec![bytes.clone()])], Vec::new());
         loop {
-            let is_over = || passes.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
+            let is_finished = || invalidations.iter().any(|pass| !self.files.borrow().passes.contains_key(pass));
             if self
-                .before(WaitTopic::Glock(file.glock()), self.host.now() + INVALIDATE_RETRY_DELAY, is_over)
+                .before(WaitTopic::Glock(file.glock()), self.host.now() + INVALIDATE_RETRY_DELAY, is_finished)
                 .await?
             {
                 return Ok(());
             }
             let held = self.known(file, |known| known.held.clone()).unwrap_or_default();
-            if held.iter().any(|one| !passed.contains(one)) && holds(SafetyRule::PassHeldPages) {
-                passes.push(
+            if held.iter().any(|one| !skipped.contains(one)) && holds(SafetyRule::PassHeldPages) {
+                invalidations.push(
                     self.pass(file, around(&bytes, held.iter().map(|(_, pages)| pages.clone()).collect())),
                 );
-                passed = held;
+                skipped = held;
             }
         }
     }

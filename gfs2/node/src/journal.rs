@@ -46,18 +46,18 @@ impl Node {
         done.inspect_err(|e| self.withdraw(&format!("fatal: I/O error: {e}")))
     }
 
-    /// Performs one commit, unless another commit satisfies `is_over` first.
+    /// Performs one commit, unless another commit satisfies `is_done` first.
     async fn commit_unless_done(
         &self,
-        why: CommitReason,
-        is_over: impl Fn() -> bool,
+        reason: CommitReason,
+        is_done: impl Fn() -> bool,
     ) -> Result<(), NodeError> {
-        self.until(WaitTopic::Journal, || is_over() || !self.journal.commits.get()).await?;
-        if is_over() {
+        self.until(WaitTopic::Journal, || is_done() || !self.journal.commits.get()).await?;
+        if is_done() {
             return Ok(());
         }
         let work = async {
-            let begun = self.fs.borrow_mut().commit(self.host.time(), why);
+            let begun = self.fs.borrow_mut().commit(self.host.time(), reason);
             let Some(JournalCommit { blocks, header, freed }) = begun else { return Ok(()) };
             if !blocks.is_empty() {
                 self.write_blocks(&blocks, false).await?;
@@ -91,8 +91,8 @@ impl Node {
 
     /// Like `commit`, but may omit the timestamps of overwritten data, as fdatasync does.
     pub async fn commit_datasync(&self) -> Result<(), NodeError> {
-        let (shape, done) = (self.journal.shape.get(), self.fs.borrow().done());
-        if done < shape {
+        let (datasync_commit, done) = (self.journal.shape.get(), self.fs.borrow().done());
+        if done < datasync_commit {
             return self.commit().await;
         }
         self.flush().await
@@ -100,11 +100,11 @@ impl Node {
 
     /// Returns when commit `number` has been written in place and no replay would include it.
     pub(crate) async fn settle(&self, number: u64) -> Result<(), NodeError> {
-        let is_over = || self.fs.borrow().settled() >= number;
-        while !is_over() {
+        let is_done = || self.fs.borrow().settled() >= number;
+        while !is_done() {
             self.commit_to(number).await?;
-            self.until(WaitTopic::Journal, || is_over() || !self.journal.checkpoints.get()).await?;
-            if is_over() {
+            self.until(WaitTopic::Journal, || is_done() || !self.journal.checkpoints.get()).await?;
+            if is_done() {
                 break;
             }
             let work = async {
@@ -121,7 +121,7 @@ impl Node {
             if !holds(SafetyRule::MoveTail) && !self.fs.borrow().wants_checkpoint() {
                 break;
             }
-            self.commit_unless_done(CommitReason::Room, is_over).await?;
+            self.commit_unless_done(CommitReason::Room, is_done).await?;
         }
         self.alive()
     }

@@ -72,8 +72,8 @@ impl KernelSize {
     fn confirm(&mut self, size: u64, now: Mono) {
         self.remember(self.low);
         self.low = self.low.max(size);
-        self.former_sizes.retain_mut(|(former_sizes, until)| {
-            if *former_sizes < size {
+        self.former_sizes.retain_mut(|(former_size, until)| {
+            if *former_size < size {
                 *until = (*until).min(now + REQUEST_DELAY_MAX);
             }
             now < *until
@@ -111,7 +111,7 @@ impl KernelSize {
     /// Whether `i_size` may have been exactly `offset` when the kernel built a write that arrives `now`.
     pub fn size_may_have_been(&self, offset: u64, now: Mono) -> bool {
         [self.low, self.high, self.actual].contains(&offset)
-            || self.former_sizes.iter().any(|(former_sizes, until)| *former_sizes == offset && now < *until)
+            || self.former_sizes.iter().any(|(former_size, until)| *former_size == offset && now < *until)
     }
 
     /// Whether the kernel may have taken this offset from an outdated `i_size`.

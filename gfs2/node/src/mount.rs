@@ -41,16 +41,16 @@ impl Node {
         if self.is_shared() {
             self.check_lockspace_uuid().await?;
         }
-        let (mut kept, mut tries) = (Vec::new(), 0);
+        let (mut locked_journals, mut tries) = (Vec::new(), 0);
         loop {
             let work = async || {
                 let Some(more) = self.round(true).await? else {
-                    let words = "a journal has to be replayed, which a spectator does not: mount it for writing first";
-                    return Err(NodeError::Other(words.into()));
+                    let message = "a journal needs replay, which a spectator mount cannot do; mount the file system read-write first";
+                    return Err(NodeError::Other(message.into()));
                 };
-                kept.extend(more);
+                locked_journals.extend(more);
                 if self.recovery.borrow().jid.is_none() && !self.settings.is_spectator {
-                    self.choose_journal(&mut kept).await?;
+                    self.choose_journal(&mut locked_journals).await?;
                 }
                 Ok(true)
             };
@@ -81,7 +81,7 @@ impl Node {
             self.until(WaitTopic::State, || !self.recovery.borrow().bars()).await?;
         }
         if !self.settings.is_spectator {
-            self.start_cleanup(kept);
+            self.start_cleanup(locked_journals);
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ impl Node {
     /// journal locks for its own.
     async fn check_lockspace_uuid(&self) -> Result<(), NodeError> {
         let glocks = [Glock::Mounted(0), Node::mounted_glock(self.system(|system| system.superblock.uuid))];
-        let is_in = || self.peek(glocks[1], |entry| entry.held.is_some());
+        let is_joined = || self.peek(glocks[1], |entry| entry.held.is_some());
         // Retry, because a leaving node releases the two glocks one after the other.
         for _ in 0..JOURNAL_TRIES {
             let work = async || {
@@ -106,28 +106,29 @@ impl Node {
                 Ok(true)
             };
             self.with_recovery_quiesced(work).await?;
-            if is_in() {
+            if is_joined() {
                 return Ok(());
             }
             self.sleep(JOURNAL_RETRY_DELAY).await?;
         }
         Err(NodeError::Other(
-            "another node has a file system with the same lock table and another UUID mounted; `tunegfs2 -o locktable=` gives this one its own"
+            "another node has mounted a file system with the same lock table but a different UUID; give this one its own lock table \
+             with `tunegfs2 -o locktable=`"
                 .into(),
         ))
     }
 
     /// Takes a journal that this node has just replayed, or any unowned one.
-    async fn choose_journal(&self, kept: &mut Vec<usize>) -> Result<(), NodeError> {
+    async fn choose_journal(&self, locked_journals: &mut Vec<usize>) -> Result<(), NodeError> {
         let journals = self.fs.borrow().system().journals.len();
         for jid in (0..journals).filter(|jid| self.settings.jid.is_none_or(|wanted| wanted == *jid)) {
-            let was_kept = kept.contains(&jid);
-            if was_kept || self.try_lock_journal(jid).await? {
-                if !was_kept && self.is_shared() {
+            let was_locked = locked_journals.contains(&jid);
+            if was_locked || self.try_lock_journal(jid).await? {
+                if !was_locked && self.is_shared() {
                     // The journal's node may have released it since the recovery round.
                     self.recover(jid).await?;
                 }
-                kept.retain(|other| *other != jid);
+                locked_journals.retain(|other| *other != jid);
                 self.set_journal_needs_check(jid, true);
                 self.recovery.borrow_mut().jid = Some(jid);
                 break;
@@ -140,7 +141,7 @@ impl Node {
         let journals = self.fs.borrow().system().journals.len();
         NodeError::Other(match self.settings.jid {
             Some(jid) if jid >= journals => MountError::NoJournal { jid, journals }.to_string(),
-            Some(jid) => format!("another node has journal {jid}; without hostdata=jid= a free one is taken"),
+            Some(jid) => format!("journal {jid} is in use by another node; omit hostdata=jid= to use a free journal"),
             None => format!(
                 "all {journals} journals are in use, and each node needs one: run `gfs2_jadd -j1 MOUNTPOINT` on a node that has it mounted"
             ),
@@ -156,20 +157,20 @@ impl Node {
 
     /// Withdraws the mount, so that all user requests fail. Other nodes replay its journal, and the file system can be mounted
     /// again.
-    pub fn withdraw(&self, why: &str) {
+    pub fn withdraw(&self, reason: &str) {
         if self.alive().is_ok() {
-            self.log(LogLevel::Error, why);
+            self.log(LogLevel::Error, reason);
             self.log(
                 LogLevel::Error,
-                "about to withdraw this file system; unmount it here, and mount it again",
+                "about to withdraw this file system; unmount it on this node and mount it again",
             );
-            self.end(MountState::Withdrawn(why.to_owned()));
+            self.end(MountState::Withdrawn(reason.to_owned()));
         }
     }
 
     pub(crate) fn lost(&self) {
         self.recovery.borrow_mut().is_lost = true;
-        self.withdraw("this node has lost its place in the cluster, and all of its glocks");
+        self.withdraw("this node has lost its cluster membership and all of its glocks");
         self.tasks.wake_all();
     }
 
@@ -253,11 +254,11 @@ impl Node {
             .map(|(file, _)| *file)
             .collect();
         for files in open.chunks(WRITE_BACKS_MAX) {
-            let passes: Vec<_> =
+            let invalidations: Vec<_> =
                 files.iter().map(|file| (*file, self.start_page_invalidation(*file))).collect();
-            for (file, pass) in passes {
+            for (file, invalidation) in invalidations {
                 self.until(WaitTopic::Glock(file.glock()), || {
-                    !self.files.borrow().passes.contains_key(&pass)
+                    !self.files.borrow().passes.contains_key(&invalidation)
                 })
                 .await?;
             }
@@ -288,17 +289,17 @@ impl Node {
         let Some(jid) = self.recovery.borrow().jid else { return self.alive() };
         self.commit().await?;
         // Leave work that could wait for a fence or a thaw to other nodes. They find it in the bitmaps and in this node's files.
-        let is_deadlock_candidate = || {
+        let could_block = || {
             let is_frozen = self.peek(Glock::Freeze, |entry| entry.held.is_none() && entry.moves.0 > 0);
             !self.recovery.borrow().feared.is_empty() || is_frozen && self.fs.borrow().is_clean()
         };
-        if !is_deadlock_candidate() {
+        if !could_block() {
             self.until(WaitTopic::Orphans, || self.orphans.freeing.get() == 0).await?;
             match self.merge_quota_and_statfs().await {
                 Err(NodeError::Refused(e)) => {
-                    self.log(LogLevel::Warning, format!("this node's sums stay in its files: {e}"));
+                    self.log(LogLevel::Warning, format!("cannot merge this node's statfs and quota changes; they remain in its per-node files: {e}"));
                 }
-                folded => folded?,
+                merged => merged?,
             }
         }
         self.is_frozen.set(true);

@@ -42,7 +42,7 @@ pub type ReaddirEntry = (DirEntry, Option<Dinode>);
 /// Reads the inode that a directory entry refers to, and checks its formal number.
 fn named(view: &dyn BlockView, directory: u64, inum: Inum) -> OpResult<Dinode> {
     let inode = view.inode(inum.addr)?;
-    let (field, right) = ("de_inum.no_formal_ino", "has to be that of the inode");
+    let (field, right) = ("de_inum.no_formal_ino", "must match the inode's formal number");
     let fault = || FieldFault { block: directory, field, found: inum.formal, right: right.into() };
     if inode.inum == inum { Ok(inode) } else { Err(fault().into()) }
 }
@@ -75,10 +75,10 @@ impl Node {
         &self,
         directory: FileId,
         name: &[u8],
-        making: &CreateRequest,
+        request: &CreateRequest,
     ) -> Result<LookupResult, NodeError> {
-        let made = self.change(by(making.new.uid), |change| {
-            let (parent, mut new) = (self.inode(change, directory)?, making.new.clone());
+        let created = self.change(by(request.new.uid), |change| {
+            let (parent, mut new) = (self.inode(change, directory)?, request.new.clone());
             if self.settings.is_suiddir && parent.mode & SETUID != 0 && parent.uid != 0 {
                 let is_directory =
                     gfs2_ondisk::InodeType::of(new.mode) == Some(gfs2_ondisk::InodeType::Directory);
@@ -87,16 +87,16 @@ impl Node {
                 new.uid = parent.uid;
             }
             if self.settings.has_acls {
-                return acl::create(change, directory.block(), name, &new, making.umask);
+                return acl::create(change, directory.block(), name, &new, request.umask);
             }
             namespace::create(
                 change,
                 directory.block(),
                 name,
-                &NewInode { mode: new.mode & !making.umask, ..new },
+                &NewInode { mode: new.mode & !request.umask, ..new },
             )
         });
-        let found = self.listed(directory, made.await?);
+        let found = self.listed(directory, created.await?);
         self.known(FileId::of(found.inode.inum), |known| known.is_private = true);
         self.commit_new_entry(found).await
     }
@@ -142,8 +142,8 @@ impl Node {
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<Option<u64>>,
     ) -> Result<(), NodeError> {
         self.await_orphan_capacity().await?;
-        let gone = self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
-        if let Some(file) = gone.await?.map(|inode| FileId::of(inode.inum))
+        let unlinked = self.change(by(uid), |change| operation(change)?.map(|at| change.inode(at)).transpose());
+        if let Some(file) = unlinked.await?.map(|inode| FileId::of(inode.inum))
             && self.known(file, |known| (known.is_orphan, known.may_reopen) = (true, true)).is_none()
         {
             self.orphan(file, false);
@@ -157,9 +157,9 @@ impl Node {
             self.inode(change, directory)?;
             namespace::remove(change, directory.block(), name, is_directory)
         };
-        let (RemovalStreak(count, last), began) = (self.removal_streak.get(), self.host.now());
+        let (RemovalStreak(count, last), started_at) = (self.removal_streak.get(), self.host.now());
         let (count, requests) = (
-            if began.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 },
+            if started_at.since(last) < REMOVAL_STREAK_GAP { count + 1 } else { 1 },
             self.counts.borrow().requests,
         );
         self.unname(0, remove).await?;
@@ -180,8 +180,8 @@ impl Node {
         if names.len() < count {
             names.extend(read(0).unwrap_or_default());
         }
-        let (now, files) = (self.host.now(), names.iter().filter(|one| one.kind != InodeType::Directory));
-        for glock in files.take(count).map(|one| Glock::Inode(one.inum.addr)) {
+        let (now, files) = (self.host.now(), names.iter().filter(|dirent| dirent.kind != InodeType::Directory));
+        for glock in files.take(count).map(|dirent| Glock::Inode(dirent.inum.addr)) {
             if !self.is_contended(glock, now) {
                 self.request(glock, GlockMode::Exclusive);
             }
@@ -194,20 +194,20 @@ impl Node {
         &self,
         (from, old): (FileId, &[u8]),
         (to, new): (FileId, &[u8]),
-        taken: RenameMode,
+        mode: RenameMode,
         uid: u32,
     ) -> Result<(), NodeError> {
         let rename = |change: &mut FsChange<'_>| {
             self.inode(change, from)?;
             self.inode(change, to)?;
-            let gone = namespace::rename(change, (from.block(), old), (to.block(), new), taken)?;
+            let unlinked = namespace::rename(change, (from.block(), old), (to.block(), new), mode)?;
             if holds(SafetyRule::MoveLeases) {
                 self.transfer_dentry_leases(from, to);
             }
-            if taken == RenameMode::Exchange {
+            if mode == RenameMode::Exchange {
                 self.transfer_dentry_leases(to, from);
             }
-            Ok(gone)
+            Ok(unlinked)
         };
         self.unname(uid, rename).await
     }
@@ -231,11 +231,11 @@ impl Node {
             names = self.look(read).await?;
         }
         let fs = self.fs.borrow();
-        let inode = |one: &DirEntry| fs.look(|view| named(view, directory.block(), one.inum)).ok();
-        let is_own = |one: &DirEntry| plus && one.name != b"." && one.name != b"..";
+        let inode = |dirent: &DirEntry| fs.look(|view| named(view, directory.block(), dirent.inum)).ok();
+        let is_own = |dirent: &DirEntry| plus && dirent.name != b"." && dirent.name != b"..";
         Ok(names
             .into_iter()
-            .map(|one| (is_own(&one).then(|| inode(&one)).flatten(), one))
+            .map(|dirent| (is_own(&dirent).then(|| inode(&dirent)).flatten(), dirent))
             .map(|(i, n)| (n, i))
             .collect())
     }
@@ -250,12 +250,12 @@ impl Node {
 
     /// Fetches the inodes of these entries. Returns whether other tasks may have run in the meantime.
     async fn gather(&self, names: &[DirEntry]) -> Result<bool, NodeError> {
-        let inodes = || names.iter().filter(|one| one.name != b"..").map(|one| one.inum.addr);
-        let lacks = |at: &u64| self.fs.borrow().right(Glock::Inode(*at)).is_none();
-        let asked: Vec<Glock> = inodes().filter(lacks).map(Glock::Inode).collect();
-        asked.iter().for_each(|glock| _ = self.request(*glock, GlockMode::Shared));
+        let inodes = || names.iter().filter(|dirent| dirent.name != b"..").map(|dirent| dirent.inum.addr);
+        let lacks_glock = |at: &u64| self.fs.borrow().right(Glock::Inode(*at)).is_none();
+        let requested: Vec<Glock> = inodes().filter(lacks_glock).map(Glock::Inode).collect();
+        requested.iter().for_each(|glock| _ = self.request(*glock, GlockMode::Shared));
         let limit = self.host.now() + READDIR_GLOCK_TIMEOUT;
-        for glock in &asked {
+        for glock in &requested {
             self.before(WaitTopic::Glock(*glock), limit, || self.peek(*glock, |entry| entry.is_usable))
                 .await?;
         }
@@ -267,6 +267,6 @@ impl Node {
             });
         let missing: Vec<_> = missing.flatten().collect();
         self.load(&missing).await?;
-        Ok(!(asked.is_empty() && missing.is_empty()))
+        Ok(!(requested.is_empty() && missing.is_empty()))
     }
 }

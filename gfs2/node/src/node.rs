@@ -116,13 +116,13 @@ pub enum NodeError {
     #[error("{0}; run fsck.gfs2")]
     Damaged(#[from] FieldFault),
     /// EAGAIN
-    #[error("somebody else has that lock")]
+    #[error("the lock is held by another owner")]
     Busy,
     /// EINTR
-    #[error("nobody waits for it any more")]
+    #[error("the operation was interrupted")]
     Interrupted,
     /// ENOLCK
-    #[error("the file has as many locks of this node as it can have")]
+    #[error("this node has reached its limit of locks on the file")]
     TooManyLocks,
     /// Any other error, as a message.
     #[error("{0}")]
@@ -262,8 +262,8 @@ impl Node {
     }
 
     /// Handles an event from the host.
-    pub fn hear(&self, told: NodeEvent) {
-        match told {
+    pub fn hear(&self, event: NodeEvent) {
+        match event {
             NodeEvent::Granted(glock, mode, value) => self.granted(glock, mode, value),
             NodeEvent::Busy(glock) => self.refused(glock),
             NodeEvent::Gone(glock) => self.gone(glock),

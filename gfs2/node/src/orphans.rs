@@ -54,8 +54,8 @@ fn unlinked(disk: &mut dyn Disk, geometry: Geometry, groups: &[Index]) -> Result
 }
 
 impl Node {
-    fn adjust_freeing_count(&self, more: isize) {
-        self.orphans.freeing.set(self.orphans.freeing.get().saturating_add_signed(more));
+    fn adjust_freeing_count(&self, delta: isize) {
+        self.orphans.freeing.set(self.orphans.freeing.get().saturating_add_signed(delta));
         self.tasks.wake(WaitTopic::Orphans);
     }
 
@@ -67,11 +67,11 @@ impl Node {
     /// forever.
     pub(crate) async fn await_orphans_freed(&self) -> Result<(), NodeError> {
         let mut left = 2 * FREEING_MAX;
-        let is_over = || {
+        let is_done = || {
             left = left.saturating_sub(1);
             left == 0 || self.orphans.freeing.get() == 0
         };
-        self.until(WaitTopic::Orphans, is_over).await
+        self.until(WaitTopic::Orphans, is_done).await
     }
 
     /// Frees a file that this node's kernel no longer references, if it is unlinked, once no node has it open.
@@ -79,33 +79,33 @@ impl Node {
         self.start_freeing_orphan(OpContext::OWN, file, is_private);
     }
 
-    fn start_freeing_orphan(&self, doer: OpContext, file: FileId, is_private: bool) {
+    fn start_freeing_orphan(&self, context: OpContext, file: FileId, is_private: bool) {
         if self.settings.is_read_only || !self.orphans.taken.borrow_mut().insert(file) {
             return;
         }
         self.adjust_freeing_count(1);
         self.start(async move |node| {
-            match node.free(doer, file, is_private).await {
+            match node.free(context, file, is_private).await {
                 Ok(()) | Err(NodeError::Refused(UserError::Stale | UserError::Withdrawn)) => {}
-                Err(e) => node.log(LogLevel::Error, format!("inode {} is not freed: {e}", file.block())),
+                Err(e) => node.log(LogLevel::Error, format!("cannot free inode {}: {e}", file.block())),
             }
             node.orphans.taken.borrow_mut().remove(&file);
             node.adjust_freeing_count(-1);
         });
     }
 
-    async fn free(&self, doer: OpContext, file: FileId, is_private: bool) -> Result<(), NodeError> {
+    async fn free(&self, context: OpContext, file: FileId, is_private: bool) -> Result<(), NodeError> {
         let open = Glock::Open(file.0);
         if self.is_shared() && !is_private {
-            let turn = UNLINK_BATCH_WINDOW.as_nanos() as u64;
-            self.sleep(Duration::from_nanos(turn - self.host.now().as_nanos() % turn)).await?;
+            let window = UNLINK_BATCH_WINDOW.as_nanos() as u64;
+            self.sleep(Duration::from_nanos(window - self.host.now().as_nanos() % window)).await?;
             // Take the inode's glock first. A node that has the file open takes `Open` as it releases that glock, and no node can
             // open the file afterwards.
             let is_wanted = |change: &mut FsChange<'_>| {
                 change.own(file.glock())?;
                 Ok(self.inode(change, file)?.links > 0)
             };
-            if self.change(doer, is_wanted).await? {
+            if self.change(context, is_wanted).await? {
                 return Ok(());
             }
             if !self.take(open, GlockMode::Exclusive, GlockRequest::Try).await? {
@@ -122,7 +122,7 @@ impl Node {
                 let is_wanted = is_known || self.inode(change, file)?.links > 0;
                 if is_wanted { Ok(None) } else { orphans::reap(change, file.block()).map(Some) }
             };
-            match self.change(doer, step).await? {
+            match self.change(context, step).await? {
                 Some(false) => {}
                 Some(true) => break self.mark_freed_in_lvb(file.glock()),
                 None => break,
@@ -165,8 +165,8 @@ impl Node {
             let fs = self.fs.borrow();
             (fs.system().geometry, fs.system().groups.clone())
         };
-        for some in groups.chunks(GROUPS_PER_SWEEP).map(<[Index]>::to_vec) {
-            for at in self.job(move |disk| unlinked(disk, geometry, &some)).await?? {
+        for batch in groups.chunks(GROUPS_PER_SWEEP).map(<[Index]>::to_vec) {
+            for at in self.job(move |disk| unlinked(disk, geometry, &batch)).await?? {
                 self.await_orphan_capacity().await?;
                 let look = |view: &dyn BlockView| match view
                     .block(at, at)

@@ -58,8 +58,8 @@ pub(crate) fn may_keep_setgid(caller: &dyn Caller, gid: u32, inode: &Dinode) -> 
     caller.uid() == 0 || caller.is_member(gid) || caller.is_capable(Capability::Fsetid, inode)
 }
 
-fn demand(is_so: bool) -> OpResult<()> {
-    if is_so { Ok(()) } else { Err(UserError::NotOwner.into()) }
+fn demand(is_permitted: bool) -> OpResult<()> {
+    if is_permitted { Ok(()) } else { Err(UserError::NotOwner.into()) }
 }
 
 impl Node {
@@ -101,8 +101,8 @@ impl Node {
             return Ok(changes.settings);
         }
         if uid.is_some() || gid.is_some() {
-            let stays = caller.uid() == inode.uid && uid.is_none_or(|uid| uid == inode.uid);
-            let is_own = stays && gid.is_none_or(|gid| gid == inode.gid || caller.is_member(gid));
+            let keeps_owner = caller.uid() == inode.uid && uid.is_none_or(|uid| uid == inode.uid);
+            let is_own = keeps_owner && gid.is_none_or(|gid| gid == inode.gid || caller.is_member(gid));
             demand(is_own || caller.is_capable(Capability::Chown, inode))?;
         }
         let may_touch =

@@ -97,8 +97,8 @@ fn is_clean(disk: &mut dyn Disk, system: &SystemFiles, jid: usize) -> Result<boo
 }
 
 impl From<FsReadError> for NodeError {
-    fn from(trouble: FsReadError) -> NodeError {
-        match trouble {
+    fn from(error: FsReadError) -> NodeError {
+        match error {
             FsReadError::Io(e) => e.into(),
             FsReadError::Damaged(fault) => fault.into(),
             missing @ FsReadError::Missing { .. } => NodeError::Other(missing.to_string()),
@@ -156,7 +156,7 @@ impl Node {
     }
 
     /// Records in Control's value whether a journal must be examined once it is unowned.
-    pub(crate) fn set_journal_needs_check(&self, jid: usize, needs_a_look: bool) {
+    pub(crate) fn set_journal_needs_check(&self, jid: usize, needs_check: bool) {
         let mut all: GlockValue = [u8::MAX; 32];
         all[0] = VERSION;
         let (byte, bit) = place(jid);
@@ -165,14 +165,14 @@ impl Node {
             value
                 .get_mut(byte)
                 .into_iter()
-                .for_each(|bits| *bits = *bits & !bit | if needs_a_look { bit } else { 0 });
+                .for_each(|bits| *bits = *bits & !bit | if needs_check { bit } else { 0 });
         });
     }
 
     pub(crate) async fn try_lock_journal(&self, jid: usize) -> Result<bool, NodeError> {
         let glock = Glock::Journal(jid as u32);
-        let is_mine = self.peek(glock, |entry| entry.held.is_some());
-        Ok(!self.is_shared() || !is_mine && self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
+        let is_held = self.peek(glock, |entry| entry.held.is_some());
+        Ok(!self.is_shared() || !is_held && self.take(glock, GlockMode::Exclusive, GlockRequest::Try).await?)
     }
 
     /// Picks up groups and journals that other nodes have added.
@@ -186,11 +186,11 @@ impl Node {
 
     /// Replays a journal whose glock this node holds. Returns whether its node left any cleanup work.
     pub(crate) async fn recover(&self, jid: usize) -> Result<bool, NodeError> {
-        let (mut system, now, began) = (self.fs.borrow().system().clone(), self.host.time(), self.host.now());
+        let (mut system, now, started_at) = (self.fs.borrow().system().clone(), self.host.time(), self.host.now());
         self.log(LogLevel::Info, format!("jid={jid}: Looking at journal..."));
         self.recovery.borrow_mut().recovering_journal = Some(jid);
         let is_spectator = self.settings.is_spectator;
-        let looked = self.job(move |disk| {
+        let outcome = self.job(move |disk| {
             // The journal's node may have been adding groups.
             system.blocks = system.blocks.max(disk.size_bytes() / system.geometry.bytes());
             match is_spectator {
@@ -198,12 +198,12 @@ impl Node {
                 false => look_at(disk, &system, jid, (now.0, now.1)),
             }
         });
-        let looked = looked.await;
+        let outcome = outcome.await;
         self.recovery.borrow_mut().recovering_journal = None;
         let (replayed, has_unmerged_changes) =
-            looked?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
+            outcome?.inspect_err(|e| self.log(LogLevel::Error, format!("jid={jid}: Failed: {e}")))?;
         if let Some(ReplayStats { blocks, found, revokes }) = replayed {
-            let ms = self.host.now().since(began).as_millis();
+            let ms = self.host.now().since(started_at).as_millis();
             self.log(LogLevel::Info, format!("jid={jid}: Replayed {blocks} of {found} blocks"));
             self.log(LogLevel::Info, format!("jid={jid}: Found {revokes} revoke tags"));
             self.log(LogLevel::Info, format!("jid={jid}: Journal replayed in {ms}ms"));
@@ -216,38 +216,38 @@ impl Node {
     /// Runs a round over all journals, or over those that Control's value marks. Returns the journals that this node keeps locked
     /// to clean up after their nodes. Returns `None` if a spectator found a journal that needs replay, which only other nodes can
     /// do.
-    pub(crate) async fn round(&self, of_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
+    pub(crate) async fn round(&self, checks_all: bool) -> Result<Option<Vec<usize>>, NodeError> {
         // This can fail if a node crashed while adding groups and left the rindex partly written. That node's journal is among
         // the known ones.
         let found = self.reload_system_files().await;
-        let (mut kept, mut is_whole) = (Vec::new(), true);
+        let (mut locked_journals, mut is_complete) = (Vec::new(), true);
         let (journals, own) = (self.fs.borrow().system().journals.len(), self.recovery.borrow().jid);
         for jid in
-            (0..journals).filter(|jid| Some(*jid) != own && (of_all || self.journal_may_need_check(*jid)))
+            (0..journals).filter(|jid| Some(*jid) != own && (checks_all || self.journal_may_need_check(*jid)))
         {
             self.log(LogLevel::Info, format!("jid={jid}: Trying to acquire journal lock..."));
             if !self.try_lock_journal(jid).await? {
                 self.log(LogLevel::Info, format!("jid={jid}: Busy"));
                 continue;
             }
-            let has_left_something = self.recover(jid).await?;
+            let needs_cleanup = self.recover(jid).await?;
             // A spectator never marks a journal as clean, because nobody has checked that it reads the same device as the nodes
             // that mounted after it.
-            if has_left_something || !self.settings.is_spectator {
-                self.set_journal_needs_check(jid, has_left_something);
+            if needs_cleanup || !self.settings.is_spectator {
+                self.set_journal_needs_check(jid, needs_cleanup);
             }
-            self.recovery.borrow_mut().has_looked |= !of_all && !self.settings.is_spectator;
-            is_whole &= !(has_left_something && self.settings.is_spectator);
-            if has_left_something && !self.settings.is_spectator {
-                kept.push(jid);
+            self.recovery.borrow_mut().has_looked |= !checks_all && !self.settings.is_spectator;
+            is_complete &= !(needs_cleanup && self.settings.is_spectator);
+            if needs_cleanup && !self.settings.is_spectator {
+                locked_journals.push(jid);
             } else {
                 self.release_journal(jid).await?;
             }
         }
-        if found.is_err() || !kept.is_empty() {
+        if found.is_err() || !locked_journals.is_empty() {
             self.reload_system_files().await?;
         }
-        Ok(is_whole.then_some(kept))
+        Ok(is_complete.then_some(locked_journals))
     }
 
     pub(crate) async fn release_journal(&self, jid: usize) -> Result<(), NodeError> {
@@ -279,7 +279,7 @@ impl Node {
                 match self.until_done(OpContext::OWN, |change| quota::merge_departed_node(change, jid)).await
                 {
                     Err(NodeError::Refused(e)) => {
-                        self.log(LogLevel::Warning, format!("jid={jid}: its sums stay there: {e}"));
+                        self.log(LogLevel::Warning, format!("jid={jid}: cannot merge the statfs and quota changes; they remain in the journal's per-node files: {e}"));
                     }
                     done => done?,
                 }
@@ -323,20 +323,20 @@ impl Node {
     pub(crate) async fn run_recovery_task(&self) -> Result<(), NodeError> {
         loop {
             self.until(WaitTopic::State, || self.recovery.borrow().bars()).await?;
-            let doubts = self.recovery.borrow().doubts;
+            let requested_rounds = self.recovery.borrow().doubts;
             // Wait until Live is shared again. The caller of a roll call has released its journal by then, and holding Live
             // ensures that this node sees the next roll call.
             let shares = || self.peek(Glock::Live, |entry| entry.held.is_some() && !entry.has_task);
             self.until(WaitTopic::Glock(Glock::Live), shares).await?;
             let round = async || {
-                let Some(kept) = self.round(false).await? else { return Ok(false) };
+                let Some(locked_journals) = self.round(false).await? else { return Ok(false) };
                 if std::mem::take(&mut self.recovery.borrow_mut().has_looked) {
-                    self.start_cleanup(kept);
+                    self.start_cleanup(locked_journals);
                 }
                 Ok(true)
             };
             self.with_recovery_quiesced(round).await?;
-            self.recovery.borrow_mut().cleared = doubts;
+            self.recovery.borrow_mut().cleared = requested_rounds;
             if !self.recovery.borrow().bars() {
                 let glocks = self
                     .glocks

@@ -58,15 +58,15 @@ impl Node {
     /// Retries an operation until it lacks nothing. No other task runs between the last attempt and the caller's next step.
     pub(crate) async fn attempt<T>(
         &self,
-        doer: OpContext,
+        context: OpContext,
         mut once: impl FnMut(&mut FileSystem) -> OpResult<T>,
     ) -> Result<T, NodeError> {
         let mut attempt = RetryState {
-            doer,
+            doer: context,
             pins: PinnedGlocks::new(self),
             no_space_retries: 0,
             reads: 0,
-            has_looked: doer.is_own,
+            has_looked: context.is_own,
         };
         loop {
             self.alive()?;
@@ -75,8 +75,8 @@ impl Node {
             }
             let mut stop = None;
             if !self.is_suspended() {
-                let done = self.laundering(doer.launders, &mut once);
-                if doer.is_change {
+                let done = self.laundering(context.launders, &mut once);
+                if context.is_change {
                     self.prefetch_spare_glocks();
                     self.warn_of_quota(done.as_ref().err());
                 }
@@ -90,7 +90,7 @@ impl Node {
                     {
                         return Err(refused.into());
                     }
-                    Err(why) => stop = Some(why),
+                    Err(error) => stop = Some(error),
                 }
             }
             // Box the slow path. Most operations lack nothing, so their futures stay small.
@@ -100,13 +100,13 @@ impl Node {
 
     /// Fetches what an operation lacks. `None` means that the node has no valid lease.
     async fn heed(&self, attempt: &mut RetryState<'_>, stop: Option<OpError>) -> Result<(), NodeError> {
-        let (doer, pins) = (attempt.doer, &mut attempt.pins);
+        let (context, pins) = (attempt.doer, &mut attempt.pins);
         let Some(stop) = stop else { return self.sleep(LEASE_POLL_INTERVAL).await };
         match stop {
             OpError::Missing(blocks) if attempt.reads >= READS_MAX => {
-                let (block, right) = (blocks.first().map_or(0, |b| b.1), "has to be one inode's alone");
+                let (block, right) = (blocks.first().map_or(0, |b| b.1), "must belong to only one inode");
                 Err(self.damaged(
-                    doer,
+                    context,
                     FieldFault { block, field: "a pointer", found: block, right: right.into() },
                 ))
             }
@@ -116,11 +116,11 @@ impl Node {
                 self.load(&blocks).await
             }
             OpError::Lock(glock, _)
-                if doer.is_change && !doer.is_own && self.should_await_quota_glock(glock) =>
+                if context.is_change && !context.is_own && self.should_await_quota_glock(glock) =>
             {
                 self.await_quota_file(pins, glock).await
             }
-            OpError::Lock(glock, mode) => self.acquire(pins, glock, mode, doer.launders).await,
+            OpError::Lock(glock, mode) => self.acquire(pins, glock, mode, context.launders).await,
             OpError::Commit if attempt.no_space_retries >= NO_SPACE_RETRIES_MAX => {
                 Err(UserError::NoSpace.into())
             }
@@ -128,8 +128,8 @@ impl Node {
                 attempt.no_space_retries += 1;
                 self.settle_all().await
             }
-            OpError::Truncating(at) => self.go_on(doer, at, None).await,
-            OpError::Gap(at, until) => self.go_on(doer, at, Some(until)).await,
+            OpError::Truncating(at) => self.go_on(context, at, None).await,
+            OpError::Gap(at, until) => self.go_on(context, at, Some(until)).await,
             OpError::Quotas => self.merge_quota_changes().await,
             OpError::Refused(UserError::Frozen) => {
                 pins.clear();
@@ -144,7 +144,7 @@ impl Node {
                 Ok(())
             }
             OpError::Refused(refused) => Err(refused.into()),
-            OpError::Damaged(fault) => Err(self.damaged(doer, fault)),
+            OpError::Damaged(fault) => Err(self.damaged(context, fault)),
         }
     }
 
@@ -170,13 +170,13 @@ impl Node {
     }
 
     /// Handles corruption. A read only fails, but a change that would build on the corrupt structure withdraws the mount.
-    fn damaged(&self, doer: OpContext, fault: FieldFault) -> NodeError {
-        if doer.is_change && !doer.is_peer_cleanup {
-            let why = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
+    fn damaged(&self, context: OpContext, fault: FieldFault) -> NodeError {
+        if context.is_change && !context.is_peer_cleanup {
+            let reason = format!("{fault}; unmount it on all nodes and run fsck.gfs2");
             self.start(async move |node| {
                 // Commit first, because the changes of other operations are valid and need not be lost.
                 let _ = node.commit().await;
-                node.withdraw(&why);
+                node.withdraw(&reason);
             });
         } else {
             self.counts.borrow_mut().corruption.get_or_insert_with(|| fault.to_string());
@@ -196,19 +196,19 @@ impl Node {
     /// Runs a modifying operation. Also returns the data writes to perform, and whether blocks were allocated or freed.
     pub(crate) async fn begin<T>(
         &self,
-        doer: OpContext,
+        context: OpContext,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
     ) -> Result<(T, Vec<DataWrite>, bool), NodeError> {
-        if self.settings.is_read_only && !doer.is_own {
+        if self.settings.is_read_only && !context.is_own {
             return Err(UserError::ReadOnly.into());
         }
         let once = |fs: &mut FileSystem| {
             fs.change(self.host.time(), |change| {
-                change.is_privileged = doer.is_privileged;
+                change.is_privileged = context.is_privileged;
                 Ok((operation(change)?, change.changes_allocation()))
             })
         };
-        let ((value, moves), puts) = self.attempt(OpContext { is_change: true, ..doer }, once).await?;
+        let ((value, moves), puts) = self.attempt(OpContext { is_change: true, ..context }, once).await?;
         self.tasks.fate.set(CancelState::Bound);
         self.changed();
         Ok((value, puts, moves))
@@ -217,10 +217,10 @@ impl Node {
     /// Runs a modifying operation that takes no user data, and performs its writes.
     pub(crate) async fn change<T>(
         &self,
-        doer: OpContext,
+        context: OpContext,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<T>,
     ) -> Result<T, NodeError> {
-        let (value, puts, _) = self.begin(doer, operation).await?;
+        let (value, puts, _) = self.begin(context, operation).await?;
         self.mark_datasync_needed();
         self.put(puts, &mut block::Bufs::new(), true).await?;
         Ok(value)
@@ -229,10 +229,10 @@ impl Node {
     /// Repeats an operation until it returns true.
     pub(crate) async fn until_done(
         &self,
-        doer: OpContext,
+        context: OpContext,
         operation: impl Fn(&mut FsChange<'_>) -> OpResult<bool>,
     ) -> Result<(), NodeError> {
-        while !self.change(doer, &operation).await? {
+        while !self.change(context, &operation).await? {
             // Yield to other tasks.
             self.sleep(Duration::from_micros(1)).await?;
         }
@@ -240,9 +240,9 @@ impl Node {
     }
 
     /// Finishes a file's truncation or, with `gap`, zeroes its gap up to that offset. Stops if the file is freed in the meantime.
-    pub(crate) async fn go_on(&self, doer: OpContext, at: u64, gap: Option<u64>) -> Result<(), NodeError> {
+    pub(crate) async fn go_on(&self, context: OpContext, at: u64, gap: Option<u64>) -> Result<(), NodeError> {
         let era = self.fs.borrow().era(Glock::Inode(at));
-        self.until_done(doer, |change| {
+        self.until_done(context, |change| {
             change.own(Glock::Inode(at))?;
             let is_sure = change.file_system().era(Glock::Inode(at)) == era;
             match gap {

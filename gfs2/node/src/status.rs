@@ -73,28 +73,28 @@ pub struct NodeStatus {
 }
 
 impl Node {
-    /// Calls `look` with the superblock, geometry, resource groups and system files.
-    pub fn system<T>(&self, look: impl FnOnce(&SystemFiles) -> T) -> T {
-        look(self.fs.borrow().system())
+    /// Calls `read` with the superblock, geometry, resource groups and system files.
+    pub fn system<T>(&self, read: impl FnOnce(&SystemFiles) -> T) -> T {
+        read(self.fs.borrow().system())
     }
 
     /// What blocks requested glocks, other than their current holders.
     pub fn waits_for(&self) -> Option<String> {
         let (recovery, now) = (self.recovery.borrow(), self.host.now());
-        let lost =
-            |(node, since): &(_, _)| format!("node {node}, lost {} s ago", now.since(*since).as_secs());
-        let feared: Vec<String> = recovery.feared.iter().map(lost).collect();
+        let describe =
+            |(node, since): &(_, _)| format!("node {node}, which failed {} s ago", now.since(*since).as_secs());
+        let unfenced: Vec<String> = recovery.feared.iter().map(describe).collect();
         Some(match recovery.recovering_journal {
             _ if self.is_shared() && self.alive().is_ok() && !self.host.may_act() => {
-                "quorum: this node may not act (`cman_tool status`)".into()
+                "quorum: this node has no valid lease (`cman_tool status`)".into()
             }
-            _ if !feared.is_empty() => {
-                format!("the fencing of {} (`fence_tool ls`)", feared.join(", and of "))
+            _ if !unfenced.is_empty() => {
+                format!("the fencing of {} (`fence_tool ls`)", unfenced.join(", and of "))
             }
             Some(jid) => format!("the replay of journal {jid}"),
             None if recovery.bars() => {
                 let seconds = now.since(recovery.since).as_secs();
-                format!("another node, which looks at journals or adds groups, for {seconds} s")
+                format!("another node that has been checking journals or adding resource groups for {seconds} s")
             }
             None if self.peek(Glock::Freeze, |entry| entry.waiters > 0) => {
                 "a thaw (`gfs2_tool unfreeze`)".into()
@@ -106,7 +106,7 @@ impl Node {
     /// Why the mount was withdrawn, if it was.
     pub fn withdrawn(&self) -> Option<String> {
         match &*self.state.borrow() {
-            MountState::Withdrawn(why) => Some(why.clone()),
+            MountState::Withdrawn(reason) => Some(reason.clone()),
             _ => None,
         }
     }
@@ -136,8 +136,8 @@ impl Node {
         }
     }
 
-    /// The glocks that `chooses` accepts, sorted.
-    pub fn glocks(&self, chooses: impl Fn(&GlockView) -> bool) -> Vec<GlockView> {
+    /// The glocks that `predicate` accepts, sorted.
+    pub fn glocks(&self, predicate: impl Fn(&GlockView) -> bool) -> Vec<GlockView> {
         let now = self.host.now();
         let view = |(glock, entry): (&Glock, &GlockEntry)| GlockView {
             glock: *glock,
@@ -147,7 +147,7 @@ impl Node {
             waiters: entry.waiters,
             moves: entry.moves.0,
         };
-        let mut all: Vec<GlockView> = self.glocks.borrow().all.iter().map(view).filter(chooses).collect();
+        let mut all: Vec<GlockView> = self.glocks.borrow().all.iter().map(view).filter(predicate).collect();
         all.sort_by_key(|view| view.glock);
         all
     }

@@ -161,14 +161,14 @@ impl Node {
             self.admit_write(file, how.call).await?;
         }
         let launders = how.is_mapped.then(|| file.glock());
-        let doer = OpContext { is_privileged: how.is_privileged, launders, ..OpContext::default() };
+        let context = OpContext { is_privileged: how.is_privileged, launders, ..OpContext::default() };
         // The next request of an open call may wait for blocks before its first transaction.
         let continues =
             how.call.is_some() && self.known(file, |known| known.open_call.is_some()) == Some(true);
         let (mut summary, mut hold, mut last) =
             (WriteSummary::default(), continues.then(|| self.hold_glock(file)), None);
         while rest.len > 0 {
-            let (written, puts, moves) = match self.begin(doer, |change| self.write_step(change, &rest)).await
+            let (written, puts, moves) = match self.begin(context, |change| self.write_step(change, &rest)).await
             {
                 Ok((WriteOutcome::Written(written), puts, moves)) => (written, puts, moves),
                 Ok((WriteOutcome::Ambiguous, ..)) => {

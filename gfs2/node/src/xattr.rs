@@ -60,18 +60,18 @@ impl Node {
         &self,
         file: FileId,
         (name, value): (&[u8], &[u8]),
-        expect: XattrPrecondition,
+        precondition: XattrPrecondition,
         caller: &dyn Caller,
     ) -> Result<(), NodeError> {
         self.offered(name)?;
         let set = |change: &mut FsChange<'_>| {
             let inode = self.with_attribute(change, file, name, caller)?;
-            let is_unknown_peer = inode.mode & SETGID != 0 && !may_keep_setgid(caller, inode.gid, &inode);
+            let clears_setgid = inode.mode & SETGID != 0 && !may_keep_setgid(caller, inode.gid, &inode);
             match name {
                 acl::ACCESS_ACL => {
-                    acl::set_access_acl(change, file.block(), value, if is_unknown_peer { SETGID } else { 0 })
+                    acl::set_access_acl(change, file.block(), value, if clears_setgid { SETGID } else { 0 })
                 }
-                _ => xattr::set(change, file.block(), name, value, expect),
+                _ => xattr::set(change, file.block(), name, value, precondition),
             }
         };
         self.change(OpContext { is_privileged: caller.uid() == 0, ..OpContext::default() }, set).await

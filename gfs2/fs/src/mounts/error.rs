@@ -17,7 +17,7 @@ use crate::syscall_inspect::InspectionDenied;
 #[derive(Debug, thiserror::Error)]
 pub enum MountSetupError {
     #[error(
-        "mount.gfs2 runs in another PID namespace than plinthd; mount it on the host, and bind-mount it into the container"
+        "mount.gfs2 runs in a different PID namespace from plinthd; mount the file system on the host and bind-mount it into the container"
     )]
     PidNamespace,
     #[error(transparent)]
@@ -27,55 +27,56 @@ pub enum MountSetupError {
     #[error(transparent)]
     Read(#[from] block::IoError),
     #[error(
-        "the device is read-only on this node, as a replica in the secondary role is; mount it with `-o ro`"
+        "the device is read-only on this node (for example, a replica in the secondary role); mount it with `-o ro`"
     )]
     ReadOnly,
     #[error(
-        "there is no GFS2 on it: no superblock at byte {SUPERBLOCK_AT}; if there was one, fsck.gfs2 can rebuild it"
+        "not a GFS2 file system: no superblock at byte {SUPERBLOCK_AT}; if the device had one, fsck.gfs2 can rebuild it"
     )]
     NoSuperblock,
-    #[error("it cannot be read, is damaged, or is larger than its device, which `fsck.gfs2 -n` tells: {0}")]
+    #[error("the file system is unreadable, corrupt, or larger than its device (run `fsck.gfs2 -n` to find out which): {0}")]
     Unreadable(MountError),
     #[error(transparent)]
     FileSystem(#[from] MountError),
-    #[error("its blocks have {block_bytes} bytes, and the device cannot write less than {sector_bytes}")]
+    #[error("the file system's block size ({block_bytes} bytes) is smaller than the device's sector size ({sector_bytes} bytes)")]
     SectorSize { block_bytes: u32, sector_bytes: u32 },
-    #[error("there is no lock protocol {0:?}; there are lock_dlm and lock_nolock")]
+    #[error("unknown lock protocol {0:?}: expected lock_dlm or lock_nolock")]
     UnknownProtocol(String),
-    #[error("{0}; `-o lockproto=lock_nolock` mounts it on this node alone")]
+    #[error("{0}; use `-o lockproto=lock_nolock` to mount it on this node only")]
     NotShareable(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
     Inspection(#[from] InspectionDenied),
-    #[error("its lock table is {0:?}, and has to be CLUSTER:NAME; `tunegfs2 -o locktable=` changes it")]
+    #[error("invalid lock table {0:?}: expected CLUSTER:NAME; change it with `tunegfs2 -o locktable=`")]
     InvalidLockTable(String),
     #[error(
-        "it is a cluster's, and {0}; on one node alone, `-o lockproto=lock_nolock` mounts it without a cluster"
+        "cannot mount a cluster file system: {0}; to mount it on a single node without a cluster, use `-o lockproto=lock_nolock`"
     )]
     NoLockManager(Failure),
     #[error(
-        "it is of the cluster {cluster:?}, and this node is in {own:?}; `tunegfs2 -o locktable={own}:{name}` changes that"
+        "the file system belongs to cluster {cluster:?}, but this node is in cluster {own:?}; change that with `tunegfs2 -o \
+         locktable={own}:{name}`"
     )]
     ForeignCluster { cluster: String, own: String, name: String },
     #[error("lockspace {0}: {1}")]
     Lockspace(String, LockManagerError),
     #[error(
-        "it is mounted at {0} already, possibly in another mount namespace, or is still in use after `umount -l`"
+        "already mounted at {0}, possibly in another mount namespace, or still in use after `umount -l`"
     )]
     AlreadyMounted(String),
-    #[error("{device} has the same lock table, and is mounted at {path}")]
+    #[error("{device} has the same lock table and is mounted at {path}")]
     LockTableInUse { device: String, path: String },
-    #[error("it is being mounted already")]
+    #[error("another mount of this device or lock table is in progress")]
     MountInProgress,
-    #[error("this node has {MOUNTS_MAX} file systems mounted already")]
+    #[error("this node has reached the limit of {MOUNTS_MAX} mounted file systems")]
     TooManyMounts,
     #[error(transparent)]
     Claim(#[from] ClaimError),
     #[error("cannot hand over the claim at {}: {}", .0.display(), .1)]
     ClaimHandover(PathBuf, io::Error),
-    #[error("its thread cannot be started: {0}")]
+    #[error("cannot start the mount's thread: {0}")]
     Thread(io::Error),
     #[error(transparent)]
     Node(#[from] NodeCallError),
-    #[error("the kernel's connection did not come: {0}")]
+    #[error("cannot take over the FUSE connection: {0}")]
     FuseHandover(io::Error),
 }

@@ -56,7 +56,7 @@ impl Drop for LockspaceUser {
         if *count == 0
             && let Err(e) = self.lockspace.leave()
         {
-            tracing::info!("cannot leave lockspace {}: {e}", self.lockspace.name);
+            tracing::info!(lockspace = %self.lockspace.name, error = %e, "cannot leave the lockspace");
         }
     }
 }

@@ -108,29 +108,29 @@ fn superblock(disk: &mut dyn Disk) -> Result<Superblock, MountSetupError> {
 }
 
 fn stamp_device(
-    known: Option<&Arc<dyn BlockDevice>>,
+    registered: Option<&Arc<dyn BlockDevice>>,
     path: &str,
     is_read_only: bool,
 ) -> std::io::Result<StampDevice> {
-    known.map_or_else(
+    registered.map_or_else(
         || StampDevice::open(path, is_read_only),
         |device| Ok(StampDevice::Registry(Arc::clone(device))),
     )
 }
 
-/// Opens the device unless it is `known` to the registry, claims it in the cluster, and starts the mount's thread.
+/// Opens the device unless it is already `registered`, claims it in the cluster, and starts the mount's thread.
 fn open_and_start(
     host: &dyn MountHost,
     (options, superblock): (MountRequest, &Superblock),
-    known: Option<&Arc<dyn BlockDevice>>,
+    registered: Option<&Arc<dyn BlockDevice>>,
     lockspace: Option<Lockspace>,
     report: &mut dyn FnMut(MountProgress),
 ) -> Result<Arc<MountHandle>, MountSetupError> {
-    let others = if lockspace.is_some() { DeviceSharing::Nodes } else { DeviceSharing::None };
-    let (device, is_same_device) = match known {
+    let sharing = if lockspace.is_some() { DeviceSharing::Nodes } else { DeviceSharing::None };
+    let (device, is_same_device) = match registered {
         Some(device) => ((Arc::clone(device), None), host.check_registered(&options.device, device)),
         None => {
-            (device::open(&options.device, others, options.spectator)?, probes::check_path(&options.device))
+            (device::open(&options.device, sharing, options.spectator)?, probes::check_path(&options.device))
         }
     };
     let user = lockspace.as_ref().map(Lockspace::add_user);
@@ -141,8 +141,8 @@ fn open_and_start(
         // A spectator without a lockspace neither writes nor takes locks.
         (None, true) => None,
     };
-    let open = || stamp_device(known, &options.device, options.spectator);
-    let progress = &mut |what| report(MountProgress::Waits(Some(what)));
+    let open = || stamp_device(registered, &options.device, options.spectator);
+    let progress = &mut |reason| report(MountProgress::Waits(Some(reason)));
     let claim = usage.map(|usage| Claim::acquire(host, superblock, &usage, &open, progress));
     let claim = claim.transpose()?.unwrap_or_default();
     MountHandle::start(options, device, (lockspace, user), (claim, is_same_device))
@@ -153,27 +153,27 @@ impl MountManager {
     fn all(&self) -> Vec<Arc<MountHandle>> {
         lock(&self.all)
             .iter()
-            .filter(|one| !matches!(one.state().phase, MountPhase::Over(_)))
+            .filter(|mount| !matches!(mount.state().phase, MountPhase::Over(_)))
             .cloned()
             .collect()
     }
 
     /// The current status of all mounts.
     pub fn list(&self) -> Vec<api::MountStatus> {
-        self.all().iter().map(|one| one.view()).collect()
+        self.all().iter().map(|mount| mount.view()).collect()
     }
 
     /// Describes the mounts whose device has one of these names.
     pub fn users(&self, names: &[String]) -> Vec<String> {
-        let on_it = self.all().into_iter().filter(|one| names.contains(&one.options.device));
-        on_it.map(|one| format!("the GFS2 at {}", one.options.path)).collect()
+        let matching = self.all().into_iter().filter(|mount| names.contains(&mount.options.device));
+        matching.map(|mount| format!("the GFS2 mount at {}", mount.options.path)).collect()
     }
 
     /// The mount points of the cluster's file systems.
     pub fn shared(&self) -> Vec<String> {
         let is_shared =
-            |one: &&Arc<MountHandle>| one.lockspace.is_some() || one.state().has_mandatory_claim();
-        self.all().iter().filter(is_shared).map(|one| one.options.path.clone()).collect()
+            |mount: &&Arc<MountHandle>| mount.lockspace.is_some() || mount.state().has_mandatory_claim();
+        self.all().iter().filter(is_shared).map(|mount| mount.options.path.clone()).collect()
     }
 
     /// Mounts a file system. The client that receives the progress steps hands over the FUSE connection.
@@ -183,7 +183,7 @@ impl MountManager {
         mut options: MountRequest,
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<(), MountSetupError> {
-        if options.pid_namespace.take().zip(api::pid_namespace()).is_some_and(|(theirs, ours)| theirs != ours)
+        if options.pid_namespace.take().zip(api::pid_namespace()).is_some_and(|(client_namespace, daemon_namespace)| client_namespace != daemon_namespace)
         {
             return Err(MountSetupError::PidNamespace);
         }
@@ -202,18 +202,18 @@ impl MountManager {
         mut options: MountRequest,
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<Arc<MountHandle>, MountSetupError> {
-        let known = host.device(&options.device);
-        let seen = match &known {
+        let registered = host.device(&options.device);
+        let read_only_device = match &registered {
             Some((_, device)) => Arc::clone(device),
             None => device::open(&options.device, DeviceSharing::Unknown, true)?.0,
         };
-        let real = || Some(std::fs::canonicalize(&options.device).ok()?.to_str()?.to_owned());
-        options.device = known.as_ref().map(|(name, _)| name.clone()).or_else(real).unwrap_or(options.device);
-        let known = known.map(|(_, device)| device);
-        let mut disk = BlockingDisk::open(seen, || None)?;
+        let canonical_path = || Some(std::fs::canonicalize(&options.device).ok()?.to_str()?.to_owned());
+        options.device = registered.as_ref().map(|(name, _)| name.clone()).or_else(canonical_path).unwrap_or(options.device);
+        let registered = registered.map(|(_, device)| device);
+        let mut disk = BlockingDisk::open(read_only_device, || None)?;
         let superblock = superblock(&mut disk)?;
         drop(disk);
-        if known
+        if registered
             .as_ref()
             .map_or_else(|| device::is_protected(&options.device), |device| device.features().read_only)
         {
@@ -228,7 +228,7 @@ impl MountManager {
             "lock_nolock" => None,
             "lock_dlm" => {
                 remote::check_shared(&options.device)
-                    .map_err(|why| MountSetupError::NotShareable(why.into()))?;
+                    .map_err(|error| MountSetupError::NotShareable(error.into()))?;
                 crate::syscall_inspect::check_access()?;
                 Some(lockspace(host, &table)?)
             }
@@ -237,9 +237,9 @@ impl MountManager {
         let names: Vec<String> =
             [options.device.clone()].into_iter().chain(lockspace.as_ref().map(|_| table)).collect();
         self.reserve(&names, report)?;
-        let mounted = open_and_start(host, (options, &superblock), known.as_ref(), lockspace, report);
+        let mounted = open_and_start(host, (options, &superblock), registered.as_ref(), lockspace, report);
         let mut all = lock(&self.all);
-        all.retain(|one| !matches!(one.state().phase, MountPhase::Over(_)));
+        all.retain(|mount| !matches!(mount.state().phase, MountPhase::Over(_)));
         all.extend(mounted.iter().cloned());
         drop(all);
         lock(&self.starting).retain(|name| !names.contains(name));
@@ -256,16 +256,16 @@ impl MountManager {
         if matches!(host.cluster(), ClusterState::Outside) {
             return Ok(false);
         }
-        let known = host.device(device).map(|(_, device)| device);
-        let seen = known
+        let registered = host.device(device).map(|(_, device)| device);
+        let read_only_device = registered
             .clone()
             .map_or_else(|| device::open(device, DeviceSharing::Unknown, true).map(|opened| opened.0), Ok)?;
         let mut bytes = [0; 512];
-        let mut disk = BlockingDisk::open(seen, || None)?;
+        let mut disk = BlockingDisk::open(read_only_device, || None)?;
         disk.read(SUPERBLOCK_AT, &mut bytes)?;
         drop(disk);
-        let open = || stamp_device(known.as_ref(), device, false);
-        let progress = &mut |what| report(MountProgress::Waits(Some(what)));
+        let open = || stamp_device(registered.as_ref(), device, false);
+        let progress = &mut |reason| report(MountProgress::Waits(Some(reason)));
         let claim = Claim::acquire(host, &Superblock::read(&bytes), &ClaimUsage::Exclusive, &open, progress)?;
         if !claim.is_empty() {
             let socket = host.folder().join(self.count.fetch_add(1, Ordering::Relaxed).to_string());
@@ -295,24 +295,24 @@ impl MountManager {
         names: &[String],
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<(), MountSetupError> {
-        let conflicts = |one: &Arc<MountHandle>| {
-            let table = one.options.locktable.as_ref().filter(|_| one.lockspace.is_some());
-            names.contains(&one.options.device) || table.is_some_and(|table| names.contains(table))
+        let conflicts = |mount: &Arc<MountHandle>| {
+            let table = mount.options.locktable.as_ref().filter(|_| mount.lockspace.is_some());
+            names.contains(&mount.options.device) || table.is_some_and(|table| names.contains(table))
         };
-        for one in self.all().iter().filter(|one| conflicts(one)) {
+        for mount in self.all().iter().filter(|mount| conflicts(mount)) {
             // The kernel has ended the connection before umount returns; the mount's thread may not have seen that yet.
-            if one.wait_until_closed(Duration::from_millis(200)).is_none()
-                && one.state().phase == MountPhase::Unmounting
+            if mount.wait_until_closed(Duration::from_millis(200)).is_none()
+                && mount.state().phase == MountPhase::Unmounting
             {
-                one.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
+                mount.wait_until_closed(UNMOUNT_WAIT_TIMEOUT);
             }
         }
-        let same_device = self.all().into_iter().find(|one| names.contains(&one.options.device));
-        if let Some(number) = same_device.and_then(|one| one.state().number) {
+        let same_device = self.all().into_iter().find(|mount| names.contains(&mount.options.device));
+        if let Some(number) = same_device.and_then(|mount| mount.state().number) {
             report(MountProgress::AlreadyMounted(number));
         }
         let (mut starting, all) = (lock(&self.starting), self.all());
-        match all.iter().find(|one| conflicts(one)).map(|one| &one.options) {
+        match all.iter().find(|mount| conflicts(mount)).map(|mount| &mount.options) {
             Some(other) if names.contains(&other.device) => {
                 Err(MountSetupError::AlreadyMounted(other.path.clone()))
             }
@@ -335,10 +335,10 @@ impl MountManager {
         mounted: &Arc<MountHandle>,
         report: &mut dyn FnMut(MountProgress),
     ) -> Result<(), MountSetupError> {
-        let mut beat =
+        let mut report_progress =
             || report(MountProgress::Waits(mounted.look(gfs2_node::Node::waits_for).ok().flatten()));
-        mounted.run(&mut beat, async |node| node.mount().await)?;
-        let handed = HandoverReceiver::bind(&host.folder(), self.count.fetch_add(1, Ordering::Relaxed))
+        mounted.run(&mut report_progress, async |node| node.mount().await)?;
+        let handover = HandoverReceiver::bind(&host.folder(), self.count.fetch_add(1, Ordering::Relaxed))
             .and_then(|receiver| {
                 report(MountProgress::Ready {
                     socket: receiver.path.clone(),
@@ -347,40 +347,34 @@ impl MountManager {
                 let (fuse, number) = receiver.receive(HANDOVER_TIMEOUT)?;
                 mounted.serve(fuse, number)
             });
-        handed.map_err(MountSetupError::FuseHandover)?;
-        tracing::info!("GFS2: {} is mounted at {}", mounted.options.device, mounted.options.path);
+        handover.map_err(MountSetupError::FuseHandover)?;
+        tracing::info!(device = %mounted.options.device, path = %mounted.options.path, "GFS2: mounted");
         Ok(())
     }
 
     /// Runs an administrative request on a mount. `report` receives progress reports.
     fn administer(&self, request: AdminRequest, report: &mut dyn FnMut(u64)) -> Result<Value, AdminError> {
         // Take the newest match, because the kernel reuses the device number of a mount that has ended.
-        let mounted = lock(&self.all).iter().rfind(|one| one.state().number == Some(request.number)).cloned();
+        let mounted = lock(&self.all).iter().rfind(|mount| mount.state().number == Some(request.number)).cloned();
         admin::run(mounted.as_ref().ok_or(AdminError::UnknownMount)?, request.order, report)
     }
 
     /// Closes all mounts, within about `limit`.
     pub fn close(&self, limit: Duration) {
-        let (all, began) = (self.all(), Instant::now());
+        let (all, started_at) = (self.all(), Instant::now());
         // Close in reverse order, because a mount's device may be a file on an earlier mount.
-        let is_closed = |one: &Arc<MountHandle>| {
-            if !one.write_back_mappings(limit.saturating_sub(began.elapsed()) * 2 / 3) {
-                tracing::error!(
-                    "GFS2: {}: timed out writing back mapped files; changes since their last msync may be lost",
-                    one.options.device
-                );
+        let is_closed = |mount: &Arc<MountHandle>| {
+            if !mount.write_back_mappings(limit.saturating_sub(started_at.elapsed()) * 2 / 3) {
+                tracing::error!(device = %mount.options.device, "GFS2: timed out writing back mapped files; changes since their last msync may be lost");
             }
-            one.close();
-            one.wait_until_closed(limit.saturating_sub(began.elapsed())).is_some()
+            mount.close();
+            mount.wait_until_closed(limit.saturating_sub(started_at.elapsed())).is_some()
         };
-        for one in all.iter().rev().filter(|one| !is_closed(one)) {
-            tracing::error!(
-                "GFS2: {} is not closed in time; its journal will be replayed",
-                one.options.device
-            );
+        for mount in all.iter().rev().filter(|mount| !is_closed(mount)) {
+            tracing::error!(device = %mount.options.device, "GFS2: timed out closing the file system; its journal will be replayed");
             // Withdraw, because the glocks must not be released before the last write has finished.
-            if let Err(e) = one.look(|node| node.withdraw("the node daemon ends")) {
-                tracing::warn!("GFS2: cannot withdraw {}: {e}", one.options.device);
+            if let Err(e) = mount.look(|node| node.withdraw("the node daemon is stopping")) {
+                tracing::warn!(device = %mount.options.device, error = %e, "GFS2: cannot withdraw the mount");
             }
         }
     }

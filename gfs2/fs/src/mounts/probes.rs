@@ -31,61 +31,61 @@ pub struct MountProbes {
 }
 
 impl MountProbes {
-    pub fn new(wish: &MountRequest) -> MountProbes {
-        let (path, device) = (shown(&wish.path), shown(&wish.device));
+    pub fn new(options: &MountRequest) -> MountProbes {
+        let (path, device) = (shown(&options.path), shown(&options.device));
         let probe = |name, scope, remedy| {
             Probe::new(ProbeSubject { name, scope, stall_timeout: STALL_TIMEOUT, remedy })
         };
-        let scope = || FailureScope::Device(wish.path.clone());
+        let scope = || FailureScope::Device(options.path.clone());
         MountProbes {
-            mount: probe(subject(wish), scope(), "restart the daemon with `plinth restart`".into()),
+            mount: probe(subject(options), scope(), "restart the daemon with `plinth restart`".into()),
             disk: probe(
                 format!("the device {device} of the GFS2 at {path}"),
                 scope(),
-                format!("repair the device (`plinth devices`), or give up the mount with `umount -f {path}`"),
+                format!("repair the device (`plinth devices`), or force the unmount with `umount -f {path}`"),
             ),
             glocks: probe(
                 format!("the lock manager of the GFS2 at {path}"),
                 FailureScope::Report,
-                format!("`gfs2_tool lockdump {path}` and `plinth dlm explain` show who holds the glock"),
+                format!("run `gfs2_tool lockdump {path}` and `plinth dlm explain` to see who holds the glock"),
             ),
         }
     }
 }
 
 /// The name of a mount in messages.
-pub fn subject(wish: &MountRequest) -> String {
-    format!("the GFS2 at {}", shown(&wish.path))
+pub fn subject(options: &MountRequest) -> String {
+    format!("the GFS2 at {}", shown(&options.path))
 }
 
 fn remount_advice(device: &str, path: &str) -> String {
     let (device, path) = (shown(device), shown(path));
-    format!("run `umount {path}`, then `mount -t gfs2 {device} {path}` with its options")
+    format!("run `umount {path}`, then `mount -t gfs2 {device} {path}` with the same options")
 }
 
 /// The failure of a withdrawn mount.
-pub fn withdrawn(wish: &MountRequest, why: &str) -> String {
-    format!("it is withdrawn: {why}; {}", remount_advice(&wish.device, &wish.path))
+pub fn withdrawn(options: &MountRequest, reason: &str) -> String {
+    format!("the mount is withdrawn: {reason}; {}", remount_advice(&options.device, &options.path))
 }
 
 /// The failure of a mount whose [`DeviceCheck`] fails.
-pub fn replaced(wish: &MountRequest) -> String {
-    let advice = remount_advice(&wish.device, &wish.path);
+pub fn replaced(options: &MountRequest) -> String {
+    let advice = remount_advice(&options.device, &options.path);
     format!(
         "{} was removed or replaced after it was mounted; copy the files that you need, {advice}",
-        shown(&wish.device)
+        shown(&options.device)
     )
 }
 
 /// A block device is known by its number and the kernel's count of media changes, and a file by its inode.
 fn identity(path: &Path) -> Option<(u64, u64)> {
-    let known = std::fs::metadata(path).ok()?;
-    if !known.file_type().is_block_device() {
-        return Some((known.dev(), known.ino()));
+    let metadata = std::fs::metadata(path).ok()?;
+    if !metadata.file_type().is_block_device() {
+        return Some((metadata.dev(), metadata.ino()));
     }
-    let (major, minor) = (rustix::fs::major(known.rdev()), rustix::fs::minor(known.rdev()));
+    let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
     let sequence = std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/diskseq"));
-    Some((known.rdev(), sequence.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)))
+    Some((metadata.rdev(), sequence.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)))
 }
 
 /// The check for a file or a block device of the kernel.
@@ -97,22 +97,22 @@ pub fn check_path(path: &str) -> DeviceCheck {
 
 /// Escapes a path for utab.
 pub fn utab_escaped(path: &Path) -> Vec<u8> {
-    let one = |byte: &u8| {
+    let escape = |byte: &u8| {
         if b" \t\n\\".contains(byte) { format!("\\{byte:03o}").into_bytes() } else { vec![*byte] }
     };
-    path.as_os_str().as_encoded_bytes().iter().flat_map(one).collect()
+    path.as_os_str().as_encoded_bytes().iter().flat_map(escape).collect()
 }
 
 /// The mounts that were made for this node according to `utab`, and their bind mounts, that are not among those it serves.
-fn unserved(utab: &[u8], mut places: Vec<MountEntry>, served: &[DeviceNumber]) -> Vec<MountEntry> {
-    places.retain(|place| place.kind == MOUNT_TYPE && !served.contains(&place.number));
-    let is_own = |place: &&MountEntry| {
-        let target = [b"TARGET=", &utab_escaped(&place.at)[..]].concat();
+fn unserved(utab: &[u8], mut entries: Vec<MountEntry>, served: &[DeviceNumber]) -> Vec<MountEntry> {
+    entries.retain(|entry| entry.kind == MOUNT_TYPE && !served.contains(&entry.number));
+    let is_own = |entry: &&MountEntry| {
+        let target = [b"TARGET=", &utab_escaped(&entry.at)[..]].concat();
         utab.split(|byte| b" \n".contains(byte)).any(|word| word == target)
     };
-    let own: Vec<DeviceNumber> = places.iter().filter(is_own).map(|place| place.number).collect();
-    places.retain(|place| own.contains(&place.number));
-    places
+    let own: Vec<DeviceNumber> = entries.iter().filter(is_own).map(|entry| entry.number).collect();
+    entries.retain(|entry| own.contains(&entry.number));
+    entries
 }
 
 /// One problem for each mount that an earlier daemon served, or whose connection was aborted. It does not touch the mounts.
@@ -123,13 +123,13 @@ pub fn dead_mounts(root: &Root, served: &dyn Fn() -> Vec<DeviceNumber>) -> Vec<S
     if !dead.is_empty() {
         // A mount may have been unmounted and closed between the two lists.
         let now = table();
-        dead.retain(|place| now.contains(place));
+        dead.retain(|entry| now.contains(entry));
     }
-    let problem = |place: &MountEntry| {
-        let path = place.at.to_string_lossy();
-        let advice = remount_advice(&place.source.to_string_lossy(), &path);
+    let problem = |entry: &MountEntry| {
+        let path = entry.at.to_string_lossy();
+        let advice = remount_advice(&entry.source.to_string_lossy(), &path);
         format!(
-            "the GFS2 at {} is dead: the daemon was restarted, or the connection was aborted; {advice}",
+            "the GFS2 mount at {} is dead: the daemon was restarted, or the FUSE connection was aborted; {advice}",
             shown(&path)
         )
     };
@@ -147,12 +147,12 @@ mod tests {
 
     #[test]
     fn dead_mounts_exclude_live_ones_and_those_of_other_daemons() {
-        let places = service::mounts::places(
+        let entries = service::mounts::places(
             b"1 0 0:51 / /a\\040b rw - fuse.gfs2 /img rw\n2 0 0:51 /www /srv rw - fuse.gfs2 /img rw\n\
               3 0 0:52 / /live rw - fuse.gfs2 /img2 rw\n4 0 0:53 / /a rw - fuse.gfs2 /img rw\n",
         );
         let utab = b"SRC=/img TARGET=/a\\040b ROOT=/\nSRC=/img2 TARGET=/live ROOT=/\n";
-        let dead: Vec<u64> = unserved(utab, places, &[(0, 52)]).iter().map(|place| place.id).collect();
+        let dead: Vec<u64> = unserved(utab, entries, &[(0, 52)]).iter().map(|entry| entry.id).collect();
         assert_eq!(dead, [1, 2]);
     }
 

@@ -37,25 +37,25 @@ pub enum ExclusiveLockError {
     #[error("in use on another node")]
     HeldByUnknown,
     /// The node left its cluster while it was joining the lockspace.
-    #[error("not to be had: this node has left its cluster")]
+    #[error("unavailable: this node has left its cluster")]
     LeftCluster,
     /// The node has no quorum, with this explanation.
-    #[error("not to be had: this node has {0}")]
+    #[error("unavailable: this node has {0}")]
     Inquorate(String),
     /// The cluster has not admitted the node yet.
-    #[error("not to be had: this node is not let in yet; `fence_tool ls` says which fencing that waits for")]
+    #[error("unavailable: this node has not been admitted to the cluster yet; run `fence_tool ls` to see which fencing is pending")]
     NotAdmitted,
     /// The other members did not report their locks in time.
-    #[error("not to be had: the other nodes have not said yet what they use")]
+    #[error("unavailable: the other nodes have not reported their locks yet")]
     JoinTimeout,
     /// The thread that joins the lockspace could not be started.
-    #[error("not to be had: cannot start a thread: {0}")]
+    #[error("unavailable: cannot start a thread: {0}")]
     Thread(std::io::Error),
     /// The lock manager is not available.
-    #[error("not to be had: {0}")]
+    #[error("unavailable: {0}")]
     NoLockManager(Failure),
     /// The lock request failed.
-    #[error("not to be had: {0}")]
+    #[error("unavailable: {0}")]
     Request(LockManagerError),
 }
 
@@ -80,7 +80,7 @@ fn start_join(manager: &Arc<LockManager>, rights: &Arc<ExclusiveLocks>) -> std::
     let (manager, shared) = (Arc::clone(manager), Arc::clone(rights));
     task::detach("lock-join", move || {
         if let Err(e) = manager.join(LOCKSPACE) {
-            tracing::info!("{e}");
+            tracing::info!(lockspace = LOCKSPACE, error = %e, "cannot join the lockspace");
         }
         *lock(&shared.joining) = None;
     })?;
@@ -98,7 +98,7 @@ fn join(
         return Ok(());
     }
     let since = start_join(manager, rights).map_err(ExclusiveLockError::Thread)?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let space = space();
         if space.as_ref().is_some_and(|space| space.is_joined && space.is_quorate) {
@@ -107,13 +107,13 @@ fn join(
         let is_late = since.elapsed() >= SUSPENSION_TIMEOUT;
         match host.quorum() {
             QuorumState::Outside => return Err(ExclusiveLockError::LeftCluster),
-            QuorumState::Inquorate(why) if is_late || space.is_some_and(|space| !space.is_quorate) => {
-                return Err(ExclusiveLockError::Inquorate(why));
+            QuorumState::Inquorate(reason) if is_late || space.is_some_and(|space| !space.is_quorate) => {
+                return Err(ExclusiveLockError::Inquorate(reason));
             }
             QuorumState::AwaitingAdmission if is_late => {
                 return Err(ExclusiveLockError::NotAdmitted);
             }
-            _ if began.elapsed() >= LOCKSPACE_JOIN_TIMEOUT => {
+            _ if started_at.elapsed() >= LOCKSPACE_JOIN_TIMEOUT => {
                 return Err(ExclusiveLockError::JoinTimeout);
             }
             _ => std::thread::sleep(POLL_INTERVAL),
@@ -136,22 +136,22 @@ impl LockService {
         let manager = self.manager(host).map_err(ExclusiveLockError::NoLockManager)?;
         let rights = &self.exclusive;
         join(&**host, &manager, rights)?;
-        let known = lock(&rights.locks).get(name).copied();
-        if let Some(known) = known {
+        let lock_id = lock(&rights.locks).get(name).copied();
+        if let Some(lock_id) = lock_id {
             // Keep the lock unless it is certainly gone, because its volume may be active.
-            if manager.has(&lock_ref(known)).map_err(ExclusiveLockError::Request)? {
+            if manager.has(&lock_ref(lock_id)).map_err(ExclusiveLockError::Request)? {
                 return Ok(());
             }
             lock(&rights.locks).remove(name);
         }
         let (lockspace, name, pid) = (LOCKSPACE.to_owned(), name.to_owned(), std::process::id());
-        let wanted =
+        let request =
             TakeLockRequest { lockspace, name, mode: Mode::Ex, patience_ms: timeout.as_millis() as u64, pid };
-        let began = Instant::now();
+        let started_at = Instant::now();
         let held = loop {
-            match manager.lock(&wanted) {
+            match manager.lock(&request) {
                 Err(LockManagerError::Refused(LockRefusal::NoQuorum))
-                    if began.elapsed() < SUSPENSION_TIMEOUT =>
+                    if started_at.elapsed() < SUSPENSION_TIMEOUT =>
                 {
                     std::thread::sleep(POLL_INTERVAL);
                 }
@@ -160,23 +160,23 @@ impl LockService {
         };
         let held = held.map_err(|error| match error {
             LockManagerError::Busy(_) => {
-                let why = manager.why(LOCKSPACE, &wanted.name).map(|why| why.holders).unwrap_or_default();
-                why.first().map_or(ExclusiveLockError::HeldByUnknown, |party| ExclusiveLockError::Held {
+                let holders = manager.why(LOCKSPACE, &request.name).map(|contention| contention.holders).unwrap_or_default();
+                holders.first().map_or(ExclusiveLockError::HeldByUnknown, |party| ExclusiveLockError::Held {
                     node: party.node,
                     seconds: party.seconds,
                 })
             }
             error => ExclusiveLockError::Request(error),
         })?;
-        lock(&rights.locks).insert(wanted.name, held.lock);
+        lock(&rights.locks).insert(request.name, held.lock);
         Ok(())
     }
 
     /// Releases a right.
     pub fn release_exclusive(&self, host: &Arc<dyn LockHost>, name: &str) {
-        let Some(known) = lock(&self.exclusive.locks).remove(name) else { return };
-        if let Err(e) = self.manager(host).and_then(|manager| Ok(manager.unlock(&lock_ref(known))?)) {
-            tracing::debug!("{name}: {}", e.message);
+        let Some(lock_id) = lock(&self.exclusive.locks).remove(name) else { return };
+        if let Err(e) = self.manager(host).and_then(|manager| Ok(manager.unlock(&lock_ref(lock_id))?)) {
+            tracing::debug!(lock = name, error = %e.message, "cannot release the exclusive lock");
         }
     }
 }

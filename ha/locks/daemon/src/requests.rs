@@ -16,7 +16,7 @@ use crate::service::LockService;
 /// Fails without quorum, which is required to join a lockspace.
 fn check_quorum(host: &dyn LockHost) -> Result<(), Failure> {
     match host.quorum() {
-        QuorumState::Inquorate(why) => Err(Failure::new(SUSPENDED, why)),
+        QuorumState::Inquorate(reason) => Err(Failure::new(SUSPENDED, reason)),
         QuorumState::Outside | QuorumState::AwaitingAdmission | QuorumState::Member => Ok(()),
     }
 }
@@ -57,7 +57,7 @@ impl LockService {
         }
         let locks = self.manager(host)?;
         match request.op {
-            TakeLock::NAME => request.serve::<TakeLock>(|wanted, _| Ok(locks.lock(&wanted)?)),
+            TakeLock::NAME => request.serve::<TakeLock>(|lock_request, _| Ok(locks.lock(&lock_request)?)),
             RequestLock::NAME => request.serve::<RequestLock>(|mut polled, request| {
                 // Use the PID from the socket, because the client may see a different one, for example in a container.
                 polled.wanted.pid = u32::try_from(request.pid).unwrap_or_default();

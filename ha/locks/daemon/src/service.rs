@@ -46,20 +46,20 @@ impl LockService {
             ManagerState::Stopped => return Err(Failure::new(NOT_JOINED, "the daemon is stopping")),
         }
         let link = Arc::new(ClusterLink::new(Arc::clone(host)));
-        let locks = Arc::new(LockManager::start(link).map_err(|why| Failure::new(api::LOCK_FAILED, why))?);
+        let locks = Arc::new(LockManager::start(link).map_err(|error| Failure::new(api::LOCK_FAILED, error))?);
         *state = ManagerState::Running(Arc::clone(&locks));
         Ok(locks)
     }
 
     /// Describes the members whose lock managers cannot be reached.
     pub fn problems(&self) -> Vec<String> {
-        let unreached = self.running().into_iter().flat_map(|locks| locks.unreached());
-        let describe = |(node, why)| {
+        let unreachable_members = self.running().into_iter().flat_map(|locks| locks.unreached());
+        let describe = |(node, error)| {
             format!(
-                "the lock manager of node {node} cannot be reached: {why}; check the firewall, and run `plinth status` there"
+                "cannot reach the lock manager of node {node}: {error}; check the firewall, and run `plinth status` on that node"
             )
         };
-        unreached.map(describe).collect()
+        unreachable_members.map(describe).collect()
     }
 
     /// Leaves all lockspaces. The lock manager cannot be started again.
@@ -67,10 +67,10 @@ impl LockService {
         let state = std::mem::replace(&mut *lock(&self.state), ManagerState::Stopped);
         let ManagerState::Running(locks) = state else { return };
         let spaces =
-            locks.lockspaces().inspect_err(|why| tracing::warn!("cannot leave the lockspaces: {why}"));
+            locks.lockspaces().inspect_err(|error| tracing::warn!(%error, "cannot leave the lockspaces"));
         for space in spaces.into_iter().flatten() {
-            if let Err(why) = locks.leave(&space.name) {
-                tracing::warn!("{why}: these processes lose them");
+            if let Err(error) = locks.leave(&space.name) {
+                tracing::warn!(lockspace = %space.name, %error, "cannot leave the lockspace; processes that hold locks in it will lose them");
             }
         }
     }

@@ -15,7 +15,7 @@
 //!
 //! # Masters
 //!
-//! A hash of its name assigns each resource to one of [`SHARDS`] shards, which the code calls *families*. Each shard has one
+//! A hash of its name assigns each resource to one of [`SHARDS`] shards. Each shard has one
 //! master, which queues and grants all of its locks. *Every member knows the master of every shard*, because masters change only
 //! through group events, which all members receive in the same order.
 //!

@@ -114,13 +114,13 @@ impl PeerChannel {
     pub fn take_ahead(&mut self, epoch: u64) -> Option<Vec<u8>> {
         loop {
             let (_, first) = self.ahead.front()?;
-            if wire::epoch(first).is_ok_and(|said| said > epoch) {
+            if wire::epoch(first).is_ok_and(|frame_epoch| frame_epoch > epoch) {
                 return None;
             }
-            let (is_whole, frame) = self.ahead.pop_front()?;
+            let (was_unbroken, frame) = self.ahead.pop_front()?;
             self.early_frame_bytes -= frame.len();
-            let counts = is_whole || !self.is_broken;
-            if counts && wire::epoch(&frame).is_ok_and(|said| self.has_met(said)) {
+            let counts = was_unbroken || !self.is_broken;
+            if counts && wire::epoch(&frame).is_ok_and(|frame_epoch| self.has_met(frame_epoch)) {
                 return Some(frame);
             }
         }
@@ -178,7 +178,7 @@ impl MemberTable {
         all
     }
 
-    /// The members of `knowing` that may become masters: those that are not leaving, unless all are.
+    /// The `synced_members` that may become masters: those that are not leaving, unless all are.
     pub fn lasting(&self) -> Vec<NodeId> {
         let mut all = self.synced_members();
         let leaves = |id: &NodeId| self.iter().any(|(_, m)| m.node == *id && !m.is_lost && m.leaves);
@@ -188,9 +188,9 @@ impl MemberTable {
         all
     }
 
-    /// A bitmask of the members that `which` selects.
-    pub fn bits(&self, which: impl Fn(&Member) -> bool) -> u64 {
-        self.iter().filter(|(_, m)| which(m)).fold(0, |bits, (who, _)| bits | 1 << who)
+    /// A bitmask of the members that `predicate` selects.
+    pub fn bits(&self, predicate: impl Fn(&Member) -> bool) -> u64 {
+        self.iter().filter(|(_, m)| predicate(m)).fold(0, |bits, (who, _)| bits | 1 << who)
     }
 
     pub fn link(&mut self, node: NodeId) -> &mut PeerChannel {

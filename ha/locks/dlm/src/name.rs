@@ -65,8 +65,8 @@ pub(crate) fn hash(bytes: &[u8]) -> u64 {
 
 /// The shard of a name. Names that differ only in their last `tail` bytes share a shard.
 pub(crate) fn family(name: &[u8], tail: u8) -> u16 {
-    let kept = name.len().saturating_sub(usize::from(tail)).max(1).min(name.len());
-    (hash(&name[..kept]) % SHARDS as u64) as u16
+    let prefix_len = name.len().saturating_sub(usize::from(tail)).max(1).min(name.len());
+    (hash(&name[..prefix_len]) % SHARDS as u64) as u16
 }
 
 #[cfg(test)]

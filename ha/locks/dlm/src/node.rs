@@ -30,13 +30,13 @@ pub fn lockspace_id(lockspace: &str) -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LockspaceJoinError {
     /// The name is empty or too long.
-    #[error("{0:?} cannot be the name of a lockspace: it has 1 to {LOCKSPACE_BYTES_MAX} bytes")]
+    #[error("invalid lockspace name {0:?}: expected 1 to {LOCKSPACE_BYTES_MAX} bytes")]
     Name(String),
     /// The node has already joined this lockspace, or another one with the same ID.
-    #[error("lockspace {0} is there already")]
+    #[error("this node has already joined lockspace {0}")]
     Joined(String),
     /// The node already has [`LOCKSPACES_MAX`] lockspaces.
-    #[error("this node has {LOCKSPACES_MAX} lockspaces already")]
+    #[error("this node has reached the limit of {LOCKSPACES_MAX} lockspaces")]
     TooMany,
 }
 
@@ -62,88 +62,88 @@ impl Dlm {
             return Err(LockspaceJoinError::Name(name.to_owned()));
         }
         let id = lockspace_id(name);
-        if let Some((known, _)) = self.all.get(&id) {
-            return Err(LockspaceJoinError::Joined(known.clone()));
+        if let Some((existing, _)) = self.all.get(&id) {
+            return Err(LockspaceJoinError::Joined(existing.clone()));
         }
         if self.all.len() >= LOCKSPACES_MAX {
             return Err(LockspaceJoinError::TooMany);
         }
-        let mut machine = Lockspace::new(LockspaceConfig { me: self.me, id, tail });
-        machine.core.first_generation = self.first_generation;
-        self.all.insert(id, (name.to_owned(), machine));
+        let mut space = Lockspace::new(LockspaceConfig { me: self.me, id, tail });
+        space.core.first_generation = self.first_generation;
+        self.all.insert(id, (name.to_owned(), space));
         Ok(())
     }
 
     /// Removes a lockspace, because this node is leaving its group or never joined it.
     pub fn part(&mut self, name: &str) {
-        if let Some((_, machine)) = self.all.remove(&lockspace_id(name)) {
-            self.first_generation = self.first_generation.max(machine.core.unused_generation());
+        if let Some((_, space)) = self.all.remove(&lockspace_id(name)) {
+            self.first_generation = self.first_generation.max(space.core.unused_generation());
         }
     }
 
     /// The lockspace with this name, for making lock requests.
     pub fn lockspace(&mut self, name: &str) -> Option<&mut Lockspace> {
-        self.all.get_mut(&lockspace_id(name)).map(|(_, machine)| machine)
+        self.all.get_mut(&lockspace_id(name)).map(|(_, space)| space)
     }
 
     /// Each lockspace's name, ID and last membership change, for `dlm_tool ls`.
     pub fn list(&self) -> Vec<(&str, u32, MembershipChange)> {
-        self.all.iter().map(|(id, (name, machine))| (name.as_str(), *id, machine.change())).collect()
+        self.all.iter().map(|(id, (name, space))| (name.as_str(), *id, space.change())).collect()
     }
 
     /// Handles an event of a lockspace's group.
-    pub fn handle_group_event(&mut self, now: Mono, group: &str, news: &GroupEvent) {
+    pub fn handle_group_event(&mut self, now: Mono, group: &str, event: &GroupEvent) {
         let mut all = self.all.values_mut();
-        if let Some((_, machine)) = all.find(|(name, _)| group.strip_prefix(GROUP_PREFIX) == Some(name)) {
-            machine.handle_group_event(now, news);
+        if let Some((_, space)) = all.find(|(name, _)| group.strip_prefix(GROUP_PREFIX) == Some(name)) {
+            space.handle_group_event(now, event);
         }
     }
 
     /// Sets the time at which this node's lease expires.
     pub fn handle_lease(&mut self, now: Mono, until: Mono) {
-        self.all.values_mut().for_each(|(_, machine)| machine.handle_lease(now, until));
+        self.all.values_mut().for_each(|(_, space)| space.handle_lease(now, until));
     }
 
     /// Handles the next frame from a member. After an error, the caller must close the connection to that member.
     pub fn handle_frame(&mut self, now: Mono, from: NodeId, frame: &[u8]) -> Result<(), FrameError> {
         let (id, _) = wire::peek_frame_header(frame)?;
         // A frame for a lockspace that this node has left needs no reply.
-        self.all.get_mut(&id).map_or(Ok(()), |(_, machine)| machine.handle_frame(now, from, frame))
+        self.all.get_mut(&id).map_or(Ok(()), |(_, space)| space.handle_frame(now, from, frame))
     }
 
     /// Whether more frames from a node can be accepted. While this is false, its connection is not read.
     pub fn can_accept_frames(&self, from: NodeId) -> bool {
-        self.all.values().all(|(_, machine)| machine.can_accept_frames(from))
+        self.all.values().all(|(_, space)| space.can_accept_frames(from))
     }
 
     /// Handles the end of the connection to a node.
     pub fn handle_connection_closed(&mut self, now: Mono, peer: NodeId) {
-        self.all.values_mut().for_each(|(_, machine)| machine.handle_connection_closed(now, peer));
+        self.all.values_mut().for_each(|(_, space)| space.handle_connection_closed(now, peer));
     }
 
     /// When to call [`Dlm::tick`].
     pub fn next_deadline(&self) -> Mono {
-        self.all.values().map(|(_, machine)| machine.next_deadline()).min().unwrap_or(Mono::NEVER)
+        self.all.values().map(|(_, space)| space.next_deadline()).min().unwrap_or(Mono::NEVER)
     }
 
     /// Handles expired timers.
     pub fn tick(&mut self, now: Mono) {
-        self.all.values_mut().for_each(|(_, machine)| machine.tick(now));
+        self.all.values_mut().for_each(|(_, space)| space.tick(now));
     }
 
     /// The next frame to send, with its recipient.
     pub fn poll_frame(&mut self) -> Option<(NodeId, Vec<u8>)> {
-        self.all.values_mut().find_map(|(_, machine)| machine.poll_frame())
+        self.all.values_mut().find_map(|(_, space)| space.poll_frame())
     }
 
     /// The next message to broadcast, with its group.
     pub fn poll_broadcast(&mut self) -> Option<(String, Vec<u8>)> {
-        self.all.values_mut().find_map(|(name, machine)| Some((group_name(name), machine.poll_broadcast()?)))
+        self.all.values_mut().find_map(|(name, space)| Some((group_name(name), space.poll_broadcast()?)))
     }
 
     /// The next event for users, with its lockspace.
     pub fn poll_event(&mut self) -> Option<(&str, LockEvent)> {
-        self.all.values_mut().find_map(|(name, machine)| Some((name.as_str(), machine.poll_event()?)))
+        self.all.values_mut().find_map(|(name, space)| Some((name.as_str(), space.poll_event()?)))
     }
 }
 
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn lock_ids_of_a_lost_lockspace_are_not_reused() {
         let (mut dlm, node) = (Dlm::new(NodeId(1)), NodeId(1));
-        let life =
+        let own_incarnation =
             NodeIncarnation { cluster: "c".into(), node, incarnation: Incarnation(1), epoch: Epoch(1) };
         let request = LockRequest { name: b"r", mode: Mode::Ex, flags: Flags::NOQUEUE, pid: 1, token: 1 };
         let mut lost = Vec::new();
@@ -174,14 +174,14 @@ mod tests {
             let members = GroupMembers {
                 place,
                 all: vec![node],
-                joined: vec![life.clone()],
+                joined: vec![own_incarnation.clone()],
                 ..GroupMembers::default()
             };
             dlm.handle_group_event(NOW, &group_name("a"), &GroupEvent::Members(members));
             dlm.handle_group_event(
                 NOW,
                 &group_name("a"),
-                &GroupEvent::Active { life: life.clone(), epoch: Epoch(1) },
+                &GroupEvent::Active { life: own_incarnation.clone(), epoch: Epoch(1) },
             );
             dlm.handle_lease(NOW, Mono::NEVER);
             let space = dlm.lockspace("a").unwrap();
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn lockspaces_are_independent() {
         let mut dlm = Dlm::new(NodeId(1));
-        let life = NodeIncarnation {
+        let own_incarnation = NodeIncarnation {
             cluster: "c".into(),
             node: NodeId(1),
             incarnation: Incarnation(1),
@@ -204,22 +204,22 @@ mod tests {
         for name in ["a", "b"] {
             dlm.join(name, 0).unwrap();
             assert_eq!(dlm.join(name, 0), Err(LockspaceJoinError::Joined(name.into())));
-            let (place, all, joined) = (1, vec![NodeId(1)], vec![life.clone()]);
+            let (place, all, joined) = (1, vec![NodeId(1)], vec![own_incarnation.clone()]);
             let members = GroupMembers { place, all, joined, ..GroupMembers::default() };
             dlm.handle_group_event(NOW, &group_name(name), &GroupEvent::Members(members));
             assert_eq!(dlm.poll_event(), Some((name, LockEvent::Joined)));
         }
-        let active = GroupEvent::Active { life, epoch: Epoch(1) };
+        let active = GroupEvent::Active { life: own_incarnation, epoch: Epoch(1) };
         dlm.handle_group_event(NOW, &group_name("a"), &active);
         dlm.handle_group_event(NOW, &group_name("b"), &active);
         dlm.handle_lease(NOW, Mono::NEVER);
         let request = LockRequest { name: b"r", mode: Mode::Ex, flags: Flags::NOQUEUE, pid: 1, token: 1 };
-        let mut ask = |name| match dlm.lockspace(name).map(|space| space.lock(NOW, &request)) {
+        let mut try_lock = |name| match dlm.lockspace(name).map(|space| space.lock(NOW, &request)) {
             Some(Ok(LockReply::Done(done))) => done.status,
             other => panic!("{other:?}"),
         };
         assert_eq!(
-            [ask("a"), ask("b"), ask("a")],
+            [try_lock("a"), try_lock("b"), try_lock("a")],
             [LockStatus::Granted, LockStatus::Granted, LockStatus::Again]
         );
         assert_eq!(dlm.list().len(), 2);

@@ -110,31 +110,31 @@ pub enum LockReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LockRefusal {
     /// The request came before [`LockEvent::Joined`], or after this node's membership ended.
-    #[error("this node is not in the lockspace")]
+    #[error("this node is not a member of the lockspace")]
     NoMember,
     /// Nothing can be granted, for an unknown time.
-    #[error("this node may not act: its side of the cluster has no quorum")]
+    #[error("this node cannot use locks: its partition has no quorum")]
     NoQuorum,
     /// The request's parameters are invalid or contradictory.
     #[error("{0}")]
     Invalid(&'static str),
     /// There is no such lock.
-    #[error("there is no such lock")]
+    #[error("no such lock")]
     Unknown,
     /// The lock already has a request in flight.
-    #[error("the lock is busy: what was asked of it last is not over")]
+    #[error("the lock is busy: its previous request has not completed")]
     Busy,
     /// This node already has [`crate::LOCAL_LOCKS_MAX`] locks.
-    #[error("this node has as many locks as it can")]
+    #[error("this node has reached its limit of locks")]
     Full,
     /// No orphan has that name.
-    #[error("no process left such a lock behind")]
+    #[error("no such orphan lock")]
     NoOrphan,
     /// An orphan with that name exists, but holds another mode.
-    #[error("the lock that was left behind has another mode")]
+    #[error("the orphan lock has a different mode")]
     OtherMode,
     /// The lock has no request to cancel.
-    #[error("the lock waits for nothing")]
+    #[error("the lock has no pending request")]
     Idle,
 }
 

@@ -288,16 +288,16 @@ impl LockspaceBroadcast {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The frame is shorter than its header, or too long.
-    #[error("a frame of {0} bytes is shorter than its head, or longer than {FRAME_BYTES_MAX}")]
+    #[error("invalid frame length of {0} bytes: shorter than the header or longer than {FRAME_BYTES_MAX}")]
     Length(usize),
     /// The frame's version is not [`VERSION`].
-    #[error("frames of version {0} are not known here, only {VERSION}")]
+    #[error("unsupported frame version {0}: expected {VERSION}")]
     Version(u8),
     /// A message in the frame cannot be decoded.
-    #[error("message {0} of a frame cannot be read")]
+    #[error("cannot decode message {0} of a frame")]
     Message(usize),
     /// The peer is in a later epoch, and has sent more than this node can buffer until it catches up.
-    #[error("more than {0} bytes came that are ahead of this node")]
+    #[error("received more than {0} bytes of frames from a later epoch than this node's")]
     Ahead(usize),
 }
 
@@ -413,8 +413,8 @@ mod tests {
 
     #[test]
     fn broadcasts_round_trip() {
-        let word = LockspaceBroadcast::Move { to: NodeId(3), families: vec![1, 8191] };
-        assert_eq!(LockspaceBroadcast::decode(&word.encode()), Some(word));
+        let broadcast = LockspaceBroadcast::Move { to: NodeId(3), families: vec![1, 8191] };
+        assert_eq!(LockspaceBroadcast::decode(&broadcast.encode()), Some(broadcast));
         assert_eq!(
             (
                 LockspaceBroadcast::decode(&[]),

@@ -204,9 +204,9 @@ pub struct LockParty {
 impl fmt::Display for LockParty {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LockParty { node, pid, command, seconds, .. } = self;
-        let lost = if self.is_lost { ", which is lost and not fenced yet" } else { "" };
+        let unfenced = if self.is_lost { ", which has failed and is not fenced yet" } else { "" };
         let command = if command.is_empty() { "process" } else { command };
-        write!(f, "node {node}{lost} ({command} {pid}, for {seconds:.0} s)")
+        write!(f, "node {node}{unfenced} ({command} {pid}, for {seconds:.0} s)")
     }
 }
 

@@ -12,13 +12,13 @@ use ha_stream::HandshakeParams;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
     /// The node has not joined a cluster.
-    #[error("this node is in no cluster; `cman_tool join` brings it in")]
+    #[error("this node is not in a cluster; run `cman_tool join`")]
     NotJoined,
     /// The node was evicted, and has not rejoined.
-    #[error("this node was evicted from its cluster, and is not back yet")]
+    #[error("this node was evicted from its cluster and has not rejoined yet")]
     Evicted,
     /// The daemon is exiting.
-    #[error("the daemon ends")]
+    #[error("the daemon is stopping")]
     Exiting,
     /// The peer is not configured.
     #[error("cluster.conf has no node {0}")]
@@ -42,8 +42,8 @@ pub trait Cluster: Send + Sync + 'static {
 
 /// This node's membership in a group, which lasts until it is dropped.
 pub trait GroupMember: Send + Sync {
-    /// The group's next event, or `None` if none arrives within `patience`.
-    fn next(&self, patience: Duration) -> Option<GroupEvent>;
+    /// The group's next event, or `None` if none arrives within `timeout`.
+    fn next(&self, timeout: Duration) -> Option<GroupEvent>;
     /// Broadcasts a message to the group.
     fn send(&self, bytes: &[u8]) -> Result<(), GroupSendError>;
     /// Confirms that everything held before an eviction has been released.

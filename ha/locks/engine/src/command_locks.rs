@@ -43,18 +43,18 @@ impl Driver {
     pub fn claim(
         &mut self,
         now: Mono,
-        asks: &PolledLockRequest,
+        polled: &PolledLockRequest,
         pipes: [OwnedFd; 2],
     ) -> Result<u64, LockManagerError> {
-        let (wanted, ticket) = (&asks.wanted, self.number());
+        let (wanted, ticket) = (&polled.wanted, self.number());
         // If the process in `within` no longer has a claim, the caller stands for itself.
         let party_of = |pid| self.claims.values().find(|claim| claim.pid == pid).map(|claim| claim.party);
-        let (pid, party) = (wanted.pid, asks.within.and_then(party_of).unwrap_or(wanted.pid));
-        let tries = if wanted.patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
+        let (pid, party) = (wanted.pid, polled.within.and_then(party_of).unwrap_or(wanted.pid));
+        let queue_flags = if wanted.patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
         let request = LockRequest {
             name: wanted.name.as_bytes(),
             mode: wanted.mode,
-            flags: Flags::VALBLK.with(tries),
+            flags: Flags::VALBLK.with(queue_flags),
             pid: party,
             token: ticket,
         };
@@ -64,10 +64,10 @@ impl Driver {
             LockReply::Waits(lock) => (lock, None),
         };
         let (lockspace, name) = (wanted.lockspace.clone(), wanted.name.clone());
-        let (writes, queues) = (asks.writes, wanted.patience_ms > 0);
-        let (is_lost, tell) = (Arc::new(AtomicBool::new(false)), None);
+        let (writes, queues) = (polled.writes, wanted.patience_ms > 0);
+        let (is_lost, waker) = (Arc::new(AtomicBool::new(false)), None);
         let watched = Arc::clone(&is_lost);
-        let claim = CommandLock { lockspace, name, lock, pid, party, writes, queues, is_lost, done, tell };
+        let claim = CommandLock { lockspace, name, lock, pid, party, writes, queues, is_lost, done, tell: waker };
         self.claims.insert(ticket, claim);
         let inbox = self.inbox.clone();
         if let Err(e) =
@@ -87,17 +87,17 @@ impl Driver {
         }
     }
 
-    /// The resource's name and the request's completion. Returns `None` if the request is pending, and drops `tell` when it
+    /// The resource's name and the request's completion. Returns `None` if the request is pending, and drops `waker` when it
     /// completes. Fails if the ticket is no longer known.
     pub fn poll_claim(
         &mut self,
         ticket: u64,
-        tell: Option<SyncSender<()>>,
+        waker: Option<SyncSender<()>>,
     ) -> Result<Option<(String, Completion)>, LockManagerError> {
-        let lost = || LockManagerError::Lost("what it waited for".into());
+        let lost = || LockManagerError::Lost("pending lock request".into());
         let claim = self.claims.get_mut(&ticket).ok_or_else(lost)?;
         let Some(done) = claim.done else {
-            claim.tell = tell;
+            claim.tell = waker;
             return Ok(None);
         };
         let name = claim.name.clone();
@@ -121,9 +121,9 @@ impl Driver {
     pub fn let_go(&mut self, now: Mono, ticket: u64) {
         let Some(claim) = self.claims.remove(&ticket) else { return };
         if let Some(space) = self.dlm.lockspace(&claim.lockspace) {
-            let spoils = if claim.writes { Flags::IVVALBLK } else { Flags::NONE };
+            let value_flags = if claim.writes { Flags::IVVALBLK } else { Flags::NONE };
             // This fails if the lock was already released normally, or its unlock is in flight.
-            let _ = space.unlock(now, claim.lock, Flags::FORCEUNLOCK.with(spoils), 0, None);
+            let _ = space.unlock(now, claim.lock, Flags::FORCEUNLOCK.with(value_flags), 0, None);
         }
     }
 
@@ -135,24 +135,24 @@ impl Driver {
 
     /// Drops all claims in a lockspace. Returns references that stay alive for as long as users of the granted locks exist.
     pub fn drop_claims(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
-        let gone = self.claims.extract_if(|_, claim| claim.lockspace == lockspace);
-        let has_it = |claim: &CommandLock| claim.done.is_some_and(|done| done.status == LockStatus::Granted);
-        gone.filter(|(_, claim)| has_it(claim)).map(|(_, claim)| Arc::downgrade(&claim.is_lost)).collect()
+        let removed = self.claims.extract_if(|_, claim| claim.lockspace == lockspace);
+        let is_granted = |claim: &CommandLock| claim.done.is_some_and(|done| done.status == LockStatus::Granted);
+        removed.filter(|(_, claim)| is_granted(claim)).map(|(_, claim)| Arc::downgrade(&claim.is_lost)).collect()
     }
 }
 
 impl LockManager {
     /// Requests a lock for a command that polls for the result.
-    pub fn claim(&self, asks: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
-        let wanted = &asks.wanted;
+    pub fn claim(&self, polled: &PolledLockRequest) -> Result<PolledLockState, LockManagerError> {
+        let wanted = &polled.wanted;
         if !self.enter(&wanted.lockspace, 0)? {
-            let why = format!("lockspace {}: its members have not said yet what they have", wanted.lockspace);
-            return Ok(PolledLockState::Later(why));
+            let reason = format!("lockspace {}: its members have not reported their locks yet", wanted.lockspace);
+            return Ok(PolledLockState::Later(reason));
         }
         let open = |number| processes::pipe(wanted.pid, number);
-        let pipes = [open(asks.pipes[0])?, open(asks.pipes[1])?];
-        let (patience_ms, asks) = (wanted.patience_ms, asks.clone());
-        let ticket = self.ask(move |driver, now| driver.claim(now, &asks, pipes))??;
+        let pipes = [open(polled.pipes[0])?, open(polled.pipes[1])?];
+        let (patience_ms, polled) = (wanted.patience_ms, polled.clone());
+        let ticket = self.ask(move |driver, now| driver.claim(now, &polled, pipes))??;
         self.poll(LockPoll { ticket, patience_ms })
     }
 
@@ -161,8 +161,8 @@ impl LockManager {
         &self,
         LockPoll { ticket, patience_ms }: LockPoll,
     ) -> Result<PolledLockState, LockManagerError> {
-        let place = self.hears.take();
-        let limit = if place.is_some() { patience_ms.min(LONG_POLL_MS) } else { 0 };
+        let permit = self.hears.take();
+        let limit = if permit.is_some() { patience_ms.min(LONG_POLL_MS) } else { 0 };
         let mut done = self.poll_claim_timeout(ticket, Duration::from_millis(limit))?;
         if done.is_none() && limit >= patience_ms {
             self.ask(move |driver, now| driver.cancel_claim(now, ticket))?;
@@ -181,13 +181,13 @@ impl LockManager {
         ticket: u64,
         limit: Duration,
     ) -> Result<Option<(String, Completion)>, LockManagerError> {
-        let (tell, told) = sync_channel(0);
-        let done = self.ask(move |driver, _| driver.poll_claim(ticket, Some(tell)))??;
+        let (waker, woken) = sync_channel(0);
+        let done = self.ask(move |driver, _| driver.poll_claim(ticket, Some(waker)))??;
         if done.is_some() || limit.is_zero() {
             return Ok(done);
         }
         // Nothing is ever sent. The channel is disconnected when the result is ready.
-        let _: Result<(), _> = told.recv_timeout(limit);
+        let _: Result<(), _> = woken.recv_timeout(limit);
         self.ask(move |driver, _| driver.poll_claim(ticket, None))?
     }
 }

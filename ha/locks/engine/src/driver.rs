@@ -107,10 +107,10 @@ impl Driver {
     pub fn run(mut self, inputs: &Receiver<DriverInput>) {
         loop {
             let now = clock::now();
-            let look = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_POLL_INTERVAL };
-            let look = if self.sessions.has_callback_requests() { now } else { look };
+            let next_poll = if self.spaces.is_empty() { Mono::NEVER } else { now + LEASE_POLL_INTERVAL };
+            let next_poll = if self.sessions.has_callback_requests() { now } else { next_poll };
             self.progress.thread.set_oldest(None);
-            let received = inputs.recv_timeout(self.dlm.next_deadline().min(look).since(now));
+            let received = inputs.recv_timeout(self.dlm.next_deadline().min(next_poll).since(now));
             self.progress.thread.set_oldest(Some(Instant::now()));
             match received {
                 Ok(first) => {
@@ -153,8 +153,8 @@ impl Driver {
         let now = clock::now();
         match input {
             DriverInput::Call(call) => call(self, now),
-            DriverInput::News(name, news) => {
-                match news {
+            DriverInput::News(name, event) => {
+                match event {
                     GroupEvent::Active { .. } => {
                         // A request in the same batch needs the new lease.
                         self.renew(now);
@@ -163,33 +163,33 @@ impl Driver {
                     GroupEvent::Suspended => self.act(&name, Some(now)),
                     _ => {}
                 }
-                self.log_group_event(now, &name, &news);
-                self.notify_sessions(&name, &news);
-                self.dlm.handle_group_event(now, &group_name(&name), &news);
+                self.log_group_event(now, &name, &event);
+                self.notify_sessions(&name, &event);
+                self.dlm.handle_group_event(now, &group_name(&name), &event);
                 self.connect_to_members();
             }
-            DriverInput::Parted(name, why) => {
+            DriverInput::Parted(name, reason) => {
                 if self.spaces.contains_key(&name) {
-                    tracing::error!("lockspace {name}: {why}: its locks on this node are gone");
+                    tracing::error!(lockspace = %name, %reason, "left the lockspace's group; this node has lost its locks in it");
                     self.part(&name);
                 }
             }
-            DriverInput::Made(made) => self.meet(now, made),
-            DriverInput::NotMade(peer, why) => {
-                let known = self.calling.remove(&peer);
-                if known.is_some_and(|known| known != why) {
-                    tracing::warn!("the lock manager of node {peer} cannot be reached: {why}");
+            DriverInput::Made(established) => self.meet(now, established),
+            DriverInput::NotMade(peer, reason) => {
+                let previous = self.calling.remove(&peer);
+                if previous.is_some_and(|previous| previous != reason) {
+                    tracing::warn!(node = %peer, error = %reason, "cannot reach the node's lock manager");
                 }
-                self.schedule_reconnect(peer, why);
+                self.schedule_reconnect(peer, reason);
             }
             DriverInput::Heard { peer, number, kind, body } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
                     self.hear(now, peer, kind, &body);
                 }
             }
-            DriverInput::Ended { peer, number, why } => {
+            DriverInput::Ended { peer, number, why: reason } => {
                 if self.links.get(&peer).is_some_and(|link| link.number == number) {
-                    self.end(now, peer, &why);
+                    self.end(now, peer, &reason);
                 }
             }
             DriverInput::Left(ticket) => self.let_go(now, ticket),
@@ -209,11 +209,11 @@ impl Driver {
         while let Some((to, frame)) = self.dlm.poll_frame() {
             self.send(now, to, frame);
         }
-        while let Some((group, word)) = self.dlm.poll_broadcast() {
+        while let Some((group, broadcast)) = self.dlm.poll_broadcast() {
             let space = self.spaces.iter().find(|(name, _)| group_name(name) == group);
             let name = space.map(|(name, _)| name.clone()).unwrap_or_default();
-            if space.is_some_and(|(_, space)| space.words.try_send(word).is_err()) {
-                self.take(DriverInput::Parted(name, "its members do not hear this node".into()));
+            if space.is_some_and(|(_, space)| space.words.try_send(broadcast).is_err()) {
+                self.take(DriverInput::Parted(name, "cannot broadcast to the lockspace's members".into()));
             }
         }
         self.take_events();
@@ -233,18 +233,18 @@ impl Driver {
     pub fn event(&mut self, name: &str, event: LockEvent) {
         match event {
             LockEvent::Done(done) => {
-                if let Some(waits) = self.waiting.remove(&done.token) {
+                if let Some(waiter) = self.waiting.remove(&done.token) {
                     // If the caller has timed out, the lock is released when its process exits.
-                    let _ = waits.try_send(done);
+                    let _ = waiter.try_send(done);
                 } else {
                     self.claim_done(done);
                 }
             }
             // Processes keep their locks until they are done with them.
             LockEvent::Blocks { .. } => {}
-            LockEvent::Deadlock(circle) => {
-                let text = event_log::deadlock(&circle);
-                tracing::warn!("lockspace {name}: {text}");
+            LockEvent::Deadlock(cycle) => {
+                let text = event_log::deadlock(&cycle);
+                tracing::warn!(lockspace = %name, "{text}");
                 self.diary.note_deadlock(name, text);
             }
             LockEvent::Joined => {
@@ -254,9 +254,9 @@ impl Driver {
                     space.complete_joins();
                 }
             }
-            LockEvent::Lost { why } => {
-                tracing::error!("lockspace {name}: all locks of this node are lost: {why}");
-                self.diary.note(name, format!("all locks of this node are lost: {why}"));
+            LockEvent::Lost { why: reason } => {
+                tracing::error!(lockspace = %name, %reason, "this node has lost all of its locks in the lockspace");
+                self.diary.note(name, format!("this node has lost all of its locks: {reason}"));
                 self.lose(name);
             }
             LockEvent::Retired => self.retire(name),
@@ -286,41 +286,41 @@ impl Driver {
         }
     }
 
-    fn schedule_reconnect(&mut self, peer: NodeId, why: String) {
+    fn schedule_reconnect(&mut self, peer: NodeId, reason: String) {
         let is_member = self.dlm.list().iter().any(|(.., change)| change.members.contains(&peer));
         if is_member && !self.links.contains_key(&peer) {
-            self.call(peer, why, RECONNECT_DELAY);
+            self.call(peer, reason, RECONNECT_DELAY);
         }
     }
 
-    /// Connects to `peer` after `pause`. `why` is the previous error, which is not logged again.
-    fn call(&mut self, peer: NodeId, why: String, pause: Duration) {
+    /// Connects to `peer` after `delay`. `reason` is the previous error, which is not logged again.
+    fn call(&mut self, peer: NodeId, reason: String, delay: Duration) {
         let (cluster, inbox) = (Arc::clone(&self.cluster), self.inbox.clone());
         let body = move || {
-            std::thread::sleep(pause);
-            let made = links::connect(&*cluster, peer);
+            std::thread::sleep(delay);
+            let established = links::connect(&*cluster, peer);
             let _ = inbox
-                .send(made.map_or_else(|why| DriverInput::NotMade(peer, why.to_string()), DriverInput::Made));
+                .send(established.map_or_else(|reason| DriverInput::NotMade(peer, reason.to_string()), DriverInput::Made));
         };
         if task::detach("lock-call", body).is_ok() {
-            self.calling.insert(peer, why);
+            self.calling.insert(peer, reason);
         }
     }
 
-    fn meet(&mut self, now: Mono, made: EstablishedLink) {
-        let peer = made.peer;
+    fn meet(&mut self, now: Mono, established: EstablishedLink) {
+        let peer = established.peer;
         self.calling.remove(&peer);
         if self.links.contains_key(&peer) {
-            self.end(now, peer, "there is a newer one");
+            self.end(now, peer, "replaced by a newer connection");
         }
         let number = self.number();
-        let (heard, ended) = (self.inbox.clone(), self.inbox.clone());
-        let hear = move |kind, body| heard.send(DriverInput::Heard { peer, number, kind, body }).is_ok();
-        let end = move |why| drop(ended.send(DriverInput::Ended { peer, number, why }));
-        match made.start(number, hear, end) {
+        let (message_inbox, close_inbox) = (self.inbox.clone(), self.inbox.clone());
+        let on_message = move |kind, body| message_inbox.send(DriverInput::Heard { peer, number, kind, body }).is_ok();
+        let on_close = move |reason| drop(close_inbox.send(DriverInput::Ended { peer, number, why: reason }));
+        match established.start(number, on_message, on_close) {
             Ok(link) => {
-                tracing::info!("the lock manager of node {peer} is connected");
-                self.diary.note("", format!("node {peer} is connected"));
+                tracing::info!(node = %peer, "connected to the node's lock manager");
+                self.diary.note("", format!("connected to node {peer}"));
                 self.links.insert(peer, link);
                 let (unsent, _) = self.unsent.remove(&peer).unwrap_or_default();
                 unsent.into_iter().for_each(|frame| self.send(now, peer, frame));
@@ -334,24 +334,24 @@ impl Driver {
             MessageKind::Hello => {}
             MessageKind::Frame => {
                 // A peer that learned of a view first is briefly ahead of this node. Its frames are buffered, up to a limit.
-                if let Err(why) = self.dlm.handle_frame(now, peer, body) {
-                    self.end(now, peer, &why.to_string());
+                if let Err(reason) = self.dlm.handle_frame(now, peer, body) {
+                    self.end(now, peer, &reason.to_string());
                 }
             }
             MessageKind::Question => {
-                let Some((number, question)) = body.split_first_chunk::<8>() else { return };
+                let Some((number, query)) = body.split_first_chunk::<8>() else { return };
                 // Ignore queries that only a later version knows.
-                let Ok(question) = serde_json::from_slice(question) else { return };
-                let answer = serde_json::to_vec(&self.answer(now, question));
-                let answer = [&number[..], &answer.unwrap_or_default()].concat();
-                if answer.len() < ha_dlm::wire::FRAME_BYTES_MAX {
-                    self.say(now, peer, MessageKind::Answer, &answer);
+                let Ok(query) = serde_json::from_slice(query) else { return };
+                let reply = serde_json::to_vec(&self.answer(now, query));
+                let reply = [&number[..], &reply.unwrap_or_default()].concat();
+                if reply.len() < ha_dlm::wire::FRAME_BYTES_MAX {
+                    self.say(now, peer, MessageKind::Answer, &reply);
                 }
             }
             MessageKind::Answer => {
-                let Some((number, answer)) = body.split_first_chunk::<8>() else { return };
-                if let Some(waits) = self.answers.remove(&u64::from_be_bytes(*number)) {
-                    let _ = waits.try_send(answer.to_vec());
+                let Some((number, reply)) = body.split_first_chunk::<8>() else { return };
+                if let Some(waiter) = self.answers.remove(&u64::from_be_bytes(*number)) {
+                    let _ = waiter.try_send(reply.to_vec());
                 }
             }
         }
@@ -361,7 +361,7 @@ impl Driver {
     pub fn say(&mut self, now: Mono, to: NodeId, kind: MessageKind, body: &[u8]) -> bool {
         let Some(link) = self.links.get(&to) else { return false };
         if !link.send(kind, body) {
-            self.end(now, to, "it takes nothing any more");
+            self.end(now, to, "the peer is no longer accepting data");
             return false;
         }
         true
@@ -381,9 +381,9 @@ impl Driver {
         }
     }
 
-    fn end(&mut self, now: Mono, peer: NodeId, why: &str) {
-        tracing::info!("the connection to the lock manager of node {peer} ended: {why}");
-        self.diary.note("", format!("the connection to node {peer} ended: {why}"));
+    fn end(&mut self, now: Mono, peer: NodeId, reason: &str) {
+        tracing::info!(node = %peer, %reason, "the connection to the node's lock manager ended");
+        self.diary.note("", format!("the connection to node {peer} ended: {reason}"));
         self.links.remove(&peer);
         self.unsent.remove(&peer);
         self.dlm.handle_connection_closed(now, peer);
@@ -400,6 +400,6 @@ impl Driver {
 
     /// The members that are not connected, each with the reason.
     pub fn unreached(&self) -> Vec<(NodeId, String)> {
-        self.calling.iter().filter(|(_, why)| !why.is_empty()).map(|(id, why)| (*id, why.clone())).collect()
+        self.calling.iter().filter(|(_, reason)| !reason.is_empty()).map(|(id, reason)| (*id, reason.clone())).collect()
     }
 }

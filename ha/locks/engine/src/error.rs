@@ -18,7 +18,7 @@ pub enum LockManagerStartError {
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// None of this node's names resolves to an address.
-    #[error("no address of this node ({0}) is known")]
+    #[error("cannot resolve an address for this node ({0})")]
     NoAddress(NodeId),
     /// No listening socket could be bound. This is the last address that was tried.
     #[error("{0}: {1}")]
@@ -35,7 +35,7 @@ pub enum LockManagerError {
     #[error("{0} is in use")]
     Busy(String),
     /// The request was chosen as a deadlock victim.
-    #[error("{0} and others wait for each other: this request gives way; `plinth dlm explain` names them")]
+    #[error("deadlock: the request for {0} was chosen as the victim; run `plinth dlm explain` to see the processes involved")]
     Deadlock(String),
     /// The state machine refused the request.
     #[error(transparent)]
@@ -52,19 +52,19 @@ pub enum LockManagerError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LockFailure {
     /// The lock manager's thread did not reply in time, or has ended.
-    #[error("the lock manager does not answer")]
+    #[error("the lock manager is not responding")]
     NoReply,
     /// The master of this resource did not reply in time.
-    #[error("{0}: its master does not answer")]
+    #[error("{0}: the resource's master is not responding")]
     MasterTimeout(String),
     /// The master did not reply in time to a polled request.
-    #[error("the master of this lock does not answer")]
+    #[error("the master of this lock is not responding")]
     PolledMasterTimeout,
     /// The master of this resource has reached its lock limit.
-    #[error("{0}: its master has no room for another lock")]
+    #[error("{0}: the resource's master has reached its limit of locks")]
     MasterFull(String),
     /// This node has reached its session limit.
-    #[error("this node has {0} sessions of locks already")]
+    #[error("this node has reached the limit of {0} lock sessions")]
     TooManySessions(usize),
     /// The lockspace's group could not be joined.
     #[error(transparent)]
@@ -74,35 +74,35 @@ pub enum LockFailure {
     JoinRefused(LockspaceJoinError),
     /// This lockspace did not become usable in time.
     #[error(
-        "lockspace {0}: timed out joining it: the cluster has no quorum, or its members have not reported their locks"
+        "timed out joining lockspace {0}: the cluster has no quorum, or the members have not reported their locks"
     )]
     JoinTimeout(String),
     /// The node left this lockspace while it was joining.
-    #[error("lockspace {0}: this node is not in it any more")]
+    #[error("lockspace {0}: this node is no longer a member")]
     JoinAborted(String),
     /// The node has not joined this lockspace.
-    #[error("this node is not in lockspace {0}")]
+    #[error("this node is not a member of lockspace {0}")]
     NotJoined(String),
     /// No reachable node has joined this lockspace.
-    #[error("no node that answers is in lockspace {0}")]
+    #[error("no reachable node is a member of lockspace {0}")]
     NoReachableMember(String),
     /// The node cannot leave this lockspace, because it has this many locks there.
-    #[error("lockspace {0}: processes of this node have {1} locks there")]
+    #[error("cannot leave lockspace {0}: processes on this node hold {1} locks in it")]
     LockspaceInUse(String, usize),
     /// A lockspace's thread could not be started.
     #[error("{0}")]
     GroupThread(Errno),
     /// The thread that connects to this node could not be started.
-    #[error("node {0} cannot be asked: {1}")]
+    #[error("cannot start a thread to query node {0}: {1}")]
     ConnectThread(NodeId, Errno),
     /// The thread that waits for the exit of this process could not be started.
-    #[error("process {0} cannot be watched: {1}")]
+    #[error("cannot watch process {0}: {1}")]
     WatchThread(u32, Errno),
     /// A command's descriptor at this path could not be opened.
     #[error("{0}: {1}")]
     OpenPipe(String, Errno),
     /// A command's descriptor at this path is not a pipe.
-    #[error("{0} is no pipe")]
+    #[error("{0} is not a pipe")]
     NotAPipe(String),
 }
 

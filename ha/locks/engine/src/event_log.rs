@@ -55,17 +55,17 @@ impl LockEventLog {
 }
 
 /// Describes a cycle of waits. The first wait is the victim.
-pub(crate) fn deadlock(circle: &[WaitEdge]) -> String {
-    let who = |claim: &LockVersion| format!("process {} on node {}", claim.process.pid, claim.process.node);
-    let one = |WaitEdge { waits, holds, name, .. }: &WaitEdge| {
+pub(crate) fn deadlock(cycle: &[WaitEdge]) -> String {
+    let describe_process = |claim: &LockVersion| format!("process {} on node {}", claim.process.pid, claim.process.node);
+    let describe_wait = |WaitEdge { waits, holds, name, .. }: &WaitEdge| {
         let name = String::from_utf8_lossy(name);
-        format!("{} wants {name} as {} and waits for {}", who(waits), waits.mode.name(), who(holds))
+        format!("{} requests {name} in mode {} and waits for {}", describe_process(waits), waits.mode.name(), describe_process(holds))
     };
-    let mut all: Vec<String> = circle.iter().take(WAITS_MAX).map(one).collect();
-    if circle.len() > WAITS_MAX {
-        all.push(format!("{} more wait", circle.len() - WAITS_MAX));
+    let mut all: Vec<String> = cycle.iter().take(WAITS_MAX).map(describe_wait).collect();
+    if cycle.len() > WAITS_MAX {
+        all.push(format!("{} more waits omitted", cycle.len() - WAITS_MAX));
     }
-    all.extend(circle.first().map(|first| format!("{} gives way", who(&first.waits))));
+    all.extend(cycle.first().map(|first| format!("{} was chosen as the victim", describe_process(&first.waits))));
     format!("deadlock: {}", all.join("; "))
 }
 
@@ -97,11 +97,11 @@ mod tests {
             "deadlock: process 7 on node 1 wants left as EX and waits for process 7 on node 2; \
              process 7 on node 2 wants right as EX and waits for process 7 on node 1; process 7 on node 1 gives way"
         );
-        let mut diary = LockEventLog::default();
-        diary.note_deadlock("a", text);
-        diary.note("a", "joined".into());
-        assert_eq!([diary.deadlocks("a").len(), diary.deadlocks("b").len()], [1, 0]);
-        (1..LINES_MAX).for_each(|_| diary.note("", "connected".into()));
-        assert!(diary.deadlocks("a").is_empty() && diary.lines().len() == LINES_MAX);
+        let mut log = LockEventLog::default();
+        log.note_deadlock("a", text);
+        log.note("a", "joined".into());
+        assert_eq!([log.deadlocks("a").len(), log.deadlocks("b").len()], [1, 0]);
+        (1..LINES_MAX).for_each(|_| log.note("", "connected".into()));
+        assert!(log.deadlocks("a").is_empty() && log.lines().len() == LINES_MAX);
     }
 }

@@ -50,19 +50,19 @@ pub(crate) enum LinkError {
     Io(#[from] io::Error),
     #[error(transparent)]
     Stream(#[from] SecureStreamError),
-    #[error("node {0} is this one")]
+    #[error("the peer has this node's own ID ({0})")]
     OwnId(NodeId),
-    #[error("no address of {0} is known")]
+    #[error("cannot resolve an address for {0}")]
     NoAddress(String),
     #[error("{0}: {1}")]
     Connect(SocketAddr, Box<LinkError>),
-    #[error("there is no randomness")]
+    #[error("cannot get random bytes for the handshake")]
     NoEntropy,
-    #[error("it is no lock manager of this version")]
+    #[error("the peer is not a lock manager of this protocol version")]
     Preface,
-    #[error("the connection ended")]
+    #[error("the peer closed the connection")]
     Closed,
-    #[error("a message of {0} bytes; 1 to {MESSAGE_MAX} would be right")]
+    #[error("invalid message size of {0} bytes: expected 1 to {MESSAGE_MAX}")]
     MessageSize(usize),
 }
 
@@ -113,7 +113,7 @@ fn handshake_params(cluster: &dyn Cluster, peer: NodeId) -> Result<HandshakePara
 /// Connects to a member.
 pub(crate) fn connect(cluster: &dyn Cluster, peer: NodeId) -> Result<EstablishedLink, LinkError> {
     let params = handshake_params(cluster, peer)?;
-    let mut why = LinkError::NoAddress(params.peer.1.clone());
+    let mut error = LinkError::NoAddress(params.peer.1.clone());
     for ip in cluster.addresses(peer) {
         let at = SocketAddr::new(ip, PORT);
         match TcpStream::connect_timeout(&at, IO_TIMEOUT).map_err(LinkError::Io).and_then(|socket| {
@@ -123,10 +123,10 @@ pub(crate) fn connect(cluster: &dyn Cluster, peer: NodeId) -> Result<Established
             complete_handshake(socket, &[preface, first].concat(), handshake, &params)
         }) {
             Ok(made) => return Ok(made),
-            Err(e) => why = LinkError::Connect(at, Box::new(e)),
+            Err(e) => error = LinkError::Connect(at, Box::new(e)),
         }
     }
-    Err(why)
+    Err(error)
 }
 
 /// Performs the handshake on an incoming connection.
@@ -154,16 +154,16 @@ fn complete_handshake(
     socket.write_all(first)?;
     let mut bytes = [0; 4096];
     loop {
-        let room = handshake.room().min(bytes.len());
-        let count = socket.read(&mut bytes[..room])?;
+        let capacity = handshake.room().min(bytes.len());
+        let count = socket.read(&mut bytes[..capacity])?;
         if count == 0 {
             return Err(LinkError::Closed);
         }
         match handshake.received(params, &mut SystemEntropy, &bytes[..count]) {
             HandshakeStep::More => {}
-            HandshakeStep::Send(answer) => socket.write_all(&answer)?,
-            HandshakeStep::Met(met) => {
-                let EstablishedStream { mut sealer, opener, .. } = *met;
+            HandshakeStep::Send(reply) => socket.write_all(&reply)?,
+            HandshakeStep::Met(established) => {
+                let EstablishedStream { mut sealer, opener, .. } = *established;
                 if !first.is_empty() {
                     write(&mut socket, &mut sealer, &[message(MessageKind::Hello, &[])])?;
                 }
@@ -188,13 +188,13 @@ fn write(socket: &mut TcpStream, sealer: &mut Sealer, messages: &[Vec<u8>]) -> R
 }
 
 impl EstablishedLink {
-    /// Starts the reader and writer threads. The reader passes each message to `heard` in order, until that returns false or the
-    /// connection ends, and then calls `ended`.
+    /// Starts the reader and writer threads. The reader passes each message to `on_message` in order, until that returns false or the
+    /// connection ends, and then calls `on_close`.
     pub fn start(
         self,
         number: u64,
-        heard: impl Fn(MessageKind, Vec<u8>) -> bool + Send + 'static,
-        ended: impl FnOnce(String) + Send + 'static,
+        on_message: impl Fn(MessageKind, Vec<u8>) -> bool + Send + 'static,
+        on_close: impl FnOnce(String) + Send + 'static,
     ) -> io::Result<Link> {
         let EstablishedLink { socket, sealer, opener, .. } = self;
         socket.set_read_timeout(None)?;
@@ -204,11 +204,11 @@ impl EstablishedLink {
         sockopt::set_tcp_user_timeout(&socket, DEAD_PEER_TIMEOUT.as_millis() as u32)?;
         let ((out, waiting), waiting_bytes) = (channel(), Arc::default());
         let bytes = Arc::clone(&waiting_bytes);
-        let (reads, writes) = (socket.try_clone()?, socket.try_clone()?);
-        task::detach("lock-writer", move || send(writes, sealer, &waiting, &bytes))?;
+        let (read_socket, write_socket) = (socket.try_clone()?, socket.try_clone()?);
+        task::detach("lock-writer", move || send(write_socket, sealer, &waiting, &bytes))?;
         task::detach("lock-reader", move || {
-            let why = receive(reads, opener, heard).err();
-            ended(why.map_or_else(|| "this node ended it".into(), |why| why.to_string()));
+            let error = receive(read_socket, opener, on_message).err();
+            on_close(error.map_or_else(|| "closed by this node".into(), |error| error.to_string()));
         })?;
         Ok(Link { number, socket, out, waiting_bytes })
     }
@@ -240,22 +240,22 @@ fn send(mut socket: TcpStream, sealer: SendableSealer, waiting: &Receiver<Vec<u8
 fn receive(
     mut socket: TcpStream,
     opener: SendableOpener,
-    heard: impl Fn(MessageKind, Vec<u8>) -> bool,
+    on_message: impl Fn(MessageKind, Vec<u8>) -> bool,
 ) -> Result<(), LinkError> {
-    let (mut there, mut bytes, mut opener) = (Vec::new(), vec![0; 64 * 1024], opener.settle());
+    let (mut received, mut bytes, mut opener) = (Vec::new(), vec![0; 64 * 1024], opener.settle());
     loop {
         match opener.read(&mut bytes)? {
             0 => {
-                let Some(mut room) = opener.room() else { continue };
-                let count = socket.read(&mut room.staging)?;
-                opener.filled(room, count);
+                let Some(mut buffer) = opener.room() else { continue };
+                let count = socket.read(&mut buffer.staging)?;
+                opener.filled(buffer, count);
                 if count == 0 {
                     return Err(LinkError::Closed);
                 }
             }
-            count => there.extend_from_slice(&bytes[..count]),
+            count => received.extend_from_slice(&bytes[..count]),
         }
-        let mut rest = &there[..];
+        let mut rest = &received[..];
         while let Some((len, more)) = rest.split_first_chunk::<4>() {
             let len = u32::from_be_bytes(*len) as usize;
             if len == 0 || len > MESSAGE_MAX {
@@ -269,13 +269,13 @@ fn receive(
                 // Ignore message types that only a later version knows.
                 _ => MessageKind::Hello,
             };
-            if !heard(kind, message[1..].to_vec()) {
+            if !on_message(kind, message[1..].to_vec()) {
                 return Ok(());
             }
             rest = more;
         }
-        let used = there.len() - rest.len();
-        there.drain(..used);
+        let used = received.len() - rest.len();
+        received.drain(..used);
     }
 }
 
@@ -286,7 +286,7 @@ pub(crate) fn listen(
 ) -> Result<Vec<SocketAddr>, LockManagerStartError> {
     let me = cluster.me()?;
     let mut bound = Vec::new();
-    let mut why = LockManagerStartError::NoAddress(me);
+    let mut error = LockManagerStartError::NoAddress(me);
     for ip in cluster.addresses(me) {
         let at = SocketAddr::new(ip, PORT);
         match std::net::TcpListener::bind(at) {
@@ -296,10 +296,10 @@ pub(crate) fn listen(
                 let body = move || accept(&listener, &cluster, &made);
                 task::detach("lock-listener", body)?;
             }
-            Err(e) => why = LockManagerStartError::Bind(at, e),
+            Err(e) => error = LockManagerStartError::Bind(at, e),
         }
     }
-    if bound.is_empty() { Err(why) } else { Ok(bound) }
+    if bound.is_empty() { Err(error) } else { Ok(bound) }
 }
 
 fn accept(
@@ -307,23 +307,23 @@ fn accept(
     cluster: &Arc<dyn Cluster>,
     made: &(impl Fn(EstablishedLink) -> bool + Clone + Send + 'static),
 ) {
-    let callers = Arc::new(());
+    let handshakes = Arc::new(());
     for socket in listener.incoming() {
         let Ok(socket) = socket else {
             std::thread::sleep(Duration::from_millis(50));
             continue;
         };
         // Limit concurrent handshakes, because unauthenticated peers may connect and send nothing.
-        if Arc::strong_count(&callers) > 2 * base::NODES_MAX {
+        if Arc::strong_count(&handshakes) > 2 * base::NODES_MAX {
             continue;
         }
-        let (cluster, made, place) = (Arc::clone(cluster), made.clone(), Arc::clone(&callers));
+        let (cluster, made, permit) = (Arc::clone(cluster), made.clone(), Arc::clone(&handshakes));
         let body = move || {
             match admit(&*cluster, socket) {
                 Ok(new) => drop(made(new)),
-                Err(why) => tracing::debug!("locks: a connection is refused: {why}"),
+                Err(error) => tracing::debug!(%error, "lock manager: refused a connection"),
             }
-            drop(place);
+            drop(permit);
         };
         // If no thread can be started, the peer connects again.
         let _ = task::detach("lock-caller", body);

@@ -74,22 +74,22 @@ impl Driver {
     }
 
     /// Logs a membership change or the fencing of a failed member.
-    pub fn log_group_event(&mut self, now: Mono, name: &str, news: &GroupEvent) {
+    pub fn log_group_event(&mut self, now: Mono, name: &str, event: &GroupEvent) {
         let list = |nodes: &mut dyn Iterator<Item = NodeId>| {
             nodes.map(|node| format!(" {node}")).collect::<String>()
         };
-        match news {
+        match event {
             GroupEvent::Members(group) => {
                 let (all, left) =
                     (list(&mut group.all.iter().copied()), list(&mut group.left.iter().copied()));
                 let [joined, feared] =
-                    [&group.joined, &group.feared].map(|lives| list(&mut lives.iter().map(|life| life.node)));
+                    [&group.joined, &group.feared].map(|incarnations| list(&mut incarnations.iter().map(|incarnation| incarnation.node)));
                 self.diary
                     .note(name, format!("members{all}; joined{joined}; left{left}; to be fenced{feared}"));
                 self.spaces.get_mut(name).map(|space| space.recovers.get_or_insert(now));
             }
-            GroupEvent::Harmless(life) => {
-                self.diary.note(name, format!("node {} is harmless: its locks are free", life.node));
+            GroupEvent::Harmless(incarnation) => {
+                self.diary.note(name, format!("node {} was fenced or has left: its locks are released", incarnation.node));
             }
             _ => {}
         }
@@ -105,7 +105,7 @@ impl Driver {
                 let (ms, (count, ..)) = (now.since(since).as_millis(), locks.counts());
                 self.diary.note(
                     name,
-                    format!("change {} is over after {ms} ms, with {count} locks", change.sequence.0),
+                    format!("recovery from membership change {} finished after {ms} ms, with {count} locks", change.sequence.0),
                 );
             }
         }
@@ -114,10 +114,10 @@ impl Driver {
     /// Detects a loss of quorum. Every membership change suspends all members briefly, but a longer suspension means that quorum
     /// is lost. It is unknown how long the other nodes will wait, so processes must stop using their locks.
     pub fn detect_quorum_loss(&mut self, now: Mono) {
-        let is_over = |space: &LockspaceEntry| {
+        let is_expired = |space: &LockspaceEntry| {
             space.is_quorate && space.suspended.is_some_and(|since| now.since(since) >= SUSPENDED_MAX)
         };
-        let lost = self.spaces.iter_mut().filter(|(_, space)| is_over(space));
+        let lost = self.spaces.iter_mut().filter(|(_, space)| is_expired(space));
         let lost: Vec<String> = lost
             .map(|(name, space)| {
                 space.is_quorate = false;
@@ -125,8 +125,8 @@ impl Driver {
             })
             .collect();
         for name in lost {
-            tracing::warn!("lockspace {name}: there is no quorum: commands with locks are ended");
-            self.diary.note(&name, "no quorum: commands with locks are ended".into());
+            tracing::warn!(lockspace = %name, "quorum lost; terminating the commands that hold locks");
+            self.diary.note(&name, "quorum lost: terminating the commands that hold locks".into());
             self.notify_lock_loss(&name);
         }
     }
@@ -148,21 +148,19 @@ impl Driver {
         let (member, name) = (Arc::clone(&space.member), name.to_owned());
         let body = move || {
             std::thread::sleep(grace);
-            for look in 0u32.. {
+            for poll in 0u32.. {
                 if users.iter().all(|user| user.strong_count() == 0) {
                     break;
                 }
-                if look == POLLS_BEFORE_WARNING {
-                    tracing::error!(
-                        "lockspace {name}: commands whose locks are lost do not end; it is not left before they do"
-                    );
+                if poll == POLLS_BEFORE_WARNING {
+                    tracing::error!(lockspace = %name, "commands that lost their locks have not exited; the lockspace is not released until they do");
                 }
                 std::thread::sleep(GROUP_POLL_INTERVAL);
             }
             member.released();
         };
         if let Err(e) = task::detach("lock-release", body) {
-            tracing::error!("a lockspace is lost: {e}: this node is no member before it restarts");
+            tracing::error!(error = %e, "cannot start a thread to release a lost lockspace; this node cannot rejoin the cluster until it restarts");
         }
     }
 
@@ -203,28 +201,28 @@ impl Driver {
         member: &Arc<dyn GroupMember>,
     ) -> Result<(), LockFailure> {
         self.dlm.join(name, tail).map_err(LockFailure::JoinRefused)?;
-        let (words, said) = sync_channel::<Vec<u8>>(QUEUED_BROADCASTS_MAX);
+        let (words, outgoing) = sync_channel::<Vec<u8>>(QUEUED_BROADCASTS_MAX);
         let thread = |body: Box<dyn FnOnce() + Send>| {
             task::detach("lock-group", body).map_err(|e| LockFailure::GroupThread(spawn_errno(&e)))
         };
-        let (of, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
+        let (weak_member, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
         thread(Box::new(move || {
-            for word in said {
-                let Some(member) = of.upgrade() else { return };
-                if let Err(why) = member.send(&word) {
-                    let _ = inbox.send(DriverInput::Parted(group, why.to_string()));
+            for broadcast in outgoing {
+                let Some(member) = weak_member.upgrade() else { return };
+                if let Err(error) = member.send(&broadcast) {
+                    let _ = inbox.send(DriverInput::Parted(group, error.to_string()));
                     return;
                 }
             }
         }))?;
-        let (of, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
+        let (weak_member, inbox, group) = (Arc::downgrade(member), self.inbox.clone(), name.to_owned());
         thread(Box::new(move || {
             loop {
                 // Hold only a weak reference, because the node leaves the group when the last strong one is dropped.
-                let Some(member) = of.upgrade() else { return };
-                let Some(news) = member.next(GROUP_POLL_INTERVAL) else { continue };
-                let is_last = matches!(news, GroupEvent::Ended { .. });
-                if inbox.send(DriverInput::News(group.clone(), news)).is_err() {
+                let Some(member) = weak_member.upgrade() else { return };
+                let Some(event) = member.next(GROUP_POLL_INTERVAL) else { continue };
+                let is_last = matches!(event, GroupEvent::Ended { .. });
+                if inbox.send(DriverInput::News(group.clone(), event)).is_err() {
                     return;
                 }
                 if is_last {
@@ -253,8 +251,8 @@ impl Driver {
 }
 
 pub(crate) fn notify_each(waiting: &mut Vec<SyncSender<()>>) {
-    for waits in waiting.drain(..) {
+    for waiter in waiting.drain(..) {
         // The caller may have stopped waiting.
-        let _ = waits.try_send(());
+        let _ = waiter.try_send(());
     }
 }

@@ -30,10 +30,10 @@ pub(crate) fn call<T: Send + 'static>(
     inbox: &SyncSender<DriverInput>,
     call: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
 ) -> Result<T, LockManagerError> {
-    let (tell, told) = sync_channel(1);
-    let call = DriverInput::Call(Box::new(move |driver, now| drop(tell.try_send(call(driver, now)))));
+    let (sender, receiver) = sync_channel(1);
+    let call = DriverInput::Call(Box::new(move |driver, now| drop(sender.try_send(call(driver, now)))));
     inbox.send(call).map_err(|_| LockFailure::NoReply)?;
-    told.recv_timeout(DRIVER_REPLY_TIMEOUT).map_err(|_| LockFailure::NoReply.into())
+    receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).map_err(|_| LockFailure::NoReply.into())
 }
 
 /// The lock manager of this node. Its threads end with the process.
@@ -49,7 +49,7 @@ pub struct LockManager {
 
 /// A guard that delays the handover of lost locks until it is dropped. See [`LockManager::handover_guard`].
 #[derive(Debug)]
-pub struct HandoverGuard(#[allow(dead_code, reason = "that it is there is all")] Arc<AtomicBool>);
+pub struct HandoverGuard(#[allow(dead_code, reason = "only its existence matters")] Arc<AtomicBool>);
 
 /// Permits for callers that block concurrently. They are limited because the node's control connections also serve other
 /// requests.
@@ -67,8 +67,8 @@ impl BlockingPermits {
 
     pub fn take(&self) -> Option<BlockingPermit<'_>> {
         let another = |taken: usize| (taken < self.max).then_some(taken + 1);
-        let place = self.taken.fetch_update(Ordering::AcqRel, Ordering::Acquire, another);
-        place.ok().map(|_| BlockingPermit(&self.taken))
+        let permit = self.taken.fetch_update(Ordering::AcqRel, Ordering::Acquire, another);
+        permit.ok().map(|_| BlockingPermit(&self.taken))
     }
 }
 
@@ -83,8 +83,8 @@ impl LockManager {
     pub fn start(cluster: Arc<dyn Cluster>) -> Result<LockManager, LockManagerStartError> {
         let me = cluster.me()?;
         let (inbox, inputs) = sync_channel(INPUTS_MAX);
-        let callers = inbox.clone();
-        links::listen(&cluster, move |made| callers.send(DriverInput::Made(made)).is_ok())?;
+        let link_inbox = inbox.clone();
+        links::listen(&cluster, move |link| link_inbox.send(DriverInput::Made(link)).is_ok())?;
         let driver = Driver::new(me, Arc::clone(&cluster), inbox.clone());
         task::detach("locks", move || driver.run(&inputs))?;
         let (hears, watches) =
@@ -94,9 +94,9 @@ impl LockManager {
 
     pub(crate) fn ask<T: Send + 'static>(
         &self,
-        what: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
+        work: impl FnOnce(&mut Driver, Mono) -> T + Send + 'static,
     ) -> Result<T, LockManagerError> {
-        call(&self.inbox, what)
+        call(&self.inbox, work)
     }
 
     /// Joins a lockspace, and waits until it is usable.
@@ -122,13 +122,13 @@ impl LockManager {
     }
 
     fn joined(&self, lockspace: &str) -> Result<(), LockManagerError> {
-        let (name, (tell, told)) = (lockspace.to_owned(), sync_channel(1));
+        let (name, (sender, receiver)) = (lockspace.to_owned(), sync_channel(1));
         self.ask(move |driver, _| match driver.spaces.get_mut(&name) {
-            Some(space) if !space.is_ready() => space.joins.push(tell),
-            Some(_) => drop(tell.try_send(())),
+            Some(space) if !space.is_ready() => space.joins.push(sender),
+            Some(_) => drop(sender.try_send(())),
             None => {}
         })?;
-        told.recv_timeout(JOIN_TIMEOUT).map_err(|e| match e {
+        receiver.recv_timeout(JOIN_TIMEOUT).map_err(|e| match e {
             RecvTimeoutError::Timeout => LockFailure::JoinTimeout(lockspace.to_owned()).into(),
             RecvTimeoutError::Disconnected => LockFailure::JoinAborted(lockspace.to_owned()).into(),
         })
@@ -137,18 +137,18 @@ impl LockManager {
     /// Leaves a lockspace in which no process of this node has locks.
     pub fn leave(&self, lockspace: &str) -> Result<(), LockManagerError> {
         let _serialized = self.membership_changes.lock().unwrap_or_else(PoisonError::into_inner);
-        let (name, (tell, told)) = (lockspace.to_owned(), sync_channel(1));
+        let (name, (sender, receiver)) = (lockspace.to_owned(), sync_channel(1));
         let missing = LockFailure::NotJoined(lockspace.to_owned());
         let member = self.ask(move |driver, now| {
             let locks = driver.dlm.lockspace(&name).ok_or_else(|| missing.clone())?;
             check_unused(&name, locks)?;
             locks.retire(now);
             let space = driver.spaces.get_mut(&name).ok_or(missing)?;
-            space.leaves.push(tell);
+            space.leaves.push(sender);
             Ok::<_, LockFailure>(Arc::downgrade(&space.member))
         })??;
         // Leave even if the others do not reply, which loses only value blocks.
-        if told.recv_timeout(DRIVER_REPLY_TIMEOUT).is_err() {
+        if receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).is_err() {
             let name = lockspace.to_owned();
             let left = self.ask(move |driver, _| {
                 // The node may have lost the lockspace meanwhile, joined it again and granted new locks.
@@ -176,29 +176,29 @@ impl LockManager {
     /// Declares that a part of this daemon relies on locks. If they are lost, other nodes do not get them until the returned
     /// guard is dropped.
     pub fn handover_guard(&self) -> Result<HandoverGuard, LockManagerError> {
-        let relies = Arc::default();
-        let lock_dependents = Arc::downgrade(&relies);
+        let guard = Arc::default();
+        let dependent = Arc::downgrade(&guard);
         self.ask(move |driver, _| {
             driver.lock_dependents.retain(|other| other.strong_count() > 0);
-            driver.lock_dependents.push(lock_dependents);
+            driver.lock_dependents.push(dependent);
         })?;
-        Ok(HandoverGuard(relies))
+        Ok(HandoverGuard(guard))
     }
 
     /// Takes a lock for a process.
-    pub fn lock(&self, wanted: &TakeLockRequest) -> Result<GrantedLock, LockManagerError> {
-        let TakeLockRequest { lockspace, name, patience_ms, pid, .. } = wanted;
+    pub fn lock(&self, lock_request: &TakeLockRequest) -> Result<GrantedLock, LockManagerError> {
+        let TakeLockRequest { lockspace, name, patience_ms, pid, .. } = lock_request;
         self.join(lockspace)?;
-        let (pid, mine) = (*pid, wanted.clone());
-        let tries = if *patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
+        let (pid, owned_request) = (*pid, lock_request.clone());
+        let queue_flags = if *patience_ms == 0 { Flags::NOQUEUE } else { Flags::NONE };
         let token = self.ask(|driver, _| driver.number())?;
         let done = self.end_of((lockspace, name), Duration::from_millis(*patience_ms), move |driver, now| {
             if let Err(e) = driver.watch(pid) {
                 return Err(LockFailure::WatchThread(pid, spawn_errno(&e)).into());
             }
-            let flags = Flags::VALBLK.with(tries);
-            let request = LockRequest { name: mine.name.as_bytes(), mode: mine.mode, flags, pid, token };
-            let space = driver.dlm.lockspace(&mine.lockspace).ok_or(LockRefusal::NoMember)?;
+            let flags = Flags::VALBLK.with(queue_flags);
+            let request = LockRequest { name: owned_request.name.as_bytes(), mode: owned_request.mode, flags, pid, token };
+            let space = driver.dlm.lockspace(&owned_request.lockspace).ok_or(LockRefusal::NoMember)?;
             Ok((token, space.lock(now, &request)?))
         });
         if let Err(LockManagerError::Failed(_)) = done {
@@ -219,11 +219,11 @@ impl LockManager {
         (lockspace, lock): (&str, u64),
         name: &str,
         mode: Mode,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), LockManagerError> {
         let space = lockspace.to_owned();
-        let flags = if patience.is_zero() { Flags::NOQUEUE } else { Flags::NONE };
-        let done = self.end_of((lockspace, name), patience, move |driver, now| {
+        let flags = if timeout.is_zero() { Flags::NOQUEUE } else { Flags::NONE };
+        let done = self.end_of((lockspace, name), timeout, move |driver, now| {
             let token = driver.number();
             let space = driver.dlm.lockspace(&space).ok_or(LockRefusal::NoMember)?;
             Ok((token, space.convert(now, LockId(lock), (mode, flags), token, None)?))
@@ -231,18 +231,18 @@ impl LockManager {
         held(name, &done).map(drop)
     }
 
-    /// Starts a request that may wait for other holders, and returns its completion. Cancels it after `patience`.
+    /// Starts a request that may wait for other holders, and returns its completion. Cancels it after `timeout`.
     fn end_of(
         &self,
         (lockspace, name): (&str, &str),
-        patience: Duration,
+        timeout: Duration,
         begin: impl FnOnce(&mut Driver, Mono) -> Result<(u64, LockReply), LockManagerError> + Send + 'static,
     ) -> Result<Completion, LockManagerError> {
-        let (until, (tell, told)) = (Instant::now() + patience, sync_channel(1));
+        let (until, (sender, receiver)) = (Instant::now() + timeout, sync_channel(1));
         let reply = self.ask(move |driver, now| {
             let (token, reply) = begin(driver, now)?;
             if matches!(reply, LockReply::Waits(_)) {
-                driver.waiting.insert(token, tell);
+                driver.waiting.insert(token, sender);
             }
             Ok::<LockReply, LockManagerError>(reply)
         })??;
@@ -252,38 +252,38 @@ impl LockManager {
         };
         // A NOQUEUE request completes as soon as its master receives it.
         let left = until.saturating_duration_since(Instant::now());
-        if let Ok(done) = told.recv_timeout(if patience.is_zero() { DRIVER_REPLY_TIMEOUT } else { left }) {
+        if let Ok(done) = receiver.recv_timeout(if timeout.is_zero() { DRIVER_REPLY_TIMEOUT } else { left }) {
             return Ok(done);
         }
         let space = lockspace.to_owned();
         // The lock may have been granted just now, so wait for the actual result.
         self.ask(move |driver, now| driver.dlm.lockspace(&space).map(|space| space.cancel(now, lock)))?;
-        told.recv_timeout(DRIVER_REPLY_TIMEOUT)
+        receiver.recv_timeout(DRIVER_REPLY_TIMEOUT)
             .map_err(|_| LockFailure::MasterTimeout(name.to_owned()).into())
     }
 
     /// Releases a lock.
-    pub fn unlock(&self, gives: &HeldLockRef) -> Result<(), LockManagerError> {
-        let (gives, (tell, told)) = (gives.clone(), sync_channel(1));
+    pub fn unlock(&self, held_lock: &HeldLockRef) -> Result<(), LockManagerError> {
+        let (held_lock, (sender, receiver)) = (held_lock.clone(), sync_channel(1));
         let waits = self.ask(move |driver, now| {
-            let value = gives.value.as_ref().map(|value| {
+            let value = held_lock.value.as_ref().map(|value| {
                 let mut block = [0; ha_dlm::VALUE_BYTES];
                 block.iter_mut().zip(value).for_each(|(to, from)| *to = *from);
                 block
             });
             let flags = if value.is_some() { Flags::VALBLK } else { Flags::NONE };
             let token = driver.number();
-            let space = driver.dlm.lockspace(&gives.lockspace).ok_or(LockRefusal::NoMember)?;
-            let reply = space.unlock(now, LockId(gives.lock), flags, token, value.as_ref())?;
+            let space = driver.dlm.lockspace(&held_lock.lockspace).ok_or(LockRefusal::NoMember)?;
+            let reply = space.unlock(now, LockId(held_lock.lock), flags, token, value.as_ref())?;
             let waits = matches!(reply, LockReply::Waits(_));
             if waits {
-                driver.waiting.insert(token, tell);
+                driver.waiting.insert(token, sender);
             }
             Ok::<bool, LockRefusal>(waits)
         })??;
         if waits {
             // The lock is already released locally, however long the master takes to reply.
-            let _ = told.recv_timeout(DRIVER_REPLY_TIMEOUT);
+            let _ = receiver.recv_timeout(DRIVER_REPLY_TIMEOUT);
         }
         Ok(())
     }
@@ -304,23 +304,23 @@ impl LockManager {
 
     /// Waits until this node loses quorum, or loses the lockspace with all of its locks. Returns whether that happened. If many
     /// callers are waiting, returns the current state immediately.
-    pub fn wait_for_loss(&self, gives: &HeldLockRef, limit: Duration) -> Result<bool, LockManagerError> {
-        let (name, lock, (tell, told)) = (gives.lockspace.clone(), gives.lock, sync_channel(1));
+    pub fn wait_for_loss(&self, held_lock: &HeldLockRef, limit: Duration) -> Result<bool, LockManagerError> {
+        let (name, lock, (sender, receiver)) = (held_lock.lockspace.clone(), held_lock.lock, sync_channel(1));
         let waits = Arc::new(());
         let is_awaited = Arc::downgrade(&waits);
-        let place = self.watches.take();
-        let limit = if place.is_some() { limit } else { Duration::ZERO };
-        let is_there = self.ask(move |driver, _| {
-            let may_act = driver.spaces.get(&name).is_some_and(|space| space.is_quorate);
+        let permit = self.watches.take();
+        let limit = if permit.is_some() { limit } else { Duration::ZERO };
+        let is_held = self.ask(move |driver, _| {
+            let is_quorate = driver.spaces.get(&name).is_some_and(|space| space.is_quorate);
             let space = driver.dlm.lockspace(&name);
-            let is_there = may_act && space.is_some_and(|space| space.has(LockId(lock)));
-            if is_there {
+            let is_held = is_quorate && space.is_some_and(|space| space.has(LockId(lock)));
+            if is_held {
                 driver.watchers.retain(|watcher| watcher.is_awaited.strong_count() > 0);
-                driver.watchers.push(LossWatcher { lockspace: name, tell, is_awaited });
+                driver.watchers.push(LossWatcher { lockspace: name, tell: sender, is_awaited });
             }
-            is_there
+            is_held
         })?;
-        let is_lost = !is_there || told.recv_timeout(limit).is_ok();
+        let is_lost = !is_held || receiver.recv_timeout(limit).is_ok();
         drop(waits);
         Ok(is_lost)
     }
@@ -353,10 +353,10 @@ mod tests {
 
     #[test]
     fn taking_permit_does_not_block_when_none_is_free() {
-        let places = BlockingPermits::new(2);
-        let taken = [places.take(), places.take()];
-        assert!(taken.iter().all(Option::is_some) && places.take().is_none());
+        let permits = BlockingPermits::new(2);
+        let taken = [permits.take(), permits.take()];
+        assert!(taken.iter().all(Option::is_some) && permits.take().is_none());
         drop(taken);
-        assert!(places.take().is_some());
+        assert!(permits.take().is_some());
     }
 }

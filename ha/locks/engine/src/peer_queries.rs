@@ -39,8 +39,8 @@ pub(crate) enum PeerReply {
 
 impl Driver {
     /// Answers a query from this node's local state.
-    pub fn answer(&mut self, now: Mono, question: PeerQuery) -> PeerReply {
-        match question {
+    pub fn answer(&mut self, now: Mono, query: PeerQuery) -> PeerReply {
+        match query {
             PeerQuery::Why { lockspace, name } => PeerReply::Why(self.why(now, &lockspace, &name)),
             PeerQuery::Commands(pids) => {
                 PeerReply::Commands(pids.into_iter().take(PROCESSES_MAX).map(processes::command).collect())
@@ -55,7 +55,7 @@ impl Driver {
         let all: Vec<(String, u32, ha_dlm::MembershipChange)> =
             self.dlm.list().into_iter().map(|(name, id, change)| (name.to_owned(), id, change)).collect();
         let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u32>>();
-        let one = |(name, id, change): (String, u32, ha_dlm::MembershipChange)| {
+        let describe = |(name, id, change): (String, u32, ha_dlm::MembershipChange)| {
             let counts = self.dlm.lockspace(&name).map_or((0, 0, 0), |space| space.counts());
             LockspaceStatus {
                 is_joined: self.spaces.get(&name).is_some_and(|space| space.is_joined),
@@ -73,7 +73,7 @@ impl Driver {
                 resources: counts.2,
             }
         };
-        all.into_iter().map(one).collect()
+        all.into_iter().map(describe).collect()
     }
 
     /// What this node knows about a resource, or `None` if it has not joined the lockspace.
@@ -84,14 +84,14 @@ impl Driver {
     fn explain(&mut self, now: Mono, lockspace: String) -> Option<LockspaceWaits> {
         let space = self.dlm.lockspace(&lockspace)?;
         let names = space.contended();
-        let one = |name: &ha_dlm::ResourceName| {
+        let describe = |name: &ha_dlm::ResourceName| {
             (name.to_string(), told(&space.why(now, name.as_bytes()), CONTENDERS_MAX))
         };
-        let mut obstacles = space.waits_for(now);
-        obstacles.extend(space.change().fencing.into_iter().map(GrantBlocker::Fencing));
+        let mut blockers = space.waits_for(now);
+        blockers.extend(space.change().fencing.into_iter().map(GrantBlocker::Fencing));
         Some(LockspaceWaits {
-            waits_for: obstacles.iter().map(obstacle).collect(),
-            contended: names.iter().take(CONTENDED_MAX).map(one).collect(),
+            waits_for: blockers.iter().map(obstacle).collect(),
+            contended: names.iter().take(CONTENDED_MAX).map(describe).collect(),
             more: names.len().saturating_sub(CONTENDED_MAX),
             deadlocks: self.diary.deadlocks(&lockspace),
             silent: Vec::new(),
@@ -102,22 +102,22 @@ impl Driver {
 
 fn obstacle(obstacle: &GrantBlocker) -> String {
     match obstacle {
-        GrantBlocker::Quorum => "quorum: this side of the cluster may not act".to_owned(),
-        GrantBlocker::Answer(node) => format!("node {node}, which has not said yet what it holds"),
+        GrantBlocker::Quorum => "quorum: this partition has no valid lease".to_owned(),
+        GrantBlocker::Answer(node) => format!("the lock report from node {node}"),
         GrantBlocker::Fencing(node) => format!(
-            "the fencing of node {node}, which is lost and may hold it; `fence_ack_manual` confirms that it is off"
+            "the fencing of node {node}, which has failed and may hold the lock; `fence_ack_manual` confirms that it is powered off"
         ),
     }
 }
 
-fn told(why: &ha_dlm::ContentionReport, most: usize) -> ResourceContention {
+fn told(report: &ha_dlm::ContentionReport, limit: usize) -> ResourceContention {
     ResourceContention {
-        master: why.master.0,
-        holders: why.holders.iter().take(most).map(party).collect(),
-        waiters: why.waiters.iter().take(most).map(party).collect(),
-        waits_for: why.waits_for.iter().map(obstacle).collect(),
+        master: report.master.0,
+        holders: report.holders.iter().take(limit).map(party).collect(),
+        waiters: report.waiters.iter().take(limit).map(party).collect(),
+        waits_for: report.waits_for.iter().map(obstacle).collect(),
         is_partial: false,
-        more: why.holders.len().saturating_sub(most) + why.waiters.len().saturating_sub(most),
+        more: report.holders.len().saturating_sub(limit) + report.waiters.len().saturating_sub(limit),
     }
 }
 

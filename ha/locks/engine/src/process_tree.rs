@@ -125,21 +125,21 @@ mod tests {
     fn process_tree_includes_pipe_writers_but_not_readers() {
         let _alone = alone();
         let (reads, writes) = std::io::pipe().unwrap();
-        let family = ProcessTree::of(&writes, None).unwrap();
-        let mut heir = Command::new("sleep").arg("60").stdout(writes).spawn().unwrap();
+        let tree = ProcessTree::of(&writes, None).unwrap();
+        let mut writer = Command::new("sleep").arg("60").stdout(writes).spawn().unwrap();
         let mut reader = Command::new("sleep").arg("60").stdin(reads).spawn().unwrap();
-        let inherited = |pid: u32| family.inherited(Path::new(&format!("/proc/{pid}")));
-        assert_eq!([inherited(heir.id()), inherited(reader.id())], [true, false]);
-        assert!(family.members().contains(&heir.id()));
-        for child in [&mut heir, &mut reader] {
+        let inherited = |pid: u32| tree.inherited(Path::new(&format!("/proc/{pid}")));
+        assert_eq!([inherited(writer.id()), inherited(reader.id())], [true, false]);
+        assert!(tree.members().contains(&writer.id()));
+        for child in [&mut writer, &mut reader] {
             child.kill().unwrap();
         }
         // A zombie counts as exited.
-        while parent(Path::new(&format!("/proc/{}", heir.id()))).is_some() {
+        while parent(Path::new(&format!("/proc/{}", writer.id()))).is_some() {
             std::thread::yield_now();
         }
-        assert!(!family.members().contains(&heir.id()));
-        heir.wait().unwrap();
+        assert!(!tree.members().contains(&writer.id()));
+        writer.wait().unwrap();
         reader.wait().unwrap();
     }
 }

@@ -18,14 +18,14 @@ const PIPE_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 }
 pub(crate) fn command(pid: u32) -> String {
     let read = |file: &str| std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
     let (own, line) = (read("comm"), read("cmdline"));
-    let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-    let after = |at: Option<usize>| words.get(at? + 1).filter(|word| !word.is_empty());
-    let runs = match own.trim_ascii_end() {
-        b"plinth" if words.contains(&&b"lock"[..]) => after(words.iter().position(|word| *word == b"--")),
+    let arguments: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
+    let after = |at: Option<usize>| arguments.get(at? + 1).filter(|argument| !argument.is_empty());
+    let program = match own.trim_ascii_end() {
+        b"plinth" if arguments.contains(&&b"lock"[..]) => after(arguments.iter().position(|argument| *argument == b"--")),
         b"plinth" => after(Some(0)),
         _ => None,
     };
-    let name = runs.and_then(|path| path.rsplit(|byte| *byte == b'/').next()).unwrap_or(&own);
+    let name = program.and_then(|path| path.rsplit(|byte| *byte == b'/').next()).unwrap_or(&own);
     String::from_utf8_lossy(name).trim_end().chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
@@ -39,47 +39,47 @@ pub(crate) fn pipe(pid: u32, number: i32) -> Result<OwnedFd, LockFailure> {
     if is_pipe { Ok(pipe) } else { Err(LockFailure::NotAPipe(at)) }
 }
 
-fn wait(fd: impl AsFd, what: PollFlags) {
-    let mut fds = [PollFd::new(&fd, what)];
+fn wait(fd: impl AsFd, events: PollFlags) {
+    let mut fds = [PollFd::new(&fd, events)];
     while poll(&mut fds, None).is_err_and(|e| e == rustix::io::Errno::INTR) {}
 }
 
-/// Calls `ended` on a separate thread once neither pipe has a writer. The first pipe belongs to `plinth lock`, which terminates
+/// Calls `on_exit` on a separate thread once neither pipe has a writer. The first pipe belongs to `plinth lock`, which terminates
 /// its command if the lock is lost. After `plinth lock` has exited, this thread does that instead, for all processes that have
 /// the second pipe.
 pub(crate) fn watch_pipes(
-    [own, heirs]: [OwnedFd; 2],
+    [own, inherited]: [OwnedFd; 2],
     is_lost: Arc<AtomicBool>,
-    ended: impl FnOnce() + Send + 'static,
+    on_exit: impl FnOnce() + Send + 'static,
 ) -> std::io::Result<()> {
     let body = move || {
         wait(&own, PollFlags::empty());
-        while !has_ended(&heirs) {
+        while !has_ended(&inherited) {
             if is_lost.load(Ordering::Acquire) {
-                let left = ProcessTree::of(&heirs, None).map(|family| family.end());
-                tracing::warn!("a command without its lock was ended; what does not end of it: {left:?}");
+                let left = ProcessTree::of(&inherited, None).map(|tree| tree.end());
+                tracing::warn!(survivors = ?left, "terminated a command that lost its lock");
             }
         }
         drop(is_lost);
-        ended();
+        on_exit();
     };
     task::detach("lock-holder", body)
 }
 
 /// Whether a pipe has no writer left. Waits briefly for that.
 fn has_ended(pipe: &OwnedFd) -> bool {
-    poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&PIPE_POLL_TIMEOUT)).is_ok_and(|ended| ended > 0)
+    poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&PIPE_POLL_TIMEOUT)).is_ok_and(|ready| ready > 0)
 }
 
-/// Calls `ended` on a separate thread once a process has exited.
-pub(crate) fn watch(pid: u32, ended: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
+/// Calls `on_exit` on a separate thread once a process has exited.
+pub(crate) fn watch(pid: u32, on_exit: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     let open = move || pidfd_open(Pid::from_raw(i32::try_from(pid).ok()?)?, PidfdFlags::empty()).ok();
     let body = move || {
         // A process that cannot be opened has already exited.
         if let Some(process) = open() {
             wait(&process, PollFlags::IN);
         }
-        ended();
+        on_exit();
     };
     task::detach("lock-holder", body)
 }
@@ -100,17 +100,17 @@ mod tests {
         // The child gets its name only when it executes its program, shortly after it is spawned.
         child.stdin.as_mut().unwrap().write_all(b"x").unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut echo).unwrap();
-        let (tell, told) = channel();
-        watch(child.id(), move || tell.send(()).unwrap()).unwrap();
+        let (sender, receiver) = channel();
+        watch(child.id(), move || sender.send(()).unwrap()).unwrap();
         assert_eq!(command(child.id()), "cat");
-        assert!(told.try_recv().is_err());
+        assert!(receiver.try_recv().is_err());
         child.kill().unwrap();
         child.wait().unwrap();
-        told.recv().unwrap();
+        receiver.recv().unwrap();
         // The process has already exited.
-        let (tell, told) = channel();
-        watch(child.id(), move || tell.send(()).unwrap()).unwrap();
-        told.recv().unwrap();
+        let (sender, receiver) = channel();
+        watch(child.id(), move || sender.send(()).unwrap()).unwrap();
+        receiver.recv().unwrap();
         assert_eq!(command(child.id()), "");
     }
 
@@ -119,17 +119,17 @@ mod tests {
         let _alone = crate::process_tree::alone();
         let (own, others) = (std::io::pipe().unwrap(), std::io::pipe().unwrap());
         let open = |end: &std::io::PipeReader| pipe(std::process::id(), end.as_raw_fd());
-        let (tell, told) = channel();
+        let (sender, receiver) = channel();
         let both = [open(&own.0).unwrap(), open(&others.0).unwrap()];
         let is_lost = Arc::new(AtomicBool::new(false));
-        watch_pipes(both, Arc::clone(&is_lost), move || tell.send(()).unwrap()).unwrap();
-        let mut heir = std::process::Command::new("sleep").arg("60").stdout(others.1).spawn().unwrap();
+        watch_pipes(both, Arc::clone(&is_lost), move || sender.send(()).unwrap()).unwrap();
+        let mut child = std::process::Command::new("sleep").arg("60").stdout(others.1).spawn().unwrap();
         drop(own);
-        assert!(told.try_recv().is_err() && heir.try_wait().unwrap().is_none());
+        assert!(receiver.try_recv().is_err() && child.try_wait().unwrap().is_none());
         // With `plinth lock` gone, the watcher must terminate the process.
         is_lost.store(true, Ordering::Release);
-        assert!(!heir.wait().unwrap().success());
-        told.recv().unwrap();
+        assert!(!child.wait().unwrap().success());
+        receiver.recv().unwrap();
         let null = std::fs::File::open("/dev/null").unwrap();
         assert!(pipe(std::process::id(), null.as_raw_fd()).unwrap_err().to_string().ends_with("is no pipe"));
     }

@@ -48,7 +48,7 @@ impl Progress {
                     scope: FailureScope::Report,
                     stall_timeout: DISCONNECTED_TIMEOUT,
                     remedy: format!(
-                        "locks wait for it; open TCP port {PORT} between the nodes, or remove that node with `fence_node NAME`"
+                        "lock requests are blocked; open TCP port {PORT} between the nodes, or remove that node with `fence_node NAME`"
                     ),
                 });
                 probe.set_oldest(Some(Instant::now()));

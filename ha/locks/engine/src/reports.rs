@@ -28,8 +28,8 @@ impl LockManager {
         self.reach(nodes)?;
         let mut all = self.lockspaces()?;
         let others = nodes.iter().filter(|node| **node != self.me());
-        for answer in self.questions(others.map(|node| (node.0, PeerQuery::Spaces)).collect())? {
-            let Some(PeerReply::Spaces(mut spaces)) = answer else { continue };
+        for reply in self.questions(others.map(|node| (node.0, PeerQuery::Spaces)).collect())? {
+            let Some(PeerReply::Spaces(mut spaces)) = reply else { continue };
             spaces.retain(|space| all.iter().all(|known| known.name != space.name));
             all.extend(spaces);
         }
@@ -43,17 +43,17 @@ impl LockManager {
             unconnected.retain(|node| driver.is_unknown_peer(*node));
             unconnected
         })?;
-        let (tell, told) = sync_channel(unconnected.len());
+        let (sender, receiver) = sync_channel(unconnected.len());
         for peer in unconnected {
-            let (cluster, tell) = (Arc::clone(&self.cluster), tell.clone());
-            let body = move || drop(tell.try_send(links::connect(&*cluster, peer)));
+            let (cluster, sender) = (Arc::clone(&self.cluster), sender.clone());
+            let body = move || drop(sender.try_send(links::connect(&*cluster, peer)));
             task::detach("lock-call", body).map_err(|e| LockFailure::ConnectThread(peer, spawn_errno(&e)))?;
         }
-        drop(tell);
+        drop(sender);
         let until = Instant::now() + PEER_REPLY_TIMEOUT;
-        while let Ok(made) = told.recv_timeout(until.saturating_duration_since(Instant::now())) {
-            let Ok(made) = made else { continue };
-            self.inbox.send(DriverInput::Made(made)).map_err(|_| LockFailure::NoReply)?;
+        while let Ok(link) = receiver.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            let Ok(link) = link else { continue };
+            self.inbox.send(DriverInput::Made(link)).map_err(|_| LockFailure::NoReply)?;
         }
         Ok(())
     }
@@ -89,15 +89,15 @@ impl LockManager {
         lockspace: &str,
         name: &str,
     ) -> Result<ResourceContention, LockManagerError> {
-        let is_it = |space: &LockspaceStatus| space.name == lockspace;
-        if self.lockspaces()?.iter().any(is_it) {
+        let is_match = |space: &LockspaceStatus| space.name == lockspace;
+        if self.lockspaces()?.iter().any(is_match) {
             return self.why(lockspace, name);
         }
-        let members = self.lockspaces_of(nodes)?.into_iter().find(is_it).map(|space| space.members);
+        let members = self.lockspaces_of(nodes)?.into_iter().find(is_match).map(|space| space.members);
         for member in members.unwrap_or_default() {
-            let question = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            let query = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
             if let Some(PeerReply::Why(Some(found))) =
-                self.questions(vec![(member, question)])?.pop().flatten()
+                self.questions(vec![(member, query)])?.pop().flatten()
             {
                 return self.complete((member, found), lockspace, name);
             }
@@ -108,14 +108,14 @@ impl LockManager {
     /// Completes one node's report on a resource with what only the master knows, and with the process names from each node.
     fn complete(
         &self,
-        (by, mut found): (u32, ResourceContention),
+        (reporter, mut found): (u32, ResourceContention),
         lockspace: &str,
         name: &str,
     ) -> Result<ResourceContention, LockManagerError> {
-        if found.master != by {
-            let question = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
-            match self.questions(vec![(found.master, question)])?.pop().flatten() {
-                Some(PeerReply::Why(Some(why))) => found = why,
+        if found.master != reporter {
+            let query = PeerQuery::Why { lockspace: lockspace.to_owned(), name: name.to_owned() };
+            match self.questions(vec![(found.master, query)])?.pop().flatten() {
+                Some(PeerReply::Why(Some(contention))) => found = contention,
                 _ => found.is_partial = true,
             }
         }
@@ -126,39 +126,39 @@ impl LockManager {
     /// The waits in each lockspace of this node and of `nodes`, as reported by all of its members.
     pub fn explain(&self, nodes: &[NodeId]) -> Result<Vec<LockspaceWaits>, LockManagerError> {
         let spaces = self.lockspaces_of(nodes)?;
-        let question = |space: &LockspaceStatus, node: &u32| {
+        let query = |space: &LockspaceStatus, node: &u32| {
             (*node, PeerQuery::Explain { lockspace: space.name.clone() })
         };
-        let questions =
-            spaces.iter().flat_map(|space| space.members.iter().map(|node| question(space, node)));
-        let mut answers = self.questions(questions.collect())?.into_iter();
+        let queries =
+            spaces.iter().flat_map(|space| space.members.iter().map(|node| query(space, node)));
+        let mut replies = self.questions(queries.collect())?.into_iter();
         let mut all = Vec::new();
         for space in spaces {
-            let mut whole = LockspaceWaits { lockspace: space.name, ..LockspaceWaits::default() };
+            let mut merged = LockspaceWaits { lockspace: space.name, ..LockspaceWaits::default() };
             if !space.is_joined {
-                whole.waits_for.push("its members, which have not said yet what they have".into());
+                merged.waits_for.push("its members, which have not reported their locks yet".into());
             }
             for node in space.members {
-                let Some(PeerReply::Explain(Some(part))) = answers.next().flatten() else {
-                    whole.silent.push(node);
+                let Some(PeerReply::Explain(Some(part))) = replies.next().flatten() else {
+                    merged.silent.push(node);
                     continue;
                 };
-                whole.waits_for.extend(part.waits_for);
-                whole.contended.extend(part.contended);
-                whole.more += part.more;
-                whole.deadlocks.extend(part.deadlocks);
+                merged.waits_for.extend(part.waits_for);
+                merged.contended.extend(part.contended);
+                merged.more += part.more;
+                merged.deadlocks.extend(part.deadlocks);
             }
-            whole.waits_for.sort_unstable();
-            whole.waits_for.dedup();
+            merged.waits_for.sort_unstable();
+            merged.waits_for.dedup();
             let longest =
-                |why: &ResourceContention| why.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max);
-            whole.contended.sort_by(|(_, one), (_, other)| longest(other).total_cmp(&longest(one)));
-            whole.deadlocks.sort_by_key(|line| std::cmp::Reverse(line.unix));
-            all.push(whole);
+                |contention: &ResourceContention| contention.waiters.iter().map(|party| party.seconds).fold(0.0, f64::max);
+            merged.contended.sort_by(|(_, one), (_, other)| longest(other).total_cmp(&longest(one)));
+            merged.deadlocks.sort_by_key(|line| std::cmp::Reverse(line.unix));
+            all.push(merged);
         }
-        let silent: BTreeSet<u32> = all.iter().flat_map(|whole| &whole.silent).copied().collect();
-        let resources = all.iter_mut().flat_map(|whole| &mut whole.contended);
-        let parties = resources.flat_map(|(_, why)| why.holders.iter_mut().chain(&mut why.waiters));
+        let silent: BTreeSet<u32> = all.iter().flat_map(|merged| &merged.silent).copied().collect();
+        let resources = all.iter_mut().flat_map(|merged| &mut merged.contended);
+        let parties = resources.flat_map(|(_, contention)| contention.holders.iter_mut().chain(&mut contention.waiters));
         self.resolve_process_names(parties.filter(|party| !silent.contains(&party.node)).collect())?;
         Ok(all)
     }
@@ -172,14 +172,14 @@ impl LockManager {
     fn resolve_process_names(&self, mut parties: Vec<&mut LockParty>) -> Result<(), LockManagerError> {
         parties.retain(|party| !party.is_lost);
         parties.sort_by_key(|party| party.node);
-        let shares_server_with = |one: &&mut LockParty, other: &&mut LockParty| one.node == other.node;
-        let question = |its: &[&mut LockParty]| {
-            (its[0].node, PeerQuery::Commands(its.iter().map(|party| party.pid).collect()))
+        let is_same_node = |one: &&mut LockParty, other: &&mut LockParty| one.node == other.node;
+        let query = |node_parties: &[&mut LockParty]| {
+            (node_parties[0].node, PeerQuery::Commands(node_parties.iter().map(|party| party.pid).collect()))
         };
-        let answers = self.questions(parties.chunk_by(shares_server_with).map(question).collect())?;
-        for (its, answer) in parties.chunk_by_mut(shares_server_with).zip(answers) {
-            if let Some(PeerReply::Commands(commands)) = answer {
-                its.iter_mut().zip(commands).for_each(|(party, command)| party.command = command);
+        let replies = self.questions(parties.chunk_by(is_same_node).map(query).collect())?;
+        for (node_parties, reply) in parties.chunk_by_mut(is_same_node).zip(replies) {
+            if let Some(PeerReply::Commands(commands)) = reply {
+                node_parties.iter_mut().zip(commands).for_each(|(party, command)| party.command = command);
             }
         }
         Ok(())
@@ -187,35 +187,35 @@ impl LockManager {
 
     /// Queries nodes concurrently, which may include this one. A node that does not reply yields `None`.
     fn questions(&self, all: Vec<(u32, PeerQuery)>) -> Result<Vec<Option<PeerReply>>, LockManagerError> {
-        let asked: Vec<(u64, Receiver<Vec<u8>>)> = self.ask(move |driver, now| {
-            let one = |(node, question): (u32, PeerQuery)| {
-                let (number, (tell, told)) = (driver.number(), sync_channel(1));
+        let pending: Vec<(u64, Receiver<Vec<u8>>)> = self.ask(move |driver, now| {
+            let one = |(node, query): (u32, PeerQuery)| {
+                let (number, (sender, receiver)) = (driver.number(), sync_channel(1));
                 if NodeId(node) == driver.me {
                     drop(
-                        tell.try_send(serde_json::to_vec(&driver.answer(now, question)).unwrap_or_default()),
+                        sender.try_send(serde_json::to_vec(&driver.answer(now, query)).unwrap_or_default()),
                     );
-                    return (number, told);
+                    return (number, receiver);
                 }
                 let body =
-                    [&number.to_be_bytes()[..], &serde_json::to_vec(&question).unwrap_or_default()].concat();
+                    [&number.to_be_bytes()[..], &serde_json::to_vec(&query).unwrap_or_default()].concat();
                 if driver.say(now, NodeId(node), MessageKind::Question, &body) {
-                    driver.answers.insert(number, tell);
+                    driver.answers.insert(number, sender);
                 }
-                (number, told)
+                (number, receiver)
             };
             all.into_iter().map(one).collect()
         })?;
         let until = Instant::now() + PEER_REPLY_TIMEOUT;
-        let hear = |(_, told): &(u64, Receiver<Vec<u8>>)| {
-            serde_json::from_slice(&told.recv_timeout(until.saturating_duration_since(Instant::now())).ok()?)
+        let receive = |(_, receiver): &(u64, Receiver<Vec<u8>>)| {
+            serde_json::from_slice(&receiver.recv_timeout(until.saturating_duration_since(Instant::now())).ok()?)
                 .ok()
         };
-        let answers: Vec<Option<PeerReply>> = asked.iter().map(hear).collect();
-        if answers.iter().any(Option::is_none) {
-            let numbers: Vec<u64> = asked.into_iter().map(|(number, _)| number).collect();
+        let replies: Vec<Option<PeerReply>> = pending.iter().map(receive).collect();
+        if replies.iter().any(Option::is_none) {
+            let numbers: Vec<u64> = pending.into_iter().map(|(number, _)| number).collect();
             self.ask(move |driver, _| driver.answers.retain(|number, _| !numbers.contains(number)))?;
         }
-        Ok(answers)
+        Ok(replies)
     }
 
     /// Members whose lock managers cannot be reached, and why.

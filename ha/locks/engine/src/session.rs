@@ -50,7 +50,7 @@ pub enum LockSessionRequest {
 
 /// An event for a session. Each [`LockSessionRequest`] with a token completes exactly once, as [`LockSessionEvent::Done`] or [`LockSessionEvent::Refused`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are those of `ha_dlm::Event`")]
+#[allow(missing_docs, reason = "the fields are those of `ha_dlm::LockEvent`")]
 pub enum LockSessionEvent {
     /// A new lock must wait. Its ID can be used to cancel the request.
     Waits { lock: LockId, token: u64 },
@@ -107,10 +107,10 @@ impl OpenSession {
     fn end(&mut self, token: u64, end: Result<Completion, LockRefusal>) {
         let end = end.map(|done| Completion { token, ..done });
         let is_tried = !self.tries.is_empty()
-            && self.tries.remove(&token).is_some_and(|tell| tell.try_send(end).is_ok());
+            && self.tries.remove(&token).is_some_and(|sender| sender.try_send(end).is_ok());
         if !is_tried {
             self.heard.push(
-                end.map_or_else(|why| LockSessionEvent::Refused { token, why }, LockSessionEvent::Done),
+                end.map_or_else(|refusal| LockSessionEvent::Refused { token, why: refusal }, LockSessionEvent::Done),
             );
         }
     }
@@ -153,8 +153,8 @@ impl Sessions {
 
     /// Tells the sessions of a lockspace that it is lost. Returns references that stay alive for as long as those sessions exist.
     pub fn lose(&mut self, lockspace: &str) -> Vec<Weak<AtomicBool>> {
-        let its = self.all.values_mut().filter(|open| open.lockspace == lockspace);
-        its.map(|open| {
+        let matching = self.all.values_mut().filter(|open| open.lockspace == lockspace);
+        matching.map(|open| {
             if !std::mem::replace(&mut open.is_lost, true) {
                 open.heard.push(LockSessionEvent::Lost);
             }
@@ -196,7 +196,7 @@ impl LockSessionRequest {
         (pid, number): (u32, u16),
     ) -> Option<Result<LockReply, LockRefusal>> {
         if self.token().is_some_and(|token| token > TOKEN_MAX) {
-            return Some(Err(LockRefusal::Invalid("a token has 48 bits")));
+            return Some(Err(LockRefusal::Invalid("the token must fit in 48 bits")));
         }
         let token = u64::from(number) << TOKEN_BITS | self.token().unwrap_or_default();
         Some(match *self {
@@ -225,22 +225,22 @@ impl LockSessionRequest {
     }
 }
 
-fn feared(lives: &[NodeIncarnation]) -> LockSessionEvent {
-    LockSessionEvent::Feared(lives.iter().map(|life| life.node).collect())
+fn feared(incarnations: &[NodeIncarnation]) -> LockSessionEvent {
+    LockSessionEvent::Feared(incarnations.iter().map(|incarnation| incarnation.node).collect())
 }
 
 impl Driver {
     /// Passes a group event to the sessions, before any of its consequences.
-    pub fn notify_sessions(&mut self, lockspace: &str, news: &GroupEvent) {
+    pub fn notify_sessions(&mut self, lockspace: &str, event: &GroupEvent) {
         let Some(space) = self.spaces.get_mut(lockspace) else { return };
-        let heard = match news {
+        let session_events = match event {
             GroupEvent::Members(group) => {
                 space.feared.clone_from(&group.feared);
                 vec![feared(&space.feared)]
             }
-            GroupEvent::Harmless(life) => {
-                space.feared.retain(|feared| !feared.is_covered_by(life));
-                vec![LockSessionEvent::Harmless(life.node), feared(&space.feared)]
+            GroupEvent::Harmless(incarnation) => {
+                space.feared.retain(|feared| !feared.is_covered_by(incarnation));
+                vec![LockSessionEvent::Harmless(incarnation.node), feared(&space.feared)]
             }
             GroupEvent::Message { from, bytes } if bytes.first() == Some(&SESSION_MESSAGE_TAG) => {
                 vec![LockSessionEvent::Said(*from, bytes[1..].to_vec())]
@@ -248,8 +248,8 @@ impl Driver {
             _ => return,
         };
         self.take_events();
-        let its = self.sessions.all.values_mut().filter(|open| open.lockspace == lockspace && !open.is_lost);
-        its.for_each(|open| open.heard.extend(heard.iter().cloned()));
+        let matching = self.sessions.all.values_mut().filter(|open| open.lockspace == lockspace && !open.is_lost);
+        matching.for_each(|open| open.heard.extend(session_events.iter().cloned()));
     }
 
     fn broadcast_for_session(&mut self, number: u16, bytes: &[u8]) {
@@ -260,19 +260,17 @@ impl Driver {
             .get(&name)
             .is_some_and(|space| space.words.try_send([&[SESSION_MESSAGE_TAG], bytes].concat()).is_err())
         {
-            tracing::error!(
-                "lockspace {name}: its members do not hear this node: its locks on this node are gone"
-            );
+            tracing::error!(lockspace = %name, "cannot broadcast to the lockspace's members; this node has lost its locks in it");
             self.part(&name);
         }
     }
 
-    fn submit_session_requests(&mut self, now: Mono, number: u16, asks: &[LockSessionRequest]) {
+    fn submit_session_requests(&mut self, now: Mono, number: u16, requests: &[LockSessionRequest]) {
         // Deliver earlier events first.
         self.take_events();
         let Some(open) = self.sessions.all.get_mut(&number) else { return };
         let Some(space) = self.dlm.lockspace(&open.lockspace).filter(|_| !open.is_lost) else {
-            asks.iter()
+            requests.iter()
                 .filter_map(LockSessionRequest::token)
                 .for_each(|token| open.end(token, Err(LockRefusal::NoMember)));
             return;
@@ -283,19 +281,19 @@ impl Driver {
                 others.extend(sessions.take(event));
             }
         };
-        for ask in asks {
-            let reply = ask.begin(space, now, (pid, number));
+        for request in requests {
+            let reply = request.begin(space, now, (pid, number));
             // Keep the order: a cancelled request completes before its unlock, and a blocking notification follows the grant.
-            if matches!(ask, LockSessionRequest::Unlock { .. }) {
+            if matches!(request, LockSessionRequest::Unlock { .. }) {
                 take_events(space, &mut self.sessions);
             }
             if let (Some(reply), Some(token), Some(open)) =
-                (reply, ask.token(), self.sessions.all.get_mut(&number))
+                (reply, request.token(), self.sessions.all.get_mut(&number))
             {
                 match reply {
                     Ok(LockReply::Done(done)) => open.end(token, Ok(done)),
-                    Err(why) => open.end(token, Err(why)),
-                    Ok(LockReply::Waits(lock)) if matches!(ask, LockSessionRequest::Lock { flags, .. } if !flags.has(Flags::NOQUEUE)) =>
+                    Err(refusal) => open.end(token, Err(refusal)),
+                    Ok(LockReply::Waits(lock)) if matches!(request, LockSessionRequest::Lock { flags, .. } if !flags.has(Flags::NOQUEUE)) =>
                     {
                         open.heard.push(LockSessionEvent::Waits { lock, token });
                     }
@@ -309,9 +307,9 @@ impl Driver {
 
     /// Submits the requests that callbacks have made.
     pub fn submit_callback_requests(&mut self, now: Mono) {
-        let asked = self.sessions.all.iter_mut().filter(|(_, open)| !open.next.is_empty());
-        let asked: Vec<_> = asked.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
-        asked.into_iter().for_each(|(number, asks)| self.submit_session_requests(now, number, &asks));
+        let pending = self.sessions.all.iter_mut().filter(|(_, open)| !open.next.is_empty());
+        let pending: Vec<_> = pending.map(|(number, open)| (*number, std::mem::take(&mut open.next))).collect();
+        pending.into_iter().for_each(|(number, requests)| self.submit_session_requests(now, number, &requests));
     }
 
     fn close(&mut self, now: Mono, number: u16) {
@@ -334,11 +332,11 @@ impl LockManager {
         callback: impl FnMut(&[LockSessionEvent], &mut Vec<LockSessionRequest>) + Send + 'static,
     ) -> Result<Session, LockManagerError> {
         self.join_with(lockspace, tail)?;
-        let relies = Arc::default();
+        let guard = Arc::default();
         let mut open = OpenSession {
             lockspace: lockspace.to_owned(),
             is_lost: false,
-            relies: Arc::downgrade(&relies),
+            relies: Arc::downgrade(&guard),
             callback: Box::new(callback),
             heard: Vec::new(),
             next: Vec::new(),
@@ -351,16 +349,16 @@ impl LockManager {
             open.heard.extend((!space.feared.is_empty()).then(|| feared(&space.feared)));
             Ok::<_, LockManagerError>((driver.sessions.add(open)?, member))
         })??;
-        Ok(Session { inbox: self.inbox.clone(), number, member, _dependent_guard: relies })
+        Ok(Session { inbox: self.inbox.clone(), number, member, _dependent_guard: guard })
     }
 }
 
 impl Session {
     /// Submits the requests in order, without waiting for any of them.
-    pub fn submit(&self, asks: Vec<LockSessionRequest>) -> Result<(), LockManagerError> {
+    pub fn submit(&self, requests: Vec<LockSessionRequest>) -> Result<(), LockManagerError> {
         let number = self.number;
         let begin = DriverInput::Call(Box::new(move |driver, now| {
-            driver.submit_session_requests(now, number, &asks);
+            driver.submit_session_requests(now, number, &requests);
         }));
         self.inbox.send(begin).map_err(|_| LockFailure::NoReply.into())
     }
@@ -369,8 +367,8 @@ impl Session {
     /// should wait until it has received its last message.
     pub fn say(&self, bytes: Vec<u8>) -> Result<(), LockManagerError> {
         let number = self.number;
-        let say = DriverInput::Call(Box::new(move |driver, _| driver.broadcast_for_session(number, &bytes)));
-        self.inbox.send(say).map_err(|_| LockFailure::NoReply.into())
+        let broadcast = DriverInput::Call(Box::new(move |driver, _| driver.broadcast_for_session(number, &bytes)));
+        self.inbox.send(broadcast).map_err(|_| LockFailure::NoReply.into())
     }
 
     /// Takes a lock if it is available immediately, and returns `None` if others block it. Waits for the master's reply, but not
@@ -383,19 +381,19 @@ impl Session {
         flags: Flags,
         token: u64,
     ) -> Result<Option<Completion>, LockManagerError> {
-        let (number, (tell, told)) = (self.number, sync_channel(1));
-        let ask = LockSessionRequest::Lock { name, mode, flags: flags | Flags::NOQUEUE, token };
+        let (number, (sender, receiver)) = (self.number, sync_channel(1));
+        let request = LockSessionRequest::Lock { name, mode, flags: flags | Flags::NOQUEUE, token };
         let begin = move |driver: &mut Driver, now| {
             driver.take_events();
-            driver.sessions.all.get_mut(&number).and_then(|open| open.tries.insert(token, tell));
-            driver.submit_session_requests(now, number, &[ask]);
+            driver.sessions.all.get_mut(&number).and_then(|open| open.tries.insert(token, sender));
+            driver.submit_session_requests(now, number, &[request]);
         };
         self.inbox.send(DriverInput::Call(Box::new(begin))).map_err(|_| LockFailure::NoReply)?;
-        let end = told.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {
+        let end = receiver.recv_timeout(DRIVER_REPLY_TIMEOUT).or_else(|_| {
             call(&self.inbox, move |driver, _| {
                 driver.sessions.all.get_mut(&number).and_then(|open| open.tries.remove(&token)).is_some()
             })?;
-            told.try_recv().map_err(|_| LockManagerError::from(LockFailure::MasterTimeout(name.to_string())))
+            receiver.try_recv().map_err(|_| LockManagerError::from(LockFailure::MasterTimeout(name.to_string())))
         })??;
         match end.status {
             LockStatus::Again => Ok(None),

@@ -38,31 +38,31 @@ pub enum PollResult {
 }
 
 impl Waiter {
-    /// Sends or polls the request to the daemon of `root`, and pauses briefly if there is no result yet. On each call, `asks`
+    /// Sends or polls the request to the daemon of `root`, and pauses briefly if there is no result yet. On each call, `request`
     /// gives the remaining time to wait for other holders.
     ///
     /// # Errors
     /// If the lock cannot be granted, or the daemon does not reply.
-    pub fn ask(&mut self, root: &Root, asks: &PolledLockRequest) -> Result<PollResult, CallError> {
-        let asked = Instant::now();
+    pub fn ask(&mut self, root: &Root, request: &PolledLockRequest) -> Result<PollResult, CallError> {
+        let sent_at = Instant::now();
         let mut client = ControlClient::connect(root)?;
-        let answer = match self.ticket {
+        let reply = match self.ticket {
             Some(ticket) => client.request::<PollLock>(
-                &LockPoll { ticket, patience_ms: asks.wanted.patience_ms },
+                &LockPoll { ticket, patience_ms: request.wanted.patience_ms },
                 DAEMON_REPLY_TIMEOUT,
             ),
-            None => client.request::<RequestLock>(asks, DAEMON_REPLY_TIMEOUT),
+            None => client.request::<RequestLock>(request, DAEMON_REPLY_TIMEOUT),
         };
         drop(client);
-        let round = match answer {
+        let result = match reply {
             Ok(PolledLockState::Held(held)) => return Ok(PollResult::Held(held)),
             Ok(PolledLockState::Waits(ticket)) => {
                 self.ticket = Some(ticket);
                 // Pause unless the daemon has already blocked, which it does not do if many callers are waiting.
-                std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS).saturating_sub(asked.elapsed()));
+                std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS).saturating_sub(sent_at.elapsed()));
                 return Ok(PollResult::Waits);
             }
-            Ok(PolledLockState::Later(why)) => PollResult::Joins(why),
+            Ok(PolledLockState::Later(reason)) => PollResult::Joins(reason),
             Err(CallError::Refused(failure)) if failure.kind == SUSPENDED => {
                 PollResult::Suspended(failure.message)
             }
@@ -70,7 +70,7 @@ impl Waiter {
         };
         self.ticket = None;
         std::thread::sleep(RETRY_DELAY);
-        Ok(round)
+        Ok(result)
     }
 }
 

@@ -40,7 +40,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
     #[error(
-        "node {0} has it mounted, or is running a tool on it; unmount it there (`gfs2_tool list` on that node shows the mounts)"
+        "node {0} has the device mounted or is running a tool on it; unmount it there (`gfs2_tool list` on that node shows the mounts)"
     )]
     InUse(u32),
     #[error(
@@ -49,25 +49,25 @@ pub enum ClaimError {
     )]
     Copy(u32),
     #[error(
-        "node {0} has mounted a file system with this UUID as a spectator or with an older release, and cannot show whether that \
-         is the same device; unmount it there"
+        "node {0} has mounted a file system with this UUID as a spectator or with an older release, so it cannot prove which device it \
+         uses; unmount it there"
     )]
     Unverifiable(u32),
     #[error(
-        "cannot check whether other nodes have it mounted: no answer within {} s; `plinth dlm explain` shows what is missing",
+        "cannot check whether other nodes have the device mounted: timed out after {} s; run `plinth dlm explain` to see the cause",
         ADMISSION_TIMEOUT.as_secs()
     )]
     Timeout,
     #[error(
-        "cannot check whether other nodes have it mounted: {0}; if you are sure that none has, run `cman_tool leave` on this node \
-         and try again"
+        "cannot check whether other nodes have the device mounted: {0}; if you are sure that none has, run `cman_tool leave` on this \
+         node and try again"
     )]
     NoQuorum(String),
-    #[error("cannot check whether other nodes have it mounted: this node was evicted from its cluster")]
+    #[error("cannot check whether other nodes have the device mounted: this node was evicted from its cluster")]
     Evicted,
-    #[error("cannot check whether other nodes have it mounted: {0}")]
+    #[error("cannot check whether other nodes have the device mounted: {0}")]
     Locks(#[from] ha_locks::LockManagerError),
-    #[error("cannot check whether other nodes have it mounted: {0}")]
+    #[error("cannot check whether other nodes have the device mounted: {0}")]
     Io(#[from] std::io::Error),
 }
 
@@ -93,7 +93,7 @@ pub struct Claim {
 impl Claim {
     /// Claims the device that has `superblock`. While it waits, it reports the reason to `progress` once a second.
     pub fn acquire(
-        around: &dyn MountHost,
+        host: &dyn MountHost,
         superblock: &Superblock,
         usage: &ClaimUsage,
         open: &dyn Fn() -> std::io::Result<StampDevice>,
@@ -103,7 +103,7 @@ impl Claim {
         let is_clustered = text(&superblock.lock_protocol).ends_with("_dlm");
         let name_in =
             |cluster: &str| table.strip_prefix(cluster)?.strip_prefix(':').filter(|name| !name.is_empty());
-        let (home, is_mandatory) = match around.cluster() {
+        let (cluster_lockspace, is_mandatory) = match host.cluster() {
             ClusterState::Member { locks, cluster } => {
                 let name = name_in(&cluster).unwrap_or(FALLBACK_LOCKSPACE).to_owned();
                 (Some(Lockspace { locks, name }), is_clustered && name_in(&cluster).is_some())
@@ -118,9 +118,9 @@ impl Claim {
         let lockspaces = match usage {
             ClaimUsage::Spectator(own) => vec![own.clone()],
             ClaimUsage::Shared(own) => {
-                home.filter(|home| home.name != own.name).into_iter().chain([own.clone()]).collect()
+                cluster_lockspace.filter(|space| space.name != own.name).into_iter().chain([own.clone()]).collect()
             }
-            ClaimUsage::Exclusive => home.into_iter().collect(),
+            ClaimUsage::Exclusive => cluster_lockspace.into_iter().collect(),
         };
         let mut claim = Claim { sessions: Vec::new(), is_mandatory };
         for lockspace in lockspaces {
@@ -192,8 +192,8 @@ impl Admission {
     }
 
     fn run(&self) -> Result<Option<ClaimSession>, ClaimError> {
-        let (session, go_on) = (ClaimSession::open(&self.lockspace)?, &|| self.go_on());
-        let gate = session.lock(&self.lock_name("gate"), Mode::Ex, go_on)?;
+        let (session, check_abandoned) = (ClaimSession::open(&self.lockspace)?, &|| self.go_on());
+        let gate = session.lock(&self.lock_name("gate"), Mode::Ex, check_abandoned)?;
         let own = match &self.usage {
             ClaimUsage::Shared(own) | ClaimUsage::Spectator(own) => Some(own.name.clone()),
             ClaimUsage::Exclusive => None,
@@ -227,7 +227,7 @@ impl Admission {
         if is_spectator {
             return Ok(None);
         }
-        let held = session.lock(if is_peer { &peers } else { &others }, Mode::Pr, go_on)?;
+        let held = session.lock(if is_peer { &peers } else { &others }, Mode::Pr, check_abandoned)?;
         let address =
             if is_peer { Addressee::Peers } else { Addressee::Holder(self.lockspace.locks.me().0, held.0) };
         session.set_responder(Responder {
@@ -236,7 +236,7 @@ impl Admission {
             lockspace: own,
             medium: Arc::clone(&self.medium),
         });
-        session.unlock(gate, go_on)?;
+        session.unlock(gate, check_abandoned)?;
         Ok(Some(session))
     }
 
@@ -244,10 +244,10 @@ impl Admission {
     fn holders(&self, session: &ClaimSession, name: &str) -> Result<Vec<LockParty>, ClaimError> {
         loop {
             self.go_on()?;
-            let mut why = self.lockspace.locks.why(&self.lockspace.name, name)?;
-            if !why.is_partial && why.waits_for.is_empty() && !session.awaits_fence() {
-                why.holders.retain(|holder| holder.mode.is_some_and(|mode| mode != Mode::Nl));
-                return Ok(why.holders);
+            let mut contention = self.lockspace.locks.why(&self.lockspace.name, name)?;
+            if !contention.is_partial && contention.waits_for.is_empty() && !session.awaits_fence() {
+                contention.holders.retain(|holder| holder.mode.is_some_and(|mode| mode != Mode::Nl));
+                return Ok(contention.holders);
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -284,11 +284,11 @@ impl Admission {
 /// What an admission waits for.
 fn obstacle(lockspace: &Lockspace) -> String {
     let all = lockspace.locks.lockspaces().unwrap_or_default();
-    match all.iter().find(|one| one.name == lockspace.name) {
-        Some(one) if !one.fencing.is_empty() => {
-            format!("the fencing of node {} (`fence_tool ls`)", one.fencing[0])
+    match all.iter().find(|space| space.name == lockspace.name) {
+        Some(space) if !space.fencing.is_empty() => {
+            format!("the fencing of node {} (`fence_tool ls`)", space.fencing[0])
         }
-        Some(one) if one.is_joined && !one.is_quorate => "quorum (`cman_tool status`)".into(),
-        _ => "other nodes to show which device they use (`plinth dlm explain`)".into(),
+        Some(space) if space.is_joined && !space.is_quorate => "quorum (`cman_tool status`)".into(),
+        _ => "other nodes to prove which device they use (`plinth dlm explain`)".into(),
     }
 }

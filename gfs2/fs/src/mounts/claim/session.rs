@@ -75,13 +75,13 @@ pub struct ClaimSession {
 }
 
 impl ClaimEvents {
-    fn record(&mut self, heard: &LockSessionEvent) {
-        match heard {
+    fn record(&mut self, event: &LockSessionEvent) {
+        match event {
             LockSessionEvent::Lost | LockSessionEvent::Done(Completion { status: LockStatus::Lost, .. }) => {
                 self.is_lost = true;
             }
             LockSessionEvent::Done(done) => self.done = Some(Ok(*done)),
-            LockSessionEvent::Refused { why, .. } => self.done = Some(Err(*why)),
+            LockSessionEvent::Refused { why: refusal, .. } => self.done = Some(Err(*refusal)),
             LockSessionEvent::Feared(nodes) => self.awaits_fence = !nodes.is_empty(),
             LockSessionEvent::Said(_, bytes) => {
                 match bytes.strip_prefix(PREFIX).map(serde_json::from_slice) {
@@ -150,12 +150,12 @@ impl SharedClaimState {
             let shared = Arc::clone(self);
             let body = move || {
                 if let Err(e) = shared.stamp(&responder, nonce) {
-                    tracing::warn!("GFS2: cannot show another node which device this node uses: {e}");
+                    tracing::warn!(error = %e, "GFS2: cannot answer another node's device identity challenge");
                 }
                 shared.is_stamping.store(false, Ordering::Release);
             };
             if let Err(e) = task::detach("gfs2-stamp", body) {
-                tracing::error!("GFS2: cannot start a thread: {e}");
+                tracing::error!(error = %e, "GFS2: cannot start a thread to answer a device identity challenge");
                 self.is_stamping.store(false, Ordering::Release);
             }
         }
@@ -166,9 +166,9 @@ impl ClaimSession {
     pub fn open(lockspace: &Lockspace) -> Result<ClaimSession, ClaimError> {
         let own = ClaimSession { shared: Arc::default(), _user: lockspace.add_user() };
         let listener = Arc::clone(&own.shared);
-        let session = lockspace.locks.open(&lockspace.name, MASTER_IGNORED_DIGITS, move |heard, _| {
+        let session = lockspace.locks.open(&lockspace.name, MASTER_IGNORED_DIGITS, move |batch, _| {
             let mut events = lock(&listener.events);
-            heard.iter().for_each(|one| events.record(one));
+            batch.iter().for_each(|event| events.record(event));
             listener.changed.notify_all();
         })?;
         *lock(&own.shared.session) = Some(session);
@@ -192,12 +192,12 @@ impl ClaimSession {
 
     fn request(
         &self,
-        ask: LockSessionRequest,
-        go_on: &dyn Fn() -> Result<(), ClaimError>,
+        request: LockSessionRequest,
+        check_abandoned: &dyn Fn() -> Result<(), ClaimError>,
     ) -> Result<LockId, ClaimError> {
-        self.shared.with_session(|session| session.submit(vec![ask]))?;
+        self.shared.with_session(|session| session.submit(vec![request]))?;
         loop {
-            go_on()?;
+            check_abandoned()?;
             match self.poll(|events| events.done.take())? {
                 None => {}
                 Some(Ok(Completion { status: LockStatus::Granted | LockStatus::Unlocked, lock, .. })) => {
@@ -205,27 +205,27 @@ impl ClaimSession {
                 }
                 Some(Ok(_) | Err(LockRefusal::NoQuorum | LockRefusal::Full)) => {
                     std::thread::sleep(POLL_INTERVAL);
-                    self.shared.with_session(|session| session.submit(vec![ask]))?;
+                    self.shared.with_session(|session| session.submit(vec![request]))?;
                 }
                 Some(Err(refusal)) => return Err(ClaimError::Locks(refusal.into())),
             }
         }
     }
 
-    /// Waits for a lock until `go_on` fails.
+    /// Waits for a lock until `check_abandoned` fails.
     pub fn lock(
         &self,
         name: &str,
         mode: Mode,
-        go_on: &dyn Fn() -> Result<(), ClaimError>,
+        check_abandoned: &dyn Fn() -> Result<(), ClaimError>,
     ) -> Result<LockId, ClaimError> {
-        let too_long = ClaimError::Locks(LockRefusal::Invalid("the name of the lock is too long").into());
+        let too_long = ClaimError::Locks(LockRefusal::Invalid("the lock name is too long").into());
         let name = ResourceName::new(name.as_bytes()).ok_or(too_long)?;
-        self.request(LockSessionRequest::Lock { name, mode, flags: Flags::NONE, token: 1 }, go_on)
+        self.request(LockSessionRequest::Lock { name, mode, flags: Flags::NONE, token: 1 }, check_abandoned)
     }
 
-    pub fn unlock(&self, lock: LockId, go_on: &dyn Fn() -> Result<(), ClaimError>) -> Result<(), ClaimError> {
-        self.request(LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 1, value: None }, go_on)
+    pub fn unlock(&self, lock: LockId, check_abandoned: &dyn Fn() -> Result<(), ClaimError>) -> Result<(), ClaimError> {
+        self.request(LockSessionRequest::Unlock { lock, flags: Flags::NONE, token: 1, value: None }, check_abandoned)
             .map(drop)
     }
 

@@ -71,13 +71,13 @@ mod tests {
 
     #[test]
     fn only_a_fresh_stamp_identifies_the_device() {
-        let medium = StampDevice::Registry(Arc::new(MemoryDevice::new(1 << 20, 4096)));
-        medium.write(1).unwrap();
-        let before = medium.read().unwrap();
+        let device = StampDevice::Registry(Arc::new(MemoryDevice::new(1 << 20, 4096)));
+        device.write(1).unwrap();
+        let before = device.read().unwrap();
         assert_eq!(is_same_device(&before, &before, 1), Some(false), "a copy has the old stamp");
-        medium.write(2).unwrap();
-        assert_eq!(is_same_device(&before, &medium.read().unwrap(), 2), Some(true));
-        medium.write(1).unwrap();
-        assert_eq!(is_same_device(&before, &medium.read().unwrap(), 2), None);
+        device.write(2).unwrap();
+        assert_eq!(is_same_device(&before, &device.read().unwrap(), 2), Some(true));
+        device.write(1).unwrap();
+        assert_eq!(is_same_device(&before, &device.read().unwrap(), 2), None);
     }
 }

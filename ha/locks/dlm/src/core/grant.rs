@@ -144,8 +144,8 @@ impl LockTable {
         let r = self.lock(l).resource;
         if self.is_idle(r) && self.resource(r).value.number == 0 {
             // During a rebuild, start from 0, because holders may still report lower sequence numbers.
-            let is_whole = matches!(self.door, GrantGate::Open | GrantGate::Shut);
-            let (number, valid) = (if is_whole { self.forgotten } else { 0 }, !self.is_doubtful);
+            let is_complete = matches!(self.door, GrantGate::Open | GrantGate::Shut);
+            let (number, valid) = (if is_complete { self.forgotten } else { 0 }, !self.is_doubtful);
             let value = &mut self.resource_mut(r).value;
             *value = ValueBlock { number, valid, ..*value };
         }
@@ -238,9 +238,9 @@ impl LockTable {
 
     /// Demotes a converting lock to NL.
     pub fn demote(&mut self, l: u32) {
-        let Lock { queue, who, id, resource, .. } = *self.lock(l);
+        let Lock { queue, who: holder, id, resource, .. } = *self.lock(l);
         let family = self.resource(resource).family;
-        self.effects.push(HolderNotification::Demoted { who, id, family });
+        self.effects.push(HolderNotification::Demoted { who: holder, id, family });
         self.take(l);
         let lock = self.lock_mut(l);
         (lock.mode, lock.marks) = (Some(Mode::Nl), lock.marks | DEMOTED);
@@ -357,10 +357,10 @@ impl LockTable {
         let own = |mode: Mode| u32::from(lock.queue == LockQueue::Converting && lock.wanted == mode);
         let blocks = |mode: &&Mode| !held.is_compatible(**mode) && wanted[**mode as usize] > own(**mode);
         let Some(&mode) = Mode::ALL.iter().rfind(blocks) else { return };
-        if lock.told.is_none_or(|told| told < mode) {
+        if lock.told.is_none_or(|notified_mode| notified_mode < mode) {
             lock.told = Some(mode);
-            let Lock { who, id, token, .. } = *lock;
-            self.effects.push(HolderNotification::Blocks { who, id, token, family, mode });
+            let Lock { who: holder, id, token, .. } = *lock;
+            self.effects.push(HolderNotification::Blocks { who: holder, id, token, family, mode });
         }
     }
 
@@ -424,14 +424,14 @@ impl LockTable {
             return;
         }
         let middle = |mode: Option<Mode>| mode.filter(|mode| is_pr_or_cw(*mode));
-        let firm = self.queued(r, LockQueue::Granted).find_map(|l| middle(self.lock(l).mode));
+        let granted_mode = self.queued(r, LockQueue::Granted).find_map(|l| middle(self.lock(l).mode));
         let any = || self.queued(r, LockQueue::Converting).find_map(|l| middle(self.lock(l).mode));
-        let Some(right) = firm.or_else(any) else { return };
+        let Some(effective_mode) = granted_mode.or_else(any) else { return };
         for l in self.queued(r, LockQueue::Converting).collect::<Vec<_>>() {
             let Lock { mode, wanted, flags, .. } = *self.lock(l);
-            let becomes = wanted == right || flags.alternate_mode(wanted) == Some(right);
-            if middle(mode).is_some_and(|mode| mode != right) && becomes {
-                self.grant(now, l, right);
+            let becomes = wanted == effective_mode || flags.alternate_mode(wanted) == Some(effective_mode);
+            if middle(mode).is_some_and(|mode| mode != effective_mode) && becomes {
+                self.grant(now, l, effective_mode);
             }
         }
     }

@@ -15,7 +15,7 @@ impl ResourceIndex {
         self.places.len().wrapping_sub(1)
     }
 
-    pub fn find(&self, hash: u32, is_it: impl Fn(u32) -> bool) -> Option<u32> {
+    pub fn find(&self, hash: u32, is_match: impl Fn(u32) -> bool) -> Option<u32> {
         if self.places.is_empty() {
             return None;
         }
@@ -23,7 +23,7 @@ impl ResourceIndex {
         loop {
             match self.places[at] {
                 NONE => return None,
-                r if is_it(r) => return Some(r),
+                r if is_match(r) => return Some(r),
                 _ => at = (at + 1) & self.mask(),
             }
         }
@@ -31,8 +31,8 @@ impl ResourceIndex {
 
     pub fn insert(&mut self, hash: u32, r: u32, resources: &[Resource]) {
         if (self.count + 1) * 4 > self.places.len() * 3 {
-            let places = vec![NONE; (self.places.len() * 2).max(64)];
-            let old = std::mem::replace(&mut self.places, places);
+            let slots = vec![NONE; (self.places.len() * 2).max(64)];
+            let old = std::mem::replace(&mut self.places, slots);
             for r in old.into_iter().filter(|r| *r != NONE) {
                 self.place(resources[r as usize].hash, r);
             }
@@ -63,8 +63,8 @@ impl ResourceIndex {
             if other == NONE {
                 break;
             }
-            let home = resources[other as usize].hash as usize & mask;
-            if at.wrapping_sub(home) & mask >= at.wrapping_sub(hole) & mask {
+            let ideal_slot = resources[other as usize].hash as usize & mask;
+            if at.wrapping_sub(ideal_slot) & mask >= at.wrapping_sub(hole) & mask {
                 self.places[hole] = other;
                 hole = at;
             }

@@ -1,7 +1,7 @@
 //! The tables of resources and locks. A master's decisions are in `grant`.
 //!
 //! Locks and resources are stored in two vectors and refer to each other by index. Freed slots are reused first, so locking and
-//! unlocking allocate nothing once the vectors have grown. `index` finds resources by name. Each shard (a *family* in the code)
+//! unlocking allocate nothing once the vectors have grown. `index` finds resources by name. Each shard
 //! has its own list of resources, because mastership moves shard by shard.
 
 mod grant;
@@ -270,15 +270,15 @@ impl LockTable {
     /// Finds a resource by name.
     pub fn find(&self, name: &[u8]) -> Option<u32> {
         let hash = slot_index_of(name);
-        let is_it = |r: u32| self.resource(r).hash == hash && self.resource(r).name.as_bytes() == name;
-        self.index.find(hash, is_it)
+        let is_match = |r: u32| self.resource(r).hash == hash && self.resource(r).name.as_bytes() == name;
+        self.index.find(hash, is_match)
     }
 
     /// Finds a resource by name, or creates it.
     pub fn find_or_create_resource(&mut self, name: &ResourceName, family: u16) -> u32 {
         let hash = slot_index_of(name.as_bytes());
-        let is_it = |r: u32| self.resource(r).hash == hash && self.resource(r).name == *name;
-        if let Some(r) = self.index.find(hash, is_it) {
+        let is_match = |r: u32| self.resource(r).hash == hash && self.resource(r).name == *name;
+        if let Some(r) = self.index.find(hash, is_match) {
             return r;
         }
         let next = self.families[usize::from(family)];
@@ -377,7 +377,7 @@ impl LockTable {
 
     /// Drops a resource that has no locks.
     pub fn drop_resource(&mut self, r: u32) {
-        debug_assert!(self.is_idle(r), "it has locks");
+        debug_assert!(self.is_idle(r), "cannot drop a resource that has locks");
         self.wake(r);
         self.forgotten = self.forgotten.max(self.resource(r).value.number);
         let (hash, family) = (self.resource(r).hash, self.resource(r).family);
@@ -424,10 +424,10 @@ impl LockTable {
             self.locks.len() as u32 - 1
         } else {
             let l = self.free_lock_head;
-            let place = self.lock_mut(l);
-            let next = place.next;
-            lock.generation = place.generation;
-            *place = lock;
+            let slot = self.lock_mut(l);
+            let next = slot.next;
+            lock.generation = slot.generation;
+            *slot = lock;
             self.free_lock_head = next;
             l
         };
@@ -446,8 +446,8 @@ impl LockTable {
     pub fn own(&self, id: u64) -> Option<u32> {
         let l = id as u32;
         let lock = self.locks.get(l as usize)?;
-        let lives = lock.who == LOCAL_HOLDER && lock.id == id && lock.resource != NONE;
-        lives.then_some(l)
+        let is_live = lock.who == LOCAL_HOLDER && lock.id == id && lock.resource != NONE;
+        is_live.then_some(l)
     }
 
     /// A generation that no lock ID of this table has.
@@ -502,15 +502,15 @@ impl LockTable {
         let list = &mut self.resources[r as usize].lists[queue as usize];
         let lock = &mut self.locks[l as usize];
         lock.queue = queue;
-        let beside = if first { list.head } else { list.tail };
-        (lock.previous, lock.next) = if first { (NONE, beside) } else { (beside, NONE) };
+        let neighbour = if first { list.head } else { list.tail };
+        (lock.previous, lock.next) = if first { (NONE, neighbour) } else { (neighbour, NONE) };
         *(if first { &mut list.head } else { &mut list.tail }) = l;
-        if beside == NONE {
+        if neighbour == NONE {
             (list.head, list.tail) = (l, l);
         } else if first {
-            self.lock_mut(beside).previous = l;
+            self.lock_mut(neighbour).previous = l;
         } else {
-            self.lock_mut(beside).next = l;
+            self.lock_mut(neighbour).next = l;
         }
     }
 

@@ -111,19 +111,19 @@ impl Lockspace {
             // `tell` skips this node itself.
             self.tell(node, &Message::Search { number });
         }
-        let answer = self.waits(now);
-        self.handle_wait_edges(now, self.me, number, true, answer);
+        let local_edges = self.waits(now);
+        self.handle_wait_edges(now, self.me, number, true, local_edges);
     }
 
     pub(super) fn send_wait_edges(&mut self, now: Mono, to: NodeId, number: u64) {
-        let (waits, gone) = self.waits(now);
+        let (waits, released) = self.waits(now);
         for waits in waits.chunks(WAITS_PER_MESSAGE) {
             let waits = waits.to_vec();
             self.tell(to, &Message::Waits { number, is_last: false, waits, gone: Vec::new() });
         }
-        for gone in gone.chunks(WAITS_PER_MESSAGE) {
-            let gone = gone.to_vec();
-            self.tell(to, &Message::Waits { number, is_last: false, waits: Vec::new(), gone });
+        for released in released.chunks(WAITS_PER_MESSAGE) {
+            let released = released.to_vec();
+            self.tell(to, &Message::Waits { number, is_last: false, waits: Vec::new(), gone: released });
         }
         self.tell(to, &Message::Waits { number, is_last: true, waits: Vec::new(), gone: Vec::new() });
     }
@@ -131,11 +131,11 @@ impl Lockspace {
     /// The wait-for edges of the resources that this node masters, and its locks whose release is still in flight.
     fn waits(&self, now: Mono) -> (Vec<WaitEdge>, Vec<u64>) {
         let mut waits = Vec::new();
-        let mut gone = Vec::new();
+        let mut released = Vec::new();
         for l in self.core.all() {
             let lock = self.core.lock(l);
             if matches!(lock.pending, PendingOp::Release | PendingOp::Unlock) {
-                gone.push(lock.id);
+                released.push(lock.id);
             }
             let resource = self.core.resource(lock.resource);
             let is_queued = matches!(lock.queue, LockQueue::Converting | LockQueue::Waiting);
@@ -148,11 +148,11 @@ impl Lockspace {
             }
             let age_ms = now.since(lock.since).as_millis() as u64;
             let name = resource.name.as_bytes();
-            let claims = self.blocking_entries(l).into_iter();
+            let blockers = self.blocking_entries(l).into_iter();
             let wait = |holds| WaitEdge { waits: self.claim(lock), holds, name: name.to_vec(), age_ms };
-            waits.extend(claims.map(wait).take(WAITS_MAX));
+            waits.extend(blockers.map(wait).take(WAITS_MAX));
         }
-        (waits, gone)
+        (waits, released)
     }
 
     fn claim(&self, lock: &Lock) -> LockVersion {
@@ -185,16 +185,16 @@ impl Lockspace {
         from: NodeId,
         number: u64,
         is_last: bool,
-        (waits, gone): (Vec<WaitEdge>, Vec<u64>),
+        (waits, released): (Vec<WaitEdge>, Vec<u64>),
     ) {
         let search = &mut self.search;
         if number != search.number || !search.asked.contains(&from) {
             return;
         }
-        let room = (WAITS_MAX * base::NODES_MAX).saturating_sub(search.heard.len());
-        let waits = waits.into_iter().take(room);
+        let capacity = (WAITS_MAX * base::NODES_MAX).saturating_sub(search.heard.len());
+        let waits = waits.into_iter().take(capacity);
         search.heard.extend(waits.map(|wait| ((wait.waits, wait.holds), (wait.name, wait.age_ms))));
-        search.gone.extend(gone.into_iter().take(room).map(|id| (from, id)));
+        search.gone.extend(released.into_iter().take(capacity).map(|id| (from, id)));
         if !is_last {
             return;
         }
@@ -202,18 +202,18 @@ impl Lockspace {
         if !search.asked.is_empty() {
             return;
         }
-        let mut heard = std::mem::take(&mut search.heard);
+        let mut edges = std::mem::take(&mut search.heard);
         if let Some(persistent_edges) = &search.persistent_edges {
-            heard.retain(|wait, _| persistent_edges.contains_key(wait));
+            edges.retain(|wait, _| persistent_edges.contains_key(wait));
         }
         search.round += 1;
-        if search.round < SEARCH_ROUNDS && !heard.is_empty() {
-            search.persistent_edges = Some(heard);
+        if search.round < SEARCH_ROUNDS && !edges.is_empty() {
+            search.persistent_edges = Some(edges);
             return self.run_request_batch(now);
         }
-        let gone = std::mem::take(&mut search.gone);
-        heard.retain(|(_, holds), _| !gone.contains(&(holds.process.node, holds.id)));
-        self.decide(now, &heard);
+        let released = std::mem::take(&mut search.gone);
+        edges.retain(|(_, holds), _| !released.contains(&(holds.process.node, holds.id)));
+        self.decide(now, &edges);
     }
 
     /// Finds a cycle, and cancels the request in it that has waited for the shortest time.
@@ -269,7 +269,7 @@ impl Lockspace {
 
     /// Handles the confirmation that the victim was cancelled, and searches for further deadlocks.
     pub(super) fn judged(&mut self, now: Mono, by: NodeId) {
-        if self.search.victim_master.take_if(|judge| *judge == by).is_some() {
+        if self.search.victim_master.take_if(|master| *master == by).is_some() {
             self.start_deadlock_search(now);
         }
     }
@@ -288,25 +288,25 @@ fn cycle(waits: &WaitGraph) -> Option<Vec<WaitEdge>> {
     // Visit each process once. If no cycle was reachable from it, no other path finds one through it.
     let mut seen = BTreeSet::new();
     for start in of.keys() {
-        let mut way: Vec<(Process, usize)> = vec![(*start, 0)];
-        while let Some((process, next)) = way.last_mut() {
+        let mut path: Vec<(Process, usize)> = vec![(*start, 0)];
+        while let Some((process, next)) = path.last_mut() {
             let wait = of.get(process).and_then(|all| all.get(*next));
             let Some((_, holds)) = wait.filter(|_| !seen.contains(process)) else {
                 seen.insert(*process);
-                way.pop();
+                path.pop();
                 continue;
             };
             *next += 1;
             let to = holds.process;
-            if let Some(first) = way.iter().position(|(process, _)| *process == to) {
+            if let Some(first) = path.iter().position(|(process, _)| *process == to) {
                 let wait = |(process, next): &(Process, usize)| {
                     let (claim, holds) = of[process][next - 1];
                     let (name, age_ms) = waits[&(*claim, *holds)].clone();
                     WaitEdge { waits: *claim, holds: *holds, name, age_ms }
                 };
-                return Some(way[first..].iter().map(wait).collect());
+                return Some(path[first..].iter().map(wait).collect());
             }
-            way.push((to, 0));
+            path.push((to, 0));
         }
     }
     None
@@ -333,8 +333,8 @@ mod tests {
     fn only_cycles_are_reported_as_deadlocks() {
         assert_eq!(found(&[(1, 2), (1, 3), (2, 4), (3, 4), (4, 5)]), None);
         assert_eq!(found(&[(1, 2), (2, 3), (2, 4), (4, 1)]), Some(vec![1, 2, 4]));
-        assert_eq!(found(&[(9, 1), (1, 2), (2, 1)]), Some(vec![1, 2]), "not who only waits for it");
-        assert_eq!(found(&[(3, 3)]), Some(vec![3]), "one that waits for itself");
+        assert_eq!(found(&[(9, 1), (1, 2), (2, 1)]), Some(vec![1, 2]), "a process that only waits for the cycle is not part of it");
+        assert_eq!(found(&[(3, 3)]), Some(vec![3]), "a process that waits for itself is a cycle");
         // Each process is visited once, however many paths there are.
         let ladder: Vec<(u32, u32)> = (1..200).flat_map(|n| [(n, n + 1), (n, n + 2)]).collect();
         assert_eq!(found(&ladder), None);

@@ -45,39 +45,39 @@ pub(super) struct PendingJoin {
 }
 
 impl PendingJoin {
-    fn is_matching_response(&self, me: NodeId, word: &LockspaceBroadcast) -> bool {
+    fn is_matching_response(&self, me: NodeId, broadcast: &LockspaceBroadcast) -> bool {
         let asked = self.heard.as_ref().map(|(number, _)| *number);
-        matches!(word, LockspaceBroadcast::State { to, number, .. } if *to == me && Some(*number) == asked)
+        matches!(broadcast, LockspaceBroadcast::State { to, number, .. } if *to == me && Some(*number) == asked)
     }
 }
 
 impl Lockspace {
     /// Handles a group event.
-    pub fn handle_group_event(&mut self, now: Mono, news: &GroupEvent) {
-        match news {
+    pub fn handle_group_event(&mut self, now: Mono, event: &GroupEvent) {
+        match event {
             GroupEvent::Active { .. } => {
                 self.is_active = true;
                 self.go_on(now);
             }
             GroupEvent::Suspended => self.is_active = false,
-            GroupEvent::Evicted { why } => {
-                let is_in = matches!(self.standing, JoinState::In);
-                self.lose(why);
-                if !is_in {
+            GroupEvent::Evicted { why: reason } => {
+                let was_joined = matches!(self.standing, JoinState::In);
+                self.lose(reason);
+                if !was_joined {
                     // Report the loss even if there were no locks, because the node rejoins only after all of its groups have
                     // confirmed their release.
-                    self.events.push_back(LockEvent::Lost { why: why.clone() });
+                    self.events.push_back(LockEvent::Lost { why: reason.clone() });
                 }
             }
-            GroupEvent::Ended { why } => self.lose(why),
-            GroupEvent::Members(group) if group.joined.iter().any(|life| life.node == self.me) => {
+            GroupEvent::Ended { why: reason } => self.lose(reason),
+            GroupEvent::Members(group) if group.joined.iter().any(|incarnation| incarnation.node == self.me) => {
                 self.come(now, group);
             }
             _ => match &mut self.standing {
                 JoinState::Out => {}
-                JoinState::Comes(_) => self.learn(now, news),
+                JoinState::Comes(_) => self.learn(now, event),
                 JoinState::In => {
-                    self.apply(now, news);
+                    self.apply(now, event);
                     self.read_ahead(now);
                 }
             },
@@ -85,7 +85,7 @@ impl Lockspace {
     }
 
     /// Drops all of this node's locks and state.
-    fn lose(&mut self, why: &str) {
+    fn lose(&mut self, reason: &str) {
         for l in self.core.all().collect::<Vec<_>>() {
             self.core.take(l);
             let lock = self.core.lock_mut(l);
@@ -102,7 +102,7 @@ impl Lockspace {
         self.core.effects.clear();
         self.core.stalled.clear();
         if matches!(self.standing, JoinState::In) {
-            self.events.push_back(LockEvent::Lost { why: why.to_owned() });
+            self.events.push_back(LockEvent::Lost { why: reason.to_owned() });
         }
         self.last = self.last.max(self.epoch);
         (self.standing, self.is_active, self.epoch) = (JoinState::Out, false, 0);
@@ -117,7 +117,7 @@ impl Lockspace {
 
     fn come(&mut self, now: Mono, group: &Group) {
         if !matches!(self.standing, JoinState::Out) {
-            self.lose("this node came to its group anew");
+            self.lose("this node has rejoined the lockspace's group");
         }
         self.record_membership_change(group);
         let before = group.all.iter().copied().filter(|id| *id != self.me).collect();
@@ -131,17 +131,17 @@ impl Lockspace {
     }
 
     fn request_or_create_state(&mut self, now: Mono) {
-        let JoinState::Comes(comes) = &mut self.standing else { return };
-        if comes.before.is_empty() {
-            let PendingJoin { all, feared, place, has_met, .. } = std::mem::take(comes);
+        let JoinState::Comes(join) = &mut self.standing else { return };
+        if join.before.is_empty() {
+            let PendingJoin { all, feared, place, has_met, .. } = std::mem::take(join);
             // Exceed all earlier epochs, whose frames may still be in flight. The group's order restarts if all nodes had left.
             self.epoch = (place << EVENT_COUNTER_BITS)
                 .max(((self.last >> EVENT_COUNTER_BITS) + 1) << EVENT_COUNTER_BITS);
             self.begin(now, &all, &feared, !has_met && feared.is_empty());
         } else {
-            comes.has_met = true;
-            comes.asked += 1;
-            let number = comes.asked;
+            join.has_met = true;
+            join.asked += 1;
+            let number = join.asked;
             self.say(&LockspaceBroadcast::Ask { number });
         }
     }
@@ -167,8 +167,8 @@ impl Lockspace {
                 self.members.add(member);
             }
         }
-        for life in feared.iter().filter(|life| all.iter().all(|m| m.node != life.node)) {
-            let lost = Member { life: Some(life.clone()), is_lost: true, ..Member::new(life.node) };
+        for incarnation in feared.iter().filter(|incarnation| all.iter().all(|m| m.node != incarnation.node)) {
+            let lost = Member { life: Some(incarnation.clone()), is_lost: true, ..Member::new(incarnation.node) };
             self.members.add(lost);
         }
     }
@@ -179,59 +179,59 @@ impl Lockspace {
     }
 
     /// Handles a group event while this node is still waiting for the state.
-    fn learn(&mut self, now: Mono, news: &GroupEvent) {
-        let JoinState::Comes(comes) = &mut self.standing else { return };
-        match news {
+    fn learn(&mut self, now: Mono, event: &GroupEvent) {
+        let JoinState::Comes(join) = &mut self.standing else { return };
+        match event {
             GroupEvent::Members(group) => {
                 self.record_membership_change(group);
-                let JoinState::Comes(comes) = &mut self.standing else { return };
-                comes.all.clone_from(&group.all);
-                comes.feared.clone_from(&group.feared);
-                comes.place = group.place;
+                let JoinState::Comes(join) = &mut self.standing else { return };
+                join.all.clone_from(&group.all);
+                join.feared.clone_from(&group.feared);
+                join.place = group.place;
                 group.left.iter().for_each(|id| {
-                    comes.before.remove(id);
+                    join.before.remove(id);
                 });
                 if !group.left.is_empty() {
                     // Ask again, because the departed member may have been about to reply.
                     self.request_or_create_state(now);
                 }
             }
-            GroupEvent::Harmless(life) => comes.feared.retain(|feared| !feared.is_covered_by(life)),
+            GroupEvent::Harmless(incarnation) => join.feared.retain(|feared| !feared.is_covered_by(incarnation)),
             GroupEvent::Message { from, bytes } => match LockspaceBroadcast::decode(bytes) {
                 Some(LockspaceBroadcast::Ask { number }) if *from == self.me => {
-                    comes.heard = Some((number, comes.feared.clone()));
-                    comes.later.clear();
+                    join.heard = Some((number, join.feared.clone()));
+                    join.later.clear();
                     return;
                 }
-                Some(word @ LockspaceBroadcast::State { .. })
-                    if comes.is_matching_response(self.me, &word) =>
+                Some(broadcast @ LockspaceBroadcast::State { .. })
+                    if join.is_matching_response(self.me, &broadcast) =>
                 {
-                    self.know(now, &word, news);
+                    self.know(now, &broadcast, event);
                     return;
                 }
                 Some(LockspaceBroadcast::State { to, .. }) if to != self.me => {
-                    comes.before.insert(to);
+                    join.before.insert(to);
                 }
                 _ => {}
             },
             _ => {}
         }
-        let JoinState::Comes(comes) = &mut self.standing else { return };
-        if comes.heard.is_some() {
-            comes.later.push(news.clone());
+        let JoinState::Comes(join) = &mut self.standing else { return };
+        if join.heard.is_some() {
+            join.later.push(event.clone());
         }
-        if comes.later.len() > BACKLOG_MAX {
-            (comes.heard, comes.later) = (None, Vec::new());
+        if join.later.len() > BACKLOG_MAX {
+            (join.heard, join.later) = (None, Vec::new());
             self.request_or_create_state(now);
         }
     }
 
     /// Adopts the state as of this node's request, and then applies the events since.
-    fn know(&mut self, now: Mono, state: &LockspaceBroadcast, news: &GroupEvent) {
+    fn know(&mut self, now: Mono, state: &LockspaceBroadcast, event: &GroupEvent) {
         let LockspaceBroadcast::State { epoch, tail, members, masters, .. } = state else { return };
-        let JoinState::Comes(comes) = &mut self.standing else { return };
-        let Some((_, feared)) = comes.heard.take() else { return };
-        let later = std::mem::take(&mut comes.later);
+        let JoinState::Comes(join) = &mut self.standing else { return };
+        let Some((_, feared)) = join.heard.take() else { return };
+        let later = std::mem::take(&mut join.later);
         (self.epoch, self.tail) = (*epoch, *tail);
         self.meet(members, &feared);
         let each = masters.iter().flat_map(|(node, count)| std::iter::repeat_n(*node, usize::from(*count)));
@@ -244,22 +244,22 @@ impl Lockspace {
         for earlier in &later {
             self.apply(now, earlier);
         }
-        self.apply(now, news);
+        self.apply(now, event);
         self.enter(now);
         self.read_ahead(now);
     }
 
     /// Applies a group event to the shared state.
-    fn apply(&mut self, now: Mono, news: &GroupEvent) {
+    fn apply(&mut self, now: Mono, event: &GroupEvent) {
         self.epoch = self.epoch.saturating_add(1);
         // Abandon the deadlock search, whose replies may never arrive.
         self.search = super::deadlock::DeadlockSearch::default();
-        match news {
+        match event {
             GroupEvent::Members(group) => self.regroup(now, group),
-            GroupEvent::Harmless(life) => self.release(now, life),
+            GroupEvent::Harmless(incarnation) => self.release(now, incarnation),
             GroupEvent::Message { from, bytes } => {
-                if let Some(word) = LockspaceBroadcast::decode(bytes) {
-                    self.handle_broadcast(now, *from, &word);
+                if let Some(broadcast) = LockspaceBroadcast::decode(bytes) {
+                    self.handle_broadcast(now, *from, &broadcast);
                 }
             }
             _ => {}
@@ -267,8 +267,8 @@ impl Lockspace {
         self.progress(now);
     }
 
-    fn handle_broadcast(&mut self, now: Mono, from: NodeId, word: &LockspaceBroadcast) {
-        match word {
+    fn handle_broadcast(&mut self, now: Mono, from: NodeId, broadcast: &LockspaceBroadcast) {
+        match broadcast {
             LockspaceBroadcast::Ask { number } => {
                 let Some(member) = self.members.find_mut(from) else { return };
                 member.asked = *number;
@@ -279,8 +279,8 @@ impl Lockspace {
             LockspaceBroadcast::State { to, number, .. } => self.greet(*to, *number),
             LockspaceBroadcast::Move { to, families } => {
                 let knows = self.members.synced_members().contains(to);
-                let is_its = |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
-                let moves: Vec<_> = families.iter().filter(is_its).map(|family| (*family, *to)).collect();
+                let is_senders = |f: &&u16| self.families.get(usize::from(**f)).is_some_and(|f| f.master == from);
+                let moves: Vec<_> = families.iter().filter(is_senders).map(|family| (*family, *to)).collect();
                 // Only the current master knows what a failed node holds, so shards do not move until all failed nodes are
                 // fenced.
                 if knows && *to != from && self.feared.is_empty() {
@@ -340,13 +340,13 @@ impl Lockspace {
             let Some(who) = self.members.find(*node) else { continue };
             if let Some(member) = self.members.find_mut(*node) {
                 member.is_lost = true;
-                member.life = group.feared.iter().find(|life| life.node == *node).cloned();
+                member.life = group.feared.iter().find(|incarnation| incarnation.node == *node).cloned();
             }
             self.members.link(*node).close();
             touched.extend(self.stop_waiting(now, who));
         }
-        for life in &group.joined {
-            self.members.add(Member::new(life.node));
+        for incarnation in &group.joined {
+            self.members.add(Member::new(incarnation.node));
         }
         self.record_membership_change(group);
         let masters = self.members.lasting();
@@ -389,13 +389,13 @@ impl Lockspace {
     }
 
     /// Frees the locks of an incarnation that has been fenced or has left.
-    fn release(&mut self, now: Mono, life: &NodeIncarnation) {
-        self.feared.retain(|feared| !feared.is_covered_by(life));
-        let is_it = |m: &Member| {
-            m.is_lost && m.node == life.node && m.life.as_ref().is_none_or(|lost| lost.is_covered_by(life))
+    fn release(&mut self, now: Mono, incarnation: &NodeIncarnation) {
+        self.feared.retain(|feared| !feared.is_covered_by(incarnation));
+        let is_covered = |m: &Member| {
+            m.is_lost && m.node == incarnation.node && m.life.as_ref().is_none_or(|lost| lost.is_covered_by(incarnation))
         };
-        let over: Vec<u8> = self.members.iter().filter(|(_, m)| is_it(m)).map(|(who, _)| who).collect();
-        for who in over {
+        let ended: Vec<u8> = self.members.iter().filter(|(_, m)| is_covered(m)).map(|(who, _)| who).collect();
+        for who in ended {
             let (touched, writers) = self.strike(who);
             self.members.all[usize::from(who)] = None;
             self.invalidate_writer_values(who, writers);
@@ -414,18 +414,18 @@ impl Lockspace {
         link.open(self.epoch);
         let (touched, mut writers) = self.strike(who);
         writers.extend(self.stop_awaiting_report(who));
-        let (mut own, mut its) = (Vec::new(), Vec::new());
-        for (family, known) in self.families.iter().enumerate() {
-            if known.master == self.me {
-                own.push(family as u16);
-            } else if known.master == other {
-                its.push(family as u16);
+        let (mut local_shards, mut peer_shards) = (Vec::new(), Vec::new());
+        for (family, entry) in self.families.iter().enumerate() {
+            if entry.master == self.me {
+                local_shards.push(family as u16);
+            } else if entry.master == other {
+                peer_shards.push(family as u16);
             }
         }
-        its.into_iter().for_each(|family| self.report_shard_locks(now, family));
+        peer_shards.into_iter().for_each(|family| self.report_shard_locks(now, family));
         self.tell(other, &Message::Told { epoch: self.epoch });
-        if !own.is_empty() {
-            self.gather(now, own, 1 << who, writers);
+        if !local_shards.is_empty() {
+            self.gather(now, local_shards, 1 << who, writers);
         }
         self.grant_on_resources(now, touched);
     }

@@ -16,8 +16,8 @@ use crate::wire::Message;
 impl Lockspace {
     /// Whether the sender is the shard's master, and already was when it sent the message.
     fn decides(&self, (_, node, epoch): MessageOrigin, family: u16) -> bool {
-        let known = self.families.get(usize::from(family));
-        known.is_some_and(|known| known.master == node && known.since <= epoch)
+        let entry = self.families.get(usize::from(family));
+        entry.is_some_and(|entry| entry.master == node && entry.since <= epoch)
     }
 
     pub(super) fn handle_completion(
@@ -29,8 +29,8 @@ impl Lockspace {
         value: Option<ValueBlock>,
     ) {
         let Some(l) = self.core.own(id).filter(|_| self.decides(from, family)) else { return };
-        let Lock { pending, op: asked, resource: r, mode: held, wanted, flags, .. } = *self.core.lock(l);
-        if pending == PendingOp::Nothing || asked != op || self.core.resource(r).family != family {
+        let Lock { pending, op: pending_op, resource: r, mode: held, wanted, flags, .. } = *self.core.lock(l);
+        if pending == PendingOp::Nothing || pending_op != op || self.core.resource(r).family != family {
             return;
         }
         if let Some(value) =
@@ -40,7 +40,7 @@ impl Lockspace {
         }
         self.core.take(l);
         let lock = self.core.lock_mut(l);
-        let is_kept = pending != PendingOp::Unlock && mode.is_some();
+        let is_retained = pending != PendingOp::Unlock && mode.is_some();
         let used = if pending == PendingOp::Release {
             ValueBlockEffect::Nothing
         } else {
@@ -53,7 +53,7 @@ impl Lockspace {
         // The value is as the master reported it, so the local grant state must not invalidate it.
         self.core.door = GrantGate::Open;
         let lock = self.core.lock_mut(l);
-        if is_kept {
+        if is_retained {
             lock.mode = mode;
             self.core.put(l, LockQueue::Granted, false);
             self.core.done(l, status, reads);
@@ -69,12 +69,12 @@ impl Lockspace {
     /// Whether this node has written a newer value that has not reached the master yet. If that message is lost, only this node
     /// has the value.
     fn has_newer_value(&self, r: u32, value: &ValueBlock) -> bool {
-        let is_on_its_way = |l: u32| {
+        let is_in_flight = |l: u32| {
             let lock = self.core.lock(l);
             lock.who == LOCAL_HOLDER && lock.pending != PendingOp::Nothing && lock.marks & WROTE != 0
         };
         value.number < self.core.resource(r).value.number
-            && self.core.locks_of(r).into_iter().any(is_on_its_way)
+            && self.core.locks_of(r).into_iter().any(is_in_flight)
     }
 
     pub(super) fn handle_blocking_notice(&mut self, from: MessageOrigin, family: u16, id: u64, mode: Mode) {
@@ -101,23 +101,23 @@ impl Lockspace {
         let Lock { id, op, mode, wanted, flags, pid, pending, marks, since, .. } = *lock;
         let resource = self.core.resource(lock.resource);
         let (family, name) = (resource.family, resource.name);
-        let known = Some(resource.value).filter(|v| v.number > 0 || !v.valid);
+        let known_value = Some(resource.value).filter(|v| v.number > 0 || !v.valid);
         let to: NodeId = self.families[usize::from(family)].master;
         let name = name.as_bytes();
         let age_us = now.since(since).as_micros() as u64;
         if pending == PendingOp::Unlock {
-            let value = known.filter(|_| marks & WROTE != 0);
+            let value = known_value.filter(|_| marks & WROTE != 0);
             self.tell(to, &Message::Gone { name, id, op, value });
             return;
         }
-        let asks = lock.asks();
-        let value = known.filter(|_| mode.is_some());
-        let wanted = Some(wanted).filter(|_| asks);
+        let awaits_grant = lock.asks();
+        let value = known_value.filter(|_| mode.is_some());
+        let wanted = Some(wanted).filter(|_| awaits_grant);
         self.tell(to, &Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value });
         if let (PendingOp::Release, Some(wanted)) = (pending, mode) {
             self.tell(to, &Message::Convert { family, id, op, wanted, flags, value: None });
         }
-        if asks && marks & CANCELLED != 0 {
+        if awaits_grant && marks & CANCELLED != 0 {
             self.tell(to, &Message::Cancel { family, id, op });
         }
     }

@@ -37,7 +37,7 @@ impl Lockspace {
         }
         let LockRequest { mode, flags, pid, token, .. } = *request;
         check(flags, mode, true)?;
-        let name = ResourceName::new(request.name).ok_or(LockRefusal::Invalid("a name has 1 to 64 bytes"))?;
+        let name = ResourceName::new(request.name).ok_or(LockRefusal::Invalid("a resource name must be 1 to 64 bytes long"))?;
         if flags.has(Flags::ORPHAN) {
             return self.adopt_orphan(request);
         }
@@ -110,18 +110,18 @@ impl Lockspace {
         let l = self.idle_lock(lock)?;
         let Lock { resource: r, mode: held, .. } = *self.core.lock(l);
         let held = held.ok_or(LockRefusal::Busy)?;
-        let gives_up = held.gives_up(mode);
-        if !gives_up {
+        let is_down_conversion = held.gives_up(mode);
+        if !is_down_conversion {
             self.check_request_allowed(now)?;
         }
         check(flags, mode, false)?;
         let writes = Mode::value_block_effect(Some(held), mode) == ValueBlockEffect::Write;
         let written = if writes { self.write(r, flags, value) } else { None };
-        let place = self.core.lock_mut(l);
-        (place.token, place.wanted, place.op) = (token, mode, place.op.wrapping_add(1));
-        place.flags = Flags(flags.0 | place.flags.0 & RETAINED_FLAGS);
-        place.pending = if gives_up { PendingOp::Release } else { PendingOp::Convert };
-        let op = place.op;
+        let entry = self.core.lock_mut(l);
+        (entry.token, entry.wanted, entry.op) = (token, mode, entry.op.wrapping_add(1));
+        entry.flags = Flags(flags.0 | entry.flags.0 & RETAINED_FLAGS);
+        entry.pending = if is_down_conversion { PendingOp::Release } else { PendingOp::Convert };
+        let op = entry.op;
         let family = self.core.resource(r).family;
         if self.is_master(family) {
             self.prepare_core_for_shard(now, family);
@@ -130,7 +130,7 @@ impl Lockspace {
         } else {
             set_mark_bit(&mut self.core.lock_mut(l).marks, WROTE, written.is_some());
             self.core.lock_mut(l).since = now;
-            if gives_up {
+            if is_down_conversion {
                 self.core.take(l);
                 self.core.lock_mut(l).mode = Some(mode);
                 self.core.put(l, LockQueue::Granted, false);
@@ -166,9 +166,9 @@ impl Lockspace {
         }
         let writes = held.is_some_and(Mode::writes);
         let written = if writes { self.write(r, flags, value) } else { None };
-        let place = self.core.lock_mut(l);
-        (place.token, place.op, place.pending) = (token, place.op.wrapping_add(1), PendingOp::Unlock);
-        let op = place.op;
+        let entry = self.core.lock_mut(l);
+        (entry.token, entry.op, entry.pending) = (token, entry.op.wrapping_add(1), PendingOp::Unlock);
+        let op = entry.op;
         let family = self.core.resource(r).family;
         if self.is_master(family) {
             self.prepare_core_for_shard(now, family);
@@ -221,17 +221,17 @@ impl Lockspace {
         self.abandon(now, |process, _| process == pid);
     }
 
-    /// Like `exit`, for the locks that `is_left` selects by process ID and by the token of their last request.
-    pub fn abandon(&mut self, now: Mono, is_left: impl Fn(u32, u64) -> bool) {
-        let is_its = |l: &u32| {
+    /// Like `exit`, for the locks that `is_abandoned` selects by process ID and by the token of their last request.
+    pub fn abandon(&mut self, now: Mono, is_abandoned: impl Fn(u32, u64) -> bool) {
+        let is_match = |l: &u32| {
             let lock = self.core.lock(*l);
-            lock.who == LOCAL_HOLDER && is_left(lock.pid, lock.token) && lock.marks & ORPHANED == 0
+            lock.who == LOCAL_HOLDER && is_abandoned(lock.pid, lock.token) && lock.marks & ORPHANED == 0
         };
-        for l in self.core.all().filter(is_its).collect::<Vec<_>>() {
+        for l in self.core.all().filter(is_match).collect::<Vec<_>>() {
             let lock = self.core.lock_mut(l);
-            let stays = lock.flags.has(Flags::PERSISTENT) && lock.mode.is_some();
+            let becomes_orphan = lock.flags.has(Flags::PERSISTENT) && lock.mode.is_some();
             let id = LockId(lock.id);
-            if stays {
+            if becomes_orphan {
                 lock.marks |= ORPHANED;
                 // Cancel a waiting conversion, whose requester has gone.
                 let _ = self.cancel(now, id);
@@ -262,11 +262,11 @@ impl Lockspace {
             self.tell(node, &Message::Purge { pid });
             return;
         }
-        let is_it = |l: &u32| {
+        let is_match = |l: &u32| {
             let lock = self.core.lock(*l);
             lock.who == LOCAL_HOLDER && lock.marks & ORPHANED != 0 && (pid == 0 || lock.pid == pid)
         };
-        for l in self.core.all().filter(is_it).collect::<Vec<_>>() {
+        for l in self.core.all().filter(is_match).collect::<Vec<_>>() {
             self.give_up(now, LockId(self.core.lock(l).id));
         }
     }
@@ -278,27 +278,27 @@ fn set_mark_bit(marks: &mut u8, mark: u8, is_set: bool) {
 
 /// Rejects the flag combinations that VMS and the kernel also reject.
 pub(super) fn check(flags: Flags, mode: Mode, is_new: bool) -> Result<(), LockRefusal> {
-    let no = |text| Err(LockRefusal::Invalid(text));
+    let invalid = |text| Err(LockRefusal::Invalid(text));
     if flags.has(Flags::EXPEDITE) && !(is_new && mode == Mode::Nl) {
-        return no("EXPEDITE is for new NL locks");
+        return invalid("EXPEDITE is valid only for new NL locks");
     }
     if flags.has(Flags::EXPEDITE) && flags.has(Flags::NOQUEUE) {
-        return no("EXPEDITE never waits: NOQUEUE has no meaning beside it");
+        return invalid("EXPEDITE cannot be combined with NOQUEUE, because it never waits");
     }
     if is_new && flags.has(Flags::QUECVT) {
-        return no("QUECVT is for conversions");
+        return invalid("QUECVT is valid only for conversions");
     }
     if is_new && flags.has(Flags::CONVDEADLK) {
-        return no("CONVDEADLK is for conversions");
+        return invalid("CONVDEADLK is valid only for conversions");
     }
     if flags.has(Flags::CONVDEADLK) && flags.has(Flags::NOQUEUE) {
-        return no("CONVDEADLK is for conversions that wait");
+        return invalid("CONVDEADLK cannot be combined with NOQUEUE");
     }
     if flags.has(Flags::ALTPR) && flags.has(Flags::ALTCW) {
-        return no("there is one other mode: ALTPR or ALTCW");
+        return invalid("ALTPR cannot be combined with ALTCW");
     }
     if flags.has(Flags::NOQUEUEBAST) && !flags.has(Flags::NOQUEUE) {
-        return no("NOQUEUEBAST goes with NOQUEUE");
+        return invalid("NOQUEUEBAST requires NOQUEUE");
     }
     Ok(())
 }

@@ -32,8 +32,8 @@ impl Lockspace {
         match message {
             Message::Lock { name, id, op, mode, wanted, flags, pid, age_us, value } => {
                 let since = Mono::from_nanos(now.as_nanos().saturating_sub(age_us.saturating_mul(1000)));
-                let told = ReportedLock { name, id, op, mode, wanted, flags, pid, since, value };
-                self.handle_lock(now, from, &told);
+                let reported = ReportedLock { name, id, op, mode, wanted, flags, pid, since, value };
+                self.handle_lock(now, from, &reported);
             }
             Message::Convert { family, id, op, wanted, flags, value } => {
                 self.handle_convert(now, from, (family, id, op), (wanted, flags), value);
@@ -67,44 +67,44 @@ impl Lockspace {
 
     /// Whether this node is the master that the sender addressed.
     fn is_meant(&self, (_, _, epoch): MessageOrigin, family: u16) -> bool {
-        let known = self.families.get(usize::from(family));
-        known.is_some_and(|known| known.master == self.me && known.since <= epoch)
+        let entry = self.families.get(usize::from(family));
+        entry.is_some_and(|entry| entry.master == self.me && entry.since <= epoch)
     }
 
-    fn handle_lock(&mut self, now: Mono, from: MessageOrigin, told: &ReportedLock<'_>) {
-        let Some(name) = ResourceName::new(told.name) else { return };
-        let family = family(told.name, self.tail);
+    fn handle_lock(&mut self, now: Mono, from: MessageOrigin, reported: &ReportedLock<'_>) {
+        let Some(name) = ResourceName::new(reported.name) else { return };
+        let family = family(reported.name, self.tail);
         let who = from.0;
-        if !self.is_meant(from, family) || self.core.copies.contains_key(&(who, told.id)) {
+        if !self.is_meant(from, family) || self.core.copies.contains_key(&(who, reported.id)) {
             return;
         }
-        let is_new = told.mode.is_none();
-        if told.wanted.is_some_and(|wanted| check(told.flags, wanted, is_new).is_err()) {
+        let is_new = reported.mode.is_none();
+        if reported.wanted.is_some_and(|wanted| check(reported.flags, wanted, is_new).is_err()) {
             return;
         }
         // Granted locks are accepted only while their shard is being rebuilt.
-        if is_new && told.wanted.is_none() || !is_new && !self.is_awaited(family, who) {
+        if is_new && reported.wanted.is_none() || !is_new && !self.is_awaited(family, who) {
             return;
         }
         if is_new && self.core.lock_count >= LOCKS_MAX {
-            let ReportedLock { id, op, .. } = *told;
+            let ReportedLock { id, op, .. } = *reported;
             let (status, mode) = (LockStatus::Full, None);
             self.tell(from.1, &Message::Done { family, id, op, status, mode, marks: 0, value: None });
             return;
         }
         let r = self.core.find_or_create_resource(&name, family);
-        if let Some(value) = told.value.filter(|_| !is_new) {
+        if let Some(value) = reported.value.filter(|_| !is_new) {
             self.core.learn(r, value);
         }
-        let l = self.core.create_lock(r, who, told.id);
+        let l = self.core.create_lock(r, who, reported.id);
         let lock = self.core.lock_mut(l);
-        (lock.op, lock.pid, lock.flags, lock.since) = (told.op, told.pid, told.flags, told.since);
-        (lock.mode, lock.wanted) = (told.mode, told.wanted.or(told.mode).unwrap_or(Mode::Nl));
+        (lock.op, lock.pid, lock.flags, lock.since) = (reported.op, reported.pid, reported.flags, reported.since);
+        (lock.mode, lock.wanted) = (reported.mode, reported.wanted.or(reported.mode).unwrap_or(Mode::Nl));
         self.prepare_core_for_shard(now, family);
         if is_new {
             self.vote(family, who);
             self.core.request(now, l);
-        } else if told.wanted.is_none() {
+        } else if reported.wanted.is_none() {
             self.core.put(l, LockQueue::Granted, false);
         } else if self.core.is_refused(l) {
             self.core.refuse(now, l, LockStatus::Again);
@@ -184,13 +184,13 @@ impl Lockspace {
         (id, op): (u64, u32),
         value: Option<ValueBlock>,
     ) {
-        let Some(whole) = ResourceName::new(name) else { return };
+        let Some(resource_name) = ResourceName::new(name) else { return };
         let family = family(name, self.tail);
         if !self.is_meant(from, family) {
             return;
         }
         if let Some(value) = value {
-            let r = self.core.find_or_create_resource(&whole, family);
+            let r = self.core.find_or_create_resource(&resource_name, family);
             self.core.learn(r, value);
             self.core.rest(now, r);
         }
@@ -206,12 +206,12 @@ impl Lockspace {
 
     /// Handles the previous master's report of a value block.
     fn handle_value_block(&mut self, from: MessageOrigin, name: &[u8], value: ValueBlock) {
-        let Some(whole) = ResourceName::new(name) else { return };
+        let Some(resource_name) = ResourceName::new(name) else { return };
         let family = family(name, self.tail);
         if !self.is_meant(from, family) || !self.is_awaited(family, from.0) {
             return;
         }
-        let r = self.core.find_or_create_resource(&whole, family);
+        let r = self.core.find_or_create_resource(&resource_name, family);
         self.core.learn(r, value);
         self.core.resource_mut(r).known = true;
     }

@@ -163,9 +163,9 @@ impl Lockspace {
 
     /// Sets the end of this node's lease, from `ha_node::Node::acts_until`. Nothing is granted after that time.
     pub fn handle_lease(&mut self, now: Mono, until: Mono) {
-        let acted = self.acts(now);
+        let was_active = self.acts(now);
         self.acts_until = until;
-        if !acted && self.acts(now) {
+        if !was_active && self.acts(now) {
             self.go_on(now);
         }
     }
@@ -270,8 +270,8 @@ impl Lockspace {
         self.events.pop_front()
     }
 
-    fn say(&mut self, word: &LockspaceBroadcast) {
-        self.words.push_back(word.encode());
+    fn say(&mut self, broadcast: &LockspaceBroadcast) {
+        self.words.push_back(broadcast.encode());
     }
 
     fn tell(&mut self, to: NodeId, message: &Message<'_>) {
@@ -284,8 +284,8 @@ impl Lockspace {
             return if self.acts(now) { GrantGate::Open } else { GrantGate::Shut };
         }
         let present = self.members.bits(|m| !m.is_lost);
-        let its = self.gathers.iter().filter(|g| g.families.binary_search(&family).is_ok());
-        match its.fold(0, |all, g| all | g.awaits) {
+        let rebuilds = self.gathers.iter().filter(|g| g.families.binary_search(&family).is_ok());
+        match rebuilds.fold(0, |all, g| all | g.awaits) {
             // If no member is awaited, the rebuild ends as soon as this node has a valid lease.
             awaits if awaits == 0 || awaits & present != 0 => GrantGate::Rebuilt,
             _ => GrantGate::Fenced,
@@ -321,15 +321,15 @@ impl Lockspace {
         self.families[usize::from(family)].master == self.me
     }
 
-    /// Notifies holders of the core's decisions. The completion of this node's lock `asked` is returned instead.
-    fn carry_out(&mut self, asked: Option<u64>) -> Option<Completion> {
+    /// Notifies holders of the core's decisions. The completion of `requested_lock`, a lock of this node, is returned instead.
+    fn carry_out(&mut self, requested_lock: Option<u64>) -> Option<Completion> {
         let mut reply = None;
         let mut effects = std::mem::take(&mut self.core.effects);
         for effect in effects.drain(..) {
             match effect {
                 HolderNotification::Done(done) if done.who == LOCAL_HOLDER => {
                     let completion = completion(&done);
-                    if asked == Some(done.id) && reply.is_none() {
+                    if requested_lock == Some(done.id) && reply.is_none() {
                         reply = Some(completion);
                     } else {
                         self.events.push_back(LockEvent::Done(completion));

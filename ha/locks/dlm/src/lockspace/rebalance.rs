@@ -50,14 +50,14 @@ impl Lockspace {
         }
         let mut moves: BTreeMap<NodeId, Vec<u16>> = BTreeMap::new();
         for family in 0..SHARDS as u16 {
-            let known = self.families[usize::from(family)];
-            if known.master != self.me || known.rebuilds > 0 {
-                self.has_votes |= known.uses >= REBALANCE_USES;
+            let entry = self.families[usize::from(family)];
+            if entry.master != self.me || entry.rebuilds > 0 {
+                self.has_votes |= entry.uses >= REBALANCE_USES;
                 continue;
             }
             let to = if self.retires {
                 choose(family, &others)
-            } else if known.uses >= REBALANCE_USES {
+            } else if entry.uses >= REBALANCE_USES {
                 self.favourite(family)
             } else if needs_rebalance && self.core.is_unused(family) {
                 choose(family, &masters)
@@ -78,9 +78,9 @@ impl Lockspace {
 
     /// The node that had three quarters of the shard's uses since the last check, if any.
     fn favourite(&mut self, family: u16) -> Option<NodeId> {
-        let known = &mut self.families[usize::from(family)];
-        let (votes, uses) = (std::mem::take(&mut known.votes), std::mem::take(&mut known.uses));
-        let member = self.members.get(known.favourite).filter(|m| !m.leaves && !m.is_lost);
+        let entry = &mut self.families[usize::from(family)];
+        let (votes, uses) = (std::mem::take(&mut entry.votes), std::mem::take(&mut entry.uses));
+        let member = self.members.get(entry.favourite).filter(|m| !m.leaves && !m.is_lost);
         member.map(|m| m.node).filter(|_| votes >= uses / 2)
     }
 
@@ -112,9 +112,9 @@ impl Lockspace {
         if !self.retires {
             return;
         }
-        let is_over = self.families.iter().all(|family| family.master != self.me);
+        let has_no_shards = self.families.iter().all(|family| family.master != self.me);
         let is_last = self.members.lasting() == self.members.synced_members() && self.leaves();
-        if is_over || is_last {
+        if has_no_shards || is_last {
             self.retires = false;
             self.events.push_back(LockEvent::Retired);
         }

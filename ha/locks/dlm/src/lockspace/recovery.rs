@@ -54,19 +54,19 @@ impl Lockspace {
         let mut gained = Vec::new();
         let mut masters = Vec::new();
         for &(family, to) in moves {
-            let known = &mut self.families[usize::from(family)];
-            let from = std::mem::replace(&mut known.master, to);
-            let was_whole = !known.moved;
-            (known.since, known.rebuilds) = (self.epoch, 0);
-            (known.moved, known.is_short) = (to == self.me, false);
-            let was_doubtful = std::mem::replace(&mut known.is_doubtful, is_lost && to == self.me);
-            (known.favourite, known.votes, known.uses) = (LOCAL_HOLDER, 0, 0);
+            let entry = &mut self.families[usize::from(family)];
+            let from = std::mem::replace(&mut entry.master, to);
+            let was_complete = !entry.moved;
+            (entry.since, entry.rebuilds) = (self.epoch, 0);
+            (entry.moved, entry.is_short) = (to == self.me, false);
+            let was_doubtful = std::mem::replace(&mut entry.is_doubtful, is_lost && to == self.me);
+            (entry.favourite, entry.votes, entry.uses) = (LOCAL_HOLDER, 0, 0);
             if to != self.me && !masters.contains(&to) {
                 masters.push(to);
             }
             if from == self.me && from != to {
                 self.gathers.iter_mut().for_each(|g| g.families.retain(|f| *f != family));
-                self.dismiss(family, to, was_whole);
+                self.dismiss(family, to, was_complete);
                 if was_doubtful {
                     self.tell(to, &Message::Doubtful { family });
                 }
@@ -103,13 +103,13 @@ impl Lockspace {
         self.progress(now);
     }
 
-    /// Stops mastering a shard. Only this node's own locks remain, as any holder would store them. `is_whole` means that this
+    /// Stops mastering a shard. Only this node's own locks remain, as any holder would store them. `is_complete` means that this
     /// node knew all values.
-    fn dismiss(&mut self, family: u16, to: NodeId, is_whole: bool) {
+    fn dismiss(&mut self, family: u16, to: NodeId, is_complete: bool) {
         for r in self.core.of_family(family) {
             let resource = self.core.resource(r);
             let (name, value) = (resource.name, resource.value);
-            if is_whole || resource.known {
+            if is_complete || resource.known {
                 self.tell(to, &Message::Value { name: name.as_bytes(), value });
             }
             for l in self.core.locks_of(r) {
@@ -168,8 +168,8 @@ impl Lockspace {
     }
 
     pub(super) fn handle_locks_reported(&mut self, now: Mono, who: u8, epoch: u64) {
-        for gather in self.gathers.iter_mut().filter(|g| g.epoch == epoch) {
-            gather.awaits &= !(1 << who);
+        for rebuild in self.gathers.iter_mut().filter(|g| g.epoch == epoch) {
+            rebuild.awaits &= !(1 << who);
         }
         self.progress(now);
     }
@@ -179,10 +179,10 @@ impl Lockspace {
     /// are known.
     pub(super) fn stop_awaiting_report(&mut self, who: u8) -> Vec<(u8, ResourceName)> {
         let mut writers = Vec::new();
-        for gather in self.gathers.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
-            gather.awaits &= !(1 << who);
-            writers.extend(gather.writers.extract_if(.., |writer| writer.0 == who));
-            for family in &gather.families {
+        for rebuild in self.gathers.iter_mut().filter(|g| g.awaits & 1 << who != 0) {
+            rebuild.awaits &= !(1 << who);
+            writers.extend(rebuild.writers.extract_if(.., |writer| writer.0 == who));
+            for family in &rebuild.families {
                 self.families[usize::from(*family)].is_doubtful = true;
             }
         }
@@ -192,8 +192,8 @@ impl Lockspace {
     /// Invalidates the values that an ended incarnation could write. This includes those that it had yet to report, either again
     /// to this node or to a new master that knows none of its locks.
     pub(super) fn invalidate_writer_values(&mut self, who: u8, mut writers: Vec<(u8, ResourceName)>) {
-        for gather in self.gathers.iter().filter(|g| g.awaits & 1 << who != 0) {
-            for family in &gather.families {
+        for rebuild in self.gathers.iter().filter(|g| g.awaits & 1 << who != 0) {
+            for family in &rebuild.families {
                 self.families[usize::from(*family)].is_short = true;
             }
         }
@@ -209,9 +209,9 @@ impl Lockspace {
     pub(super) fn progress(&mut self, now: Mono) {
         let present = self.members.bits(|m| !m.is_lost);
         let mut families: Vec<u16> = Vec::new();
-        for gather in self.gathers.iter_mut().filter(|g| g.asks && g.awaits & present == 0) {
-            gather.asks = false;
-            families.extend(&gather.families);
+        for rebuild in self.gathers.iter_mut().filter(|g| g.asks && g.awaits & present == 0) {
+            rebuild.asks = false;
+            families.extend(&rebuild.families);
         }
         families.retain(|family| !self.core.is_unused(*family));
         for family in families {
@@ -241,17 +241,17 @@ impl Lockspace {
         if !self.acts(now) {
             return;
         }
-        let is_over = |g: &mut ShardRebuild| g.awaits == 0;
-        for gather in self.gathers.extract_if(.., is_over).collect::<Vec<_>>() {
-            for family in gather.families {
-                let known = &mut self.families[usize::from(family)];
-                known.rebuilds -= 1;
-                if known.rebuilds > 0 {
+        let is_finished = |g: &mut ShardRebuild| g.awaits == 0;
+        for rebuild in self.gathers.extract_if(.., is_finished).collect::<Vec<_>>() {
+            for family in rebuild.families {
+                let entry = &mut self.families[usize::from(family)];
+                entry.rebuilds -= 1;
+                if entry.rebuilds > 0 {
                     continue;
                 }
                 let (moved, is_short) =
-                    (std::mem::take(&mut known.moved), std::mem::take(&mut known.is_short));
-                if known.is_doubtful {
+                    (std::mem::take(&mut entry.moved), std::mem::take(&mut entry.is_short));
+                if entry.is_doubtful {
                     self.in_doubt_until = now + IDLE_RESOURCE_TTL;
                 }
                 self.core.door = GrantGate::Open;

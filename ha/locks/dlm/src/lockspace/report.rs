@@ -15,7 +15,7 @@ impl Lockspace {
     /// listed, so ask the master.
     pub fn why(&self, now: Mono, name: &[u8]) -> ContentionReport {
         let family = family(name, self.tail);
-        let mut why = ContentionReport {
+        let mut report = ContentionReport {
             master: self.families[usize::from(family)].master,
             holders: Vec::new(),
             waiters: Vec::new(),
@@ -26,15 +26,15 @@ impl Lockspace {
                 for l in self.core.queued(r, queue) {
                     let holder = self.holder(now, l);
                     if holder.wanted.is_some() {
-                        why.waiters.push(holder.clone());
+                        report.waiters.push(holder.clone());
                     }
                     if holder.mode.is_some() {
-                        why.holders.push(holder);
+                        report.holders.push(holder);
                     }
                 }
             }
         }
-        why
+        report
     }
 
     fn holder(&self, now: Mono, l: u32) -> Holder {
@@ -75,8 +75,8 @@ impl Lockspace {
         if !self.acts(now) {
             all.push(GrantBlocker::Quorum);
         }
-        let its = self.gathers.iter().filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
-        let awaits = its.fold(0, |bits, g| bits | g.awaits);
+        let rebuilds = self.gathers.iter().filter(|g| family.is_none_or(|f| g.families.binary_search(&f).is_ok()));
+        let awaits = rebuilds.fold(0, |bits, g| bits | g.awaits);
         for (_, member) in self.members.iter().filter(|(who, _)| awaits & 1 << who != 0) {
             let (lost, node) = (member.is_lost, member.node);
             all.push(if lost { GrantBlocker::Fencing(node) } else { GrantBlocker::Answer(node) });
@@ -94,7 +94,7 @@ impl Lockspace {
     }
 
     pub(super) fn record_membership_change(&mut self, group: &Group) {
-        let failed = group.left.iter().filter(|id| group.feared.iter().any(|life| life.node == **id));
+        let failed = group.left.iter().filter(|id| group.feared.iter().any(|incarnation| incarnation.node == **id));
         self.change = MembershipChange {
             members: group.all.clone(),
             joined: group.joined.len(),
